@@ -1,10 +1,8 @@
-"""`hostd blobstore`: says where the cluster's blobs are, and moves them to an S3-compatible store or back to the disks.
+"""`hostd blobstore`: show where blobs are stored, and move them between the nodes' disks and an S3 bucket.
 
-Blobs are built apps and what was pushed. Each blob store tries the bucket before anything changes. Then they all start
-anew with it, and bring there what is on their disks by themselves. On the way back this command carries each blob, and
-after an interruption it goes on with those that are left.
-
-Example: hostd blobstore s3 https://s3.eu-central-1.amazonaws.com/my-bucket --region eu-central-1
+Before switching to a bucket, every blob store instance tests its access to it. The instances are then redeployed, and
+upload their local blobs in the background. When switching back to disks, this command copies each blob itself. After an
+interruption, it resumes with the blobs that are still in the bucket.
 """
 
 from __future__ import annotations
@@ -34,62 +32,62 @@ from hostd.types import MIB
 
 
 class BlobLocation:
-    """Where the cluster keeps its blobs."""
+    """Read and change where the cluster stores its blobs."""
 
     def __init__(self, clients: RootClients) -> None:
         self._clients = clients
 
     async def access(self) -> BucketAccess | None:
-        """Return the bucket that is in use, or is being left."""
+        """Return the bucket that is in use or being drained, or `None` if blobs are on the disks."""
         stored = await self._clients.store.get(PREFIX + BUCKET_OUTPUT)
         text = msgspec.json.decode(stored.value, type=dict[str, str])["access"] if stored else ""
         return msgspec.json.decode(text, type=BucketAccess) if text else None
 
     async def describe(self) -> str:
-        """Say in a sentence or two where blobs are. Raises `Unavailable`: a blob store or the bucket."""
+        """Describe where the blobs are stored. Raises `Unavailable` if an instance or the bucket is unreachable."""
         access, blobs = await self.access(), await Blobs.open(self._clients)
         total, in_bucket = len(await blobs.list()), await blobs.in_bucket()
         if access is None:
-            return f"Blobs are on the nodes' disks: {total}."
+            return f"Blobs are on the nodes' disks: {total} blobs."
         size = f"{len(in_bucket)} blobs, {sum(in_bucket.values()) / MIB:.1f} MiB"
         if access.is_draining:
-            return f"Blobs leave {access.url}: {size} are still there. `hostd blobstore disks` goes on with them."
-        text = f"Blobs are in {access.url}, folder {access.prefix}: {size}."
+            return f"Blobs are being moved out of {access.url}: {size} remain. Resume with `hostd blobstore disks`."
+        text = f"Blobs are in {access.url}, prefix {access.prefix}: {size}."
         on_disks = total - len(in_bucket)
-        return text + (f" {on_disks} more are on the nodes' disks, and move there by themselves." if on_disks else "")
+        return text + (f" Another {on_disks} on the nodes' disks will be moved automatically." if on_disks else "")
 
     async def use_bucket(self, new: BucketAccess) -> None:
-        """Keep blobs in a bucket from now on.
+        """Switch to a bucket, or update the settings of the current one.
 
         Raises:
-            Conflict: they are in another one.
-            Unavailable: a blob store cannot use it; nothing has changed.
+            Conflict: a different bucket is in use.
+            Unavailable: an instance cannot use the bucket. Nothing has changed.
         """
         if current := await self.access():
             if current.url != new.url:
-                raise Conflict(f"blobs are in {current.url}", hint="first bring them back: hostd blobstore disks")
+                raise Conflict(f"blobs are in {current.url}", hint="first move them back with `hostd blobstore disks`")
             new = msgspec.structs.replace(new, prefix=current.prefix)
         await (await Blobs.open(self._clients)).try_bucket(new)
         await self._redeploy(new)
 
     async def use_disks(self, *, abandon_bucket: bool) -> None:
-        """Bring all blobs back to the disks. Raises `Unavailable`: a blob cannot be read or kept; run it again."""
+        """Move all blobs back to the disks. Raises `Unavailable` if a blob cannot be copied; the call can be repeated."""
         if not (access := await self.access()):
             return
         await self._redeploy(msgspec.structs.replace(access, is_draining=True))
         blobs = await Blobs.open(self._clients)
         while not abandon_bucket and (in_bucket := await blobs.in_bucket()):
-            print_line(f"Bringing back {len(in_bucket)} blobs, {sum(in_bucket.values()) / MIB:.1f} MiB")
+            print_line(f"Copying {len(in_bucket)} blobs to the nodes' disks, {sum(in_bucket.values()) / MIB:.1f} MiB")
             for digest in in_bucket:
                 try:
                     await blobs.bring_back(digest)
                 except Unavailable as error:
                     hint = "run the command again, or pass --abandon-bucket to give up the remaining blobs"
-                    raise Unavailable(f"{digest} is not back: {error.message}", hint=hint) from error
+                    raise Unavailable(f"failed to copy {digest} from the bucket: {error.message}", hint=hint) from error
         await self._redeploy(None)
 
     async def _redeploy(self, access: BucketAccess | None) -> None:
-        """Start all blob stores anew with this bucket."""
+        """Save the bucket setting and redeploy the blob store with it."""
         text = msgspec.json.encode(access).decode() if access else ""
         await self._clients.store.put(PREFIX + BUCKET_OUTPUT, msgspec.json.encode({"access": text}))
         bootstrapper = await Bootstrapper.open(self._clients)

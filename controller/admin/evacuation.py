@@ -1,4 +1,4 @@
-"""Copies blobs off a node that is about to be removed, so that the removal does not drop the last copy of any."""
+"""Copy blobs off a node that is about to be removed, so that no blob loses its last copy."""
 
 from __future__ import annotations
 
@@ -29,9 +29,8 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
     leaving: list[str] = []
     staying: list[str] = []
     for instance in await clients.services.instances(SERVICE):
-        (leaving if instance.meta.get("host_id") == node_id else staying).append(
-            f"https://{instance.host}:{instance.port}"
-        )
+        urls = leaving if instance.meta.get("host_id") == node_id else staying
+        urls.append(f"https://{instance.host}:{instance.port}")
     sources, targets = await asyncio.gather(_list_reachable(blobs, leaving), _list_reachable(blobs, staying))
 
     if not sources:
@@ -59,7 +58,7 @@ def _digests(listings: dict[str, set[str]]) -> set[str]:
 
 
 async def _list_reachable(blobs: Blobs, urls: Sequence[str]) -> dict[str, set[str]]:
-    """Return the digests at each blob store that answers. A dead node's instance stays registered for a while."""
+    """Return the digests on each reachable instance. A failed node's instance stays registered for a while."""
     listings = {}
 
     async def add(url: str) -> None:

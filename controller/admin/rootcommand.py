@@ -1,4 +1,4 @@
-"""What root's commands share (`hostd bootstrap`, `backup`, `restore`, `blobstore`): sockets, help, exit status."""
+"""Shared code for the administrative commands: cluster clients, common options and output."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from hostd.client import HostClient
 
 
 class RootClients(NamedTuple):
-    """The ways from a node into its cluster that only root has."""
+    """Clients for a node's Unix sockets, which only root can open."""
 
     run_dir: Path
     host: HostClient
@@ -26,16 +26,17 @@ class RootClients(NamedTuple):
     services: Services
 
     def node(self, id: str) -> HostClient:
-        """Return a client of any node's hostd."""
+        """Return a client for the hostd of any node."""
         return HostClient(f"unix://{self.run_dir}/api/nodes/{id}.sock")
 
     def peer(self, service: str) -> ServicePeer:
-        """Return what verifies a platform service, such as `controller`, against this node's CA bundle."""
+        """Return the TLS identity that verifies a platform service, such as `controller`, with this node's CA bundle."""
         return ServicePeer(service, TlsFiles(self.run_dir / "tls" / CA_FILE))
 
 
 @asynccontextmanager
 async def connect(run_dir: Path, *, store_timeout_s: float = 10.0) -> AsyncIterator[RootClients]:
+    """Yield clients for the sockets in `run_dir`."""
     discoverd = f"unix://{run_dir}/discovery/discovery.sock"
     async with (
         HostClient(f"unix://{run_dir}/api/hostd.sock") as host,
@@ -66,4 +67,5 @@ def run(command: click.Command, argv: Sequence[str] | None, *, interrupt_hint: s
 
 
 def print_line(text: str) -> None:
+    """Print a line and flush it, so that progress also appears through a pipe."""
     print(text, flush=True)

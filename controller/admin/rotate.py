@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets as random
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
+from secrets import token_hex
 from typing import TypeVar
 
 import click
@@ -106,7 +106,7 @@ class Rotation:
         self._nodes: list[NodeStatus] = []
 
     async def prepare(self) -> None:
-        """Read the current secrets and check that every node answers. Changes nothing. Raises `Unavailable`."""
+        """Read the current secrets and check that every node responds. Changes nothing. Raises `Unavailable`."""
         for step in self._secret_steps:
             self._outputs[step.id] = await self._bootstrapper.stored_output(step.id)
         self._outputs["cluster"] = await cluster_outputs(self._bootstrapper)
@@ -134,7 +134,7 @@ class Rotation:
         """Replace the CA on all nodes."""
         new = await self._clients.host.generate_authority()
         public = NewAuthority(certificate=new.certificate)
-        await self._begin("[1/7] Trusting the new CA beside the old one")
+        await self._begin("[1/7] Trusting the new CA alongside the old one")
         await self._change_authority("trust", public)
         await self._restart_store_clients()
         await self._begin("[2/7] Reissuing all certificates from the new CA")
@@ -153,7 +153,7 @@ class Rotation:
     async def _restart_store_clients(self) -> None:
         """Restart the apps that have a store certificate, because a job receives it and `ca.pem` only at its start."""
         plans = [plan for plan in _plans(self._manifest) if any(p.store_prefixes for p in plan.processes.values())]
-        await self._deploy({plan.name: {_RESTART_VARIABLE: random.token_hex(4)} for plan in plans})
+        await self._deploy({plan.name: {_RESTART_VARIABLE: token_hex(4)} for plan in plans})
 
     async def replace_keys(self) -> None:
         """Replace the output of every step that generates a secret."""
@@ -165,7 +165,7 @@ class Rotation:
             for step in self._secret_steps
             if isinstance(step, GenRandom)
         }
-        await self._begin("[4/7] Accepting the new keys beside the old ones")
+        await self._begin("[4/7] Accepting the new keys alongside the old ones")
         await self._deploy_keys({id: [*keys, new[id]["value"]] for id, keys in old.items()})
 
         await self._begin("[5/7] Switching to the new keys, SSH host key and controller certificate")
@@ -187,7 +187,7 @@ class Rotation:
         await self._deploy(secret_variables(self._manifest, outputs), unset=_RESTART_VARIABLE)
 
     async def _deploy(self, variables: Mapping[str, dict[str, str]], *, unset: str = "") -> None:
-        """Deploy apps with these variables, and wait until no node runs a job of theirs with other values."""
+        """Deploy apps with these variables, and wait until none of their jobs runs with the old values."""
         for name, env in variables.items():
             await self._bootstrapper.change_environment(name, env, unset=unset)
             deadline_s = clock.monotonic_s() + SETTLE_TIMEOUT_S
@@ -195,7 +195,7 @@ class Rotation:
                 if clock.monotonic_s() > deadline_s:
                     raise Unavailable(f"{', '.join(stale)} still run with old keys", hint="stop them with `hostd stop`")
                 await asyncio.sleep(_POLL_INTERVAL_S)
-            print_line(f"      {name} is redeployed")
+            print_line(f"      Redeployed {name}")
 
     async def _stale_jobs(self, name: str, env: dict[str, str]) -> list[str]:
         labels = {"app": (await self._bootstrapper.app(name)).id}
@@ -285,8 +285,8 @@ async def configure_clis(clients: RootClients) -> None:
 
 @contextlib.asynccontextmanager
 async def _locked(store: Store) -> AsyncIterator[bytes]:
-    """Hold the cluster-wide lock and yield its value. Raises `Conflict` if another rotation keeps it."""
-    owner, deadline_s = random.token_hex(16).encode(), clock.monotonic_s() + 1.5 * LOCK_TTL_S
+    """Hold the cluster-wide lock and yield its value. Raises `Conflict` if another rotation holds it."""
+    owner, deadline_s = token_hex(16).encode(), clock.monotonic_s() + 1.5 * LOCK_TTL_S
     if await store.get(LOCK_KEY):
         print_line("Waiting for the lock of an earlier rotation to expire")
     while await store.get(LOCK_KEY) and clock.monotonic_s() < deadline_s:

@@ -1,8 +1,8 @@
-"""The client of the blob store: temporary blobs, tickets for build jobs, and keeping a slug.
+"""Client for the blob store's HTTP API.
 
-`address` may be `https://NAME.discoverd`; then its instances are looked up (SRV). A kept blob lies at two of
-them, a temporary one at the instance that took it. Tickets contain the instance's own address, because build jobs do
-not look services up. Called by `build`, `receive`, and by the instances among themselves (`copies`).
+The store runs as one instance per node. A permanent blob is addressed by its SHA-256 digest and is replicated to two
+instances. A temporary blob has a name and exists only on the instance that received it, so methods for temporary
+blobs take that instance's base URL. Ticket URLs also name one instance, because build jobs do not resolve services.
 """
 
 from __future__ import annotations
@@ -33,14 +33,17 @@ STALL_TIMEOUT_S = 30.0
 
 
 def _path(digest: str) -> str:
-    """Return the URL path of a stored blob. Raises `Invalid`: the digest is malformed."""
+    """Return the URL path of a permanent blob. Raises `Invalid` if the digest is malformed."""
     if not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
         raise Invalid(f"invalid blob digest {digest[:80]!r}")
     return f"/sha256/{digest.removeprefix('sha256:')}"
 
 
 class BlobClient:
-    """Speaks to the blob store at `address`; it sends the first key of the comma list `keys`."""
+    """A client of the blob store at `address`. `keys` is a comma-separated list, of which the first is sent.
+
+    If `address` has the form `https://NAME.discoverd`, the instances are resolved through DNS SRV records.
+    """
 
     def __init__(self, address: str, keys: str, *, peer: ServicePeer | None = None) -> None:
         self._peer = peer
@@ -48,35 +51,38 @@ class BlobClient:
         self._key = keys.split(",")[0]
 
     async def instance_urls(self) -> list[str]:
-        """Return the base URLs of all instances, in random order."""
+        """Return the base URLs of all instances."""
         if service := service_of(self.address):
             return [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(service)]
         return [self.address] if self.address else []
 
     async def pick_instance(self) -> str:
         """Return the base URL of a reachable instance with free space. Raises `Unavailable`, `InsufficientStorage`."""
-        failure: ServiceError = Unavailable(f"{self.address} has no instance", hint="the blob store may be starting")
+        failure: ServiceError = Unavailable(f"{self.address} has no running instances", hint="the blob store may be starting")
         for url in await self.instance_urls():
             try:
                 if (await self.disk_status(url)).free_bytes > 0:
                     return url
                 node = urlsplit(url).hostname
                 failure = InsufficientStorage(
-                    f"the blob store's disk is full on node {node}", hint="free space there, then push again"
+                    f"the blob store's disk is full on node {node}", hint="free space on that node, then try again"
                 )
             except Unavailable as error:
                 failure = error
         raise failure
 
     async def _ping(self, url: str) -> None:
-        """Find out soon whether an instance answers: one whose node was lost stays registered for some 15 s."""
+        """Fail fast if an instance is unreachable. An instance on a failed node stays registered for about 15 s."""
         await self._request(url, "GET", "/ping", timeout_s=PROBE_TIMEOUT_S)
 
     @asynccontextmanager
     async def _connect(self, url: str) -> AsyncIterator[HttpClient]:
-        """Open a connection with the key, if the instance is still registered: another job may have its port by now."""
+        """Connect to an instance, provided that it is still registered.
+
+        Otherwise another job may have taken over its port, and would receive the key.
+        """
         if url not in await self.instance_urls():
-            raise Unavailable(f"the blob store is no longer at {url}", hint="push again")
+            raise Unavailable(f"the blob store instance at {url} is no longer registered", hint="try again")
         async with HttpClient(url, key=self._key, peer=self._peer) as http:
             yield http
 
@@ -85,17 +91,20 @@ class BlobClient:
             return await http.request(method, path, **options)
 
     def ca_pem(self) -> str:
-        """Return the CA bundle with which a build job verifies the blob store; empty without TLS."""
+        """Return the CA bundle that verifies the blob store, or an empty string if TLS is off."""
         return self._peer.files.ca_file.read_text(encoding="ascii") if self._peer else ""
 
     def layer_url(self, digest: str) -> str:
-        """Return where hosts fetch a kept blob from, true as long as the store exists."""
+        """Return the URL from which hosts download a permanent blob. It does not depend on any one instance."""
         return f"{self.address}{_path(digest)}"
 
     async def create_ticket(
         self, url: str, method: Literal["GET", "PUT"], name: str, *, ttl_s: float, bytes_max: int = 0
     ) -> str:
-        """Return a URL at `place` that permits one request on a temporary blob. `drop` revokes it."""
+        """Return a URL that permits one request for a temporary blob at the instance `url`.
+
+        `bytes_max` limits an upload; 0 means no limit. `delete_temp` revokes the ticket.
+        """
         ticket = NewTicket(token=secrets.token_hex(32), method=method, ttl_s=ttl_s, bytes_max=bytes_max)
         await self._request(url, "POST", f"/temp/{name}/tickets", body=ticket)
         return f"{url}/temp/{name}?ticket={ticket.token}"
@@ -103,14 +112,14 @@ class BlobClient:
     async def create_read_ticket(
         self, urls: Sequence[str], name: str, digests: Collection[str], *, ttl_s: float
     ) -> str:
-        """Return a token that permits reading the stored blobs `digests` at those of `places` that answer.
+        """Return a token that permits reading the permanent blobs `digests` from the reachable instances in `urls`.
 
-        `drop` of `name` revokes it at one place.
+        Calling `delete_temp` with `name` revokes the token at one instance.
         """
         ticket = NewTicket(token=secrets.token_hex(32), method="GET", ttl_s=ttl_s, digests=frozenset(digests))
 
         async def register(url: str) -> None:
-            with contextlib.suppress(Unavailable):  # each blob has a second copy
+            with contextlib.suppress(Unavailable):  # each blob has a replica on another instance
                 await self._request(url, "POST", f"/temp/{name}/tickets", body=ticket, timeout_s=PROBE_TIMEOUT_S)
 
         await asyncio.gather(*map(register, urls))
@@ -121,37 +130,41 @@ class BlobClient:
         await self._request(url, "PUT", f"/temp/{name}", data=content, timeout_s=UPLOAD_TIMEOUT_S)
 
     async def read_temp(self, url: str, name: str, into: type[T]) -> T:
-        """Return a temporary blob's JSON. Raises `BlobNotFound`."""
+        """Read a temporary blob and decode it as JSON. Raises `BlobNotFound`."""
         document: T = await self._request(url, "GET", f"/temp/{name}", into=into)
         return document
 
     async def commit_temp(self, url: str, name: str, *, app_id: str = "") -> Blob:
-        """Keep a temporary blob by its hash, and count it against an app. Raises `BlobNotFound`, `QuotaExceeded`."""
-        path, query = f"/temp/{name}/keep", {"app": app_id}
+        """Make a temporary blob permanent, and charge it to an app's budget. Raises `BlobNotFound`, `QuotaExceeded`."""
+        path, query = f"/temp/{name}/commit", {"app": app_id}
         blob: Blob = await self._request(url, "POST", path, into=Blob, query=query, timeout_s=UPLOAD_TIMEOUT_S)
         return blob
 
     async def disk_status(self, url: str) -> DiskStatus:
+        """Return the identity and free space of an instance's disk."""
         status: DiskStatus = await self._request(url, "GET", "/disk", into=DiskStatus, timeout_s=PROBE_TIMEOUT_S)
         return status
 
     async def store(self, digest: str, content: AsyncIterator[bytes], *, timeout_s: float) -> None:
-        """Keep a blob whose digest is known. Raises `DigestMismatch`."""
+        """Store a permanent blob on any instance, which replicates it. Raises `DigestMismatch`."""
         path = _path(digest)
         await self._request(await self.pick_instance(), "PUT", path, data=content, timeout_s=timeout_s)
 
     async def put_replica(self, url: str, digest: str, content: AsyncIterator[bytes], *, stored_at: float) -> None:
-        """Store a blob that another instance has kept at that time. Raises `DigestMismatch`."""
-        path = f"{_path(digest)}?kept_at={int(stored_at)}"
+        """Store a replica on one instance, which does not replicate it further. Raises `DigestMismatch`.
+
+        `stored_at` is the Unix time at which the original was stored.
+        """
+        path = f"{_path(digest)}?stored_at={int(stored_at)}"
         await self._request(url, "PUT", path, data=content, timeout_s=UPLOAD_TIMEOUT_S)
 
     async def fetch(self, digest: str, path: Path) -> None:
-        """Write a kept blob to a file, from any instance that has it whole.
+        """Download a permanent blob to `path` from any instance that has an intact copy.
 
         Raises:
-            BlobNotFound: none has it.
-            InsufficientStorage: there is no room for the file.
-            Unavailable: one that may have it does not answer, or only a damaged one.
+            BlobNotFound: no instance has the blob.
+            InsufficientStorage: the file could not be written.
+            Unavailable: an instance that may have the blob is unreachable, or every copy is corrupt.
         """
         failures: list[ServiceError] = []
         for url in await self.instance_urls():
@@ -160,12 +173,12 @@ class BlobClient:
             except ServiceError as error:
                 failures.append(error)
             except TimeoutError:
-                failures.append(Unavailable(f"the blob store at {url} stalls"))
+                failures.append(Unavailable(f"the download from the blob store at {url} stalled"))
         others = (error for error in failures if not isinstance(error, NotFound))
-        raise next(others, None) or BlobNotFound(f"no blob {digest} at {len(failures)} instances")
+        raise next(others, None) or BlobNotFound(f"blob {digest} not found on any of {len(failures)} instances")
 
     async def _fetch_from(self, url: str, digest: str, path: Path) -> None:
-        """Fetch from one instance. What breaks off is resumed, as long as each try brings more (RFC 9110, 14)."""
+        """Download from one instance. Resume with range requests (RFC 9110, 14) while each attempt makes progress."""
         hasher = hashlib.sha256()
         with path.open("wb") as file:
 
@@ -174,7 +187,7 @@ class BlobClient:
                 try:
                     file.write(chunk)
                 except OSError as error:
-                    raise InsufficientStorage(f"no room for a blob: {error.strerror}") from error
+                    raise InsufficientStorage(f"failed to write the downloaded blob: {error.strerror}") from error
 
             while True:
                 offset_bytes = file.tell()
@@ -185,7 +198,7 @@ class BlobClient:
                     if isinstance(error, InsufficientStorage) or file.tell() == offset_bytes:
                         raise
         if f"sha256:{hasher.hexdigest()}" != digest:
-            raise Unavailable(f"blob {digest} came damaged from {url}")
+            raise Unavailable(f"blob {digest} from {url} does not match its digest")
 
     async def _read_range(self, url: str, digest: str, offset_bytes: int, write: Callable[[bytes], None]) -> None:
         await self._ping(url)
@@ -197,11 +210,12 @@ class BlobClient:
                     write(chunk)
 
     async def list_blobs(self, url: str) -> list[Blob]:
+        """Return the permanent blobs that one instance can serve, from its disk or from the bucket."""
         blobs: list[Blob] = await self._request(url, "GET", "/sha256", into=list[Blob])
         return blobs
 
     async def all_digests(self) -> set[str]:
-        """Return the digests of what is kept at the instances that answer."""
+        """Return the digests of the permanent blobs on all reachable instances."""
         digests: set[str] = set()
         for url in await self.instance_urls():
             with contextlib.suppress(ServiceError):
@@ -209,12 +223,15 @@ class BlobClient:
         return digests
 
     async def delete(self, url: str, digest: str, *, min_age_s: float) -> None:
-        """Remove a blob unless the instance stored it within `min_age_s`, by its own clock. A missing one is fine."""
+        """Delete a blob from one instance, unless it is younger than `min_age_s` by that instance's clock.
+
+        A missing blob is not an error.
+        """
         with contextlib.suppress(NotFound):
             path = _path(digest)
             await self._request(url, "DELETE", path, query={"min_age_s": str(int(min_age_s))})
 
     async def delete_temp(self, url: str, name: str) -> None:
-        """Remove a temporary blob and revoke its tickets; gone already is fine."""
+        """Delete a temporary blob and revoke its tickets. A missing blob is not an error."""
         with contextlib.suppress(NotFound):
             await self._request(url, "DELETE", f"/temp/{name}")

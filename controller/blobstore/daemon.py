@@ -1,19 +1,20 @@
-"""The blob store ("shelf"): puts and gets blobs by hash over HTTP, as a job of the platform on each node.
+"""The blob store: a content-addressed HTTP store for slugs, git bundles and LFS objects that runs on every node.
 
-Every request needs authorization. The key permits everything. A node's certificate permits reading stored blobs. A
-ticket (`controller.blobstore.tickets`) permits one transfer of a temporary blob, or reading the stored blobs that
-it lists.
-A blob is acknowledged once it is on two disks, where there are two, or in an S3 bucket
-(`controller.blobstore.replication`,
-`controller.blobstore.s3`). A client that does not find it at one instance asks the next. The store refuses content that
-does
-not match its digest, and anything that would fill the disk. Started as `python3 -m controller.blobstore.daemon`.
+Every request needs authorization. The key permits everything. A node's certificate permits reading permanent blobs. A
+ticket permits one transfer of a temporary blob, or reading the permanent blobs that it lists.
 
-Environment: `PORT`, `BLOBSTORE_KEY` (comma list: new keys first), `BLOBSTORE_DATA` (/data/blobs), `BLOBSTORE_URL`
-(where all instances are: https://blobstore.discoverd; empty: there is one), `BLOBSTORE_BUCKET` (a `BucketAccess`),
-`TLS_DIR` (with it the store is served over TLS only),
-`BLOBSTORE_RESERVE_MIB` (how much of the disk stays free; by default 5 %, at most 2 GiB),
-`BLOBSTORE_APP_MIB` (10240: the slugs and bundles that one app may store through an instance in three hours).
+A blob is acknowledged once it is in the S3 bucket, or on two disks if the cluster has two. A client that does not find
+a blob on one instance tries the next. The store refuses content that does not match its digest or would fill the disk.
+
+Environment:
+    PORT: the port to listen on.
+    BLOBSTORE_KEY: a comma-separated list of accepted keys. The first is sent to other instances.
+    BLOBSTORE_DATA: the data directory (default /data/blobs).
+    BLOBSTORE_URL: the service address, such as https://blobstore.discoverd. Empty for a single instance.
+    BLOBSTORE_BUCKET: a `BucketAccess` as JSON, to store blobs in S3.
+    BLOBSTORE_RESERVE_MIB: disk space to leave free (default 5 % of the disk, at most 2 GiB).
+    BLOBSTORE_APP_MIB: how much one app may store through an instance in three hours (default 10240).
+    TLS_DIR: the directory with the job's certificate. If set, the store accepts only TLS.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from starlette.requests import HTTPConnection
 from starlette.responses import FileResponse, Response, StreamingResponse
 from starlette.types import Message, Receive, Scope, Send
 
-from controller.blobstore import disk as blobs
+from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, Upload, parse_hex, parse_name
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import QuotaExceeded, TooManyTransfers
 from controller.blobstore.replication import Replicator
@@ -57,37 +58,37 @@ from discovery.wire.http.server import (
     listen_tcp,
     password_of,
 )
-from discovery.wire.tls import identity as roles
+from discovery.wire.tls import identity
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
 
 if TYPE_CHECKING:
-    from controller.blobstore.s3 import Bucket  # with a library that only an instance with a bucket needs
+    from controller.blobstore.s3 import Bucket  # imported lazily: only S3 setups need its library
 
-log = logging.getLogger("controller.blobstore.daemon")  # it is started as __main__
+log = logging.getLogger("controller.blobstore.daemon")  # __name__ is "__main__" when run with -m
 
 VERSION = "1"
 TEMP_TTL_S = 3600
 SWEEP_INTERVAL_S = 60.0
 APP_BUDGET_BYTES = 10240 * MIB
 TRANSFERS_MAX = 32
-"""For each of three pools: downloads and uploads by the platform, and transfers by build jobs."""
+"""The size of each of three pools: platform downloads, platform uploads, and transfers by build jobs."""
 TRANSFERS_PER_TICKET = 2
 STALL_TIMEOUT_S = 30.0
 UPLOAD_STALL_TIMEOUT_S = 300.0
-"""For uploads with the key: git sends nothing while it compresses a bundle."""
+"""Applies to uploads with the key. It is long because git sends nothing while it compresses a bundle."""
 _SEND_BUFFER_BYTES = 128 * 1024
 _OCTET_STREAM = "application/octet-stream"
 
 
 class _BlobResponse(FileResponse):
-    """A blob on its way out."""
+    """Send a blob from a file."""
 
-    chunk_size = blobs.CHUNK_BYTES
+    chunk_size = CHUNK_BYTES
 
 
 class _ReadOnceResponse(_BlobResponse):
-    """One that is removed just before its last piece is sent: who has all of it cannot ask again."""
+    """Send a blob and delete it just before the last chunk, so a client that has all of it cannot request it again."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         remaining_bytes = 0
@@ -104,11 +105,11 @@ class _ReadOnceResponse(_BlobResponse):
 
 
 class BlobStore:
-    """The HTTP face of a folder of blobs, of which `copies` makes the second ones, and of a bucket, if there is one."""
+    """The HTTP API of one blob store instance."""
 
     def __init__(
         self,
-        disk: blobs.BlobDisk,
+        disk: BlobDisk,
         replicator: Replicator,
         keys: Sequence[str],
         bucket: Bucket | None = None,
@@ -126,44 +127,38 @@ class BlobStore:
         self._ticket_transfers = TransferPool(TRANSFERS_MAX, STALL_TIMEOUT_S)
 
     def application(self) -> Application:
-        """Make the application that serves it."""
+        """Create the ASGI application."""
         return application("hostd blob store", VERSION, self._endpoints(), self.authorize)
 
     def _endpoints(self) -> list[Endpoint]:
-        """Return the table. The endpoints marked public accept more than the key, and authorize requests themselves."""
+        """Return the endpoints. Those marked public also accept other credentials, and do their own authorization."""
         blob_path, temp_path = "/sha256/{hex}", "/temp/{name}"
-        min_age = {"min_age_s": "a blob that was stored more recently, by this instance's clock, stays"}
-        replica = {"kept_at": "when another instance has kept it: this is the second copy"}
-        ticket = {"ticket": "the token of a ticket, instead of the key"}
-        app = {"app": "the ID of the app whose budget the blob counts against"}
-        read = "Read a temporary blob, by ticket once"
+        min_age = {"min_age_s": "keep the blob if it is younger than this, by the instance's clock"}
+        replica = {"stored_at": "marks a replica: the Unix time at which the original was stored"}
+        ticket = {"ticket": "a ticket's token, instead of the key"}
+        app = {"app": "the ID of the app whose budget is charged"}
+        read, write = "Read a temporary blob; a ticket permits one read", "Store a temporary blob"
         return [
-            Endpoint("GET", "/disk", self._disk_status, "Say where blobs are written", DiskStatus),
-            Endpoint("GET", "/sha256", self._list, "List kept blobs", list[Blob]),
+            Endpoint("GET", "/disk", self._disk_status, "Get the disk's identity and free space", DiskStatus),
+            Endpoint("GET", "/sha256", self._list, "List permanent blobs", list[Blob]),
             Endpoint("GET", blob_path, self._read, "Read a blob", bytes, kind="bytes", is_public=True, query=ticket),
             Endpoint("PUT", blob_path, self._store, "Store a blob", Blob, request=bytes, query=replica),
-            Endpoint("DELETE", blob_path, self._delete, "Remove a blob", query=min_age),
-            Endpoint("GET", "/bucket", self._list_bucket, "List what lies in the S3 store", list[Blob]),
-            Endpoint(
-                "POST", "/bucket", self._probe_bucket, "See whether an S3 store can be used", request=BucketAccess
-            ),
+            Endpoint("DELETE", blob_path, self._delete, "Delete a blob", query=min_age),
+            Endpoint("GET", "/bucket", self._list_bucket, "List the blobs in the S3 bucket", list[Blob]),
+            Endpoint("POST", "/bucket", self._probe_bucket, "Test access to an S3 bucket", request=BucketAccess),
             Endpoint("GET", temp_path, self._read_temp, read, bytes, kind="bytes", is_public=True, query=ticket),
-            Endpoint("PUT", temp_path, self._store_temp, "Store it", Blob, request=bytes, is_public=True, query=ticket),
-            Endpoint("DELETE", temp_path, self._delete_temp, "Remove it, and revoke its tickets"),
+            Endpoint("PUT", temp_path, self._store_temp, write, Blob, request=bytes, is_public=True, query=ticket),
+            Endpoint("DELETE", temp_path, self._delete_temp, "Delete a temporary blob and revoke its tickets"),
             Endpoint("POST", f"{temp_path}/tickets", self._add_ticket, "Register a ticket", request=NewTicket),
-            Endpoint("POST", f"{temp_path}/keep", self._commit_temp, "Keep it by its hash", Blob, query=app),
+            Endpoint("POST", f"{temp_path}/commit", self._commit_temp, "Make a blob permanent", Blob, query=app),
         ]
 
     async def authorize(self, connection: HTTPConnection) -> str:
-        """Accept a key as bearer token or as basic password.
-
-        Raises:
-            Unauthorized: it is neither.
-        """
+        """Check for a valid key, sent as a bearer token or a basic auth password. Raises `Unauthorized`."""
         presented = _presented_key(connection.headers.get("Authorization", ""))
-        raw = presented.encode("utf-8", "surrogateescape")  # a header may hold any bytes
+        raw = presented.encode("utf-8", "surrogateescape")  # a header may contain arbitrary bytes
         if not any(hmac.compare_digest(raw, key.encode()) for key in self._keys):
-            raise Unauthorized("the blob store's key is needed")
+            raise Unauthorized("the blob store key is missing or invalid")
         return "key"
 
     async def _permit_temporary(self, request: RequestContext, name: str) -> Ticket | None:
@@ -177,7 +172,7 @@ class BlobStore:
         """Return the request's ticket; `None` if it comes from a node or has the key. Raises `Unauthorized`."""
         if "ticket" in request.query:
             return self._tickets.permit_read(request.query["ticket"], f"sha256:{hex_digest}")
-        if roles.unit_of(roles.peer_certificate(request.transport) or {}) != roles.MEMBER:
+        if identity.unit_of(identity.peer_certificate(request.transport) or {}) != identity.MEMBER:
             await self.authorize(request.raw)
         return None
 
@@ -185,12 +180,11 @@ class BlobStore:
     async def _transfer(self, request: RequestContext, ticket: Ticket | None) -> AsyncIterator[Callable[[], None]]:
         """Hold a slot for a transfer, and yield the function to call after each chunk.
 
-        Build jobs run tenants' code, so they have a pool of their own, and one ticket cannot fill it.
+        Build jobs run untrusted code, so they have a separate pool, which a single ticket cannot fill.
         """
         if ticket is None:
-            async with (self._uploads if request.method == "PUT" else self._downloads).slot(
-                request.transport
-            ) as progress:
+            pool = self._uploads if request.method == "PUT" else self._downloads
+            async with pool.slot(request.transport) as progress:
                 yield progress
             return
         if ticket.transfers >= TRANSFERS_PER_TICKET:
@@ -210,7 +204,7 @@ class BlobStore:
             ticket.transfers -= 1
 
     async def _add_ticket(self, request: RequestContext) -> None:
-        self._tickets.add(blobs.parse_name(request.path["name"]), request.body)
+        self._tickets.add(parse_name(request.path["name"]), request.body)
 
     async def _disk_status(self, _: RequestContext) -> DiskStatus:
         return self._disk.status()
@@ -228,7 +222,7 @@ class BlobStore:
         await Bucket(request.body).probe()
 
     async def _read(self, request: RequestContext) -> Response:
-        hex_digest = blobs.parse_hex(request.path["hex"])
+        hex_digest = parse_hex(request.path["hex"])
         async with self._transfer(request, await self._permit_read(request, hex_digest)) as progress:
             return await _send(request, await self._blob_response(request, hex_digest), progress)
 
@@ -251,7 +245,7 @@ class BlobStore:
         return StreamingResponse(self._disk.read(hex_digest), headers=headers, media_type=_OCTET_STREAM)
 
     async def _store(self, request: RequestContext) -> Blob:
-        hex_digest, stored_at = blobs.parse_hex(request.path["hex"]), request.query_int("kept_at", 0) or None
+        hex_digest, stored_at = parse_hex(request.path["hex"]), request.query_int("stored_at", 0) or None
         async with self._receive_upload(request, None) as upload:
             blob = await asyncio.to_thread(self._disk.commit, upload, hex_digest, stored_at=stored_at)
         if stored_at is None:
@@ -259,7 +253,7 @@ class BlobStore:
         return blob
 
     async def _delete(self, request: RequestContext) -> None:
-        hex_digest, min_age_s = blobs.parse_hex(request.path["hex"]), request.query_int("min_age_s", 0)
+        hex_digest, min_age_s = parse_hex(request.path["hex"]), request.query_int("min_age_s", 0)
         stored_before = clock.now_s() - min_age_s if min_age_s else math.inf
         if self._bucket:
             await self._bucket.delete(hex_digest, stored_before=stored_before)
@@ -267,7 +261,7 @@ class BlobStore:
             self._disk.delete(hex_digest, stored_before=stored_before)
 
     async def _read_temp(self, request: RequestContext) -> Response:
-        name = blobs.parse_name(request.path["name"])
+        name = parse_name(request.path["name"])
         ticket = await self._permit_temporary(request, name)
         async with self._transfer(request, ticket) as progress:
             response_class = _ReadOnceResponse if ticket else _BlobResponse
@@ -277,18 +271,18 @@ class BlobStore:
             return await _send(request, response, progress)
 
     async def _store_temp(self, request: RequestContext) -> Blob:
-        name = blobs.parse_name(request.path["name"])
+        name = parse_name(request.path["name"])
         async with self._receive_upload(request, await self._permit_temporary(request, name)) as upload:
-            # Not in a thread: a removal of the name must not come between the ticket's last check and the rename.
+            # Run on the event loop, so that no DELETE can come between the ticket's last check and the rename.
             return self._disk.store_temp(upload, name, expires_at=clock.now_s() + TEMP_TTL_S)
 
     async def _delete_temp(self, request: RequestContext) -> None:
-        name = blobs.parse_name(request.path["name"])
+        name = parse_name(request.path["name"])
         self._tickets.revoke(name)
         self._disk.find_temp(name).unlink(missing_ok=True)
 
     async def _commit_temp(self, request: RequestContext) -> Blob:
-        name = blobs.parse_name(request.path["name"])
+        name = parse_name(request.path["name"])
         if app_id := request.query.get("app"):
             path = self._disk.find_temp(name)
             try:
@@ -301,18 +295,17 @@ class BlobStore:
         return blob
 
     @asynccontextmanager
-    async def _receive_upload(self, request: RequestContext, ticket: Ticket | None) -> AsyncIterator[blobs.Upload]:
-        """Write the request's body to disk and yield it whole."""
+    async def _receive_upload(self, request: RequestContext, ticket: Ticket | None) -> AsyncIterator[Upload]:
+        """Write the request body to disk, and yield the complete upload."""
         size_bytes = int(request.raw.headers.get("Content-Length", 0))
         async with self._transfer(request, ticket) as progress:
-            with self._disk.begin_upload(
-                size_bytes=size_bytes, bytes_max=ticket.terms.bytes_max if ticket else 0
-            ) as upload:
+            bytes_max = ticket.terms.bytes_max if ticket else 0
+            with self._disk.begin_upload(size_bytes=size_bytes, bytes_max=bytes_max) as upload:
                 buffer = bytearray()
                 async for chunk in iter_body(request):
                     progress()
                     buffer += chunk
-                    if len(buffer) >= blobs.CHUNK_BYTES:
+                    if len(buffer) >= CHUNK_BYTES:
                         await asyncio.to_thread(upload.write, bytes(buffer))
                         buffer.clear()
                 await asyncio.to_thread(upload.write, bytes(buffer))
@@ -320,14 +313,14 @@ class BlobStore:
                 yield upload
 
     async def sweep(self) -> None:
-        """Remove for ever what has ended."""
+        """Delete expired temporary blobs periodically, until cancelled."""
         while True:
             try:
                 count = await asyncio.to_thread(self._disk.sweep, clock.now_s(), TEMP_TTL_S)
                 if count:
-                    log.info("removed %d temporary blobs whose time was over", count)
+                    log.info("deleted %d expired temporary blobs", count)
             except OSError:
-                log.exception("temporary blobs cannot be removed")
+                log.exception("failed to delete expired temporary blobs")
             await asyncio.sleep(SWEEP_INTERVAL_S)
 
 
@@ -360,17 +353,13 @@ def _presented_key(header: str) -> str:
 
 @asynccontextmanager
 async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> AsyncIterator[int]:  # noqa: S104
-    """Run the store and yield its port.
-
-    Raises:
-        Invalid: the environment lacks the key.
-    """
+    """Run the blob store and yield its port. Raises `Invalid` if `BLOBSTORE_KEY` is not set."""
     keys = [key for key in environment.get("BLOBSTORE_KEY", "").split(",") if key]
     if not keys:
         raise Invalid("BLOBSTORE_KEY is not set")
     reserve_mib = environment.get("BLOBSTORE_RESERVE_MIB")
     reserve_bytes = int(reserve_mib) * MIB if reserve_mib else None
-    disk = blobs.BlobDisk(Path(environment.get("BLOBSTORE_DATA", "/data/blobs")), reserve_bytes=reserve_bytes)
+    disk = BlobDisk(Path(environment.get("BLOBSTORE_DATA", "/data/blobs")), reserve_bytes=reserve_bytes)
     client = BlobClient(
         environment.get("BLOBSTORE_URL", ""), keys[0], peer=ServicePeer.from_environment("blobstore", environment)
     )
@@ -389,7 +378,7 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
         try:
             port, context = int(environment.get("PORT", "0")), tls.server_context if tls else None
             async with listen_tcp(store.application(), host, port, context=context) as port:
-                log.info("blob store listens on %d", port)
+                log.info("blob store listening on port %d", port)
                 yield port
         finally:
             for task in background:

@@ -1,9 +1,12 @@
-"""Keeps blobs on one disk: for ever by SHA-256, or for a while under a name; blocking, run in threads by `blobstore`.
+"""Store blobs in a local directory. All functions block.
 
-Layout: `sha256/<first two hex>/<hex>` whose modification time is when it was kept, `temp/<name>.<hex>` whose
-modification time is when it expires, `incoming/` for unfinished ones, and `damaged/` for what the disk has changed.
-A blob appears by a rename, and a kept one is synced first. A reserve of the disk stays free. Knows nothing of other
-disks (`controller.blobstore.replication`), nor of a bucket that may take their place (`controller.blobstore.s3`).
+    sha256/XX/HEX   a permanent blob; XX is the first two digits of HEX, and the mtime is when it was stored
+    temp/NAME.HEX   a temporary blob; the mtime is when it expires
+    incoming/       uploads in progress
+    corrupt/        blobs that no longer match their digest
+
+A blob becomes visible through an atomic rename, and a permanent blob is synced first. Uploads are refused when they
+would use the disk's reserve.
 """
 
 from __future__ import annotations
@@ -41,28 +44,31 @@ _NAME = re.compile(r"[a-z0-9][a-z0-9-]{7,62}")
 RESERVE_INODES = 1000
 """A disk with fewer free inodes counts as full, so that pushes use another node."""
 RESERVE_BYTES = 2048 * MIB
-"""How much of the disk stays free for others by default; of a small one 5 %."""
+"""The default reserve of free space. It is 5 % of the disk if that is less."""
 CHUNK_BYTES = 256 * 1024
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _SPACE_CHECK_BYTES = 8 * 1024 * 1024
 
 
 def parse_hex(text: str) -> str:
-    """Return the hexadecimal form of a SHA-256. Raises `Invalid`."""
+    """Validate and return a hexadecimal SHA-256 digest. Raises `Invalid`."""
     if not _HEX.fullmatch(text):
-        raise Invalid(f"blob digest {text[:80]!r}", hint="64 lowercase hexadecimal digits")
+        raise Invalid(f"invalid blob digest {text[:80]!r}", hint="use 64 lowercase hexadecimal digits")
     return text
 
 
 def parse_name(text: str) -> str:
-    """Return the name of a temporary blob. Raises `Invalid`."""
+    """Validate and return the name of a temporary blob. Raises `Invalid`."""
     if not _NAME.fullmatch(text):
-        raise Invalid(f"blob name {text[:80]!r}", hint="8 to 63 lowercase letters, digits and dashes")
+        raise Invalid(f"invalid blob name {text[:80]!r}", hint="use 8 to 63 lowercase letters, digits and dashes")
     return text
 
 
 class DigestVerifier:
-    """Passes the pieces of a blob on, the last one only if together they are what the blob's name says."""
+    """Verify a blob while it is streamed.
+
+    The last chunk is withheld until the digest matches, so a reader never receives a complete corrupt blob.
+    """
 
     def __init__(self, hex_digest: str) -> None:
         self._hex_digest = hex_digest
@@ -70,21 +76,21 @@ class DigestVerifier:
         self._pending = b""
 
     def add(self, chunk: bytes) -> bytes:
-        """Take a piece, and return the one before."""
+        """Hash a chunk and return the previous one, which is empty on the first call."""
         self._hash.update(chunk)
         previous, self._pending = self._pending, chunk
         return previous
 
     def finish(self) -> bytes:
-        """Return the last piece. Raises `BlobCorrupt`."""
+        """Return the last chunk. Raises `BlobCorrupt` if the digest does not match."""
         if self._hash.hexdigest() != self._hex_digest:
-            log.error("blob sha256:%s is damaged", self._hex_digest)
-            raise BlobCorrupt(f"blob sha256:{self._hex_digest} is damaged", hint="another instance may have it")
+            log.error("blob sha256:%s is corrupt", self._hex_digest)
+            raise BlobCorrupt(f"blob sha256:{self._hex_digest} is corrupt", hint="another instance may have a replica")
         return self._pending
 
 
 class Upload:
-    """A blob that is being written; if it is not finished, nothing of it stays."""
+    """A blob that is being written. Leaving the context deletes the file unless it has been stored."""
 
     def __init__(self, disk: BlobDisk, bytes_max: int) -> None:
         self._disk = disk
@@ -99,17 +105,17 @@ class Upload:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        with contextlib.suppress(OSError):  # a full disk may refuse the last flush, too
+        with contextlib.suppress(OSError):  # the final flush can also fail on a full disk
             self._file.close()
         self.path.unlink(missing_ok=True)
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise self._disk.full_error() from error
 
     def write(self, chunk: bytes) -> None:
-        """Append. Raises `BlobTooLarge` or `InsufficientStorage`."""
+        """Append a chunk. Raises `BlobTooLarge` or `InsufficientStorage`."""
         self._size_bytes += len(chunk)
         if self._bytes_max and self._size_bytes > self._bytes_max:
-            raise BlobTooLarge(f"blob above {self._bytes_max} bytes")
+            raise BlobTooLarge(f"the blob exceeds the limit of {self._bytes_max} bytes")
         if self._size_bytes - self._checked_bytes > _SPACE_CHECK_BYTES:
             self._disk.check_space(0)
             self._checked_bytes = self._size_bytes
@@ -117,7 +123,7 @@ class Upload:
         self._file.write(chunk)
 
     def finish(self, *, is_durable: bool) -> Blob:
-        """Flush the file, sync it `is_lasting`, and return what it is."""
+        """Flush the file, sync it if `is_durable`, and return its digest and size."""
         self._file.flush()
         if is_durable:
             os.fsync(self._file.fileno())
@@ -125,22 +131,23 @@ class Upload:
 
 
 class BlobDisk:
-    """The folder of blobs; there is one per folder."""
+    """The blobs in one directory. `reserve_bytes` overrides the default amount of space that is left free."""
 
     def __init__(self, directory: Path, *, reserve_bytes: int | None = None) -> None:
         self.directory = directory
         self._reserve_bytes = reserve_bytes
         self._rename_lock = threading.Lock()
-        for name in ("sha256", "temp", "incoming", "damaged"):
+        for name in ("sha256", "temp", "incoming", "corrupt"):
             (directory / name).mkdir(parents=True, exist_ok=True)
-        for path in (directory / "incoming").iterdir():  # what a crash has left
+        for path in (directory / "incoming").iterdir():  # left over from a crash
             path.unlink()
 
     def full_error(self) -> InsufficientStorage:
+        """Return the error to raise when the disk is full."""
         return InsufficientStorage("the blob store's disk is full", hint="free space on the host, then push again")
 
     def status(self) -> DiskStatus:
-        """Return which disk this is, and how much of it may be used."""
+        """Return the disk's identity and its free space, excluding the reserve."""
         status, directory = os.statvfs(self.directory), self.directory.stat()
         disk_bytes = status.f_blocks * status.f_frsize
         reserve_bytes = min(disk_bytes // 20, RESERVE_BYTES) if self._reserve_bytes is None else self._reserve_bytes
@@ -152,14 +159,17 @@ class BlobDisk:
         )
 
     def check_space(self, needed_bytes: int) -> None:
-        """Raise `InsufficientStorage` unless `wanted_bytes` and the reserve fit."""
+        """Raise `InsufficientStorage` unless `needed_bytes` fit in addition to the reserve."""
         if self.status().free_bytes < needed_bytes:
             raise self.full_error()
 
     def begin_upload(self, *, size_bytes: int = 0, bytes_max: int = 0) -> Upload:
-        """Begin to write a blob of `size_bytes`, if that is known, and at most `bytes_max`, if that is set."""
+        """Start writing a blob. Raises `BlobTooLarge` or `InsufficientStorage`.
+
+        `size_bytes` is the expected size, or 0 if unknown. `bytes_max` is the size limit, or 0 for none.
+        """
         if bytes_max and size_bytes > bytes_max:
-            raise BlobTooLarge(f"blob of {size_bytes} bytes", hint=f"at most {bytes_max}")
+            raise BlobTooLarge(f"the blob has {size_bytes} bytes, which exceeds the limit of {bytes_max}")
         self.check_space(size_bytes)
         try:
             return Upload(self, bytes_max)
@@ -169,7 +179,7 @@ class BlobDisk:
             raise
 
     def commit(self, upload: Upload, expected_hex: str, *, stored_at: float | None = None) -> Blob:
-        """Store `incoming` permanently, dated now or at an earlier `kept_at`. Raises `DigestMismatch`."""
+        """Store an upload permanently, dated now or at an earlier `stored_at`. Raises `DigestMismatch`."""
         blob = upload.finish(is_durable=True)
         if blob.digest != f"sha256:{expected_hex}":
             raise DigestMismatch(f"expected sha256:{expected_hex}, got {blob.digest}")
@@ -178,16 +188,16 @@ class BlobDisk:
         return blob
 
     def store_temp(self, upload: Upload, name: str, *, expires_at: float) -> Blob:
-        """Keep `incoming` as a blob under `name` until `expires_at`. Raises `BlobExists`."""
+        """Store an upload as a temporary blob until the Unix time `expires_at`. Raises `BlobExists`."""
         blob = upload.finish(is_durable=False)
         if next(self._temp_paths(name), None) is not None:
-            raise BlobExists(f"blob {name} was stored already")
+            raise BlobExists(f"temporary blob {name} already exists")
         os.utime(upload.path, (expires_at, expires_at))
         upload.path.rename(self.directory / "temp" / f"{name}.{blob.digest.removeprefix('sha256:')}")
         return blob
 
     def commit_temp(self, name: str) -> Blob:
-        """Turn a temporary blob into one for ever. Raises `BlobNotFound`."""
+        """Make a temporary blob permanent. Raises `BlobNotFound`."""
         path = self.find_temp(name)
         with path.open("rb") as file:
             os.fsync(file.fileno())
@@ -215,21 +225,21 @@ class BlobDisk:
         return (self.directory / "temp").glob(f"{name}.*")
 
     def has(self, hex_digest: str) -> bool:
-        """Tell whether there is such a kept blob."""
+        """Return whether the permanent blob exists."""
         return self._path(hex_digest).is_file()
 
     def find(self, hex_digest: str) -> Path:
-        """Return the file of a kept blob. Raises `BlobNotFound`."""
+        """Return the path of a permanent blob. Raises `BlobNotFound`."""
         if not self.has(hex_digest):
-            raise BlobNotFound(f"no blob sha256:{hex_digest}")
+            raise BlobNotFound(f"blob sha256:{hex_digest} not found")
         return self._path(hex_digest)
 
     def read(self, hex_digest: str) -> Iterator[bytes]:
-        """Yield a kept blob in pieces, the last one only if together they are what the name says.
+        """Yield a permanent blob in chunks, and verify its digest before the last one.
 
         Raises:
-            BlobNotFound: there is none.
-            BlobCorrupt: they are not; the file is put aside.
+            BlobNotFound: the blob does not exist.
+            BlobCorrupt: the digest does not match. The file is moved to `corrupt/`.
         """
         path, verifier = self.find(hex_digest), DigestVerifier(hex_digest)
         with path.open("rb") as file:
@@ -239,18 +249,18 @@ class BlobDisk:
         try:
             yield verifier.finish()
         except BlobCorrupt:
-            path.rename(self.directory / "damaged" / hex_digest)
+            path.rename(self.directory / "corrupt" / hex_digest)
             raise
 
     def find_temp(self, name: str) -> Path:
-        """Return the file of a temporary blob. Raises `BlobNotFound`."""
+        """Return the path of a temporary blob. Raises `BlobNotFound`."""
         path = next(self._temp_paths(name), None)
         if path is None:
-            raise BlobNotFound(f"no blob {name}", hint="it was read already, or its time is over: push again")
+            raise BlobNotFound(f"temporary blob {name} not found", hint="it has expired or was already read; push again")
         return path
 
     def delete(self, hex_digest: str, *, stored_before: float = math.inf) -> None:
-        """Remove a kept blob, unless it was kept (again) since `kept_before`. Raises `BlobNotFound`."""
+        """Delete a permanent blob if it was last stored before `stored_before`. Raises `BlobNotFound`."""
         with self._rename_lock:
             path = self.find(hex_digest)
             if path.stat().st_mtime < stored_before:
@@ -259,17 +269,18 @@ class BlobDisk:
                 os.utime(path, (now_s, now_s))
 
     def list(self) -> list[Blob]:
-        """Return every kept blob."""
+        """Return all permanent blobs."""
         files = sorted((self.directory / "sha256").glob("*/*"))
         return [Blob(digest=f"sha256:{path.name}", size_bytes=path.stat().st_size) for path in files]
 
     def sweep(self, now_s: float, max_age_s: float) -> int:
-        """Remove temporary blobs whose time is over and uploads that nobody continues; return how many."""
-        latest_s = now_s + 2 * max_age_s  # a later end was set while the clock was ahead
+        """Delete expired temporary blobs and uploads idle for `max_age_s`. Return the number of deleted files."""
+        latest_s = now_s + 2 * max_age_s  # any later expiry was set while the clock was ahead
         expired = [
             path for path in (self.directory / "temp").iterdir() if not now_s <= path.stat().st_mtime <= latest_s
         ]
-        expired += [p for p in (self.directory / "incoming").iterdir() if p.stat().st_mtime < now_s - max_age_s]
+        uploads = (self.directory / "incoming").iterdir()
+        expired += [path for path in uploads if path.stat().st_mtime < now_s - max_age_s]
         for path in expired:
             path.unlink(missing_ok=True)
         return len(expired)

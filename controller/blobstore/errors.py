@@ -10,7 +10,7 @@ class BlobNotFound(NotFound):
 
 
 class BlobExists(AlreadyExists):
-    """A temporary blob of this name exists."""
+    """A temporary blob with this name already exists."""
 
     code = "blob_exists"
 
@@ -21,39 +21,39 @@ class BlobTooLarge(Invalid):
 
 
 class DigestMismatch(Invalid):
-    """The content is not what its name says: it was cut or changed on the way."""
+    """The uploaded content does not match its digest."""
 
     code = "digest_mismatch"
 
 
 class BlobCorrupt(Unavailable):
-    """A blob is no longer what its name says: the disk has changed it. Another instance may have a good one."""
+    """A stored blob no longer matches its digest. Another instance may have an intact replica."""
 
-    code = "blob_damaged"
+    code = "blob_corrupt"
 
 
 class TicketRefused(Unauthorized):
-    """A ticket is unknown, has expired, was already used, or is for something else."""
+    """A ticket is unknown, has expired, was already used, or does not permit the request."""
 
     code = "ticket_refused"
 
 
 class TooManyTransfers(Unavailable):
-    """A ticket has as many downloads in progress as it may."""
+    """A ticket has reached its limit of concurrent downloads."""
 
     code = "too_many_transfers"
     http_status = 429
 
 
 class QuotaExceeded(Invalid):
-    """An app has stored as much as it may."""
+    """An app has used up its storage budget."""
 
     code = "quota_exceeded"
     http_status = 413
 
 
 class InsufficientStorage(Unavailable):
-    """There is no space for another blob or push, until somebody frees some."""
+    """The disk has no space for another blob or push. Retrying does not help until space is freed."""
 
     code = "disk_full"
     http_status = 507

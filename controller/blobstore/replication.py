@@ -1,8 +1,8 @@
-"""Sees to it that every kept blob lies on two disks, where there are two.
+"""Replicate each permanent blob to a second disk, if the cluster has one.
 
-Each instance of the blob store looks after what it has, so none of them leads: what is kept at one is copied to another
-before that is answered, and what has come to lie on one disk alone (a node was lost, or is the first of two) is copied
-again later, slowly. Called by `blobstore`.
+There is no leader: each instance is responsible for the blobs on its own disk. It replicates a new blob before it
+acknowledges the upload. A rate-limited background task repairs blobs that have only one copy, either because a node
+failed or because the second node joined later.
 """
 
 from __future__ import annotations
@@ -22,32 +22,33 @@ from discovery.wire.errors import ServiceError, Unavailable
 log = logging.getLogger(__name__)
 
 REPLICATION_TIMEOUT_S = 60.0
-"""How long a blob waits for an instance that is registered and does not answer: a lost node is so for some 15 s."""
+"""How long an upload waits for an unreachable instance. A failed node stays registered for about 15 s."""
 RETRY_DELAY_S = 0.5
 SYNC_TIMEOUT_S = 120.0
 REPAIR_DELAY_S = 120.0
-"""What has lain alone for so long is copied: a node that only starts anew is back by then."""
+"""How long a blob must have a single copy before it is repaired. A node that only reboots is back by then."""
 SCAN_INTERVAL_S = 60.0
+"""How often this disk is compared with the others."""
 FAST_SCAN_INTERVAL_S = 5.0
-"""How often a disk is compared with the others, and how often one that is the only one looks for another."""
+"""The interval while there is no other disk, or while blobs await their first replica."""
 REPAIR_BYTES_PER_S = 32 * 1024 * 1024
 
 
 class Replicator:
-    """The second copies of what one instance keeps in `blobs`; `shelf` knows the others."""
+    """Replicate the blobs on `disk` to the other instances that `client` can reach."""
 
     def __init__(self, disk: BlobDisk, client: BlobClient) -> None:
         self._disk = disk
         self._client = client
         self._never_copied: set[str] = set()
-        """Blobs stored while there was no other disk. No absent node has a copy, so `ALONE_S` does not apply."""
+        """Blobs stored while there was no other disk. No absent node has a copy, so `REPAIR_DELAY_S` is skipped."""
 
     async def replicate(self, digest: str) -> None:
-        """Copy a kept blob to another disk; where there is no other, one has to be enough.
+        """Copy a permanent blob to another disk. Succeed without copying if there is no other disk.
 
         Raises:
-            InsufficientStorage: all others are.
-            Unavailable: another instance is registered, and has not answered for `PATIENCE_S`.
+            InsufficientStorage: all other disks are full.
+            Unavailable: another instance is registered, but was unreachable for `REPLICATION_TIMEOUT_S`.
         """
         deadline_s = clock.monotonic_s() + REPLICATION_TIMEOUT_S
         while True:
@@ -59,7 +60,7 @@ class Replicator:
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def _copy(self, digest: str, *, bytes_per_s: int = 0) -> None:
-        """Copy a blob to the emptiest of the other disks that takes it."""
+        """Copy a blob to one other disk, trying those with the most free space first."""
         urls, failures = await self._find_peers()
         for url in urls:
             try:
@@ -71,7 +72,7 @@ class Replicator:
         self._never_copied.add(digest)
 
     async def _find_peers(self) -> tuple[list[str], list[ServiceError]]:
-        """Return where other disks are, the emptiest first, and why other instances do not say so."""
+        """Return one URL per other disk, most free space first, and the errors of instances that did not respond."""
         urls = await self._client.instance_urls()
         disks: dict[str, tuple[int, str]] = {}
         failures: list[ServiceError] = []
@@ -106,12 +107,12 @@ class Replicator:
             async with asyncio.timeout(STALL_TIMEOUT_S) as deadline:
                 await self._client.put_replica(url, digest, content(deadline), stored_at=stored_at)
         except TimeoutError as error:
-            raise Unavailable(f"the blob store at {url} takes nothing any more") from error
+            raise Unavailable(f"the upload to the blob store at {url} stalled") from error
 
     async def run_repair(self) -> None:
         """Replicate blobs that only this disk has, until cancelled.
 
-        A blob that may have a copy on an absent node waits for `ALONE_S`. One that never had a copy does not wait.
+        A blob that may have a copy on an absent node waits for `REPAIR_DELAY_S`. One that never had a copy does not.
         """
         first_seen_s: dict[str, float] = {}
         while True:
@@ -126,9 +127,9 @@ class Replicator:
                 due = {digest for digest, at_s in first_seen_s.items() if now_s - at_s >= REPAIR_DELAY_S}
                 self._never_copied -= known - unreplicated
                 for digest in sorted(due | (unreplicated & self._never_copied)) if urls else ():
-                    with contextlib.suppress(BlobNotFound, BlobCorrupt):  # it was removed meanwhile, or put aside
+                    with contextlib.suppress(BlobNotFound, BlobCorrupt):  # deleted or quarantined since the listing
                         await self._copy(digest, bytes_per_s=REPAIR_BYTES_PER_S)
-                        log.info("copied %s, which lay on one disk alone", digest)
+                        log.info("replicated %s, which had only one copy", digest)
             except (ServiceError, OSError) as error:
-                log.warning("blobs that lie on one disk alone stay so for now: %s", error)
+                log.warning("failed to replicate blobs that have only one copy, will retry: %s", error)
             await asyncio.sleep(SCAN_INTERVAL_S if urls and not self._never_copied else FAST_SCAN_INTERVAL_S)

@@ -1,8 +1,8 @@
-"""Keeps blobs in a bucket of an S3-compatible store, in place of the nodes' disks.
+"""Store blobs in an S3-compatible bucket instead of on the nodes' disks.
 
-A blob is the object `sha256/HEX/TIME` in the cluster's own folder there, TIME being when it was kept. S3 has no locks:
-who removes what is old names the time, and so cannot meet a blob that is kept again in that moment. The library is
-imported with this module, which only an instance with a bucket needs. Called by `blobstore`.
+A blob is the object `sha256/HEX/TIME` under the cluster's prefix, where TIME is the Unix time at which it was stored.
+S3 has no locks. Because the time is part of the key, deleting an old version cannot affect a version that is being
+stored concurrently.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from discovery.wire.errors import ServiceError, Unavailable
 log = logging.getLogger(__name__)
 
 RESPONSE_TIMEOUT_S = 15.0
-"""How long the store may take to begin an answer, or to go on with it."""
+"""How long S3 may take to start a response, or to send its next chunk."""
 PART_TIMEOUT_S = 60.0
-"""How long one part of a blob may take to get there."""
+"""How long the upload of one part may take."""
 MIGRATION_INTERVAL_S = 30.0
-"""What lies on the disk for so long is moved: before, an instance without the bucket may still be at it."""
+"""A blob moves to the bucket after this long on disk. Until then, an instance without the bucket may be using it."""
 _CONCURRENT_PARTS = 2
-_PROBE_KEY = "trial"
+_PROBE_KEY = "probe"
 _REASON_PATTERNS = (
     r"<Message>(.+?)</Message>",
     r"<Code>(.+?)</Code>",
@@ -49,7 +49,7 @@ _REASON_PATTERNS = (
 
 
 class Bucket:
-    """The cluster's folder in a bucket. Every method raises `Unavailable`: the store does not answer, or refuses."""
+    """The cluster's prefix in a bucket. Every method raises `Unavailable` if S3 is unreachable or refuses a request."""
 
     def __init__(self, access: BucketAccess) -> None:
         self.url = access.url
@@ -63,7 +63,7 @@ class Bucket:
             region=access.region,
             access_key_id=access.access_key_id,
             secret_access_key=access.secret_access_key,
-            disable_bulk_delete=True,  # not every store has it
+            disable_bulk_delete=True,  # not every S3 implementation supports it
             client_options={
                 "allow_http": url.scheme == "http",
                 "timeout": timedelta(hours=1),
@@ -75,20 +75,20 @@ class Bucket:
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        """Turn the library's errors into ours, with the reason that the store or the system gave."""
+        """Convert library errors to `Unavailable`, with the reason given by S3 or the operating system."""
         try:
             yield
         except (BaseError, OSError) as error:
-            text = str(error) or f"no answer in {RESPONSE_TIMEOUT_S:g} s"
+            text = str(error) or f"no response within {RESPONSE_TIMEOUT_S:g} s"
             match = next(filter(None, (re.search(reason, text, re.DOTALL) for reason in _REASON_PATTERNS)), None)
             reason = match[1] if match else text.partition("\n")[0]
             raise Unavailable(
-                f"the S3 store {self.url} cannot be used: {reason}",
-                hint="does it answer, and are its bucket, keys and region right? `hostd blobstore s3` sets them",
+                f"the S3 bucket {self.url} cannot be used: {reason}",
+                hint="check that it is reachable, or correct its URL, keys or region with `hostd blobstore s3`",
             ) from error
 
     async def probe(self) -> None:
-        """See whether blobs can be stored, listed, read and removed."""
+        """Check that objects can be written, listed, read and deleted."""
         with self._translate_errors():
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._objects.put_async(_PROBE_KEY, b"")
@@ -97,13 +97,13 @@ class Bucket:
                 await self._objects.delete_async(_PROBE_KEY)
 
     async def list_blobs(self) -> list[Blob]:
-        """Return every blob."""
+        """Return all blobs in the bucket."""
         return [
             Blob(digest=f"sha256:{hex_digest}", size_bytes=size) for hex_digest, _, size in await self._list_versions()
         ]
 
     async def _list_versions(self, hex_digest: str = "") -> list[tuple[str, int, int]]:
-        """Return the hash, time and size of all objects, or of those of one blob; the newest are last."""
+        """Return (hex digest, Unix time, size in bytes) for the versions of one blob or of all, newest last."""
         with self._translate_errors():
             async with asyncio.timeout(RESPONSE_TIMEOUT_S if hex_digest else PART_TIMEOUT_S):
                 objects = await self._objects.list(f"sha256/{hex_digest}".rstrip("/")).collect_async()
@@ -111,11 +111,11 @@ class Bucket:
         return sorted((name, int(stored_at), size_bytes) for (_, name, stored_at), size_bytes in names)
 
     async def move_from_disk(self, disk: BlobDisk, hex_digest: str) -> None:
-        """Move a kept blob here from the disk; it may be here already.
+        """Move a permanent blob from the disk to the bucket. Skip the upload if the bucket's version is as recent.
 
         Raises:
-            BlobNotFound: it is in neither place.
-            BlobCorrupt: the disk has changed it.
+            BlobNotFound: the blob is neither on the disk nor in the bucket.
+            BlobCorrupt: the file on the disk does not match its digest.
         """
         stored_at = disk.find(hex_digest).stat().st_mtime if disk.has(hex_digest) else 0
         versions = [time for _, time, _ in await self._list_versions(hex_digest)]
@@ -128,16 +128,16 @@ class Bucket:
             disk.delete(hex_digest, stored_before=math.nextafter(stored_at, math.inf))
 
     async def read(self, hex_digest: str, offset_bytes: int = 0) -> tuple[int, AsyncIterator[bytes]]:
-        """Return the size of a blob, and its pieces: the last one only if together they are what the name says.
+        """Return a blob's total size in bytes and an iterator over its chunks, starting at `offset_bytes`.
 
-        From an offset on they cannot be checked; whoever has the beginning does that.
+        The digest is verified before the last chunk. With an offset that is impossible, and the client must verify it.
 
         Raises:
-            BlobNotFound: there is none.
-            BlobCorrupt: they are not.
+            BlobNotFound: the blob does not exist.
+            BlobCorrupt: the digest does not match. The iterator raises this.
         """
         options: Any = {"range": {"offset": offset_bytes}} if offset_bytes else None
-        for _ in range(2):  # one that is kept again takes the place of the older one
+        for _ in range(2):  # a newer version may replace the listed one before it is read
             if versions := await self._list_versions(hex_digest):
                 _, stored_at, size_bytes = versions[-1]
                 with self._translate_errors(), contextlib.suppress(FileNotFoundError):
@@ -145,7 +145,7 @@ class Bucket:
                         response = await self._objects.get_async(f"sha256/{hex_digest}/{stored_at}", options=options)
                     chunks = aiter(response.stream(min_chunk_size=CHUNK_BYTES))
                     return size_bytes, self._stream(chunks, None if offset_bytes else DigestVerifier(hex_digest))
-        raise BlobNotFound(f"no blob sha256:{hex_digest}")
+        raise BlobNotFound(f"blob sha256:{hex_digest} not found")
 
     async def _stream(self, chunks: AsyncIterator[bytes], verifier: DigestVerifier | None) -> AsyncIterator[bytes]:
         with self._translate_errors():
@@ -159,7 +159,7 @@ class Bucket:
             yield verifier.finish()
 
     async def delete(self, hex_digest: str, *, stored_before: float = math.inf) -> None:
-        """Remove a blob, unless it was kept (again) since `kept_before`."""
+        """Delete the versions of a blob that were stored before `stored_before`."""
         for _, stored_at, _ in await self._list_versions(hex_digest):
             if stored_at < stored_before:
                 with self._translate_errors():
@@ -167,7 +167,7 @@ class Bucket:
 
 
 class BucketUploader(Replicator):
-    """In place of second copies: has every kept blob lie in the bucket, and no longer on this disk."""
+    """Move permanent blobs to the bucket instead of replicating them to another disk."""
 
     def __init__(self, disk: BlobDisk, client: BlobClient, bucket: Bucket) -> None:
         super().__init__(disk, client)
@@ -179,7 +179,10 @@ class BucketUploader(Replicator):
             await self._bucket.move_from_disk(self._disk, digest.removeprefix("sha256:"))
 
     async def run_repair(self) -> None:
-        """Move for ever what lies on this disk: it is from before the bucket, or from when that did not answer."""
+        """Move blobs from this disk to the bucket, until cancelled.
+
+        Such blobs were stored before the bucket was configured, or while it was unreachable.
+        """
         previous: set[str] = set()
         while True:
             current = {blob.digest for blob in await asyncio.to_thread(self._disk.list)}
@@ -187,21 +190,21 @@ class BucketUploader(Replicator):
                 try:
                     await self._copy(digest)
                 except (ServiceError, OSError) as error:
-                    log.warning("%s stays on this disk for now: %s", digest, error)
-                    if not isinstance(error, BlobCorrupt):  # the next one would fail, too
+                    log.warning("failed to move %s to the bucket, will retry: %s", digest, error)
+                    if not isinstance(error, BlobCorrupt):  # the remaining blobs would also fail
                         break
             previous = current
             await asyncio.sleep(MIGRATION_INTERVAL_S)
 
 
 class BucketDrain(Replicator):
-    """The second copies on disks, while the bucket is being left: what lies on two disks goes from there."""
+    """Replicate between disks while the bucket is drained, and delete each replicated blob from the bucket."""
 
     def __init__(self, disk: BlobDisk, client: BlobClient, bucket: Bucket) -> None:
         super().__init__(disk, client)
         self._bucket = bucket
 
     async def replicate(self, digest: str) -> None:
-        """Copy a kept blob to another disk, and remove it from the bucket."""
+        """Copy a permanent blob to another disk, and delete it from the bucket."""
         await super().replicate(digest)
         await self._bucket.delete(digest.removeprefix("sha256:"))

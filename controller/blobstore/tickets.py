@@ -1,7 +1,7 @@
-"""Tickets: random tokens that give a build job narrow access to one instance of the blob store, without a key.
+"""Tickets: random tokens that give a build job limited access to one blob store instance, without the key.
 
-git-receive registers a ticket at an instance, which holds it in memory. So no other instance accepts it, a restart
-ends it, and its lifetime is measured on one monotonic clock.
+An instance holds its tickets in memory. Therefore no other instance accepts them, a restart revokes them, and their
+lifetime is measured on a single monotonic clock.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Tickets:
         self._tickets.setdefault(terms.token, Ticket(name, terms, now_s + min(terms.ttl_s, TTL_S_MAX)))
 
     def revoke(self, name: str) -> None:
-        """End the tickets of a temporary blob, including those with a transfer in progress."""
+        """Revoke the tickets of a temporary blob, including those with a transfer in progress."""
         for ticket in self._tickets.values():
             if ticket.name == name:
                 ticket.expires_at_s = 0.0

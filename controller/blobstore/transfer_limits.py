@@ -1,4 +1,4 @@
-"""Bounds on what clients can make the blob store hold: transfers in memory, and new blobs of one app on disk."""
+"""Limit the resources that clients can consume: memory for transfers, and disk space for each app's new blobs."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from hostd.types import MIB
 log = logging.getLogger(__name__)
 
 BUDGET_WINDOW_S = 3 * 3600.0
-"""Longer than an unused blob stays, so that the budget also bounds what awaits garbage collection."""
+"""Longer than an unused blob is retained, so that the budget also limits blobs that await garbage collection."""
 
 
 class TransferPool:
-    """Lets `transfers_max` transfers run at a time, and disconnects one that makes no progress for `stall_s`.
+    """Limit concurrent transfers to `transfers_max`, and disconnect any that makes no progress for `stall_s`.
 
-    A transfer holds a few chunks in memory, so this bounds the bytes in flight. Further clients wait and hold none.
+    Each transfer buffers a few chunks, so this limits the memory in use. Waiting clients buffer nothing.
     """
 
     def __init__(self, transfers_max: int, stall_s: float) -> None:
@@ -52,14 +52,14 @@ def _reset(transport: asyncio.Transport) -> None:
 
 
 class AppBudgets:
-    """Limits the bytes of slugs and git bundles that each app stores through one instance in `BUDGET_WINDOW_S`."""
+    """Limit the bytes of slugs and git bundles that each app stores through one instance in `BUDGET_WINDOW_S`."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._charges: list[tuple[float, str, int]] = []
 
     def charge(self, app_id: str, size_bytes: int) -> None:
-        """Count a blob against the app's budget. Raises `QuotaExceeded`, and then counts nothing."""
+        """Charge a blob to the app's budget. Raises `QuotaExceeded` without charging it if it does not fit."""
         now_s = clock.monotonic_s()
         self._charges = [charge for charge in self._charges if charge[0] > now_s - BUDGET_WINDOW_S]
         used_bytes = sum(size for _, owner, size in self._charges if owner == app_id)

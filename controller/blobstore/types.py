@@ -15,17 +15,17 @@ class Blob(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DiskStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Where an instance of the blob store writes. Two instances on one disk have the same `id`."""
+    """The disk that an instance writes to. Instances that share a data directory report the same `id`."""
 
     id: str
     free_bytes: int
 
 
 class NewTicket(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the holder of `token` may do for `ttl_s` seconds.
+    """A ticket that grants the holder of `token` limited access for `ttl_s` seconds.
 
-    Without `digests`: one request with `method` on a temporary blob, of at most `bytes_max` for an upload.
-    With `digests`: any number of downloads of these stored blobs.
+    Without `digests`, it permits one `method` request for a temporary blob. An upload is limited to `bytes_max`.
+    With `digests`, it permits any number of downloads of those permanent blobs.
     """
 
     token: Annotated[str, msgspec.Meta(min_length=32, max_length=128)]

@@ -1,11 +1,12 @@
-"""The file of a backup: a tar, packed by zstd, that can be written to a pipe and opened by anybody.
+"""The backup file format: a zstd-compressed tar archive that can be written to a pipe and read with standard tools.
 
-    store/000000                  JSON lines: a key of the store, and its value in base64
-    volumes/APP/VOLUME/000000…    a tar of the volume: a folder `data`, or a file `data` that holds an ext4 file system
-    blobs/HEX/000000…             a slug, or a git bundle of what was pushed, by its SHA-256
-    index.json                    an `Index`; it comes last, so that a file without one is not whole
+    store/000000                  JSON lines, each with a store key and its value in base64
+    volumes/APP/VOLUME/000000…    a tar of the volume: a directory `data`, or an ext4 image named `data`
+    blobs/HEX/000000…             a blob, such as a slug or a git bundle, named by its SHA-256
+    index.json                    a `BackupIndex`; it is written last, so a file without it is incomplete
 
-Each content is cut into pieces, since nobody knows its size before it was read: `cat` joins them.
+A tar header needs the size in advance, which is unknown for a stream. Each entry is therefore split into numbered
+chunks, which `cat` can join.
 """
 
 from __future__ import annotations
@@ -43,12 +44,12 @@ class ArchiveChunk(Strict, frozen=True):
 
 
 class BackupIndex(Strict, frozen=True, kw_only=True):
-    """What a backup holds, and the `hostd` that wrote it."""
+    """The contents of a backup, and the version of hostd that wrote it."""
 
     format: int = FORMAT
     version: str = VERSION
     created_at: float
-    missing: tuple[str, ...] = ()  # what could not be read, for people
+    missing: tuple[str, ...] = ()  # descriptions of data that could not be read
     chunks: list[ArchiveChunk]
 
     @property
@@ -61,7 +62,7 @@ class BackupIndex(Strict, frozen=True, kw_only=True):
 
 
 class BackupWriter:
-    """Writes a backup; it is whole after `finish`."""
+    """Write a backup to a stream. The backup is complete only after `finish`."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._compressor: Any = zstandard.ZstdCompressor(write_checksum=True).stream_writer(file, closefd=False)
@@ -70,7 +71,7 @@ class BackupWriter:
         self._missing: list[str] = []
 
     async def add(self, name: str, content: AsyncIterable[bytes]) -> None:
-        """Write a content as it comes."""
+        """Stream an entry into the archive."""
         number, buffer = 0, bytearray()
         async for part in content:
             buffer += part
@@ -81,7 +82,7 @@ class BackupWriter:
         self._write_member(f"{name}/{number:06}", bytes(buffer))
 
     def add_missing(self, description: str) -> None:
-        """Note what is missing."""
+        """Record in the index that some data could not be backed up."""
         self._missing.append(description)
 
     def _write_member(self, name: str, chunk: bytes) -> None:
@@ -91,7 +92,7 @@ class BackupWriter:
         self._chunks.append(ArchiveChunk(name, len(chunk), hashlib.sha256(chunk).hexdigest()))
 
     def finish(self) -> BackupIndex:
-        """Write the index, and return it."""
+        """Write the index, close the archive, and return the index."""
         index = BackupIndex(created_at=clock.now_s(), missing=tuple(self._missing), chunks=self._chunks)
         self._write_member(_INDEX, msgspec.json.format(msgspec.json.encode(index)))
         self._tar.close()
@@ -101,7 +102,7 @@ class BackupWriter:
 
 @contextmanager
 def _read_members(path: Path, identity: Path | None) -> Iterator[Iterator[tuple[str, bytes]]]:
-    """Yield the names and contents of the pieces, the index among them. Raises `Invalid`."""
+    """Yield an iterator over the name and content of each tar member, including the index. Raises `Invalid`."""
 
     def members(tar: tarfile.TarFile) -> Iterator[tuple[str, bytes]]:
         for member in tar:
@@ -116,7 +117,7 @@ def _read_members(path: Path, identity: Path | None) -> Iterator[Iterator[tuple[
         ):
             yield members(tar)
     except (tarfile.TarError, zstandard.ZstdError, EOFError) as error:
-        raise Invalid(f"{path} is damaged, or no backup: {error}", hint=_HINT) from error
+        raise Invalid(f"{path} is corrupt or is not a backup: {error}", hint=_HINT) from error
     except OSError as error:
         raise Invalid(f"{path}: {error.strerror}") from error
 
@@ -141,27 +142,27 @@ def _check_format(path: Path, number: int) -> None:
 
 
 def verify(path: Path, identity: Path | None = None) -> BackupIndex:
-    """Read a backup from beginning to end, and return its index. Raises `Invalid`: it is not what was written."""
+    """Verify every chunk of a backup and return its index. Raises `Invalid` if it is corrupt or unsupported."""
     chunks: list[ArchiveChunk] = []
     last = b""
     with _read_members(path, identity) as members:
         for name, last in members:
             chunks.append(ArchiveChunk(name, len(last), hashlib.sha256(last).hexdigest()))
     if not chunks or chunks.pop().name != _INDEX:
-        raise Invalid(f"{path} is not whole: its end is missing", hint=_HINT)
+        raise Invalid(f"{path} is incomplete: its index is missing", hint=_HINT)
     try:
         _check_format(path, msgspec.json.decode(last, type=_FormatHeader).format)
         index = msgspec.json.decode(last, type=BackupIndex)
     except msgspec.MsgspecError as error:
-        raise Invalid(f"{path} is of another version: {error}", hint="use the hostd that wrote it") from error
+        raise Invalid(f"{path} has an invalid index: {error}", hint="use the version of hostd that wrote it") from error
     if index.chunks != chunks:
-        raise Invalid(f"{path} is not what its index says", hint=_HINT)
+        raise Invalid(f"{path} is corrupt: its contents do not match its index", hint=_HINT)
     return index
 
 
 @contextmanager
 def read_entries(path: Path, identity: Path | None = None) -> Iterator[Iterator[tuple[str, Iterator[bytes]]]]:
-    """Yield each content's name and its pieces, which have to be read before the next."""
+    """Yield an iterator over each entry's name and chunks. Advancing it discards the previous entry's unread chunks."""
     with _read_members(path, identity) as members:
         grouped = itertools.groupby(members, key=lambda chunk: chunk[0].rpartition("/")[0])
         yield ((name, (chunk for _, chunk in group)) for name, group in grouped if name)

@@ -26,9 +26,14 @@ def _first_line(stderr: bytes) -> str:
 
 @contextlib.contextmanager
 def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[bytes]]:
-    """Yield a stream that is written to `target`, encrypted to age or SSH public keys; without any, `target` itself.
+    """Yield a stream that encrypts to the age or SSH public keys `recipients` and writes to `target`.
 
-    Raises `Invalid` (a bad recipient, before anything is written), `Unavailable` (no age) or `Internal` (age failed).
+    Without recipients, yield `target` itself.
+
+    Raises:
+        Invalid: a recipient is invalid. Nothing has been written.
+        Unavailable: age is not installed.
+        Internal: age failed.
     """
     if not recipients:
         yield target
@@ -40,7 +45,7 @@ def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
         raise Invalid(f"--encrypt-to: {_first_line(probe.stderr)}")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=target, stderr=subprocess.PIPE) as age:
         assert age.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # age has failed, and says why below
+        with contextlib.suppress(BrokenPipeError):  # age has failed; its error is raised below
             yield age.stdin
         _, stderr = age.communicate()
     if age.returncode:
@@ -49,9 +54,12 @@ def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
 
 @contextlib.contextmanager
 def decrypting(path: Path, identity: Path | None) -> Iterator[IO[bytes]]:
-    """Yield the plaintext of a file; without `identity`, the file itself.
+    """Yield a stream of the file's plaintext. Without `identity`, yield the file itself.
 
-    Raises `Invalid` (no identity or a wrong one, or a damaged or truncated file), `Unavailable` (no age) or `OSError`.
+    Raises:
+        Invalid: the identity is missing or wrong, or the file is corrupt or truncated.
+        Unavailable: age is not installed.
+        OSError: the file cannot be read.
     """
     with path.open("rb", buffering=0) as file:
         if identity is None:

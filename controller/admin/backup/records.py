@@ -20,7 +20,7 @@ Entries = Iterator[tuple[str, Iterator[bytes]]]
 
 
 def read_records(entries: Entries) -> list[BackupRecord]:
-    """Consume the first entry of `archive.contents`, which holds the store's keys."""
+    """Consume the first entry of `archive.read_entries`, which holds the store's keys."""
     _, chunks = next(entries)
     return [msgspec.json.decode(line, type=BackupRecord) for line in b"".join(chunks).splitlines()]
 
@@ -42,12 +42,12 @@ async def with_local_image(host: HostClient, value: bytes) -> bytes:
 
 
 def as_missing(volume: VolumeRecord) -> VolumeRecord:
-    """Return the record for a volume that a backup lacks. It keeps its ID, so the original is used if it turns up."""
+    """Return the record for a volume that a backup lacks. It keeps its ID, so the original is used if it reappears."""
     return msgspec.structs.replace(volume, state="missing", move=None, error="", obsolete={})
 
 
 async def as_body(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
-    """Yield the pieces of an archive entry as a request body."""
+    """Yield the chunks of an archive entry as a request body."""
     for chunk in chunks:
         if chunk:
             yield chunk

@@ -1,11 +1,12 @@
-"""`hostd restore`: makes a fresh cluster, of any size, what a backup holds.
+"""`hostd restore`: restore a backup to a new cluster, which may have any number of nodes.
 
-The file is read once to its end before anything is changed. Then the platform gets the old cluster's keys, so that
-people's `flynn` and git go on as before, and runs on with the images of this one. Apps are recorded, their volumes and
-blobs come back, and only then is the store told how many jobs they want. So nothing runs without its data, and a
-restore that was interrupted can be begun again.
+1. Verify the whole file before changing anything.
+2. Restart the platform with the old cluster's keys, so that existing `flynn` and git configurations keep working. It
+   still runs the new cluster's images.
+3. Write the apps' records, and upload their volumes and blobs.
+4. Write the formations, deployments and schedules.
 
-Example: hostd restore /root/cluster.tar.zst
+Because step 4 comes last, no app starts without its data, and an interrupted restore can be run again.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from controller.admin.backup import archive
 from controller.admin.backup.blobs import Blobs
 from controller.admin.backup.records import (
     IMAGE_PREFIX,
+    Entries,
     as_body,
     as_missing,
     platform_images,
@@ -47,13 +49,13 @@ from hostd.types import VolumeRecord
 from router.client import Routes
 
 IN_PROGRESS_KEY = f"{PREFIX}restoring"
-"""Names the backup whose restore has begun and not ended."""
+"""Holds the ID of the backup that is being restored."""
 _JOB_PREFIXES = (keyspace.FORMATIONS, keyspace.DEPLOYMENTS, keyspace.SCHEDULES)
 _POLL_INTERVAL_S = 0.5
 
 
 class ClusterRestore:
-    """One restore, on the host with these sockets."""
+    """The steps of one cluster restore."""
 
     def __init__(self, clients: RootClients) -> None:
         self._clients = clients
@@ -62,14 +64,17 @@ class ClusterRestore:
         self._routes = Routes(clients.store)
 
     async def remove_apps(self, backup_id: str, records: Sequence[BackupRecord], *, may_remove: bool) -> None:
-        """Remove the apps that are there, which only an earlier try may have left. Raises `Conflict`."""
+        """Delete the existing apps, and mark the restore as in progress.
+
+        Raises `Conflict` if there are apps, unless `may_remove` is set or an earlier restore of this backup left them.
+        """
         marker = await self._store.get(IN_PROGRESS_KEY)
         apps = [app for app in await self._records.apps() if not is_system(app)]
         if apps and not may_remove and (marker is None or marker.value.decode() != backup_id):
             names = ", ".join(app.name for app in apps[:5])
             raise Conflict(
                 f"this cluster has {len(apps)} apps: {names}",
-                hint="restore on a fresh one, restore one app with --app, or remove them and their data: --remove-apps",
+                hint="use a new cluster, restore one app with --app, or delete the apps and data with --remove-apps",
             )
         if not may_remove:
             await self._preserve_original_volumes(records)
@@ -77,7 +82,7 @@ class ClusterRestore:
             await self._records.delete_app(app)
             await self._routes.remove_owned(app.id)
         if apps:
-            print_line("Waiting until nothing is left of the apps that were here")
+            print_line("Waiting for the existing apps to be deleted")
         while (await self._store.range(keyspace.DELETED)).items:
             await asyncio.sleep(_POLL_INTERVAL_S)
         await self._store.put(IN_PROGRESS_KEY, backup_id.encode())
@@ -98,9 +103,9 @@ class ClusterRestore:
         replaced = {PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
         bootstrapper = await Bootstrapper.open(self._clients)
         controller = await bootstrapper.app("controller")
-        await bootstrapper.stop_all(controller.id)  # they only listen to the key that they were started with
+        await bootstrapper.stop_all(controller.id)  # a controller accepts only the keys it started with
         await NodeRecords(self._store).new_generation()
-        await self._routes.remove_owned(controller.id)  # one has the certificate
+        await self._routes.remove_owned(controller.id)  # its route holds the current certificate
         for record in records:
             if record.key.startswith(PREFIX) and not record.key.startswith((IMAGE_PREFIX, IN_PROGRESS_KEY, *replaced)):
                 await self._store.put(record.key, record.value)
@@ -111,7 +116,7 @@ class ClusterRestore:
         )
 
     async def write_records(self, records: Sequence[BackupRecord]) -> None:
-        """Write what the apps are. What ran in an image of the old platform runs in this one's of the same name."""
+        """Write the apps' records. Artifacts of the old platform's images get the layers of the local images."""
         images = platform_images(records)
         for record in records:
             if record.key in images:
@@ -121,10 +126,8 @@ class ClusterRestore:
         for volume in volumes_of(records).values():  # an app whose volume the backup lacks must wait for it
             await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(as_missing(volume)))
 
-    async def upload_data(
-        self, records: Sequence[BackupRecord], entries: Iterator[tuple[str, Iterator[bytes]]]
-    ) -> None:
-        """Bring volumes and blobs back. Volumes that were on one node are on one again, for jobs may need several."""
+    async def upload_data(self, records: Sequence[BackupRecord], entries: Entries) -> None:
+        """Upload the volumes and blobs. Volumes that shared a node do so again, because a job may mount several."""
         hosts = sorted(instance.id for instance in await self._clients.services.instances("hostd"))
         blobs = await Blobs.open(self._clients)
         placement: dict[str, str] = {}
@@ -135,12 +138,12 @@ class ClusterRestore:
                 host_id = placement.setdefault(volumes[name].host_id, hosts[len(placement) % len(hosts)])
                 volume = await upload_volume(self._clients, volumes[name], host_id, chunks)
                 await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(volume))
-                print_line(f"volume {volume.name} of app {volume.app_name} is on {host_id}")
+                print_line(f"Restored volume {volume.name} of app {volume.app_name} to node {host_id}")
             elif kind == "blobs":
                 await blobs.keep(rest, as_body(chunks))
 
     async def start_apps(self, records: Sequence[BackupRecord]) -> None:
-        """Tell the controller how many jobs the apps want."""
+        """Write the formations, deployments and schedules, which makes the controller start the apps."""
         for record in records:
             if record.key.startswith(_JOB_PREFIXES):
                 await self._store.put(record.key, record.value)
@@ -160,9 +163,9 @@ async def upload_volume(
 async def restore(
     run_dir: Path, path: Path, *, may_remove: bool, identity: Path | None = None, has_new_keys: bool = False
 ) -> None:
-    """Restore a backup. Raises `Invalid` (it is damaged) or `Conflict` (there are apps) before it changes anything."""
+    """Restore a backup. Raises `Invalid` (corrupt file) or `Conflict` (apps exist) before changing anything."""
     index = await asyncio.to_thread(archive.verify, path, identity)
-    print_line(f"{path} is whole; {index}" + "".join(f"\nmissing: {description}" for description in index.missing))
+    print_line(f"Verified {path}; {index}" + "".join(f"\nmissing: {description}" for description in index.missing))
     async with rootcommand.connect(run_dir) as clients:
         cluster_restore = ClusterRestore(clients)
         with archive.read_entries(path, identity) as entries:
@@ -175,7 +178,7 @@ async def restore(
         if has_new_keys:
             await configure_clis(clients)
     apps = sum(record.key.startswith(keyspace.APPS) for record in records)
-    print_line(f"Restored {apps} apps, which start now; see: flynn apps")
+    print_line(f"Restored {apps} apps. They are starting; check with `flynn apps`.")
 
 
 @click.command(

@@ -6,7 +6,7 @@
    schedules. Only from then on does the controller delete the replaced volumes.
 4. Finish: stop the old jobs, set the routes, and write the formation and the schedules.
 
-A `Journal` in the store makes this repeatable. Before the commit it names the staged volumes, which the next run
+A journal in the store makes this repeatable. Before the commit it names the staged volumes, which the next run
 deletes. A run first rewrites the journal by compare-and-swap, and the commit requires the revision that the run wrote.
 So a staged volume is either deleted or committed, never both, even if two runs overlap. After the commit, the journal
 tells the next run to repeat only step 4.
@@ -70,7 +70,7 @@ _RETRY_HINT = "run the same command again"
 
 
 class RestoreJournal(Strict, frozen=True, kw_only=True):
-    """A restore in progress. `staged` maps the names of uploaded volumes that no record refers to to their hosts."""
+    """A restore in progress. `staged` maps each uploaded volume that no record refers to yet to its host."""
 
     backup_id: str
     staged: dict[str, str] = {}
@@ -82,7 +82,7 @@ def _domain(cluster: bytes) -> str:
 
 
 class SavedApp:
-    """What a backup holds of one app. No I/O. Raises `NotFound` if the backup has no app of that name."""
+    """One app's data in a backup. Raises `NotFound` if the backup has no app with that name."""
 
     def __init__(self, name: str, records: Sequence[BackupRecord], index: archive.BackupIndex) -> None:
         self.values = {record.key: record.value for record in records}
@@ -91,13 +91,13 @@ class SavedApp:
             raise NotFound(f"the backup has no app {name[:60]!r}", hint=f"it has: {', '.join(sorted(apps)) or 'none'}")
         self.app = app = apps[name]
         self.backup_id = index.id
-        self.entries = {piece.name.rpartition("/")[0] for piece in index.chunks}
+        self.entries = {chunk.name.rpartition("/")[0] for chunk in index.chunks}
         self.releases = self._decode_prefix(keyspace.releases(app.id), Release)
-        self.release = next((each for each in self.releases if each.id == app.release_id), None)
+        self.release = next((release for release in self.releases if release.id == app.release_id), None)
         self.processes = list(self.release.processes.values()) if self.release else []
         self.schedules = self._decode_prefix(keyspace.schedules(app.id), Schedule)
-        self.volumes = {entry: each for entry, each in volumes_of(records).items() if each.app_id == app.id}
-        self.artifacts = sorted({keyspace.artifact(id) for each in self.releases for id in each.artifact_ids})
+        self.volumes = {entry: volume for entry, volume in volumes_of(records).items() if volume.app_id == app.id}
+        self.artifacts = sorted({keyspace.artifact(id) for release in self.releases for id in release.artifact_ids})
         self.images = platform_images(records)
 
     def _decode_prefix(self, prefix: str, into: type[T]) -> list[T]:
@@ -115,16 +115,10 @@ class SavedApp:
         return layers.union(*needed_blobs(self.app, self.values).values())
 
     def formation(self) -> Formation:
-        """Return the current release's formation. A deployment that was in progress counts as not begun."""
+        """Return the current release's formation, as it was before any deployment that was in progress."""
         app = self.app
-        counts = next(
-            (
-                f.processes
-                for f in self._decode_prefix(keyspace.formations(app.id), Formation)
-                if f.release_id == app.release_id
-            ),
-            {},
-        )
+        formations = self._decode_prefix(keyspace.formations(app.id), Formation)
+        counts = next((formation.processes for formation in formations if formation.release_id == app.release_id), {})
         for deployment in self._decode_prefix(keyspace.DEPLOYMENTS, Deployment):
             if deployment.app_id == app.id and not deployment.finished_at:
                 counts = deployment.old_processes
@@ -132,13 +126,13 @@ class SavedApp:
 
     def routes(self, domain: str) -> list[Route]:
         """Return the routes, with the default domain moved below `domain`, the domain of the target cluster."""
-        old, new = (f"{self.app.name}.{each}" for each in (_domain(self.values[_CLUSTER_KEY]), domain))
-        routes = [each for each in self._decode_prefix(router.ROUTES_PREFIX, Route) if each.owner == self.app.id]
+        old, new = (f"{self.app.name}.{suffix}" for suffix in (_domain(self.values[_CLUSTER_KEY]), domain))
+        routes = [route for route in self._decode_prefix(router.ROUTES_PREFIX, Route) if route.owner == self.app.id]
         moved = (
-            replace(each, domain=new, certificate="", private_key="") if each.domain == old != new else each
-            for each in routes
+            replace(route, domain=new, certificate="", private_key="") if route.domain == old != new else route
+            for route in routes
         )
-        return list({router.route_key(each): each for each in moved}.values())
+        return list({router.route_key(route): route for route in moved}.values())
 
 
 class AppRestore:
@@ -179,13 +173,13 @@ class AppRestore:
                 await self._stage(entries, volumes, blobs)
                 await self._commit(volumes.values(), available)
             except Exception:
-                with suppress(ServiceError):  # the next run does it otherwise
+                with suppress(ServiceError):  # if this fails, the next run discards them
                     await self._discard_staged()
                 raise
         await self._finish()
         return await self._describe_missing(available)
 
-    # the journal
+    # Journal
 
     async def _adopt_journal(self) -> bool:
         """Read an earlier run's journal. Return whether it committed this backup and the app is unchanged since."""
@@ -219,13 +213,13 @@ class AppRestore:
                 remaining[name] = host_id
         await self._write_journal(remaining)
 
-    # checks
+    # Checks
 
     async def _check(self, available: Collection[str]) -> list[Compare]:
-        """Raise `Conflict` if the app cannot be restored now. Return the comparisons under which it can."""
+        """Raise `Conflict` if the app cannot be restored now. Otherwise return the guards for the commit transaction."""
         app = self._app
         current, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
-        names = {each.id: each.name for each in await self._records.apps()}
+        names = {other.id: other.name for other in await self._records.apps()}
         for id, name in names.items():
             if (id == app.id) != (name == app.name):
                 raise Conflict(
@@ -247,18 +241,18 @@ class AppRestore:
         locks = {"deployment": keyspace.deploying(app.id), "push": PUSH_KEY_PREFIX + app.id}
         for activity, key in locks.items():
             if await self._store.get(key):
-                raise Conflict(f"a {activity} to {app.name} is in progress", hint="try again when it has ended")
-        if any(each.move for each in (await self._records.volumes(app.id)).values()):
-            raise Conflict(f"a volume of {app.name} is being moved", hint="try again when that has ended")
+                raise Conflict(f"a {activity} to {app.name} is in progress", hint="try again when it has finished")
+        if any(volume.move for volume in (await self._records.volumes(app.id)).values()):
+            raise Conflict(f"a volume of {app.name} is being moved", hint="try again when the move has finished")
         if self._lacks("slug", available) and current.release_id != app.release_id:
-            raise Conflict(f"the backup lacks the slug of {app.name}, which could not start", hint="use another backup")
+            raise Conflict(f"the backup lacks the slug of {app.name}, so it could not start", hint="use another backup")
         return [compare_revision(keyspace.app(app.id), revision), *map(compare_missing, locks.values())]
 
     async def _check_routes(self, names: dict[str, str]) -> None:
-        present = await self._router.list()
-        own = {router.route_key(each) for each in present if each.owner == self._app.id}
-        others = [each for each in present if each.owner != self._app.id]
-        for route in (each for each in self._routes if router.route_key(each) not in own):
+        existing = await self._router.list()
+        own = {router.route_key(route) for route in existing if route.owner == self._app.id}
+        others = [route for route in existing if route.owner != self._app.id]
+        for route in (route for route in self._routes if router.route_key(route) not in own):
             if other := router.find_conflict(router.validate_route(route), others, is_default=self._is_default(route)):
                 holder = names.get(other.owner, "")
                 raise Conflict(
@@ -302,24 +296,24 @@ class AppRestore:
                 )
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    # staging
+    # Staging
 
     async def _place_volumes(self) -> dict[str, VolumeRecord]:
         """Return new records for the volumes in the archive, by entry name. Volumes that shared a node do so again."""
-        up = {each.id: each for each in await self._clients.services.instances("hostd")}
-        nodes = [each for each in await NodeRecords(self._store).list() if each.id in up and not each.is_superseded]
-        current = [each for each in (await self._records.volumes(self._app.id)).values() if each.has_data]
-        saved = {entry: each for entry, each in self._saved.volumes.items() if entry in self._saved.entries}
+        up = {instance.id: instance for instance in await self._clients.services.instances("hostd")}
+        nodes = [node for node in await NodeRecords(self._store).list() if node.id in up and not node.is_superseded]
+        current = [volume for volume in (await self._records.volumes(self._app.id)).values() if volume.has_data]
+        saved = {entry: volume for entry, volume in self._saved.volumes.items() if entry in self._saved.entries}
         placed = {}
-        for origin in {each.host_id for each in saved.values()}:
-            names = {each.name for each in self._saved.volumes.values() if each.host_id == origin}
+        for origin in {volume.host_id for volume in saved.values()}:
+            names = {volume.name for volume in self._saved.volumes.values() if volume.host_id == origin}
             mounts = {f"{self._app.id}.{name}" for name in names}
-            users = [each for each in self._saved.processes if any(mount.name in mounts for mount in each.volumes)]
+            users = [process for process in self._saved.processes if mounts & {mount.name for mount in process.volumes}]
             tags = {tag for process in users for tag in process.tags.items()}
-            current_hosts = {each.host_id for each in current if each.name in names}
+            current_hosts = {volume.host_id for volume in current if volume.name in names}
             ranked = sorted(
                 (
-                    any(each.blocks_placement for each in serious_conditions(up[node.id].meta)),
+                    any(condition.blocks_placement for condition in serious_conditions(up[node.id].meta)),
                     node.id not in current_hosts,
                     node.id != origin,
                     node.id,
@@ -333,13 +327,15 @@ class AppRestore:
                     f"volume {min(names)} of {self._app.name} needs a node that is up and not drained{needs}",
                     hint="see `hostd nodes`, `hostd undrain` and `hostd tag`",
                 )
-            for entry, each in saved.items():
-                if each.host_id == origin:
-                    placed[entry] = replace(as_missing(each), id=new_volume_id(), host_id=ranked[0][-1], state="ready")
+            host_id = ranked[0][-1]
+            for entry, volume in saved.items():
+                if volume.host_id == origin:
+                    placed[entry] = replace(as_missing(volume), id=new_volume_id(), host_id=host_id, state="ready")
         return placed
 
     async def _stage(self, entries: Entries, volumes: dict[str, VolumeRecord], blobs: Blobs) -> None:
-        await self._write_journal(self._journal.staged | {each.name_on_host: each.host_id for each in volumes.values()})
+        staged = {volume.name_on_host: volume.host_id for volume in volumes.values()}
+        await self._write_journal(self._journal.staged | staged)
         saved = self._saved
         pending = {*volumes, *(f"blobs/{digest.removeprefix('sha256:')}" for digest in saved.digests())} & saved.entries
         for entry, chunks in entries:
@@ -359,7 +355,7 @@ class AppRestore:
         for key, value in saved.history().items():
             await self._store.txn([compare_missing(key)], [Put(key, value)])
 
-    # committing
+    # Commit
 
     async def _commit(self, volumes: Collection[VolumeRecord], available: Collection[str]) -> None:
         app, saved = self._app, self._saved
@@ -372,7 +368,7 @@ class AppRestore:
             guards += map(compare_exists, needed)
             counter = await self._store.get(keyspace.release_number(app.id))
             guards.append(compare_revision(keyspace.release_number(app.id), counter.mod_revision if counter else 0))
-            number = max([int(counter.value) if counter else 0, *(each.number for each in saved.releases)])
+            number = max([int(counter.value) if counter else 0, *(release.number for release in saved.releases)])
             writes: list[Operation] = [
                 Put(keyspace.app(app.id), encode(replace(app, updated_at=clock.now_s()))),
                 Put(keyspace.app_name(app.name), app.id.encode()),
@@ -397,11 +393,11 @@ class AppRestore:
         raise Conflict(f"{app.name} kept changing during the restore, and was not replaced", hint=_RETRY_HINT)
 
     async def _volume_changes(self, staged: Iterable[VolumeRecord]) -> list[tuple[VolumeRecord | None, VolumeRecord]]:
-        """Return (present, new) volume records. A present volume of which the backup has no copy is kept."""
-        current = {each.name: each for each in (await self._records.volumes(self._app.id)).values()}
-        up = {each.id for each in await self._clients.services.instances("hostd")}
-        new = {each.name: as_missing(each) for each in self._saved.volumes.values() if each.name not in current}
-        uploaded = {each.name_on_host: each for each in staged}
+        """Return (current, new) pairs of volume records. A volume of which the backup has no copy is left unchanged."""
+        current = {volume.name: volume for volume in (await self._records.volumes(self._app.id)).values()}
+        up = {instance.id for instance in await self._clients.services.instances("hostd")}
+        new = {volume.name: as_missing(volume) for volume in self._saved.volumes.values() if volume.name not in current}
+        uploaded = {volume.name_on_host: volume for volume in staged}
         leftovers = {name: host_id for name, host_id in self._journal.staged.items() if name not in uploaded}
         for volume in uploaded.values():
             obsolete = dict(leftovers)
@@ -411,7 +407,7 @@ class AppRestore:
             new[volume.name] = replace(volume, obsolete=obsolete)
         return [(current.get(name), volume) for name, volume in new.items()]
 
-    # finishing
+    # Finish
 
     async def _finish(self) -> None:
         app, saved, now_s = self._app, self._saved, clock.now_s()
@@ -427,16 +423,16 @@ class AppRestore:
         writes: list[Operation] = [Delete(self._journal_key)]
         if app.release_id:
             writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved.formation())))
-        for each in saved.schedules:
-            schedule = replace(each, due_at=next_due(each, now_s), waiting="", runs=())
-            writes.append(Put(keyspace.schedule(app.id, each.name), encode(schedule)))
+        for schedule in saved.schedules:
+            restored = replace(schedule, due_at=next_due(schedule, now_s), waiting="", runs=())
+            writes.append(Put(keyspace.schedule(app.id, schedule.name), encode(restored)))
         if not (await self._store.txn(unchanged, writes)).succeeded:
             raise Conflict(
                 f"{app.name} was changed before its restore had finished", hint=f"{_RETRY_HINT} with --overwrite"
             )
 
     async def _stop_jobs(self) -> None:
-        """End the old jobs first, so that a singleton of the old release never runs beside the restored one."""
+        """Stop the old jobs first, so that a singleton of the old release never runs alongside the restored one."""
         for instance in await self._clients.services.instances("hostd"):
             async with self._clients.node(instance.id) as host:
                 with suppress(Unavailable):  # the scheduler handles the jobs of a node that is failing
@@ -448,7 +444,7 @@ class AppRestore:
                             await host.wait(job.spec.id)
 
     async def _set_routes(self) -> None:
-        desired = {router.route_key(each): each for each in self._routes}
+        desired = {router.route_key(route): route for route in self._routes}
         for route in await self._router.list(self._app.id):
             if restored := desired.pop(router.route_key(route), None):
                 await self._store.txn(
@@ -462,11 +458,10 @@ class AppRestore:
 
     async def _describe_missing(self, available: Collection[str]) -> list[str]:
         app, saved = self._app, self._saved
-        missing = [
-            f"{each.message}. {each.hint}" for each in find_missing(saved.values, available) if each.app == app.name
-        ]
+        conditions = find_missing(saved.values, available)
+        missing = [f"{condition.message}. {condition.hint}" for condition in conditions if condition.app == app.name]
         current = await self._records.volumes(app.id)
-        for volume in (each for entry, each in saved.volumes.items() if entry not in saved.entries):
+        for volume in (volume for entry, volume in saved.volumes.items() if entry not in saved.entries):
             record = current.get(f"{app.id}.{volume.name}")
             outcome = (
                 f"its processes wait. Use another backup, or run `flynn -a {app.name} volume reset {volume.name}`"
@@ -482,13 +477,13 @@ async def restore_app(
 ) -> None:
     """Restore the app `name` from the backup at `path`.
 
-    Raises `Invalid` (a damaged file), `NotFound` or `Conflict` before it changes anything. Raises `Unavailable` if a
+    Raises `Invalid` (a corrupt file), `NotFound` or `Conflict` before it changes anything. Raises `Unavailable` if a
     step failed, or after the restore if the backup lacked a volume or a blob of the app.
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
     async with rootcommand.connect(run_dir) as clients:
         if (cluster := await clients.store.get(_CLUSTER_KEY)) is None:
-            raise Unavailable("this cluster has no platform yet", hint="hostd bootstrap")
+            raise Unavailable("this cluster has not been bootstrapped", hint="run `hostd bootstrap`")
         with archive.read_entries(path, identity) as entries:
             saved = SavedApp(name, read_records(entries), index)
             app_restore = AppRestore(clients, saved, _domain(cluster.value), may_overwrite=may_overwrite)
@@ -501,5 +496,5 @@ async def restore_app(
     for volume in sorted(ownership.per_node_volumes(saved.release)):
         print_line(f"Volume {volume.partition('.')[2]} is separate on each node, and is not part of backups")
     if missing:
-        raise Unavailable(f"{name} was restored only in part: " + "; ".join(missing))
-    print_line(f"Restored {name}, which starts now; see: flynn -a {name} ps")
+        raise Unavailable(f"{name} was only partly restored: " + "; ".join(missing))
+    print_line(f"Restored {name}. It is starting; check with `flynn -a {name} ps`.")

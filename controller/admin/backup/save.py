@@ -1,10 +1,8 @@
-"""`hostd backup`: writes everything of the cluster that cannot be made again into one file.
+"""`hostd backup`: write all cluster state that cannot be recreated to one file.
 
-That is: the store's keys but for those about the present machines and jobs, the volumes of apps, and the blob store's
-slugs and git bundles. Not in it: images, which are built or pulled again, build caches, volumes of what runs once on
-each node, and logs. Apps run on; one that writes to a volume is held still while that is copied.
-
-Example: hostd backup /root/cluster.tar.zst
+A backup contains the store's keys (except those that describe the current nodes and jobs), the apps' volumes, and all
+blobs. It omits images, which can be built or pulled again, build caches, per-node volumes and logs. Apps keep running,
+but a job that writes to a volume is frozen while that volume is copied.
 """
 
 from __future__ import annotations
@@ -39,24 +37,30 @@ from hostd.client import NodeRecords
 from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
 
 _EXCLUDED_PREFIXES = (
-    NODES.removesuffix("nodes/"), keyspace.DELETED, keyspace.EVENTS, keyspace.WAITING, keyspace.LEADER, ports.PREFIX,
+    NODES.removesuffix("nodes/"),
+    keyspace.DELETED,
+    keyspace.EVENTS,
+    keyspace.WAITING,
+    keyspace.LEADER,
+    ports.PREFIX,
     UPDATES,
     keyspace.RESTORING,
-    PREFIX + BUCKET_OUTPUT,  # two clusters in one folder would remove each other's blobs
-)  # fmt: skip
+    PREFIX + BUCKET_OUTPUT,  # two clusters that share a bucket prefix would delete each other's blobs
+)
 
 
 class BackupRecord(Strict, frozen=True):
-    """A key of the store, and what it says."""
+    """A store key and its value."""
 
     key: str
     value: bytes
 
 
 def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
-    """Return what is true on other machines, too: nothing of nodes, leases, deleted apps and the platform's own apps.
+    """Return the records that are valid on another cluster.
 
-    Whatever names one of these apps or its deployments, by their random ids, belongs to it. Pure.
+    This excludes node state, keys with a lease, deleted apps and system apps. A record belongs to an excluded app if
+    its key or value contains the random ID of that app or of one of its deployments.
     """
 
     def mentions(ids: Collection[str], item: KeyValue) -> bool:
@@ -80,15 +84,14 @@ def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
 
 
 def volumes_of(records: Iterable[BackupRecord]) -> dict[str, VolumeRecord]:
-    """Return the volumes that hold data, by their names in the archive, `volumes/APP/NAME`. Pure."""
-    volumes = (
-        msgspec.json.decode(each.value, type=VolumeRecord) for each in records if each.key.startswith(keyspace.VOLUMES)
-    )
-    return {f"volumes/{each.app_name}/{each.name}": each for each in volumes if each.has_data}
+    """Return the volumes that hold data, keyed by their entry name in the archive, `volumes/APP/NAME`."""
+    values = (record.value for record in records if record.key.startswith(keyspace.VOLUMES))
+    volumes = (msgspec.json.decode(value, type=VolumeRecord) for value in values)
+    return {f"volumes/{volume.app_name}/{volume.name}": volume for volume in volumes if volume.has_data}
 
 
 async def _save_volumes(clients: RootClients, records: Iterable[BackupRecord], archive: BackupWriter) -> None:
-    """Add each volume to the archive, or note why it is missing and what ends that."""
+    """Add each volume to the archive, or record why it is missing and how to fix that."""
     members = {node.id for node in await NodeRecords(clients.store).list() if not node.is_superseded}
     for name, volume in volumes_of(records).items():
         if volume.host_id not in members:
@@ -114,7 +117,7 @@ async def _encode_lines(records: Iterable[BackupRecord]) -> AsyncIterator[bytes]
 
 
 async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
-    """Write a backup of the cluster to a file. Raises `ServiceError`: the store or a blob store does not answer."""
+    """Write a backup of the cluster to `file`. Raises `ServiceError` if the store or a blob store is unreachable."""
     archive = BackupWriter(file)
     async with rootcommand.connect(run_dir) as clients:
         records = portable_records((await clients.store.range("")).items)
@@ -123,7 +126,7 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
         blobs = await Blobs.open(clients)
         saved = set()
         for digest, places in (await blobs.list()).items():
-            with contextlib.suppress(NotFound):  # it was removed meanwhile
+            with contextlib.suppress(NotFound):  # garbage collected since the listing
                 async with blobs.read(digest, places) as content:
                     await archive.add(f"blobs/{digest.removeprefix('sha256:')}", content)
                 saved.add(digest)
@@ -133,10 +136,10 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
 
 
 def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> BackupIndex:
-    """Write beside, sync, rename: the file is there as a whole or not at all."""
+    """Write a backup to a temporary file, sync it and rename it, so that `path` is never incomplete."""
     if path.exists():
         raise Conflict(f"{path} exists", hint="choose another name")
-    temp_path = path.with_name(f".{path.name}.{os.getpid()}.draft")
+    temp_path = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
         with os.fdopen(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             with encrypting(file, recipients) as stream:
@@ -145,17 +148,17 @@ def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> Backu
             os.fsync(file.fileno())
         temp_path.rename(path)
     except OSError as error:
-        raise Internal(f"{path}: {error.strerror}", hint="nothing was written there") from error
+        raise Internal(f"{path}: {error.strerror}", hint="no backup was written") from error
     finally:
         temp_path.unlink(missing_ok=True)
     return index
 
 
 def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
-    """Write a backup to a file or `-`. Raises `Unavailable` afterwards if it lacks something."""
+    """Write a backup to the file `name`, or to stdout for `-`. Raises `Unavailable` afterwards if it is incomplete."""
     if name == "-":
         if sys.stdout.isatty():
-            raise Invalid("a backup is nothing for a terminal", hint="hostd backup - | ssh other 'cat >FILE'")
+            raise Invalid("refusing to write a backup to a terminal", hint="hostd backup - | ssh other 'cat >FILE'")
         with encrypting(sys.stdout.buffer, recipients) as stream:
             index = asyncio.run(save(run_dir, stream))
         sys.stdout.buffer.flush()
@@ -164,7 +167,7 @@ def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
         index = _save_to_file(run_dir, path, recipients)
         print_line(f"{path}: {index}, {path.stat().st_size / MIB:.1f} MiB")
     if index.missing:
-        raise Unavailable("the backup lacks something: " + "; ".join(index.missing))
+        raise Unavailable("the backup is incomplete: " + "; ".join(index.missing))
 
 
 @click.command(

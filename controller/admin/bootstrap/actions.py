@@ -1,10 +1,10 @@
-"""Carries out the steps of a bootstrap; a step that runs again changes nothing.
+"""Execute bootstrap steps. Every step is idempotent.
 
-The records of the platform's own apps are written through discovery's socket, which only root on the host can open.
-The controller does not change them, so the cluster's key is not enough; it only reports progress.
+The records of system apps are written directly to the store, through a socket that only root on the host can open.
+The controller's API refuses to change them, so the cluster key is not sufficient. The API is used to follow progress.
 
-Random values (keys, ids) are kept in discovery under `/bootstrap/STEP`. Releases have ids made from their content: the
-same image and settings are the same release, others are deployed. Called by `bootstrap`.
+Generated keys and IDs are stored under `/bootstrap/STEP`. A release's ID is derived from its content, so the same
+image and settings give the same release, and any change causes a deployment.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ import asyncio
 import contextlib
 import hashlib
 import logging
-import secrets as dice
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
+from secrets import token_hex
 from typing import Self, TypeVar
 from urllib.parse import urlsplit
 
@@ -59,18 +59,20 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 PREFIX = "/bootstrap/"
 HOST_TIMEOUT_S = 120.0
-"""For so long hostd and its store may take to start, on a machine that has other things to do."""
+"""How long hostd and its store may take to start on a busy machine."""
 CONTROLLER_TIMEOUT_S = 60.0
 START_TIMEOUT_S = 180.0
 REGISTRATION_TIMEOUT_S = 120.0
-STABILITY_TIMEOUT_S, MIN_UPTIME_S = 15.0, 1.0
+STABILITY_TIMEOUT_S = 15.0
+MIN_UPTIME_S = 1.0
 POLL_INTERVAL_S = 0.1
 LOG_TAIL_LINES = 10
+_INSPECT_HINT = "inspect the jobs with `hostd ps` and `hostd log JOB`"
 Reporter = Callable[[str], None]
 
 
 def content_id(*parts: object) -> str:
-    """Make an id from what it names."""
+    """Derive a 32-digit hexadecimal ID from JSON-serializable values."""
     digest = hashlib.sha256()
     for part in parts:
         digest.update(msgspec.json.encode(part, order="deterministic") + b"\0")
@@ -78,7 +80,7 @@ def content_id(*parts: object) -> str:
 
 
 class Bootstrapper:
-    """A cluster in the making: one host, its discovery, and the outputs of the steps so far."""
+    """Run bootstrap steps on one host. `outputs` holds the outputs of the steps so far, by step ID."""
 
     def __init__(self, clients: RootClients, status: HostStatus) -> None:
         _, self._host, self._store, self._services = clients
@@ -90,18 +92,18 @@ class Bootstrapper:
 
     @classmethod
     async def open(cls, clients: RootClients) -> Self:
-        """Ask the host who it is, and give one that is just starting some time. Raises `Unavailable`."""
+        """Create a bootstrapper, waiting up to `HOST_TIMEOUT_S` for hostd to respond. Raises `Unavailable`."""
         deadline_s = clock.monotonic_s() + HOST_TIMEOUT_S
         while True:
             try:
                 return cls(clients, await clients.host.status())
             except Unavailable as error:
                 if clock.monotonic_s() > deadline_s:
-                    raise Unavailable(f"hostd does not answer: {error.message}", hint="start it: hostd up") from error
+                    raise Unavailable(f"hostd is unreachable: {error.message}", hint="run `hostd up`") from error
             await asyncio.sleep(0.2)
 
     async def run_step(self, step: AnyStep, report: Reporter) -> dict[str, str]:
-        """Run one step and return its outputs; `tell` prints text for people."""
+        """Run one step and return its outputs. `report` receives text to show to the operator."""
         match step:
             case GenRandom():
                 output = await self.get_or_create(step.id, lambda: secrets.generate(step))
@@ -132,26 +134,26 @@ class Bootstrapper:
                 return {}
 
     async def stored_output(self, name: str) -> dict[str, str]:
-        """Return what a step has left. Raises `StepFailed`: this cluster was never bootstrapped."""
+        """Return the stored output of a step. Raises `StepFailed` if the step has never run."""
         if (stored := await self._store.get(PREFIX + name)) is None:
-            raise StepFailed("this cluster has no platform yet", hint="hostd bootstrap", step=name)
+            raise StepFailed("this cluster has not been bootstrapped", hint="run `hostd bootstrap`", step=name)
         return msgspec.json.decode(stored.value, type=dict[str, str])
 
     async def get_or_create(self, name: str, create: Callable[[], dict[str, str]]) -> dict[str, str]:
-        """Return what `make` made the first time that this cluster was bootstrapped."""
+        """Return the output stored under `name`. If there is none, call `create` and store its result."""
         with contextlib.suppress(StepFailed):
             return await self.stored_output(name)
         output = create()
         await self._store.create(PREFIX + name, msgspec.json.encode(output))
         return output
 
-    # what should run
+    # Desired state
 
     async def _image_artifact(self, name: str) -> Artifact:
-        """Return the artifact of an image. Its id is random, so nobody can register other files under it before."""
+        """Return the artifact for an image. Its ID is random, so an API client cannot register other layers under it."""
         image = await self._host.image(name)
         content = content_id(image.layers, image.config)
-        output = await self.get_or_create(f"artifact-{content}", lambda: {"id": dice.token_hex(16)})
+        output = await self.get_or_create(f"artifact-{content}", lambda: {"id": token_hex(16)})
         meta = {"image": name}
         new = NewArtifact(id=output["id"], kind="image", layers=image.layers, config=image.config, meta=meta)
         return validation.artifact(new, clock.now_s())
@@ -166,14 +168,14 @@ class Bootstrapper:
         return validation.release(new, app, clock.now_s())
 
     async def app(self, name: str) -> App:
-        """Return one of the platform's own apps as it is in the store, or as it will be."""
-        output = await self.get_or_create(f"app-{name}", lambda: {"id": dice.token_hex(16)})
+        """Return the record of a system app, generating its ID on first use. The record is not written."""
+        output = await self.get_or_create(f"app-{name}", lambda: {"id": token_hex(16)})
         return validation.app(NewApp(id=output["id"], name=name), clock.now_s(), is_system=True)
 
-    # without a controller
+    # Steps that run without a controller
 
     async def _run_app(self, step: RunApp) -> dict[str, str]:
-        """Start the app's jobs on this host unless they run; an app that has records starts as these say."""
+        """Start the app's jobs directly on this host, unless they are already running."""
         plan = step.app
         self._plans[step.id] = plan
         new = await self.app(plan.name)
@@ -193,7 +195,7 @@ class Bootstrapper:
                         type=type,
                         artifacts=[artifact],
                         host=place,
-                        id=translate.job_id(app.name, type, dice.token_hex(5)),
+                        id=translate.job_id(app.name, type, token_hex(5)),
                         origin=translate.ORIGIN_BOOTSTRAP,
                     )
                     await self._wait_for_job(await self._host.start(spec))
@@ -213,7 +215,10 @@ class Bootstrapper:
         return await self._deploy_app(plan)
 
     async def _is_readable(self, release: Release) -> bool:
-        """Tell whether the running controller can read this release, by the error with which it refuses to take it."""
+        """Return whether the running controller can decode this release.
+
+        The controller refuses any release for a system app. `AppProtected` shows that it decoded the request first.
+        """
         fields = {name: getattr(release, name) for name in NewRelease.__struct_fields__}
         try:
             await self._call_controller(lambda client: client.create_release(release.app_id, NewRelease(**fields)))
@@ -225,7 +230,10 @@ class Bootstrapper:
         return True  # the controller accepted the release
 
     async def _is_stable(self, app_id: str, plan: AppPlan) -> bool:
-        """Tell whether the app's jobs stay up or have the current image: a version that keeps ending cannot update."""
+        """Return whether the app's jobs stay up or already use the current image.
+
+        A controller that keeps crashing cannot deploy its own replacement, so the caller must stop it.
+        """
         layers = (await self._host.image(plan.image)).layers
         previously_up: set[str] = set()
         deadline_s = clock.monotonic_s() + STABILITY_TIMEOUT_S
@@ -241,7 +249,7 @@ class Bootstrapper:
         return False
 
     async def stop_all(self, app_id: str) -> None:
-        """Stop an app's jobs on all nodes that answer, and have no controller bring them back."""
+        """Scale an app to zero, so that no controller restarts it, and stop its jobs on all reachable nodes."""
         with contextlib.suppress(AppNotFound, DeploymentInProgress):
             app = await self._records.app(app_id)
             await self._records.set_formation(app.id, app.release_id, lambda _: {})
@@ -252,11 +260,11 @@ class Bootstrapper:
                 try:
                     await _stop_jobs(host, app_id)
                 except ServiceError as error:
-                    log.warning("the jobs of %s are left: %s", path.stem, error.message)
+                    log.warning("failed to stop the jobs on %s: %s", path.stem, error.message)
         await _stop_jobs(self._host, app_id)
 
     async def _prepare_release(self, new: App, plan: AppPlan) -> tuple[App, Release, Artifact]:
-        """Return what to run; the records of an app that exists are brought up to the current image."""
+        """Return the app, release and artifact to run. Switch an existing app's records to the current image."""
         artifact = await self._image_artifact(plan.image)
         release = msgspec.structs.replace(self._release(new, plan, artifact.id), number=1)
         try:
@@ -269,7 +277,7 @@ class Bootstrapper:
             before = (await self._records.formation(app.id, app.release_id)).processes
             await self._records.set_formation(app.id, release.id, lambda _: before or plan.scale)
             await self._records.set_formation(app.id, app.release_id, lambda _: {})
-            await self._records.change_app(app.id, lambda a: msgspec.structs.replace(a, release_id=release.id))
+            await self._records.change_app(app.id, lambda old: msgspec.structs.replace(old, release_id=release.id))
         return app, release, artifact
 
     async def _host_instance(self) -> Instance:
@@ -294,7 +302,7 @@ class Bootstrapper:
         if job.error is not None:
             return f"job {job.spec.id} could not start: {job.error.message}"
         outcome = (
-            f"ended with status {job.exit_status}"
+            f"exited with status {job.exit_status}"
             if job.status in ENDED
             else f"was not up within {START_TIMEOUT_S:g} s"
         )
@@ -304,13 +312,13 @@ class Bootstrapper:
             lines = []
         return f"job {job.spec.id} {outcome}" + "".join(f"\n  {line}" for line in lines)
 
-    # with the controller
+    # Steps that need the controller
 
     async def _call_controller(self, action: Callable[[ControllerClient], Awaitable[T]]) -> T:
-        """Do something with the controller, wherever it answers now. Every use of this may be repeated."""
+        """Run `action` against any reachable controller. It is retried, so it must be idempotent."""
         key = self.outputs["controller-key"]["value"]
         deadline_s = clock.monotonic_s() + CONTROLLER_TIMEOUT_S
-        last_error = Unavailable("the controller has no instance", hint="hostd ps, hostd log JOB")
+        last_error = Unavailable("no controller is running", hint=_INSPECT_HINT)
         while clock.monotonic_s() < deadline_s:
             for instance in await self._services.instances("controller"):
                 address = f"https://{instance.host}:{instance.port}"
@@ -326,7 +334,7 @@ class Bootstrapper:
         return await self._records.create_artifact(await self._image_artifact(image))
 
     async def _deploy_app(self, plan: AppPlan) -> dict[str, str]:
-        """Make the app what the plan says, and wait until its jobs are up."""
+        """Create or update the app to match the plan, and wait until its jobs are up."""
         new = await self.app(plan.name)
         await self._records.create_app(new)
         artifact = await self._create_artifact(plan.image)
@@ -338,7 +346,7 @@ class Bootstrapper:
         return {"id": new.id, "release_id": desired.id}
 
     async def change_environment(self, name: str, variables: dict[str, str], *, unset: str = "") -> None:
-        """Deploy a platform app with other variables and without `unset`; wait until its jobs are up."""
+        """Redeploy a system app with `variables` set and the variable `unset` removed. Wait until its jobs are up."""
         app = await self._records.app((await self.app(name)).id)
         current = await self._records.release(app.id, app.release_id)
         count = (await self._records.formation(app.id, current.id)).processes
@@ -350,23 +358,23 @@ class Bootstrapper:
         await self._wait_for_formation(app.id, desired.id, plan)
 
     async def _deploy(self, app: App, release: Release) -> None:
-        """Deploy a release; the controller that leads carries it out."""
+        """Start a deployment, and wait until the leading controller has completed it."""
         try:
             new = NewDeployment(release_id=release.id)
             deployment = await rollout.begin(self._records, app, release, new)
-        except DeploymentInProgress as error:  # of a bootstrap that was cut short: it must end first
+        except DeploymentInProgress as error:  # left by an interrupted bootstrap; wait for it first
             deployment = await DeploymentStore(self._records).get(error.detail["deployment_id"])
         while not deployment.finished_at:
             await asyncio.sleep(POLL_INTERVAL_S)
             id = deployment.id
-            deployment = await self._call_controller(lambda client: client.deployment(id))  # noqa: B023 — awaited at once
+            deployment = await self._call_controller(lambda client: client.deployment(id))  # noqa: B023 (awaited at once)
         if deployment.status == "failed":
             raise StepFailed(f"the deployment failed: {deployment.error}", deployment_id=deployment.id)
         if deployment.new_release_id != release.id:
             await self._deploy(app, release)
 
     async def _scale(self, app_id: str, release_id: str, plan: AppPlan) -> None:
-        """Scale up to the plan; what people scaled higher stays."""
+        """Scale up to the plan's counts, keeping any higher count that an operator has set."""
 
         def scaled(current: dict[str, int]) -> dict[str, int]:
             return current | {type: max(count, current.get(type, 0)) for type, count in plan.scale.items()}
@@ -386,7 +394,7 @@ class Bootstrapper:
                 raise StepFailed(
                     f"{plan.name} was not up within {START_TIMEOUT_S:g} s"
                     + (f"; {await self._describe_failure(await self._host.job(ended[-1].id))}" if ended else ""),
-                    hint="hostd ps, hostd log JOB",
+                    hint=_INSPECT_HINT,
                 )
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -403,11 +411,11 @@ class Bootstrapper:
         await routes.update(route.id, proxy_token=step.proxy_token, **certificate)
         return route.id
 
-    # waiting
+    # Readiness checks
 
     async def _wait(self, step: Wait) -> None:
         deadline_s = clock.monotonic_s() + step.timeout_s
-        last_result = "nothing answered"
+        last_result = "no response"
         while clock.monotonic_s() < deadline_s:
             try:
                 if step.tcp:
@@ -421,7 +429,7 @@ class Bootstrapper:
             await asyncio.sleep(POLL_INTERVAL_S)
         raise StepFailed(
             f"{step.tcp or step.url or step.service} was not ready within {step.timeout_s:g} s: {last_result}",
-            hint="hostd ps, hostd log JOB",
+            hint=_INSPECT_HINT,
         )
 
     async def _probe_status(self, step: Wait) -> str:
@@ -430,7 +438,7 @@ class Bootstrapper:
         if step.service:
             instances = await self._services.instances(step.service)
             if not instances:
-                return f"service {step.service} has no instance"
+                return f"service {step.service} has no instances"
             scheme = "https" if step.service in HTTPS_SERVICES else "http"
             address, target = f"{scheme}://{instances[0].host}:{instances[0].port}", step.path
         headers = {"Host": step.host} if step.host else {}

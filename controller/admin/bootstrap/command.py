@@ -1,9 +1,7 @@
-"""`hostd bootstrap`: starts the platform on a host, step by step, and prints the line that adds the cluster.
+"""`hostd bootstrap`: start the platform on a host, and print the `flynn cluster add` command for it.
 
-Uses the sockets of hostd and discovery. Every step is safe to run again, so after a failure the same command continues.
-Refuses to begin when another program has a port that the router needs, or when the cluster has another domain.
-
-Example: hostd bootstrap --domain example.test
+Every step is idempotent, so running the command again resumes after a failure. The command refuses to start if another
+program uses one of the router's ports, or if the cluster already has a different domain.
 """
 
 from __future__ import annotations
@@ -44,17 +42,18 @@ from discovery.wire.errors import Invalid, ServiceError
 DEFAULT_DOMAIN = "cluster.test"
 MANIFEST = Path(__file__).parent / "manifest.json"
 BUCKET_OUTPUT = "bucket"
-"""What is kept under this name is set by `hostd blobstore`."""
+"""The name of the stored output that holds the bucket setting of `hostd blobstore`."""
 
 
 class StepPrinter:
-    """Prints each step as `HH:MM:SS.micros action id [text]`, or as one JSON object a line."""
+    """Print each step as `HH:MM:SS.micros action id [text]`, or as one JSON object per line."""
 
     def __init__(self, *, is_json: bool, hides_key: bool = False) -> None:
         self._is_json = is_json
         self._hides_key = hides_key
 
     def print_step(self, step: AnyStep, state: str, text: str = "") -> None:
+        """Print one event of a step. `state` is "start", "info", "error" or "done"; only JSON output shows "done"."""
         if self._hides_key and state == "info" and isinstance(step, GenRandom | Log):
             return
         now = clock.now_s()
@@ -76,11 +75,12 @@ def router_ports(manifest: BootstrapManifest) -> list[int]:
 
 
 async def ensure_domain(bootstrapper: Bootstrapper, domain: str, default: str = DEFAULT_DOMAIN) -> str:
-    """Return the domain that the first bootstrap chose. Raises `DomainMismatch` if another one is asked for now."""
+    """Store the domain on the first run, and return it. Raises `DomainMismatch` if a later run passes another."""
     stored = (await bootstrapper.get_or_create("cluster", lambda: {"domain": domain or default}))["domain"]
     if domain and domain != stored:
         raise DomainMismatch(
-            f"this cluster is {stored}, not {domain}", hint="`hostd purge` starts over; domains cannot change"
+            f"this cluster's domain is {stored}, not {domain}",
+            hint="the domain cannot be changed; `hostd purge` deletes the cluster so that you can start over",
         )
     return stored
 
@@ -98,7 +98,7 @@ async def cluster_outputs(bootstrapper: Bootstrapper) -> dict[str, str]:
 
 
 async def run_steps(bootstrapper: Bootstrapper, manifest: BootstrapManifest, printer: StepPrinter) -> None:
-    """Carry out every step in order, but apps that follow each other side by side; what fails ends it."""
+    """Run the steps in order, and stop at the first failure. Consecutive `deploy-app` steps run concurrently."""
 
     async def run(raw: AnyStep) -> None:
         step = substitute(raw, bootstrapper.outputs)
@@ -122,7 +122,7 @@ async def run_steps(bootstrapper: Bootstrapper, manifest: BootstrapManifest, pri
 
 
 def configure_cli(bootstrapper: Bootstrapper, host_socket: Path) -> None:
-    """Add the cluster to the `flynn` command of whoever runs this. Raises `Invalid` if its file cannot be written."""
+    """Add the cluster to the current user's `flynn` configuration. Raises `Invalid` if that cannot be written."""
     cluster, key = bootstrapper.outputs["cluster"], bootstrapper.outputs["controller-key"]["value"]
     pin = bootstrapper.outputs["controller-cert"]["pin"]
     entry = parse_cluster(
@@ -144,9 +144,10 @@ async def bootstrap(
     has_steps: bool = True,
     default_domain: str = DEFAULT_DOMAIN,
 ) -> None:
-    """Start the platform on the host whose sockets are in `run_dir`. A step that failed has been printed.
+    """Start the platform on the host whose sockets are in `run_dir`. A failed step is printed, then raised.
 
-    Without steps only the `flynn` command gets what it needs, on a host whose cluster has a platform.
+    `has_cli` also adds the cluster to the current user's `flynn` configuration. With `has_steps` false, the steps are
+    skipped, and the cluster must already be bootstrapped.
     """
     async with rootcommand.connect(run_dir, store_timeout_s=HOST_TIMEOUT_S) as clients:
         bootstrapper = await Bootstrapper.open(clients)
@@ -162,7 +163,7 @@ async def bootstrap(
 
 
 def load_manifest(path: Path) -> BootstrapManifest:
-    """Read the manifest. Raises `Invalid`, naming the file."""
+    """Read and validate a manifest file. Raises `Invalid`."""
     try:
         return parse_manifest(path.read_bytes())
     except OSError as error:
@@ -170,11 +171,11 @@ def load_manifest(path: Path) -> BootstrapManifest:
 
 
 def parse_domain(text: str) -> str:
-    """Return the domain in normal form. Raises `Invalid`."""
+    """Return the domain in lowercase and without a trailing dot. Raises `Invalid`."""
     labels = text.lower().rstrip(".").split(".")
     allowed = set("abcdefghijklmnopqrstuvwxyz0123456789-")
     if len(text) > 200 or not all(0 < len(label) < 64 and set(label) <= allowed for label in labels):
-        raise Invalid(f"{text[:80]!r} is not a domain", hint="such as example.test")
+        raise Invalid(f"invalid domain {text[:80]!r}", hint="use a DNS name such as example.test")
     return ".".join(labels)
 
 

@@ -1,6 +1,6 @@
-"""Finds out who listens on the ports that the router needs, before anything is started.
+"""Check that the router's ports are free before the bootstrap starts anything.
 
-A port that a router job of ours holds is fine: bootstrap may run again at any time.
+A port held by this node's own router is accepted, because the bootstrap can be run again at any time.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from pathlib import Path
 
 from controller.errors import HostPortTaken
 
-_SS_PROCESS = re.compile(r'"([^"]+)",pid=(\d+)')  # as ss(8) shows a socket's first process
+_SS_PROCESS = re.compile(r'"([^"]+)",pid=(\d+)')  # the first process in a line of ss(8) output
 
 
 @dataclass(frozen=True)
 class PortOwner:
-    """A listening process as far as the kernel tells; `pid` 0 when it does not."""
+    """The process that listens on a port. `pid` is 0 if it could not be identified."""
 
     port: int
     pid: int = 0
@@ -26,7 +26,7 @@ class PortOwner:
     cgroups: str = ""
 
     def is_router(self, cgroup_parent: str) -> bool:
-        """Return whether it runs inside a router job of this node."""
+        """Return whether the process runs in a router job of this node."""
         return f"/{cgroup_parent}/router-" in self.cgroups
 
     def __str__(self) -> str:
@@ -34,7 +34,7 @@ class PortOwner:
 
 
 def find_owner(port: int) -> PortOwner | None:
-    """Return who listens on a TCP port of this network namespace, `None` if nobody does."""
+    """Return the process that listens on a TCP port in this network namespace, or `None` if the port is free."""
     command = ["ss", "-Hltnp", f"sport = :{port}"]
     line = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     if (match := _SS_PROCESS.search(line)) is None:
@@ -53,8 +53,8 @@ def check(ports: Sequence[int], environment: Mapping[str, str]) -> None:
         owner = find_owner(port)
         if owner is not None and not owner.is_router(parent):
             raise HostPortTaken(
-                f"port {port} is taken by {owner}",
-                hint="the router needs it: stop that process, or move it to another port",
+                f"port {port} is in use by {owner}",
+                hint="the router needs this port; stop that process or move it to another port",
                 port=port,
                 pid=owner.pid,
             )

@@ -1,7 +1,7 @@
-"""The steps of the bootstrap manifest, and how one step's output becomes another's input; pure.
+"""The schema of the bootstrap manifest, and the substitution of step outputs.
 
-`{{step.field}}` in any string stands for an output of an earlier step, `{{cluster.field}}` for what
-is known of the cluster. Refuses a manifest with unknown actions, fields or references. Called by `bootstrap`.
+In any string, `{{STEP.FIELD}}` refers to an output of an earlier step, and `{{cluster.FIELD}}` to a property of the
+cluster. A manifest with unknown actions, fields or references is refused.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Outputs = Mapping[str, Mapping[str, str]]
 
 
 class AppPlan(Strict, frozen=True, kw_only=True):
-    """An app of the platform: what runs, from which image of the host, and how many of each at least."""
+    """A system app: its processes, the host image they run, and the minimum number of jobs of each type."""
 
     name: str
     image: str
@@ -38,7 +38,7 @@ class Step(Strict, frozen=True, kw_only=True, tag_field="action"):
 
 
 class GenRandom(Step, frozen=True, kw_only=True, tag="gen-random"):
-    """Make a random key. It is printed only if people need it, because output lands in logs."""
+    """Generate a random key. It is printed only if `is_shown`, because the output may end up in logs."""
 
     size_bytes: int = 16
     is_shown: bool = False
@@ -59,7 +59,7 @@ class RunApp(Step, frozen=True, kw_only=True, tag="run-app"):
 
 
 class AddApp(Step, frozen=True, kw_only=True, tag="add-app"):
-    """Record the app that step `app` runs, so that the controller takes it over."""
+    """Create the records for the app that the step `app` started, so that the controller adopts its jobs."""
 
     app: str
 
@@ -73,7 +73,7 @@ class CreateArtifact(Step, frozen=True, kw_only=True, tag="create-artifact"):
 
 
 class AddRoute(Step, frozen=True, kw_only=True, tag="add-route"):
-    """Add a route; `proxy_token` as in `router.types.Route`, also given to a route that is there already."""
+    """Add a route if it does not exist, and set its `proxy_token` (see `router.types.Route`)."""
 
     app: str
     route: NewRoute
@@ -81,7 +81,7 @@ class AddRoute(Step, frozen=True, kw_only=True, tag="add-route"):
 
 
 class Wait(Step, frozen=True, kw_only=True, tag="wait"):
-    """Wait until a service or URL answers with `status`, or `tcp` accepts connections."""
+    """Wait until a service or URL responds with `status`, or `tcp` accepts connections."""
 
     service: str = ""
     path: str = "/"
@@ -108,24 +108,24 @@ class BootstrapManifest(Strict, frozen=True, kw_only=True):
 
 
 def parse_manifest(raw: bytes) -> BootstrapManifest:
-    """Read a manifest and check that every reference points to an earlier step. Raises `Invalid`."""
+    """Parse a manifest and check that every reference points to an earlier step. Raises `Invalid`."""
     try:
         manifest = msgspec.json.decode(raw, type=BootstrapManifest)
     except msgspec.MsgspecError as error:
-        raise Invalid(f"the manifest does not parse: {error}") from error
+        raise Invalid(f"invalid manifest: {error}") from error
     known = {"cluster"}
     for step in manifest.steps:
         if step.id in known:
-            raise Invalid(f"the manifest has two steps {step.id}")
+            raise Invalid(f"the manifest has more than one step with the ID {step.id}")
         for name, _ in _REFERENCE.findall(msgspec.json.encode(step).decode()):
             if name not in known:
-                raise Invalid(f"step {step.id} refers to {name}, which does not come before it")
+                raise Invalid(f"step {step.id} refers to {name}, which is not an earlier step")
         known.add(step.id)
     return manifest
 
 
 def references(text: str) -> set[str]:
-    """Return the ids of the steps that a string refers to."""
+    """Return the IDs of the steps that a string refers to."""
     return {name for name, _ in _REFERENCE.findall(text)}
 
 
@@ -136,6 +136,6 @@ def substitute(step: AnyStep, outputs: Outputs) -> AnyStep:
         try:
             return msgspec.json.encode(outputs[match[1]][match[2]]).decode()[1:-1]  # as it is inside a JSON string
         except KeyError as error:
-            raise Invalid(f"step {step.id}: there is no {match[1]}.{match[2]}") from error
+            raise Invalid(f"step {step.id} refers to the unknown output {match[1]}.{match[2]}") from error
 
     return msgspec.json.decode(_REFERENCE.sub(output, msgspec.json.encode(step).decode()), type=type(step))

@@ -110,7 +110,7 @@ def put_object(content: str, suffix: str = "", size_bytes: int | None = None) ->
     ("operation", "data", "reason"),
     [
         ("download", put_object("marker"), "cannot upload"),
-        ("upload", put_object("marker", "?kept_at=4000000000"), "64 lowercase hex digits"),
+        ("upload", put_object("marker", "?stored_at=4000000000"), "64 lowercase hex digits"),
         ("upload", put_object("marker", size_bytes=1), "larger than"),
         ("upload", packet("batch\n") + b"0001" + packet(f"{'a' * 64} 1\n") * 1001 + b"0000", "more than 1000"),
     ],
