@@ -13,6 +13,7 @@ import os
 import secrets
 import sys
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -20,14 +21,14 @@ import click
 import msgspec
 
 from controller.admin import rootcommand
-from controller.admin.backup.blobs import Blobs
 from controller.admin.bootstrap.actions import PREFIX, Bootstrapper
 from controller.admin.bootstrap.command import BUCKET_OUTPUT
 from controller.admin.evacuation import evacuate
-from controller.admin.rootcommand import RootClients, print_line
+from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
+from controller.blobstore.client import BlobClient
 from controller.types import BucketAccess
 from discovery.wire.cli import CliGroup
-from discovery.wire.errors import Conflict, Invalid, Unavailable
+from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from hostd.types import MIB
 
 
@@ -45,8 +46,8 @@ class BlobLocation:
 
     async def describe(self) -> str:
         """Describe where the blobs are stored. Raises `Unavailable` if an instance or the bucket is unreachable."""
-        access, blobs = await self.access(), await Blobs.open(self._clients)
-        total, in_bucket = len(await blobs.list()), await blobs.in_bucket()
+        access, blobs = await self.access(), await self._clients.blobstore()
+        total, in_bucket = len(await blobs.locate_all()), await blobs.list_bucket()
         if access is None:
             return f"Blobs are on the nodes' disks: {total} blobs."
         size = f"{len(in_bucket)} blobs, {sum(in_bucket.values()) / MIB:.1f} MiB"
@@ -67,20 +68,20 @@ class BlobLocation:
             if current.url != new.url:
                 raise Conflict(f"blobs are in {current.url}", hint="first move them back with `hostd blobstore disks`")
             new = msgspec.structs.replace(new, prefix=current.prefix)
-        await (await Blobs.open(self._clients)).try_bucket(new)
+        await (await self._clients.blobstore()).probe_bucket(new)
         await self._redeploy(new)
 
     async def use_disks(self, *, abandon_bucket: bool) -> None:
-        """Move all blobs back to the disks. Raises `Unavailable` if a blob cannot be copied; the call can be repeated."""
+        """Move all blobs back to the disks. Raises `Unavailable` if a copy fails; the call can be repeated."""
         if not (access := await self.access()):
             return
         await self._redeploy(msgspec.structs.replace(access, is_draining=True))
-        blobs = await Blobs.open(self._clients)
-        while not abandon_bucket and (in_bucket := await blobs.in_bucket()):
+        blobs = await self._clients.blobstore()
+        while not abandon_bucket and (in_bucket := await blobs.list_bucket()):
             print_line(f"Copying {len(in_bucket)} blobs to the nodes' disks, {sum(in_bucket.values()) / MIB:.1f} MiB")
             for digest in in_bucket:
                 try:
-                    await blobs.bring_back(digest)
+                    await move_to_disks(blobs, digest)
                 except Unavailable as error:
                     hint = "run the command again, or pass --abandon-bucket to give up the remaining blobs"
                     raise Unavailable(f"failed to copy {digest} from the bucket: {error.message}", hint=hint) from error
@@ -93,6 +94,13 @@ class BlobLocation:
         bootstrapper = await Bootstrapper.open(self._clients)
         bootstrapper.outputs["controller-key"] = await bootstrapper.stored_output("controller-key")
         await bootstrapper.change_environment("blobstore", {"BLOBSTORE_BUCKET": text})
+
+
+async def move_to_disks(blobs: BlobClient, digest: str) -> None:
+    """Store a blob again, which removes it from a bucket that is being drained. A deleted blob is skipped."""
+    with suppress(NotFound):
+        async with blobs.stream(digest, await blobs.instance_urls()) as content:
+            await blobs.store(digest, content, timeout_s=BLOB_UPLOAD_TIMEOUT_S)
 
 
 def read_bucket_access(bucket_url: str, region: str, ca_file: Path | None) -> BucketAccess:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from controller.admin.backup.blobs import SERVICE, Blobs
-from controller.admin.rootcommand import RootClients, print_line
+from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, BLOBSTORE_SERVICE, RootClients, print_line
+from controller.blobstore.client import BlobClient
 from controller.state.missing_blobs import BLOBSTORE_KEY, find_missing, read_records
+from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 
 LIST_TIMEOUT_S = 15.0
@@ -25,10 +26,10 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
     if await clients.store.get(BLOBSTORE_KEY) is None:  # never bootstrapped
         return
     records = await read_records(clients.store)  # before the listing: a blob is stored before a record names it
-    blobs = await Blobs.open(clients)
+    blobs = await clients.blobstore()
     leaving: list[str] = []
     staying: list[str] = []
-    for instance in await clients.services.instances(SERVICE):
+    for instance in await clients.services.instances(BLOBSTORE_SERVICE):
         urls = leaving if instance.meta.get("host_id") == node_id else staying
         urls.append(f"https://{instance.host}:{instance.port}")
     sources, targets = await asyncio.gather(_list_reachable(blobs, leaving), _list_reachable(blobs, staying))
@@ -48,7 +49,7 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
     for digest in sorted(last_copies):
         await _copy(blobs, digest, list(sources), list(targets))
     # A blob that the source no longer lists was garbage collected. A failed listing of the source must raise.
-    remaining = last_copies & {digest for url in sources for digest in await blobs.digests_at(url)}
+    remaining = last_copies & {blob.digest for url in sources for blob in await blobs.list_blobs(url)}
     if remaining := remaining - _digests(await _list_reachable(blobs, staying)):
         raise Unavailable(f"{len(remaining)} blobs are still only on node {node_id}")
 
@@ -57,14 +58,14 @@ def _digests(listings: dict[str, set[str]]) -> set[str]:
     return set[str]().union(*listings.values())
 
 
-async def _list_reachable(blobs: Blobs, urls: Sequence[str]) -> dict[str, set[str]]:
+async def _list_reachable(blobs: BlobClient, urls: Sequence[str]) -> dict[str, set[str]]:
     """Return the digests on each reachable instance. A failed node's instance stays registered for a while."""
     listings = {}
 
     async def add(url: str) -> None:
         try:
             async with asyncio.timeout(LIST_TIMEOUT_S):
-                listings[url] = await blobs.digests_at(url)
+                listings[url] = {blob.digest for blob in await blobs.list_blobs(url)}
         except (ServiceError, TimeoutError) as error:
             print_line(f"Failed to list the blobs at {url}: {str(error) or 'timed out'}")
 
@@ -72,12 +73,15 @@ async def _list_reachable(blobs: Blobs, urls: Sequence[str]) -> dict[str, set[st
     return listings
 
 
-async def _copy(blobs: Blobs, digest: str, sources: Sequence[str], targets: Sequence[str]) -> None:
+async def _copy(blobs: BlobClient, digest: str, sources: Sequence[str], targets: Sequence[str]) -> None:
     """Copy a blob to the first target that accepts it. Raises `Unavailable` if none does."""
     reason = "no other node has a reachable blob store"
     for target in targets:
         try:
-            return await blobs.copy(digest, sources, target)
+            async with blobs.stream(digest, sources) as content:
+                return await blobs.put_replica(
+                    target, digest, content, stored_at=clock.now_s(), timeout_s=BLOB_UPLOAD_TIMEOUT_S
+                )
         except NotFound:  # garbage collected since the listing
             return
         except ServiceError as error:

@@ -9,12 +9,19 @@ from pathlib import Path
 from typing import NamedTuple
 
 import click
+import msgspec
 
+from controller.blobstore.client import BlobClient
 from controller.scheduler.translate import DEFAULT_RUN_DIR
+from controller.state.missing_blobs import BLOBSTORE_KEY
 from discovery.client import Services, Store
 from discovery.wire.cli import EXIT_INTERRUPTED, run_cli
+from discovery.wire.errors import Unavailable
 from discovery.wire.tls.services import CA_FILE, ServicePeer, TlsFiles
 from hostd.client import HostClient
+
+BLOBSTORE_SERVICE = "blobstore"
+BLOB_UPLOAD_TIMEOUT_S = 3600.0
 
 
 class RootClients(NamedTuple):
@@ -30,8 +37,20 @@ class RootClients(NamedTuple):
         return HostClient(f"unix://{self.run_dir}/api/nodes/{id}.sock")
 
     def peer(self, service: str) -> ServicePeer:
-        """Return the TLS identity that verifies a platform service, such as `controller`, with this node's CA bundle."""
+        """Return the TLS settings that verify a platform service, such as `controller`, with the node's CAs."""
         return ServicePeer(service, TlsFiles(self.run_dir / "tls" / CA_FILE))
+
+    async def blobstore(self) -> BlobClient:
+        """Return a client for the registered blob store instances. Raises `Unavailable` if there are none."""
+        stored_key = await self.store.get(BLOBSTORE_KEY)
+        instances = await self.services.instances(BLOBSTORE_SERVICE)
+        if stored_key is None or not instances:
+            raise Unavailable("the blob store is not running", hint="run `hostd doctor`")
+        key = msgspec.json.decode(stored_key.value, type=dict[str, str])["value"]
+        urls = [f"https://{instance.host}:{instance.port}" for instance in instances]
+        return BlobClient(
+            f"https://{BLOBSTORE_SERVICE}.discoverd", key, peer=self.peer(BLOBSTORE_SERVICE), instances=urls
+        )
 
 
 @asynccontextmanager

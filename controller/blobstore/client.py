@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 from controller.blobstore.errors import BlobNotFound, InsufficientStorage
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.client import service_of
+from controller.types import BucketAccess
 from discovery.client import resolve
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
@@ -29,6 +30,7 @@ from discovery.wire.tls.services import ServicePeer
 T = TypeVar("T")
 UPLOAD_TIMEOUT_S = 600.0
 PROBE_TIMEOUT_S = 5.0
+BUCKET_PROBE_TIMEOUT_S = 60.0
 STALL_TIMEOUT_S = 30.0
 
 
@@ -42,23 +44,31 @@ def _path(digest: str) -> str:
 class BlobClient:
     """A client of the blob store at `address`. `keys` is a comma-separated list, of which the first is sent.
 
-    If `address` has the form `https://NAME.discoverd`, the instances are resolved through DNS SRV records.
+    If `address` has the form `https://NAME.discoverd`, the instances are resolved through DNS SRV records. Callers
+    that run outside a job, and so cannot use the cluster's DNS, pass the instances' base URLs as `instances` instead.
     """
 
-    def __init__(self, address: str, keys: str, *, peer: ServicePeer | None = None) -> None:
+    def __init__(
+        self, address: str, keys: str, *, peer: ServicePeer | None = None, instances: Sequence[str] = ()
+    ) -> None:
+        self._instances = instances
         self._peer = peer
         self.address = address.rstrip("/")
         self._key = keys.split(",")[0]
 
     async def instance_urls(self) -> list[str]:
         """Return the base URLs of all instances."""
+        if self._instances:
+            return list(self._instances)
         if service := service_of(self.address):
             return [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(service)]
         return [self.address] if self.address else []
 
     async def pick_instance(self) -> str:
         """Return the base URL of a reachable instance with free space. Raises `Unavailable`, `InsufficientStorage`."""
-        failure: ServiceError = Unavailable(f"{self.address} has no running instances", hint="the blob store may be starting")
+        failure: ServiceError = Unavailable(
+            f"{self.address} has no running instances", hint="the blob store may be starting"
+        )
         for url in await self.instance_urls():
             try:
                 if (await self.disk_status(url)).free_bytes > 0:
@@ -150,13 +160,41 @@ class BlobClient:
         path = _path(digest)
         await self._request(await self.pick_instance(), "PUT", path, data=content, timeout_s=timeout_s)
 
-    async def put_replica(self, url: str, digest: str, content: AsyncIterator[bytes], *, stored_at: float) -> None:
+    async def put_replica(
+        self,
+        url: str,
+        digest: str,
+        content: AsyncIterator[bytes],
+        *,
+        stored_at: float,
+        timeout_s: float = UPLOAD_TIMEOUT_S,
+    ) -> None:
         """Store a replica on one instance, which does not replicate it further. Raises `DigestMismatch`.
 
         `stored_at` is the Unix time at which the original was stored.
         """
         path = f"{_path(digest)}?stored_at={int(stored_at)}"
-        await self._request(url, "PUT", path, data=content, timeout_s=UPLOAD_TIMEOUT_S)
+        await self._request(url, "PUT", path, data=content, timeout_s=timeout_s)
+
+    @asynccontextmanager
+    async def stream(self, digest: str, urls: Sequence[str]) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Yield the chunks of a permanent blob from the first instance in `urls` that has it.
+
+        Unlike `fetch`, this does not resume or fail over once the download has started.
+
+        Raises:
+            BlobNotFound: none of the instances has the blob.
+            Unavailable: the instance is unreachable, or its copy is corrupt.
+        """
+        for url in urls:
+            async with self._connect(url) as http, contextlib.AsyncExitStack() as stack:
+                try:
+                    chunks = await stack.enter_async_context(http.stream("GET", _path(digest)))
+                except NotFound:
+                    continue
+                yield chunks
+                return
+        raise BlobNotFound(f"blob {digest} not found")
 
     async def fetch(self, digest: str, path: Path) -> None:
         """Download a permanent blob to `path` from any instance that has an intact copy.
@@ -221,6 +259,25 @@ class BlobClient:
             with contextlib.suppress(ServiceError):
                 digests |= {blob.digest for blob in await self.list_blobs(url)}
         return digests
+
+    async def locate_all(self) -> dict[str, list[str]]:
+        """Map every digest, in sorted order, to the instances that have it. Raises `Unavailable` if any is down."""
+        locations: dict[str, list[str]] = {}
+        for url in await self.instance_urls():
+            for blob in await self.list_blobs(url):
+                locations.setdefault(blob.digest, []).append(url)
+        return dict(sorted(locations.items()))
+
+    async def list_bucket(self) -> dict[str, int]:
+        """Return the size in bytes of each blob in the S3 bucket, by digest. Empty if there is no bucket."""
+        urls = await self.instance_urls()  # all instances share the bucket, so one is enough
+        blobs = await self._request(urls[0], "GET", "/bucket", into=list[Blob]) if urls else []
+        return {blob.digest: blob.size_bytes for blob in blobs}
+
+    async def probe_bucket(self, access: BucketAccess) -> None:
+        """Have every instance test its access to a bucket. Raises `Unavailable` if one cannot use it."""
+        for url in await self.instance_urls():
+            await self._request(url, "POST", "/bucket", body=access, timeout_s=BUCKET_PROBE_TIMEOUT_S)
 
     async def delete(self, url: str, digest: str, *, min_age_s: float) -> None:
         """Delete a blob from one instance, unless it is younger than `min_age_s` by that instance's clock.

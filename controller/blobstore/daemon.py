@@ -36,8 +36,8 @@ from starlette.requests import HTTPConnection
 from starlette.responses import FileResponse, Response, StreamingResponse
 from starlette.types import Message, Receive, Scope, Send
 
-from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, Upload, parse_hex, parse_name
 from controller.blobstore.client import BlobClient
+from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, Upload, parse_hex, parse_name
 from controller.blobstore.errors import QuotaExceeded, TooManyTransfers
 from controller.blobstore.replication import Replicator
 from controller.blobstore.tickets import Ticket, Tickets

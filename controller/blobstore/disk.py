@@ -256,7 +256,9 @@ class BlobDisk:
         """Return the path of a temporary blob. Raises `BlobNotFound`."""
         path = next(self._temp_paths(name), None)
         if path is None:
-            raise BlobNotFound(f"temporary blob {name} not found", hint="it has expired or was already read; push again")
+            raise BlobNotFound(
+                f"temporary blob {name} not found", hint="it has expired or was already read; push again"
+            )
         return path
 
     def delete(self, hex_digest: str, *, stored_before: float = math.inf) -> None:

@@ -21,7 +21,6 @@ import msgspec
 
 from controller.admin import rootcommand
 from controller.admin.backup import archive
-from controller.admin.backup.blobs import Blobs
 from controller.admin.backup.records import (
     IMAGE_PREFIX,
     Entries,
@@ -36,7 +35,7 @@ from controller.admin.backup.save import BackupRecord, volumes_of
 from controller.admin.bootstrap.actions import PREFIX, Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST, StepPrinter, bootstrap, load_manifest
 from controller.admin.bootstrap.steps import SecretStep
-from controller.admin.rootcommand import RootClients, print_line
+from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.admin.rotate import UNFINISHED_KEY, configure_clis
 from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace
@@ -129,7 +128,7 @@ class ClusterRestore:
     async def upload_data(self, records: Sequence[BackupRecord], entries: Entries) -> None:
         """Upload the volumes and blobs. Volumes that shared a node do so again, because a job may mount several."""
         hosts = sorted(instance.id for instance in await self._clients.services.instances("hostd"))
-        blobs = await Blobs.open(self._clients)
+        blobs = await self._clients.blobstore()
         placement: dict[str, str] = {}
         volumes = volumes_of(records)
         for name, chunks in entries:
@@ -140,7 +139,7 @@ class ClusterRestore:
                 await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(volume))
                 print_line(f"Restored volume {volume.name} of app {volume.app_name} to node {host_id}")
             elif kind == "blobs":
-                await blobs.keep(rest, as_body(chunks))
+                await blobs.store(f"sha256:{rest}", as_body(chunks), timeout_s=BLOB_UPLOAD_TIMEOUT_S)
 
     async def start_apps(self, records: Sequence[BackupRecord]) -> None:
         """Write the formations, deployments and schedules, which makes the controller start the apps."""

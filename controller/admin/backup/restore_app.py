@@ -25,7 +25,6 @@ from msgspec.structs import replace
 
 from controller.admin import rootcommand
 from controller.admin.backup import archive
-from controller.admin.backup.blobs import Blobs
 from controller.admin.backup.records import (
     Entries,
     as_body,
@@ -36,8 +35,9 @@ from controller.admin.backup.records import (
 )
 from controller.admin.backup.save import BackupRecord, volumes_of
 from controller.admin.bootstrap.actions import PREFIX
-from controller.admin.rootcommand import RootClients, print_line
+from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.apps.cron import next_due
+from controller.blobstore.client import BlobClient
 from controller.scheduler import ports
 from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace, ownership
@@ -153,7 +153,7 @@ class AppRestore:
         self._revision = 0
         """The revision at which this run last wrote or adopted the journal."""
 
-    async def run(self, entries: Entries, blobs: Blobs) -> list[str]:
+    async def run(self, entries: Entries, blobs: BlobClient) -> list[str]:
         """Restore the app from the remaining entries of the archive. Return what the backup lacked, for the operator.
 
         Raises:
@@ -161,7 +161,7 @@ class AppRestore:
             Unavailable: a node, the store or the blob store failed. The call can be repeated.
         """
         available = {f"sha256:{entry[6:]}" for entry in self._saved.entries if entry.startswith("blobs/")}
-        available |= (await blobs.list()).keys()
+        available |= (await blobs.locate_all()).keys()
         if await self._adopt_journal():
             print_line(f"Resuming the interrupted restore of {self._app.name}; its data is already in place")
         else:
@@ -216,7 +216,7 @@ class AppRestore:
     # Checks
 
     async def _check(self, available: Collection[str]) -> list[Compare]:
-        """Raise `Conflict` if the app cannot be restored now. Otherwise return the guards for the commit transaction."""
+        """Raise `Conflict` if the app cannot be restored now, or return the guards for the commit transaction."""
         app = self._app
         current, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
         names = {other.id: other.name for other in await self._records.apps()}
@@ -333,7 +333,7 @@ class AppRestore:
                     placed[entry] = replace(as_missing(volume), id=new_volume_id(), host_id=host_id, state="ready")
         return placed
 
-    async def _stage(self, entries: Entries, volumes: dict[str, VolumeRecord], blobs: Blobs) -> None:
+    async def _stage(self, entries: Entries, volumes: dict[str, VolumeRecord], blobs: BlobClient) -> None:
         staged = {volume.name_on_host: volume.host_id for volume in volumes.values()}
         await self._write_journal(self._journal.staged | staged)
         saved = self._saved
@@ -344,7 +344,8 @@ class AppRestore:
                 async with self._clients.node(volume.host_id) as host:
                     await host.import_volume(volume.name_on_host, as_body(chunks))  # returns when it is on disk
             elif entry in pending:
-                await blobs.keep(entry.removeprefix("blobs/"), as_body(chunks))
+                digest = "sha256:" + entry.removeprefix("blobs/")
+                await blobs.store(digest, as_body(chunks), timeout_s=BLOB_UPLOAD_TIMEOUT_S)
             pending.discard(entry)
         if pending:
             raise Invalid("the backup file changed while it was being read", hint=_RETRY_HINT)
@@ -488,7 +489,7 @@ async def restore_app(
             saved = SavedApp(name, read_records(entries), index)
             app_restore = AppRestore(clients, saved, _domain(cluster.value), may_overwrite=may_overwrite)
             try:
-                missing = await app_restore.run(entries, await Blobs.open(clients))
+                missing = await app_restore.run(entries, await clients.blobstore())
             except Unavailable as error:
                 raise Unavailable(
                     f"{name} is not restored yet: {error.message}", hint=error.hint or _RETRY_HINT

@@ -21,7 +21,6 @@ import msgspec
 
 from controller.admin import rootcommand
 from controller.admin.backup.archive import BackupIndex, BackupWriter
-from controller.admin.backup.blobs import Blobs
 from controller.admin.backup.encryption import encrypting
 from controller.admin.bootstrap.actions import PREFIX
 from controller.admin.bootstrap.command import BUCKET_OUTPUT
@@ -123,11 +122,11 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
         records = portable_records((await clients.store.range("")).items)
         await archive.add("store", _encode_lines(records))
         await _save_volumes(clients, records, archive)
-        blobs = await Blobs.open(clients)
+        blobs = await clients.blobstore()
         saved = set()
-        for digest, places in (await blobs.list()).items():
+        for digest, urls in (await blobs.locate_all()).items():
             with contextlib.suppress(NotFound):  # garbage collected since the listing
-                async with blobs.read(digest, places) as content:
+                async with blobs.stream(digest, urls) as content:
                     await archive.add(f"blobs/{digest.removeprefix('sha256:')}", content)
                 saved.add(digest)
         for lost in find_missing({record.key: record.value for record in records}, saved):

@@ -150,7 +150,7 @@ class Bootstrapper:
     # Desired state
 
     async def _image_artifact(self, name: str) -> Artifact:
-        """Return the artifact for an image. Its ID is random, so an API client cannot register other layers under it."""
+        """Return the artifact for an image. Its ID is random, so a client cannot claim it for other layers."""
         image = await self._host.image(name)
         content = content_id(image.layers, image.config)
         output = await self.get_or_create(f"artifact-{content}", lambda: {"id": token_hex(16)})

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 import pytest
 
 from controller.admin.backup.archive import ArchiveChunk, BackupIndex
-from controller.admin.backup.blobs import Blobs
 from controller.admin.backup.restore_app import AppRestore, SavedApp
 from controller.admin.backup.save import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
+from controller.blobstore.client import BlobClient
 from controller.scheduler import gc, ports, volume_manager
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
@@ -26,6 +26,7 @@ from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
 ENTRIES = ("volumes/shop/data", "volumes/shop/files")
+NO_BLOBS = BlobClient("", "")  # has no instances
 MOUNTS = (VolumeMount(name="data", path="/data"), VolumeMount(name="files", path="/files"))
 PROCESSES = {"db": ProcessType(args=("serve",), volumes=MOUNTS, ports=(Port(number=5432),))}
 
@@ -50,7 +51,7 @@ class Backup:
         return ((entry, iter([b"x"])) for entry in self.entries)
 
     async def restore(self, *, may_overwrite: bool = True) -> list[str]:
-        return await self.work(may_overwrite=may_overwrite).run(self.contents(), Blobs([], ""))
+        return await self.work(may_overwrite=may_overwrite).run(self.contents(), NO_BLOBS)
 
 
 @pytest.fixture
@@ -87,7 +88,7 @@ async def until_replaced(host: FakeHost, old: set[str]) -> None:
 async def test_failure_after_the_first_volume_changes_nothing(backup: Backup, host: FakeHost) -> None:
     old = set(host.volumes)
     with pytest.raises(Invalid, match="changed while it was being read"):
-        await backup.work().run(iter([next(backup.contents())]), Blobs([], ""))
+        await backup.work().run(iter([next(backup.contents())]), NO_BLOBS)
     assert (host.volumes, mounted(host), host.stops) == (old, old, [])
 
 
@@ -101,7 +102,7 @@ async def test_next_run_deletes_the_copies_of_a_killed_run(backup: Backup, host:
 
     old = set(host.volumes)
     with pytest.raises(Killed):
-        await backup.work().run(killed(), Blobs([], ""))
+        await backup.work().run(killed(), NO_BLOBS)
     assert (len(host.volumes), mounted(host)) == (3, old)
     before = set(host.volumes)
     assert await backup.restore() == []
@@ -120,7 +121,7 @@ async def test_overtaken_run_cannot_commit_copies_that_were_deleted(
 
     monkeypatch.setattr(slow, "_stage", overtaken)
     with pytest.raises(Conflict, match="another restore"):
-        await slow.run(backup.contents(), Blobs([], ""))
+        await slow.run(backup.contents(), NO_BLOBS)
     await until_replaced(host, old)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from controller.admin.backup.blobs import Blobs
+from controller.admin.blobstore import move_to_disks
 from controller.blobstore import replication
 from controller.blobstore import s3 as bucket
 from controller.blobstore.client import BlobClient
@@ -77,10 +77,10 @@ async def test_what_is_on_disks_moves_there_and_comes_back(stores: Stores, s3: S
             await eventually(lambda: not stores.instances_with(DIGEST))
             assert len(s3.objects()) == 1
         else:
-            blobs = Blobs([stores.url("one"), stores.url("two")], "key")
-            assert await blobs.in_bucket() == {DIGEST: len(CONTENT)}
-            await blobs.bring_back(DIGEST)
-            assert await blobs.in_bucket() == {}
+            blobs = BlobClient(ADDRESS, "key", instances=[stores.url("one"), stores.url("two")])
+            assert await blobs.list_bucket() == {DIGEST: len(CONTENT)}
+            await move_to_disks(blobs, DIGEST)
+            assert await blobs.list_bucket() == {}
         if access != said(s3.access()):
             assert stores.instances_with(DIGEST) == {"one", "two"}
         if not access:
