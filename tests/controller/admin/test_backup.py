@@ -1,4 +1,4 @@
-"""Backups: what is in them, and that a damaged one is refused before anything is changed."""
+"""The contents of a backup, its encryption, and the detection of corruption."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ def item(key: str, value: bytes = b"", *, lease: int = 0) -> KeyValue:
     return KeyValue(key=key, value=value, create_revision=1, mod_revision=1, version=1, lease=lease)
 
 
-def test_nothing_of_old_machines_and_of_the_platforms_own_apps_is_kept() -> None:
-    kept = [
+def test_backup_excludes_node_state_system_apps_and_deleted_apps() -> None:
+    included = [
         item("/bootstrap/controller-key", b'{"value":"key"}'),
         item("/buildpack/repositories/" + APP, b"{}"),
         item(keyspace.app(APP), b"{}"),
         item(keyspace.deployment("a" * 32), APP.encode()),
         item("/patroni/config", b"{}"),
     ]
-    gone = [
+    excluded = [
         item("/bootstrap/app-controller", encode({"id": PLATFORM})),
         item("/buildpack/pushes/" + APP, lease=7),
         item("/discoverd/nodes/a", b"{}"),
@@ -58,17 +58,17 @@ def test_nothing_of_old_machines_and_of_the_platforms_own_apps_is_kept() -> None
         item(keyspace.deleted(DELETED), b"1"),
         item(keyspace.volume(DELETED, "data"), b"{}"),
     ]
-    assert portable_records([*gone, *kept]) == [BackupRecord(each.key, each.value) for each in kept]
+    assert portable_records([*excluded, *included]) == [BackupRecord(pair.key, pair.value) for pair in included]
 
 
 def test_volumes_are_named_by_app_and_exclude_build_caches_and_new_ones() -> None:
     data = VolumeRecord(app_id=APP, app_name="shop", name="data", id="0" * 16, host_id="b", state="ready")
     others = [msgspec.structs.replace(data, name="build-cache"), msgspec.structs.replace(data, name="x", state="new")]
-    records = [BackupRecord(keyspace.volume(APP, each.name), encode(each)) for each in (data, *others)]
+    records = [BackupRecord(keyspace.volume(APP, volume.name), encode(volume)) for volume in (data, *others)]
     assert volumes_of(records) == {"volumes/shop/data": data}
 
 
-async def parts(*content: bytes) -> AsyncIterator[bytes]:
+async def as_stream(*content: bytes) -> AsyncIterator[bytes]:
     for part in content:
         yield part
 
@@ -79,18 +79,21 @@ async def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "backup"
     with path.open("wb") as file:
         writer = archive.BackupWriter(file)
-        await writer.add("store", parts(b"abc", b"defghi"))
-        await writer.add("blobs/1", parts())
+        await writer.add("store", as_stream(b"abc", b"defghi"))
+        await writer.add("blobs/1", as_stream())
         writer.finish()
     return path
 
 
-def test_contents_come_back_in_their_order(backup: Path) -> None:
-    assert [(piece.name, piece.size_bytes) for piece in archive.verify(backup).chunks] == [
-        ("store/000000", 4), ("store/000001", 4), ("store/000002", 1), ("blobs/1/000000", 0),
-    ]  # fmt: skip
-    with archive.read_entries(backup) as contents:
-        assert [(name, b"".join(pieces)) for name, pieces in contents] == [("store", b"abcdefghi"), ("blobs/1", b"")]
+def test_entries_are_chunked_and_read_back_in_order(backup: Path) -> None:
+    assert [(chunk.name, chunk.size_bytes) for chunk in archive.verify(backup).chunks] == [
+        ("store/000000", 4),
+        ("store/000001", 4),
+        ("store/000002", 1),
+        ("blobs/1/000000", 0),
+    ]
+    with archive.read_entries(backup) as entries:
+        assert [(name, b"".join(chunks)) for name, chunks in entries] == [("store", b"abcdefghi"), ("blobs/1", b"")]
 
 
 @pytest.mark.parametrize(
@@ -108,21 +111,21 @@ def test_unsupported_backup_format_is_refused(tmp_path: Path, fields: dict[str, 
         archive.verify(tmp_path / "backup")
 
 
-def test_a_damaged_file_is_refused_unless_every_piece_is_there(backup: Path, tmp_path: Path) -> None:
-    whole, broken, pieces = backup.read_bytes(), tmp_path / "broken", archive.verify(backup).chunks
-    damaged = [whole[:size] for size in range(len(whole))]
-    damaged += [whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :] for at in range(len(whole))]
+def test_corrupt_file_is_refused_unless_every_chunk_is_intact(backup: Path, tmp_path: Path) -> None:
+    intact, broken, chunks = backup.read_bytes(), tmp_path / "broken", archive.verify(backup).chunks
+    corrupt = [intact[:size] for size in range(len(intact))]
+    corrupt += [intact[:at] + bytes([intact[at] ^ 0x10]) + intact[at + 1 :] for at in range(len(intact))]
     refused = 0
-    for content in damaged:
+    for content in corrupt:
         broken.write_bytes(content)
         try:
-            assert archive.verify(broken).chunks == pieces
+            assert archive.verify(broken).chunks == chunks
         except Invalid:
             refused += 1
-    assert refused > 0.9 * len(damaged)
+    assert refused > 0.9 * len(corrupt)
 
 
-async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
+async def test_platform_image_artifacts_get_the_layers_of_the_local_images(
     discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore
 ) -> None:
     old = (LayerRef(digest="sha256:" + "b" * 64, size_bytes=1),)
@@ -130,7 +133,7 @@ async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
     own = msgspec.structs.replace(stack, id="2" * 32)
     records = [
         BackupRecord("/bootstrap/artifact-x", encode({"id": stack.id})),
-        *(BackupRecord(keyspace.artifact(each.id), encode(each)) for each in (stack, own)),
+        *(BackupRecord(keyspace.artifact(artifact.id), encode(artifact)) for artifact in (stack, own)),
     ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
         await ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services)).write_records(records)
@@ -153,10 +156,10 @@ async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volu
     host.volumes |= {original.name_on_host, uploaded.name_on_host}
     assert await store.swap_volumes((None, original), (None, uploaded))
     await store.raw.put(IN_PROGRESS_KEY, b"backup")
-    records = [BackupRecord(keyspace.volume(app.id, each.name), encode(each)) for each in (original, saved)]
+    records = [BackupRecord(keyspace.volume(app.id, volume.name), encode(volume)) for volume in (original, saved)]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
-        work = ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services))
-        await asyncio.wait_for(work.remove_apps("backup", records, may_remove=False), 60)
+        cluster_restore = ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services))
+        await asyncio.wait_for(cluster_restore.remove_apps("backup", records, may_remove=False), 60)
     assert host.volumes == {original.name_on_host}
 
 
@@ -171,19 +174,19 @@ async def test_encrypted_backup_needs_its_identity_and_every_byte(tmp_path: Path
     recipient, _, content = age_key(identity), age_key(other), os.urandom(300_000)
     with path.open("wb") as file, encrypting(file, [recipient]) as stream:
         writer = archive.BackupWriter(stream)
-        await writer.add("store", parts(content))
+        await writer.add("store", as_stream(content))
         writer.finish()
-    whole = path.read_bytes()
-    assert content[1000:1032] not in whole  # zstd stores random bytes as they are
+    intact = path.read_bytes()
+    assert content[1000:1032] not in intact  # zstd stores random bytes as they are
     assert len(archive.verify(path, identity).chunks) == 1
-    with archive.read_entries(path, identity) as contents:
-        assert b"".join(next(contents)[1]) == content
+    with archive.read_entries(path, identity) as entries:
+        assert b"".join(next(entries)[1]) == content
     with pytest.raises(Invalid, match="is encrypted"):
         archive.verify(path)
     with pytest.raises(Invalid, match="cannot decrypt"):
         archive.verify(path, other)
-    for damaged in (b"", whole[:100], whole[:150_000], whole[:-1], whole + b"x"):
-        path.write_bytes(damaged)
+    for corrupt in (b"", intact[:100], intact[:150_000], intact[:-1], intact + b"x"):
+        path.write_bytes(corrupt)
         with pytest.raises(Invalid, match="cannot decrypt"):
             archive.verify(path, identity)
 

@@ -1,10 +1,11 @@
-"""Bootstrap on a host that keeps records, with a real discovery daemon and a real controller process."""
+"""Bootstrap on a fake host, with a real discovery daemon and a real controller process."""
 
 from __future__ import annotations
 
 import os
 import re
 import socket
+import ssl
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -14,12 +15,12 @@ import msgspec
 import pytest
 
 from controller.admin.bootstrap import actions, ports, secrets
-from controller.admin.bootstrap import command as bootstrap
-from controller.admin.bootstrap.command import MANIFEST, StepPrinter, parse_domain, router_ports
+from controller.admin.bootstrap.command import MANIFEST, StepPrinter, bootstrap, parse_domain, router_ports
 from controller.admin.bootstrap.steps import BootstrapManifest, DeployApp, RunApp, Wait, parse_manifest, substitute
 from controller.errors import DomainMismatch, HostPortTaken, StepFailed
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid
+from discovery.wire.http.sync_client import certificate_pin
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from router.client import Routes
 from tests.controller.client import ControllerClient
@@ -32,9 +33,9 @@ LINE = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
 
 @pytest.fixture
 def manifest() -> BootstrapManifest:
-    """Our own manifest without the steps that look at ports of the machine."""
-    whole = parse_manifest(MANIFEST.read_bytes())
-    return BootstrapManifest(steps=tuple(s for s in whole.steps if not isinstance(s, Wait) or s.service))
+    """The built-in manifest, without the steps that connect to the machine's ports."""
+    steps = parse_manifest(MANIFEST.read_bytes()).steps
+    return BootstrapManifest(steps=tuple(step for step in steps if not isinstance(step, Wait) or step.service))
 
 
 @pytest.fixture
@@ -44,41 +45,50 @@ async def bare_host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
         yield fake
 
 
-def test_every_part_of_the_system_is_replaced_when_it_serves_no_more() -> None:
+def test_every_system_service_has_an_http_health_check_with_a_restart_timeout() -> None:
     plans = [step.app for step in parse_manifest(MANIFEST.read_bytes()).steps if isinstance(step, RunApp | DeployApp)]
     ports = [port for plan in plans for process in plan.processes.values() for port in process.ports if port.service]
     assert {port.service for port in ports} == {"controller", "blobstore", "router", "gitreceive"}
     assert all(port.check.down_timeout_s == (30 if port.service == "router" else 120) for port in ports)
-    assert {port.check.kind for port in ports} == {"http", "https"}  # the kernel accepts for a process that hangs
+    assert {port.check.kind for port in ports} == {"http", "https"}  # a TCP check passes even if the process hangs
 
 
 async def run(discovery: DiscoveryDaemon, manifest: BootstrapManifest, domain: str = "lab.test") -> None:
-    await bootstrap.bootstrap(discovery.directory, domain, StepPrinter(is_json=False), manifest=manifest)
+    await bootstrap(discovery.directory, domain, StepPrinter(is_json=False), manifest=manifest)
 
 
-async def controller_of(discovery: DiscoveryDaemon, key: str) -> ControllerClient:
+async def controller_client(discovery: DiscoveryDaemon, key: str) -> ControllerClient:
     async with Services(discovery.address) as services:
         (instance,) = await services.instances("controller")
         peer = ServicePeer("controller", TlsFiles(discovery.directory / "tls" / "ca.pem"))
         return ControllerClient(f"https://{instance.host}:{instance.port}", key, peer=peer)
 
 
-def live(host: FakeHost) -> dict[str, str]:
+def running_jobs(host: FakeHost) -> dict[str, str]:
     return {job.spec.labels["app_name"]: job.spec.id for job in host.up()}
 
 
-async def test_a_bare_host_becomes_a_cluster_and_again_changes_nothing(
+async def test_bootstrap_creates_a_cluster_and_is_idempotent(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await run(discovery, manifest)
     printed = capsys.readouterr().out
-    shown = [match[1] + " " + match[2] for line in printed.splitlines() if (match := LINE.fullmatch(line))]
+    printed_steps = [match[1] + " " + match[2] for line in printed.splitlines() if (match := LINE.fullmatch(line))]
     order = [
-        "gen-random controller-key", "run-app controller", "wait controller-wait", "add-app controller-inception",
-        "gen-ssh-key gitreceive-key", "deploy-app shelf", "deploy-app router", "deploy-app gitreceive",
-        "gen-tls-cert controller-cert", "add-route gitreceive-route", "add-route controller-route", "log log-complete",
-    ]  # fmt: skip
-    assert [step for step in dict.fromkeys(shown) if step in order] == order
+        "gen-random controller-key",
+        "run-app controller",
+        "wait controller-wait",
+        "add-app controller-inception",
+        "gen-ssh-key gitreceive-key",
+        "deploy-app shelf",
+        "deploy-app router",
+        "deploy-app gitreceive",
+        "gen-tls-cert controller-cert",
+        "add-route gitreceive-route",
+        "add-route controller-route",
+        "log log-complete",
+    ]
+    assert [step for step in dict.fromkeys(printed_steps) if step in order] == order
     key = re.search(r"gen-random controller-key ([0-9a-f]{32})", printed)
     last = printed.splitlines()[-1]
     assert key is not None
@@ -87,28 +97,30 @@ async def test_a_bare_host_becomes_a_cluster_and_again_changes_nothing(
     assert re.fullmatch(
         rf"flynn cluster add -g 127.0.0.1:2222 -p \S{{44}} -a 127.0.0.1 default lab.test {key[1]}", last
     )
-    assert set(live(bare_host)) == {"controller", "blobstore", "router", "gitreceive"}
+    assert set(running_jobs(bare_host)) == {"controller", "blobstore", "router", "gitreceive"}
 
-    async with await controller_of(discovery, key[1]) as client:
-        assert {app.name: app.meta["system"] for app in await client.apps()} == dict.fromkeys(live(bare_host), "true")
-        assert {(r.kind, r.domain, r.port, r.service) for r in await client.all_routes()} == {
+    async with await controller_client(discovery, key[1]) as client:
+        assert {app.name: app.meta["system"] for app in await client.apps()} == dict.fromkeys(
+            running_jobs(bare_host), "true"
+        )
+        assert {(route.kind, route.domain, route.port, route.service) for route in await client.all_routes()} == {
             ("http", "controller.lab.test", 0, "controller"),
             ("tcp", "", 2222, "gitreceive"),
         }
         (job,) = await client.jobs("controller")
-        assert job.id == live(bare_host)["controller"]
+        assert job.id == running_jobs(bare_host)["controller"]
 
     (receive,) = [job.spec.env for job in bare_host.up() if job.spec.labels["app_name"] == "gitreceive"]
     assert key[1] not in str(receive)
-    async with await controller_of(discovery, receive["CONTROLLER_KEY"]) as client:
+    async with await controller_client(discovery, receive["CONTROLLER_KEY"]) as client:
         await client.cluster()
         with pytest.raises(Forbidden):
             await client.apps()
 
-    before, starts = live(bare_host), len(bare_host.starts)
+    before, starts = running_jobs(bare_host), len(bare_host.starts)
     await run(discovery, manifest)
     assert capsys.readouterr().out.splitlines()[-1] == last
-    assert (live(bare_host), len(bare_host.starts)) == (before, starts)
+    assert (running_jobs(bare_host), len(bare_host.starts)) == (before, starts)
 
 
 async def test_git_receive_and_its_route_share_a_token_after_every_run(
@@ -124,56 +136,56 @@ async def test_git_receive_and_its_route_share_a_token_after_every_run(
             assert route.proxy_token == receive.spec.env["ROUTER_TOKEN"]
             await routes.update(route.id, proxy_token="")
     key = next(job for job in bare_host.up() if job.spec.labels["app_name"] == "controller").spec.env["CONTROLLER_KEY"]
-    async with await controller_of(discovery, key) as client:
-        assert {shown.proxy_token for shown in await client.all_routes()} == {""}
+    async with await controller_client(discovery, key) as client:
+        assert {route.proxy_token for route in await client.all_routes()} == {""}
 
 
-async def test_a_new_image_is_deployed_everywhere_the_controller_included(
+async def test_new_image_is_deployed_to_all_system_apps(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     await run(discovery, manifest)
-    before = live(bare_host)
+    before = running_jobs(bare_host)
     newer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
     bare_host.images["system"] = msgspec.structs.replace(bare_host.images["system"], layers=(newer,))
     await run(discovery, manifest)
-    after = live(bare_host)
+    after = running_jobs(bare_host)
     assert set(after) == set(before)
     assert not set(after.values()) & set(before.values())
     assert all(job.spec.layers == (newer,) for job in bare_host.up())
 
 
-async def test_a_controller_of_an_older_image_that_does_not_come_up_is_replaced(
+async def test_unhealthy_controller_with_an_older_image_is_replaced(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(actions, "STABILITY_TIMEOUT_S", 0.3)
     monkeypatch.setattr(actions, "MIN_UPTIME_S", 0.05)
     await run(discovery, manifest)
-    before = live(bare_host)
+    before = running_jobs(bare_host)
     newer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
     bare_host.images["system"] = msgspec.structs.replace(bare_host.images["system"], layers=(newer,))
     (broken,) = [job for job in bare_host.up() if job.spec.labels["app_name"] == "controller"]
     bare_host.jobs[broken.spec.id] = msgspec.structs.replace(broken, is_up=False)
     await run(discovery, manifest)
-    await async_wait_until("all is up", lambda: set(live(bare_host)) == set(before))
+    await async_wait_until("all system apps are up", lambda: set(running_jobs(bare_host)) == set(before))
     assert bare_host.jobs[broken.spec.id].status == "done"
     assert all(job.spec.layers == (newer,) for job in bare_host.up())
 
 
-OLDER = """
+OLDER_CONTROLLER = """
 import runpy
 from controller.state import validation
 from discovery.wire.errors import Invalid
-known = validation.release
+original = validation.release
 def release(new, *more):
     if "NEW_FIELD" in new.env:
         raise Invalid("unknown field")
-    return known(new, *more)
+    return original(new, *more)
 validation.release = release
 runpy.run_module("controller.daemon", run_name="__main__")
 """
 
 
-async def test_an_older_controller_that_does_not_know_todays_release_is_replaced(
+async def test_controller_that_cannot_decode_the_new_release_is_replaced(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     def with_controller(args: tuple[str, ...], env: dict[str, str]) -> BootstrapManifest:
@@ -186,49 +198,49 @@ async def test_an_older_controller_that_does_not_know_todays_release_is_replaced
 
         return BootstrapManifest(steps=tuple(map(changed, manifest.steps)))  # type: ignore[arg-type]
 
-    await run(discovery, with_controller(("python3", "-c", OLDER, "controller.daemon"), {}))
-    before = live(bare_host)
+    await run(discovery, with_controller(("python3", "-c", OLDER_CONTROLLER, "controller.daemon"), {}))
+    before = running_jobs(bare_host)
     await run(discovery, with_controller(("python3", "-m", "controller.daemon"), {"NEW_FIELD": "1"}))
-    after = live(bare_host)
+    after = running_jobs(bare_host)
     assert {app for app in after if after[app] != before[app]} == {"controller"}
 
 
-async def test_after_everything_stopped_it_all_comes_back(
+async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     await run(discovery, manifest)
-    before = live(bare_host)
+    before = running_jobs(bare_host)
     await bare_host.kill_processes()
     for id in list(bare_host.jobs):
-        bare_host.end(id, status="done", exit_status=0)  # told to, as by hostd down
+        bare_host.end(id, status="done", exit_status=0)  # a clean stop, as by `hostd down`
     async with Store(discovery.address) as store:
         for instance in await Services(discovery.address).instances("controller"):
             await Services(discovery.address).deregister("controller", instance.id)
         await store.delete("/controller/leader")
     await run(discovery, manifest)
-    await async_wait_until("all is up", lambda: set(live(bare_host)) == set(before))
-    assert not set(live(bare_host).values()) & set(before.values())
+    await async_wait_until("all system apps are up", lambda: set(running_jobs(bare_host)) == set(before))
+    assert not set(running_jobs(bare_host).values()) & set(before.values())
 
 
-async def test_a_failed_step_is_told_and_the_next_run_goes_on(
+async def test_failed_step_is_reported_and_the_next_run_resumes(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     broken = msgspec.json.decode(
         msgspec.json.encode(manifest).replace(b'"controller.blobstore.daemon"', b'"x"'), type=BootstrapManifest
     )
     text = msgspec.json.encode(broken).replace(b'["python3","-m","x"]', b'["fail"]')
-    shelf = [step.id for step in manifest.steps].index("shelf")
-    await run(discovery, BootstrapManifest(steps=manifest.steps[:shelf]))  # a controller may take its time
+    blobstore_index = [step.id for step in manifest.steps].index("shelf")
+    await run(discovery, BootstrapManifest(steps=manifest.steps[:blobstore_index]))  # needs the normal timeout
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("controller.admin.bootstrap.actions.START_TIMEOUT_S", 2.0)
         with pytest.raises(StepFailed, match="blobstore was not up"):
             await run(discovery, parse_manifest(text))
     assert re.search(r"deploy-app shelf error: blobstore was not up.*no layer", capsys.readouterr().out)
     await run(discovery, manifest)
-    assert set(live(bare_host)) == {"controller", "blobstore", "router", "gitreceive"}
+    assert set(running_jobs(bare_host)) == {"controller", "blobstore", "router", "gitreceive"}
 
 
-async def test_the_domain_is_kept_and_cannot_change(
+async def test_domain_is_stored_and_cannot_change(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     short = BootstrapManifest(steps=manifest.steps[:1])
@@ -238,28 +250,28 @@ async def test_the_domain_is_kept_and_cannot_change(
         await run(discovery, short, "two.test")
 
 
-def test_the_router_needs_these_ports() -> None:
+def test_router_ports_are_read_from_the_manifest() -> None:
     assert router_ports(parse_manifest(MANIFEST.read_bytes())) == [80, 443, 2222]
 
 
-def test_a_taken_port_is_refused_with_the_name_of_who_holds_it() -> None:
+def test_port_in_use_is_refused_with_the_name_of_its_process() -> None:
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         server.listen()
         port = server.getsockname()[1]
-        with pytest.raises(HostPortTaken, match=rf"port {port} is taken by \S.* \(pid {os.getpid()}\)"):
+        with pytest.raises(HostPortTaken, match=rf"port {port} is in use by \S.* \(pid {os.getpid()}\)"):
             ports.check([port], {})
     ports.check([port], {})
 
 
-def test_a_port_that_our_own_router_holds_is_fine(tmp_path: Path) -> None:
-    def holder(cgroups: str) -> ports.PortOwner:
+def test_router_of_this_node_is_recognized_by_its_cgroup() -> None:
+    def owner(cgroups: str) -> ports.PortOwner:
         return ports.PortOwner(80, 7, "haproxy", cgroups)
 
-    assert holder("4:memory:/hostd/router-web-0123456789\n").is_router("hostd")
-    assert not holder("4:memory:/hostd/example-web-0123456789\n").is_router("hostd")
-    assert not holder("4:memory:/system.slice/haproxy.service\n").is_router("hostd")
-    assert not holder("4:memory:/hostd/router-web-0123456789\n").is_router("lab")
+    assert owner("4:memory:/hostd/router-web-0123456789\n").is_router("hostd")
+    assert not owner("4:memory:/hostd/example-web-0123456789\n").is_router("hostd")
+    assert not owner("4:memory:/system.slice/haproxy.service\n").is_router("hostd")
+    assert not owner("4:memory:/hostd/router-web-0123456789\n").is_router("lab")
 
 
 @pytest.mark.parametrize(
@@ -271,39 +283,35 @@ def test_a_port_that_our_own_router_holds_is_fine(tmp_path: Path) -> None:
         '[{"action": "gen-ssh-key", "id": "a"}, {"action": "gen-ssh-key", "id": "a"}]',
     ],
 )
-def test_a_manifest_that_cannot_work_is_refused(steps: str) -> None:
+def test_invalid_manifest_is_refused(steps: str) -> None:
     with pytest.raises(Invalid):
         parse_manifest(b'{"steps": ' + steps.encode() + b"}")
 
 
-def test_a_reference_is_replaced_wherever_it_stands() -> None:
+def test_references_are_substituted_inside_strings() -> None:
     (step,) = parse_manifest(b'{"steps": [{"action": "log", "id": "a", "text": "x {{cluster.domain}} y"}]}').steps
     assert substitute(step, {"cluster": {"domain": "lab.test"}}).text == "x lab.test y"  # type: ignore[union-attr]
     with pytest.raises(Invalid):
         substitute(step, {"cluster": {}})
 
 
-def test_the_pin_is_of_the_certificate_that_is_served(tmp_path: Path) -> None:
-    import ssl
-
-    from discovery.wire.http.sync_client import certificate_pin
-
-    made = secrets.tls_certificate(["controller.lab.test", "*.lab.test"])
-    (tmp_path / "pem").write_text(made["certificate"] + made["private_key"])
+def test_pin_matches_the_generated_certificate(tmp_path: Path) -> None:
+    output = secrets.tls_certificate(["controller.lab.test", "*.lab.test"])
+    (tmp_path / "pem").write_text(output["certificate"] + output["private_key"])
     ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(tmp_path / "pem")
-    assert certificate_pin(ssl.PEM_cert_to_DER_cert(made["certificate"])) == made["pin"]
-    assert len(made["pin"]) == 44
+    assert certificate_pin(ssl.PEM_cert_to_DER_cert(output["certificate"])) == output["pin"]
+    assert len(output["pin"]) == 44
 
 
 @pytest.mark.parametrize("text", ["", "a b", "../x", "a..b", "x" * 300])
-def test_what_is_no_domain_is_refused(text: str) -> None:
+def test_invalid_domain_is_refused(text: str) -> None:
     with pytest.raises(Invalid):
         parse_domain(text)
 
 
-def test_help_shows_an_example_and_nobody_is_left_without_hostd(short_dir: Path) -> None:
+def test_help_and_argument_errors_work_without_hostd() -> None:
     command = [sys.executable, "-m", "controller.admin.bootstrap.command"]
-    shown = subprocess.run([*command, "--help"], capture_output=True, text=True, check=True).stdout
-    assert "hostd bootstrap --domain example.test" in shown
+    help_text = subprocess.run([*command, "--help"], capture_output=True, text=True, check=True).stdout
+    assert "hostd bootstrap --domain example.test" in help_text
     bad = subprocess.run([*command, "--domain", "a b"], capture_output=True, text=True, check=False)
     assert (bad.returncode, bad.stdout) == (64, "")

@@ -44,14 +44,14 @@ class Backup:
         index = BackupIndex(created_at=0, chunks=[ArchiveChunk(f"{entry}/000000", 1, "") for entry in self.entries])
         return SavedApp("shop", self.records, index)
 
-    def work(self, *, may_overwrite: bool = True) -> AppRestore:
+    def app_restore(self, *, may_overwrite: bool = True) -> AppRestore:
         return AppRestore(self.sockets, self.saved(), self.domain, may_overwrite=may_overwrite)
 
-    def contents(self) -> Iterator[tuple[str, Iterator[bytes]]]:
+    def entries(self) -> Iterator[tuple[str, Iterator[bytes]]]:
         return ((entry, iter([b"x"])) for entry in self.entries)
 
     async def restore(self, *, may_overwrite: bool = True) -> list[str]:
-        return await self.work(may_overwrite=may_overwrite).run(self.contents(), NO_BLOBS)
+        return await self.app_restore(may_overwrite=may_overwrite).run(self.entries(), NO_BLOBS)
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ async def backup(
 
 
 @pytest.fixture(autouse=True)
-def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(volume_manager, "INVENTORY_INTERVAL_S", 0.2)
     monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
 
@@ -80,39 +80,41 @@ def mounted(host: FakeHost) -> set[str]:
     return {volume.name for job in host.up() for volume in job.spec.volumes}
 
 
-async def until_replaced(host: FakeHost, old: set[str]) -> None:
-    await async_wait_until("only new copies are left", lambda: mounted(host) == host.volumes and not host.volumes & old)
+async def wait_until_replaced(host: FakeHost, old: set[str]) -> None:
+    await async_wait_until(
+        "only the restored volumes remain", lambda: mounted(host) == host.volumes and not host.volumes & old
+    )
     assert len(host.volumes) == 2
 
 
 async def test_failure_after_the_first_volume_changes_nothing(backup: Backup, host: FakeHost) -> None:
     old = set(host.volumes)
     with pytest.raises(Invalid, match="changed while it was being read"):
-        await backup.work().run(iter([next(backup.contents())]), NO_BLOBS)
+        await backup.app_restore().run(iter([next(backup.entries())]), NO_BLOBS)
     assert (host.volumes, mounted(host), host.stops) == (old, old, [])
 
 
 async def test_next_run_deletes_the_copies_of_a_killed_run(backup: Backup, host: FakeHost) -> None:
-    class Killed(BaseException):
+    class SimulatedKill(BaseException):
         pass
 
     def killed() -> Iterator[tuple[str, Iterator[bytes]]]:
-        yield next(backup.contents())
-        raise Killed
+        yield next(backup.entries())
+        raise SimulatedKill
 
     old = set(host.volumes)
-    with pytest.raises(Killed):
-        await backup.work().run(killed(), NO_BLOBS)
+    with pytest.raises(SimulatedKill):
+        await backup.app_restore().run(killed(), NO_BLOBS)
     assert (len(host.volumes), mounted(host)) == (3, old)
     before = set(host.volumes)
     assert await backup.restore() == []
-    await until_replaced(host, before)
+    await wait_until_replaced(host, before)
 
 
 async def test_overtaken_run_cannot_commit_copies_that_were_deleted(
     backup: Backup, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, slow = set(host.volumes), backup.work()
+    old, slow = set(host.volumes), backup.app_restore()
     stage = slow._stage
 
     async def overtaken(*arguments: object) -> None:
@@ -121,15 +123,17 @@ async def test_overtaken_run_cannot_commit_copies_that_were_deleted(
 
     monkeypatch.setattr(slow, "_stage", overtaken)
     with pytest.raises(Conflict, match="another restore"):
-        await slow.run(backup.contents(), NO_BLOBS)
-    await until_replaced(host, old)
+        await slow.run(backup.entries(), NO_BLOBS)
+    await wait_until_replaced(host, old)
 
 
 async def test_volume_that_the_backup_lacks_is_kept(backup: Backup, host: FakeHost) -> None:
     data, files = sorted(host.volumes)
     backup.entries = ENTRIES[:1]
     assert await backup.restore() == ["the backup has no copy of volume files, so it was left as it is"]
-    await async_wait_until("it runs", lambda: files in mounted(host) and data not in host.volumes)
+    await async_wait_until(
+        "the app runs with the restored volume", lambda: files in mounted(host) and data not in host.volumes
+    )
 
 
 async def test_deleted_app_is_restored_below_the_domain_of_this_cluster(
@@ -141,7 +145,7 @@ async def test_deleted_app_is_restored_below_the_domain_of_this_cluster(
     await ControllerStore(backup.sockets.store).delete_app(await client.app("shop"))
     backup.domain = "elsewhere.test"
     await backup.restore(may_overwrite=False)
-    await until_replaced(host, old)
+    await wait_until_replaced(host, old)
     assert [route.domain for route in await client.routes("shop")] == ["shop.elsewhere.test"]
 
 

@@ -1,20 +1,19 @@
-"""Several blob stores side by side, and how a push uses them."""
+"""Run several blob store instances in the test process."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from controller.blobstore import daemon as blobstore
+from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 
 ADDRESS = "http://blobstore.discoverd"
 
 
 class Stores:
-    """Instances by name, each with a folder of its own, and what the cluster's DNS says of them."""
+    """Named blob store instances, and a fake of the cluster's DNS. `registered` maps each name to its port."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -36,7 +35,7 @@ class Stores:
             "BLOBSTORE_BUCKET": bucket,
         }
         stack = self._running[name] = AsyncExitStack()
-        self.registered[name] = await stack.enter_async_context(blobstore.running(environment, "127.0.0.1"))
+        self.registered[name] = await stack.enter_async_context(daemon.running(environment, "127.0.0.1"))
 
     async def stop(self, name: str) -> None:
         del self.registered[name]
@@ -47,7 +46,7 @@ class Stores:
             await self.stop(name)
 
     async def readable_path(self, digest: str) -> str:
-        """Return a blob's path with a ticket for every instance: without TLS, a host has no certificate to show."""
+        """Return a blob's path with a ticket for every instance. Without TLS, a host has no certificate to present."""
         client = BlobClient(ADDRESS, "key")
         token = await client.create_read_ticket(await client.instance_urls(), "some-host", [digest], ttl_s=600)
         return f"/sha256/{digest[7:]}?ticket={token}"
@@ -63,7 +62,7 @@ class Stores:
 
 
 async def store_blob(url: str, content: bytes, name: str = "some-slug") -> str:
-    """Keep as a push does: a temporary blob first."""
+    """Store a blob the way a push does, by uploading a temporary blob and committing it. Return its digest."""
 
     async def chunks() -> AsyncIterator[bytes]:
         for start in range(0, len(content), 1_000_000):
@@ -72,9 +71,3 @@ async def store_blob(url: str, content: bytes, name: str = "some-slug") -> str:
     client = BlobClient(ADDRESS, "key")
     await client.put_temp(url, name, chunks())
     return (await client.commit_temp(url, name)).digest
-
-
-async def eventually(is_so: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not is_so():
-            await asyncio.sleep(0.001)

@@ -1,3 +1,5 @@
+"""The HTTP API of a single blob store instance, and the client's resumed downloads."""
+
 from __future__ import annotations
 
 import asyncio
@@ -11,7 +13,7 @@ from urllib.parse import urlsplit
 import pytest
 from starlette.types import Message
 
-from controller.blobstore import daemon as blobstore
+from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 from controller.blobstore.disk import CHUNK_BYTES
 from controller.blobstore.errors import BlobNotFound, BlobTooLarge, DigestMismatch, InsufficientStorage, TicketRefused
@@ -20,14 +22,14 @@ from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from tests.support.web import Session
 
-TEXT = b"x" * 3_000_000
-HEX = hashlib.sha256(TEXT).hexdigest()
+CONTENT = b"x" * 3_000_000
+HEX = hashlib.sha256(CONTENT).hexdigest()
 
 
 @pytest.fixture
-async def place(tmp_path: Path) -> AsyncIterator[str]:
+async def base_url(tmp_path: Path) -> AsyncIterator[str]:
     environment = {"BLOBSTORE_KEY": "new,old", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": "0"}
-    async with blobstore.running(environment, "127.0.0.1") as port:
+    async with daemon.running(environment, "127.0.0.1") as port:
         yield f"http://127.0.0.1:{port}"
 
 
@@ -36,155 +38,157 @@ async def _body(raw: bytes) -> AsyncIterator[bytes]:
         yield raw[start : start + 100_000]
 
 
-async def test_the_key_is_needed_to_store_read_list_and_remove(place: str) -> None:
-    async with HttpClient(place, key="old") as keyed, HttpClient(place) as stranger:
+async def test_store_read_list_and_delete_require_the_key(base_url: str) -> None:
+    async with HttpClient(base_url, key="old") as authorized, HttpClient(base_url) as anonymous:
         with pytest.raises(Unauthorized):
-            await stranger.request("PUT", f"/sha256/{HEX}", data=_body(TEXT))
+            await anonymous.request("PUT", f"/sha256/{HEX}", data=_body(CONTENT))
         with pytest.raises(BlobNotFound):
-            await keyed.request("GET", f"/sha256/{HEX}")
-        blob = await keyed.request("PUT", f"/sha256/{HEX}", into=Blob, data=_body(TEXT))
-        assert blob == Blob(digest=f"sha256:{HEX}", size_bytes=len(TEXT))
-        assert await keyed.request("GET", f"/sha256/{HEX}") == TEXT
+            await authorized.request("GET", f"/sha256/{HEX}")
+        blob = await authorized.request("PUT", f"/sha256/{HEX}", into=Blob, data=_body(CONTENT))
+        assert blob == Blob(digest=f"sha256:{HEX}", size_bytes=len(CONTENT))
+        assert await authorized.request("GET", f"/sha256/{HEX}") == CONTENT
         with pytest.raises(Unauthorized):
-            await stranger.request("GET", f"/sha256/{HEX}")
+            await anonymous.request("GET", f"/sha256/{HEX}")
         with pytest.raises(Unauthorized):
-            await stranger.request("GET", "/sha256")
+            await anonymous.request("GET", "/sha256")
         with pytest.raises(Unauthorized):
-            await stranger.request("DELETE", f"/sha256/{HEX}")
-        assert await keyed.request("GET", "/sha256", into=list[Blob]) == [blob]
-        await keyed.request("DELETE", f"/sha256/{HEX}")
-        assert await keyed.request("GET", "/sha256", into=list[Blob]) == []
+            await anonymous.request("DELETE", f"/sha256/{HEX}")
+        assert await authorized.request("GET", "/sha256", into=list[Blob]) == [blob]
+        await authorized.request("DELETE", f"/sha256/{HEX}")
+        assert await authorized.request("GET", "/sha256", into=list[Blob]) == []
 
 
-async def test_head_ranges_and_bearer_keys_work(place: str) -> None:
-    session, url = Session(), f"{place}/sha256/{HEX}"
-    async with session.request("PUT", url, TEXT, headers={"Authorization": "Bearer new"}) as answer:
-        assert answer.status == 200
-    async with session.request("HEAD", url, headers={"Authorization": "Bearer new"}) as answer:
-        assert (answer.status, answer.headers["content-length"]) == (200, str(len(TEXT)))
-        assert "immutable" in answer.headers["cache-control"]
-    async with session.get(url, headers={"Range": "bytes=10-19", "Authorization": "Bearer new"}) as answer:
-        assert (answer.status, len(await answer.read())) == (206, 10)
-    async with session.get(f"{place}/openapi.json") as answer:
-        assert "/temp/{name}" in await answer.text()
+async def test_head_ranges_and_bearer_keys_work(base_url: str) -> None:
+    session, url = Session(), f"{base_url}/sha256/{HEX}"
+    async with session.request("PUT", url, CONTENT, headers={"Authorization": "Bearer new"}) as response:
+        assert response.status == 200
+    async with session.request("HEAD", url, headers={"Authorization": "Bearer new"}) as response:
+        assert (response.status, response.headers["content-length"]) == (200, str(len(CONTENT)))
+        assert "immutable" in response.headers["cache-control"]
+    async with session.get(url, headers={"Range": "bytes=10-19", "Authorization": "Bearer new"}) as response:
+        assert (response.status, len(await response.read())) == (206, 10)
+    async with session.get(f"{base_url}/openapi.json") as response:
+        assert "/temp/{name}" in await response.text()
 
 
-async def test_content_that_is_not_its_hash_is_refused(place: str) -> None:
-    async with HttpClient(place, key="new") as keyed:
+async def test_digest_mismatch_is_refused(base_url: str) -> None:
+    async with HttpClient(base_url, key="new") as authorized:
         with pytest.raises(DigestMismatch):
-            await keyed.request("PUT", f"/sha256/{HEX}", data=_body(TEXT[:-1]))
+            await authorized.request("PUT", f"/sha256/{HEX}", data=_body(CONTENT[:-1]))
         with pytest.raises(Invalid):
-            await keyed.request("PUT", "/sha256/xyz", data=_body(TEXT))
-        assert await keyed.request("GET", "/sha256", into=list[Blob]) == []
+            await authorized.request("PUT", "/sha256/xyz", data=_body(CONTENT))
+        assert await authorized.request("GET", "/sha256", into=list[Blob]) == []
 
 
-async def _by_ticket(method: str, url: str, data: bytes | None = None) -> tuple[int, bytes]:
-    async with Session().request(method, url, data or b"") as answer:
-        return answer.status, await answer.read()
+async def _request_with_ticket(method: str, url: str, data: bytes | None = None) -> tuple[int, bytes]:
+    async with Session().request(method, url, data or b"") as response:
+        return response.status, await response.read()
 
 
-async def test_a_ticket_reads_once(place: str) -> None:
-    shelf = BlobClient(place, "new,old")
-    await shelf.put_temp(place, "some-source", _body(TEXT))
-    url = await shelf.create_ticket(place, "GET", "some-source", ttl_s=60)
-    assert await _by_ticket("GET", url) == (200, TEXT)
-    status, body = await _by_ticket("GET", url)
+async def test_read_ticket_is_single_use(base_url: str) -> None:
+    client = BlobClient(base_url, "new,old")
+    await client.put_temp(base_url, "some-source", _body(CONTENT))
+    url = await client.create_ticket(base_url, "GET", "some-source", ttl_s=60)
+    assert await _request_with_ticket("GET", url) == (200, CONTENT)
+    status, body = await _request_with_ticket("GET", url)
     assert status == TicketRefused.http_status
     assert b"already used" in body
 
 
 @pytest.mark.parametrize("size_bytes", [10, 2 * CHUNK_BYTES, 2 * CHUNK_BYTES + 1])
-async def test_what_is_read_once_is_gone_before_its_last_byte_leaves(tmp_path: Path, size_bytes: int) -> None:
+async def test_read_once_blob_is_deleted_before_its_last_chunk_is_sent(tmp_path: Path, size_bytes: int) -> None:
     (path := tmp_path / "blob").write_bytes(bytes(size_bytes))
-    was_there = []
+    existed = []
 
     async def send(message: Message) -> None:
         if message.get("body"):
-            was_there.append(path.exists())
+            existed.append(path.exists())
 
-    await blobstore._ReadOnceResponse(path)({"type": "http", "method": "GET", "headers": []}, asyncio.Future, send)
-    assert all(was_there[:-1])
-    assert not was_there[-1]
+    await daemon._ReadOnceResponse(path)({"type": "http", "method": "GET", "headers": []}, asyncio.Future, send)
+    assert all(existed[:-1])
+    assert not existed[-1]
 
 
-async def test_a_ticket_stores_once_within_its_limit_and_the_slug_is_kept(place: str) -> None:
-    shelf = BlobClient(place, "new,old")
-    url = await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=len(TEXT))
-    assert (await _by_ticket("PUT", url, TEXT + b"x"))[0] == BlobTooLarge.http_status
-    url = await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=len(TEXT))
-    assert (await _by_ticket("PUT", url, TEXT))[0] == 200
-    assert (await _by_ticket("PUT", url, TEXT))[0] == TicketRefused.http_status
-    assert (await _by_ticket("GET", url))[0] == TicketRefused.http_status
-    assert (await _by_ticket("PUT", url.replace("some-slug", "other-slug"), TEXT))[0] == TicketRefused.http_status
-    assert (await _by_ticket("DELETE", url))[0] == TicketRefused.http_status
-    assert (await shelf.commit_temp(place, "some-slug")).digest == f"sha256:{HEX}"
-    assert shelf.layer_url(f"sha256:{HEX}") == f"{place}/sha256/{HEX}"
-    async with HttpClient(place, key="new") as keyed:
-        assert await keyed.request("GET", f"/sha256/{HEX}") == TEXT
-    await shelf.delete_temp(place, "some-slug")
+async def test_upload_ticket_is_single_use_and_limited_in_size(base_url: str) -> None:
+    client = BlobClient(base_url, "new,old")
+    url = await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=len(CONTENT))
+    assert (await _request_with_ticket("PUT", url, CONTENT + b"x"))[0] == BlobTooLarge.http_status
+    url = await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=len(CONTENT))
+    assert (await _request_with_ticket("PUT", url, CONTENT))[0] == 200
+    assert (await _request_with_ticket("PUT", url, CONTENT))[0] == TicketRefused.http_status
+    assert (await _request_with_ticket("GET", url))[0] == TicketRefused.http_status
+    assert (await _request_with_ticket("PUT", url.replace("some-slug", "other-slug"), CONTENT))[
+        0
+    ] == TicketRefused.http_status
+    assert (await _request_with_ticket("DELETE", url))[0] == TicketRefused.http_status
+    assert (await client.commit_temp(base_url, "some-slug")).digest == f"sha256:{HEX}"
+    assert client.layer_url(f"sha256:{HEX}") == f"{base_url}/sha256/{HEX}"
+    async with HttpClient(base_url, key="new") as authorized:
+        assert await authorized.request("GET", f"/sha256/{HEX}") == CONTENT
+    await client.delete_temp(base_url, "some-slug")
     with pytest.raises(BlobNotFound):
-        await shelf.commit_temp(place, "some-slug")
+        await client.commit_temp(base_url, "some-slug")
 
 
-async def test_a_full_disk_is_said_with_its_own_error(tmp_path: Path) -> None:
+async def test_full_disk_raises_insufficient_storage(tmp_path: Path) -> None:
     environment = {"BLOBSTORE_KEY": "k", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": str(2**30)}
-    async with blobstore.running(environment, "127.0.0.1") as port:
-        shelf = BlobClient(f"http://127.0.0.1:{port}", "k")
+    async with daemon.running(environment, "127.0.0.1") as port:
+        client = BlobClient(f"http://127.0.0.1:{port}", "k")
         with pytest.raises(InsufficientStorage) as caught:
-            await shelf.put_temp(shelf.address, "some-source", _body(TEXT))
+            await client.put_temp(client.address, "some-source", _body(CONTENT))
         assert not caught.value.retry
         assert list((tmp_path / "incoming").iterdir()) == []
 
 
-async def test_a_store_without_a_key_does_not_start() -> None:
+async def test_daemon_refuses_to_start_without_a_key() -> None:
     with pytest.raises(Invalid, match="BLOBSTORE_KEY"):
-        async with blobstore.running({}):
+        async with daemon.running({}):
             pass
 
 
-async def test_a_blob_that_was_kept_again_is_not_removed(place: str, tmp_path: Path) -> None:
-    shelf = BlobClient(place, "new")
+async def test_storing_a_blob_again_resets_its_age(base_url: str, tmp_path: Path) -> None:
+    client = BlobClient(base_url, "new")
     for _ in range(2):
-        await shelf.put_temp(place, "some-slug", _body(TEXT))
-        await shelf.commit_temp(place, "some-slug")
+        await client.put_temp(base_url, "some-slug", _body(CONTENT))
+        await client.commit_temp(base_url, "some-slug")
         (path,) = (tmp_path / "sha256").glob("*/*")
-        await shelf.delete(place, f"sha256:{HEX}", min_age_s=600)
-        assert len(await shelf.list_blobs(place)) == 1
+        await client.delete(base_url, f"sha256:{HEX}", min_age_s=600)
+        assert len(await client.list_blobs(base_url)) == 1
         os.utime(path, (0, 0))
     os.utime(path, (0, 0))
-    await shelf.delete(place, f"sha256:{HEX}", min_age_s=600)
-    assert await shelf.list_blobs(place) == []
-    await shelf.delete(place, f"sha256:{HEX}", min_age_s=600)
+    await client.delete(base_url, f"sha256:{HEX}", min_age_s=600)
+    assert await client.list_blobs(base_url) == []
+    await client.delete(base_url, f"sha256:{HEX}", min_age_s=600)
 
 
 @asynccontextmanager
-async def breaking_link(place: str, after_bytes: int, *, has_ranges: bool = True) -> AsyncIterator[str]:
-    """Yield another way to a blob store, on which each answer breaks off after so many bytes."""
+async def truncating_proxy(base_url: str, after_bytes: int, *, has_ranges: bool = True) -> AsyncIterator[str]:
+    """Yield the URL of a proxy to a blob store that cuts off every response after `after_bytes`."""
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        answers, requests = await asyncio.open_connection("127.0.0.1", urlsplit(place).port)
-        with closing(writer), closing(requests):
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", urlsplit(base_url).port)
+        with closing(writer), closing(upstream_writer):
             head = (await reader.readuntil(b"\r\n\r\n"))[:-2] + b"Connection: close\r\n\r\n"
-            requests.write(head if has_ranges else head.replace(b"Range:", b"Ignored:"))
-            writer.write((await answers.read())[:after_bytes])
+            upstream_writer.write(head if has_ranges else head.replace(b"Range:", b"Ignored:"))
+            writer.write((await upstream_reader.read())[:after_bytes])
 
     async with await asyncio.start_server(relay, "127.0.0.1") as server:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
-async def test_a_download_that_breaks_off_is_resumed(place: str, tmp_path: Path) -> None:
+async def test_interrupted_download_is_resumed(base_url: str, tmp_path: Path) -> None:
     content = os.urandom(1_000_000)
     digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
-    await BlobClient(place, "new").store(digest, _body(content), timeout_s=30)
-    async with breaking_link(place, 300_000) as link:
-        await BlobClient(link, "new").fetch(digest, tmp_path / "fetched")
+    await BlobClient(base_url, "new").store(digest, _body(content), timeout_s=30)
+    async with truncating_proxy(base_url, 300_000) as proxy_url:
+        await BlobClient(proxy_url, "new").fetch(digest, tmp_path / "fetched")
     assert (tmp_path / "fetched").read_bytes() == content
 
 
-async def test_a_download_is_not_resumed_with_the_beginning_again(place: str, tmp_path: Path) -> None:
+async def test_download_is_not_resumed_if_the_server_ignores_the_range(base_url: str, tmp_path: Path) -> None:
     digest = f"sha256:{HEX}"
-    await BlobClient(place, "new").store(digest, _body(TEXT), timeout_s=30)
-    async with breaking_link(place, 300_000, has_ranges=False) as link, asyncio.timeout(10):
+    await BlobClient(base_url, "new").store(digest, _body(CONTENT), timeout_s=30)
+    async with truncating_proxy(base_url, 300_000, has_ranges=False) as proxy_url, asyncio.timeout(10):
         with pytest.raises(Unavailable, match="cannot resume the download"):
-            await BlobClient(link, "new").fetch(digest, tmp_path / "fetched")
+            await BlobClient(proxy_url, "new").fetch(digest, tmp_path / "fetched")
     assert (tmp_path / "fetched").stat().st_size <= 300_000

@@ -1,3 +1,5 @@
+"""Blob storage in a local directory: digests, limits, expiry and full disks."""
+
 from __future__ import annotations
 
 import hashlib
@@ -7,61 +9,61 @@ from pathlib import Path
 
 import pytest
 
-from controller.blobstore import disk as blobs
+from controller.blobstore.disk import BlobDisk, parse_hex, parse_name
 from controller.blobstore.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, InsufficientStorage
 from discovery.wire.errors import Invalid
 
-TEXT = b"content"
-HEX = hashlib.sha256(TEXT).hexdigest()
+CONTENT = b"content"
+HEX = hashlib.sha256(CONTENT).hexdigest()
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> blobs.BlobDisk:
-    return blobs.BlobDisk(tmp_path, reserve_bytes=0)
+def store(tmp_path: Path) -> BlobDisk:
+    return BlobDisk(tmp_path, reserve_bytes=0)
 
 
-def _files(folder: Path) -> list[str]:
-    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
+def _files(directory: Path) -> list[str]:
+    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file())
 
 
-def test_a_blob_is_kept_under_its_hash(store: blobs.BlobDisk) -> None:
-    with store.begin_upload() as incoming:
-        incoming.write(TEXT)
-        blob = store.commit(incoming, HEX)
-    assert (blob.digest, blob.size_bytes) == (f"sha256:{HEX}", len(TEXT))
-    assert store.find(HEX).read_bytes() == TEXT
+def test_blob_is_stored_under_its_digest(store: BlobDisk) -> None:
+    with store.begin_upload() as upload:
+        upload.write(CONTENT)
+        blob = store.commit(upload, HEX)
+    assert (blob.digest, blob.size_bytes) == (f"sha256:{HEX}", len(CONTENT))
+    assert store.find(HEX).read_bytes() == CONTENT
     assert store.list() == [blob]
 
 
-def test_content_that_is_not_what_its_name_says_leaves_nothing(store: blobs.BlobDisk) -> None:
-    with pytest.raises(DigestMismatch), store.begin_upload() as incoming:  # noqa: PT012
-        incoming.write(TEXT + b"!")
-        store.commit(incoming, HEX)
+def test_digest_mismatch_leaves_no_file(store: BlobDisk) -> None:
+    with pytest.raises(DigestMismatch), store.begin_upload() as upload:  # noqa: PT012
+        upload.write(CONTENT + b"!")
+        store.commit(upload, HEX)
     assert _files(store.directory) == []
 
 
-def test_an_upload_that_breaks_leaves_nothing(store: blobs.BlobDisk) -> None:
-    with pytest.raises(ConnectionResetError), store.begin_upload() as incoming:  # noqa: PT012
-        incoming.write(TEXT)
+def test_interrupted_upload_leaves_no_file(store: BlobDisk) -> None:
+    with pytest.raises(ConnectionResetError), store.begin_upload() as upload:  # noqa: PT012
+        upload.write(CONTENT)
         raise ConnectionResetError
     assert _files(store.directory) == []
 
 
-def test_a_blob_above_its_limit_is_refused_before_and_while_it_comes(store: blobs.BlobDisk) -> None:
+def test_size_limit_is_enforced_before_and_during_an_upload(store: BlobDisk) -> None:
     with pytest.raises(BlobTooLarge):
         store.begin_upload(size_bytes=10, bytes_max=9)
-    with pytest.raises(BlobTooLarge), store.begin_upload(bytes_max=9) as incoming:
-        incoming.write(b"x" * 10)
+    with pytest.raises(BlobTooLarge), store.begin_upload(bytes_max=9) as upload:
+        upload.write(b"x" * 10)
     assert _files(store.directory) == []
 
 
-def test_a_temporary_blob_is_kept_or_ends(store: blobs.BlobDisk) -> None:
-    for name, ends_at in (("first-name", 100.0), ("second-name", 200.0)):
-        with store.begin_upload() as incoming:
-            incoming.write(TEXT)
-            store.store_temp(incoming, name, expires_at=ends_at)
-    with pytest.raises(BlobExists), store.begin_upload() as incoming:
-        store.store_temp(incoming, "first-name", expires_at=1)
+def test_temporary_blob_expires_unless_committed(store: BlobDisk) -> None:
+    for name, expires_at in (("first-name", 100.0), ("second-name", 200.0)):
+        with store.begin_upload() as upload:
+            upload.write(CONTENT)
+            store.store_temp(upload, name, expires_at=expires_at)
+    with pytest.raises(BlobExists), store.begin_upload() as upload:
+        store.store_temp(upload, "first-name", expires_at=1)
     assert store.sweep(150.0, 3600) == 1
     with pytest.raises(BlobNotFound):
         store.find_temp("first-name")
@@ -69,61 +71,61 @@ def test_a_temporary_blob_is_kept_or_ends(store: blobs.BlobDisk) -> None:
     assert _files(store.directory) == [f"sha256/{HEX[:2]}/{HEX}"]
 
 
-def test_what_a_crash_left_is_removed_at_start(store: blobs.BlobDisk) -> None:
+def test_incomplete_uploads_are_deleted_at_startup(store: BlobDisk) -> None:
     (store.directory / "incoming" / "half").write_bytes(b"x")
-    blobs.BlobDisk(store.directory, reserve_bytes=0)
+    BlobDisk(store.directory, reserve_bytes=0)
     assert _files(store.directory) == []
 
 
-def test_the_reserve_is_not_touched(tmp_path: Path) -> None:
-    store = blobs.BlobDisk(tmp_path, reserve_bytes=2**60)
+def test_upload_cannot_use_the_reserve(tmp_path: Path) -> None:
+    store = BlobDisk(tmp_path, reserve_bytes=2**60)
     with pytest.raises(InsufficientStorage):
         store.begin_upload(size_bytes=1)
 
 
 @pytest.mark.parametrize("text", ["", "..", HEX.upper(), HEX + "0", "../" + HEX, HEX[:-1] + "\n"])
-def test_a_digest_is_64_hexadecimal_digits(text: str) -> None:
+def test_invalid_digest_is_refused(text: str) -> None:
     with pytest.raises(Invalid):
-        blobs.parse_hex(text)
+        parse_hex(text)
 
 
 @pytest.mark.parametrize("text", ["", "..", "short", "A" * 10, "a" * 64, "aaaaaaaa*", "aaaaaaaa/b", "aaaaaaaa.b"])
-def test_a_temporary_name_is_plain(text: str) -> None:
+def test_invalid_temporary_name_is_refused(text: str) -> None:
     with pytest.raises(Invalid):
-        blobs.parse_name(text)
+        parse_name(text)
 
 
-_ON_A_FULL_DISK = """
+_FULL_DISK_SCRIPT = """
 import sys
 from pathlib import Path
-from controller.blobstore import disk as blobs
-from controller.blobstore.errors import DiskFull
-folder = Path(sys.argv[1])
-store = blobs.Blobs(folder, reserve_bytes=0)
+from controller.blobstore.disk import BlobDisk
+from controller.blobstore.errors import InsufficientStorage
+directory = Path(sys.argv[1])
+store = BlobDisk(directory, reserve_bytes=0)
 for attempt in range(2):
     try:
-        with store.receive() as incoming:
+        with store.begin_upload() as upload:
             for _ in range(64):
-                incoming.write(b"x" * 65536)
-            incoming.finish(is_lasting=True)
-        sys.exit("it fitted")
-    except DiskFull as error:
+                upload.write(b"x" * 65536)
+            upload.finish(is_durable=True)
+        sys.exit("the upload unexpectedly fit")
+    except InsufficientStorage as error:
         print(error.message)
-print([path.name for path in folder.rglob("*") if path.is_file()])
+print([path.name for path in directory.rglob("*") if path.is_file()])
 """
 
 
 @pytest.mark.needs_root
-def test_a_disk_that_becomes_full_is_said_and_nothing_stays(tmp_path: Path) -> None:
-    """On a tmpfs of 1 MiB in a mount namespace of its own."""
+def test_full_disk_is_reported_and_leaves_no_file(tmp_path: Path) -> None:
+    """Uses a 1 MiB tmpfs in a private mount namespace."""
     script = tmp_path / "script.py"
-    script.write_text(_ON_A_FULL_DISK)
+    script.write_text(_FULL_DISK_SCRIPT)
     disk = tmp_path / "disk"
     disk.mkdir()
     repository = Path(__file__).parents[3]
-    words = [str(disk), sys.executable, str(script)]
-    done = subprocess.run(
-        ["unshare", "-m", "sh", "-c", 'mount -t tmpfs -o size=1m t "$1" && exec "$2" "$3" "$1"', "sh", *words],
+    arguments = [str(disk), sys.executable, str(script)]
+    result = subprocess.run(
+        ["unshare", "-m", "sh", "-c", 'mount -t tmpfs -o size=1m t "$1" && exec "$2" "$3" "$1"', "sh", *arguments],
         cwd=repository,
         env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH": str(repository)},
         capture_output=True,
@@ -131,27 +133,27 @@ def test_a_disk_that_becomes_full_is_said_and_nothing_stays(tmp_path: Path) -> N
         check=False,
         timeout=60,
     )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout == "the blob store's disk is full\n" * 2 + "[]\n"
+    assert result.returncode == 0, result.stderr
+    assert result.stdout == "the blob store's disk is full\n" * 2 + "[]\n"
     assert _files(disk) == []
 
 
-_WITHOUT_INODES = """
+_NO_INODES_SCRIPT = """
 import contextlib, itertools, sys
 from pathlib import Path
-from controller.blobstore import disk as blobs
-folder = Path(sys.argv[1])
-store = blobs.Blobs(folder)
-assert store.disk().free_bytes > 0
+from controller.blobstore.disk import BlobDisk
+directory = Path(sys.argv[1])
+store = BlobDisk(directory)
+assert store.status().free_bytes > 0
 with contextlib.suppress(OSError):
     for number in itertools.count():
-        (folder / str(number)).touch()
-assert store.disk().free_bytes <= 0
+        (directory / str(number)).touch()
+assert store.status().free_bytes <= 0
 """
 
 
 @pytest.mark.needs_root
-def test_a_disk_without_inodes_offers_no_space(tmp_path: Path) -> None:
+def test_disk_without_free_inodes_reports_no_space(tmp_path: Path) -> None:
     script = 'mount -t tmpfs -o size=1m,nr_inodes=100 t "$1" && exec "$2" -c "$3" "$1"'
-    command = ["unshare", "-m", "sh", "-c", script, "sh", str(tmp_path), sys.executable, _WITHOUT_INODES]
+    command = ["unshare", "-m", "sh", "-c", script, "sh", str(tmp_path), sys.executable, _NO_INODES_SCRIPT]
     subprocess.run(command, cwd=Path(__file__).parents[3], check=True, timeout=60)

@@ -1,4 +1,4 @@
-"""Several blob stores side by side: one is killed in the middle, comes back empty, or is on a damaged disk."""
+"""Replication between blob store instances, with killed instances, lost data and corrupt files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from controller.blobstore.errors import InsufficientStorage
 from discovery.wire.errors import Unavailable
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
-from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, store_blob
+from tests.controller.blobstore.stores import ADDRESS, Stores, store_blob
+from tests.support.waiting import async_wait_until
 
 CONTENT = random.Random(1).randbytes(40_000_000)
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()
@@ -26,15 +27,17 @@ SMALL = b"small"
 SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL).hexdigest()
 
 
-async def test_a_blob_lies_at_two_of_three_and_hosts_find_it_at_any(stores: Stores, tmp_path: Path) -> None:
+async def test_blob_is_stored_on_two_of_three_instances_and_readable_from_either(
+    stores: Stores, tmp_path: Path
+) -> None:
     for name in ("one", "two", "three"):
         await stores.start(name)
     assert await store_blob(stores.url("one"), SMALL) == SMALL_DIGEST
-    having = stores.instances_with(SMALL_DIGEST)
-    assert len(having) == 2
-    assert "one" in having
-    assert len({int(stores.blob_path(name, SMALL_DIGEST).stat().st_mtime) for name in having}) == 1
-    for name in having:  # each alone may be left
+    holders = stores.instances_with(SMALL_DIGEST)
+    assert len(holders) == 2
+    assert "one" in holders
+    assert len({int(stores.blob_path(name, SMALL_DIGEST).stat().st_mtime) for name in holders}) == 1
+    for name in holders:  # either copy is sufficient
         await stores.stop(name)
         images = ImageStore(tmp_path / f"without-{name}")
         path = await ArtifactFetcher(images, resolve=stores.resolve).fetch(
@@ -44,8 +47,8 @@ async def test_a_blob_lies_at_two_of_three_and_hosts_find_it_at_any(stores: Stor
         await stores.start(name)
 
 
-async def test_two_instances_on_one_disk_are_one_copy(stores: Stores) -> None:
-    """As when a new version takes over from the old one."""
+async def test_two_instances_on_one_disk_count_as_one_copy(stores: Stores) -> None:
+    """This happens during a deployment, while the old and the new instance both run."""
     await stores.start("old", directory="disk")
     await stores.start("new", directory="disk")
     await stores.start("other")
@@ -54,17 +57,21 @@ async def test_two_instances_on_one_disk_are_one_copy(stores: Stores) -> None:
     assert stores.blob_path("disk", SMALL_DIGEST).exists()
 
 
-async def test_the_first_node_that_joins_gets_its_copies_at_once(
+async def test_second_node_receives_replicas_without_the_repair_delay(
     stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replication, "FAST_SCAN_INTERVAL_S", 0.05)
     await stores.start("one")
     await store_blob(stores.url("one"), SMALL)
     await stores.start("two")
-    await eventually(lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"})
+    await async_wait_until(
+        "both instances have the blob", lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"}
+    )
 
 
-async def test_second_copies_are_made_after_the_loss_of_a_node(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replicas_are_restored_after_a_node_loses_its_data(
+    stores: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("REPAIR_DELAY_S", "SCAN_INTERVAL_S", "FAST_SCAN_INTERVAL_S"):
         monkeypatch.setattr(replication, name, 0.05)
     await stores.start("one")
@@ -74,21 +81,23 @@ async def test_second_copies_are_made_after_the_loss_of_a_node(stores: Stores, m
     await stores.stop("one")
     shutil.rmtree(stores.root / "one")
     await stores.start("one")
-    await eventually(lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"})
+    await async_wait_until(
+        "both instances have the blob", lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"}
+    )
 
 
-async def _process(scratch: Path, url: str = "") -> tuple[asyncio.subprocess.Process, int]:
-    """Start an instance as a process of its own; return it and its port."""
+async def _start_subprocess(data_dir: Path, url: str = "") -> tuple[asyncio.subprocess.Process, int]:
+    """Start an instance in a subprocess, and return the process and its port."""
     script = (
         "import asyncio, os\n"
-        "from controller.blobstore import daemon as blobstore\n"
+        "from controller.blobstore import daemon\n"
         "async def main():\n"
-        "    async with blobstore.running(os.environ, '127.0.0.1') as port:\n"
+        "    async with daemon.running(os.environ, '127.0.0.1') as port:\n"
         "        print(port, flush=True)\n"
         "        await asyncio.Event().wait()\n"
         "asyncio.run(main())\n"
     )
-    environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_URL": url, "BLOBSTORE_DATA": str(scratch)}
+    environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_URL": url, "BLOBSTORE_DATA": str(data_dir)}
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", script, env={**os.environ, **environment}, stdout=asyncio.subprocess.PIPE
     )
@@ -96,40 +105,40 @@ async def _process(scratch: Path, url: str = "") -> tuple[asyncio.subprocess.Pro
     return process, int(await process.stdout.readline())
 
 
-def _is_receiving(folder: Path) -> bool:
-    return any(path.stat().st_size for path in (folder / "incoming").iterdir())
+def _is_receiving(directory: Path) -> bool:
+    return any(path.stat().st_size for path in (directory / "incoming").iterdir())
 
 
-async def test_who_takes_the_copy_is_killed_in_the_middle(stores: Stores, tmp_path: Path) -> None:
+async def test_upload_waits_for_another_replica_if_the_receiver_is_killed(stores: Stores, tmp_path: Path) -> None:
     await stores.start("one")
-    process, stores.registered["two"] = await _process(tmp_path / "two")
-    keeping = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
-    await eventually(lambda: _is_receiving(tmp_path / "two"))
+    process, stores.registered["two"] = await _start_subprocess(tmp_path / "two")
+    upload = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
+    await async_wait_until("the replica is being received", lambda: _is_receiving(tmp_path / "two"))
     process.send_signal(signal.SIGKILL)
     await process.wait()
-    await asyncio.sleep(1)  # what must not happen has this long to happen
-    assert not keeping.done(), "one copy is not enough as long as the other node may come back"
+    await asyncio.sleep(1)  # give the upload time to finish wrongly
+    assert not upload.done(), "the upload must wait while the killed instance is registered"
     del stores.registered["two"]
     await stores.start("three")
-    assert await asyncio.wait_for(keeping, 60) == DIGEST
+    assert await asyncio.wait_for(upload, 60) == DIGEST
     assert stores.instances_with(DIGEST) == {"one", "three"}
     await stores.start("two")
     assert not _is_receiving(tmp_path / "two")
     assert stores.instances_with(DIGEST) == {"one", "three"}
 
 
-async def test_who_keeps_is_killed_in_the_middle_and_leaves_nothing_at_the_other(
-    stores: Stores, tmp_path: Path
-) -> None:
+async def test_killed_sender_leaves_no_partial_replica(stores: Stores, tmp_path: Path) -> None:
     await stores.start("two")
-    process, stores.registered["one"] = await _process(tmp_path / "one", stores.url("two"))
-    keeping = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
-    await eventually(lambda: _is_receiving(tmp_path / "two"))
+    process, stores.registered["one"] = await _start_subprocess(tmp_path / "one", stores.url("two"))
+    upload = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
+    await async_wait_until("the replica is being received", lambda: _is_receiving(tmp_path / "two"))
     process.send_signal(signal.SIGKILL)
     with pytest.raises(Unavailable):
-        await asyncio.wait_for(keeping, 60)
+        await asyncio.wait_for(upload, 60)
     await process.wait()
-    await eventually(lambda: not list((tmp_path / "two" / "incoming").iterdir()))
+    await async_wait_until(
+        "the partial replica is deleted", lambda: not list((tmp_path / "two" / "incoming").iterdir())
+    )
     assert stores.instances_with(DIGEST) == {"one"}
     del stores.registered["one"]
     await stores.start("one")
@@ -137,7 +146,7 @@ async def test_who_keeps_is_killed_in_the_middle_and_leaves_nothing_at_the_other
     assert stores.instances_with(DIGEST) == {"one", "two"}
 
 
-async def test_a_damaged_blob_is_not_served_and_made_good_from_the_other(
+async def test_corrupt_blob_is_not_served_and_is_repaired_from_the_replica(
     stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("REPAIR_DELAY_S", "SCAN_INTERVAL_S", "FAST_SCAN_INTERVAL_S"):
@@ -153,12 +162,12 @@ async def test_a_damaged_blob_is_not_served_and_made_good_from_the_other(
         ADDRESS + await stores.readable_path(DIGEST), DIGEST
     )
     assert path.read_bytes() == CONTENT
-    assert (tmp_path / "one" / "damaged" / DIGEST[7:]).exists()
-    await eventually(lambda: stores.instances_with(DIGEST) == {"one", "two"})
+    assert (tmp_path / "one" / "corrupt" / DIGEST[7:]).exists()
+    await async_wait_until("both instances have the blob", lambda: stores.instances_with(DIGEST) == {"one", "two"})
     assert stores.blob_path("one", DIGEST).read_bytes() == CONTENT
 
 
-async def test_a_full_disk_elsewhere_is_said(stores: Stores) -> None:
+async def test_upload_fails_if_every_other_disk_is_full(stores: Stores) -> None:
     await stores.start("one")
     await stores.start("two", reserve_mib=2**30)
     with pytest.raises(InsufficientStorage):

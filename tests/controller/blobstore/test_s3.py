@@ -1,4 +1,4 @@
-"""Blob stores that keep everything in a bucket of a real S3 server, which may refuse, go away, or damage a blob."""
+"""The blob store with a real S3 server, including refused requests, outages and corrupt objects."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import pytest
 
 from controller.admin.blobstore import move_to_disks
 from controller.blobstore import replication
-from controller.blobstore import s3 as bucket
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
 from controller.types import BucketAccess
@@ -20,9 +19,10 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
-from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, store_blob
-from tests.controller.blobstore.test_daemon import breaking_link
+from tests.controller.blobstore.stores import ADDRESS, Stores, store_blob
+from tests.controller.blobstore.test_daemon import truncating_proxy
 from tests.support.s3 import S3Server, s3_server
+from tests.support.waiting import async_wait_until
 
 CONTENT = random.Random(1).randbytes(12_000_000)  # more than one part of an upload
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()
@@ -32,85 +32,86 @@ SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL).hexdigest()
 
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr(bucket, "MIGRATION_INTERVAL_S", 0.05)
+    monkeypatch.setattr("controller.blobstore.s3.MIGRATION_INTERVAL_S", 0.05)
     with s3_server(tmp_path) as server:
         yield server
 
 
-def said(access: BucketAccess) -> str:
+def encode_access(access: BucketAccess) -> str:
     return msgspec.json.encode(access).decode()
 
 
-async def test_blobs_are_in_the_bucket_alone_and_every_instance_serves_them(
+async def test_blobs_are_stored_only_in_the_bucket_and_served_by_every_instance(
     stores: Stores, s3: S3Server, tmp_path: Path
 ) -> None:
     for name in ("one", "two"):
-        await stores.start(name, bucket=said(s3.access()))
+        await stores.start(name, bucket=encode_access(s3.access()))
     for content in (CONTENT, SMALL, SMALL):
         await store_blob(stores.url("one"), content)
     assert stores.instances_with(DIGEST) == stores.instances_with(SMALL_DIGEST) == set()
     assert sorted(s3.objects().values()) == [len(SMALL), len(CONTENT)]
     for name in ("one", "two"):
-        shelf = BlobClient(stores.url(name), "key")
-        await shelf.fetch(DIGEST, tmp_path / "blob")
+        client = BlobClient(stores.url(name), "key")
+        await client.fetch(DIGEST, tmp_path / "blob")
         assert (tmp_path / "blob").read_bytes() == CONTENT
-        assert {blob.digest for blob in await shelf.list_blobs(shelf.address)} == {DIGEST, SMALL_DIGEST}
+        assert {blob.digest for blob in await client.list_blobs(client.address)} == {DIGEST, SMALL_DIGEST}
         url = ADDRESS + await stores.readable_path(DIGEST)
         path = await ArtifactFetcher(ImageStore(tmp_path / name / "host"), resolve=stores.resolve).fetch(
             url, DIGEST, len(CONTENT)
         )
         assert path.read_bytes() == CONTENT
-    await shelf.delete(shelf.address, DIGEST, min_age_s=600)
-    await shelf.fetch(DIGEST, tmp_path / "blob")
-    await shelf.delete(shelf.address, DIGEST, min_age_s=0)
+    await client.delete(client.address, DIGEST, min_age_s=600)
+    await client.fetch(DIGEST, tmp_path / "blob")
+    await client.delete(client.address, DIGEST, min_age_s=0)
     with pytest.raises(BlobNotFound):
-        await shelf.fetch(DIGEST, tmp_path / "blob")
+        await client.fetch(DIGEST, tmp_path / "blob")
 
 
-async def test_what_is_on_disks_moves_there_and_comes_back(stores: Stores, s3: S3Server) -> None:
-    for access in ("", said(s3.access()), said(s3.access(is_draining=True))):
+async def test_blobs_move_from_the_disks_to_the_bucket_and_back(stores: Stores, s3: S3Server) -> None:
+    for access in ("", encode_access(s3.access()), encode_access(s3.access(is_draining=True))):
         for name in ("one", "two"):
             await stores.start(name, bucket=access)
         if not access:
             await store_blob(stores.url("one"), CONTENT)
-        elif access == said(s3.access()):
-            await eventually(lambda: not stores.instances_with(DIGEST))
+        elif access == encode_access(s3.access()):
+            await async_wait_until("the blob has left the disks", lambda: not stores.instances_with(DIGEST))
             assert len(s3.objects()) == 1
         else:
             blobs = BlobClient(ADDRESS, "key", instances=[stores.url("one"), stores.url("two")])
             assert await blobs.list_bucket() == {DIGEST: len(CONTENT)}
             await move_to_disks(blobs, DIGEST)
             assert await blobs.list_bucket() == {}
-        if access != said(s3.access()):
+        if access != encode_access(s3.access()):
             assert stores.instances_with(DIGEST) == {"one", "two"}
         if not access:
-            stores.blob_path("one", DIGEST).write_bytes(b"x" * len(CONTENT))  # what the disk has damaged is not moved
+            stores.blob_path("one", DIGEST).write_bytes(b"x" * len(CONTENT))  # a corrupt copy must not be moved
         await stores.close()
     assert s3.objects() == {}
 
 
-async def test_a_server_that_goes_away_is_named_and_gets_all_when_it_is_back(
+@pytest.mark.timing
+async def test_s3_outage_is_reported_and_pending_blobs_are_uploaded_afterwards(
     stores: Stores, s3: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(replication, "REPLICATION_TIMEOUT_S", 1.0)
-    monkeypatch.setattr(bucket, "RESPONSE_TIMEOUT_S", 1.0)
-    await stores.start("one", bucket=said(s3.access()))
+    monkeypatch.setattr("controller.blobstore.s3.RESPONSE_TIMEOUT_S", 1.0)
+    await stores.start("one", bucket=encode_access(s3.access()))
     await store_blob(stores.url("one"), CONTENT)
     s3.pause()
-    shelf = BlobClient(stores.url("one"), "key")
-    with pytest.raises(Unavailable, match=f"{s3.url}/blobs cannot be used: no answer"):
-        await shelf.fetch(DIGEST, tmp_path / "blob")
-    with pytest.raises(Unavailable, match=f"{s3.url}/blobs cannot be used: no answer"):
-        await store_blob(shelf.address, SMALL)
-    await shelf.fetch(SMALL_DIGEST, tmp_path / "blob")  # it waits on the disk
+    client = BlobClient(stores.url("one"), "key")
+    with pytest.raises(Unavailable, match=f"{s3.url}/blobs cannot be used: no response"):
+        await client.fetch(DIGEST, tmp_path / "blob")
+    with pytest.raises(Unavailable, match=f"{s3.url}/blobs cannot be used: no response"):
+        await store_blob(client.address, SMALL)
+    await client.fetch(SMALL_DIGEST, tmp_path / "blob")  # served from the disk until S3 is back
     s3.go_on()
-    await eventually(lambda: not stores.instances_with(SMALL_DIGEST))
+    await async_wait_until("the blob has left the disks", lambda: not stores.instances_with(SMALL_DIGEST))
     assert len(s3.objects()) == 2
-    await shelf.fetch(DIGEST, tmp_path / "blob")
+    await client.fetch(DIGEST, tmp_path / "blob")
 
 
-async def test_a_damaged_blob_is_not_served_whole(stores: Stores, s3: S3Server, tmp_path: Path) -> None:
-    await stores.start("one", bucket=said(s3.access()))
+async def test_corrupt_object_is_not_served_completely(stores: Stores, s3: S3Server, tmp_path: Path) -> None:
+    await stores.start("one", bucket=encode_access(s3.access()))
     await store_blob(stores.url("one"), CONTENT)
     (name,) = s3.objects()
     s3.put(name, CONTENT[:-1] + b"x")
@@ -119,7 +120,7 @@ async def test_a_damaged_blob_is_not_served_whole(stores: Stores, s3: S3Server, 
 
 
 @pytest.mark.parametrize(
-    ("wrong", "why"),
+    ("overrides", "reason"),
     [
         ({"secret_access_key": "other"}, "signature"),
         ({"access_key_id": "other"}, "Access Key"),
@@ -127,24 +128,24 @@ async def test_a_damaged_blob_is_not_served_whole(stores: Stores, s3: S3Server, 
         ({"url": "http://127.0.0.1:1/blobs"}, "Connection refused"),
     ],
 )
-async def test_what_is_wrong_with_a_bucket_is_said_before_it_is_used(
-    stores: Stores, s3: S3Server, wrong: dict[str, str], why: str
+async def test_probe_reports_why_a_bucket_is_unusable(
+    stores: Stores, s3: S3Server, overrides: dict[str, str], reason: str
 ) -> None:
     await stores.start("one")
-    changed = {name: value.replace("SERVER", s3.url) for name, value in wrong.items()}
-    async with HttpClient(stores.url("one"), key="key") as caller:
-        await caller.request("POST", "/bucket", body=s3.access())
+    changed = {name: value.replace("SERVER", s3.url) for name, value in overrides.items()}
+    async with HttpClient(stores.url("one"), key="key") as http:
+        await http.request("POST", "/bucket", body=s3.access())
         assert s3.objects() == {}
-        with pytest.raises(Unavailable, match=f"cannot be used: .*{why}"):
-            await caller.request("POST", "/bucket", body=s3.access(**changed))
+        with pytest.raises(Unavailable, match=f"cannot be used: .*{reason}"):
+            await http.request("POST", "/bucket", body=s3.access(**changed))
 
 
-async def test_a_download_from_the_bucket_is_resumed(stores: Stores, s3: S3Server, tmp_path: Path) -> None:
-    await stores.start("one", bucket=said(s3.access()))
+async def test_download_from_the_bucket_is_resumed(stores: Stores, s3: S3Server, tmp_path: Path) -> None:
+    await stores.start("one", bucket=encode_access(s3.access()))
     await store_blob(stores.url("one"), CONTENT)
-    async with breaking_link(stores.url("one"), len(CONTENT) // 2) as link:
-        await BlobClient(link, "key").fetch(DIGEST, tmp_path / "blob")
+    async with truncating_proxy(stores.url("one"), len(CONTENT) // 2) as proxy_url:
+        await BlobClient(proxy_url, "key").fetch(DIGEST, tmp_path / "blob")
         path = await ArtifactFetcher(ImageStore(tmp_path / "host")).fetch(
-            link + await stores.readable_path(DIGEST), DIGEST, len(CONTENT)
+            proxy_url + await stores.readable_path(DIGEST), DIGEST, len(CONTENT)
         )
     assert (tmp_path / "blob").read_bytes() == path.read_bytes() == CONTENT

@@ -1,4 +1,4 @@
-"""The blob store over TLS, as it runs in a cluster: who may read, what a ticket permits, and its memory."""
+"""The blob store's limits: read permissions over TLS, tickets, stalled clients, memory and app budgets."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.blobstore import daemon as blobstore
-from controller.blobstore import tickets
+from controller.blobstore import daemon, tickets
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound, QuotaExceeded, TicketRefused
 from discovery.wire import clock
@@ -27,9 +26,10 @@ from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
-from tests.controller.blobstore.stores import Stores, eventually, store_blob
+from tests.controller.blobstore.stores import Stores, store_blob
 from tests.controller.fake_host import free_port
 from tests.discovery.wire.tls.test_services import job_environment, node_tls
+from tests.support.waiting import async_wait_until
 
 CONTENT = bytes(10 * MIB)
 DIGEST = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
@@ -42,14 +42,14 @@ async def body(content: bytes) -> AsyncIterator[bytes]:
 
 @dataclass
 class Daemon:
-    """A blob store in its own process, which has `CONTENT`."""
+    """A blob store subprocess that holds `CONTENT`."""
 
     pid: int
     port: int
     tls: Path
 
     @property
-    def place(self) -> str:
+    def base_url(self) -> str:
         return f"https://127.0.0.1:{self.port}"
 
     @property
@@ -57,15 +57,15 @@ class Daemon:
         return ServicePeer("blobstore", TlsFiles(self.tls / "ca.pem"))
 
     @property
-    def shelf(self) -> BlobClient:
-        return BlobClient(self.place, "key", peer=self.peer)
+    def client(self) -> BlobClient:
+        return BlobClient(self.base_url, "key", peer=self.peer)
 
     def peak_bytes(self) -> int:
         return int(re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{self.pid}/status").read_text())[0]) * 1024
 
 
 @pytest.fixture
-async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
+async def server(tmp_path: Path) -> AsyncIterator[Daemon]:
     tls, port = node_tls(tmp_path / "tls"), free_port()
     environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "0"}
     environment |= {"PORT": str(port), **job_environment(tls, "blobstore")}
@@ -73,77 +73,80 @@ async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     process = await asyncio.create_subprocess_exec(sys.executable, "-m", "controller.blobstore.daemon", env=environment)
     try:
-        made = Daemon(process.pid, port, tls)
-        async with asyncio.timeout(60):
-            while True:
-                with suppress(Unavailable):
-                    await made.shelf.store(DIGEST, body(CONTENT), timeout_s=60)
-                    break
-                await asyncio.sleep(0.05)
-        yield made
+        instance = Daemon(process.pid, port, tls)
+
+        async def store_content() -> bool:
+            with suppress(Unavailable):
+                await instance.client.store(DIGEST, body(CONTENT), timeout_s=60)
+                return True
+            return False
+
+        await async_wait_until("the blob store accepts an upload", store_content, 60)
+        yield instance
     finally:
         process.kill()
         await process.wait()
 
 
 async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blob(
-    daemon: Daemon, tmp_path: Path
+    server: Daemon, tmp_path: Path
 ) -> None:
-    right = await daemon.shelf.create_read_ticket([daemon.place], "some-lfs", [DIGEST], ttl_s=60)
-    wrong = await daemon.shelf.create_read_ticket([daemon.place], "other-lfs", [f"sha256:{'0' * 64}"], ttl_s=60)
-    async with HttpClient(daemon.place, peer=daemon.peer) as job:
+    right = await server.client.create_read_ticket([server.base_url], "some-lfs", [DIGEST], ttl_s=60)
+    wrong = await server.client.create_read_ticket([server.base_url], "other-lfs", [f"sha256:{'0' * 64}"], ttl_s=60)
+    async with HttpClient(server.base_url, peer=server.peer) as job:
         for query in ({}, {"ticket": ""}, {"ticket": wrong}):
             with pytest.raises(Unauthorized):
                 await job.request("GET", PATH, query=query)
         assert await job.request("GET", PATH, query={"ticket": right}) == CONTENT
-        await daemon.shelf.delete_temp(daemon.place, "some-lfs")
+        await server.client.delete_temp(server.base_url, "some-lfs")
         with pytest.raises(TicketRefused):
             await job.request("GET", PATH, query={"ticket": right})
 
     async def resolve(_: str) -> list[tuple[str, int]]:
-        return [("127.0.0.1", daemon.port)]
+        return [("127.0.0.1", server.port)]
 
-    node = TlsFiles(daemon.tls / "ca.pem", daemon.tls / "member.pem")
+    node = TlsFiles(server.tls / "ca.pem", server.tls / "member.pem")
     artifacts = ArtifactFetcher(ImageStore(tmp_path / "host"), resolve=resolve, service_tls=node.client_context)
     assert (await artifacts.fetch(f"https://blobstore.discoverd{PATH}", DIGEST)).read_bytes() == CONTENT
-    async with HttpClient(daemon.place, peer=ServicePeer("blobstore", node)) as host:
+    async with HttpClient(server.base_url, peer=ServicePeer("blobstore", node)) as host:
         with pytest.raises(Unauthorized):
             await host.request("DELETE", PATH)
 
 
 @pytest.mark.parametrize("attack", ["ticket", "key", "pipeline"])
-async def test_1024_stalled_readers_stay_within_the_memory_limit(daemon: Daemon, attack: str) -> None:
-    token = await daemon.shelf.create_read_ticket([daemon.place], "some-lfs", [DIGEST], ttl_s=600)
+async def test_1024_stalled_readers_stay_within_the_memory_limit(server: Daemon, attack: str) -> None:
+    token = await server.client.create_read_ticket([server.base_url], "some-lfs", [DIGEST], ttl_s=600)
     request = {
         "ticket": f"GET {PATH}?ticket={token} HTTP/1.1\r\n\r\n",
         "key": f"GET {PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n",
         "pipeline": "GET /openapi.json HTTP/1.1\r\n\r\n" * 500,
     }[attack]
-    context = daemon.peer.files.client_context()
+    context = server.peer.files.client_context()
 
     def stall(stack: ExitStack) -> None:
         for _ in range(1024):
             plain = socket.socket()
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             plain.settimeout(30)
-            plain.connect(("127.0.0.1", daemon.port))
-            reader = stack.enter_context(context.wrap_socket(plain, server_hostname=daemon.peer.name))
+            plain.connect(("127.0.0.1", server.port))
+            reader = stack.enter_context(context.wrap_socket(plain, server_hostname=server.peer.name))
             with suppress(ConnectionError, ssl.SSLError):
                 reader.sendall(request.encode())
 
     with ExitStack() as stack:
         await asyncio.to_thread(stall, stack)
-        await daemon.shelf.put_temp(daemon.place, "some-source", body(b"x"))
+        await server.client.put_temp(server.base_url, "some-source", body(b"x"))
         if attack != "key":  # only the platform has the key, and its downloads share one pool
-            async with HttpClient(daemon.place, key="key", peer=daemon.peer) as caller:
-                assert await caller.request("GET", PATH, timeout_s=20) == CONTENT
-        print(f"peak memory: {daemon.peak_bytes() // MIB} MiB")
-        assert daemon.peak_bytes() < 400 * MIB  # the job's limit is 1 GiB
+            async with HttpClient(server.base_url, key="key", peer=server.peer) as http:
+                assert await http.request("GET", PATH, timeout_s=20) == CONTENT
+        print(f"peak memory: {server.peak_bytes() // MIB} MiB")
+        assert server.peak_bytes() < 400 * MIB  # the job's limit is 1 GiB
 
 
+@pytest.mark.timing
 async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("STALL_TIMEOUT_S", 1.0), ("UPLOAD_STALL_TIMEOUT_S", 1.0), ("TRANSFERS_MAX", 1)):
-        monkeypatch.setattr(blobstore, name, value)
+        monkeypatch.setattr(daemon, name, value)
     await stores.start("one")
     await store_blob(stores.url("one"), CONTENT)
     incoming = stores.root / "one" / "incoming"
@@ -153,69 +156,71 @@ async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monk
         )
         reader.sendall(f"GET {PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n".encode())
         writer.sendall(b"PUT /temp/some-name HTTP/1.1\r\nAuthorization: Bearer key\r\nContent-Length: 9\r\n\r\nx")
-        await eventually(lambda: any(incoming.iterdir()))
-        await eventually(lambda: not any(incoming.iterdir()))
+        await async_wait_until("the upload has started", lambda: any(incoming.iterdir()))
+        await async_wait_until("the stalled upload is deleted", lambda: not any(incoming.iterdir()))
         await store_blob(stores.url("one"), b"other")  # these need the slots that the stalled clients had
         await BlobClient(stores.url("one"), "key").fetch(DIGEST, stores.root / "fetched")
 
 
 async def upload(url: str, content: bytes | AsyncIterator[bytes]) -> None:
-    place, _, path = url.partition("/temp/")
-    async with HttpClient(place) as job:
+    base_url, _, path = url.partition("/temp/")
+    async with HttpClient(base_url) as job:
         await job.request("PUT", f"/temp/{path}", data=content)
 
 
 async def test_ticket_permits_one_upload_at_one_instance(stores: Stores) -> None:
     await stores.start("one")
     await stores.start("two")
-    place = stores.url("one")
-    shelf = BlobClient(place, "key")
-    url = await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=10)
+    base_url = stores.url("one")
+    client = BlobClient(base_url, "key")
+    url = await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=10)
     with pytest.raises(TicketRefused):
-        await upload(url.replace(place, stores.url("two")), b"x")
+        await upload(url.replace(base_url, stores.url("two")), b"x")
     results = await asyncio.gather(*(upload(url, b"x") for _ in range(8)), return_exceptions=True)
     assert sorted(type(result).__name__ for result in results) == ["NoneType", *["TicketRefused"] * 7]
-    await shelf.commit_temp(place, "some-slug")
+    await client.commit_temp(base_url, "some-slug")
     with pytest.raises(TicketRefused):  # although the name is free again
         await upload(url, b"x")
 
 
 async def test_ticket_ends_with_its_build_even_during_an_upload(stores: Stores) -> None:
     await stores.start("one")
-    shelf = BlobClient(place := stores.url("one"), "key")
+    client = BlobClient(base_url := stores.url("one"), "key")
 
     async def slow() -> AsyncIterator[bytes]:
         yield b"x"
-        await eventually(lambda: any((stores.root / "one" / "incoming").iterdir()))
-        await shelf.delete_temp(place, "some-slug")
+        await async_wait_until("the upload has started", lambda: any((stores.root / "one" / "incoming").iterdir()))
+        await client.delete_temp(base_url, "some-slug")
 
     with pytest.raises(TicketRefused):
-        await upload(await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=10), slow())
+        await upload(await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=10), slow())
     with pytest.raises(BlobNotFound):
-        await shelf.commit_temp(place, "some-slug")
+        await client.commit_temp(base_url, "some-slug")
 
 
 async def test_server_caps_lifetimes_and_dates(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     await stores.start("one")
-    shelf = BlobClient(place := stores.url("one"), "key")
-    await upload(await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=10) + "&ttl_s=86400", b"x")
-    (held,) = (stores.root / "one" / "temp").iterdir()
-    assert held.stat().st_mtime <= clock.now_s() + blobstore.TEMP_TTL_S
-    await shelf.put_replica(place, DIGEST, body(CONTENT), stored_at=4e9)
+    client = BlobClient(base_url := stores.url("one"), "key")
+    await upload(
+        await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=10) + "&ttl_s=86400", b"x"
+    )
+    (temp_file,) = (stores.root / "one" / "temp").iterdir()
+    assert temp_file.stat().st_mtime <= clock.now_s() + daemon.TEMP_TTL_S
+    await client.put_replica(base_url, DIGEST, body(CONTENT), stored_at=4e9)
     assert stores.blob_path("one", DIGEST).stat().st_mtime <= clock.now_s()
     monkeypatch.setattr(tickets, "TTL_S_MAX", 0.0)
     with pytest.raises(TicketRefused, match="expired"):
-        await upload(await shelf.create_ticket(place, "PUT", "other-slug", ttl_s=86400, bytes_max=10), b"x")
+        await upload(await client.create_ticket(base_url, "PUT", "other-slug", ttl_s=86400, bytes_max=10), b"x")
 
 
 async def test_one_app_cannot_store_more_than_its_budget(tmp_path: Path) -> None:
     environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": "0"}
-    async with blobstore.running(environment | {"BLOBSTORE_APP_MIB": "15"}, "127.0.0.1") as port:
-        shelf = BlobClient(place := f"http://127.0.0.1:{port}", "key")
+    async with daemon.running(environment | {"BLOBSTORE_APP_MIB": "15"}, "127.0.0.1") as port:
+        client = BlobClient(base_url := f"http://127.0.0.1:{port}", "key")
 
         async def push(app_id: str) -> None:
-            await shelf.put_temp(place, "some-slug", body(CONTENT))
-            await shelf.commit_temp(place, "some-slug", app_id=app_id)
+            await client.put_temp(base_url, "some-slug", body(CONTENT))
+            await client.commit_temp(base_url, "some-slug", app_id=app_id)
 
         await push("greedy")
         with pytest.raises(QuotaExceeded, match="limit of 15 MiB"):
