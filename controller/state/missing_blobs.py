@@ -11,11 +11,11 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 
+from controller.blobstore.client import BlobClient
 from controller.state import keyspace
 from controller.types import App, Artifact, Release
 from discovery.client import Services, Store
 from discovery.wire.errors import ServiceError, Unavailable
-from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import PROBLEMS, Condition
 
@@ -35,12 +35,12 @@ _HINTS = {
 }
 
 
-class _Blob(msgspec.Struct):
+class _Bundle(msgspec.Struct):
     digest: str
 
 
 class _Repository(msgspec.Struct):
-    bundles: list[_Blob]
+    bundles: list[_Bundle]
     files: list[str] = []
 
 
@@ -121,8 +121,7 @@ class MissingBlobs:
         key_record, instances = await self._store.get(BLOBSTORE_KEY), await self._services.instances("blobstore")
         if key_record is None or not instances:
             raise Unavailable("the blob store is not running")
-        key, digests = msgspec.json.decode(key_record.value, type=dict[str, str])["value"], set[str]()
-        for instance in instances:
-            async with HttpClient(f"https://{instance.host}:{instance.port}", key=key, peer=self._peer) as client:
-                digests |= {blob.digest for blob in await client.request("GET", "/sha256", into=list[_Blob])}
-        return digests
+        key = msgspec.json.decode(key_record.value, type=dict[str, str])["value"]
+        urls = [f"https://{instance.host}:{instance.port}" for instance in instances]
+        client = BlobClient("https://blobstore.discoverd", key, peer=self._peer, instances=urls)
+        return set(await client.locate_all())

@@ -96,7 +96,7 @@ def test_a_fresh_node_becomes_the_lost_cluster(lab: Lab, kept: Path) -> None:
     assert fresh.run("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1") == "Again\n"
     assert in_app(fresh, "cat /data/note") == "kept\n"
     refused = fresh.try_run("hostd", "restore", FILE)
-    assert (refused.status, "this cluster has 1 apps: hello" in refused.text) == (75, True)
+    assert (refused.status, "already has apps, including hello" in refused.text) == (75, True)
     fresh.run("hostd", "restore", "--remove-apps", FILE)
     wait_until("the app is what it was", lambda: is_serving(fresh), 60)
 

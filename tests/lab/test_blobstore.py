@@ -56,7 +56,7 @@ def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Serv
     node.power_on()
     other.power_on()
     wait_until("both serve without it", lambda: is_serving(node) and is_serving(other), 120)
-    wait_until("git-receive is back", lambda: "cannot be used: no answer" in push(node).text, 300)
+    wait_until("git-receive is back", lambda: "cannot be used: no response" in push(node).text, 300)
     s3.go_on()
     wait_until("a push works again", lambda: push(node).status == 0, 300)
 

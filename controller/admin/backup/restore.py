@@ -72,7 +72,7 @@ class ClusterRestore:
         if apps and not may_remove and (marker is None or marker.value.decode() != backup_id):
             names = ", ".join(app.name for app in apps[:5])
             raise Conflict(
-                f"this cluster has {len(apps)} apps: {names}",
+                f"this cluster already has apps, including {names}",
                 hint="use a new cluster, restore one app with --app, or delete the apps and data with --remove-apps",
             )
         if not may_remove:

@@ -9,7 +9,7 @@
 A journal in the store makes this repeatable. Before the commit it names the staged volumes, which the next run
 deletes. A run first rewrites the journal by compare-and-swap, and the commit requires the revision that the run wrote.
 So a staged volume is either deleted or committed, never both, even if two runs overlap. After the commit, the journal
-tells the next run to repeat only step 4.
+makes the next run repeat only step 4.
 """
 
 from __future__ import annotations

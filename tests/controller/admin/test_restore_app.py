@@ -44,14 +44,14 @@ class Backup:
         index = BackupIndex(created_at=0, chunks=[ArchiveChunk(f"{entry}/000000", 1, "") for entry in self.entries])
         return SavedApp("shop", self.records, index)
 
-    def app_restore(self, *, may_overwrite: bool = True) -> AppRestore:
+    def new_restore(self, *, may_overwrite: bool = True) -> AppRestore:
         return AppRestore(self.sockets, self.saved(), self.domain, may_overwrite=may_overwrite)
 
-    def entries(self) -> Iterator[tuple[str, Iterator[bytes]]]:
+    def read_entries(self) -> Iterator[tuple[str, Iterator[bytes]]]:
         return ((entry, iter([b"x"])) for entry in self.entries)
 
     async def restore(self, *, may_overwrite: bool = True) -> list[str]:
-        return await self.app_restore(may_overwrite=may_overwrite).run(self.entries(), NO_BLOBS)
+        return await self.new_restore(may_overwrite=may_overwrite).run(self.read_entries(), NO_BLOBS)
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ async def wait_until_replaced(host: FakeHost, old: set[str]) -> None:
 async def test_failure_after_the_first_volume_changes_nothing(backup: Backup, host: FakeHost) -> None:
     old = set(host.volumes)
     with pytest.raises(Invalid, match="changed while it was being read"):
-        await backup.app_restore().run(iter([next(backup.entries())]), NO_BLOBS)
+        await backup.new_restore().run(iter([next(backup.read_entries())]), NO_BLOBS)
     assert (host.volumes, mounted(host), host.stops) == (old, old, [])
 
 
@@ -99,12 +99,12 @@ async def test_next_run_deletes_the_copies_of_a_killed_run(backup: Backup, host:
         pass
 
     def killed() -> Iterator[tuple[str, Iterator[bytes]]]:
-        yield next(backup.entries())
+        yield next(backup.read_entries())
         raise SimulatedKill
 
     old = set(host.volumes)
     with pytest.raises(SimulatedKill):
-        await backup.app_restore().run(killed(), NO_BLOBS)
+        await backup.new_restore().run(killed(), NO_BLOBS)
     assert (len(host.volumes), mounted(host)) == (3, old)
     before = set(host.volumes)
     assert await backup.restore() == []
@@ -114,7 +114,7 @@ async def test_next_run_deletes_the_copies_of_a_killed_run(backup: Backup, host:
 async def test_overtaken_run_cannot_commit_copies_that_were_deleted(
     backup: Backup, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, slow = set(host.volumes), backup.app_restore()
+    old, slow = set(host.volumes), backup.new_restore()
     stage = slow._stage
 
     async def overtaken(*arguments: object) -> None:
@@ -123,7 +123,7 @@ async def test_overtaken_run_cannot_commit_copies_that_were_deleted(
 
     monkeypatch.setattr(slow, "_stage", overtaken)
     with pytest.raises(Conflict, match="another restore"):
-        await slow.run(backup.entries(), NO_BLOBS)
+        await slow.run(backup.read_entries(), NO_BLOBS)
     await wait_until_replaced(host, old)
 
 
