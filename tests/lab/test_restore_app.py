@@ -128,7 +128,7 @@ def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Ma
         node.run("flynn", "-a", "other", "route", "add", *words)
         refused = node.try_run(*RESTORE)
         assert (refused.status, f"{message} is now routed to app other" in refused.text) == (75, True), refused.text
-        node.run(*refused.text.rpartition("(")[2].partition(")")[0].split())  # the hint
+        node.run(*refused.text.rpartition("hint: ")[2].splitlines()[0].split())
     node.run("flynn", "create", "hello", cwd="/")
     refused = node.try_run(*RESTORE, "--overwrite")
     assert (refused.status, "belongs to another app" in refused.text) == (75, True), refused.text
