@@ -57,7 +57,7 @@ class BlobClient:
         self._key = keys.split(",")[0]
 
     async def instance_urls(self) -> list[str]:
-        """Return the base URLs of all instances."""
+        """Return the base URLs of all instances. Instances resolved through DNS are in random order."""
         if self._instances:
             return list(self._instances)
         if service := service_of(self.address):

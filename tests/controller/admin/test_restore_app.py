@@ -35,7 +35,7 @@ PROCESSES = {"db": ProcessType(args=("serve",), volumes=MOUNTS, ports=(Port(numb
 class Backup:
     """A backup of a running app `shop` with two volumes, and no blobs."""
 
-    sockets: RootClients
+    clients: RootClients
     records: list[BackupRecord]
     entries: tuple[str, ...] = ENTRIES
     domain: str = DOMAIN
@@ -45,7 +45,7 @@ class Backup:
         return SavedApp("shop", self.records, index)
 
     def new_restore(self, *, may_overwrite: bool = True) -> AppRestore:
-        return AppRestore(self.sockets, self.saved(), self.domain, may_overwrite=may_overwrite)
+        return AppRestore(self.clients, self.saved(), self.domain, may_overwrite=may_overwrite)
 
     def read_entries(self) -> Iterator[tuple[str, Iterator[bytes]]]:
         return ((entry, iter([b"x"])) for entry in self.entries)
@@ -142,7 +142,7 @@ async def test_deleted_app_is_restored_below_the_domain_of_this_cluster(
     old = set(host.volumes)
     with pytest.raises(Conflict, match="app shop exists"):
         await backup.restore(may_overwrite=False)
-    await ControllerStore(backup.sockets.store).delete_app(await client.app("shop"))
+    await ControllerStore(backup.clients.store).delete_app(await client.app("shop"))
     backup.domain = "elsewhere.test"
     await backup.restore(may_overwrite=False)
     await wait_until_replaced(host, old)
