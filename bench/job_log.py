@@ -66,7 +66,7 @@ class Ours:
         job = self._lab.wait_ended(self._job_id)
         assert job.status == "done", job
         found, errors = hashlib.sha256(), b""
-        for piece in decode(self._lab.client().stream(f"/jobs/{self._job_id}/pieces")):
+        for piece in decode(self._lab.client().stream(f"/jobs/{self._job_id}/log/raw")):
             if piece.kind == OUTPUT and piece.stream == 1:
                 found.update(piece.data)
             elif piece.kind == OUTPUT and piece.stream == 2:

@@ -259,10 +259,10 @@ class HostClient:
             offset_bytes = size_bytes
             headers = {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}
             try:
-                async with self._http.stream("GET", "/blobs/" + quote(digest, safe=""), headers=headers) as parts:
-                    async for part in parts:
-                        size_bytes += len(part)
-                        yield part
+                async with self._http.stream("GET", "/blobs/" + quote(digest, safe=""), headers=headers) as chunks:
+                    async for chunk in chunks:
+                        size_bytes += len(chunk)
+                        yield chunk
                 return
             except Unavailable:
                 if size_bytes == offset_bytes:

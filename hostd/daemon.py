@@ -1,9 +1,8 @@
-"""The hostd daemon: wiring only. Opens the parts of a node in order, runs them, closes them in reverse.
+"""The hostd daemon. It opens a node's components in order, runs them, and closes them in reverse order.
 
-Started by systemd or by `hostd up`. A SIGTERM ends the daemon and leaves every job running, to be
-adopted by the next one; `POST /shutdown?jobs` ends everything. If the spawner dies, another one is started
-and takes over all that lives. If a task of ours fails, all parts are closed and opened again, which is the same
-as a restart.
+SIGTERM stops the daemon and leaves all jobs running, for the next daemon to adopt. `POST /shutdown?jobs` also stops the
+jobs. If the spawner dies, a new one is started and adopts the running processes. If a background task fails, all
+components are closed and reopened, which is equivalent to a restart.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ import signal
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from ipaddress import IPv4Address
+from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -27,13 +27,12 @@ from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import Unauthorized, Unavailable
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from discovery.wire.tls.services import CA_FILE, TlsFiles
 from discovery.wire.version import VERSION
-from hostd import config as settings_of
-from hostd.api import Api
+from hostd.api import HostApi
 from hostd.conditions import Conditions
-from hostd.config import Config, stored_mesh_address
+from hostd.config import Config, stored_mesh_address, with_host_ip
 from hostd.fencing import Fence
 from hostd.host.canary import Canary
 from hostd.host.service import HostService
@@ -55,6 +54,7 @@ from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import StoreGrants
 from hostd.node.registry import DiscoveryRegistry, Registry
 from hostd.runtime.cgroup.detect import find_disk, open_cgroups
+from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.launch import Launcher, NoStore, proxy_variables
 from hostd.runtime.network import subnet
 from hostd.runtime.network.manager import NetworkStep
@@ -68,25 +68,25 @@ log = logging.getLogger(__name__)
 
 HOST_SERVICE = "hostd"
 HOST_PORT = 1113
-"""Where hostd answers other hosts, if the settings say nothing else."""
-_REOPEN_FIRST_S, _REOPEN_MAX_S = 1.0, 30.0
+"""The API port to advertise if `api_listen` has none."""
+_REOPEN_DELAY_MIN_S, _REOPEN_DELAY_MAX_S = 1.0, 30.0
 
 
-class Node:
-    """The parts of this node, open and connected."""
+class HostDaemon:
+    """The services of a running node, built on its `HostContext`."""
 
-    def __init__(self, parts: HostContext, group: asyncio.TaskGroup) -> None:
-        self._parts = parts
-        execs = ExecManager(parts, group)
-        self._jobs = JobManager(parts, execs, group)
-        self.host = HostService(parts, self._jobs)
-        self._takeover = Recovery(parts, self._jobs, execs)
-        self.fence = Fence(parts.config.host_id, f"unix://{parts.config.discovery_socket}")
-        self.make_app = Api(self._jobs, execs, self.host, self.fence).application
+    def __init__(self, context: HostContext, group: asyncio.TaskGroup) -> None:
+        self._context = context
+        execs = ExecManager(context, group)
+        self._jobs = JobManager(context, execs, group)
+        self.host = HostService(context, self._jobs)
+        self._recovery = Recovery(context, self._jobs, execs)
+        self.fence = Fence(context.config.host_id, f"unix://{context.config.discovery_socket}")
+        self.create_app = HostApi(self._jobs, execs, self.host, self.fence).application
 
     async def open(self) -> None:
-        """Take over what lives, and begin to serve."""
-        config = self._parts.config
+        """Register the host, adopt the running jobs, and mark the host as ready."""
+        config = self._context.config
         self._instance = Instance(
             id=config.host_id,
             service=HOST_SERVICE,
@@ -99,62 +99,71 @@ class Node:
                 "cpus": str(os.cpu_count() or 1),
             },
         )
-        self._parts.registry.register_nowait(self._instance)
-        if self._parts.retirement is not None:
-            self._jobs.refuse_all(self._parts.retirement.message)
-        await self._takeover.open()
-        if self._parts.cluster is not None:
-            await self._parts.cluster.open()
+        self._context.registry.register_nowait(self._instance)
+        if self._context.retirement is not None:
+            self._jobs.refuse_all(self._context.retirement.message)
+        await self._recovery.open()
+        if self._context.cluster is not None:
+            await self._context.cluster.open()
         self.host.is_ready = True
 
     def start(self, group: asyncio.TaskGroup) -> None:
-        """Start the node's own tasks, which run for ever."""
-        parts = self._parts
-        group.create_task(self._takeover.run())
-        if parts.retirement is not None:
-            group.create_task(self.end_all())
+        """Start the background tasks, which run until they are cancelled."""
+        context = self._context
+        group.create_task(self._recovery.run())
+        if context.retirement is not None:
+            group.create_task(self.stop_all())
             return
-        group.create_task(parts.conditions.publish(self._instance, parts.registry.register_nowait))
-        group.create_task(self.host.counters.follow(parts.records))
-        group.create_task(parts.network.run())
-        group.create_task(dirs.rotate_logs(parts.config))
+        group.create_task(context.conditions.publish(self._instance, context.registry.register_nowait))
+        group.create_task(self.host.counters.follow(context.records))
+        group.create_task(context.network.run())
+        group.create_task(dirs.rotate_logs(context.config))
         group.create_task(self.host.gc.run())
-        group.create_task(parts.files.unpack_images())
+        group.create_task(context.files.unpack_images())
         group.create_task(self._jobs.watch_limits())
-        group.create_task(self._jobs.sweep(self._takeover.leftovers))
-        group.create_task(parts.checks.watch_resources())
-        group.create_task(Canary(parts.config.host_id, self._jobs, self.host.images, parts.conditions).run())
-        if parts.peers is not None:
-            group.create_task(parts.peers.run(parts.conditions))
-        if parts.discovery is not None:
-            group.create_task(parts.discovery.run())
-            group.create_task(parts.checks.watch_store(lambda: parts.registry.last_error))
-        if isinstance(parts.launcher.grants, StoreGrants):
-            group.create_task(parts.launcher.grants.run(self._granted))
-        if isinstance(parts.registry, DiscoveryRegistry):
-            group.create_task(parts.registry.run())
-        if parts.cluster is not None and parts.join_server is not None:
-            group.create_task(parts.cluster.run())
-            group.create_task(parts.cluster.follow_routed(parts.network.set_route_ports))
-            group.create_task(parts.join_server.run())
-            group.create_task(updates.catch_up(parts.config))
-            group.create_task(self.host.images.copy_from(parts.cluster.others))
+        group.create_task(self._jobs.sweep(self._recovery.leftovers))
+        group.create_task(context.checks.watch_resources())
+        group.create_task(Canary(context.config.host_id, self._jobs, self.host.images, context.conditions).run())
+        if context.peers is not None:
+            group.create_task(context.peers.run(context.conditions))
+        if context.discovery is not None:
+            group.create_task(context.discovery.run())
+            group.create_task(context.checks.watch_store(lambda: context.registry.last_error))
+        if isinstance(context.launcher.grants, StoreGrants):
+            group.create_task(context.launcher.grants.run(self._jobs_with_grants))
+        if isinstance(context.registry, DiscoveryRegistry):
+            group.create_task(context.registry.run())
+        if context.cluster is not None and context.join_server is not None:
+            group.create_task(context.cluster.run())
+            group.create_task(context.cluster.follow_routed(context.network.set_route_ports))
+            group.create_task(context.join_server.run())
+            group.create_task(updates.catch_up(context.config))
+            group.create_task(self.host.images.copy_from(context.cluster.others))
 
-    def _granted(self) -> set[str]:
-        return {record.job.spec.id for record in self._parts.records.active() if record.job.spec.store_prefixes}
+    def _jobs_with_grants(self) -> set[str]:
+        return {record.job.spec.id for record in self._context.records.active() if record.job.spec.store_prefixes}
 
-    async def end_all(self) -> None:
-        """End every job, then discovery."""
+    async def stop_all(self) -> None:
+        """Stop all jobs, then discovery."""
         await self._jobs.stop_all()
-        if isinstance(self._parts.registry, DiscoveryRegistry):
-            await self._parts.registry.leave()
-        if self._parts.discovery is not None:
-            await self._parts.discovery.stop()
+        if isinstance(self._context.registry, DiscoveryRegistry):
+            await self._context.registry.leave()
+        if self._context.discovery is not None:
+            await self._context.discovery.stop()
+
+
+class _DiscoveryClients(NamedTuple):
+    """The components that need the discovery daemon. A host without one gets the defaults."""
+
+    registry: Registry
+    services: Services | None = None
+    cluster: ClusterView | None = None
+    join_server: JoinServer | None = None
 
 
 @contextlib.asynccontextmanager
-async def open_parts(config: Config) -> AsyncIterator[HostContext]:
-    """Open the parts; closing them leaves the jobs running."""
+async def open_context(config: Config) -> AsyncIterator[HostContext]:
+    """Open the node's components. Closing them leaves the jobs running."""
     async with contextlib.AsyncExitStack() as stack:
         conditions = Conditions(config.host_id)
         store = JobStore(config.database)
@@ -171,42 +180,15 @@ async def open_parts(config: Config) -> AsyncIterator[HostContext]:
         members = [] if retirement else [IPv4Address(node.address) for node in read_nodes(config).values()]
         network = NetworkStep(config, spawner, members)
         stack.push_async_callback(network.close)
-        services: Services | None = None
-        registry = Registry()
-        cluster: ClusterView | None = None
-        joining: JoinServer | None = None
+        clients = _DiscoveryClients(Registry())
         if config.has_discovery and retirement is None:
-            services = Services(f"unix://{config.discovery_socket}")
-            stack.push_async_callback(services.close)
-            registry = await _open_registry(config, store, records, spawner)
-            stack.push_async_callback(registry.close)
-            cluster = ClusterView(config, network.set_members)
-            stack.push_async_callback(cluster.close)
-            joining = JoinServer(config, cluster)
-            stack.push_async_callback(joining.close)
+            clients = _open_clients(stack, config, await _open_registry(config, store, records, spawner), network)
         grants = StoreGrants(config) if config.store_url and retirement is None else NoStore()
         if isinstance(grants, StoreGrants):
             stack.push_async_callback(grants.close)
-        files = FilesStep(
-            config.state_dir,
-            resolve=_resolver(services),
-            service_tls=TlsFiles(config.tls_dir / CA_FILE, config.member_pem).client_context,
-            peer_addresses=cluster.others if cluster else tuple,
-            disk_pool=config.temp_disk_pool,
-        )
+        files = _create_files_step(config, clients)
         stack.push_async_callback(files.close)
         cgroups = open_cgroups(config.cgroup_parent, device=find_disk(config.state_dir))
-        launcher = Launcher(
-            cgroups=cgroups,
-            network=network,
-            files=files,
-            process=ProcessStep(spawner),
-            users=UidAllocator(start=crc32(str(config.state_dir).encode())),
-            seccomp=SeccompCache(config.state_dir / "seccomp"),
-            nameserver=config.gateway if config.has_discovery else "",
-            proxy_env=proxy_variables(os.environ, has_credentials=config.shares_proxy_credentials),
-            grants=grants,
-        )
         yield HostContext(
             config=config,
             conditions=conditions,
@@ -219,14 +201,58 @@ async def open_parts(config: Config) -> AsyncIterator[HostContext]:
             network=network,
             files=files,
             cgroups=cgroups,
-            launcher=launcher,
+            launcher=_create_launcher(config, cgroups, network, files, spawner, grants),
             launch_slots=asyncio.Semaphore(config.starts_max),
-            registry=registry,
+            registry=clients.registry,
             discovery=DiscoveryProcess(config, spawner) if config.has_discovery else None,
-            cluster=cluster,
-            join_server=joining,
-            peers=_peers(config, cluster),
+            cluster=clients.cluster,
+            join_server=clients.join_server,
+            peers=_create_prober(config, clients.cluster),
         )
+
+
+def _open_clients(
+    stack: contextlib.AsyncExitStack, config: Config, registry: DiscoveryRegistry, network: NetworkStep
+) -> _DiscoveryClients:
+    stack.push_async_callback(registry.close)
+    services = Services(f"unix://{config.discovery_socket}")
+    stack.push_async_callback(services.close)
+    cluster = ClusterView(config, network.set_members)
+    stack.push_async_callback(cluster.close)
+    join_server = JoinServer(config, cluster)
+    stack.push_async_callback(join_server.close)
+    return _DiscoveryClients(registry, services, cluster, join_server)
+
+
+def _create_files_step(config: Config, clients: _DiscoveryClients) -> FilesStep:
+    return FilesStep(
+        config.state_dir,
+        resolve=_resolver(clients.services),
+        service_tls=TlsFiles(config.tls_dir / CA_FILE, config.member_pem).client_context,
+        peer_addresses=clients.cluster.others if clients.cluster else tuple,
+        disk_pool=config.temp_disk_pool,
+    )
+
+
+def _create_launcher(
+    config: Config,
+    cgroups: CgroupStep,
+    network: NetworkStep,
+    files: FilesStep,
+    spawner: Spawner,
+    grants: StoreGrants | NoStore,
+) -> Launcher:
+    return Launcher(
+        cgroups=cgroups,
+        network=network,
+        files=files,
+        process=ProcessStep(spawner),
+        users=UidAllocator(start=crc32(str(config.state_dir).encode())),
+        seccomp=SeccompCache(config.state_dir / "seccomp"),
+        nameserver=config.gateway if config.has_discovery else "",
+        proxy_env=proxy_variables(os.environ, has_credentials=config.shares_proxy_credentials),
+        grants=grants,
+    )
 
 
 async def _open_registry(config: Config, store: JobStore, records: JobRecords, spawner: Spawner) -> DiscoveryRegistry:
@@ -242,7 +268,7 @@ async def _open_registry(config: Config, store: JobStore, records: JobRecords, s
     return DiscoveryRegistry(address, old_lease=old_lease, save_lease=save_lease, kill_after=kill_after)
 
 
-def _peers(config: Config, cluster: ClusterView | None) -> PeerProber | None:
+def _create_prober(config: Config, cluster: ClusterView | None) -> PeerProber | None:
     port = tls_listener.split_address(config.api_listen)[1]
     if cluster is None or not port:
         return None
@@ -259,46 +285,48 @@ def _resolver(services: Services | None) -> Callable[[str], Awaitable[list[tuple
     return resolve
 
 
-class _Done(Exception):
-    """The way out of a task group whose tasks run for ever."""
+class _Shutdown(Exception):
+    """Raised to cancel a task group whose tasks never return."""
 
 
 async def serve_node(
     config: Config, stop: asyncio.Event, on_ready: Callable[[], None], must_reopen: Callable[[], bool]
 ) -> bool:
-    """Open the node and serve until told to end; return whether the jobs were ended, too.
+    """Open the node and serve until shutdown. Return whether the jobs were stopped as well.
 
-    Raises `ServiceError`, `OSError` (the node cannot be opened) or `ExceptionGroup` (something failed later).
+    Raises:
+        ServiceError, OSError: the node could not be opened.
+        ExceptionGroup: a task failed later.
     """
-    has_jobs = False
-    async with open_parts(config) as parts:
+    stop_jobs = False
+    async with open_context(config) as context:
         try:
             async with asyncio.TaskGroup() as group:
-                node = Node(parts, group)
-                async with contextlib.AsyncExitStack() as doors:
-                    doors.push_async_callback(node.fence.close)
-                    await doors.enter_async_context(serve.listen_unix(node.make_app(), config.api_socket))
-                    is_node = parts.cluster.is_node if parts.cluster else lambda _: False
-                    if parts.retirement is None:
-                        await doors.enter_async_context(tls_listener.listen(config, node.make_app, is_node))
-                    await node.open()
+                daemon = HostDaemon(context, group)
+                async with contextlib.AsyncExitStack() as listeners:
+                    listeners.push_async_callback(daemon.fence.close)
+                    await listeners.enter_async_context(server.listen_unix(daemon.create_app(), config.api_socket))
+                    is_node = context.cluster.is_node if context.cluster else lambda _: False
+                    if context.retirement is None:
+                        await listeners.enter_async_context(tls_listener.listen(config, daemon.create_app, is_node))
+                    await daemon.open()
                     on_ready()
-                    group.create_task(_stop_when_told(node.host, stop))
-                    group.create_task(_stop_when(node.host, must_reopen))
-                    node.start(group)
-                    if has_jobs := await node.host.shutdown_requested:
-                        await node.end_all()
-                raise _Done
-        except* _Done:
+                    group.create_task(_stop_on_event(daemon.host, stop))
+                    group.create_task(_stop_when(daemon.host, must_reopen))
+                    daemon.start(group)
+                    if stop_jobs := await daemon.host.shutdown_requested:
+                        await daemon.stop_all()
+                raise _Shutdown
+        except* _Shutdown:
             pass
-        if has_jobs:
-            await parts.network.teardown()
-            await parts.cgroups.teardown()
-            await parts.spawner.quit(kill_all=True)
-    return has_jobs
+        if stop_jobs:
+            await context.network.teardown()
+            await context.cgroups.teardown()
+            await context.spawner.quit(kill_all=True)
+    return stop_jobs
 
 
-async def _stop_when_told(host: HostService, stop: asyncio.Event) -> None:
+async def _stop_on_event(host: HostService, stop: asyncio.Event) -> None:
     await stop.wait()
     host.shut_down(stop_jobs=False)
 
@@ -310,7 +338,7 @@ async def _stop_when(host: HostService, must_reopen: Callable[[], bool]) -> None
 
 
 def _reopen_check(settings: Config, config: Config) -> Callable[[], bool]:
-    """Return a check for what makes hostd open everything again: it was retired, or its address was replaced."""
+    """Return a predicate that is true once hostd must reopen: the node was retired, or its address changed."""
     was_retired = config.retired_file.is_symlink()
 
     def must_reopen() -> bool:
@@ -320,19 +348,19 @@ def _reopen_check(settings: Config, config: Config) -> Callable[[], bool]:
             probe.bind((config.host_ip, 0))
             return False
         try:
-            return settings_of.with_host_ip(settings).host_ip != config.host_ip
-        except Unavailable:  # no other address yet
+            return with_host_ip(settings).host_ip != config.host_ip
+        except Unavailable:  # the machine has no new address yet
             return False
 
     return must_reopen
 
 
-async def settle(settings: Config) -> Config:
-    """Return the settings with this host's address, on the mesh if it has one, and the range of jobs' addresses.
+async def resolve_network_config(settings: Config) -> Config:
+    """Fill in the host's address and the jobs' subnet, and set up the mesh if there is one.
 
     Raises `Unavailable`.
     """
-    config = settings_of.with_host_ip(settings)
+    config = with_host_ip(settings)
     await mesh.ensure(config, read_nodes(config))
     async with open_links() as links:
         chosen = await subnet.select_at_startup(links, config.bridge, config.subnet, config.subnet_file)
@@ -340,61 +368,61 @@ async def settle(settings: Config) -> Config:
 
 
 async def run(settings: Config) -> None:
-    """Serve until a signal or a request ends the daemon; what fails on the way is opened again.
+    """Serve until a signal or a shutdown request. After a failure, reopen the node with exponential backoff.
 
-    Raises `ServiceError`, `OSError`: the node could not be opened the first time.
+    Raises `ServiceError` or `OSError` if the node cannot be opened the first time.
     """
     config = settings
-    stop, ready, service = asyncio.Event(), asyncio.Event(), systemd.SystemdNotifier()
+    stop, ready, notifier = asyncio.Event(), asyncio.Event(), systemd.SystemdNotifier()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
 
     def on_ready() -> None:
         gc.collect()
         gc.freeze()
         ready.set()
         log.info("ready: host %s at %s, API on %s", config.host_id, config.host_ip, config.api_socket)
-        service.notify(systemd.READY)
+        notifier.notify(systemd.READY)
 
-    pause_s = _REOPEN_FIRST_S
+    delay_s = _REOPEN_DELAY_MIN_S
     while True:
-        began = clock.monotonic_s()
+        started_s = clock.monotonic_s()
         try:
-            config = await settle(settings)
+            config = await resolve_network_config(settings)
             must_reopen = _reopen_check(settings, config)
             if await serve_node(config, stop, on_ready, must_reopen):
                 dirs.remove_run_dirs(config)
-            elif not stop.is_set() and (must_reopen() or settings_of.with_host_ip(settings).host_ip != config.host_ip):
-                continue  # the latter: it has been put on a mesh
-            service.notify(systemd.STOPPING)
+            elif not stop.is_set() and (must_reopen() or with_host_ip(settings).host_ip != config.host_ip):
+                continue  # host_ip also changes when the node enters a mesh
+            notifier.notify(systemd.STOPPING)
             return
         except Exception as error:
             if not ready.is_set():
-                raise first_of(error) from error
-            log.exception("a part of hostd failed; opening everything again in %g s", pause_s)
+                raise _first_leaf(error) from error
+            log.exception("a component failed; reopening the node in %g s", delay_s)
         if stop.is_set():
             return
-        await asyncio.sleep(pause_s)
-        was_calm = clock.monotonic_s() - began > _REOPEN_MAX_S * 2
-        pause_s = _REOPEN_FIRST_S if was_calm else min(pause_s * 2, _REOPEN_MAX_S)
+        await asyncio.sleep(delay_s)
+        was_stable = clock.monotonic_s() - started_s > _REOPEN_DELAY_MAX_S * 2
+        delay_s = _REOPEN_DELAY_MIN_S if was_stable else min(delay_s * 2, _REOPEN_DELAY_MAX_S)
 
 
-def first_of(error: BaseException) -> BaseException:
-    """Return the innermost first error of nested groups."""
+def _first_leaf(error: BaseException) -> BaseException:
+    """Return the first leaf exception of nested exception groups."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
 
 
 def main(config: Config) -> int:
-    """Run the daemon; return its exit status."""
+    """Run the daemon and return its exit status."""
     wire_logging.configure()
     os.umask(0o077)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # a job costs half a dozen
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each job needs about six file descriptors
     if os.geteuid() != 0:
-        raise Unauthorized("hostd has to run as root", hint="sudo hostd up")
+        raise Unauthorized("hostd must run as root", hint="run `sudo hostd up`")
     state_format.initialize(config.state_dir)
     dirs.create_dirs(config)
     with dirs.locked(config):

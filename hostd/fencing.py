@@ -55,10 +55,10 @@ class Fence:
         ]
 
     def _guard(self, handler: Handler) -> Handler:
-        async def guarded(call: RequestContext) -> Any:
-            if token := call.query_int("fencing_token", 0, high=2**63):
-                await self.check(token, f"{call.method} {call.target}")
-            return await handler(call)
+        async def guarded(request: RequestContext) -> Any:
+            if token := request.query_int("fencing_token", 0, high=2**63):
+                await self.check(token, f"{request.method} {request.target}")
+            return await handler(request)
 
         return guarded
 

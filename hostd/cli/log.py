@@ -91,7 +91,7 @@ def _print_text(target: DaemonTarget, job_id: str, query: dict[str, str], printe
     last_received_s = clock.monotonic_s()
     while True:
         try:
-            for fragment in decode(target.client().stream(job_path(job_id) + "/pieces", query)):
+            for fragment in decode(target.client().stream(job_path(job_id) + "/log/raw", query)):
                 last_received_s = clock.monotonic_s()
                 printer.feed(fragment)
             return

@@ -277,5 +277,5 @@ def up_node(index: int = 0, *, has_discovery: bool = True) -> Iterator[LabNode]:
         yield lab_node
         lab_node.down()
         assert snapshot(lab_node) == before
-        _, failure, traceback = (lab_node.state_dir / "hostd.log").read_text().partition("a part of hostd failed")
+        _, failure, traceback = (lab_node.state_dir / "hostd.log").read_text().partition("a component failed")
         assert not failure, traceback[:8000]

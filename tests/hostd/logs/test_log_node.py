@@ -50,7 +50,7 @@ def wait_done(lab_node: LabNode, job_id: str) -> None:
 
 def raw_output(lab_node: LabNode, job_id: str) -> dict[int, bytes]:
     chunks: dict[int, list[bytes]] = {1: [], 2: []}
-    for fragment in decode(lab_node.client().stream(f"/jobs/{job_id}/pieces")):
+    for fragment in decode(lab_node.client().stream(f"/jobs/{job_id}/log/raw")):
         if fragment.kind == OUTPUT and fragment.stream:
             chunks[fragment.stream].append(fragment.data)
     return {stream: b"".join(texts) for stream, texts in chunks.items()}
@@ -102,7 +102,7 @@ def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: 
     flood = "yes this is one of many identical lines that flood a log | head -c 1000000000"
     start_python(small_node, "quiet", "import time\nfor n in range(200): print(n, flush=True); time.sleep(0.01)")
     small_node.start(small_node.spec("flood", "/bin/sh", "-c", flood))
-    follower = small_node.client().stream("/jobs/flood/pieces", {"follow": ""})
+    follower = small_node.client().stream("/jobs/flood/log/raw", {"follow": ""})
     first_part = next(follower)  # The follower then stalls.
     directory, latencies_s, largest = small_node.state_dir / "logs" / "flood", list[float](), 0
     while is_active(small_node, "flood"):
