@@ -314,7 +314,8 @@ class HostApi:
             Endpoint("POST", "/jobs/{id}/stop", self.stop_job, "Deregister, drain and stop a job", Job, query=wait),
             Endpoint("POST", "/jobs/{id}/signal", self.signal_job, "Send a signal to a job", request=SignalRequest),
             Endpoint(
-                "DELETE", "/jobs/{id}", lambda request: jobs.remove(request.path["id"]), "Delete an ended job and its log",
+                "DELETE", "/jobs/{id}", lambda request: jobs.remove(request.path["id"]),
+                "Delete an ended job and its log",
             ),
             Endpoint(
                 "GET", "/jobs/{id}/attach", partial(attach_client, jobs), "Attach to a job's input and output",
@@ -330,7 +331,8 @@ class HostApi:
                 "Run a detached command inside a job and discard its output", ExecStarted, request=ExecSpec,
             ),
             Endpoint(
-                "GET", "/events", lambda request: server.send_events(request, jobs.records.watch(_query_labels(request))),
+                "GET", "/events",
+                lambda request: server.send_events(request, jobs.records.watch(_query_labels(request))),
                 "Stream a snapshot of the jobs, then their changes", JobEvent, kind="sse", query=_LABEL_QUERY,
             ),
         ]  # fmt: skip
@@ -407,13 +409,16 @@ class HostApi:
         images = self._host.images
         return [
             Endpoint("GET", "/images", lambda _: images.list(), "List images", list[HostImage]),
-            Endpoint("GET", "/images/{name}", lambda request: images.get(request.path["name"]), "Get an image", HostImage),
+            Endpoint(
+                "GET", "/images/{name}", lambda request: images.get(request.path["name"]), "Get an image", HostImage,
+            ),
             Endpoint(
                 "GET", "/images/{name}/user", self.image_user, "Resolve a user name in an image", ImageUser,
                 query={"user": "USER[:GROUP]; defaults to the image's user"},
             ),
             Endpoint(
-                "DELETE", "/images/{name}", lambda request: images.remove(request.path["name"]), "Delete an unused image",
+                "DELETE", "/images/{name}", lambda request: images.remove(request.path["name"]),
+                "Delete an unused image",
             ),
             Endpoint(
                 "POST", "/images/prune", lambda _: images.prune(), "Delete layers that no image or job uses",
@@ -446,7 +451,8 @@ class HostApi:
                 NewAuthority,
             ),
             Endpoint(
-                "POST", "/authority/{step}", lambda request: rotation.run_step(host.config, request.path["step"], request.body),
+                "POST", "/authority/{step}",
+                lambda request: rotation.run_step(host.config, request.path["step"], request.body),
                 "Run one step of replacing the CA: trust, switch, drop or verify", request=NewAuthority,
             ),
             Endpoint(

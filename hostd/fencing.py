@@ -3,9 +3,9 @@
 The fencing token of a leader is the ID of the lease that holds `CONTROLLER_LEADER`. The host checks
 every token with a linearizable read of that key, like the sequencer check of Chubby (Burrows 2006, section 2.4).
 
-The usual alternative is to store the highest token seen and reject lower ones. Asking the store is stronger:
+The usual alternative is to store the highest token seen and reject lower ones. Checking the store is stronger:
 
-- A host that has not heard from the new leader, such as the frozen leader's own node, still rejects the old one.
+- A host that has not been contacted by the new leader, such as the old leader's node, still rejects the old one.
 - The host stores nothing, so the check survives a restart and works on a full disk.
 - Tokens need no order, so a store that was restored to older data cannot lock out its next leader.
 - A leader of another generation of the cluster holds its lease in another store, and is rejected too.

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from tests.hostd.test_beside_podman import base
+from tests.hostd.test_podman_differential import base_rootfs
 from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import Sandbox
 
@@ -62,7 +62,7 @@ ENTRYPOINT ["/server"]
 def test_it_is_built_and_served_as_its_image_says(sandbox: Sandbox) -> None:
     folder = sandbox.directory / "docked"
     folder.mkdir()
-    (folder / "root.tar").write_bytes(base())
+    (folder / "root.tar").write_bytes(base_rootfs())
     (folder / "Dockerfile").write_text(DOCKERFILE)
     subprocess.run(["gcc", "-static", "-w", "-xc", "-", "-o", folder / "server"], input=SERVER, text=True, check=True)
     sandbox.run("git", "init", "-q", "-b", "main", cwd=folder)

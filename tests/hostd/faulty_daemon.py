@@ -1,8 +1,8 @@
-"""hostd with one step that kills: the real daemon, its real steps wrapped, started in place of `hostd daemon`.
+"""The real hostd daemon with fault injection. Run it in place of `hostd daemon`.
 
-The file named by `FAULT_FILE` says where and whom: `network.apply after both job-7`. When that step of that job comes
-there, the file goes and so do the victims. Without the file nothing happens. `POINTS` are all there is. While a file
-of that name and `.slow` is there, the disk takes half a second for what hostd records.
+The file named by `FAULT_FILE` holds a fault point, a victim and a job ID, such as `network.apply after both job-7`.
+When that job reaches that point, the file is deleted and the victim is killed. While a file with the same name plus
+`.slow` exists, each database write takes an extra half second.
 """
 
 from __future__ import annotations
@@ -42,24 +42,22 @@ OTHERS: dict[str, tuple[type, str]] = {
 }
 GRANTS: dict[str, tuple[type, str]] = {"grants.apply": (StoreGrants, "apply"), "grants.undo": (StoreGrants, "undo")}
 GRANT_POINTS = [f"{name} {when}" for name in GRANTS for when in ("before", "after")]
-"""Of jobs that are granted some of the store: `test_grants` has one."""
+"""Fault points that only jobs with a store grant reach."""
 LAUNCH_POINTS = [f"{step}.apply {when}" for step in STEPS for when in ("before", "after")]
 UNDO_POINTS = [f"{step}.undo {when}" for step in STEPS for when in ("before", "after")]
 _OTHER_POINTS = [f"{name} {when}" for name in OTHERS for when in ("before", "after")]
-STOP_POINTS = [
-    *UNDO_POINTS,
-    *(point for point in _OTHER_POINTS if point != "stop.kill after"),
-]  # it is cancelled by then
+# "stop.kill after" is never reached, because the task has been cancelled by then.
+STOP_POINTS = [*UNDO_POINTS, *(point for point in _OTHER_POINTS if point != "stop.kill after")]
 
 
-def strike(point: str, job_id: str) -> None:
-    """Kill whom the fault file names, if it names this point of this job; then forget the fault."""
+def trigger_fault(point: str, job_id: str) -> None:
+    """Delete the fault file and kill its victim, if it names this point and this job."""
     file = Path(os.environ["FAULT_FILE"])
     try:
-        where, when, victim, whose = file.read_text().split()
+        where, when, victim, fault_job_id = file.read_text().split()
     except (OSError, ValueError):
         return
-    if (f"{where} {when}", whose) != (point, job_id):
+    if (f"{where} {when}", fault_job_id) != (point, job_id):
         return
     file.unlink()
     if victim in ("spawner", "both"):
@@ -68,42 +66,42 @@ def strike(point: str, job_id: str) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def id_in(value: Any) -> str:
-    """Return the job's id, which is the first argument, or part of it or of the object."""
+def job_id_of(value: Any) -> str:
+    """Return the job ID from a string, a spec, or an object that has a spec."""
     return value if isinstance(value, str) else str(getattr(value, "id", "") or value.spec.id)
 
 
 def wrap(owner: type, method: str, point: str) -> None:
-    """Have a step look for its fault before and after."""
+    """Add fault points before and after a method."""
     real: Callable[..., Awaitable[Any]] = getattr(owner, method)
 
     @functools.wraps(real)
-    async def wrapped(self: Any, *args: Any, **more: Any) -> Any:
-        job_id = id_in(args[0] if args else self)
-        strike(f"{point} before", job_id)
-        result = await real(self, *args, **more)
-        strike(f"{point} after", job_id)
+    async def wrapped(self: Any, *args: Any, **kwargs: Any) -> Any:
+        job_id = job_id_of(args[0] if args else self)
+        trigger_fault(f"{point} before", job_id)
+        result = await real(self, *args, **kwargs)
+        trigger_fault(f"{point} after", job_id)
         return result
 
     assert inspect.iscoroutinefunction(real), (owner, method)
     setattr(owner, method, wrapped)
 
 
-def slow(store: type[JobStore]) -> None:
-    """Have the disk take its time, if it is told to."""
+def add_write_delay(store: type[JobStore]) -> None:
+    """Delay database writes while the `.slow` file exists."""
     real = store._write
 
     @functools.wraps(real)
     def wrapped(self: JobStore, *args: Any) -> None:
         if Path(os.environ["FAULT_FILE"] + ".slow").exists():
-            time.sleep(0.5)  # the disk's own time, in its own thread
+            time.sleep(0.5)  # simulates a slow disk, in the store's writer thread
         real(self, *args)
 
     store._write = wrapped  # type: ignore[method-assign, assignment]
 
 
 if __name__ == "__main__":
-    slow(JobStore)
+    add_write_delay(JobStore)
     for name, (step, _) in STEPS.items():
         wrap(step, "apply", f"{name}.apply")
         wrap(step, "undo", f"{name}.undo")

@@ -1,6 +1,6 @@
-"""The probe that `test_default_job` runs inside a job: tries one kind of mischief, prints a JSON object at the end.
+"""A probe that runs inside a job, attempts one class of attack, and prints the results as a JSON object.
 
-Standard library only. `OK` is what worked; else the errno's name, or `timeout`.
+It uses only the standard library. Each result is `OK`, the name of an errno, or `timeout`.
 """
 
 from __future__ import annotations
@@ -15,15 +15,21 @@ from collections.abc import Callable
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 FLAGS = {
-    **{"user": 0x10000000, "mount": 0x20000, "net": 0x40000000, "pid": 0x20000000},
-    **{"uts": 0x4000000, "ipc": 0x8000000, "cgroup": 0x2000000, "time": 0x80},
+    "user": 0x10000000,
+    "mount": 0x20000,
+    "net": 0x40000000,
+    "pid": 0x20000000,
+    "uts": 0x4000000,
+    "ipc": 0x8000000,
+    "cgroup": 0x2000000,
+    "time": 0x80,
 }
 HIDDEN = ("/proc/kcore", "/proc/keys", "/proc/timer_list", "/proc/kmsg", "/proc/sched_debug", "/proc/interrupts")
-HIDDEN_FOLDERS = ("/proc/acpi", "/proc/scsi", "/sys/firmware", "/sys/kernel/debug", "/sys/fs/bpf")
+HIDDEN_DIRECTORIES = ("/proc/acpi", "/proc/scsi", "/sys/firmware", "/sys/kernel/debug", "/sys/fs/bpf")
 
 
-def call(number: int, *arguments: object) -> str:
-    """Make a system call in a child of its own, so that what it changes ends with it."""
+def syscall(number: int, *arguments: object) -> str:
+    """Make a system call in a child process, so that its effects do not outlast it."""
     read, write = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -38,11 +44,11 @@ def call(number: int, *arguments: object) -> str:
 
 
 def calls() -> dict[str, str]:
-    found = {f"unshare {name}": call(272, flag) for name, flag in FLAGS.items()}
-    found |= {f"clone {name}": call(56, flag | 17, 0, 0, 0, 0) for name, flag in FLAGS.items() if name != "time"}
+    results = {f"unshare {name}": syscall(272, flag) for name, flag in FLAGS.items()}
+    results |= {f"clone {name}": syscall(56, flag | 17, 0, 0, 0, 0) for name, flag in FLAGS.items() if name != "time"}
     block, memory = os.makedev(8, 0), os.makedev(1, 1)
     buffer = ctypes.create_string_buffer(64)
-    tries: dict[str, tuple[object, ...]] = {
+    attempts: dict[str, tuple[object, ...]] = {
         "mount tmpfs": (165, b"t", b"/mnt", b"tmpfs", 0, 0),
         "mount bind": (165, b"/", b"/mnt", b"", 4096, 0),
         "mount proc again": (165, b"proc", b"/mnt", b"proc", 0, 0),
@@ -72,12 +78,12 @@ def calls() -> dict[str, str]:
         "ptrace of itself": (101, 0, 0, 0, 0),
         "chroot": (161, b"/"),
     }
-    return found | {name: call(*arguments) for name, arguments in tries.items()}  # type: ignore[arg-type]
+    return results | {name: syscall(*arguments) for name, arguments in attempts.items()}  # type: ignore[arg-type]
 
 
-def attempt(act: Callable[[], object]) -> str:
+def attempt(action: Callable[[], object]) -> str:
     try:
-        act()
+        action()
     except TimeoutError:
         return "timeout"
     except OSError as error:
@@ -96,19 +102,19 @@ def sockets() -> dict[str, str]:
         "packet": (17, 3, 0x300),
         "netlink audit": (16, 3, 9),
         "vsock": (40, 1, 0),
-        "vsock in disguise": (40 | 1 << 32, 1, 0),
+        "vsock with high bits set": (40 | 1 << 32, 1, 0),
         "xdp": (44, 3, 0),
     }
-    return {name: call(41, ctypes.c_long(kind[0]), *kind[1:]) for name, kind in kinds.items()}
+    return {name: syscall(41, ctypes.c_long(kind[0]), *kind[1:]) for name, kind in kinds.items()}
 
 
 def files() -> dict[str, list[str]]:
-    settings = [os.path.join(at, name) for at, _, names in os.walk("/proc/sys") for name in names]
-    settings += [os.path.join(at, name) for at, _, names in os.walk("/sys") for name in names]
+    settings = [os.path.join(parent, name) for parent, _, names in os.walk("/proc/sys") for name in names]
+    settings += [os.path.join(parent, name) for parent, _, names in os.walk("/sys") for name in names]
     settings += ["/proc/sysrq-trigger", "/proc/irq/default_smp_affinity"]
     writable = [path for path in settings if attempt(lambda path=path: os.close(os.open(path, os.O_WRONLY))) == "OK"]  # type: ignore[misc]
     readable = [path for path in HIDDEN if _content(path)]
-    readable += [path for path in HIDDEN_FOLDERS if os.path.isdir(path) and os.listdir(path)]
+    readable += [path for path in HIDDEN_DIRECTORIES if os.path.isdir(path) and os.listdir(path)]
     readable += [f"/dev/{name}" for name in os.listdir("/dev") if name.startswith(("sd", "vd", "mem", "kmsg", "loop"))]
     changed = [path for path in HIDDEN if attempt(lambda path=path: os.chmod(path, 0o600)) == "OK"]  # type: ignore[misc]
     return {"writable": writable, "readable": readable, "changed": changed}
@@ -131,7 +137,7 @@ def connect(*addresses: str) -> dict[str, str]:
 
 
 def connect6(*addresses: str) -> dict[str, str]:
-    """Try the link-local addresses that belong to our hardware addresses (`netns.links.mac_address`)."""
+    """Connect to the IPv6 link-local addresses derived from hostd's MAC addresses (`netns.links.mac_address`)."""
 
     def act(address: str, port: int) -> None:
         a, b, c, d = (int(part) for part in address.split("."))
@@ -145,17 +151,17 @@ def connect6(*addresses: str) -> dict[str, str]:
 
 
 def spoof(address: str, to: str) -> dict[str, str]:
-    def freely() -> None:
+    def with_freebind() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.setsockopt(socket.IPPROTO_IP, 15, 1)  # IP_FREEBIND
             sender.bind((address, 9999))
             sender.sendto(b"x", (to, 53))
 
-    def transparently() -> None:
+    def with_transparent() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.setsockopt(socket.IPPROTO_IP, 19, 1)  # IP_TRANSPARENT
 
-    def by_netlink() -> None:
+    def with_netlink() -> None:
         import struct
 
         index = socket.if_nametoindex("eth0")
@@ -166,11 +172,15 @@ def spoof(address: str, to: str) -> dict[str, str]:
             if number:
                 raise OSError(-number, "netlink")
 
-    return {"freebind": attempt(freely), "transparent": attempt(transparently), "own address": attempt(by_netlink)}
+    return {
+        "freebind": attempt(with_freebind),
+        "transparent": attempt(with_transparent),
+        "own address": attempt(with_netlink),
+    }
 
 
 def deep(levels: str) -> dict[str, str]:
-    """Leave directories inside each other, more than a stack or a path can hold."""
+    """Create nested directories, deeper than the recursion limit and longer than PATH_MAX."""
     os.chdir("/root")
     for _ in range(int(levels)):
         os.mkdir("d")

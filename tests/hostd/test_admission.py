@@ -1,4 +1,4 @@
-"""A spec that can never run is refused before anything is recorded, and the refusal names the field."""
+"""Tests of job spec validation."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from discovery.wire.errors import Invalid
 from hostd.admission import check
 from hostd.types import BindMount, HealthCheck, JobSpec, LayerRef, Port, Resources, SecretFile, VolumeMount
 
-GOOD = JobSpec(id="web-1", layers=(LayerRef(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/bin/true",))
+VALID_SPEC = JobSpec(id="web-1", layers=(LayerRef(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/bin/true",))
 
 
-def test_a_plain_spec_is_fine() -> None:
-    check(GOOD)
-    check(msgspec.structs.replace(GOOD, store_prefixes=("/a/", "b"), secrets=(SecretFile(path="store/mine"),)))
+def test_valid_spec_is_accepted() -> None:
+    check(VALID_SPEC)
+    check(msgspec.structs.replace(VALID_SPEC, store_prefixes=("/a/", "b"), secrets=(SecretFile(path="store/mine"),)))
 
 
 @pytest.mark.parametrize(
@@ -87,15 +87,15 @@ def test_a_plain_spec_is_fine() -> None:
         {"store_prefixes": ("/a",), "secrets": (SecretFile(path="store/key.pem"),)},
     ],
 )
-def test_nonsense_is_refused(change: dict[str, Any]) -> None:
+def test_invalid_spec_is_rejected(change: dict[str, Any]) -> None:
     with pytest.raises(Invalid):
-        check(msgspec.structs.replace(GOOD, **change))
+        check(msgspec.structs.replace(VALID_SPEC, **change))
 
 
 @given(st.text(max_size=70))
-def test_any_id_is_accepted_or_refused_but_never_crashes(text: str) -> None:
+def test_arbitrary_id_is_accepted_or_raises_invalid(text: str) -> None:
     try:
-        check(msgspec.structs.replace(GOOD, id=text))
+        check(msgspec.structs.replace(VALID_SPEC, id=text))
     except Invalid:
         return
     assert text.replace("-", "").isalnum()

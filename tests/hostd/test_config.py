@@ -1,4 +1,4 @@
-"""Settings come from one table, nonsense is refused with its name, and paths follow from them."""
+"""Tests of loading and validating hostd's settings."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from discovery.wire.errors import Invalid
 from hostd import config
 
 
-def test_paths_follow_from_the_directories(tmp_path: Path) -> None:
-    read = config.load(
+def test_paths_are_derived_from_the_directories(tmp_path: Path) -> None:
+    settings = config.load(
         {"state_dir": str(tmp_path / "s"), "run_dir": "/run/x", "subnet": "10.1.0.0/22"}, file=tmp_path / "none"
     )
-    assert read.api_socket == Path("/run/x/api/hostd.sock")
-    assert read.discovery_socket == Path("/run/x/discovery/discovery.sock")
-    assert read.database == tmp_path / "s/hostd.db"
-    assert read.gateway == "10.1.0.1"
+    assert settings.api_socket == Path("/run/x/api/hostd.sock")
+    assert settings.discovery_socket == Path("/run/x/discovery/discovery.sock")
+    assert settings.database == tmp_path / "s/hostd.db"
+    assert settings.gateway == "10.1.0.1"
 
 
-def test_flags_carry_all_settings_to_another_process(tmp_path: Path) -> None:
-    read = config.load({"bridge": "br9", "has_discovery": "false", "ended_keep_s": "5"}, file=tmp_path / "none")
-    words = dict(zip(*[iter(read.flags())] * 2, strict=True))
-    flags = {setting.name: words[setting.flag] for setting in config.SETTINGS}
-    assert config.load(flags, file=tmp_path / "none") == read
+def test_flags_reproduce_all_settings(tmp_path: Path) -> None:
+    settings = config.load({"bridge": "br9", "has_discovery": "false", "ended_keep_s": "5"}, file=tmp_path / "none")
+    values = dict(zip(*[iter(settings.flags())] * 2, strict=True))
+    flags = {setting.name: values[setting.flag] for setting in config.SETTINGS}
+    assert config.load(flags, file=tmp_path / "none") == settings
 
 
 @pytest.mark.parametrize(
@@ -43,23 +43,23 @@ def test_flags_carry_all_settings_to_another_process(tmp_path: Path) -> None:
         ("run_dir", "/run/" + "x" * 120),
     ],
 )
-def test_nonsense_is_refused(tmp_path: Path, name: str, value: str) -> None:
+def test_invalid_value_is_rejected_with_the_name_of_the_setting(tmp_path: Path, name: str, value: str) -> None:
     with pytest.raises(Invalid, match=name):
         config.load({name: value}, file=tmp_path / "none")
 
 
-def test_ports_the_wrong_way_round_are_refused(tmp_path: Path) -> None:
+def test_inverted_port_range_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(Invalid, match="port_low"):
         config.load({"port_low": "60000", "port_high": "50000"}, file=tmp_path / "none")
 
 
-def test_an_unknown_key_in_the_file_is_an_error(tmp_path: Path) -> None:
+def test_unknown_key_in_the_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "hostd.toml"
     file.write_text('brigde = "x"\n')
     with pytest.raises(Invalid, match="brigde"):
         config.load(file=file)
 
 
-def test_a_given_address_is_kept() -> None:
-    read = config.load({"host_ip": "192.0.2.7"}, file=Path("/nonexistent"))
-    assert config.with_host_ip(read).host_ip == "192.0.2.7"
+def test_configured_host_ip_is_not_replaced() -> None:
+    settings = config.load({"host_ip": "192.0.2.7"}, file=Path("/nonexistent"))
+    assert config.with_host_ip(settings).host_ip == "192.0.2.7"

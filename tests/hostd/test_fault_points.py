@@ -1,4 +1,4 @@
-"""kill -9 of hostd, of the spawner and of both before and after every step of a launch, of a failure and of a stop."""
+"""SIGKILL hostd, the spawner or both, before and after each step of a launch, a failed launch and a stop."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from discovery.wire.errors import ServiceError
 from hostd.types import ENDED, Job, JobSpec, Port, VolumeMount
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import LAUNCH_POINTS, STOP_POINTS, UNDO_POINTS
-from tests.hostd.rounds import Rounds
+from tests.hostd.rounds import CrashTest
 from tests.support.waiting import wait_until
 from vagrant.lab.node import node, snapshot
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 VICTIMS = ("hostd", "spawner", "both")
-_ONCE = "echo run >> /runs/$NAME; for i in 1 2 3 4 5; do echo o $i; echo e $i >&2; done; sleep 0.2; exit 3"
-_LASTING = "trap '$ON_TERM' TERM; echo run >> /runs/$NAME; echo ready; while :; do sleep 0.05; done"
+_SHORT_SCRIPT = "echo run >> /runs/$NAME; for i in 1 2 3 4 5; do echo o $i; echo e $i >&2; done; sleep 0.2; exit 3"
+_LONG_SCRIPT = "trap '$ON_TERM' TERM; echo run >> /runs/$NAME; echo ready; while :; do sleep 0.05; done"
 
 
-class Machine(Rounds):
-    """A node whose hostd has faults."""
+class FaultyNode(CrashTest):
+    """A node that runs `faulty_daemon`."""
 
     count = 0
 
@@ -45,9 +45,9 @@ class Machine(Rounds):
     def arm(self, point: str, victim: str, job_id: str) -> None:
         self.fault_file.write_text(f"{point} {victim} {job_id}")
 
-    def revive(self, victim: str) -> None:
-        """Wait until the fault has struck; then there is a hostd again."""
-        wait_until("the fault strikes", lambda: not self.fault_file.exists())
+    def recover(self, victim: str) -> None:
+        """Wait until the fault has triggered, then restart hostd if it was killed."""
+        wait_until("the fault has triggered", lambda: not self.fault_file.exists())
         if victim != "spawner":
             assert self.daemon is not None
             self.daemon.wait(30)
@@ -70,42 +70,43 @@ class Machine(Rounds):
         return wait_until(f"{job_id} has ended", probe)
 
     def in_background(self, method: str, path: str, body: object = None) -> threading.Thread:
-        """Ask, and do not mind when there is no answer."""
+        """Send a request in a new thread and ignore its failure."""
 
-        def ask() -> None:
+        def send() -> None:
             try:
                 self.node.client().request(method, path, body=body)
             except ServiceError:
                 pass
 
-        thread = threading.Thread(target=ask)
+        thread = threading.Thread(target=send)
         thread.start()
         return thread
 
-    def job(self, script: str, *, is_deaf: bool = False) -> JobSpec:
+    def job(self, script: str, *, ignores_sigterm: bool = False) -> JobSpec:
         job_id = self.new_id()
         return self.node.spec(
             job_id, "/bin/sh", "-c", script,
             env={"NAME": job_id},
-            stop_grace_s=0.2 if is_deaf else 5.0, volumes=(VolumeMount(name="runs", path="/runs"),), ports=(Port(),),
+            stop_grace_s=0.2 if ignores_sigterm else 5.0,
+            volumes=(VolumeMount(name="runs", path="/runs"),), ports=(Port(),),
         )  # fmt: skip
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[Machine]:
-    with node(8, has_discovery=False) as made:
-        before = snapshot(made)
-        found = Machine(made, 1)
-        found.start_daemon()
-        found.wait_ready()
-        yield found
-        made.down()
-        assert found.daemon is not None
-        found.daemon.wait(30)
-        assert snapshot(made) == before
+def machine() -> Iterator[FaultyNode]:
+    with node(8, has_discovery=False) as test_node:
+        before = snapshot(test_node)
+        faulty = FaultyNode(test_node, 1)
+        faulty.start_daemon()
+        faulty.wait_ready()
+        yield faulty
+        test_node.down()
+        assert faulty.daemon is not None
+        faulty.daemon.wait(30)
+        assert snapshot(test_node) == before
 
 
-def check_nothing_left(machine: Machine) -> None:
+def check_nothing_left(machine: FaultyNode) -> None:
     before = {"hostd": 10**6, "spawner": 10**6}
     machine.check_nothing_left(before)
     failures, machine.failures = machine.failures, []
@@ -114,12 +115,12 @@ def check_nothing_left(machine: Machine) -> None:
 
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("point", LAUNCH_POINTS)
-def test_a_launch_comes_up_once_or_is_done_again(machine: Machine, point: str, victim: str) -> None:
-    spec = machine.job(_ONCE)
+def test_interrupted_launch_runs_the_job_exactly_once(machine: FaultyNode, point: str, victim: str) -> None:
+    spec = machine.job(_SHORT_SCRIPT)
     machine.arm(point, victim, spec.id)
-    asked = machine.in_background("PUT", f"/jobs/{spec.id}", spec)
-    machine.revive(victim)
-    asked.join()
+    request = machine.in_background("PUT", f"/jobs/{spec.id}", spec)
+    machine.recover(victim)
+    request.join()
     machine.node.start(spec)
     job = machine.ended(spec.id)
     lines = [line for line in machine.node.log(job.spec.id) if not line.startswith("hostd:")]
@@ -133,15 +134,15 @@ def test_a_launch_comes_up_once_or_is_done_again(machine: Machine, point: str, v
 
 
 @pytest.mark.parametrize("victim", VICTIMS)
-def test_a_job_that_ends_before_the_disk_has_that_it_runs_is_not_run_again(machine: Machine, victim: str) -> None:
+def test_job_that_ends_before_its_start_is_durable_is_not_run_again(machine: FaultyNode, victim: str) -> None:
     spec = machine.job('echo run >> /runs/"$NAME"')
     slow = machine.fault_file.with_name(machine.fault_file.name + ".slow")
     slow.touch()
     machine.arm("files.undo after", victim, spec.id)
-    asked = machine.in_background("PUT", f"/jobs/{spec.id}", spec)
-    machine.revive(victim)
+    request = machine.in_background("PUT", f"/jobs/{spec.id}", spec)
+    machine.recover(victim)
     slow.unlink()
-    asked.join()
+    request.join()
     job = machine.ended(spec.id)
     assert machine.runs_of(spec.id) == 1
     assert (job.exit_status, job.end_reason) == (0, "exited") or (victim, job.end_reason) == ("both", "unknown")
@@ -150,12 +151,12 @@ def test_a_job_that_ends_before_the_disk_has_that_it_runs_is_not_run_again(machi
 
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("point", UNDO_POINTS)
-def test_a_launch_that_fails_is_undone(machine: Machine, point: str, victim: str) -> None:
+def test_failed_launch_is_undone(machine: FaultyNode, point: str, victim: str) -> None:
     spec = machine.node.spec(machine.new_id(), "/no/such/program", ports=(Port(),))
     machine.arm(point, victim, spec.id)
-    asked = machine.in_background("PUT", f"/jobs/{spec.id}", spec)
-    machine.revive(victim)
-    asked.join()
+    request = machine.in_background("PUT", f"/jobs/{spec.id}", spec)
+    machine.recover(victim)
+    request.join()
     machine.node.start(spec)
     job = machine.ended(spec.id)
     assert (job.status, job.exit_status, job.end_reason) == ("failed", None, "start-failed")
@@ -164,21 +165,24 @@ def test_a_launch_that_fails_is_undone(machine: Machine, point: str, victim: str
 
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("point", STOP_POINTS)
-def test_a_stop_ends_the_job(machine: Machine, point: str, victim: str) -> None:
-    is_deaf = point.startswith("stop.kill")  # others are not killed
-    spec = machine.job(_LASTING.replace("$ON_TERM", "" if is_deaf else "echo told; exit 0"), is_deaf=is_deaf)
+def test_interrupted_stop_still_ends_the_job(machine: FaultyNode, point: str, victim: str) -> None:
+    ignores_sigterm = point.startswith("stop.kill")  # only a job that ignores SIGTERM reaches the kill step
+    spec = machine.job(
+        _LONG_SCRIPT.replace("$ON_TERM", "" if ignores_sigterm else "echo term; exit 0"),
+        ignores_sigterm=ignores_sigterm,
+    )
     machine.node.start(spec)
     job_id = spec.id
-    wait_until("it runs", lambda: "ready" in machine.node.log(job_id))
+    wait_until("the job is ready", lambda: "ready" in machine.node.log(job_id))
     machine.arm(point, victim, job_id)
-    asked = machine.in_background("POST", f"/jobs/{job_id}/stop")
-    machine.revive(victim)
-    asked.join()
+    request = machine.in_background("POST", f"/jobs/{job_id}/stop")
+    machine.recover(victim)
+    request.join()
     job = machine.node.stop(job_id)
     assert job.status in ENDED, job
     assert machine.runs_of(job_id) == 1
     assert (job.status, job.end_reason) == ("done", "stopped"), job
-    status = 137 if is_deaf else 0
+    status = 137 if ignores_sigterm else 0
     assert job.exit_status in ((status, None) if victim == "both" else (status,)), job
     assert [job.spec.id for job in machine.node.jobs(active="")] == []
     check_nothing_left(machine)

@@ -1,4 +1,4 @@
-"""What an image's config means for a job."""
+"""Tests of translating an image's configuration into a job spec."""
 
 import signal
 
@@ -10,7 +10,7 @@ from hostd.types import ImageDefaults, Port
 
 
 @pytest.mark.parametrize(
-    ("entrypoint", "cmd", "args", "own", "wanted"),
+    ("entrypoint", "cmd", "args", "override", "expected"),
     [
         (("/e",), ("c",), (), None, ("/e", "c")),
         (("/e",), ("c",), ("a", "b"), None, ("/e", "a", "b")),
@@ -21,12 +21,16 @@ from hostd.types import ImageDefaults, Port
     ],
 )
 def test_command(
-    entrypoint: tuple[str, ...], cmd: tuple[str, ...], args: tuple[str, ...], own: str | None, wanted: tuple[str, ...]
+    entrypoint: tuple[str, ...],
+    cmd: tuple[str, ...],
+    args: tuple[str, ...],
+    override: str | None,
+    expected: tuple[str, ...],
 ) -> None:
-    assert imagejob.command(ImageDefaults(entrypoint=entrypoint, cmd=cmd), args, own) == wanted
+    assert imagejob.command(ImageDefaults(entrypoint=entrypoint, cmd=cmd), args, override) == expected
 
 
-def test_nothing_to_run() -> None:
+def test_empty_command_is_rejected() -> None:
     with pytest.raises(Invalid, match="no default command"):
         imagejob.command(ImageDefaults(), ())
 
@@ -47,34 +51,33 @@ def test_stop_signal(text: str, number: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["0", "65", "SIGNOTHING", "-1", "9999999999", "RTMIN+99", "²"])
-def test_stop_signal_that_is_none(text: str) -> None:
+def test_invalid_stop_signal_is_rejected(text: str) -> None:
     with pytest.raises(Invalid):
         imagejob.stop_signal(ImageDefaults(stop_signal=text))
 
 
 def test_exposed_ports() -> None:
     config = ImageDefaults(exposed_ports=("53/udp", "8080", "90-91/tcp"))
-    assert imagejob.exposed_ports(config) == (
-        Port(number=53, protocol="udp"), Port(number=90), Port(number=91), Port(number=8080)
-    )  # fmt: skip
+    udp = Port(number=53, protocol="udp")
+    assert imagejob.exposed_ports(config) == (udp, Port(number=90), Port(number=91), Port(number=8080))
 
 
 @pytest.mark.parametrize("text", ["", "0", "70000/tcp", "x", "9-1", "1-60000", "5/sctp"])
-def test_ports_that_are_none(text: str) -> None:
+def test_invalid_port_is_rejected(text: str) -> None:
     with pytest.raises(Invalid):
         imagejob.exposed_ports(ImageDefaults(exposed_ports=(text,)))
 
 
-def test_labels_are_marked_as_the_images_own() -> None:
+def test_labels_are_prefixed_and_limited_in_size() -> None:
     config = ImageDefaults(
         labels={"app": "x", "long": "y" * 300, "a=b": "z"} | {f"k{i:03}": "v" * 200 for i in range(50)}
     )
-    found = imagejob.labels(config)
-    assert found["image.app"] == "x"
-    assert all(key.startswith("image.") and "=" not in key for key in found)
-    assert sum(len(key) + len(value) for key, value in found.items()) <= 2048
+    labels = imagejob.labels(config)
+    assert labels["image.app"] == "x"
+    assert all(key.startswith("image.") and "=" not in key for key in labels)
+    assert sum(len(key) + len(value) for key, value in labels.items()) <= 2048
 
 
-def test_volumes_that_nobody_keeps() -> None:
+def test_unmounted_volumes() -> None:
     config = ImageDefaults(volumes=("/data", "/srv/www", "/db"))
     assert imagejob.unmounted_volumes(config, ["/data", "/srv"]) == ("/db",)

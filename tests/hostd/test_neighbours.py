@@ -1,4 +1,4 @@
-"""Beside hostile jobs a service answers every request, and each of them hears its reason; honest work is left alone."""
+"""A service keeps responding next to hostile jobs, each limit is logged, and heavy legitimate jobs are not killed."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from vagrant.lab.node import LabNode, up_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
-SECONDS = 5.0
-PATIENCE_S = 120.0
+DURATION_S = 5.0
+TIMEOUT_S = 120.0
 
 
 @pytest.fixture
 def node() -> Iterator[LabNode]:
-    with up_node(has_discovery=False) as made:
-        yield made
+    with up_node(has_discovery=False) as node:
+        yield node
 
 
-def said(node: LabNode, job_id: str, words: str, stream: str) -> bool:
+def is_logged(node: LabNode, job_id: str, text: str, stream: str) -> bool:
     lines = node.client().events(f"/jobs/{job_id}/log", LogLine, {"stream": stream, "lines": "50"})
-    return any(words in line.text for line in lines)
+    return any(text in line.text for line in lines)
 
 
 def ended(node: LabNode, job_id: str) -> Job | None:
@@ -34,54 +34,54 @@ def ended(node: LabNode, job_id: str) -> Job | None:
     return job if job.ended_at else None
 
 
-def test_a_service_answers_beside_hostile_neighbours_and_each_hears_its_reason(node: LabNode) -> None:
+def test_service_responds_next_to_hostile_jobs_and_each_limit_is_logged(node: LabNode) -> None:
     service = neighbours.start_service(node)
     small = Resources(memory_bytes=256 * MIB, temp_disk_bytes=256 * MIB, pids_max=100)
-    for spec in neighbours.hostile(node, SECONDS, small):
+    for spec in neighbours.hostile(node, DURATION_S, small):
         node.start(spec)
-    measured = neighbours.measure(node, service, SECONDS)
+    measured = neighbours.measure(node, service, DURATION_S)
     assert measured.failed == 0
-    assert len(measured.took_ms) == SECONDS * 100
-    assert neighbours.measure_outside(node, service, SECONDS).failed == 0
-    wait_until("the hog ends", lambda: ended(node, "hog"), PATIENCE_S)
-    wait_until("the filler ends", lambda: ended(node, "filler"), PATIENCE_S)
-    wait_until("the opener ends", lambda: ended(node, "opener"), PATIENCE_S)
+    assert len(measured.took_ms) == DURATION_S * 100
+    assert neighbours.measure_outside(node, service, DURATION_S).failed == 0
+    wait_until("the hog ends", lambda: ended(node, "hog"), TIMEOUT_S)
+    wait_until("the filler ends", lambda: ended(node, "filler"), TIMEOUT_S)
+    wait_until("the opener ends", lambda: ended(node, "opener"), TIMEOUT_S)
     assert node.job("hog").end_reason == "oom"
-    assert said(node, "hog", "for the memory limit of 256 MiB", "0")
+    assert is_logged(node, "hog", "for the memory limit of 256 MiB", "0")
     assert node.job("filler").end_reason == "disk-full"
-    # from outside nobody sees a refused open: what is known is how it ended, and what the program itself says
+    # hostd cannot observe a failed open, so only the exit status and the program's own message show it.
     assert (node.job("opener").end_reason, node.job("opener").exit_status) == ("exited", 1)
-    assert said(node, "opener", "Too many open files", "2")
-    wait_until("the bomb is told", lambda: said(node, "bomb", "pids limit of 100 reached", "0"), PATIENCE_S)
+    assert is_logged(node, "opener", "Too many open files", "2")
+    wait_until("the limit is logged", lambda: is_logged(node, "bomb", "pids limit of 100 reached", "0"), TIMEOUT_S)
     assert node.job("service").is_up
     assert neighbours.measure(node, service, 1.0).failed == 0
     for job_id in ("bomb", "flooder", "service"):
         assert node.stop(job_id).end_reason == "stopped"
 
 
-def test_a_fork_bomb_ends_at_its_own_limit_and_others_answer_and_start(node: LabNode) -> None:
+def test_fork_bomb_is_contained_and_other_jobs_respond_and_start(node: LabNode) -> None:
     service = neighbours.start_service(node)
     node.start(neighbours.spec(node, "bomb", neighbours.BOMB, resources=Resources(pids_max=300)))
-    wait_until("it is told", lambda: said(node, "bomb", "pids limit of 300 reached", "0"), PATIENCE_S)
-    assert neighbours.measure(node, service, SECONDS).failed == 0
-    for number in range(8):  # they run the same program, whose files the bomb's processes share
+    wait_until("the limit is logged", lambda: is_logged(node, "bomb", "pids limit of 300 reached", "0"), TIMEOUT_S)
+    assert neighbours.measure(node, service, DURATION_S).failed == 0
+    for number in range(8):  # these jobs share their executable's pages with the bomb
         node.start(neighbours.spec(node, f"other-{number}", "print('done')"))
-        assert wait_until("it ends", lambda n=number: ended(node, f"other-{n}"), 60).exit_status == 0  # type: ignore[misc]
+        assert wait_until("the job ends", lambda n=number: ended(node, f"other-{n}"), 60).exit_status == 0  # type: ignore[misc]
     assert node.job("bomb").status == "running"
     for job_id in ("bomb", "service"):
         assert node.stop(job_id).end_reason == "stopped"
 
 
-def test_900_steps_at_once_as_of_a_parallel_make_are_left_alone(node: LabNode) -> None:
+def test_900_parallel_processes_are_not_killed(node: LabNode) -> None:
     step = "i=0; while [ $i -lt 5000 ]; do i=$((i+1)); done; echo done >> /tmp/steps"
-    # nice: so that nearly all have begun before the first is done, however few cores there are
+    # With nice, nearly all processes start before the first one finishes, even with few cores.
     script = f"for n in $(seq 900); do nice -n 19 sh -c '{step}' & done; wait; wc -l < /tmp/steps"
     node.start(node.spec("make", "/bin/sh", "-c", script, image="system", resources=Resources()))
-    job = wait_until("all steps are done", lambda: ended(node, "make"), PATIENCE_S)
+    job = wait_until("all steps are done", lambda: ended(node, "make"), TIMEOUT_S)
     assert (job.end_reason, job.exit_status, node.log("make")) == ("exited", 0, ["900"])
 
 
-def test_a_service_whose_worker_is_killed_for_memory_again_and_again_answers_all_the_time(node: LabNode) -> None:
+def test_service_keeps_responding_while_its_workers_are_oom_killed(node: LabNode) -> None:
     worker = "import time; time.sleep(0.2); x = bytearray(512 << 20)"
     workers = f"""
 import subprocess, sys, threading
@@ -94,7 +94,7 @@ threading.Thread(target=work, daemon=True).start()
     node.start(neighbours.spec(node, "service", script, ports=(Port(service="service"),), resources=small))
     measured = neighbours.measure(node, node.wait_up("service"), 20.0)
     assert measured.failed == 0
-    assert max(measured.took_ms) < 5000 * SLOWNESS  # a job that is held still for seconds does not answer
+    assert max(measured.took_ms) < 5000 * SLOWNESS  # a job that was frozen for seconds would exceed this
     assert node.log("service").count("worker -9") >= 5
     assert node.hostd("exec", "service", "--", "echo", "here").stdout == "here\n"
     assert node.stop("service").end_reason == "stopped"

@@ -1,4 +1,4 @@
-"""One real node, up to down: jobs run, are found, logged, attached, adopted, restarted, and leave nothing."""
+"""Tests of one real node: the job lifecycle, services, logs, attach, recovery after crashes, and cleanup."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 @pytest.fixture(scope="module")
 def machine() -> Iterator[LabNode]:
-    with up_node() as made:
-        yield made
+    with up_node() as node:
+        yield node
 
 
 @pytest.fixture
 def node(machine: LabNode) -> Iterator[LabNode]:
-    """The module's node; every test leaves it without jobs."""
+    """Yield the module's node, and stop its jobs after the test."""
     yield machine
     for job in machine.jobs(active=""):
         machine.stop(job.spec.id)
@@ -50,32 +50,32 @@ def node(machine: LabNode) -> Iterator[LabNode]:
 
 @pytest.fixture
 async def client(node: LabNode) -> AsyncIterator[HostClient]:
-    async with HostClient(f"unix://{node.run_dir}/api/hostd.sock") as made:
-        yield made
+    async with HostClient(f"unix://{node.run_dir}/api/hostd.sock") as client:
+        yield client
 
 
-def alive(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
 async def instances(node: LabNode, service: str) -> dict[str, int]:
     async with Services(f"unix://{node.run_dir}/discovery/discovery.sock") as services:
-        return {f"{i.meta['job_id']}": i.port for i in await services.instances(service)}
+        return {instance.meta["job_id"]: instance.port for instance in await services.instances(service)}
 
 
-def found(node: LabNode, service: str) -> dict[str, int]:
+def registered_ports(node: LabNode, service: str) -> dict[str, int]:
     return asyncio.run(instances(node, service))
 
 
-# a job's life
+# job lifecycle
 
 
-def test_run_prints_and_exits_as_the_program_does(node: LabNode) -> None:
-    done = node.hostd("run", "--", "/bin/sh", "-c", "echo out; echo err >&2; exit 42")
-    assert (done.returncode, done.stdout, done.stderr) == (42, "out\n", "err\n")
+def test_run_forwards_output_and_exit_status(node: LabNode) -> None:
+    result = node.hostd("run", "--", "/bin/sh", "-c", "echo out; echo err >&2; exit 42")
+    assert (result.returncode, result.stdout, result.stderr) == (42, "out\n", "err\n")
 
 
-def test_an_ended_job_keeps_its_log_and_status(node: LabNode) -> None:
+def test_ended_job_keeps_its_log_and_status(node: LabNode) -> None:
     node.start(node.spec("short", "/bin/sh", "-c", "echo one; echo two >&2; exit 3"))
     job = node.wait_ended("short")
     assert (job.status, job.exit_status) == ("crashed", 3)
@@ -83,7 +83,7 @@ def test_an_ended_job_keeps_its_log_and_status(node: LabNode) -> None:
     assert set(node.log("short")) == {"one", "two", "hostd: ended with exit status 3"}
 
 
-def test_the_same_spec_again_is_the_same_job(node: LabNode) -> None:
+def test_submitting_the_same_spec_is_idempotent(node: LabNode) -> None:
     spec = node.spec("same", "/bin/true")
     first = node.start(spec)
     node.wait_ended("same")
@@ -92,7 +92,7 @@ def test_the_same_spec_again_is_the_same_job(node: LabNode) -> None:
         node.start(node.spec("same", "/bin/false"))
 
 
-def test_a_program_that_is_not_there_fails_with_its_name_and_leaves_nothing(node: LabNode) -> None:
+def test_missing_program_fails_the_job_and_is_named_in_the_error(node: LabNode) -> None:
     node.start(node.spec("absent", "nosuchprogram"))
     job = node.wait_ended("absent")
     assert job.status == "failed"
@@ -101,52 +101,52 @@ def test_a_program_that_is_not_there_fails_with_its_name_and_leaves_nothing(node
     assert any("could not be started" in line for line in node.log("absent"))
 
 
-def test_bad_specs_are_refused_before_anything_is_recorded(node: LabNode) -> None:
+def test_invalid_spec_is_rejected_and_not_recorded(node: LabNode) -> None:
     with pytest.raises(Invalid):
         node.start(node.spec("bad", "/bin/true", user="root"))
     with pytest.raises(NotFound):
         node.job("bad")
 
 
-def test_a_taken_port_fails_the_second_job(node: LabNode) -> None:
+def test_port_conflict_fails_the_second_job(node: LabNode) -> None:
     node.start(node.spec("first", "/bin/sleep", "60", ports=(Port(number=55999),)))
-    wait_until("first runs", lambda: node.job("first").status == "running")
+    wait_until("the first job is running", lambda: node.job("first").status == "running")
     node.start(node.spec("second", "/bin/sleep", "60", ports=(Port(number=55999),)))
     job = node.wait_ended("second")
     assert (job.status, job.error and job.error.code) == ("failed", "port_taken")
 
 
-def test_a_job_whose_layer_does_not_come_can_be_stopped(node: LabNode) -> None:
+def test_job_can_be_stopped_during_a_stalled_layer_download(node: LabNode) -> None:
     listener = subprocess.Popen(
         node.inside(sys.executable, "-c", "import socket, time; s = socket.create_server(('', 8099)); time.sleep(600)")
     )
     try:
         layer = LayerRef(digest="sha256:" + "1" * 64, size_bytes=1000, url=f"http://{node.host_ip}:8099/never")
         node.start(msgspec.structs.replace(node.spec("unlayered", "/bin/true"), layers=(layer,)))
-        wait_until("it is being started", lambda: node.job("unlayered").status == "starting")
+        wait_until("the job is starting", lambda: node.job("unlayered").status == "starting")
         assert node.stop("unlayered").status == "done"
     finally:
         listener.kill()
         listener.wait()
 
 
-def test_a_layer_that_is_nowhere_fails_the_job_with_a_hint(node: LabNode) -> None:
+def test_missing_layer_fails_the_job(node: LabNode) -> None:
     layer = LayerRef(digest="sha256:" + "2" * 64, size_bytes=1000)
     node.start(msgspec.structs.replace(node.spec("nowhere", "/bin/true"), layers=(layer,)))
     job = node.wait_ended("nowhere")
     assert (job.status, job.error and job.error.code) == ("failed", "image_not_found")
 
 
-def test_memory_limit_kills_and_the_log_says_why(node: LabNode) -> None:
+def test_memory_limit_kills_the_job_and_logs_the_reason(node: LabNode) -> None:
     node.start(node.spec("hungry", "/bin/sh", "-c", "x=a; while :; do x=$x$x; done"))
     job = node.wait_ended("hungry")
     assert job.status == "crashed"
     assert any("memory limit of 256 MiB" in line for line in node.log("hungry"))
 
 
-def test_a_killed_job_is_noticed_at_once(node: LabNode) -> None:
+def test_killed_job_is_detected(node: LabNode) -> None:
     node.start(node.spec("victim", "/bin/sleep", "600"))
-    job = wait_until("it runs", lambda: running(node, "victim"))
+    job = wait_until("the job is running", lambda: running(node, "victim"))
     os.kill(job.pid, signal.SIGKILL)
     assert node.wait_ended("victim").exit_status == 137
 
@@ -156,12 +156,12 @@ def running(node: LabNode, job_id: str) -> Job | None:
     return job if job.status == "running" else None
 
 
-def test_stop_asks_first_and_kills_what_does_not_listen(node: LabNode) -> None:
+def test_stop_sends_sigterm_and_kills_after_the_grace_period(node: LabNode) -> None:
     polite = "trap 'echo bye; exit 0' TERM; echo ready; while :; do sleep 0.1; done"
     node.start(node.spec("polite", "/bin/sh", "-c", polite))
     stubborn = "trap '' TERM; echo ready; while :; do sleep 0.1; done"
     node.start(node.spec("stubborn", "/bin/sh", "-c", stubborn, stop_grace_s=0.5))
-    wait_until("both listen", lambda: node.log("polite") == ["ready"] and node.log("stubborn") == ["ready"])
+    wait_until("both jobs are ready", lambda: node.log("polite") == ["ready"] and node.log("stubborn") == ["ready"])
     assert (node.stop("polite").status, node.log("polite")[-1]) == ("done", "bye")
     job = node.stop("stubborn")
     assert (job.status, job.exit_status) == ("done", 137)
@@ -171,35 +171,35 @@ def test_signals_reach_the_program(node: LabNode) -> None:
     node.start(
         node.spec("listener", "/bin/sh", "-c", "trap 'echo got it' HUP; echo ready; while :; do sleep 0.1; done")
     )
-    wait_until("it listens", lambda: node.log("listener") == ["ready"])
+    wait_until("the job is ready", lambda: node.log("listener") == ["ready"])
     assert node.hostd("signal", "listener", "HUP").returncode == 0
-    wait_until("it heard", lambda: node.log("listener") == ["ready", "got it"])
+    wait_until("the job has handled the signal", lambda: node.log("listener") == ["ready", "got it"])
     node.stop("listener")
     with pytest.raises(JobNotRunning):
         node.client().request("POST", "/jobs/listener/signal", body={"number": 1})
 
 
-def test_forgetting_needs_an_ended_job_and_takes_the_log_along(node: LabNode) -> None:
-    node.start(node.spec("keeper", "/bin/sleep", "600"))
+def test_delete_requires_an_ended_job_and_removes_its_log(node: LabNode) -> None:
+    node.start(node.spec("to-delete", "/bin/sleep", "600"))
     with pytest.raises(Conflict):
-        node.client().request("DELETE", "/jobs/keeper")
-    node.stop("keeper")
-    node.client().request("DELETE", "/jobs/keeper")
+        node.client().request("DELETE", "/jobs/to-delete")
+    node.stop("to-delete")
+    node.client().request("DELETE", "/jobs/to-delete")
     with pytest.raises(NotFound):
-        node.job("keeper")
-    assert not (node.state_dir / "logs" / "keeper").exists()
+        node.job("to-delete")
+    assert not (node.state_dir / "logs" / "to-delete").exists()
 
 
 def test_volumes_outlive_jobs_and_cannot_be_removed_in_use(node: LabNode) -> None:
     mount = (VolumeMount(name="data", path="/data"),)
-    node.start(node.spec("writer", "/bin/sh", "-c", "echo kept > /data/file; sleep 600", volumes=mount))
-    wait_until("it runs", lambda: running(node, "writer"))
+    node.start(node.spec("writer", "/bin/sh", "-c", "echo saved > /data/file; sleep 600", volumes=mount))
+    wait_until("the job is running", lambda: running(node, "writer"))
     with pytest.raises(Conflict):
         node.client().request("DELETE", "/volumes/data")
     node.stop("writer")
     node.start(node.spec("reader", "/bin/cat", "/data/file", volumes=mount))
     node.wait_ended("reader")
-    assert node.log("reader") == ["kept"]
+    assert node.log("reader") == ["saved"]
     node.client().request("DELETE", "/volumes/data")
     assert not (node.state_dir / "volumes" / "data").exists()
 
@@ -207,28 +207,28 @@ def test_volumes_outlive_jobs_and_cannot_be_removed_in_use(node: LabNode) -> Non
 # services
 
 
-def test_a_web_job_is_found_reached_and_taken_back(node: LabNode) -> None:
+def test_web_job_is_registered_reachable_and_deregistered(node: LabNode) -> None:
     node.start(node.web("web-1"))
     job = node.wait_up("web-1")
     assert job.ports[0] >= 55000
-    assert found(node, "web") == {"web-1": job.ports[0]}
+    assert registered_ports(node, "web") == {"web-1": job.ports[0]}
     assert node.curl(f"http://{node.host_ip}:{job.ports[0]}/").strip() == "web-1"
     node.stop("web-1")
-    assert found(node, "web") == {}
+    assert registered_ports(node, "web") == {}
 
 
-def test_a_port_that_stops_answering_is_taken_back_and_comes_back(node: LabNode) -> None:
+def test_unresponsive_port_is_deregistered_until_it_recovers(node: LabNode) -> None:
     check = HealthCheck(interval_s=0.2, timeout_s=0.5)
     node.start(msgspec.structs.replace(node.web("flaky"), ports=(Port(service="flaky", check=check),)))
     job = node.wait_up("flaky")
     pids = [int(pid) for pid in Path(f"/proc/{job.pid}/task/{job.pid}/children").read_text().split()]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
-    wait_until("it is down", lambda: not node.job("flaky").is_up and found(node, "flaky") == {})
+    wait_until("the job is down", lambda: not node.job("flaky").is_up and registered_ports(node, "flaky") == {})
     for pid in pids:
         os.kill(pid, signal.SIGCONT)
     node.wait_up("flaky")
-    assert found(node, "flaky") == {"flaky": job.ports[0]}
+    assert registered_ports(node, "flaky") == {"flaky": job.ports[0]}
     assert any("is down" in line for line in node.log("flaky"))
 
 
@@ -241,7 +241,7 @@ def test_jobs_find_services_by_name(node: LabNode) -> None:
     assert node.log("asker") == ["named"]
 
 
-def test_stopping_waits_for_requests_under_way(node: LabNode) -> None:
+def test_stop_waits_for_requests_in_flight(node: LabNode) -> None:
     script = (
         "import http.server, os, time\n"
         "class H(http.server.BaseHTTPRequestHandler):\n"
@@ -254,7 +254,7 @@ def test_stopping_waits_for_requests_under_way(node: LabNode) -> None:
     request = subprocess.Popen(
         node.inside("curl", "-sS", f"http://{node.host_ip}:{port}/"), stdout=subprocess.PIPE, text=True
     )
-    wait_until("the request is under way", lambda: _established(node.job("slow").pid, port))
+    wait_until("the request is in flight", lambda: _established(node.job("slow").pid, port))
     node.stop("slow")
     assert request.communicate(timeout=10 * SLOWNESS)[0] == "whole"
 
@@ -266,100 +266,100 @@ def _established(pid: int, port: int) -> bool:
 # attach
 
 
-async def talk(
-    client: HostClient, job_id: str, *sent: attach.Frame, has_logs: bool = False
+async def attach_and_read(
+    client: HostClient, job_id: str, *frames: attach.Frame, has_logs: bool = False
 ) -> tuple[bytes, attach.Frame]:
-    """Send frames, then read to the end; return what was printed, and the last frame."""
-    printed, last = b"", None
+    """Send `frames`, then read until the connection closes. Return the job's output and the last frame."""
+    output, last = b"", None
     async with asyncio.timeout(20 * SLOWNESS), client.attach(job_id, has_logs=has_logs) as websocket:
-        for frame in sent:
+        for frame in frames:
             await websocket.send_bytes(attach.encode(frame))
         async for frame in serve.iter_frames(websocket):
             if isinstance(frame, attach.Data):
-                printed += frame.payload
+                output += frame.payload
             last = frame
     assert last is not None
-    return printed, last
+    return output, last
 
 
-async def test_stdin_goes_through_and_its_end_too(node: LabNode, client: HostClient) -> None:
+async def test_attach_forwards_stdin_and_eof(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("sorter", "/usr/bin/sort", has_stdin=True))
-    typed = attach.Data(attach.STDIN, b"b\na\n"), attach.Data(attach.STDIN, b"")
-    assert await talk(client, "sorter", *typed) == (b"a\nb\n", attach.Exit(0))
+    input_frames = attach.Data(attach.STDIN, b"b\na\n"), attach.Data(attach.STDIN, b"")
+    assert await attach_and_read(client, "sorter", *input_frames) == (b"a\nb\n", attach.Exit(0))
 
 
-async def test_a_terminal_has_the_size_it_was_given_and_hears_of_resizes(node: LabNode, client: HostClient) -> None:
+async def test_terminal_has_the_requested_size_and_can_be_resized(node: LabNode, client: HostClient) -> None:
     script = "trap 'stty size; exit 7' WINCH; stty size; while :; do sleep 0.1; done"
     await client.start(node.spec("term", "/bin/sh", "-c", script, has_tty=True, has_stdin=True, rows=30, columns=99))
-    printed = b""
+    output = b""
     async with asyncio.timeout(20 * SLOWNESS), client.attach("term") as websocket:
         async for frame in serve.iter_frames(websocket):
             if isinstance(frame, attach.Data):
-                printed += frame.payload
-                if printed == b"30 99\r\n":
+                output += frame.payload
+                if output == b"30 99\r\n":
                     await websocket.send_bytes(attach.encode(attach.Resize(40, 120)))
-    assert (printed, frame) == (b"30 99\r\n40 120\r\n", attach.Exit(7))
+    assert (output, frame) == (b"30 99\r\n40 120\r\n", attach.Exit(7))
 
 
-async def test_control_c_reaches_the_program_behind_a_terminal(node: LabNode, client: HostClient) -> None:
+async def test_control_c_interrupts_a_program_with_a_terminal(node: LabNode, client: HostClient) -> None:
     script = "echo ready; exec sleep 600"
     await client.start(node.spec("shell", "/bin/sh", "-c", script, has_tty=True, has_stdin=True))
-    printed = b""
+    output = b""
     async with asyncio.timeout(20 * SLOWNESS), client.attach("shell") as websocket:
         async for frame in serve.iter_frames(websocket):
             if isinstance(frame, attach.Data):
-                printed += frame.payload
-                if printed == b"ready\r\n":
+                output += frame.payload
+                if output == b"ready\r\n":
                     await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"\x03")))
-    assert (printed, frame) == (b"ready\r\n^C", attach.Exit(130))
+    assert (output, frame) == (b"ready\r\n^C", attach.Exit(130))
 
 
-async def test_a_late_client_gets_the_log_first_and_every_byte_once(node: LabNode, client: HostClient) -> None:
+async def test_late_client_gets_the_log_first_and_every_byte_once(node: LabNode, client: HostClient) -> None:
     script = "i=0; while [ $i -lt 2000 ]; do echo line $i; i=$((i+1)); done; sleep 0.3; echo end"
     await client.start(node.spec("printer", "/bin/sh", "-c", script))
-    printed, last = await talk(client, "printer", has_logs=True)
-    assert printed.decode().splitlines() == [*(f"line {n}" for n in range(2000)), "end"]
+    output, last = await attach_and_read(client, "printer", has_logs=True)
+    assert output.decode().splitlines() == [*(f"line {n}" for n in range(2000)), "end"]
     assert last == attach.Exit(0)
-    assert await talk(client, "printer", has_logs=True) == (printed, last)  # after its end, too
+    assert await attach_and_read(client, "printer", has_logs=True) == (output, last)  # also after the job has ended
 
 
-async def test_a_job_whose_client_never_comes_begins_alone(node: LabNode, client: HostClient) -> None:
+async def test_job_starts_without_a_client_after_the_attach_timeout(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("lonely", "/bin/echo", "alone", has_tty=True, attach_timeout_s=0.3))
     assert (await client.wait("lonely", timeout_s=20 * SLOWNESS)).exit_status == 0
     assert node.log("lonely") == ["alone"]
 
 
-async def test_a_waiting_job_can_be_stopped(node: LabNode, client: HostClient) -> None:
+async def test_job_that_waits_for_a_client_can_be_stopped(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("unborn", "/bin/echo", "never", has_stdin=True))
-    wait_until("it waits", lambda: node.job("unborn").pid)
+    wait_until("the job is waiting for a client", lambda: node.job("unborn").pid)
     job = await client.stop("unborn", is_waiting=True)
     assert job.status == "done"
     assert node.log("unborn") == []
 
 
-async def test_a_client_hears_why_a_job_never_ran(node: LabNode, client: HostClient) -> None:
+async def test_attached_client_receives_the_launch_error(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("never", "nosuchprogram", has_tty=True))
-    _, last = await talk(client, "never")
+    _, last = await attach_and_read(client, "never")
     assert isinstance(last, attach.Error)
     assert "nosuchprogram" in last.body.message
 
 
-async def test_attaching_to_nothing_is_refused(client: HostClient) -> None:
+async def test_attach_to_an_unknown_job_fails(client: HostClient) -> None:
     with pytest.raises(ServiceError):
-        await talk(client, "nosuch")
+        await attach_and_read(client, "nosuch")
 
 
-async def test_a_job_without_a_log_writes_none(node: LabNode, client: HostClient) -> None:
+async def test_job_with_logging_disabled_writes_no_log(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("quiet", "/bin/cat", has_stdin=True, has_log=False))
-    typed = attach.Data(attach.STDIN, b"secret\n"), attach.Data(attach.STDIN, b"")
-    assert await talk(client, "quiet", *typed) == (b"secret\n", attach.Exit(0))
+    input_frames = attach.Data(attach.STDIN, b"secret\n"), attach.Data(attach.STDIN, b"")
+    assert await attach_and_read(client, "quiet", *input_frames) == (b"secret\n", attach.Exit(0))
     assert not (node.state_dir / "logs" / "quiet").exists()
 
 
 # events and merged logs
 
 
-async def test_the_event_stream_tells_the_whole_life(node: LabNode, client: HostClient) -> None:
+async def test_event_stream_reports_the_whole_lifecycle(node: LabNode, client: HostClient) -> None:
     kinds: list[str] = []
     async with asyncio.timeout(30 * SLOWNESS):
         async for event in client.events({"app": "life"}):
@@ -373,24 +373,24 @@ async def test_the_event_stream_tells_the_whole_life(node: LabNode, client: Host
     assert kinds == ["current", "created", "started", "up", "stopping", "ended"]
 
 
-async def test_logs_of_several_jobs_are_merged_and_new_jobs_join(node: LabNode, client: HostClient) -> None:
+async def test_merged_log_includes_jobs_that_start_later(node: LabNode, client: HostClient) -> None:
     labels = {"app": "choir"}
     await client.start(node.spec("choir-1", "/bin/sh", "-c", "echo first; sleep 600", labels=labels))
     await client.start(node.spec("soloist", "/bin/echo", "other"))
-    seen: list[tuple[str, str]] = []
+    lines: list[tuple[str, str]] = []
     async with asyncio.timeout(20 * SLOWNESS):
         async for line in client.logs(labels, is_following=True):
-            seen.append((line.job_id, line.text))
-            if len(seen) == 1:
+            lines.append((line.job_id, line.text))
+            if len(lines) == 1:
                 await client.start(node.spec("choir-2", "/bin/echo", "second", labels=labels))
-            if len(seen) == 2:
+            if len(lines) == 2:
                 break
-    assert seen == [("choir-1", "first"), ("choir-2", "second")]
+    assert lines == [("choir-1", "first"), ("choir-2", "second")]
     assert [line.text async for line in client.logs(labels, lines=1)] == ["second"]
     assert [line.text async for line in client.log("choir-1", lines=5)] == ["first"]
 
 
-# the API's refusals
+# API errors
 
 
 @pytest.mark.parametrize(
@@ -415,44 +415,44 @@ async def test_logs_of_several_jobs_are_merged_and_new_jobs_join(node: LabNode, 
         ("GET", "/nosuch", None, "not_found"),
     ],
 )
-def test_refusals_say_what_kind_they_are(node: LabNode, method: str, path: str, body: object, code: str) -> None:
-    with pytest.raises(ServiceError) as refusal:
+def test_error_responses_have_the_expected_code(node: LabNode, method: str, path: str, body: object, code: str) -> None:
+    with pytest.raises(ServiceError) as caught:
         node.client().request(method, path, body=body)
-    assert refusal.value.code == code
+    assert caught.value.code == code
 
 
-def test_the_api_describes_itself(node: LabNode) -> None:
+def test_api_serves_its_openapi_document(node: LabNode) -> None:
     document = msgspec.json.decode(node.client().request("GET", "/openapi.json"))
     assert {"/jobs/{id}", "/jobs/{id}/attach", "/log", "/events", "/status"} <= document["paths"].keys()
 
 
-# what outlives what
+# recovery after crashes
 
 
-def test_jobs_outlive_a_killed_hostd_and_nothing_is_lost(node: LabNode) -> None:
+def test_jobs_and_their_output_survive_a_killed_hostd(node: LabNode) -> None:
     node.start(node.web("survivor", service="survivor"))
     job = node.wait_up("survivor")
     count = "i=0; while [ $i -lt 40 ]; do echo tick $i; i=$((i+1)); sleep 0.1; done; exit 5"
     node.start(node.spec("counter", "/bin/sh", "-c", count))
-    node.start(node.spec("brief", "/bin/sh", "-c", "sleep 1; echo unheard; exit 6"))
-    wait_until("they run", lambda: running(node, "counter") and running(node, "brief"))
+    node.start(node.spec("brief", "/bin/sh", "-c", "sleep 1; echo offline; exit 6"))
+    wait_until("both jobs are running", lambda: running(node, "counter") and running(node, "brief"))
     old_status = node.status()
     node.kill_daemon()
-    wait_until("it ended while hostd was away", lambda: not alive(node_child(node, "brief")), timeout_s=10)
+    wait_until("the job has ended while hostd is down", lambda: not is_alive(recorded_pid(node, "brief")), timeout_s=10)
     assert node.curl(f"http://{node.host_ip}:{job.ports[0]}/").strip() == "survivor"
     node.up()
     assert node.job("survivor").pid == job.pid
     assert node.job("survivor").is_up
-    assert found(node, "survivor") == {"survivor": job.ports[0]}
+    assert registered_ports(node, "survivor") == {"survivor": job.ports[0]}
     assert node.wait_ended("brief").exit_status == 6
-    assert node.log("brief") == ["unheard", "hostd: ended with exit status 6"]
+    assert node.log("brief") == ["offline", "hostd: ended with exit status 6"]
     assert node.wait_ended("counter").exit_status == 5
     assert node.log("counter")[:40] == [f"tick {n}" for n in range(40)]
     assert node.status().features["discovery"] == old_status.features["discovery"]
 
 
-def node_child(node: LabNode, job_id: str) -> int:
-    """The pid of a job as the record on disk has it (hostd may be dead)."""
+def recorded_pid(node: LabNode, job_id: str) -> int:
+    """Return a job's PID from the database, which works while hostd is down, or an unused PID if it has exited."""
     database = sqlite3.connect(node.state_dir / "hostd.db")
     try:
         (blob,) = database.execute("SELECT record FROM jobs WHERE id = ?", (job_id,)).fetchone()
@@ -464,11 +464,11 @@ def node_child(node: LabNode, job_id: str) -> int:
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 0.03, 0.08, 0.2, 0.5])
-def test_hostd_can_be_killed_at_any_moment_of_a_start(node: LabNode, delay_s: float) -> None:
+def test_hostd_can_be_killed_at_any_moment_of_a_launch(node: LabNode, delay_s: float) -> None:
     specs = [node.spec(f"chaos-{int(delay_s * 100)}-{n}", "/bin/sh", "-c", f"echo {n}; exit {n}") for n in range(8)]
     for spec in specs:
         node.start(spec)
-    time.sleep(delay_s)  # the point in time is what is tested
+    time.sleep(delay_s)  # the delay is the parameter under test
     node.kill_daemon()
     node.up()
     for n, spec in enumerate(specs):
@@ -479,45 +479,49 @@ def test_hostd_can_be_killed_at_any_moment_of_a_start(node: LabNode, delay_s: fl
             assert job.error.code == "job_lost"
 
 
-def test_a_stopped_daemon_leaves_jobs_and_a_new_one_adopts_them(node: LabNode) -> None:
+def test_new_daemon_adopts_the_jobs_of_a_stopped_one(node: LabNode) -> None:
     node.start(node.spec("calm", "/bin/sleep", "600"))
-    pid = wait_until("it runs", lambda: running(node, "calm")).pid
+    pid = wait_until("the job is running", lambda: running(node, "calm")).pid
     daemon = node.pid
     os.kill(daemon, signal.SIGTERM)
-    wait_until("hostd has gone", lambda: not (node.run_dir / "hostd.pid").exists())
-    assert alive(pid)
+    wait_until("hostd has exited", lambda: not (node.run_dir / "hostd.pid").exists())
+    assert is_alive(pid)
     node.up()
     assert node.job("calm").pid == pid
     assert node.stop("calm").status == "done"
 
 
-def test_a_job_that_waits_for_its_client_still_waits_after_a_restart(node: LabNode) -> None:
-    node.start(node.spec("patient", "/bin/cat", has_stdin=True))
-    wait_until("it waits", lambda: node.job("patient").pid)
+def test_job_still_waits_for_its_client_after_a_daemon_restart(node: LabNode) -> None:
+    node.start(node.spec("waiting", "/bin/cat", has_stdin=True))
+    wait_until("the job is waiting for a client", lambda: node.job("waiting").pid)
     node.kill_daemon()
     node.up()
-    wait_until("it waits again", lambda: node.job("patient").status == "starting")
-    done = node.hostd("attach", "patient", stdin="hello\n")
-    assert (done.returncode, done.stdout) == (0, "hello\n")
+    wait_until("the job is waiting again", lambda: node.job("waiting").status == "starting")
+    result = node.hostd("attach", "waiting", stdin="hello\n")
+    assert (result.returncode, result.stdout) == (0, "hello\n")
 
 
-def test_jobs_that_always_restart_do_so_with_a_growing_pause(node: LabNode) -> None:
+def test_job_with_restart_always_is_restarted_until_stopped(node: LabNode) -> None:
     node.start(node.spec("phoenix", "/bin/sh", "-c", "exit 1", restart="always"))
-    chain = wait_until("it came back twice", lambda: [j for j in node.jobs() if j.spec.id.startswith("phoenix")][2:])
+    chain = wait_until(
+        "it has restarted twice", lambda: [j for j in node.jobs() if j.spec.id.startswith("phoenix")][2:]
+    )
     assert all(job.spec.id.startswith("phoenix-") for job in chain)
     for job in node.jobs():
         if job.spec.id.startswith("phoenix"):
             node.stop(job.spec.id)
-    wait_until("it is over", lambda: not [j for j in node.jobs(active="") if j.spec.id.startswith("phoenix")])
+    wait_until(
+        "no successor is active", lambda: not [j for j in node.jobs(active="") if j.spec.id.startswith("phoenix")]
+    )
 
 
-def test_a_killed_discovery_comes_back_with_everything_in_it(node: LabNode) -> None:
+def test_killed_discovery_restarts_with_its_registrations(node: LabNode) -> None:
     node.start(node.web("steady", service="steady"))
     port = node.wait_up("steady").ports[0]
     old = node.status().features["discovery"]
     os.kill(int(old.removeprefix("pid ")), signal.SIGKILL)
-    wait_until("there is a new one", lambda: node.status().features["discovery"] not in (old, "not running"))
-    wait_until("it knows the job", lambda: found(node, "steady") == {"steady": port})
+    wait_until("discovery has restarted", lambda: node.status().features["discovery"] not in (old, "not running"))
+    wait_until("the job is registered", lambda: registered_ports(node, "steady") == {"steady": port})
 
 
 def test_jobs_outlive_a_killed_spawner(node: LabNode) -> None:
@@ -527,21 +531,21 @@ def test_jobs_outlive_a_killed_spawner(node: LabNode) -> None:
     talker = node.start(node.spec("talker", "/bin/sh", "-c", script, has_stdin=True, attach_timeout_s=0.1))
     web = node.start(node.web("outliver", service="outliver"))
     web = node.wait_up("outliver")
-    talker = wait_until("it runs", lambda: running(node, "talker"))
+    talker = wait_until("the job is running", lambda: running(node, "talker"))
     os.kill(int(old.removeprefix("pid ")), signal.SIGKILL)
-    wait_until("there is a new one", lambda: node.status().features["spawner"] != old)
+    wait_until("the spawner has restarted", lambda: node.status().features["spawner"] != old)
     fresh = node.start(node.spec("fresh", "/bin/sh", "-c", "echo hi"))
     assert node.wait_ended("fresh").exit_status == 0
     assert fresh.spec.id == "fresh"
     for job, name in ((talker, "talker"), (web, "outliver")):
-        now = node.job(name)
-        assert (now.pid, now.status, now.is_up) == (job.pid, "running", True)
+        current = node.job(name)
+        assert (current.pid, current.status, current.is_up) == (job.pid, "running", True)
     assert node.status().features["discovery"] == discovery
     assert "outliver" in node.curl(f"http://{web.host_ip}:{web.ports[0]}/")
-    done = node.hostd("attach", "talker", stdin="a\nb\nc\n")
+    result = node.hostd("attach", "talker", stdin="a\nb\nc\n")
     ended = node.wait_ended("talker")
     if HAS_EXIT_INFO or ended.exit_status is not None:
-        assert done.returncode == 9, done.stderr
+        assert result.returncode == 9, result.stderr
         assert (ended.exit_status, ended.end_reason) == (9, "exited")
     else:
         assert ended.end_reason == "unknown"
@@ -549,13 +553,13 @@ def test_jobs_outlive_a_killed_spawner(node: LabNode) -> None:
     node.stop("outliver")
 
 
-def test_jobs_outlive_hostd_and_the_spawner_at_once(node: LabNode) -> None:
+def test_jobs_survive_when_hostd_and_the_spawner_are_both_killed(node: LabNode) -> None:
     script = "i=0; while [ ! -e /tmp/stop ]; do i=$((i+1)); echo line $i; sleep 0.05; done; exit 3"
     node.start(node.spec("tally", "/bin/sh", "-c", script))
     web = node.start(node.web("both", service="both"))
     web = node.wait_up("both")
-    counter = wait_until("it counts", lambda: running(node, "tally"))
-    wait_until("it has counted", lambda: len(node.log("tally")) > 3)
+    counter = wait_until("the job is running", lambda: running(node, "tally"))
+    wait_until("the job has printed some lines", lambda: len(node.log("tally")) > 3)
     status = node.status()
     spawner = int(status.features["spawner"].removeprefix("pid "))
     node.kill_daemon()
@@ -564,10 +568,10 @@ def test_jobs_outlive_hostd_and_the_spawner_at_once(node: LabNode) -> None:
     assert node.status().features["spawner"] != status.features["spawner"]
     wait_until("discovery is back", lambda: node.status().features["discovery"] == status.features["discovery"])
     for job, name in ((counter, "tally"), (web, "both")):
-        now = node.job(name)
-        assert (now.pid, now.status) == (job.pid, "running"), now
+        current = node.job(name)
+        assert (current.pid, current.status) == (job.pid, "running"), current
     before = len(node.log("tally"))
-    wait_until("it goes on", lambda: len(node.log("tally")) > before + 3)
+    wait_until("the job has printed more lines", lambda: len(node.log("tally")) > before + 3)
     sh("nsenter", "-t", str(counter.pid), "-U", "-m", "-r", "-S", "0", "-G", "0", "touch", "/tmp/stop")
     ended = node.wait_ended("tally")
     assert ended.exit_status in (3, None)
@@ -578,33 +582,33 @@ def test_jobs_outlive_hostd_and_the_spawner_at_once(node: LabNode) -> None:
     node.stop("both")
 
 
-def test_a_job_that_ended_unseen_has_no_invented_status(node: LabNode) -> None:
+def test_unobserved_exit_has_an_unknown_status(node: LabNode) -> None:
     node.start(node.spec("unseen", "/bin/sleep", "600"))
-    job = wait_until("it runs", lambda: running(node, "unseen"))
+    job = wait_until("the job is running", lambda: running(node, "unseen"))
     spawner = int(node.status().features["spawner"].removeprefix("pid "))
     node.kill_daemon()
     for pid in (spawner, job.pid):
         os.kill(pid, signal.SIGKILL)
-    wait_until("it is dead", lambda: not alive(job.pid))
+    wait_until("the job's process is gone", lambda: not is_alive(job.pid))
     node.up()
     ended = node.job("unseen")
     assert (ended.status, ended.exit_status, ended.end_reason) == ("crashed", None, "unknown")
 
 
-# down and up
+# hostd down and hostd up
 
 
-def test_a_killed_hostd_comes_back_by_itself_until_down() -> None:
+def test_supervisor_restarts_a_killed_hostd_until_down() -> None:
     with new_node(3, has_discovery=False) as node:
         node.is_supervised = True
         before = snapshot(node)
         node.up()
         job = node.start(node.spec("steady", "/bin/sleep", "600"))
-        job = wait_until("it runs", lambda: running(node, "steady"))
+        job = wait_until("the job is running", lambda: running(node, "steady"))
         for _ in range(2):
             old = node.pid
             node.kill_daemon()
-            wait_until("it is back", lambda old=old: node.pid != old and node.status())  # type: ignore[misc]
+            wait_until("hostd is back", lambda old=old: node.pid != old and node.status())  # type: ignore[misc]
         assert node.job("steady").pid == job.pid
         assert "(not up)" not in node.hostd("ps").stdout
         node.kill_daemon()
@@ -612,45 +616,46 @@ def test_a_killed_hostd_comes_back_by_itself_until_down() -> None:
         assert snapshot(node) == before
 
 
-def test_down_waits_for_a_daemon_that_is_just_being_started_again() -> None:
+def test_down_waits_for_a_daemon_that_is_restarting() -> None:
     with new_node(6, has_discovery=False) as node:
         node.is_supervised = True
         before = snapshot(node)
         node.up()
-        keeper = int((node.state_dir / "supervisor.pid").read_text())
+        supervisor = int((node.state_dir / "supervisor.pid").read_text())
         killed = node.pid
         os.kill(killed, signal.SIGKILL)
-        wait_until("it is dead", lambda: daemon_of(keeper) != killed)
-        started = wait_until("there is a new one", lambda: daemon_of(keeper))
-        os.kill(started, signal.SIGSTOP)  # before it has its lock
+        wait_until("the old daemon is gone", lambda: daemon_of(supervisor) != killed)
+        started = wait_until("a new daemon has started", lambda: daemon_of(supervisor))
+        os.kill(started, signal.SIGSTOP)  # before it acquires its lock
         down = subprocess.Popen(node.inside(sys.executable, "-m", "hostd.cli", "down"), env=node.environment())
-        wait_until("the keeper is gone", lambda: not alive(keeper))
+        wait_until("the supervisor is gone", lambda: not is_alive(supervisor))
         with pytest.raises(subprocess.TimeoutExpired):
             down.wait(1.0)
         os.kill(started, signal.SIGCONT)
         assert down.wait(60 * SLOWNESS) == 0
-        wait_until("the daemon is gone", lambda: not alive(started))
+        wait_until("the daemon is gone", lambda: not is_alive(started))
         assert snapshot(node) == before
 
 
-def daemon_of(keeper: int) -> int | None:
-    """Return the daemon that a keeper has started; for moments it has other children."""
-    for child in Path(f"/proc/{keeper}/task/{keeper}/children").read_text().split():
+def daemon_of(supervisor: int) -> int | None:
+    """Return the PID of the supervisor's daemon. The supervisor briefly has other children as well."""
+    for child in Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text().split():
         if b"python" in Path(f"/proc/{child}/cmdline").read_bytes().partition(b"\0")[0]:
             return int(child)
     return None
 
 
-def test_after_a_power_cut_jobs_come_back_in_the_order_of_their_first_start() -> None:
+def test_jobs_restart_in_their_original_order_after_a_power_failure() -> None:
     names = [f"job-{number}" for number in (3, 1, 4, 2, 5)]
     with new_node(4, has_discovery=False) as node:
         node.up()
         for name in names:
             node.start(node.spec(name, "/bin/sh", "-c", "sleep 600", restart="always"))
-            wait_until("it runs", lambda name=name: running(node, name))  # type: ignore[misc]
-        os.kill(node.job("job-1").pid, signal.SIGKILL)  # it gets a successor, which is the youngest
-        wait_until("it is followed", lambda: [j for j in node.jobs(active="") if j.spec.id.startswith("job-1-")])
-        wait_until("all run", lambda: len([j for j in node.jobs(active="") if j.status == "running"]) == 5)
+            wait_until("the job is running", lambda name=name: running(node, name))  # type: ignore[misc]
+        # its successor is the newest job, but keeps its place in the order
+        os.kill(node.job("job-1").pid, signal.SIGKILL)
+        wait_until("it has a successor", lambda: [j for j in node.jobs(active="") if j.spec.id.startswith("job-1-")])
+        wait_until("all jobs are running", lambda: len([j for j in node.jobs(active="") if j.status == "running"]) == 5)
         pids = [job.pid for job in node.jobs(active="")]
         spawner = int(node.status().features["spawner"].removeprefix("pid "))
         node.kill_daemon()
@@ -660,27 +665,27 @@ def test_after_a_power_cut_jobs_come_back_in_the_order_of_their_first_start() ->
             database.execute("UPDATE facts SET value = 'another' WHERE name = 'boot_id'")
         database.close()
         node.up()
-        back = wait_until("all are back", lambda: (found := node.jobs(active=""))[4:] and found)
-        assert [job.spec.id[:5] for job in back] == names
-        wait_until("all run", lambda: len([j for j in node.jobs(active="") if j.status == "running"]) == 5)
+        restarted = wait_until("all jobs are restarted", lambda: (jobs := node.jobs(active=""))[4:] and jobs)
+        assert [job.spec.id[:5] for job in restarted] == names
+        wait_until("all jobs are running", lambda: len([j for j in node.jobs(active="") if j.status == "running"]) == 5)
         started = [job.started_at for job in node.jobs(active="")]
         assert started == sorted(started)
         assert {job.end_reason for job in node.jobs() if job.spec.id in names} <= {"lost", "signaled"}
 
 
-def test_a_job_that_does_not_serve_in_time_is_killed_and_tried_again(node: LabNode) -> None:
+def test_job_is_killed_and_restarted_after_its_start_timeout(node: LabNode) -> None:
     check = HealthCheck(start_timeout_s=0.3, kills_on_start_timeout=True)
     port = Port(service="late", check=check)
     node.start(node.spec("late", "/bin/sleep", "600", ports=(port,), restart="on-failure"))
     job = node.wait_ended("late")
     assert (job.status, job.exit_status, job.end_reason) == ("crashed", 137, "start-timeout")
-    (again,) = wait_until("it is tried again", lambda: node.jobs(active=""))
-    assert again.spec.id.startswith("late-")
+    (successor,) = wait_until("the job has a successor", lambda: node.jobs(active=""))
+    assert successor.spec.id.startswith("late-")
     for job in node.jobs(active=""):
         node.stop(job.spec.id)
 
 
-def test_a_job_that_serves_no_more_is_replaced_if_its_spec_asks_for_it(node: LabNode) -> None:
+def test_unhealthy_job_is_replaced_after_its_down_timeout(node: LabNode) -> None:
     check = HealthCheck(kind="http", interval_s=0.2, timeout_s=0.5, down_timeout_s=1)
     serve = ("/bin/sh", "-c", "exec python3 -m http.server $PORT")
     node.start(node.spec("hung", *serve, image="system", ports=(Port(service="hung", check=check),), restart="always"))
@@ -688,27 +693,27 @@ def test_a_job_that_serves_no_more_is_replaced_if_its_spec_asks_for_it(node: Lab
     os.kill(int(Path(f"/proc/{init}/task/{init}/children").read_text()), signal.SIGSTOP)
     job = node.wait_ended("hung")
     assert (job.status, job.end_reason) == ("crashed", "down-timeout")
-    (again,) = wait_until("it is followed", lambda: node.jobs(active=""))
-    node.wait_up(again.spec.id)
-    node.stop(again.spec.id)
+    (successor,) = wait_until("the job has a successor", lambda: node.jobs(active=""))
+    node.wait_up(successor.spec.id)
+    node.stop(successor.spec.id)
 
 
-def test_down_leaves_nothing_and_up_brings_back_what_always_restarts() -> None:
+def test_down_cleans_up_and_up_restarts_jobs_with_restart_always() -> None:
     with new_node(1) as node:
         before = snapshot(node)
         node.up()
-        node.up()  # again changes nothing
+        node.up()  # idempotent
         node.start(node.spec("eternal", "/bin/sleep", "600", restart="always"))
         node.start(node.spec("once", "/bin/sleep", "600"))
-        wait_until("they run", lambda: running(node, "eternal") and running(node, "once"))
+        wait_until("both jobs are running", lambda: running(node, "eternal") and running(node, "once"))
         node.down()
         assert snapshot(node) == before
-        node.down()  # again is fine
+        node.down()  # idempotent
         node.up()
-        (back,) = wait_until("it is back", lambda: node.jobs(active=""))
-        assert back.spec.id.startswith("eternal-")
-        # now the same with a dead daemon
-        wait_until("it runs", lambda: running(node, back.spec.id))
+        (restarted,) = wait_until("the job is restarted", lambda: node.jobs(active=""))
+        assert restarted.spec.id.startswith("eternal-")
+        # `hostd down` also cleans up if the daemon is dead.
+        wait_until("the job is running", lambda: running(node, restarted.spec.id))
         node.kill_daemon()
         node.down()
         assert snapshot(node) == before

@@ -1,4 +1,4 @@
-"""Temp disks and volumes on a whole node."""
+"""Tests of temp disks and volumes on a real node."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ import pytest
 from discovery.wire.errors import Invalid
 from hostd.errors import HostFull
 from hostd.types import MIB, Resources, SignalRequest, VolumeMount
-from tests.hostd.disk import fill
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
+from tests.support.disks import fill
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, snapshot
-from vagrant.lab.node import node as a_node
+from vagrant.lab.node import node as new_node
 
 pytestmark = pytest.mark.needs_root
 
@@ -29,13 +29,13 @@ SMALL = Resources(memory_bytes=128 * MIB, temp_disk_bytes=64 * MIB, shm_bytes=MI
 
 @pytest.fixture(scope="module")
 def module_node() -> Iterator[LabNode]:
-    with a_node(7, has_discovery=False) as made:
-        before = snapshot(made)
-        made.up()
-        yield made
-        made.down()
-        assert snapshot(made) == before
-        wait_until("no loop device is left", lambda: not loop_devices_in(made.state_dir))
+    with new_node(7, has_discovery=False) as node:
+        before = snapshot(node)
+        node.up()
+        yield node
+        node.down()
+        assert snapshot(node) == before
+        wait_until("no loop device is left", lambda: not loop_devices_in(node.state_dir))
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def node(module_node: LabNode) -> Iterator[LabNode]:
         module_node.stop(job.spec.id)
 
 
-def test_a_disk_filler_meets_enospc_and_the_log_says_why(node: LabNode) -> None:
+def test_filling_the_temp_disk_causes_enospc_and_is_logged(node: LabNode) -> None:
     script = "for to in '80M > /tmp/big' '1M > /root/x' '2M > /dev/shm/y'; do eval head /dev/zero -c $to; done; exit 3"
     node.start(node.spec("filler", "/bin/sh", "-c", script, resources=SMALL))
     job = node.wait_ended("filler")
@@ -59,34 +59,34 @@ def test_a_disk_filler_meets_enospc_and_the_log_says_why(node: LabNode) -> None:
     assert used < MIB
 
 
-def test_a_full_disk_is_told_while_the_job_runs_and_stops_nobody_else(node: LabNode) -> None:
+def test_full_temp_disk_is_logged_while_the_job_runs_and_affects_no_other_job(node: LabNode) -> None:
     node.start(node.spec("full", "/bin/sh", "-c", "cat /dev/zero > /big; sleep 600", resources=SMALL))
-    wait_until("it is told", lambda: any("64 MiB is full" in line for line in node.log("full")))
+    wait_until("the full disk is logged", lambda: any("64 MiB is full" in line for line in node.log("full")))
     node.start(node.spec("other", "/bin/sh", "-c", "head -c 20M /dev/zero > /x && rm /x && echo fine", resources=SMALL))
     assert node.wait_ended("other").exit_status == 0
     assert node.job("full").status == "running"
     node.stop("full")
 
 
-def test_a_job_keeps_its_disk_when_hostd_is_killed(node: LabNode) -> None:
+def test_job_keeps_its_temp_disk_when_hostd_is_killed(node: LabNode) -> None:
     on_signal = "cat /file; head -c 80M /dev/zero > /big; exit 9"
-    script = f"echo kept > /file; trap '{on_signal}' USR1; touch /ready; sleep 1000 & wait"
-    job = node.start(node.spec("keeper", "/bin/sh", "-c", script, resources=SMALL))
-    wait_until("it has written", lambda: Path(f"/proc/{node.job('keeper').pid}/root/ready").exists())
-    node.start(node.spec("later", "/bin/true"))  # recorded after it: the store writes in order
+    script = f"echo saved > /file; trap '{on_signal}' USR1; touch /ready; sleep 1000 & wait"
+    job = node.start(node.spec("survivor", "/bin/sh", "-c", script, resources=SMALL))
+    wait_until("the job is ready", lambda: Path(f"/proc/{node.job('survivor').pid}/root/ready").exists())
+    node.start(node.spec("later", "/bin/true"))  # the store writes in order, so the first job is then durable
     node.wait_ended("later")
     node.kill_daemon()
-    wait_until("the pool of the killed one is gone", lambda: len(loop_devices_in(node.state_dir)) == 1)
+    wait_until("the killed daemon's pool is gone", lambda: len(loop_devices_in(node.state_dir)) == 1)
     node.up()
-    node.client().request("POST", "/jobs/keeper/signal", body=SignalRequest(number=signal.SIGUSR1))
-    job = node.wait_ended("keeper")
-    log = node.log("keeper")
+    node.client().request("POST", "/jobs/survivor/signal", body=SignalRequest(number=signal.SIGUSR1))
+    job = node.wait_ended("survivor")
+    log = node.log("survivor")
     assert job.status == "crashed"
-    assert "kept" in log
+    assert "saved" in log
     assert any("64 MiB is full" in line for line in log), log
 
 
-def test_the_disk_of_a_job_that_lives_on_goes_direct_also_after_a_restart_of_hostd(node: LabNode) -> None:
+def test_adopted_temp_disk_switches_to_direct_io(node: LabNode) -> None:
     def direct() -> int:
         loops = [Path(f"/sys/block/{loop}/loop/dio") for loop in loop_devices_in(node.state_dir)]
         return sum(dio.read_text().strip() == "1" for dio in loops)
@@ -98,15 +98,15 @@ def test_the_disk_of_a_job_that_lives_on_goes_direct_also_after_a_restart_of_hos
     node.kill_daemon()
     node.up()
     assert node.job("direct-1").status == "running"
-    wait_until("its disk is direct", lambda: direct() == 1)
+    wait_until("the first job's disk uses direct I/O", lambda: direct() == 1)
     node.start(node.spec("direct-2", "/bin/sh", "-c", script, resources=large))
-    wait_until("the other's, too, and none that waits for a job", lambda: direct() == 2)
+    wait_until("both jobs' disks, and no pooled disk, use direct I/O", lambda: direct() == 2)
     for job_id in ("direct-1", "direct-2"):
         node.stop(job_id)
-    wait_until("its files are gone", lambda: not list((node.state_dir / "jobs").iterdir()))
+    wait_until("the jobs' files are gone", lambda: not list((node.state_dir / "jobs").iterdir()))
 
 
-def test_ended_jobs_give_their_loop_devices_back(node: LabNode) -> None:
+def test_ended_jobs_release_their_loop_devices(node: LabNode) -> None:
     pool = wait_until("the pool is full", lambda: len(loop_devices_in(node.state_dir)) or None)
     for number in range(20):
         node.start(node.spec(f"short-{number}", "/bin/true"))
@@ -116,46 +116,46 @@ def test_ended_jobs_give_their_loop_devices_back(node: LabNode) -> None:
     assert list((node.state_dir / "jobs").iterdir()) == []
 
 
-def test_on_a_full_disk_jobs_come_back_and_hostd_lives() -> None:
-    with a_node(8, has_discovery=False) as made, on_small_disk_of(made):
-        made.up()
-        pid = made.pid
-        made.start(made.spec("phoenix", "/bin/sleep", "600", restart="always"))
-        wait_until("it runs", lambda: made.job("phoenix").status == "running")
-        with kept_full(made.state_dir):
+def test_jobs_restart_and_hostd_survives_on_a_full_disk() -> None:
+    with new_node(8, has_discovery=False) as node, small_state_disk(node):
+        node.up()
+        pid = node.pid
+        node.start(node.spec("phoenix", "/bin/sleep", "600", restart="always"))
+        wait_until("the job is running", lambda: node.job("phoenix").status == "running")
+        with full_disk(node.state_dir):
             for size in (100_000, 10_000, 1_000, 10):
-                start_until_refused(made, size)
-            made.client().request("POST", "/jobs/phoenix/signal", body=SignalRequest(number=signal.SIGKILL))
-            wait_until("it has a successor", lambda: [job for job in made.jobs() if job.spec.id.startswith("phoenix-")])
-        wait_until("it runs", lambda: [job for job in made.jobs(active="") if job.status == "running"])
-        assert made.pid == pid
-        made.start(made.spec("after", "/bin/true"))
-        assert made.wait_ended("after").exit_status == 0
-        made.down()
+                start_until_refused(node, size)
+            node.client().request("POST", "/jobs/phoenix/signal", body=SignalRequest(number=signal.SIGKILL))
+            wait_until("it has a successor", lambda: [job for job in node.jobs() if job.spec.id.startswith("phoenix-")])
+        wait_until("the successor runs", lambda: [job for job in node.jobs(active="") if job.status == "running"])
+        assert node.pid == pid
+        node.start(node.spec("after", "/bin/true"))
+        assert node.wait_ended("after").exit_status == 0
+        node.down()
 
 
 @contextlib.contextmanager
-def kept_full(folder: Path) -> Iterator[None]:
-    """Take all the space of a disk, and what somebody gives back at once."""
-    is_over = threading.Event()
+def full_disk(directory: Path) -> Iterator[None]:
+    """Fill a disk, and immediately refill any space that is freed."""
+    stop = threading.Event()
 
-    def take() -> None:
-        while not is_over.wait(0.0002):
-            fill(folder, is_fresh=False)
+    def refill() -> None:
+        while not stop.wait(0.0002):
+            fill(directory, is_fresh=False)
 
     with ThreadPoolExecutor(1) as threads:
-        ballast = fill(folder)
-        taking = threads.submit(take)
+        ballast = fill(directory)
+        refiller = threads.submit(refill)
         try:
             yield
         finally:
-            is_over.set()
-            taking.result()
+            stop.set()
+            refiller.result()
             ballast.unlink()
 
 
 def start_until_refused(node: LabNode, env_bytes: int) -> None:
-    """Start jobs until there is no room for the record of one more: the store has some of its own."""
+    """Submit jobs until hostd cannot record another. The database has some free space of its own."""
     number = 0
     with contextlib.suppress(HostFull):
         while number < 2000:
@@ -165,8 +165,8 @@ def start_until_refused(node: LabNode, env_bytes: int) -> None:
 
 
 @contextlib.contextmanager
-def on_small_disk_of(node: LabNode) -> Iterator[None]:
-    """Give a node that is not up a file system of its own for its state."""
+def small_state_disk(node: LabNode) -> Iterator[None]:
+    """Move the state directory of a stopped node to a separate file system of 1 GiB."""
     content = node.directory / "content"
     node.state_dir.rename(content)
     node.state_dir.mkdir(mode=0o700)
@@ -176,22 +176,22 @@ def on_small_disk_of(node: LabNode) -> Iterator[None]:
         shutil.rmtree(content)
         yield
     finally:
-        node.hostd("down")  # what it left there would not be found later
+        node.hostd("down")  # `down` needs the state, which is lost with the mount
         sh("umount", "-l", str(node.state_dir))
 
 
 @pytest.mark.parametrize(
-    "wrong", [Resources(temp_disk_bytes=4096), Resources(temp_disk_bytes=2**60), Resources(shm_bytes=-1)]
+    "resources", [Resources(temp_disk_bytes=4096), Resources(temp_disk_bytes=2**60), Resources(shm_bytes=-1)]
 )
-def test_sizes_that_cannot_be_are_refused(node: LabNode, wrong: Resources) -> None:
+def test_out_of_range_sizes_are_rejected(node: LabNode, resources: Resources) -> None:
     with pytest.raises(Invalid, match="resources"):
-        node.start(node.spec("bad", "/bin/true", resources=wrong))
+        node.start(node.spec("bad", "/bin/true", resources=resources))
 
 
-def test_an_exclusive_volume_serves_one_job_also_after_a_restart_of_hostd(node: LabNode) -> None:
-    alone = (VolumeMount(name="db", path="/data", is_exclusive=True),)
-    node.start(node.spec("first", "/bin/sleep", "600", volumes=alone))
-    wait_until("it runs", lambda: node.job("first").status == "running")
+def test_exclusive_volume_stays_exclusive_across_a_daemon_restart(node: LabNode) -> None:
+    exclusive = (VolumeMount(name="db", path="/data", is_exclusive=True),)
+    node.start(node.spec("first", "/bin/sleep", "600", volumes=exclusive))
+    wait_until("the job is running", lambda: node.job("first").status == "running")
     node.start(node.spec("second", "/bin/true", volumes=(VolumeMount(name="db", path="/data"),)))
     job = node.wait_ended("second")
     assert job.status == "failed"
@@ -199,29 +199,29 @@ def test_an_exclusive_volume_serves_one_job_also_after_a_restart_of_hostd(node: 
     assert (job.error.code, "first" in job.error.message) == ("volume_in_use", True)
     node.kill_daemon()
     node.up()
-    node.start(node.spec("third", "/bin/true", volumes=alone))
+    node.start(node.spec("third", "/bin/true", volumes=exclusive))
     assert node.wait_ended("third").status == "failed"
     node.stop("first")
-    node.start(node.spec("fourth", "/bin/true", volumes=alone))
+    node.start(node.spec("fourth", "/bin/true", volumes=exclusive))
     assert node.wait_ended("fourth").status == "done"
 
 
-def test_a_snapshot_of_a_volume_in_use_is_of_one_moment(node: LabNode) -> None:
-    # two files that are only equal between two turns; whoever copies them while it runs sees them differ
+def test_snapshot_of_a_volume_in_use_is_consistent(node: LabNode) -> None:
+    # The job updates two files in turn. In a copy that is not atomic, they can differ by more than one.
     script = "i=0; while :; do i=$((i+1)); echo $i > /data/a; echo $i > /data/b; [ $i = 50 ] && touch /data/on; done"
     node.start(node.spec("writer", "/bin/sh", "-c", script, volumes=(VolumeMount(name="pair", path="/data"),)))
-    wait_until("it writes", lambda: (node.state_dir / "volumes/pair/on").exists())
+    wait_until("the job is writing", lambda: (node.state_dir / "volumes/pair/on").exists())
     refused = node.hostd("volume", "snapshot", "pair", "one")
     assert (refused.returncode, "--freeze" in refused.stderr) == (75, True), refused.stderr
-    done = node.hostd("volume", "snapshot", "--freeze", "pair", "one")
-    assert done.returncode == 0, done.stderr
-    assert "writer frozen" in done.stdout
+    result = node.hostd("volume", "snapshot", "--freeze", "pair", "one")
+    assert result.returncode == 0, result.stderr
+    assert "writer frozen" in result.stdout
     copy = node.state_dir / "snapshots/pair/one/data"
     first, second = ((copy / name).read_text() for name in ("a", "b"))
-    if first and second:  # one may have been caught between its emptying and its writing
+    if first and second:  # a file may have been frozen between truncation and write
         assert int(first) - int(second) in (0, 1)
     before = (node.state_dir / "volumes/pair/b").read_text()
-    wait_until("it goes on", lambda: (node.state_dir / "volumes/pair/b").read_text() != before)
+    wait_until("the job has resumed", lambda: (node.state_dir / "volumes/pair/b").read_text() != before)
     assert node.hostd("volume", "restore", "pair", "one").returncode == 75
     node.stop("writer")
     assert node.hostd("volume", "restore", "pair", "one").returncode == 0
@@ -231,12 +231,12 @@ def test_a_snapshot_of_a_volume_in_use_is_of_one_moment(node: LabNode) -> None:
     assert node.hostd("volume", "rm", "pair").returncode == 0
 
 
-def test_a_full_volume_stops_nobody_else_and_is_shared_across_a_restart_of_hostd(node: LabNode) -> None:
+def test_full_volume_affects_no_other_job_and_stays_shared_across_a_daemon_restart(node: LabNode) -> None:
     def volume(name: str) -> VolumeMount:
         return VolumeMount(name=name, path="/data", size_bytes=64 * MIB)
 
-    fill_it = "echo mine > /data/first; cat /dev/zero > /data/big; echo full; sleep 600"
-    node.start(node.spec("flooder", "/bin/sh", "-c", fill_it, volumes=(volume("greedy"),)))
+    script = "echo mine > /data/first; cat /dev/zero > /data/big; echo full; sleep 600"
+    node.start(node.spec("flooder", "/bin/sh", "-c", script, volumes=(volume("greedy"),)))
     wait_until("its volume is full", lambda: "full" in node.log("flooder"))
     assert any("No space left on device" in line for line in node.log("flooder"))
     node.start(node.spec("modest", "/bin/sh", "-c", "head -c 20M /dev/zero > /data/x", volumes=(volume("modest"),)))
@@ -251,15 +251,15 @@ def test_a_full_volume_stops_nobody_else_and_is_shared_across_a_restart_of_hostd
     assert inside.stdout.split() == ["first", "mine"]
     (listed,) = [line for line in node.hostd("volume", "list").stdout.splitlines() if line.startswith("greedy")]
     assert listed.split()[1:5] == ["-", "64.0", "MiB", "flooder"]
-    done = node.hostd("volume", "snapshot", "--freeze", "greedy", "now")
-    assert "flooder frozen" in done.stdout, done.stderr
+    result = node.hostd("volume", "snapshot", "--freeze", "greedy", "now")
+    assert "flooder frozen" in result.stdout, result.stderr
     node.stop("flooder")
     for name in ("greedy", "modest"):
         assert node.hostd("volume", "remove", name).returncode == 0
     assert node.hostd("volume", "remove-snapshot", "greedy", "now").returncode == 0
 
 
-def test_up_starts_hostd_once_a_killed_one_has_let_go_of_its_lock(node: LabNode) -> None:
+def test_up_waits_for_a_dying_daemon_to_release_its_lock(node: LabNode) -> None:
     node.kill_daemon()
     lock = str(node.state_dir / "hostd.lock")
     with subprocess.Popen(["flock", lock, "sh", "-c", "echo held; sleep 3"], stdout=subprocess.PIPE) as dying:

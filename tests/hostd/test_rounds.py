@@ -11,5 +11,5 @@ from tests.hostd import rounds
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 
-def test_kills_at_random_moments_lose_nothing_and_leave_nothing() -> None:
+def test_random_kills_lose_no_jobs_and_leak_nothing() -> None:
     assert rounds.run(rounds=15, spawner=15, both=5, seed=1) == []

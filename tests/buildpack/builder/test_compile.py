@@ -9,7 +9,7 @@ import pytest
 
 from buildpack.builder import compile, detect, procfile, slug, source
 from buildpack.builder.errors import BuildError
-from tests.hostd.disk import on_small_disk
+from tests.support.disks import on_small_disk
 
 
 def _task(directory: Path, **environment: str) -> compile.BuildTask:

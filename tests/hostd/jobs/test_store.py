@@ -15,7 +15,7 @@ from hostd.errors import HostFull
 from hostd.jobs.store import JobRecord, JobStore
 from hostd.runtime.network.manager import NetworkState
 from hostd.types import Job, JobSpec, LayerRef, Port
-from tests.hostd.disk import fill, on_small_disk
+from tests.support.disks import fill, on_small_disk
 from tests.support.waiting import async_wait_until
 
 

@@ -14,7 +14,7 @@ from hostd.logs.lines import LINE_BYTES_MAX
 from hostd.logs.logs import LogManager
 from hostd.logs.reader import LogReader, raw_chunks
 from hostd.types import LogLine
-from tests.hostd.disk import fill, on_small_disk
+from tests.support.disks import fill, on_small_disk
 from tests.support.waiting import SLOWNESS
 
 

@@ -18,7 +18,7 @@ from hostd.logs.reader import LogReader, raw_chunks, start_of_tail
 from hostd.logs.segments import RECORD_BYTES, path_of
 from hostd.logs.writer import JobLog
 from hostd.types import LogLine
-from tests.hostd.disk import fill, on_small_disk
+from tests.support.disks import fill, on_small_disk
 
 
 def lines_of(directory: Path, since: int = 0) -> list[LogLine]:

@@ -10,8 +10,8 @@ import pytest
 
 from rootfs.errors import LayerInvalid, NameInvalid, OutOfSpace
 from rootfs.layers.cache import LayerCache
-from tests.hostd.disk import on_real_disk
 from tests.rootfs.tars import file, link, save_blob, tar_of
+from tests.support.disks import on_real_disk
 
 pytestmark = pytest.mark.needs_root
 MIB = 2**20

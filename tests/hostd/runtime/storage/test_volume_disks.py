@@ -17,7 +17,7 @@ from hostd.runtime.storage import loopdev, volume_disks
 from hostd.runtime.storage.volume_disks import DATA, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import MIB, VolumeMount
-from tests.hostd.disk import on_real_disk
+from tests.support.disks import on_real_disk
 
 pytestmark = pytest.mark.needs_root
 SIZE_BYTES = 64 * MIB

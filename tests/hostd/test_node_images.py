@@ -1,4 +1,4 @@
-"""An image from elsewhere on a real node: imported, run as it says, kept while it is used, and gone without a trace."""
+"""Import an OCI image on a real node, run it, and delete it."""
 
 from __future__ import annotations
 
@@ -25,53 +25,52 @@ TOP = tar_of(
 
 @pytest.fixture(scope="module")
 def machine() -> Iterator[LabNode]:
-    with node(7, has_discovery=False) as found:
-        found.up()
-        _import(found)
-        yield found
+    with node(7, has_discovery=False) as test_node:
+        test_node.up()
+        _import(test_node)
+        yield test_node
 
 
 def _import(machine: LabNode) -> None:
-    """Put one more layer on `base` and import that."""
+    """Import the image `base` with one additional layer as `app`."""
     store = ImageStore(machine.state_dir / "images")
     base = store.image("base")
     files: dict[str, bytes] = {}
-    parts = [add_blob(files, store.read_blob(each.digest), each.media_type) for each in base.layers]
-    parts.append(add_blob(files, TOP, OCI + "layer.v1.tar"))
+    layers = [add_blob(files, store.read_blob(layer.digest), layer.media_type) for layer in base.layers]
+    layers.append(add_blob(files, TOP, OCI + "layer.v1.tar"))
     document = config(TOP)
-    document["rootfs"]["diff_ids"] = [*(each.diff_id for each in base.layers), sha(TOP)]
-    say = "id; pwd; echo $A $HOME; cat /data/seed; ls -A /var/new"
-    document["config"] |= {"Entrypoint": ["/bin/sh", "-c"], "Cmd": [say], "Volumes": {"/data": {}, "/var/new/": {}}}
-    of = {"schemaVersion": 2, "layers": parts, "config": add_blob(files, dump(document), OCI + "config.v1+json")}
-    place = write(
-        machine.directory / "layout", layout(add_blob(files, dump(of), OCI + "manifest.v1+json"), files=files)
+    document["rootfs"]["diff_ids"] = [*(layer.diff_id for layer in base.layers), sha(TOP)]
+    script = "id; pwd; echo $A $HOME; cat /data/seed; ls -A /var/new"
+    document["config"] |= {"Entrypoint": ["/bin/sh", "-c"], "Cmd": [script], "Volumes": {"/data": {}, "/var/new/": {}}}
+    manifest = {"schemaVersion": 2, "layers": layers, "config": add_blob(files, dump(document), OCI + "config.v1+json")}
+    layout_dir = write(
+        machine.directory / "layout", layout(add_blob(files, dump(manifest), OCI + "manifest.v1+json"), files=files)
     )
-    done = machine.hostd("image", "import", str(place), "--name", "app")
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("app sha256:")
+    result = machine.hostd("image", "import", str(layout_dir), "--name", "app")
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.startswith("app sha256:")
 
 
-def test_runs_as_its_config_says(machine: LabNode) -> None:
-    done = machine.hostd("run", "--image", "app")
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == [
-        "uid=1001(app) gid=1002 groups=1002,60(cert)", "/srv", "1 /srv/home", "from the image"
-    ]  # fmt: skip
-    assert "/data is deleted with the job" in done.stderr
+def test_job_uses_the_image_configuration(machine: LabNode) -> None:
+    result = machine.hostd("run", "--image", "app")
+    assert result.returncode == 0, result.stderr
+    identity = "uid=1001(app) gid=1002 groups=1002,60(cert)"
+    assert result.stdout.splitlines() == [identity, "/srv", "1 /srv/home", "from the image"]
+    assert "/data is deleted with the job" in result.stderr
 
 
-def test_the_operators_words_win(machine: LabNode) -> None:
-    done = machine.hostd(
+def test_options_override_the_image_configuration(machine: LabNode) -> None:
+    result = machine.hostd(
         "run", "--image", "app", "-u", "app:staff", "-w", "/data", "-e", "A=2", "--entrypoint", "/bin/sh",
         "--", "-c", "id -u; id -g; pwd; echo $A",
     )  # fmt: skip
-    assert done.stdout.split() == ["1001", "50", "/data", "2"], done.stderr
-    refused = machine.hostd("run", "--image", "app", "-u", "nobody-of-that-name")
+    assert result.stdout.split() == ["1001", "50", "/data", "2"], result.stderr
+    refused = machine.hostd("run", "--image", "app", "-u", "no-such-user")
     assert refused.returncode == 64
     assert "has no user" in refused.stderr
 
 
-def test_a_new_volume_is_the_users_as_the_images_folder_is(machine: LabNode) -> None:
+def test_new_volume_gets_the_content_and_owner_of_the_image_directory(machine: LabNode) -> None:
     command = ["run", "--image", "app", "-v", "kept:/data", "--", "cat /data/*; echo more > /data/mine"]
     assert machine.hostd(*command).stdout == "from the image"
     assert machine.hostd(*command).stdout == "more\nfrom the image"
@@ -80,29 +79,29 @@ def test_a_new_volume_is_the_users_as_the_images_folder_is(machine: LabNode) -> 
 @pytest.mark.parametrize(
     ("program", "status"), [("/nosuch", 127), ("nosuch", 127), ("/etc/passwd", 126), ("/etc", 126)]
 )
-def test_what_cannot_run_ends_as_in_a_shell(machine: LabNode, program: str, status: int) -> None:
-    done = machine.hostd("run", "--", program)
-    assert (done.returncode, done.stderr[:12]) == (status, "hostd: exec:")
+def test_exec_failure_has_the_exit_status_of_a_shell(machine: LabNode, program: str, status: int) -> None:
+    result = machine.hostd("run", "--", program)
+    assert (result.returncode, result.stderr[:12]) == (status, "hostd: exec:")
 
 
-def test_a_working_directory_that_is_none_is_126(machine: LabNode) -> None:
-    done = machine.hostd("run", "-w", "/etc/passwd", "--", "true")
-    assert (done.returncode, "working directory" in done.stderr) == (126, True)
+def test_working_directory_that_is_a_file_exits_126(machine: LabNode) -> None:
+    result = machine.hostd("run", "-w", "/etc/passwd", "--", "true")
+    assert (result.returncode, "working directory" in result.stderr) == (126, True)
 
 
-def test_limits_are_options(machine: LabNode) -> None:
-    look = "df -m /dev/shm | tail -1; ulimit -n; hostname; grep CapBnd /proc/self/status"
+def test_options_set_resource_limits(machine: LabNode) -> None:
+    script = "df -m /dev/shm | tail -1; ulimit -n; hostname; grep CapBnd /proc/self/status"
     options = ["--shm", "96", "--open-files", "12345", "--hostname", "it", "--cap-add", "NET_RAW", "--cpus", "0.5"]
-    done = machine.hostd("run", "--name", "limited", *options, "--", "/bin/sh", "-c", look)
-    size, files, name, capabilities = done.stdout.splitlines()
+    result = machine.hostd("run", "--name", "limited", *options, "--", "/bin/sh", "-c", script)
+    size, files, name, capabilities = result.stdout.splitlines()
     assert (size.split()[1], files, name) == ("96", "12345", "it")
     assert int(capabilities.split()[1], 16) & 1 << 13
     assert machine.job("limited").spec.resources.cpu_quota_millis == 500
     assert machine.hostd("run", "--shm", "much", "--", "true").returncode == 64
 
 
-def test_an_image_in_use_stays_and_then_goes(machine: LabNode) -> None:
-    machine.hostd("image", "prune")  # what was built anew since the state was made
+def test_image_can_be_removed_only_when_unused(machine: LabNode) -> None:
+    machine.hostd("image", "prune")  # start without unused layers from earlier image builds
     started = machine.hostd("run", "--image", "app", "-d", "--name", "sleeper", "--", "sleep 600")
     assert started.returncode == 0, started.stderr
     assert machine.job("sleeper").spec.stop_signal == 3

@@ -1,0 +1,49 @@
+"""Small file systems for tests of a full disk."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+
+@contextlib.contextmanager
+def on_small_disk(directory: Path) -> Iterator[Path]:
+    """Mount a tmpfs of 512 KiB on `directory`."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root to mount a file system")
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512k", "none", str(directory)], check=True)
+    try:
+        yield directory
+    finally:
+        subprocess.run(["umount", "-l", str(directory)], check=True)
+
+
+def fill(directory: Path, *, is_fresh: bool = True) -> Path:
+    """Fill the disk with a ballast file and return its path. Without `is_fresh`, append to the existing ballast."""
+    ballast = directory / "ballast"
+    with ballast.open("wb" if is_fresh else "ab", buffering=0) as file, contextlib.suppress(OSError):
+        while True:
+            file.write(b"x" * 4096)
+    return ballast
+
+
+@contextlib.contextmanager
+def on_real_disk(directory: Path, size_bytes: int) -> Iterator[Path]:
+    """Mount a loop-backed ext4 file system of `size_bytes` on `directory`."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root to mount a file system")
+    image = directory.with_name(f"{directory.name}.img")
+    with image.open("wb") as file:
+        file.truncate(size_bytes)
+    subprocess.run(["mkfs.ext4", "-q", "-m", "0", str(image)], check=True)
+    subprocess.run(["mount", "-o", "loop", str(image), str(directory)], check=True)
+    try:
+        yield directory
+    finally:
+        subprocess.run(["umount", str(directory)], check=True)
+        image.unlink()
