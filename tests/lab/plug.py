@@ -415,7 +415,9 @@ def expect_diagnosis(life: Life, victims: Sequence[Machine], kinds: Collection[s
         assert names <= {each["node"] for each in found if each["kind"] in kinds}, found
         return True
 
-    life.diagnoses_s.append(wait_until(f"doctor on {observer.name} reports {kinds} for {names}", is_named, DIAGNOSIS_S))
+    started_s = time.monotonic()
+    wait_until(f"doctor on {observer.name} reports {kinds} for {names}", is_named, DIAGNOSIS_S)
+    life.diagnoses_s.append(time.monotonic() - started_s)
 
 
 @contextmanager
