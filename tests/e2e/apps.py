@@ -1,8 +1,8 @@
-"""Pushes the apps of `tests/apps` and `examples` to a node of its own: `make apps`, or `make apps APP="flask next"`.
+"""Deploy the sample apps in `tests/apps` and `examples` to a sandbox: `make apps [APP="flask next"]`.
 
-Each has to answer at its first push, with nothing said about it but what apps.toml has in `first`; then the same is
-pushed again. The times go to docs/apps-tried.md. With BROKEN=50 a line that does not load is pushed over each working
-app so many times, while a visitor asks all the time.
+Each app must serve after its first push, configured only by the `before_push` commands in apps.toml. It is then pushed
+again, and both times are written to docs/apps-tried.md. With BROKEN=N, a version that fails to load is pushed N times
+over each working app, under HTTP load.
 """
 
 from __future__ import annotations
@@ -19,187 +19,187 @@ from contextlib import contextmanager
 
 import msgspec
 
-from tests.e2e.test_walkthrough import Client
+from tests.e2e.test_walkthrough import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app, set_up_user
 from vagrant.lab.sandbox import ROOT, Sandbox, make_sandbox, sh
 
 APPS = ROOT / "tests" / "apps"
-TRIED = ROOT / "docs/reference/tested-apps.md"
-_HEAD = """\
-# Apps that were tried
+RESULTS_PAGE = ROOT / "docs/reference/tested-apps.md"
+_RESULTS_HEADER = """\
+# Tested apps
 
-`make apps` pushes each of these small apps to a fresh node and waits until its page says what it should; the first
-time all is downloaded and built. Then the same is pushed again, with an empty commit on top. The apps are in
-`tests/apps` and `examples`. Seconds on a machine with two cores that others used, too: no benchmark.
+`make apps` pushes each of these small apps to a fresh node and waits until it serves the expected page. The first
+push downloads and builds everything. The second push adds an empty commit. The apps are in `tests/apps` and
+`examples`. The times come from a shared two-core machine and are not a benchmark.
 
-| app | stands for | first answer | second push | tried |
+| app | description | first push | second push | tested |
 |---|---|---|---|---|
 """
 
 
-class App(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A line of apps.toml."""
+class SampleSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """An entry of apps.toml."""
 
     about: str
-    says: str = ""
-    """What the page at `path` contains, asked with the options `curl`."""
+    contains: str = ""
+    """Text that the page at `path` must contain. `curl` holds extra options for the request."""
     path: str = "/"
     curl: tuple[str, ...] = ()
-    lacks: str = ""
-    """What the page does not contain."""
+    excludes: str = ""
+    """Text that the page must not contain."""
     log: str = ""
-    """What its log says, for an app without a page."""
+    """Text that the log must contain, for an app without a page."""
     base: str = ""
-    """Another folder, whose files come along."""
+    """Another sample whose files are copied first."""
     lock: str = ""
-    """Writes the lock file, if that would name a registry's host; `uv` is the platform's own."""
-    first: tuple[str, ...] = ()
-    """Commands of `flynn` before the first push."""
-    then: tuple[str, ...] = ()
-    """Commands of `flynn` after it."""
+    """A command that generates a lock file that would name a registry host. It can use the platform's `uv`."""
+    before_push: tuple[str, ...] = ()
+    """`flynn` commands to run before the first push."""
+    after_push: tuple[str, ...] = ()
+    """`flynn` commands to run after the first push."""
     broken: tuple[str, str, str] | None = None
-    """A file, a line on top of it with which it does not load, and what the pusher hears."""
+    """A file, a line to prepend that makes it fail to load, and the error that `git push` must show."""
     quick: bool = False
-    """Whether `make test` pushes it, too."""
+    """Whether `make test` also deploys this app."""
 
 
-def read_apps() -> dict[str, App]:
-    return msgspec.convert(tomllib.loads((APPS / "apps.toml").read_text()), dict[str, App])
+def read_apps() -> dict[str, SampleSpec]:
+    return msgspec.convert(tomllib.loads((APPS / "apps.toml").read_text()), dict[str, SampleSpec])
 
 
-class Tried:
-    """One app on the node."""
+class SampleApp:
+    """A sample app in the sandbox."""
 
-    def __init__(self, sandbox: Sandbox, name: str, app: App) -> None:
-        self.lab, self.name, self.app = sandbox, name, app
+    def __init__(self, sandbox: Sandbox, name: str, app: SampleSpec) -> None:
+        self.sandbox, self.name, self.app = sandbox, name, app
         self.host = f"{name}.flynn.test"
-        self.folder = sandbox.directory / name
+        self.directory = sandbox.directory / name
 
     def create(self) -> None:
-        source = self.lab.directory / f"{self.name}-source"
+        source = self.sandbox.directory / f"{self.name}-source"
         source.mkdir()
         for name in filter(None, (self.app.base, self.name)):
-            folder = APPS / name if (APPS / name).is_dir() else ROOT / "examples" / name
-            sh("cp", "-r", f"{folder}/.", str(source))
+            directory = APPS / name if (APPS / name).is_dir() else ROOT / "examples" / name
+            sh("cp", "-r", f"{directory}/.", str(source))
         if self.app.lock:
-            (uv,) = {path.parent for path in self.lab.state.glob("layers/*/usr/local/bin/uv")}
-            self.lab.run("bash", "-c", f"PATH=$PATH:{uv}; {self.app.lock}", cwd=source)
-        new_app(self.lab, self.name, source, "main")
-        for command in self.app.first:
+            (uv,) = {path.parent for path in self.sandbox.state.glob("layers/*/usr/local/bin/uv")}
+            self.sandbox.run("bash", "-c", f"PATH=$PATH:{uv}; {self.app.lock}", cwd=source)
+        new_app(self.sandbox, self.name, source, "main")
+        for command in self.app.before_push:
             self.flynn(command)
 
     def flynn(self, command: str) -> str:
-        return self.lab.run("flynn", *shlex.split(command), cwd=self.folder).out
+        return self.sandbox.run("flynn", *shlex.split(command), cwd=self.directory).out
 
     def push(self) -> str:
-        """Push, and return what git said if it was refused."""
-        done = self.lab.try_run("git", "push", "flynn", "main", cwd=self.folder)
-        return done.text if done.status else ""
+        """Push the app. Return git's output if the push was rejected, or else an empty string."""
+        result = self.sandbox.try_run("git", "push", "flynn", "main", cwd=self.directory)
+        return result.text if result.status else ""
 
     def serves(self) -> bool:
         if self.app.log and self.app.log not in self.flynn("log"):
             return False
-        url = f"http://{self.lab.host_ip}{self.app.path}"
+        url = f"http://{self.sandbox.host_ip}{self.app.path}"
         options = ("-sSN", "-m", "3", "--http1.1", "-H", f"Host: {self.host}", *self.app.curl)
-        readable = """curl "$@" | tr -cd '[:print:]\\n'"""  # frames of a WebSocket have bytes that are no text
-        page = self.lab.try_run("bash", "-c", readable, "curl", *options, url).out if self.app.says else ""
-        return self.app.says in page and not (self.app.lacks and self.app.lacks in page)
+        printable_only = """curl "$@" | tr -cd '[:print:]\\n'"""  # WebSocket frames contain binary data
+        page = (
+            self.sandbox.try_run("bash", "-c", printable_only, "curl", *options, url).out if self.app.contains else ""
+        )
+        return self.app.contains in page and not (self.app.excludes and self.app.excludes in page)
 
     def first_push(self) -> float:
-        """Return the seconds until it serves."""
-        began = time.monotonic()
-        said = self.push()
-        assert not said, said
-        for command in self.app.then:
+        """Push the app and return the seconds until it serves."""
+        started_s = time.monotonic()
+        error = self.push()
+        assert not error, error
+        for command in self.app.after_push:
             self.flynn(command)
-        wait_until(f"{self.name} says {self.app.says or self.app.log!r}", self.serves, 60)
-        return time.monotonic() - began
+        wait_until(f"{self.name} shows {self.app.contains or self.app.log!r}", self.serves, 60)
+        return time.monotonic() - started_s
 
     def second_push(self) -> float:
-        """Return the seconds of a push with nothing changed."""
-        self.lab.run("git", "commit", "-q", "--allow-empty", "-m", "Nothing", cwd=self.folder)
-        began = time.monotonic()
-        said = self.push()
-        assert not said, said
-        took_s = time.monotonic() - began
+        """Push an empty commit and return the seconds that the push took."""
+        self.sandbox.run("git", "commit", "-q", "--allow-empty", "-m", "Nothing", cwd=self.directory)
+        started_s = time.monotonic()
+        error = self.push()
+        assert not error, error
+        took_s = time.monotonic() - started_s
         wait_until(f"{self.name} still serves", self.serves, 60)
         return took_s
 
-    def break_it(self, rounds: int) -> int:
-        """Push what does not load over the working app, and return how many requests it answered meanwhile: all."""
+    def push_broken_versions(self, rounds: int) -> int:
+        """Push a broken version `rounds` times, assert that no request fails, and return the number of requests."""
         assert self.app.broken is not None
         name, line, reason = self.app.broken
-        good = (self.folder / name).read_text()
-        self.flynn("deployment timeout 30")  # uvicorn starts workers that do not load again and again
-        with Client(self.lab, self.host) as client:
+        good = (self.directory / name).read_text()
+        self.flynn("deployment timeout 30")  # uvicorn keeps restarting workers that fail to load
+        with HttpLoad(self.sandbox, self.host) as client:
             for number in range(rounds):
-                (self.folder / name).write_text(f"{line}\n{good}")
-                commit(self.lab, self.folder, f"Break it, {number}")
-                said = self.push()
-                assert said, f"round {number}: it was deployed"
-                assert reason in said, f"round {number}: nobody says why: {said}"
-                self.lab.run("git", "reset", "-q", "--hard", "HEAD~1", cwd=self.folder)
+                (self.directory / name).write_text(f"{line}\n{good}")
+                commit(self.sandbox, self.directory, f"Break it, {number}")
+                error = self.push()
+                assert error, f"round {number}: the broken version was deployed"
+                assert reason in error, f"round {number}: the output lacks the reason: {error}"
+                self.sandbox.run("git", "reset", "-q", "--hard", "HEAD~1", cwd=self.directory)
         assert set(client.codes) == {"200"}, client.codes
         return client.codes["200"]
 
     def remove(self) -> None:
-        if self.folder.exists():
-            self.lab.try_run("flynn", "delete", "-y", "--with-volumes", cwd=self.folder)
-        for path in (self.folder, self.lab.directory / f"{self.name}-source"):
+        if self.directory.exists():
+            self.sandbox.try_run("flynn", "delete", "-y", "--with-volumes", cwd=self.directory)
+        for path in (self.directory, self.sandbox.directory / f"{self.name}-source"):
             sh("rm", "-rf", str(path))
 
 
 @contextmanager
-def tried(sandbox: Sandbox, name: str) -> Iterator[Tried]:
-    """Have an app on the node."""
-    made = Tried(sandbox, name, read_apps()[name])
+def sample_app(sandbox: Sandbox, name: str) -> Iterator[SampleApp]:
+    """Create a sample app, and delete it on exit."""
+    app = SampleApp(sandbox, name, read_apps()[name])
     try:
-        made.create()
-        yield made
+        app.create()
+        yield app
     finally:
-        made.remove()
+        app.remove()
 
 
-def write_down(name: str, first: str, second: str) -> None:
-    """Put a row into docs/apps-tried.md, in the order of apps.toml."""
-    before = TRIED.read_text() if TRIED.exists() else ""
+def record_times(name: str, first: str, second: str) -> None:
+    """Add or replace an app's row in docs/apps-tried.md, keeping the order of apps.toml."""
+    before = RESULTS_PAGE.read_text() if RESULTS_PAGE.exists() else ""
     rows = {row.split("|")[1].strip(): row for row in before.splitlines() if row.startswith("| ")}
     apps = read_apps()
     today = datetime.datetime.now(datetime.UTC).date()
     rows[name] = f"| {name} | {apps[name].about} | {first} | {second} | {today} |"
-    TRIED.write_text(_HEAD + "".join(f"{rows[each]}\n" for each in apps if each in rows))
+    RESULTS_PAGE.write_text(_RESULTS_HEADER + "".join(f"{rows[app]}\n" for app in apps if app in rows))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.apps", description=__doc__)
-    parser.add_argument("name", nargs="*", help="only these")
+    parser.add_argument("name", nargs="*", help="deploy only these apps")
     parser.add_argument("--broken", type=int, default=0, metavar="ROUNDS")
-    given = parser.parse_args()
-    names = given.name or [name for name, app in read_apps().items() if app.broken or not given.broken]
+    arguments = parser.parse_args()
+    names = arguments.name or [name for name, app in read_apps().items() if app.broken or not arguments.broken]
     with make_sandbox() as sandbox:
         set_up_user(sandbox)
         up = sandbox.make("up")
         assert up.status == 0, up.text
         sandbox.run("flynn", "key-add")
-        sys.exit(try_them(sandbox, names, given.broken))
+        sys.exit(run_samples(sandbox, names, arguments.broken))
 
 
-def try_them(sandbox: Sandbox, names: list[str], rounds: int) -> int:
-    """Print a line for each app, and return how many did not do as they should."""
+def run_samples(sandbox: Sandbox, names: list[str], rounds: int) -> int:
+    """Deploy each app, print one line for it, and return the number of failures."""
     failed = 0
     for name in names:
         try:
-            with tried(sandbox, name) as app:
+            with sample_app(sandbox, name) as app:
                 first_s = app.first_push()
                 if rounds:
-                    report = (
-                        f"{rounds} broken pushes refused with their reason, {app.break_it(rounds)} requests answered"
-                    )
+                    report = f"{rounds} broken pushes rejected, {app.push_broken_versions(rounds)} requests served"
                 else:
                     second_s = app.second_push()
                     report = f"{first_s:6.1f} s {second_s:6.1f} s"
-                    write_down(name, f"{first_s:.1f} s", f"{second_s:.1f} s")
+                    record_times(name, f"{first_s:.1f} s", f"{second_s:.1f} s")
         except AssertionError as error:
             failed += 1
             report = f"FAILED: {str(error)[-3000:]}"
@@ -209,5 +209,5 @@ def try_them(sandbox: Sandbox, names: list[str], rounds: int) -> int:
 
 if __name__ == "__main__":
     if os.getuid() != 0:
-        sys.exit("needs root: it makes a machine of its own")
+        sys.exit("must run as root to create a sandbox")
     main()

@@ -1,8 +1,8 @@
-"""A fresh Debian 13 on this kernel, in a network of its own: `python -m tests.e2e.debian13 make test`.
+"""Run a command in a fresh Debian 13 on the host's kernel: `python -m tests.e2e.debian13 make test`. Needs root.
 
-Its files come from the archive that this machine installs Debian from; they are cached, and so are the images that are
-built there. This checkout lies in it at the same path, without its virtual environment; what is written there goes with
-the machine. All that a command started ends with it. Needs root.
+The root file system comes from the host's Debian archive. It is cached, as are the images built inside it. The checkout
+is mounted at the same path, without its virtual environment, and writes to it are discarded. All processes are killed
+when the command exits.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from vagrant.lab.sandbox import ROOT, Sandbox, cgroups, make_sandbox, sh
 
 SUITE = "trixie"
 PACKAGES = ("ca-certificates", "curl", "git", "make", "openssh-client")
-"""What the README wants to be there, and what a person who pushes has."""
+"""The README's prerequisites, and the tools needed to push an app."""
 CACHE = Path("/var/cache/hostd")
 SETTINGS = (
     "/etc/resolv.conf",
@@ -27,21 +27,21 @@ SETTINGS = (
     "/etc/pip.conf",
     "/root/.config/pip/pip.conf",
 )
-"""How this machine reaches the archives of packages."""
+"""Host files that configure access to package repositories."""
 ENTER = """
 set -eu
-folder=$1 cache=$2 checkout=$3
+directory=$1 cache=$2 checkout=$3
 shift 3
-cd "$folder/files"
+cd "$directory/files"
 mount --bind . .
-cd "$folder/files"
+cd "$directory/files"
 mount --rbind /sys sys
 mount --rbind /dev dev
 mount -t proc proc proc
 mount -t tmpfs -o mode=755 run run
 mount --bind "$cache" "./$cache"
-mount -t overlay -o "lowerdir=$checkout,upperdir=$folder/written,workdir=$folder/work" checkout "./$checkout"
-mount --bind "$folder/venv" "./$checkout/.venv"
+mount -t overlay -o "lowerdir=$checkout,upperdir=$directory/upper,workdir=$directory/work" checkout "./$checkout"
+mount --bind "$directory/venv" "./$checkout/.venv"
 pivot_root . mnt
 umount -l /mnt
 cd "$checkout"
@@ -49,40 +49,42 @@ exec "$@"
 """
 
 
-def archive_of_files() -> Path:
-    """Return the system's files as a tar archive, which is made if it is not there."""
-    done = CACHE / f"{'+'.join((SUITE, *PACKAGES))}.tar"
-    if not done.exists():
+def rootfs_archive() -> Path:
+    """Return the path of the root file system's tar archive, and build it if it is missing."""
+    archive = CACHE / f"{'+'.join((SUITE, *PACKAGES))}.tar"
+    if not archive.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=CACHE) as folder:
-            new = Path(folder) / "files.tar"
+        with tempfile.TemporaryDirectory(dir=CACHE) as directory:
+            new = Path(directory) / "files.tar"
             sh(
                 "mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", f"--include={','.join(PACKAGES)}",
                 *(f"--aptopt={line}" for line in sources.apt_options()),
                 SUITE, str(new), *(source.line() for source in sources.for_suite(SUITE)),
                 timeout_s=1200,
             )  # fmt: skip
-            new.rename(done)
-    return done
+            new.rename(archive)
+    return archive
 
 
 @contextlib.contextmanager
 def make_debian13() -> Iterator[Sandbox]:
-    """Make the machine and remove it again; `inside` says how a command gets there."""
+    """Create a sandbox with a Debian 13 root, and remove it on exit. Run commands in it with `inside`."""
     with make_sandbox("-13") as sandbox:
         files = sandbox.directory / "files"
-        for folder in (files, sandbox.directory / "written", sandbox.directory / "work", sandbox.directory / "venv"):
-            folder.mkdir()
-        sh("tar", "-C", str(files), "-xpf", str(archive_of_files()), timeout_s=300)
+        for directory in (files, sandbox.directory / "upper", sandbox.directory / "work", sandbox.directory / "venv"):
+            directory.mkdir()
+        sh("tar", "-C", str(files), "-xpf", str(rootfs_archive()), timeout_s=300)
         for name in SETTINGS:
             if Path(name).exists():
                 (files / name[1:]).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(name, files / name[1:])
-        for place in (CACHE, ROOT):
-            (files / str(place)[1:]).mkdir(parents=True)
-        ours = {name: value for name, value in sandbox.environment.items() if not name.startswith(("HOSTD_", "GIT_"))}
+        for mount_point in (CACHE, ROOT):
+            (files / str(mount_point)[1:]).mkdir(parents=True)
+        inherited = {
+            name: value for name, value in sandbox.environment.items() if not name.startswith(("HOSTD_", "GIT_"))
+        }
         sandbox.environment = {
-            **ours,
+            **inherited,
             "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": "/root",
             "HOSTD_NO_SYSTEMD": "1",
@@ -97,7 +99,7 @@ def make_debian13() -> Iterator[Sandbox]:
 
 
 def inside(sandbox: Sandbox, *command: str) -> tuple[str, ...]:
-    """Return what runs a command on the machine, as root in the checkout."""
+    """Return the command line that runs `command` in Debian 13, as root in the checkout."""
     namespaces = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
     return (*namespaces, "sh", "-c", ENTER, "sh", str(sandbox.directory), str(CACHE), str(ROOT), *command)
 

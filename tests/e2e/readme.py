@@ -1,4 +1,4 @@
-"""The README's commands, run as somebody types them. `python -m tests.e2e.readme` records docs/walk.svg anew (root)."""
+"""Run the README's commands. `python -m tests.e2e.readme` regenerates docs/walk.svg and needs root."""
 
 from __future__ import annotations
 
@@ -23,28 +23,28 @@ rect { fill: #f6f8fa; stroke: #d1d9e0 } .typed { fill: #1f2328; font-weight: 600
 
 def blocks(page: str) -> list[list[str]]:
     """Return the commands of each `sh` block, without their comments."""
-    found = re.findall(r"^```sh\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    return [[re.sub(r"\s+# .*", "", line) for line in block.splitlines()] for block in found]
+    sh_blocks = re.findall(r"^```sh\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    return [[re.sub(r"\s+# .*", "", line) for line in block.splitlines()] for block in sh_blocks]
 
 
 def script(page: str) -> str:
-    """Return what shows and runs every command, and stops at the first that fails."""
+    """Return a script that prints and runs each command, and stops at the first failure."""
     commands = [command for block in blocks(page) for command in block]
-    commands.remove("make test")  # it runs this
+    commands.remove("make test")  # it would run this script recursively
     return "\n".join(f"echo {shlex.quote('$ ' + command)}\n{{ {command}\n}} || exit 1" for command in commands)
 
 
 def picture(lines: list[str]) -> str:
-    """Draw a terminal that shows these lines."""
+    """Return an SVG image of a terminal that shows these lines."""
     width, height = round(COLUMNS * 7.25) + 2 * MARGIN_PX, len(lines) * LINE_PX + 2 * MARGIN_PX
-    drawn = []
+    elements = []
     for number, line in enumerate(lines):
-        kind = "typed" if line.startswith("$ ") else "good" if re.search("=====>| up$|Hello from", line) else "said"
-        place = f'x="{MARGIN_PX}" y="{MARGIN_PX + 12 + number * LINE_PX}"'
-        drawn.append(f'<text class="{kind}" {place}>{html.escape(line, quote=False)}</text>')
+        kind = "typed" if line.startswith("$ ") else "good" if re.search("=====>| up$|Hello from", line) else "output"
+        position = f'x="{MARGIN_PX}" y="{MARGIN_PX + 12 + number * LINE_PX}"'
+        elements.append(f'<text class="{kind}" {position}>{html.escape(line, quote=False)}</text>')
     head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}">'
     frame = f'<rect x=".5" y=".5" width="{width - 1}" height="{height - 1}" rx="8"/>'
-    return "\n".join([head, f"<style>\n{STYLE}</style>", frame, *drawn, "</svg>", ""])
+    return "\n".join([head, f"<style>\n{STYLE}</style>", frame, *elements, "</svg>", ""])
 
 
 def shown_in_picture() -> list[str]:
@@ -59,12 +59,14 @@ def main() -> None:
     with make_sandbox("-readme") as sandbox:
         set_up_user(sandbox)
         (sandbox.home / ".curlrc").write_text("silent\nshow-error\n")
-        ran = sandbox.run("bash", "-c", f"exec 2>&1\n{script(page)}", cwd=ROOT, timeout_s=TIMEOUT_S).out
-    _, _, walk, after, *_ = blocks(page)
-    begin, end = (ran.index(f"$ {block[0]}\n") for block in (walk, after))
-    said = re.sub(r"^Warning: Permanently added .*\n|^remote: | +$", "", ran[begin:end], flags=re.MULTILINE)
-    said = re.sub(r"(?:^ {7}.*\n){3,}", "       ...\n", said, flags=re.MULTILINE)  # an installer's long list
-    PICTURE.write_text(picture(said.splitlines()))
+        output = sandbox.run("bash", "-c", f"exec 2>&1\n{script(page)}", cwd=ROOT, timeout_s=TIMEOUT_S).out
+    _, _, first_push, after, *_ = blocks(page)
+    start, end = (output.index(f"$ {block[0]}\n") for block in (first_push, after))
+    transcript = re.sub(r"^Warning: Permanently added .*\n|^remote: | +$", "", output[start:end], flags=re.MULTILINE)
+    transcript = re.sub(
+        r"(?:^ {7}.*\n){3,}", "       ...\n", transcript, flags=re.MULTILINE
+    )  # an installer's long list
+    PICTURE.write_text(picture(transcript.splitlines()))
 
 
 if __name__ == "__main__":

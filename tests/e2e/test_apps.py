@@ -1,10 +1,10 @@
-"""A few of the apps that `make apps` pushes: kinds of which no other test pushes one."""
+"""Deploy the sample apps of the kinds that no other test covers."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.e2e.apps import read_apps, tried
+from tests.e2e.apps import read_apps, sample_app
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
 @pytest.mark.usefixtures("registered_key")
 @pytest.mark.parametrize("name", [name for name, app in read_apps().items() if app.quick])
-def test_it_serves_at_its_first_push(sandbox: Sandbox, name: str) -> None:
-    with tried(sandbox, name) as app:
+def test_sample_app_serves_after_first_push(sandbox: Sandbox, name: str) -> None:
+    with sample_app(sandbox, name) as app:
         assert not app.push()
         wait_until(f"{name} serves", app.serves)

@@ -1,4 +1,4 @@
-"""An app with a Dockerfile: built by buildah in a build job, served as its image says."""
+"""A Dockerfile app is built by buildah in a build job, and runs with its image's configuration."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [
     pytest.mark.needs_root,
     pytest.mark.timeout(900),
     pytest.mark.usefixtures("registered_key"),
-    pytest.mark.skipif(shutil.which("gcc") is None, reason="needs gcc: no image can be had from a registry here"),
+    pytest.mark.skipif(shutil.which("gcc") is None, reason="needs gcc to build the test server without a registry"),
 ]
 SERVER = r"""
 #include <arpa/inet.h>
@@ -26,11 +26,11 @@ SERVER = r"""
 #include <stdlib.h>
 #include <unistd.h>
 
-int main(int count, char **words) {
-    struct sockaddr_in here = {.sin_family = AF_INET, .sin_port = htons(atoi(count > 1 ? words[1] : getenv("PORT")))};
-    signal(SIGPIPE, SIG_IGN);  /* a check hangs up once it has an answer */
+int main(int argc, char **argv) {
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(atoi(argc > 1 ? argv[1] : getenv("PORT")))};
+    signal(SIGPIPE, SIG_IGN);  /* a health check disconnects as soon as it has a response */
     int listener = socket(AF_INET, SOCK_STREAM, 0);
-    if (bind(listener, (struct sockaddr *)&here, sizeof here) || listen(listener, 16)) return 1;
+    if (bind(listener, (struct sockaddr *)&address, sizeof address) || listen(listener, 16)) return 1;
     for (;;) {
         char text[4096];
         int client = accept(listener, 0, 0), file = open("greeting", O_RDONLY);
@@ -48,7 +48,7 @@ ADD root.tar /
 FROM base AS build
 ARG NAME=nobody
 ARG OTHER=other
-RUN --mount=type=secret,id=TOKEN --mount=type=cache,target=/kept \\
+RUN --mount=type=secret,id=TOKEN --mount=type=cache,target=/cache \\
     echo "Hello $NAME, $OTHER, $(cat /run/secrets/TOKEN | sort -u) ${TOKEN-unset}" > /greeting
 FROM base
 WORKDIR /srv
@@ -59,29 +59,33 @@ ENTRYPOINT ["/server"]
 """
 
 
-def test_it_is_built_and_served_as_its_image_says(sandbox: Sandbox) -> None:
-    folder = sandbox.directory / "docked"
-    folder.mkdir()
-    (folder / "root.tar").write_bytes(base_rootfs())
-    (folder / "Dockerfile").write_text(DOCKERFILE)
-    subprocess.run(["gcc", "-static", "-w", "-xc", "-", "-o", folder / "server"], input=SERVER, text=True, check=True)
-    sandbox.run("git", "init", "-q", "-b", "main", cwd=folder)
-    commit(sandbox, folder, "Hello")
-    sandbox.run("flynn", "create", "docked", cwd=folder)
-    sandbox.run("flynn", "env", "set", "NAME=Flynn", "TOKEN=sesame", cwd=folder)
+def test_dockerfile_app_runs_with_its_image_configuration(sandbox: Sandbox) -> None:
+    directory = sandbox.directory / "docked"
+    directory.mkdir()
+    (directory / "root.tar").write_bytes(base_rootfs())
+    (directory / "Dockerfile").write_text(DOCKERFILE)
+    subprocess.run(
+        ["gcc", "-static", "-w", "-xc", "-", "-o", directory / "server"], input=SERVER, text=True, check=True
+    )
+    sandbox.run("git", "init", "-q", "-b", "main", cwd=directory)
+    commit(sandbox, directory, "Hello")
+    sandbox.run("flynn", "create", "docked", cwd=directory)
+    sandbox.run("flynn", "env", "set", "NAME=Flynn", "TOKEN=sesame", cwd=directory)
 
-    pushed = sandbox.run("git", "push", "flynn", "main", cwd=folder)
+    pushed = sandbox.run("git", "push", "flynn", "main", cwd=directory)
     assert "-----> Dockerfile app detected" in pushed.text
     assert "=====> Application deployed" in pushed.text
     page = sandbox.curl("docked.flynn.test").out
     assert page == "user 1001: Hello Flynn, other, sesame unset\n"
 
-    (folder / "Procfile").write_text('release: echo "migrated as $(id -u)"\n')
-    (folder / "Dockerfile").write_text(DOCKERFILE.replace('ENTRYPOINT ["/server"]', 'EXPOSE 80\nCMD ["/server", "80"]'))
-    commit(sandbox, folder, "With a Procfile, and a port of its own")
-    again = sandbox.run("git", "push", "flynn", "main", cwd=folder)
+    (directory / "Procfile").write_text('release: echo "migrated as $(id -u)"\n')
+    (directory / "Dockerfile").write_text(
+        DOCKERFILE.replace('ENTRYPOINT ["/server"]', 'EXPOSE 80\nCMD ["/server", "80"]')
+    )
+    commit(sandbox, directory, "Add a Procfile and a fixed port")
+    again = sandbox.run("git", "push", "flynn", "main", cwd=directory)
     assert "Using cache" in again.text
     assert "migrated as 1001" in again.text
-    assert sandbox.run("flynn", "run", "id", "-un", cwd=folder).out == "app\n"
+    assert sandbox.run("flynn", "run", "id", "-un", cwd=directory).out == "app\n"
     assert sandbox.curl("docked.flynn.test").out == page
-    sandbox.run("flynn", "delete", "-y", cwd=folder)
+    sandbox.run("flynn", "delete", "-y", cwd=directory)

@@ -1,7 +1,7 @@
-"""What a node does when its parts are killed, its disk is full, its installation interrupted or its program replaced.
+"""Faults on one node: killed daemons, a full disk, an interrupted installation, and an upgrade.
 
-Beside the walkthrough, on the same node: apps and a key of its own, removed at the end. Every fault is
-timed by something that was seen (a line of a command's output, a job's state), never by the clock.
+These tests share the walkthrough's node, but use their own apps and SSH key and remove them at the end. Every fault is
+triggered by an event, such as a line of output or a job's state, and never by a timer.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_walkthrough import Client, kill_inside, pids_named
+from tests.e2e.test_walkthrough import HttpLoad, kill_main_process, pids_named
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import ROOT, ProcessResult, Sandbox, cgroups, make_sandbox, sh
@@ -28,15 +28,15 @@ from vagrant.lab.sandbox import ROOT, ProcessResult, Sandbox, cgroups, make_sand
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 DOMAIN = "faulty.flynn.test"
 SYSTEM = {"controller": 1, "blobstore": 1, "router": 1, "gitreceive": 1}
-SERVES_AGAIN_S = 30.0
+RECOVERY_TIMEOUT_S = 30.0
 
 
-class Faulty:
-    """The app that the faults happen to: a page that says its version, two instances."""
+class VersionedApp:
+    """A static app with two instances, whose page shows its version."""
 
     def __init__(self, sandbox: Sandbox) -> None:
-        self.lab = sandbox
-        self.folder = sandbox.directory / "faulty"
+        self.sandbox = sandbox
+        self.directory = sandbox.directory / "faulty"
         self.key = sandbox.directory / "faulty_key"
         self.version = 0
         config = (
@@ -49,60 +49,62 @@ class Faulty:
 
     def create(self) -> None:
         sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "faulty@lab", "-f", str(self.key))
-        self.lab.run("flynn", "key-add", f"{self.key}.pub")
-        self.folder.mkdir()
-        self.lab.run("git", "init", "-q", "-b", "main", cwd=self.folder)
-        self.lab.run("flynn", "create", "faulty", cwd=self.folder)
+        self.sandbox.run("flynn", "key-add", f"{self.key}.pub")
+        self.directory.mkdir()
+        self.sandbox.run("git", "init", "-q", "-b", "main", cwd=self.directory)
+        self.sandbox.run("flynn", "create", "faulty", cwd=self.directory)
         self.change()
         assert self.push().status == 0
-        self.lab.run("flynn", "scale", "web=2", cwd=self.folder)
+        self.sandbox.run("flynn", "scale", "web=2", cwd=self.directory)
 
     def remove(self) -> None:
-        self.lab.run("flynn", "delete", "-y", cwd=self.folder)
+        self.sandbox.run("flynn", "delete", "-y", cwd=self.directory)
         fingerprint = sh("ssh-keygen", "-l", "-E", "md5", "-f", f"{self.key}.pub").split()[1].removeprefix("MD5:")
-        self.lab.run("flynn", "key", "remove", fingerprint)
-        shutil.rmtree(self.folder)
+        self.sandbox.run("flynn", "key", "remove", fingerprint)
+        shutil.rmtree(self.directory)
         for path in (self.key, self.key.with_suffix(".pub")):
             path.unlink()
 
     def change(self) -> str:
-        """Commit a new version and return what its page says."""
+        """Commit a new version and return the text of its page."""
         self.version += 1
-        (self.folder / "index.html").write_text(f"version {self.version}")
-        commit(self.lab, self.folder, f"Version {self.version}")
+        (self.directory / "index.html").write_text(f"version {self.version}")
+        commit(self.sandbox, self.directory, f"Version {self.version}")
         return f"version {self.version}"
 
     def page(self) -> str:
-        return self.lab.curl(DOMAIN).out
+        return self.sandbox.curl(DOMAIN).out
 
     def push(self) -> ProcessResult:
-        return self.lab.try_run("git", "push", "flynn", "main", cwd=self.folder, environment=self.environment)
+        return self.sandbox.try_run("git", "push", "flynn", "main", cwd=self.directory, environment=self.environment)
 
-    def push_until(self, line: str, act: Callable[[subprocess.Popen[str]], object]) -> ProcessResult:
-        """Push, do `act` when the output says `line`, and return how the push ended."""
-        return told(self.lab, line, act, "git", "push", "flynn", "main", cwd=self.folder, environment=self.environment)
+    def push_until(self, line: str, action: Callable[[subprocess.Popen[str]], object]) -> ProcessResult:
+        """Push, call `action` when the output contains `line`, and return the result."""
+        return run_with_trigger(
+            self.sandbox, line, action, "git", "push", "flynn", "main", cwd=self.directory, environment=self.environment
+        )
 
     def check_serves(self, page: str | None = None) -> None:
-        wanted = page or f"version {self.version}"
-        wait_until(f"{DOMAIN} says {wanted}", lambda: self.page() == wanted, SERVES_AGAIN_S)
+        expected = page or f"version {self.version}"
+        wait_until(f"{DOMAIN} serves {expected}", lambda: self.page() == expected, RECOVERY_TIMEOUT_S)
 
-    def push_works(self) -> None:
-        """A push after the fault: everything is as it should be."""
+    def check_push_deploys(self) -> None:
+        """Push a new version and check that it is served."""
         page = self.change()
-        done = self.push()
-        assert done.status == 0, done.text
+        result = self.push()
+        assert result.status == 0, result.text
         self.check_serves(page)
 
 
-def told(
+def run_with_trigger(
     sandbox: Sandbox,
     line: str,
-    act: Callable[[subprocess.Popen[str]], object],
+    action: Callable[[subprocess.Popen[str]], object],
     *command: str,
     cwd: Path | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> ProcessResult:
-    """Run a command, do `act` when its output says `line`, and return how it ended."""
+    """Run a command, call `action` when its output contains `line`, and return the result."""
     process = sandbox.start(
         *command,
         cwd=cwd,
@@ -116,29 +118,30 @@ def told(
     watchdog = threading.Timer(120, process.kill)
     watchdog.start()
     text, has_acted = "", False
-    for said in process.stdout:
-        text += said
-        if line in said and not has_acted:
+    for output_line in process.stdout:
+        text += output_line
+        if line in output_line and not has_acted:
             has_acted = True
-            act(process)
+            action(process)
     watchdog.cancel()
+    process.stdout.close()
     status = process.wait()
     print(f"$ {' '.join(command)}\n{text}")
-    assert has_acted, f"it never said {line!r}:\n{text}"
+    assert has_acted, f"the output never contained {line!r}:\n{text}"
     return ProcessResult(status, text, "")
 
 
 def jobs(sandbox: Sandbox) -> list[dict[str, object]]:
-    listed: list[dict[str, object]] = json.loads(sandbox.run("hostd", "ps", "--json").out)
-    return listed
+    all_jobs: list[dict[str, object]] = json.loads(sandbox.run("hostd", "ps", "--json").out)
+    return all_jobs
 
 
 def label(job: dict[str, object], name: str) -> str:
     return str(job["spec"]["labels"].get(name, ""))  # type: ignore[index]
 
 
-def up(sandbox: Sandbox, app: str) -> dict[str, int]:
-    """Return the jobs of an app that serve: id and pid."""
+def up_jobs(sandbox: Sandbox, app: str) -> dict[str, int]:
+    """Return the PID of each of an app's jobs that is up, by job ID."""
     return {
         str(job["spec"]["id"]): int(str(job["pid"]))  # type: ignore[index]
         for job in jobs(sandbox)
@@ -146,12 +149,12 @@ def up(sandbox: Sandbox, app: str) -> dict[str, int]:
     }
 
 
-def pid_of(sandbox: Sandbox, part: str) -> int:
-    """Return the pid of a part of the node as `hostd status` knows it."""
+def pid_of(sandbox: Sandbox, component: str) -> int:
+    """Return the PID that `hostd status` reports for a component."""
     features = json.loads(sandbox.run("hostd", "status", "--json").out)["features"]
-    found = re.fullmatch(r"pid (\d+)", features[part])
-    assert found is not None, features
-    return int(found[1])
+    match = re.fullmatch(r"pid (\d+)", features[component])
+    assert match is not None, features
+    return int(match[1])
 
 
 def kill_hostd(sandbox: Sandbox) -> None:
@@ -172,100 +175,102 @@ def restart_hostd(sandbox: Sandbox) -> None:
     sandbox.run("hostd", "up")
 
 
-def untidy(sandbox: Sandbox) -> list[str]:
-    """Say what is there besides the wanted jobs and their belongings: nothing, once all has settled."""
-    listed = jobs(sandbox)
-    ids = {str(job["spec"]["id"]) for job in listed}  # type: ignore[index]
-    wrong = [f"{job['spec']['id']} is {job['status']}" for job in listed if job["status"] != "running"]  # type: ignore[index]
-    for app, count in Counter(label(job, "app_name") for job in listed).items():
-        wanted = SYSTEM.get(app, 2 if app == "faulty" else count)
-        if count != wanted:
-            wrong.append(f"{app} has {count} jobs, not {wanted}")
-    wrong += [f"cgroup {name}" for name in {path.name for path in cgroups() if path.parent.name == sandbox.name} - ids]
-    wrong += [f"directory {path.name}" for path in (sandbox.state / "jobs").iterdir() if path.name not in ids]
+def find_leftovers(sandbox: Sandbox) -> list[str]:
+    """Describe the jobs and resources that should not exist once the node has settled."""
+    all_jobs = jobs(sandbox)
+    ids = {str(job["spec"]["id"]) for job in all_jobs}  # type: ignore[index]
+    leftovers = [f"{job['spec']['id']} is {job['status']}" for job in all_jobs if job["status"] != "running"]  # type: ignore[index]
+    for app, count in Counter(label(job, "app_name") for job in all_jobs).items():
+        expected = SYSTEM.get(app, 2 if app == "faulty" else count)
+        if count != expected:
+            leftovers.append(f"{app} has {count} jobs, not {expected}")
+    leftovers += [
+        f"cgroup {name}" for name in {path.name for path in cgroups() if path.parent.name == sandbox.name} - ids
+    ]
+    leftovers += [f"directory {path.name}" for path in (sandbox.state / "jobs").iterdir() if path.name not in ids]
     inside = ("nsenter", f"--net=/run/netns/{sandbox.name}", "--")
     ruleset = sh(*inside, "nft", "list", "ruleset")
-    wrong += [f"rule of {name}" for name in set(re.findall(r'comment "([^"]+)"', ruleset)) - ids]
+    leftovers += [f"rule of {name}" for name in set(re.findall(r'comment "([^"]+)"', ruleset)) - ids]
     links = len(re.findall(rf"^\d+: hte{sandbox.index}-", sh(*inside, "ip", "-o", "link"), re.MULTILINE))
-    of_jobs = sum(not job["spec"]["has_host_network"] for job in listed)  # type: ignore[index]
-    if not of_jobs <= links <= of_jobs + 4:
-        wrong.append(f"{links} links for {of_jobs} jobs")
+    networked_jobs = sum(not job["spec"]["has_host_network"] for job in all_jobs)  # type: ignore[index]
+    if not networked_jobs <= links <= networked_jobs + 4:
+        leftovers.append(f"{links} links for {networked_jobs} jobs")
     mounts = re.findall(rf"{re.escape(str(sandbox.state))}/jobs/([^/ ]+)", Path("/proc/mounts").read_text())
-    wrong += [f"mount of {name}" for name in set(mounts) - ids]
-    return wrong
+    leftovers += [f"mount of {name}" for name in set(mounts) - ids]
+    return leftovers
 
 
-def check_tidy(sandbox: Sandbox) -> None:
-    found: list[str] = []
+def check_no_leftovers(sandbox: Sandbox) -> None:
+    leftovers: list[str] = []
 
-    def is_tidy() -> bool:
-        found[:] = untidy(sandbox)
-        return not found
+    def is_clean() -> bool:
+        leftovers[:] = find_leftovers(sandbox)
+        return not leftovers
 
     try:
-        # the kernel keeps an ended job's network while its last connections wait for a peer that is gone, too
-        wait_until("nothing is left over", is_tidy, 120)
+        # The kernel keeps a finished job's network namespace until its connections to dead peers time out.
+        wait_until("nothing is left over", is_clean, 120)
     except AssertionError:
-        raise AssertionError(f"left over: {found}\n{sandbox.run('hostd', 'ps').out}") from None
+        raise AssertionError(f"left over: {leftovers}\n{sandbox.run('hostd', 'ps').out}") from None
 
 
 @pytest.fixture(scope="module")
-def faulty(sandbox: Sandbox) -> Iterator[Faulty]:
-    made = Faulty(sandbox)
-    made.create()
-    yield made
-    made.remove()
+def faulty(sandbox: Sandbox) -> Iterator[VersionedApp]:
+    app = VersionedApp(sandbox)
+    app.create()
+    yield app
+    app.remove()
 
 
 # hostd
 
 
-def test_hostd_killed_under_load_costs_no_request_and_no_job(sandbox: Sandbox, faulty: Faulty) -> None:
+def test_hostd_killed_under_load_loses_no_request_or_job(sandbox: Sandbox, faulty: VersionedApp) -> None:
     before = {str(job["spec"]["id"]): job["pid"] for job in jobs(sandbox)}  # type: ignore[index]
-    with Client(sandbox, DOMAIN) as client:
+    with HttpLoad(sandbox, DOMAIN) as client:
         for _ in range(2):
             restart_hostd(sandbox)
-        kill_inside_of(sandbox, "faulty")  # adopted jobs are watched as before
-        wait_until("both are up again", lambda: len(up(sandbox, "faulty")) == 2, 10)
+        kill_one_job(sandbox, "faulty")  # adopted jobs must still be supervised
+        wait_until("both jobs are up", lambda: len(up_jobs(sandbox, "faulty")) == 2, 10)
     after = {str(job["spec"]["id"]): job["pid"] for job in jobs(sandbox)}  # type: ignore[index]
     assert len(before.items() - after.items()) == 1
-    # the killed one's connections at that moment are the only ones that may suffer
+    # Only requests in flight to the killed job may fail.
     assert sum(count for code, count in client.codes.items() if code != "200") <= 8, client.codes
-    check_tidy(sandbox)
+    check_no_leftovers(sandbox)
 
 
-def kill_inside_of(sandbox: Sandbox, app: str) -> None:
-    kill_inside(next(job for job in jobs(sandbox) if label(job, "app_name") == app))
+def kill_one_job(sandbox: Sandbox, app: str) -> None:
+    kill_main_process(next(job for job in jobs(sandbox) if label(job, "app_name") == app))
 
 
 @pytest.mark.parametrize(
     "line", ["-----> Building", "-----> Static", "-----> Compiled slug", "-----> Creating release", " is up"]
 )
-def test_hostd_killed_during_a_push(sandbox: Sandbox, faulty: Faulty, line: str) -> None:
+def test_hostd_killed_during_a_push(sandbox: Sandbox, faulty: VersionedApp, line: str) -> None:
     before, page = faulty.page(), faulty.change()
-    with Client(sandbox, DOMAIN) as client:
-        done = faulty.push_until(line, lambda _: restart_hostd(sandbox))
-        faulty.check_serves(page if done.status == 0 else before)
+    with HttpLoad(sandbox, DOMAIN) as client:
+        result = faulty.push_until(line, lambda _: restart_hostd(sandbox))
+        faulty.check_serves(page if result.status == 0 else before)
     assert set(client.codes) == {"200"}, client.codes
-    assert "Traceback" not in done.text
-    if done.status:
-        assert re.search(r"remote: .*(error|lost|failed|gone|ended)", done.text), done.text
-        faulty.push_works()
-    check_tidy(sandbox)
+    assert "Traceback" not in result.text
+    if result.status:
+        assert re.search(r"remote: .*(error|lost|failed|gone|ended)", result.text), result.text
+        faulty.check_push_deploys()
+    check_no_leftovers(sandbox)
 
 
-def test_hostd_killed_during_scale(sandbox: Sandbox, faulty: Faulty) -> None:
-    scaling = sandbox.start("flynn", "scale", "web=6", cwd=faulty.folder, stdout=subprocess.DEVNULL)
-    wait_until("the first new one is there", lambda: len(jobs_of(sandbox, "faulty")) > 2, 10)
+def test_hostd_killed_during_scale(sandbox: Sandbox, faulty: VersionedApp) -> None:
+    scaling = sandbox.start("flynn", "scale", "web=6", cwd=faulty.directory, stdout=subprocess.DEVNULL)
+    wait_until("the first new job exists", lambda: len(jobs_of(sandbox, "faulty")) > 2, 10)
     restart_hostd(sandbox)
-    wait_until("six are up", lambda: len(up(sandbox, "faulty")) == 6, 30)
+    wait_until("six jobs are up", lambda: len(up_jobs(sandbox, "faulty")) == 6, 30)
     assert scaling.wait(30) == 0
-    scaling = sandbox.start("flynn", "scale", "web=2", cwd=faulty.folder, stdout=subprocess.DEVNULL)
-    wait_until("the first is going", lambda: len(up(sandbox, "faulty")) < 6, 10)
+    scaling = sandbox.start("flynn", "scale", "web=2", cwd=faulty.directory, stdout=subprocess.DEVNULL)
+    wait_until("the first job is stopping", lambda: len(up_jobs(sandbox, "faulty")) < 6, 10)
     restart_hostd(sandbox)
-    wait_until("two are left", lambda: len(jobs_of(sandbox, "faulty")) == 2, 30)
+    wait_until("two jobs remain", lambda: len(jobs_of(sandbox, "faulty")) == 2, 30)
     assert scaling.wait(30) == 0
-    check_tidy(sandbox)
+    check_no_leftovers(sandbox)
 
 
 def jobs_of(sandbox: Sandbox, app: str) -> list[dict[str, object]]:
@@ -275,61 +280,61 @@ def jobs_of(sandbox: Sandbox, app: str) -> list[dict[str, object]]:
 # discovery
 
 
-def test_discovery_killed_under_load_loses_no_request_and_nothing_acknowledged(
-    sandbox: Sandbox, faulty: Faulty
+def test_discovery_killed_under_load_loses_no_request_or_acknowledged_write(
+    sandbox: Sandbox, faulty: VersionedApp
 ) -> None:
     acknowledged = []
-    before = up(sandbox, "faulty")
-    with Client(sandbox, DOMAIN) as client:
-        for turn in range(3):
+    before = up_jobs(sandbox, "faulty")
+    with HttpLoad(sandbox, DOMAIN) as client:
+        for attempt in range(3):
             old = pid_of(sandbox, "discovery")
             for number in range(3):
-                sandbox.run("flynn", "route-add-http", f"r{turn}-{number}.faulty.test", cwd=faulty.folder)
-                acknowledged.append(f"r{turn}-{number}.faulty.test")
+                sandbox.run("flynn", "route-add-http", f"r{attempt}-{number}.faulty.test", cwd=faulty.directory)
+                acknowledged.append(f"r{attempt}-{number}.faulty.test")
             os.kill(old, signal.SIGKILL)
             wait_until("discovery is back", lambda old=old: pid_of(sandbox, "discovery") != old, 10)  # type: ignore[misc]
         for domain in acknowledged:
             wait_until(f"{domain} serves", lambda domain=domain: sandbox.http_status(domain) == 200, 15)  # type: ignore[misc]
     assert set(client.codes) == {"200"}, client.codes
-    listed = sandbox.run("flynn", "route", cwd=faulty.folder).out
-    assert all(domain in listed for domain in acknowledged)
-    assert up(sandbox, "faulty") == before
-    faulty.push_works()
-    check_tidy(sandbox)
+    routes = sandbox.run("flynn", "route", cwd=faulty.directory).out
+    assert all(domain in routes for domain in acknowledged)
+    assert up_jobs(sandbox, "faulty") == before
+    faulty.check_push_deploys()
+    check_no_leftovers(sandbox)
 
 
 # controller
 
 
 @pytest.mark.parametrize("line", ["-----> Creating release", " is up"])
-def test_controller_killed_during_a_deployment_goes_on_after(sandbox: Sandbox, faulty: Faulty, line: str) -> None:
+def test_deployment_resumes_after_controller_is_killed(sandbox: Sandbox, faulty: VersionedApp, line: str) -> None:
     page = faulty.change()
-    with Client(sandbox, DOMAIN) as client:
-        done = faulty.push_until(line, lambda _: kill_inside_of(sandbox, "controller"))
-        faulty.check_serves(page if done.status == 0 else None)
+    with HttpLoad(sandbox, DOMAIN) as client:
+        result = faulty.push_until(line, lambda _: kill_one_job(sandbox, "controller"))
+        faulty.check_serves(page if result.status == 0 else None)
     assert set(client.codes) == {"200"}, client.codes
-    if line == " is up":  # the deployment was recorded: it has to go on
-        assert done.status == 0, done.text
-    elif done.status:
-        assert "Traceback" not in done.text
-    wait_until("the controller is back", lambda: len(up(sandbox, "controller")) == 1, 10)
-    faulty.push_works()
-    check_tidy(sandbox)
+    if line == " is up":  # the deployment was recorded, so it must resume
+        assert result.status == 0, result.text
+    elif result.status:
+        assert "Traceback" not in result.text
+    wait_until("the controller is back", lambda: len(up_jobs(sandbox, "controller")) == 1, 10)
+    faulty.check_push_deploys()
+    check_no_leftovers(sandbox)
 
 
 # router
 
 
-def test_flynn_on_the_node_needs_no_router(sandbox: Sandbox, faulty: Faulty) -> None:
+def test_flynn_on_the_node_needs_no_router(sandbox: Sandbox, faulty: VersionedApp) -> None:
     data_plane = pids_named("haproxy", of=jobs_of(sandbox, "router")[0])
     assert data_plane
     for pid in data_plane:
         os.kill(pid, signal.SIGSTOP)
     try:
         assert "timed out" in sandbox.curl(DOMAIN, "/", "-m", "1").err
-        assert len(up(sandbox, "faulty")) == sandbox.run("flynn", "ps", cwd=faulty.folder).out.count(" up ")
-        sandbox.run("flynn", "route", "add", "http", "brief.faulty.test", cwd=faulty.folder)
-        sandbox.run("flynn", "route", "remove", "brief.faulty.test", cwd=faulty.folder)
+        assert len(up_jobs(sandbox, "faulty")) == sandbox.run("flynn", "ps", cwd=faulty.directory).out.count(" up ")
+        sandbox.run("flynn", "route", "add", "http", "brief.faulty.test", cwd=faulty.directory)
+        sandbox.run("flynn", "route", "remove", "brief.faulty.test", cwd=faulty.directory)
     finally:
         for pid in data_plane:
             os.kill(pid, signal.SIGCONT)
@@ -339,30 +344,30 @@ def test_flynn_on_the_node_needs_no_router(sandbox: Sandbox, faulty: Faulty) -> 
 # spawner, everything
 
 
-def check_all_back(sandbox: Sandbox, faulty: Faulty, page: str | None = None) -> None:
+def check_recovered(sandbox: Sandbox, faulty: VersionedApp, page: str | None = None) -> None:
     faulty.check_serves(page)
     for app, count in {**SYSTEM, "faulty": 2}.items():
-        wait_until(f"{app} is up", lambda app=app, count=count: len(up(sandbox, app)) == count, 30)  # type: ignore[misc]
-    faulty.push_works()
-    check_tidy(sandbox)
+        wait_until(f"{app} is up", lambda app=app, count=count: len(up_jobs(sandbox, app)) == count, 30)  # type: ignore[misc]
+    faulty.check_push_deploys()
+    check_no_leftovers(sandbox)
 
 
-def test_spawner_killed_nobody_notices(sandbox: Sandbox, faulty: Faulty) -> None:
+def test_spawner_killed_under_load_loses_no_request(sandbox: Sandbox, faulty: VersionedApp) -> None:
     page, old = faulty.page(), pid_of(sandbox, "spawner")
-    with Client(sandbox, DOMAIN) as client:
+    with HttpLoad(sandbox, DOMAIN) as client:
         os.kill(old, signal.SIGKILL)
-        wait_until("there is a new one", lambda: pid_of(sandbox, "spawner") != old, 10)
-        check_all_back(sandbox, faulty, page)
+        wait_until("the spawner has restarted", lambda: pid_of(sandbox, "spawner") != old, 10)
+        check_recovered(sandbox, faulty, page)
     assert set(client.codes) == {"200"}, client.codes
 
 
-def test_everything_killed_and_only_the_daemon_started(sandbox: Sandbox, faulty: Faulty) -> None:
-    """A power cut as systemd sees it: nothing runs, `hostd up` is the only command."""
+def test_hostd_up_recovers_after_hostd_and_spawner_are_killed(sandbox: Sandbox, faulty: VersionedApp) -> None:
+    """After a power cut, systemd starts only the daemon. That must be enough to recover."""
     page, spawner = faulty.page(), pid_of(sandbox, "spawner")
     kill_hostd(sandbox)
     os.kill(spawner, signal.SIGKILL)
     sandbox.run("hostd", "up")
-    check_all_back(sandbox, faulty, page)
+    check_recovered(sandbox, faulty, page)
 
 
 # the disk
@@ -370,7 +375,7 @@ def test_everything_killed_and_only_the_daemon_started(sandbox: Sandbox, faulty:
 
 @contextmanager
 def small_disk(sandbox: Sandbox, size_bytes: int) -> Iterator[None]:
-    """Run the node on a copy of its state on a small file system, and afterwards where it was, as it was then."""
+    """Run the node on a copy of its state on a small file system, then switch back to the original state."""
     image, mount_point = sandbox.directory / "disk.img", sandbox.directory / "disk"
     sandbox.run("hostd", "down")
     mount_point.mkdir()
@@ -391,57 +396,57 @@ def small_disk(sandbox: Sandbox, size_bytes: int) -> Iterator[None]:
         sandbox.run("hostd", "up")
 
 
-def fill(folder: Path, leave_bytes: int = 0) -> Path:
-    """Take all free space of the folder's file system but a little."""
-    ballast = folder / "ballast"
+def fill(directory: Path, leave_bytes: int = 0) -> Path:
+    """Fill the directory's file system except for `leave_bytes`, and return the path of the filler file."""
+    ballast = directory / "ballast"
     with ballast.open("wb", buffering=0) as file:
-        if (size := shutil.disk_usage(folder).free - leave_bytes - 2**20) > 0:
+        if (size := shutil.disk_usage(directory).free - leave_bytes - 2**20) > 0:
             os.posix_fallocate(file.fileno(), 0, size)
             file.seek(size)
-        while shutil.disk_usage(folder).free > leave_bytes:
+        while shutil.disk_usage(directory).free > leave_bytes:
             try:
                 file.write(b"x" * 4096)
-            except OSError:  # what is free and not ours
+            except OSError:  # the remaining blocks are reserved
                 break
     return ballast
 
 
-def test_full_disk_is_named_and_no_running_app_feels_it(sandbox: Sandbox, faulty: Faulty) -> None:
+def test_full_disk_is_reported_and_running_apps_keep_serving(sandbox: Sandbox, faulty: VersionedApp) -> None:
     before = faulty.page()
     with small_disk(sandbox, 2 * 1024**3):
-        check_all_back(sandbox, faulty, before)
+        check_recovered(sandbox, faulty, before)
         _push_to_a_full_disk(sandbox, faulty, lambda: (fill(sandbox.state), faulty.push())[1])
         _push_to_a_full_disk(
             sandbox, faulty, lambda: faulty.push_until("-----> Building", lambda _: fill(sandbox.state))
         )
         ballast = fill(sandbox.state)
         restart_hostd(sandbox)
-        kill_inside_of(sandbox, "faulty")
-        wait_until("one is down", lambda: len(up(sandbox, "faulty")) == 1, 10)
+        kill_one_job(sandbox, "faulty")
+        wait_until("one job is down", lambda: len(up_jobs(sandbox, "faulty")) == 1, 10)
         faulty.check_serves()
         ballast.unlink()
-        check_all_back(sandbox, faulty)
+        check_recovered(sandbox, faulty)
         _build_on_a_full_disk(sandbox)
     faulty.check_serves(before)
-    wait_until("git-receive is up", lambda: len(up(sandbox, "gitreceive")) == 1, 30)
+    wait_until("git-receive is up", lambda: len(up_jobs(sandbox, "gitreceive")) == 1, 30)
 
 
-def _push_to_a_full_disk(sandbox: Sandbox, faulty: Faulty, push: Callable[[], ProcessResult]) -> None:
+def _push_to_a_full_disk(sandbox: Sandbox, faulty: VersionedApp, push: Callable[[], ProcessResult]) -> None:
     page = faulty.page()
     faulty.change()
-    with Client(sandbox, DOMAIN) as client:
-        done = push()
-    assert done.status != 0
-    assert re.search(r"disk.* full|[Nn]o space left|no room|not enough disk space", done.text), done.text
-    assert "Traceback" not in done.text
+    with HttpLoad(sandbox, DOMAIN) as client:
+        result = push()
+    assert result.status != 0
+    assert re.search(r"disk.* full|[Nn]o space left|not enough disk space", result.text), result.text
+    assert "Traceback" not in result.text
     assert (set(client.codes), client.bodies) == ({"200"}, {page}), client.codes
     (sandbox.state / "ballast").unlink()
-    faulty.push_works()
-    check_tidy(sandbox)
+    faulty.check_push_deploys()
+    check_no_leftovers(sandbox)
 
 
 def _build_on_a_full_disk(sandbox: Sandbox) -> None:
-    """Build into an empty store, from what other builds cached, and then without that."""
+    """Build images into an empty store, first with the shared cache and then without it."""
     store, cache = sandbox.state / "other", sandbox.state / "cache"
     for environment in (
         {"HOSTD_STATE_DIR": str(store)},
@@ -450,21 +455,21 @@ def _build_on_a_full_disk(sandbox: Sandbox) -> None:
         ballast = fill(sandbox.state, 8 * 2**20)
         refused = sandbox.try_run("hostd", "image", "build", environment=environment)
         assert refused.status != 0
-        assert re.search(r"disk|space|GiB free|no room", refused.err), refused.text
+        assert re.search(r"disk|space|GiB free", refused.err), refused.text
         assert "Traceback" not in refused.text
-        left = [
+        large_files = [
             path
-            for folder in (store, cache)
-            for path in folder.rglob("*")
+            for directory in (store, cache)
+            for path in directory.rglob("*")
             if path.is_file() and path.stat().st_size > 2**20
         ]
-        assert not left
+        assert not large_files
         ballast.unlink()
         shutil.rmtree(store, ignore_errors=True)
         shutil.rmtree(cache, ignore_errors=True)
 
 
-# takes most of the cache without writing, then writes until it is full; the slug would be 5 GiB of zeros
+# Allocate most of the cache, then write until it is full. The slug would hold 5 GiB of zeros.
 GREEDY_COMPILE = """#!/bin/sh
 fallocate -l 3600M "$2/most"
 head -c 1G /dev/zero > "$2/rest"
@@ -474,18 +479,20 @@ truncate -s 5G "$1/zeros"
 
 @pytest.mark.usefixtures("registered_key")
 @pytest.mark.timeout(900)
-def test_an_app_that_fills_its_cache_and_its_slug_fills_nothing_else(sandbox: Sandbox, faulty: Faulty) -> None:
-    folder = sandbox.directory / "greedy"
-    (folder / "pack/bin").mkdir(parents=True)
+def test_build_that_fills_its_cache_and_slug_does_not_affect_other_apps(sandbox: Sandbox, faulty: VersionedApp) -> None:
+    directory = sandbox.directory / "greedy"
+    (directory / "pack/bin").mkdir(parents=True)
     for name, script in (("detect", "#!/bin/sh\necho Greedy\n"), ("compile", GREEDY_COMPILE)):
-        (folder / "pack/bin" / name).write_text(script)
-        (folder / "pack/bin" / name).chmod(0o755)
-    sandbox.run("git", "init", "-q", "-b", "main", cwd=folder)
-    commit(sandbox, folder, "Greedy")
-    sandbox.run("flynn", "create", "greedy", cwd=folder)
-    sandbox.run("flynn", "env", "set", "BUILDPACK_URL=./pack", cwd=folder)
-    with Client(sandbox, DOMAIN) as client:
-        pushed = told(sandbox, "Greedy app", lambda _: faulty.push_works(), "git", "push", "flynn", "main", cwd=folder)
+        (directory / "pack/bin" / name).write_text(script)
+        (directory / "pack/bin" / name).chmod(0o755)
+    sandbox.run("git", "init", "-q", "-b", "main", cwd=directory)
+    commit(sandbox, directory, "Greedy")
+    sandbox.run("flynn", "create", "greedy", cwd=directory)
+    sandbox.run("flynn", "env", "set", "BUILDPACK_URL=./pack", cwd=directory)
+    with HttpLoad(sandbox, DOMAIN) as client:
+        pushed = run_with_trigger(
+            sandbox, "Greedy app", lambda _: faulty.check_push_deploys(), "git", "push", "flynn", "main", cwd=directory
+        )
     assert pushed.status != 0
     assert "No space left on device" in pushed.text
     assert "The slug is more than 4.0G unpacked" in pushed.text
@@ -493,28 +500,28 @@ def test_an_app_that_fills_its_cache_and_its_slug_fills_nothing_else(sandbox: Sa
     assert sum(client.codes.values()) > 100
     assert client.codes["200"] >= 0.99 * sum(client.codes.values()), client.codes
     assert "greedy.build-cache" in sandbox.run("hostd", "volume", "list").out
-    sandbox.run("flynn", "delete", "-y", cwd=folder)
-    wait_until("its cache is gone", lambda: "greedy" not in sandbox.run("hostd", "volume", "list").out, 60)
-    shutil.rmtree(folder)
-    check_tidy(sandbox)
+    sandbox.run("flynn", "delete", "-y", cwd=directory)
+    wait_until("the build cache is deleted", lambda: "greedy" not in sandbox.run("hostd", "volume", "list").out, 60)
+    shutil.rmtree(directory)
+    check_no_leftovers(sandbox)
 
 
-def test_down_while_a_push_runs(sandbox: Sandbox, faulty: Faulty) -> None:
+def test_down_while_a_push_runs(sandbox: Sandbox, faulty: VersionedApp) -> None:
     served = faulty.page()
     faulty.change()
-    downs: list[ProcessResult] = []
-    done = faulty.push_until("-----> Building", lambda _: downs.append(sandbox.try_run("hostd", "down")))
-    assert downs[0].status == 0, downs[0].text
-    assert done.status != 0
+    down_results: list[ProcessResult] = []
+    result = faulty.push_until("-----> Building", lambda _: down_results.append(sandbox.try_run("hostd", "down")))
+    assert down_results[0].status == 0, down_results[0].text
+    assert result.status != 0
     assert not [path for path in cgroups() if path.parent.name == sandbox.name]
     sandbox.run("hostd", "up")
-    check_all_back(sandbox, faulty, served)
+    check_recovered(sandbox, faulty, served)
 
 
 # the installation
 
 
-def test_up_interrupted_at_any_point_and_run_again_works(sandbox: Sandbox) -> None:
+def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
     with make_sandbox("-b") as other:
         other.environment["HOSTD_PREFIX"] = sandbox.environment["HOSTD_PREFIX"]
         for line, number in (
@@ -525,42 +532,46 @@ def test_up_interrupted_at_any_point_and_run_again_works(sandbox: Sandbox) -> No
             ("deploy-app router", signal.SIGKILL),
             ("gen-tls-cert controller-cert pin", signal.SIGKILL),
         ):
-            cut = told(other, line, lambda process, number=number: os.killpg(process.pid, number), *make_up())  # type: ignore[misc]
-            assert cut.status != 0, cut.text
-        done = other.try_run(*make_up())
-        assert done.status == 0, done.text
+            interrupted = run_with_trigger(
+                other, line, lambda process, number=number: os.killpg(process.pid, number), *make_up()
+            )  # type: ignore[misc]
+            assert interrupted.status != 0, interrupted.text
+        result = other.try_run(*make_up())
+        assert result.status == 0, result.text
         for app, count in SYSTEM.items():
-            assert len(up(other, app)) == len(jobs_of(other, app)) == count, app
+            assert len(up_jobs(other, app)) == len(jobs_of(other, app)) == count, app
         assert other.run("flynn", "apps").out.count("\n") == len(SYSTEM) + 1
-        check_tidy(other)
+        check_no_leftovers(other)
 
 
 def make_up(tree: Path = ROOT) -> tuple[str, ...]:
     return ("make", "-C", str(tree), "--no-print-directory", "up", "VERBOSE=1")
 
 
-def test_up_with_a_changed_program_replaces_the_system_and_no_app_feels_it(sandbox: Sandbox, faulty: Faulty) -> None:
+def test_up_with_changed_program_replaces_system_jobs_without_affecting_apps(
+    sandbox: Sandbox, faulty: VersionedApp
+) -> None:
     tree = sandbox.directory / "tree"
-    ours = ("hostd", "netns", "discovery", "controller", "router", "buildpack", "rootfs", "vagrant")
+    packages = ("hostd", "netns", "discovery", "controller", "router", "buildpack", "rootfs", "vagrant")
     tree.mkdir()
-    for name in (*ours, "pyproject.toml", "requirements.lock", "README.md", "Makefile"):
+    for name in (*packages, "pyproject.toml", "requirements.lock", "README.md", "Makefile"):
         sh("cp", "-r", str(ROOT / name), str(tree))
     for path in (tree / "controller" / "daemon.py", tree / "router" / "daemon.py"):
         path.write_text(path.read_text() + "\n# a new version\n")
     before = jobs(sandbox)
-    with Client(sandbox, DOMAIN) as client:
-        done = sandbox.try_run(*make_up(tree))
-    assert done.status == 0, done.text
-    assert "restarting hostd" in done.text
+    with HttpLoad(sandbox, DOMAIN) as client:
+        result = sandbox.try_run(*make_up(tree))
+    assert result.status == 0, result.text
+    assert "restarting hostd" in result.text
     system, apps = ids(before, SYSTEM), ids(before, ("faulty",))
-    wait_until("every part of the system is new", lambda: not ids(jobs(sandbox), SYSTEM) & system, 40)
+    wait_until("all system jobs are replaced", lambda: not ids(jobs(sandbox), SYSTEM) & system, 40)
     assert ids(jobs(sandbox), ("faulty",)) == apps
     assert set(client.codes) == {"200"}, client.codes
     again = sandbox.make("up")  # back to the program under test
     assert again.status == 0, again.text
-    faulty.push_works()
-    check_tidy(sandbox)
+    faulty.check_push_deploys()
+    check_no_leftovers(sandbox)
 
 
-def ids(listed: Iterable[dict[str, object]], apps: Collection[str]) -> set[str]:
-    return {str(job["spec"]["id"]) for job in listed if label(job, "app_name") in apps}  # type: ignore[index]
+def ids(all_jobs: Iterable[dict[str, object]], apps: Collection[str]) -> set[str]:
+    return {str(job["spec"]["id"]) for job in all_jobs if label(job, "app_name") in apps}  # type: ignore[index]

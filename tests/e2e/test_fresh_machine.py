@@ -1,4 +1,4 @@
-"""What `make up` does on a machine that has never seen us."""
+"""`make up` on a fresh machine."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ from tests.e2e.readme import PAGE, script
 from vagrant.lab.sandbox import ROOT, cgroups, network_state
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
-BEFORE = """
+USER_SETUP = """
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
 """
-"""What somebody has done who uses git, and the yes to the server's key."""
+"""Give the user an SSH key and a git identity, and accept the server's host key."""
 
 
 @pytest.mark.parametrize("target", ["up", "test"])
-def test_a_system_that_is_not_supported_is_named_in_the_first_line(tmp_path: Path, target: str) -> None:
+def test_unsupported_system_is_named_in_the_first_line(tmp_path: Path, target: str) -> None:
     release = tmp_path / "os-release"
     release.write_text('PRETTY_NAME="Ubuntu 24.04.3 LTS"\nID=ubuntu\nVERSION_ID="24.04"\n')
-    there = 'mount --bind "$1" /etc/os-release && exec make -C "$2" --no-print-directory "$3"'
-    done = subprocess.run(
-        ["unshare", "--mount", "sh", "-c", there, "sh", release, ROOT, target],
+    make_on_fake_release = 'mount --bind "$1" /etc/os-release && exec make -C "$2" --no-print-directory "$3"'
+    result = subprocess.run(
+        ["unshare", "--mount", "sh", "-c", make_on_fake_release, "sh", release, ROOT, target],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         timeout=60,
         check=False,
     )
-    assert done.returncode != 0
-    first = done.stdout.splitlines()[0]
+    assert result.returncode != 0
+    first = result.stdout.splitlines()[0]
     assert "Ubuntu 24.04.3 LTS" in first
     assert "Debian 12 or 13" in first
 
 
-def test_two_at_once_wait_for_each_other(tmp_path: Path) -> None:
-    """They would install the program over each other."""
+def test_concurrent_runs_are_serialized(tmp_path: Path) -> None:
+    """Concurrent runs would overwrite each other's files."""
     environment = {"PATH": os.environ["PATH"], "HOSTD_NO_SYSTEMD": "1", "HOSTD_PREFIX": str(tmp_path / "none")}
     with (tmp_path / "run.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -75,11 +75,11 @@ def test_progress_has_one_line_per_step_and_a_bar_on_a_terminal(tmp_path: Path) 
     assert f"[{'#' * 5:<20}] 1/4" in screen
 
 
-@pytest.mark.timeout(2400)  # the first time it builds the images of Debian 13
-def test_the_walk_of_the_readme_on_debian_13() -> None:
+@pytest.mark.timeout(2400)  # the first run builds the Debian 13 images
+def test_readme_commands_work_on_debian_13() -> None:
     with make_debian13() as sandbox:
         before = network_state(sandbox.name)
-        done = sandbox.run(*inside(sandbox, "bash", "-c", BEFORE + script(PAGE.read_text())), timeout_s=2300)
-        assert "Hello from Flynn on port" in done.out
+        result = sandbox.run(*inside(sandbox, "bash", "-c", USER_SETUP + script(PAGE.read_text())), timeout_s=2300)
+        assert "Hello from Flynn on port" in result.out
         assert network_state(sandbox.name) == before
         assert not [path for path in cgroups() if sandbox.name in path.parts]

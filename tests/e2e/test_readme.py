@@ -1,4 +1,4 @@
-"""The README is true: each of its commands is run, in order."""
+"""Run every command of the README, in order."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)
 
 
 def test_every_command_works(sandbox: Sandbox) -> None:
-    done = sandbox.try_run("bash", "-c", script(PAGE.read_text()), cwd=ROOT, timeout_s=TIMEOUT_S)
+    result = sandbox.try_run("bash", "-c", script(PAGE.read_text()), cwd=ROOT, timeout_s=TIMEOUT_S)
     sandbox.make("up")  # the README ends with make down
     sandbox.try_run("flynn", "-a", "hello", "delete", "-y", "--with-volumes")
-    if key := re.search(r"^Key (\S+) added$", done.out, re.MULTILINE):
+    if key := re.search(r"^Key (\S+) added$", result.out, re.MULTILINE):
         sandbox.run("flynn", "key", "remove", key[1])
-    assert done.status == 0, done.text
-    assert len(re.findall(r"Hello from Flynn on port \d+", done.out)) == 2
+    assert result.status == 0, result.text
+    assert len(re.findall(r"Hello from Flynn on port \d+", result.out)) == 2

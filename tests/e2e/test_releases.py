@@ -1,4 +1,4 @@
-"""A broken push over a working app: the old release serves on, and whoever pushed hears why."""
+"""When a push is broken, the old release keeps serving and `git push` shows the reason."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 
 import pytest
 
-from tests.e2e.test_faults import DOMAIN, Faulty
-from tests.e2e.test_walkthrough import Client
+from tests.e2e.test_faults import DOMAIN, VersionedApp
+from tests.e2e.test_walkthrough import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import Sandbox
@@ -26,51 +26,51 @@ LAZY = GUNICORN | {
 NODE = {
     "package.json": '{"name": "faulty", "version": "1.0.0"}\n',
     "Procfile": "web: node server.js\n",
-    "server.js": "require('http').createServer((_, answer) => answer.end('fine')).listen(process.env.PORT);\n",
+    "server.js": "require('http').createServer((_, res) => res.end('fine')).listen(process.env.PORT);\n",
 }
 
 
 @pytest.fixture
-def app(sandbox: Sandbox) -> Iterator[Faulty]:
-    made = Faulty(sandbox)
-    made.create()
-    yield made
-    made.remove()
+def app(sandbox: Sandbox) -> Iterator[VersionedApp]:
+    app = VersionedApp(sandbox)
+    app.create()
+    yield app
+    app.remove()
 
 
-def push(app: Faulty, files: Mapping[str, str]) -> str:
-    """Push these files and return what git says; empty if it was taken."""
+def push(app: VersionedApp, files: Mapping[str, str]) -> str:
+    """Commit and push these files. Return git's output if the push was rejected, or else an empty string."""
     for name, text in files.items():
-        (app.folder / name).write_text(text)
-    commit(app.lab, app.folder, "Another version")
-    done = app.push()
-    return done.text if done.status else ""
+        (app.directory / name).write_text(text)
+    commit(app.sandbox, app.directory, "Another version")
+    result = app.push()
+    return result.text if result.status else ""
 
 
 @pytest.mark.parametrize(
-    ("good", "file", "fault", "reason", "share_lost_max"),
+    ("good", "file", "fault", "reason", "max_failure_ratio"),
     [
         (GUNICORN, "app.py", "import nosuch\n", "No module named 'nosuch'", 0),
         (LAZY, "page.py", "import nosuch\n", "No module named 'nosuch'", 0),
-        # for that second it serves beside the old ones, and what it has in hand dies with it
+        # It receives traffic for one second, and the requests in flight fail when it crashes.
         (NODE, "server.js", "setTimeout(() => { throw new Error('no database'); }, 1000);\n", "no database", 0.01),
     ],
     ids=[
-        "its port is open, its workers do not load",
-        "it answers every page with 500",
-        "it ends a second after it has come up",
+        "workers-fail-to-load",
+        "responds-with-500",
+        "crashes-after-one-second",
     ],
 )
-def test_the_old_release_serves_on_while_a_broken_one_is_refused(
-    app: Faulty, good: Mapping[str, str], file: str, fault: str, reason: str, share_lost_max: float
+def test_broken_release_is_rejected_and_old_release_keeps_serving(
+    app: VersionedApp, good: Mapping[str, str], file: str, fault: str, reason: str, max_failure_ratio: float
 ) -> None:
     assert push(app, good) == ""
-    wait_until("it serves", lambda: app.page() == "fine")
-    with Client(app.lab, DOMAIN) as client:
+    wait_until("the app serves", lambda: app.page() == "fine")
+    with HttpLoad(app.sandbox, DOMAIN) as client:
         refused = push(app, {file: fault + good[file]})
     assert reason in refused
     assert "Application deployed" not in refused
-    answers = {code: count for code, count in client.codes.items() if code.isdigit() or "error" in code}
-    lost = sum(count for code, count in answers.items() if code != "200")
-    assert lost <= share_lost_max * sum(answers.values()), client.codes
+    counts = {code: count for code, count in client.codes.items() if code.isdigit() or "error" in code}
+    failures = sum(count for code, count in counts.items() if code != "200")
+    assert failures <= max_failure_ratio * sum(counts.values()), client.codes
     assert app.page() == "fine"

@@ -1,10 +1,10 @@
-"""Review apps and schedules as people use them; the wait for a schedule's minute is spent on the branches."""
+"""Review apps and cron jobs. One test covers both, so that the review steps run while it waits for the cron job."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.e2e.apps import tried
+from tests.e2e.apps import sample_app
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import Sandbox
@@ -13,8 +13,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.usefixtures("
 REVIEW = "static-review-fix-title"
 
 
-def test_a_branch_has_an_app_of_its_own_until_it_is_deleted(sandbox: Sandbox) -> None:
-    with tried(sandbox, "static") as app:
+def test_branch_has_a_review_app_until_it_is_deleted(sandbox: Sandbox) -> None:
+    with sample_app(sandbox, "static") as app:
         app.flynn("env set SECRET=real")
         app.flynn("volume add data:/data")
         app.flynn("limit set web memory=200M")
@@ -23,34 +23,34 @@ def test_a_branch_has_an_app_of_its_own_until_it_is_deleted(sandbox: Sandbox) ->
         app.flynn("run touch /data/real")
         app.flynn("cron add note '* * * * *' -z Europe/Berlin 'echo $SECRET >/data/note; echo noted'")
 
-        (app.folder / "index.html").write_text("A better title")
-        commit(sandbox, app.folder, "Better")
+        (app.directory / "index.html").write_text("A better title")
+        commit(sandbox, app.directory, "Better")
         push = ("git", "push", "flynn", "HEAD:refs/heads/fix/title")
-        assert "flynn review enable" in sandbox.try_run(*push, cwd=app.folder).text
-        warned = sandbox.run("flynn", "review", "enable", "--from", "static", cwd=app.folder).text
-        assert "can now read all variables of static" in warned
+        assert "flynn review enable" in sandbox.try_run(*push, cwd=app.directory).text
+        warning = sandbox.run("flynn", "review", "enable", "--from", "static", cwd=app.directory).text
+        assert "can now read all variables of static" in warning
         app.flynn("review enable")
-        assert f"http://{REVIEW}.flynn.test" in sandbox.run(*push, cwd=app.folder).text
+        assert f"http://{REVIEW}.flynn.test" in sandbox.run(*push, cwd=app.directory).text
         wait_until("the branch is served", lambda: sandbox.curl(f"{REVIEW}.flynn.test").out == "A better title")
         assert all(app.serves() for _ in range(4))
         assert REVIEW in app.flynn("review")
         assert "real" not in app.flynn(f"-a {REVIEW} run -- sh -c 'echo $SECRET; ls /data'")
         assert "200M" in app.flynn(f"-a {REVIEW} limit")
-        assert "refs/heads/main\tHEAD" in sandbox.run("git", "ls-remote", "--symref", "flynn", cwd=app.folder).out
+        assert "refs/heads/main\tHEAD" in sandbox.run("git", "ls-remote", "--symref", "flynn", cwd=app.directory).out
 
-        sandbox.run("git", "push", "flynn", "--delete", "fix/title", cwd=app.folder)
+        sandbox.run("git", "push", "flynn", "--delete", "fix/title", cwd=app.directory)
         assert REVIEW not in app.flynn("apps")
         wait_until("its route is gone", lambda: sandbox.http_status(f"{REVIEW}.flynn.test") == 404)
 
-        (app.folder / "Procfile").write_text("web: false")
-        commit(sandbox, app.folder, "Worse")
-        assert "git push flynn :refs/heads/fix/title" in sandbox.try_run(*push, cwd=app.folder).text
+        (app.directory / "Procfile").write_text("web: false")
+        commit(sandbox, app.directory, "Worse")
+        assert "git push flynn :refs/heads/fix/title" in sandbox.try_run(*push, cwd=app.directory).text
         assert REVIEW in app.flynn("apps")
-        sandbox.run("git", "push", "flynn", ":refs/heads/fix/title", cwd=app.folder)
+        sandbox.run("git", "push", "flynn", ":refs/heads/fix/title", cwd=app.directory)
         assert REVIEW not in app.flynn("apps")
 
         app.flynn("repository reset -y")
-        assert sandbox.run("git", "ls-remote", "flynn", cwd=app.folder).out == ""
+        assert sandbox.run("git", "ls-remote", "flynn", cwd=app.directory).out == ""
 
         wait_until("the schedule has run", lambda: "done" in app.flynn("cron history note"), 90)
         assert app.flynn("run cat /data/note") == "real\n"

@@ -1,8 +1,9 @@
-"""The article's story on one node, told by its commands, in order: each test goes on where the last one ended."""
+"""A user's first session on one node. The tests run in order, and each builds on the previous one."""
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
 import os
 import pty
@@ -10,7 +11,9 @@ import re
 import select
 import shutil
 import signal
+import struct
 import subprocess
+import termios
 import threading
 import time
 import tomllib
@@ -55,13 +58,13 @@ def test_bootstrap_prints_its_steps_and_the_cluster_add_command(sandbox: Sandbox
     assert re.search(rf"flynn cluster add .*-p \S{{44}} .* {cluster_key(sandbox)}$", output, re.MULTILINE)
 
 
-def test_up_again_is_quick_and_changes_nothing(sandbox: Sandbox) -> None:
+def test_repeated_up_keeps_system_jobs(sandbox: Sandbox) -> None:
     def system_jobs() -> dict[str, str]:
         jobs = json.loads(sandbox.run("hostd", "ps", "--json").out)
-        named = {job["spec"]["labels"].get("app_name", ""): str(job["spec"]["id"]) for job in jobs}
-        return {app: named[app] for app in ("controller", "router", "gitreceive", "blobstore")}
+        ids_by_app = {job["spec"]["labels"].get("app_name", ""): str(job["spec"]["id"]) for job in jobs}
+        return {app: ids_by_app[app] for app in ("controller", "router", "gitreceive", "blobstore")}
 
-    assert sandbox.make("up").status == 0  # what ran before may have been another version's
+    assert sandbox.make("up").status == 0  # the running jobs may be from another version
     before = system_jobs()
     again = sandbox.make("up")
     assert again.status == 0, again.text
@@ -69,10 +72,10 @@ def test_up_again_is_quick_and_changes_nothing(sandbox: Sandbox) -> None:
     assert cluster_key(sandbox) not in again.text + sandbox.up_log.read_text()
 
 
-def test_push_scale_route_curl_as_the_article_tells_it(sandbox: Sandbox) -> None:
+def test_push_scale_route_and_curl(sandbox: Sandbox) -> None:
     assert re.fullmatch(r"Key ([0-9a-f]{2}:){15}[0-9a-f]{2} added\n", sandbox.run("flynn", "key-add").out)
-    folder = new_app(sandbox, "example", EXAMPLES / "nodejs", "master")
-    pushed = sandbox.run("git", "push", "flynn", "master", cwd=folder).text
+    directory = new_app(sandbox, "example", EXAMPLES / "nodejs", "master")
+    pushed = sandbox.run("git", "push", "flynn", "master", cwd=directory).text
     for line in (
         "-----> Building example...",
         "-----> Node.js app detected",
@@ -85,24 +88,24 @@ def test_push_scale_route_curl_as_the_article_tells_it(sandbox: Sandbox) -> None
         "* [new branch]      master -> master",
     ):
         assert line in pushed, line
-    sandbox.run("flynn", "scale", "web=3", cwd=folder)
-    sandbox.run("flynn", "route-add-http", "www.example.test", cwd=folder)
+    sandbox.run("flynn", "scale", "web=3", cwd=directory)
+    sandbox.run("flynn", "route-add-http", "www.example.test", cwd=directory)
     wait_until("the route serves", lambda: sandbox.http_status("www.example.test") == 200)
-    answers = {sandbox.curl("www.example.test").out for _ in range(6)}
-    ports = sorted(int(re.fullmatch(r"Hello from Flynn on port (\d+)\s*", answer)[1]) for answer in answers)  # type: ignore[index]
+    bodies = {sandbox.curl("www.example.test").out for _ in range(6)}
+    ports = sorted(int(re.fullmatch(r"Hello from Flynn on port (\d+)\s*", body)[1]) for body in bodies)  # type: ignore[index]
     assert len(ports) == 3
     assert min(ports) >= 55000
     assert sandbox.http_status("example.flynn.test") == 200
-    listed = sandbox.run("flynn", "ps", cwd=folder).out.splitlines()
-    assert len([line for line in listed if re.search(r"\bweb\b.*\bup\b", line)]) == 3
-    log = sandbox.run("flynn", "log", cwd=folder).out
+    ps_lines = sandbox.run("flynn", "ps", cwd=directory).out.splitlines()
+    assert len([line for line in ps_lines if re.search(r"\bweb\b.*\bup\b", line)]) == 3
+    log = sandbox.run("flynn", "log", cwd=directory).out
     assert "istening" in log
 
 
-def test_a_flask_app_and_a_static_site_pushed_as_main(sandbox: Sandbox) -> None:
+def test_flask_app_and_static_site_deploy_from_main(sandbox: Sandbox) -> None:
     for name, text in (("flask", "Hello from Flynn"), ("static", "<html")):
-        folder = new_app(sandbox, name, EXAMPLES / name, "main")
-        pushed = sandbox.run("git", "push", "flynn", "main", cwd=folder).text
+        directory = new_app(sandbox, name, EXAMPLES / name, "main")
+        pushed = sandbox.run("git", "push", "flynn", "main", cwd=directory).text
         assert "=====> Application deployed" in pushed
         wait_until(f"{name} serves", lambda name=name: sandbox.http_status(f"{name}.flynn.test") == 200)  # type: ignore[misc]
         assert text in sandbox.curl(f"{name}.flynn.test").out
@@ -113,7 +116,7 @@ MIGRATED = {
     "requirements.txt": "",
     "migrate.py": """
 import os, sqlite3
-with sqlite3.connect(os.environ["FOLDER"] + "/" + os.environ["FILE"]) as database:
+with sqlite3.connect(os.environ["DATA_DIR"] + "/" + os.environ["FILE"]) as database:
     database.execute("create table if not exists pushes (at)")
     database.execute("insert into pushes values (1)")
 """,
@@ -121,7 +124,7 @@ with sqlite3.connect(os.environ["FOLDER"] + "/" + os.environ["FILE"]) as databas
 import http.server, os, sqlite3
 class Page(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
-        database = sqlite3.connect(os.environ["FOLDER"] + "/" + os.environ["FILE"])
+        database = sqlite3.connect(os.environ["DATA_DIR"] + "/" + os.environ["FILE"])
         self.send_response(200)
         self.end_headers()
         self.wfile.write(b"pushed %d times" % database.execute("select count(*) from pushes").fetchone())
@@ -130,31 +133,32 @@ http.server.ThreadingHTTPServer(("", int(os.environ["PORT"])), Page).serve_forev
 }
 
 
-def test_an_app_with_a_database_serves_at_its_first_push(sandbox: Sandbox, tmp_path: Path) -> None:
-    """What it needs can be said before: two variables and a volume, which its `release:` command fills."""
+def test_app_with_database_is_configured_before_first_release(sandbox: Sandbox, tmp_path: Path) -> None:
+    """Variables and a volume can be set before the first release, whose `release:` command uses them."""
     for name, text in MIGRATED.items():
         (tmp_path / name).write_text(text)
-    folder = new_app(sandbox, "migrated", tmp_path, "main")
-    refused = sandbox.try_run("git", "push", "flynn", "main", cwd=folder)
+    directory = new_app(sandbox, "migrated", tmp_path, "main")
+    refused = sandbox.try_run("git", "push", "flynn", "main", cwd=directory)
     assert (refused.status != 0, "the release command exited with status 1" in refused.text) == (True, True)
-    for words in (("env", "set", "FOLDER=/data"), ("env", "set", "FILE=pushes"), ("volume", "add", "data:/data")):
-        sandbox.run("flynn", *words, cwd=folder)
-    sandbox.run("git", "push", "flynn", "main", cwd=folder)
-    wait_until("it serves", lambda: sandbox.curl("migrated.flynn.test").out == "pushed 1 times")
-    sandbox.run("flynn", "limit", "set", "web", "memory=256M", cwd=folder)
-    sandbox.run("flynn", "healthcheck", "set", "web", "--path", "/", cwd=folder)
+    for args in (("env", "set", "DATA_DIR=/data"), ("env", "set", "FILE=pushes"), ("volume", "add", "data:/data")):
+        sandbox.run("flynn", *args, cwd=directory)
+    sandbox.run("git", "push", "flynn", "main", cwd=directory)
+    wait_until("the app serves", lambda: sandbox.curl("migrated.flynn.test").out == "pushed 1 times")
+    sandbox.run("flynn", "limit", "set", "web", "memory=256M", cwd=directory)
+    sandbox.run("flynn", "healthcheck", "set", "web", "--path", "/", cwd=directory)
     assert sandbox.curl("migrated.flynn.test").out == "pushed 1 times"
-    assert sandbox.run("flynn", "run", "--", "ls", "/data", cwd=folder).out == "pushes\n"
+    assert sandbox.run("flynn", "run", "--", "ls", "/data", cwd=directory).out == "pushes\n"
 
 
-class Client:
-    """Asks for a page 100 times a second until told to stop, and counts what came."""
+class HttpLoad:
+    """Requests a page about 100 times per second while the context is open, and counts the responses."""
 
     def __init__(self, sandbox: Sandbox, host: str) -> None:
         self.codes: dict[str, int] = {}
         self.bodies: set[str] = set()
         self._stop = threading.Event()
-        self._lab, self._host = sandbox, host
+        self._lock = threading.Lock()
+        self._sandbox, self._host = sandbox, host
         self._threads = [threading.Thread(target=self._run) for _ in range(4)]
 
     def _run(self) -> None:
@@ -171,21 +175,23 @@ class Client:
             "        print('error', repr(error), flush=True)\n"
             "    time.sleep(max(0, 0.04 - (time.monotonic() - begin)))\n"
         )
-        process = self._lab.start(
-            "/usr/bin/python3", "-c", script, self._lab.host_ip, self._host, stdout=subprocess.PIPE
+        process = self._sandbox.start(
+            "/usr/bin/python3", "-c", script, self._sandbox.host_ip, self._host, stdout=subprocess.PIPE
         )
-        assert process.stdout is not None
-        for line in process.stdout:
-            code, _, body = line.strip().partition(" ")
-            self.codes[code if code.isdigit() else line.strip()] = self.codes.get(code, 0) + 1
-            self.bodies.add(body)
-            if self._stop.is_set():
-                break
-        process.kill()
-        process.wait()
+        with process:
+            assert process.stdout is not None
+            for line in process.stdout:
+                code, _, body = line.strip().partition(" ")
+                outcome = code if code.isdigit() else line.strip()
+                with self._lock:
+                    self.codes[outcome] = self.codes.get(outcome, 0) + 1
+                self.bodies.add(body)
+                if self._stop.is_set():
+                    break
+            process.kill()
 
-    def __enter__(self) -> Client:
-        self.begin = time.monotonic()
+    def __enter__(self) -> HttpLoad:
+        self._started_s = time.monotonic()
         for thread in self._threads:
             thread.start()
         return self
@@ -194,17 +200,17 @@ class Client:
         self._stop.set()
         for thread in self._threads:
             thread.join(30)
-        self.rate = sum(self.codes.values()) / (time.monotonic() - self.begin)
+        self.rate = sum(self.codes.values()) / (time.monotonic() - self._started_s)
 
 
-def test_a_second_push_fails_no_request_and_serves_the_new_version(sandbox: Sandbox) -> None:
-    folder = sandbox.directory / "example"
-    source = next(path for path in folder.glob("*.js"))
+def test_second_push_deploys_without_failed_requests(sandbox: Sandbox) -> None:
+    directory = sandbox.directory / "example"
+    source = next(path for path in directory.glob("*.js"))
     source.write_text(source.read_text().replace("Hello from Flynn", "Hullo from Flynn"))
-    commit(sandbox, folder, "Change the greeting")
-    with Client(sandbox, "www.example.test") as client:
-        pushed = sandbox.run("git", "push", "flynn", "master", cwd=folder).text
-        wait_until("only the new version answers", lambda: "Hullo" in sandbox.curl("www.example.test").out)
+    commit(sandbox, directory, "Change the greeting")
+    with HttpLoad(sandbox, "www.example.test") as client:
+        pushed = sandbox.run("git", "push", "flynn", "master", cwd=directory).text
+        wait_until("the new version serves", lambda: "Hullo" in sandbox.curl("www.example.test").out)
     assert "=====> Application deployed" in pushed
     assert set(client.codes) == {"200"}, client.codes
     assert client.rate >= 50, client.rate
@@ -212,23 +218,23 @@ def test_a_second_push_fails_no_request_and_serves_the_new_version(sandbox: Sand
     assert all("Hullo" in sandbox.curl("www.example.test").out for _ in range(6))
 
 
-def test_a_push_that_crashes_at_start_says_so_and_the_old_release_serves(sandbox: Sandbox) -> None:
-    folder = sandbox.directory / "example"
-    source = next(path for path in folder.glob("*.js"))
-    good = source.read_text()
-    source.write_text("console.error('the database is on fire'); process.exit(3);\n" + good)
-    commit(sandbox, folder, "Break it")
-    with Client(sandbox, "www.example.test") as client:
-        pushed = sandbox.try_run("git", "push", "flynn", "master", cwd=folder)
+def test_crashing_release_is_reported_and_old_release_keeps_serving(sandbox: Sandbox) -> None:
+    directory = sandbox.directory / "example"
+    source = next(path for path in directory.glob("*.js"))
+    original = source.read_text()
+    source.write_text("console.error('the database is on fire'); process.exit(3);\n" + original)
+    commit(sandbox, directory, "Break it")
+    with HttpLoad(sandbox, "www.example.test") as client:
+        pushed = sandbox.try_run("git", "push", "flynn", "master", cwd=directory)
     assert "=====> Application deployed" not in pushed.text
     assert re.search(r"crash|exit(ed)? (with )?(status )?3", pushed.text), pushed.text
     assert set(client.codes) == {"200"}, client.codes
     assert "Hullo" in sandbox.curl("www.example.test").out
-    source.write_text(good)
-    commit(sandbox, folder, "Mend it")
+    source.write_text(original)
+    commit(sandbox, directory, "Fix it")
 
 
-def jobs_of(sandbox: Sandbox, app: str, folder: Path | None = None) -> list[dict[str, object]]:
+def jobs_of(sandbox: Sandbox, app: str) -> list[dict[str, object]]:
     jobs = json.loads(sandbox.run("hostd", "ps", "--json").out)
     return [
         job
@@ -237,31 +243,31 @@ def jobs_of(sandbox: Sandbox, app: str, folder: Path | None = None) -> list[dict
     ]
 
 
-def kill_inside(job: dict[str, object]) -> None:
-    """Kill -9 the job's program, the child of its init (or the only process)."""
+def kill_main_process(job: dict[str, object]) -> None:
+    """Send SIGKILL to the job's main process: the child of its init, or its only process."""
     pid = int(str(job["pid"]))
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     os.kill(int(children[0]) if children else pid, signal.SIGKILL)
 
 
-def test_a_killed_web_process_is_replaced(sandbox: Sandbox) -> None:
+def test_killed_web_process_is_replaced(sandbox: Sandbox) -> None:
     before = {str(job["spec"]["id"]) for job in jobs_of(sandbox, "example")}  # type: ignore[index]
-    kill_inside(jobs_of(sandbox, "example")[0])
+    kill_main_process(jobs_of(sandbox, "example")[0])
     wait_until(
-        "three are up again, one of them new",
+        "the killed job is replaced",
         lambda: len(ids := {str(j["spec"]["id"]) for j in jobs_of(sandbox, "example")}) == 3 and ids != before,  # type: ignore[index]
         10,
     )
-    listed = sandbox.run("flynn", "-a", "example", "ps").out.splitlines()
-    assert len([line for line in listed if re.search(r"\bweb\b.*\bup\b", line)]) == 3
+    ps_lines = sandbox.run("flynn", "-a", "example", "ps").out.splitlines()
+    assert len([line for line in ps_lines if re.search(r"\bweb\b.*\bup\b", line)]) == 3
 
 
 @pytest.mark.parametrize("app", ["controller", "gitreceive", "blobstore"])
-def test_a_killed_system_job_is_back_within_5_s_and_no_app_needed_it(sandbox: Sandbox, app: str) -> None:
+def test_killed_system_job_restarts_within_5_s_without_failed_requests(sandbox: Sandbox, app: str) -> None:
     before = {str(job["spec"]["id"]) for job in jobs_of(sandbox, app)}  # type: ignore[index]
     assert before
-    with Client(sandbox, "www.example.test") as client:
-        kill_inside(jobs_of(sandbox, app)[0])
+    with HttpLoad(sandbox, "www.example.test") as client:
+        kill_main_process(jobs_of(sandbox, app)[0])
         wait_until(
             f"{app} is back",
             lambda: {str(j["spec"]["id"]) for j in jobs_of(sandbox, app)} - before,  # type: ignore[index]
@@ -271,72 +277,68 @@ def test_a_killed_system_job_is_back_within_5_s_and_no_app_needed_it(sandbox: Sa
 
 
 def pids_named(comm: str, *, of: Mapping[str, object]) -> list[int]:
-    """Return the processes of a job that have this name; others come and go while we look."""
-    found = []
+    """Return the PIDs of a job's processes that have this name."""
+    pids = []
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError):
             in_job = entry.name.isdigit() and os.readlink(entry / "ns/pid") == os.readlink(f"/proc/{of['pid']}/ns/pid")
             if in_job and (entry / "comm").read_text() == comm + "\n":
-                found.append(int(entry.name))
-    return found
+                pids.append(int(entry.name))
+    return pids
 
 
-def test_a_killed_haproxy_serves_again_within_5_s(sandbox: Sandbox) -> None:
+def test_killed_haproxy_serves_again_within_5_s(sandbox: Sandbox) -> None:
     router = jobs_of(sandbox, "router")[0]
     inside = Path(f"/proc/{router['pid']}/root").resolve()
     assert inside
-    found = pids_named("haproxy", of=router)
-    assert found
-    for pid in found:
+    pids = pids_named("haproxy", of=router)
+    assert pids
+    for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    assert wait_until("the router serves", lambda: sandbox.http_status("www.example.test") == 200, 5) < 5
+    wait_until("the router serves", lambda: sandbox.http_status("www.example.test") == 200, 5)
 
 
 def test_run_passes_the_exit_status_stdin_and_arguments(sandbox: Sandbox) -> None:
-    folder = sandbox.directory / "flask"
-    assert sandbox.try_run("flynn", "run", "--", "python", "-c", "import sys; sys.exit(42)", cwd=folder).status == 42
-    piped = sandbox.try_run("flynn", "run", "--", "sort", cwd=folder, stdin="b\na\n")
+    directory = sandbox.directory / "flask"
+    assert sandbox.try_run("flynn", "run", "--", "python", "-c", "import sys; sys.exit(42)", cwd=directory).status == 42
+    piped = sandbox.try_run("flynn", "run", "--", "sort", cwd=directory, stdin="b\na\n")
     assert (piped.status, piped.out) == (0, "a\nb\n")
-    done = sandbox.try_run("flynn", "run", "--", "sh", "-c", "echo out; echo err >&2", cwd=folder)
-    assert (done.out, done.err) == ("out\n", "err\n")
-    assert len(sandbox.run("flynn", "run", "--", "head", "-c", "65536", "/dev/zero", cwd=folder).out) == 65536
-    assert sandbox.try_run("flynn", "run", "--", "nosuch", cwd=folder).status == 127
+    result = sandbox.try_run("flynn", "run", "--", "sh", "-c", "echo out; echo err >&2", cwd=directory)
+    assert (result.out, result.err) == ("out\n", "err\n")
+    assert len(sandbox.run("flynn", "run", "--", "head", "-c", "65536", "/dev/zero", cwd=directory).out) == 65536
+    assert sandbox.try_run("flynn", "run", "--", "nosuch", cwd=directory).status == 127
 
 
-def test_a_one_off_job_ends_when_its_client_is_killed(sandbox: Sandbox) -> None:
-    folder = sandbox.directory / "flask"
+def test_one_off_job_ends_when_its_client_is_killed(sandbox: Sandbox) -> None:
+    directory = sandbox.directory / "flask"
     command = ("flynn", "run", "--", "sh", "-c", "echo on; exec sleep 600")
-    client = sandbox.start(*command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    client = sandbox.start(*command, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert client.stdout is not None
     assert client.stdout.readline() == "on\n"
-    assert sandbox.run("flynn", "ps", "-q", "-t", "run", cwd=folder).out
+    assert sandbox.run("flynn", "ps", "-q", "-t", "run", cwd=directory).out
     client.kill()
     client.communicate()
-    wait_until("the job has ended", lambda: not sandbox.run("flynn", "ps", "-q", "-t", "run", cwd=folder).out)
+    wait_until("the job has ended", lambda: not sandbox.run("flynn", "ps", "-q", "-t", "run", cwd=directory).out)
 
 
 def test_run_bash_is_a_usable_terminal(sandbox: Sandbox) -> None:
-    folder = sandbox.directory / "flask"
+    directory = sandbox.directory / "flask"
     master, slave = pty.openpty()
     os.set_blocking(master, False)
     screen = b""
 
-    def type_and_expect(text: str, wanted: str) -> None:
+    def type_and_expect(text: str, expected: str) -> None:
         nonlocal screen
         screen = b""
         os.write(master, text.encode())
         deadline = time.monotonic() + 20
-        while wanted.encode() not in screen:
-            assert time.monotonic() < deadline, (wanted, screen)
+        while expected.encode() not in screen:
+            assert time.monotonic() < deadline, (expected, screen)
             if select.select([master], [], [], 0.2)[0]:
                 screen += os.read(master, 65536)
 
-    import fcntl
-    import struct
-    import termios
-
     fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 30, 100, 0, 0))
-    process = sandbox.start("flynn", "run", "bash", cwd=folder, stdin=slave, stdout=slave, stderr=slave)
+    process = sandbox.start("flynn", "run", "bash", cwd=directory, stdin=slave, stdout=slave, stderr=slave)
     try:
         type_and_expect("tty; stty size; echo mark$((40+2))\n", "mark42")
         assert b"/dev/pts/" in screen
@@ -345,8 +347,8 @@ def test_run_bash_is_a_usable_terminal(sandbox: Sandbox) -> None:
         process.send_signal(signal.SIGWINCH)
         wait_resized = "for i in $(seq 100); do [ \"$(stty size)\" = '40 120' ] && break; sleep 0.1; done; stty size\n"
         type_and_expect(wait_resized, "\r40 120")
-        # once it has said so, it is the foreground job: an earlier Ctrl-C would reach bash between the two
-        type_and_expect("sh -c 'echo begun$((1+1)); exec sleep 100'\n", "begun2")
+        # Wait until the command is the foreground job. An earlier Ctrl-C would go to bash instead.
+        type_and_expect("sh -c 'echo started$((1+1)); exec sleep 100'\n", "started2")
         type_and_expect("\x03", "^C")
         type_and_expect("echo after$((1+1))\n", "after2")
         os.write(master, b"exit 7\n")
@@ -360,7 +362,7 @@ def test_run_bash_is_a_usable_terminal(sandbox: Sandbox) -> None:
 
 
 def test_bad_input_gets_a_clear_error_and_leaves_nothing_behind(sandbox: Sandbox, tmp_path: Path) -> None:
-    folder = sandbox.directory / "example"
+    directory = sandbox.directory / "example"
     cases: list[tuple[tuple[str, ...], str]] = [
         (("flynn", "scale", "web=-1"), "web"),
         (("flynn", "scale", "nosuch=1"), "nosuch"),
@@ -371,19 +373,19 @@ def test_bad_input_gets_a_clear_error_and_leaves_nothing_behind(sandbox: Sandbox
         (("flynn", "create", "example"), "exists"),
         (("flynn", "-a", "nosuch", "ps"), "nosuch"),
     ]
-    before = sandbox.run("flynn", "apps").out, sandbox.run("flynn", "route", cwd=folder).out
-    for command, wanted in cases:
-        done = sandbox.try_run(*command, cwd=folder)
-        assert done.status != 0, command
-        assert wanted in done.err, (command, done.text)
-        assert "Traceback" not in done.text
-    assert (sandbox.run("flynn", "apps").out, sandbox.run("flynn", "route", cwd=folder).out) == before
+    before = sandbox.run("flynn", "apps").out, sandbox.run("flynn", "route", cwd=directory).out
+    for command, expected in cases:
+        result = sandbox.try_run(*command, cwd=directory)
+        assert result.status != 0, command
+        assert expected in result.err, (command, result.text)
+        assert "Traceback" not in result.text
+    assert (sandbox.run("flynn", "apps").out, sandbox.run("flynn", "route", cwd=directory).out) == before
 
 
-def test_the_cluster_key_travels_only_by_tls_and_opens_nothing_of_the_platform(sandbox: Sandbox) -> None:
+def test_cluster_key_requires_tls_and_cannot_modify_platform_apps(sandbox: Sandbox) -> None:
     key = cluster_key(sandbox)
-    for scheme, has_answer in (("http", False), ("https", True)):
-        asked = (
+    for scheme, is_served in (("http", False), ("https", True)):
+        curl = (
             "curl",
             "-sSk",
             "-u",
@@ -392,60 +394,61 @@ def test_the_cluster_key_travels_only_by_tls_and_opens_nothing_of_the_platform(s
             "Host: controller.flynn.test",
             f"{scheme}://{sandbox.host_ip}/apps",
         )
-        assert ("gitreceive" in sandbox.run(*asked).out) is has_answer
+        assert ("gitreceive" in sandbox.run(*curl).out) is is_served
     for command in (["run", "env"], ["env", "set", "A=1"], ["scale", "web=0"], ["delete", "-y"]):
-        done = sandbox.try_run("flynn", "-a", "controller", *command)
-        assert "controller is part of the platform" in done.text
+        result = sandbox.try_run("flynn", "-a", "controller", *command)
+        assert "controller is part of the platform" in result.text
     assert "CONTROLLER_KEY=(hidden)" in sandbox.run("flynn", "-a", "controller", "env").out
 
 
-def test_a_push_with_an_unknown_key_or_to_no_app_is_refused(sandbox: Sandbox) -> None:
-    folder = sandbox.directory / "example"
-    stranger = sandbox.directory / "stranger"
-    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", stranger], check=True)
-    ssh = f"ssh -o IdentitiesOnly=yes -i {stranger} -o StrictHostKeyChecking=accept-new -o UserKnownHostsFile=/dev/null"
-    refused = sandbox.try_run("git", "push", "flynn", "master", cwd=folder, environment={"GIT_SSH_COMMAND": ssh})
+def test_push_with_unknown_key_or_app_is_rejected(sandbox: Sandbox) -> None:
+    directory = sandbox.directory / "example"
+    unknown_key = sandbox.directory / "unknown_key"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", unknown_key], check=True)
+    options = "-o IdentitiesOnly=yes -o StrictHostKeyChecking=accept-new -o UserKnownHostsFile=/dev/null"
+    ssh = f"ssh {options} -i {unknown_key}"
+    refused = sandbox.try_run("git", "push", "flynn", "master", cwd=directory, environment={"GIT_SSH_COMMAND": ssh})
     assert refused.status != 0
     assert "ermission denied" in refused.err
-    url = sandbox.run("git", "remote", "get-url", "flynn", cwd=folder).out.strip().replace("example", "nosuch")
-    missing = sandbox.try_run("git", "push", url, "master", cwd=folder)
+    url = sandbox.run("git", "remote", "get-url", "flynn", cwd=directory).out.strip().replace("example", "nosuch")
+    missing = sandbox.try_run("git", "push", url, "master", cwd=directory)
     assert missing.status != 0
     assert "nosuch" in missing.err
     assert "Traceback" not in missing.err
 
 
-def test_a_push_that_cannot_be_built_says_why_and_deploys_nothing(sandbox: Sandbox) -> None:
-    folder = sandbox.directory / "unbuildable"
-    folder.mkdir()
-    (folder / "notes.txt").write_text("nothing to detect\n")
-    sandbox.run("git", "init", "-q", "-b", "main", cwd=folder)
-    commit(sandbox, folder, "Nothing")
-    sandbox.run("flynn", "create", "unbuildable", cwd=folder)
-    undetected = sandbox.try_run("git", "push", "flynn", "main", cwd=folder)
+def test_unbuildable_push_reports_reason_and_deploys_nothing(sandbox: Sandbox) -> None:
+    directory = sandbox.directory / "unbuildable"
+    directory.mkdir()
+    (directory / "notes.txt").write_text("nothing to detect\n")
+    sandbox.run("git", "init", "-q", "-b", "main", cwd=directory)
+    commit(sandbox, directory, "Nothing")
+    sandbox.run("flynn", "create", "unbuildable", cwd=directory)
+    undetected = sandbox.try_run("git", "push", "flynn", "main", cwd=directory)
     assert undetected.status != 0
     assert "package.json" in undetected.err, undetected.err
-    (folder / "index.html").write_text("<html></html>")
-    (folder / "Procfile").write_text("this is no procfile\n")
-    commit(sandbox, folder, "A bad Procfile")
-    unparsed = sandbox.try_run("git", "push", "flynn", "main", cwd=folder)
+    (directory / "index.html").write_text("<html></html>")
+    (directory / "Procfile").write_text("this is no procfile\n")
+    commit(sandbox, directory, "A bad Procfile")
+    unparsed = sandbox.try_run("git", "push", "flynn", "main", cwd=directory)
     assert unparsed.status != 0
     assert "Procfile" in unparsed.err, unparsed.err
-    assert "v1" not in sandbox.run("flynn", "release", cwd=folder).out
-    sandbox.run("flynn", "delete", "-y", cwd=folder)
+    assert "v1" not in sandbox.run("flynn", "release", cwd=directory).out
+    sandbox.run("flynn", "delete", "-y", cwd=directory)
 
 
 def test_env_release_rollback_log_and_delete(sandbox: Sandbox) -> None:
-    folder = sandbox.directory / "flask"
-    sandbox.run("flynn", "env", "set", "COLOUR=green", cwd=folder)
-    assert sandbox.run("flynn", "env", "get", "COLOUR", cwd=folder).out == "green\n"
-    assert sandbox.try_run("flynn", "run", "printenv", "COLOUR", cwd=folder).out == "green\n"
-    sandbox.run("flynn", "release", "rollback", "-y", cwd=folder)
-    assert "COLOUR" not in sandbox.run("flynn", "env", cwd=folder).out
-    wait_until("it serves", lambda: sandbox.http_status("flask.flynn.test") == 200)
-    job = re.search(r"^(\S+)\s+web", sandbox.run("flynn", "ps", cwd=folder).out, re.MULTILINE)
+    directory = sandbox.directory / "flask"
+    sandbox.run("flynn", "env", "set", "COLOUR=green", cwd=directory)
+    assert sandbox.run("flynn", "env", "get", "COLOUR", cwd=directory).out == "green\n"
+    assert sandbox.try_run("flynn", "run", "printenv", "COLOUR", cwd=directory).out == "green\n"
+    sandbox.run("flynn", "release", "rollback", "-y", cwd=directory)
+    assert "COLOUR" not in sandbox.run("flynn", "env", cwd=directory).out
+    wait_until("the app serves", lambda: sandbox.http_status("flask.flynn.test") == 200)
+    job = re.search(r"^(\S+)\s+web", sandbox.run("flynn", "ps", cwd=directory).out, re.MULTILINE)
     assert job is not None
-    sandbox.run("flynn", "kill", job[1], cwd=folder)
-    wait_until("it serves again", lambda: sandbox.http_status("flask.flynn.test") == 200)
+    sandbox.run("flynn", "kill", job[1], cwd=directory)
+    wait_until("the app serves again", lambda: sandbox.http_status("flask.flynn.test") == 200)
 
 
 def test_down_leaves_nothing_and_up_brings_the_app_back(installation: Installation) -> None:
@@ -453,20 +456,20 @@ def test_down_leaves_nothing_and_up_brings_the_app_back(installation: Installati
     down = sandbox.make("down")
     assert down.status == 0, down.text
     after = network_state(sandbox.name)
-    for what, before in installation.network_before.items():
-        assert after[what] == before, what
-    left = host_state([sandbox.directory.name, sandbox.name])
-    for what, before in installation.host_before.items():
-        assert left[what] == before, what
+    for name, before in installation.network_before.items():
+        assert after[name] == before, name
+    host_after = host_state([sandbox.directory.name, sandbox.name])
+    for name, before in installation.host_before.items():
+        assert host_after[name] == before, name
     up = sandbox.make("up")
     assert up.status == 0, up.text
     wait_until("the app serves without a push", lambda: sandbox.http_status("www.example.test") == 200, 60)
     assert "Hullo" in sandbox.curl("www.example.test").out
-    wait_until("all three are back", lambda: len(jobs_of(sandbox, "example")) == 3, 30)
+    wait_until("three jobs are up", lambda: len(jobs_of(sandbox, "example")) == 3, 30)
 
 
-def test_kill_9_of_everything_and_up_again(installation: Installation) -> None:
-    """Power cut without the disk: all of ours dies at once, then one command brings all back."""
+def test_up_recovers_after_hostd_and_spawner_are_killed(installation: Installation) -> None:
+    """Like a power cut, except that no writes are lost."""
     sandbox = installation.sandbox
     pids = [int((sandbox.run_dir / name).read_text()) for name in ("hostd.pid", "spawner.pid")]
     for pid in pids:
@@ -476,12 +479,12 @@ def test_kill_9_of_everything_and_up_again(installation: Installation) -> None:
     wait_until("the app serves", lambda: sandbox.http_status("www.example.test") == 200, 60)
 
 
-def test_up_says_so_when_port_80_is_taken(installation: Installation) -> None:
+def test_up_reports_that_port_80_is_in_use(installation: Installation) -> None:
     sandbox = installation.sandbox
     assert sandbox.make("down").status == 0
-    holder = sandbox.start("/usr/bin/python3", "-m", "http.server", "80")
+    server = sandbox.start("/usr/bin/python3", "-m", "http.server", "80")
     try:
-        wait_until("somebody holds port 80", lambda: ":80 " in sandbox.run("ss", "-Hltn").out)
+        wait_until("port 80 is in use", lambda: ":80 " in sandbox.run("ss", "-Hltn").out)
         refused = sandbox.make("up")
         assert refused.status != 0
         assert re.search(r"^Running preflight checks .* FAILED$", refused.out, re.MULTILINE)
@@ -489,8 +492,8 @@ def test_up_says_so_when_port_80_is_taken(installation: Installation) -> None:
         assert str(sandbox.up_log) in refused.err
         assert "Traceback" not in refused.text
     finally:
-        holder.kill()
-        holder.wait()
+        server.kill()
+        server.wait()
     assert sandbox.make("down").status == 0
     assert network_state(sandbox.name)["nft"] == installation.network_before["nft"]
     assert shutil.which("hostd", path=str(sandbox.bin))

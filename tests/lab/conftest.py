@@ -1,4 +1,4 @@
-"""A lab for the tests of one file, and its first machine with an app."""
+"""Fixtures: one lab per test module, and its first node with an app."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ import pytest
 from tests.lab.observers import SingletonMonitor
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import host_state as left_of
-from vagrant.lab.sandbox import sh
+from vagrant.lab.sandbox import host_state, sh
 
 APP = """
 set -e
@@ -39,7 +38,7 @@ git init -q -b main
 git add .
 git commit -q -m Page
 flynn create page
-flynn env set "WITNESS=$2"
+flynn env set "MONITOR_ADDRESS=$2"
 git push -q flynn main
 flynn scale web=3 clock=singleton
 """
@@ -47,51 +46,53 @@ flynn scale web=3 clock=singleton
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="hostd-e2e-") as folder:
-        made = Lab(Path(folder) / "lab")
-        made.open()
+    with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="hostd-e2e-") as directory:
+        lab = Lab(Path(directory) / "lab")
+        lab.open()
         try:
-            yield made
+            yield lab
         finally:
-            marks = [folder, *(each.link for each in made.machines())]
-            cut_power(made.machines())
-            left = "\n".join([*left_of(marks).values(), sh("ip", "link")])  # another lab may soon have our number
-            switch = made.switch
-            made.close()
-        assert not [line for line in left.splitlines() if any(mark in line for mark in marks)]
-        assert folder not in Path("/proc/mounts").read_text()
+            marks = [directory, *(machine.link for machine in lab.machines())]
+            cut_power(lab.machines())
+            leftovers = "\n".join(
+                [*host_state(marks).values(), sh("ip", "link")]
+            )  # before another lab can reuse the number
+            switch = lab.switch
+            lab.close()
+        assert not [line for line in leftovers.splitlines() if any(mark in line for mark in marks)]
+        assert directory not in Path("/proc/mounts").read_text()
         assert switch not in sh("ip", "netns")
 
 
 @pytest.fixture(scope="module")
 def node(lab: Lab) -> Machine:
-    """A machine with a cluster and an app, as its user made them."""
+    """A one-node cluster that runs the app `hello`."""
     machine = lab.add_node()
     machine.run("bash", "-c", APP)
     return machine
 
 
 @pytest.fixture(scope="module")
-def witness(lab: Lab, node: Machine) -> Iterator[SingletonMonitor]:
-    """Two more nodes, and an app with a page on each and a clock, which tells the witness that it runs."""
+def monitor(lab: Lab, node: Machine) -> Iterator[SingletonMonitor]:
+    """Add two nodes and deploy the app `page`, whose singleton `clock` process reports to the returned monitor."""
     for _ in range(2):
         lab.add_node()
-    made = SingletonMonitor(f"198.18.{lab.number}.1")
-    with made.listening():
-        node.run("bash", "-c", PAGE, "bash", str(Path(__file__).with_name("page")), made.address)
-        yield made
+    monitor = SingletonMonitor(f"198.18.{lab.number}.1")
+    with monitor.listening():
+        node.run("bash", "-c", PAGE, "bash", str(Path(__file__).with_name("page")), monitor.address)
+        yield monitor
 
 
-def jobs_of(machine: Machine) -> tuple[list[str], list[str]]:
-    """Return the nodes of the page's web and clock jobs that are up, as this machine is told."""
-    said = json.loads(machine.run("flynn", "-a", "page", "ps", "--json", timeout_s=30))
-    up = sorted((job["type"], job["host_id"]) for job in said if job["state"] == "up")
+def job_nodes(machine: Machine) -> tuple[list[str], list[str]]:
+    """Return the nodes of the running `web` jobs and `clock` jobs of `page`, as this machine sees them."""
+    jobs = json.loads(machine.run("flynn", "-a", "page", "ps", "--json", timeout_s=30))
+    up = sorted((job["type"], job["host_id"]) for job in jobs if job["state"] == "up")
     return [node for type, node in up if type == "web"], [node for type, node in up if type == "clock"]
 
 
-def is_whole(machine: Machine, without: Collection[str] = ()) -> bool:
-    """Tell whether the page's jobs are as asked, and none of them on these nodes."""
-    web, clock = jobs_of(machine)
+def has_full_formation(machine: Machine, without: Collection[str] = ()) -> bool:
+    """Return whether `page` has its full formation, with no job on the nodes in `without`."""
+    web, clock = job_nodes(machine)
     return (len(web), len(clock)) == (3, 1) and not {*web, *clock} & {*without}
 
 

@@ -89,8 +89,8 @@ class SingletonMonitor:
 
     def overlaps(self) -> list[str]:
         """Describe each period in which two processes ran at once."""
-        lives = sorted(self.lifetimes.values(), key=lambda process: process[1])
-        return [f"on {a[0]} and {b[0]} for {a[2] - b[1]:.2f} s" for a, b in pairwise(lives) if b[1] <= a[2]]
+        lifetimes = sorted(self.lifetimes.values(), key=lambda process: process[1])
+        return [f"on {a[0]} and {b[0]} for {a[2] - b[1]:.2f} s" for a, b in pairwise(lifetimes) if b[1] <= a[2]]
 
 
 @contextmanager

@@ -1,11 +1,11 @@
 """Inject faults into a cluster at random moments, round after round: `make plug-test ROUNDS=20 SEED=1 NODES=3`.
 
-Visitors request pages and append to a diary on a volume, while an operator sets variables, scales, deploys and pushes.
+Clients request pages and append to a diary on a volume, while an operator sets variables, scales, deploys and pushes.
 Each round injects one of `FAULTS`, at a random moment or in the middle of one of those commands. A round passes if:
 
 - `hostd doctor` on an unaffected node names the fault while it lasts.
-- Within `WHOLE_S` after the fault ends, without operator action, every node is healthy and serves the page, every
-  formation is as requested, and nothing is left over.
+- Within `RECOVERY_TIMEOUT_S` after the fault ends, without operator action, every node is healthy and serves the page,
+  every formation is as requested, and nothing is left over.
 - No acknowledged command or diary line is lost, every response came from the requested app, and the singleton never ran
   twice.
 
@@ -47,9 +47,9 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT, sh
 
-WHOLE_S = 180.0
-COMMAND_S = 90.0
-DIAGNOSIS_S = 60.0
+RECOVERY_TIMEOUT_S = 180.0
+COMMAND_TIMEOUT_S = 90.0
+DIAGNOSIS_TIMEOUT_S = 60.0
 THAW_S = 3.0
 """How long a frozen singleton may run after the thaw before it is killed."""
 CLOCK_OFFSETS_S = (60, 2 * 86400, -100 * 86400)
@@ -60,7 +60,7 @@ SETUP = """
 set -e
 flynn key-add - <<<"$1"
 for app in page diary other notes; do flynn create -r '' $app; done
-flynn -a page env set "WITNESS=$2"
+flynn -a page env set "MONITOR_ADDRESS=$2"
 """
 PUSH = """
 set -e
@@ -77,228 +77,231 @@ git push -q -f "ssh://git@$4:2222/$5.git" main
 rm -r "$OLDPWD"
 """
 
-ORDERS = {"scale": 2, "deploy": 2, "push": 1, "set": 4, "get": 3}
-"""What an operator types, and how often."""
-LOSSES = 0.2
-"""How often one node never returns."""
-TAKES_S = {"scale": 0.5, "deploy": 1.5, "push": 4.0, "join": 4.0}
-"""For at least so long a command runs, if nothing is cut."""
+COMMAND_WEIGHTS = {"scale": 2, "deploy": 2, "push": 1, "set": 4, "get": 3}
+"""The relative frequency of each operator command."""
+NODE_LOSS_PROBABILITY = 0.2
+"""The probability that a node never returns from a power cut."""
+MIN_DURATION_S = {"scale": 0.5, "deploy": 1.5, "push": 4.0, "join": 4.0}
+"""The minimum duration of each command when there is no fault."""
 
 
 @dataclass
-class Wish:
-    """What was last asked for and answered, and what was asked for since without an answer."""
+class ExpectedValue:
+    """The last acknowledged value of a setting, and the values requested since then without an acknowledgement."""
 
-    answered: str
-    open: set[str] = field(default_factory=set)
+    acknowledged: str
+    pending: set[str] = field(default_factory=set)
 
     def may_be(self, value: str) -> bool:
-        return value == self.answered or value in self.open
+        return value == self.acknowledged or value in self.pending
 
 
-class Life:
-    """What goes on in the cluster while its plugs are pulled, in threads; what it saw is for `wrong` to judge."""
+class Workload:
+    """Client and operator threads that run during the faults, and the history that they record."""
 
     def __init__(self, lab: Lab, seed: int, etcd: EtcdCluster | None) -> None:
         self.lab = lab
-        self.dice = random.Random(seed)
-        self.is_over = threading.Event()
+        self.rng = random.Random(seed)
+        self.stop = threading.Event()
         self.operator = threading.Lock()
-        self.asked, self.running = "", ""
-        """What the operator has to type next, and what runs now."""
+        self.next_command, self.running = "", ""
+        """The command that the operator must run next, and the one that is running."""
         self.numbers = itertools.count(1)
         self.key = lab.directory / "key"
         sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(self.key))
-        self.newcomer: Machine | None = None
-        self.line = ""
-        """The line that lets it join."""
-        self.gone = ""
+        self.joining: Machine | None = None
+        self.join_command = ""
+        """The command that joins `joining` to the cluster."""
+        self.lost_node = ""
         """The node that never returned."""
-        self.answers: list[float] = []
+        self.response_times_s: list[float] = []
         self.failures = 0
         self.misrouted: list[str] = []
         self.diagnoses_s: list[float] = []
         self.has_diary = True
         self.diary: list[str] = []
-        self.scale, self.version, self.pushed = Wish("3"), Wish("0"), Wish("0")
+        self.scale, self.version, self.pushed = ExpectedValue("3"), ExpectedValue("0"), ExpectedValue("0")
         self.notes: list[Operation] = []
-        self.witness = SingletonMonitor(f"198.18.{lab.number}.1")
+        self.monitor = SingletonMonitor(f"198.18.{lab.number}.1")
         self.etcd = etcd
 
     def nodes(self) -> list[Machine]:
         """Return the cluster's machines that are on."""
-        return [machine for machine in self.lab.machines() if machine.pid and machine != self.newcomer]
+        return [machine for machine in self.lab.machines() if machine.pid and machine != self.joining]
 
     @contextmanager
-    def going_on(self) -> Iterator[None]:
+    def started(self) -> Iterator[None]:
         threads = [
-            threading.Thread(target=self._repeat, args=(act,)) for act in (self._visit, self._write, self._operate)
+            threading.Thread(target=self._repeat, args=(action,))
+            for action in (self._request_page, self._write, self._operate)
         ]
         for thread in threads:
             thread.start()
         try:
-            with self.witness.listening():
+            with self.monitor.listening():
                 yield
         finally:
-            self.is_over.set()
+            self.stop.set()
             for thread in threads:
                 thread.join()
 
-    def _repeat(self, act: Callable[[Machine], None]) -> None:
-        while not self.is_over.is_set():
+    def _repeat(self, action: Callable[[Machine], None]) -> None:
+        while not self.stop.is_set():
             if nodes := self.nodes():
-                act(self.dice.choice(nodes))
+                action(self.rng.choice(nodes))
             time.sleep(0.05)
 
-    def ask(self, machine: Machine, app: str, path: str = "/", method: str = "GET") -> str:
-        """Return what an app answers at a machine; empty if it does not. Record a response from anything else."""
+    def fetch(self, machine: Machine, app: str, path: str = "/", method: str = "GET") -> str:
+        """Return an app's response body, or an empty string on failure. Record responses from the wrong app."""
         connection = http.client.HTTPConnection(machine.address, timeout=10)
         try:
             connection.request(method, path, headers={"Host": f"{app}.flynn.test"})
-            answer = connection.getresponse()
-            sender = answer.getheader("X-App")
-            if sender != app and (sender or answer.status not in ROUTER_ERRORS):
-                self.misrouted.append(f"{machine.name} answered for {app} with {answer.status} from {sender}")
-            return answer.read().decode() or "done" if answer.status == 200 else ""
+            response = connection.getresponse()
+            sender = response.getheader("X-App")
+            if sender != app and (sender or response.status not in ROUTER_ERRORS):
+                self.misrouted.append(f"{machine.name} responded for {app} with {response.status} from {sender}")
+            return response.read().decode() or "done" if response.status == 200 else ""
         except (OSError, http.client.HTTPException):
             return ""
         finally:
             connection.close()
 
-    def _visit(self, machine: Machine) -> None:
-        if self.ask(machine, self.dice.choice(("page", "other"))):
-            self.answers.append(time.monotonic())
+    def _request_page(self, machine: Machine) -> None:
+        if self.fetch(machine, self.rng.choice(("page", "other"))):
+            self.response_times_s.append(time.monotonic())
         else:
             self.failures += 1
 
     def _write(self, machine: Machine) -> None:
         line = f"{time.monotonic():.6f}"
-        if self.ask(machine, "diary", f"/{line}", "POST"):
+        if self.fetch(machine, "diary", f"/{line}", "POST"):
             self.diary.append(line)
 
     def _operate(self, machine: Machine) -> None:
-        """Type the next command."""
+        """Run the next operator command."""
         number = str(next(self.numbers))
         with self.operator:
-            self.running = self.asked or self.dice.choices([*ORDERS], [*ORDERS.values()])[0]
+            self.running = self.next_command or self.rng.choices([*COMMAND_WEIGHTS], [*COMMAND_WEIGHTS.values()])[0]
             match self.running:
                 case "scale":
-                    count = self.dice.choice(sorted({"1", "2", "3", "4"} - {self.scale.answered}))
-                    self._wish(self.scale, count, machine, "flynn", "-a", "page", "scale", f"web={count}")
+                    count = self.rng.choice(sorted({"1", "2", "3", "4"} - {self.scale.acknowledged}))
+                    self._change_setting(self.scale, count, machine, "flynn", "-a", "page", "scale", f"web={count}")
                 case "deploy":
-                    self._wish(self.version, number, machine, "flynn", "-a", "page", "env", "set", f"VERSION={number}")
+                    self._change_setting(
+                        self.version, number, machine, "flynn", "-a", "page", "env", "set", f"VERSION={number}"
+                    )
                 case "push":
-                    self._wish(self.pushed, number, machine, *self.push("page", number, machine))
+                    self._change_setting(self.pushed, number, machine, *self.push("page", number, machine))
                 case "join":
                     with suppress(AssertionError):
                         self.join()
                 case "set":
-                    self._note(machine, "put", number, "set", f"NOTE={number}")
+                    self._record_env_operation(machine, "put", number, "set", f"NOTE={number}")
                 case "get":
-                    self._note(machine, "get", None, "get", "NOTE")
+                    self._record_env_operation(machine, "get", None, "get", "NOTE")
             self.running = ""
 
     def push(self, app: str, number: str, node: Machine) -> tuple[str, ...]:
-        """Return the command that pushes the page to an app, at one node."""
+        """Return the command that pushes the page to an app through one node."""
         return "bash", "-c", PUSH, "bash", self.key.read_text(), str(APP), number, node.address, app
 
-    def wait_for(self, order: str, dice: random.Random) -> None:
-        """Have the operator type such a command; return somewhere in the middle of it."""
-        self.asked = order
-        while self.running != order:
-            while self.running != order:
+    def wait_for(self, command: str, rng: random.Random) -> None:
+        """Make the operator run this command, and return at a random moment while it runs."""
+        self.next_command = command
+        while self.running != command:
+            while self.running != command:
                 time.sleep(0.01)
-            time.sleep(dice.uniform(0, TAKES_S[order]))
-        self.asked = ""
+            time.sleep(rng.uniform(0, MIN_DURATION_S[command]))
+        self.next_command = ""
 
-    def invite(self) -> None:
-        """Take the node that is gone out of the cluster; have a new machine, and the line that lets it join."""
+    def prepare_replacement(self) -> None:
+        """Remove the lost node from the cluster, and create a new machine and its join command."""
         nodes = self.nodes()
-        nodes[0].run("hostd", "remove", "--force", self.gone)
-        self.line = json.loads(nodes[-1].run("hostd", "token", "--json"))["line"]
-        self.newcomer, self.gone = self.lab.add(), ""
+        nodes[0].run("hostd", "remove", "--force", self.lost_node)
+        self.join_command = json.loads(nodes[-1].run("hostd", "token", "--json"))["line"]
+        self.joining, self.lost_node = self.lab.add(), ""
 
     def join(self) -> None:
-        """Have the newcomer join, if there is one; if that was cut off, the same line does the rest."""
-        if self.newcomer:
-            is_done, said = typed(self.newcomer, "bash", "-o", "pipefail", "-c", self.line)
-            assert is_done, f"{self.newcomer.name} has not joined: {said}"
-            self.newcomer = None
+        """Join the new machine, if there is one. The same command resumes an interrupted join."""
+        if self.joining:
+            succeeded, output = try_command(self.joining, "bash", "-o", "pipefail", "-c", self.join_command)
+            assert succeeded, f"{self.joining.name} failed to join: {output}"
+            self.joining = None
 
     def reset_diary(self) -> None:
         """Start the diary on an empty volume, as the operator must after its node is lost."""
         node = self.nodes()[0]
-        volumes = json.loads(node.run("flynn", "-a", "diary", "volume", "--json", timeout_s=COMMAND_S))
-        if self.ask(node, "diary", "/diary"):
-            self.misrouted.append("the diary answers although its volume is lost")
+        volumes = json.loads(node.run("flynn", "-a", "diary", "volume", "--json", timeout_s=COMMAND_TIMEOUT_S))
+        if self.fetch(node, "diary", "/diary"):
+            self.misrouted.append("the diary responds although its volume is lost")
         assert volumes[0]["problem"], f"flynn volume reports no problem: {volumes}"
         self.diary.clear()
         self.has_diary = True
-        node.run("flynn", "-a", "diary", "volume", "reset", "diary", "-y", timeout_s=COMMAND_S)
+        node.run("flynn", "-a", "diary", "volume", "reset", "diary", "-y", timeout_s=COMMAND_TIMEOUT_S)
 
-    def homes_of_diary(self) -> list[str]:
-        """Return which nodes have the diary's volume."""
+    def diary_nodes(self) -> list[str]:
+        """Return the names of the nodes that store the diary's volume."""
         volumes = "root/var/lib/hostd/volumes"
         return [node.name for node in self.nodes() if any(Path("/proc", str(node.pid), volumes).glob("diary.diary+*"))]
 
-    def lose(self, machine: Machine, homes_of_diary: list[str]) -> None:
-        """Have a machine that is off never return."""
+    def lose(self, machine: Machine, diary_nodes: list[str]) -> None:
+        """Destroy a machine that is off."""
         shutil.rmtree(machine.directory)
-        self.gone = machine.name
-        if machine.name in homes_of_diary:
+        self.lost_node = machine.name
+        if machine.name in diary_nodes:
             self.has_diary = False
 
     def has_two_copies(self) -> bool:
-        """Tell whether all that was pushed lies on two disks, so that one may be lost."""
+        """Return whether every blob is on two nodes, so that one node can be lost."""
         blobs = "root/var/lib/hostd/volumes/blobstore/blobs/sha256"
         copies = Counter(path.name for node in self.nodes() for path in Path("/proc", str(node.pid), blobs).glob("*/*"))
         return min(copies.values()) > 1
 
-    def _wish(self, wish: Wish, value: str, machine: Machine, *words: str) -> None:
-        wish.open.add(value)
-        if typed(machine, *words)[0]:
-            wish.answered, wish.open = value, set()
+    def _change_setting(self, expected: ExpectedValue, value: str, machine: Machine, *args: str) -> None:
+        expected.pending.add(value)
+        if try_command(machine, *args)[0]:
+            expected.acknowledged, expected.pending = value, set()
 
-    def _note(self, machine: Machine, kind: Any, value: str | None, *words: str) -> None:
+    def _record_env_operation(self, machine: Machine, kind: Any, value: str | None, *args: str) -> None:
         start_s = time.monotonic()
-        is_done, said = typed(machine, "flynn", "-a", "notes", "env", *words)
-        seen = Seen(said.strip()) if is_done and kind == "get" else None
-        if "is not set" in said:
-            is_done, seen = True, Seen(None)
+        succeeded, output = try_command(machine, "flynn", "-a", "notes", "env", *args)
+        observed = Seen(output.strip()) if succeeded and kind == "get" else None
+        if "is not set" in output:
+            succeeded, observed = True, Seen(None)
         self.notes.append(
             Operation(
                 client=0,
                 kind=kind,
                 key="NOTE",
                 value=value,
-                seen=seen,
+                seen=observed,
                 asked=machine.name,
                 start_s=start_s,
                 end_s=time.monotonic(),
-                outcome="ok" if is_done else "unknown",
+                outcome="ok" if succeeded else "unknown",
             )
         )
 
-    def lost(self) -> Iterator[str]:
-        """Say what was acknowledged and is not so, or ran twice."""
+    def violations(self) -> Iterator[str]:
+        """Describe each acknowledged write that was lost, misrouted response, and overlap of singletons."""
         for violation in check(self.notes):
             yield f"variables: {violation}"
         if self.misrouted:
             yield f"{len(self.misrouted)} responses came from the wrong app, such as: {self.misrouted[0]}"
-        answered = set(self.diary if self.has_diary else ())  # before it is read: the writing goes on
-        written = self.ask(self.nodes()[0], "diary", "/diary").split()
-        if missing := sorted(answered - set(written)):
-            yield f"the diary lacks {len(missing)} of {len(answered)} lines, such as {missing[:3]}"
-        yield from (f"two clocks ran {overlap}" for overlap in self.witness.overlaps())
+        acknowledged = set(self.diary if self.has_diary else ())  # copy first, because the writer keeps running
+        written = self.fetch(self.nodes()[0], "diary", "/diary").split()
+        if missing := sorted(acknowledged - set(written)):
+            yield f"the diary lacks {len(missing)} of {len(acknowledged)} lines, such as {missing[:3]}"
+        yield from (f"two clocks ran {overlap}" for overlap in self.monitor.overlaps())
 
 
-def typed(machine: Machine, *words: str) -> tuple[bool, str]:
-    """Type a command; return whether it said that it was done, and what it said."""
+def try_command(machine: Machine, *args: str) -> tuple[bool, str]:
+    """Run a command, and return whether it succeeded and its output."""
     try:
-        done = machine.try_run(*words, timeout_s=COMMAND_S)
-    except (AssertionError, subprocess.TimeoutExpired) as error:  # its power was cut a moment ago, or nobody answers
+        result = machine.try_run(*args, timeout_s=COMMAND_TIMEOUT_S)
+    except (AssertionError, subprocess.TimeoutExpired) as error:  # the machine is off, or the command hung
         return False, str(error)
-    return done.status == 0, done.out if done.status == 0 else done.text
+    return result.status == 0, result.out if result.status == 0 else result.text
 
 
 def jobs_on(machine: Machine) -> list[Job]:
@@ -307,74 +310,76 @@ def jobs_on(machine: Machine) -> list[Job]:
 
 def serves_an_app(machine: Machine) -> bool:
     with suppress(ServiceError):
-        return any(job.is_up and (is_of("page", job) or is_of("other", job)) for job in jobs_on(machine))
+        return any(job.is_up and (belongs_to("page", job) or belongs_to("other", job)) for job in jobs_on(machine))
     return False
 
 
 def findings_of(machine: Machine) -> list[dict[str, str]]:
-    done = machine.try_run("hostd", "doctor", "--json", timeout_s=COMMAND_S)
-    assert done.out, done.text
-    assert "force-new-cluster" not in done.out
-    found: list[dict[str, str]] = json.loads(done.out)
-    return found
+    result = machine.try_run("hostd", "doctor", "--json", timeout_s=COMMAND_TIMEOUT_S)
+    assert result.out, result.text
+    assert "force-new-cluster" not in result.out
+    findings: list[dict[str, str]] = json.loads(result.out)
+    return findings
 
 
-def unwell(life: Life) -> Iterator[str]:
-    """Say what the cluster has not got back yet, or has too much; what takes long to ask comes last."""
-    machines = life.lab.machines()
+def recovery_problems(workload: Workload) -> Iterator[str]:
+    """Describe what has not recovered yet or is left over. The slow checks come last."""
+    machines = workload.lab.machines()
     up: Counter[str] = Counter()
     for machine in machines:
-        if not life.ask(machine, "page"):
+        if not workload.fetch(machine, "page"):
             yield f"{machine.name} does not serve the page"
         jobs = {job.spec.id: job for job in jobs_on(machine)}
-        up.update(job.spec.labels.get("type", "") for job in jobs.values() if is_of("page", job) and job.is_up)
-        left = {path.name for path in Path(f"/proc/{machine.pid}/root/var/lib/hostd/jobs").iterdir()}
+        up.update(job.spec.labels.get("type", "") for job in jobs.values() if belongs_to("page", job) and job.is_up)
+        leftovers = {path.name for path in Path(f"/proc/{machine.pid}/root/var/lib/hostd/jobs").iterdir()}
         for tree in ("memory", ""):  # of cgroup v1 or v2
-            left |= {path.name for path in Path("/sys/fs/cgroup", tree, machine.link, "hostd").glob("*/")}
-        yield from (f"{machine.name} has something left of {name}" for name in left - set(jobs))
-    if not life.has_diary and not life.gone:
-        life.reset_diary()
-    if life.has_diary and not life.ask(machines[0], "diary", "/diary"):
-        yield "the diary does not answer"
-    wanted = json.loads(machines[0].run("flynn", "-a", "page", "scale", "--json", timeout_s=COMMAND_S))
-    if not life.scale.may_be(str(wanted.get("web"))):
-        yield f"{wanted}, but asked was for {life.scale}"
-    if up != wanted:
-        yield f"{dict(up)} are up, not {wanted}"
-    version, _, pushed = life.ask(machines[0], "page").partition(" ")
-    if not (life.version.may_be(version) and life.pushed.may_be(pushed)):
-        yield f"the page says {version} and {pushed}; deployed was {life.version}, pushed {life.pushed}"
+            leftovers |= {path.name for path in Path("/sys/fs/cgroup", tree, machine.link, "hostd").glob("*/")}
+        yield from (f"{machine.name} has leftovers of job {name}" for name in leftovers - set(jobs))
+    if not workload.has_diary and not workload.lost_node:
+        workload.reset_diary()
+    if workload.has_diary and not workload.fetch(machines[0], "diary", "/diary"):
+        yield "the diary does not respond"
+    formation = json.loads(machines[0].run("flynn", "-a", "page", "scale", "--json", timeout_s=COMMAND_TIMEOUT_S))
+    if not workload.scale.may_be(str(formation.get("web"))):
+        yield f"the formation is {formation}, expected {workload.scale}"
+    if up != formation:
+        yield f"{dict(up)} are up, not {formation}"
+    version, _, pushed = workload.fetch(machines[0], "page").partition(" ")
+    if not (workload.version.may_be(version) and workload.pushed.may_be(pushed)):
+        yield f"the page shows {version} and {pushed}, expected {workload.version} and {workload.pushed}"
     for machine in machines:
-        for trouble in findings_of(machine):
-            is_expected = trouble["node"] == life.gone or (trouble["app"] == "diary" and not life.has_diary)
-            if not (life.gone and is_expected):
-                yield f"{machine.name}: {trouble['message']}"
+        for finding in findings_of(machine):
+            is_expected = finding["node"] == workload.lost_node or (
+                finding["app"] == "diary" and not workload.has_diary
+            )
+            if not (workload.lost_node and is_expected):
+                yield f"{machine.name}: {finding['message']}"
 
 
-def is_of(app: str, job: Job) -> bool:
+def belongs_to(app: str, job: Job) -> bool:
     return job.spec.labels.get("app_name") == app
 
 
-def choose(life: Life, dice: random.Random, whom: str) -> list[Machine]:
+def choose_victims(workload: Workload, rng: random.Random, target: str) -> list[Machine]:
     """Choose the machines that the fault hits; at least one of them is a node."""
-    machines, nodes = life.lab.machines(), life.nodes()
-    match whom:
+    machines, nodes = workload.lab.machines(), workload.nodes()
+    match target:
         case "one":
-            return [dice.choice(nodes)]
+            return [rng.choice(nodes)]
         case "two":
-            return dice.sample(machines, min(2, len(machines)))
-        case "the store's leader" if life.etcd:
-            life.etcd.kill(leading := life.etcd.leader())
-            life.etcd.start(leading)
-            return [dice.choice(nodes)]
+            return rng.sample(machines, min(2, len(machines)))
+        case "the store's leader" if workload.etcd:
+            workload.etcd.kill(leading := workload.etcd.leader())
+            workload.etcd.start(leading)
+            return [rng.choice(nodes)]
         case "the store's leader":
             leader = nodes[0].request("discovery/discovery.sock", "/status", StoreStatus).leader_id
             return [node for node in nodes if node.name == leader]
         case "the controller":
             request = {"key": base64.b64encode(b"/controller/leader").decode()}
-            found = nodes[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request)
-            acting = base64.b64decode(found["kvs"][0]["value"]).decode()
-            return [node for node in nodes if acting in {job.spec.id for job in jobs_on(node)}]
+            response = nodes[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request)
+            leader_job = base64.b64decode(response["kvs"][0]["value"]).decode()
+            return [node for node in nodes if leader_job in {job.spec.id for job in jobs_on(node)}]
     return machines
 
 
@@ -383,117 +388,117 @@ class Round:
     """Which fault hits which machines during which command, and whether one of them never returns."""
 
     fault: str
-    whom: str
+    target: str
     during: str = ""
     loses_one: bool = False
 
     def __str__(self) -> str:
         during = f" during a {self.during}" if self.during else ""
-        return f"{self.fault} ({self.whom}){during}" + ", and one never returns" * self.loses_one
+        return f"{self.fault} ({self.target}){during}" + ", and one never returns" * self.loses_one
 
 
-def draw(dice: random.Random, life: Life, faults: Sequence[str]) -> Round:
+def random_round(rng: random.Random, workload: Workload, faults: Sequence[str]) -> Round:
     """Choose the next round."""
-    whom = dice.choice(("one", "the store's leader", "the controller", "two", "all"))
-    if life.gone:
-        return Round("power", whom, "join")
-    during = dice.choice(("", "scale", "deploy", "push"))
-    can_lose = len(life.nodes()) > 2 and life.has_two_copies()
-    fault = dice.choices(faults, [3 if each == "power" else 1 for each in faults])[0]
+    target = rng.choice(("one", "the store's leader", "the controller", "two", "all"))
+    if workload.lost_node:
+        return Round("power", target, "join")
+    during = rng.choice(("", "scale", "deploy", "push"))
+    can_lose = len(workload.nodes()) > 2 and workload.has_two_copies()
+    fault = rng.choices(faults, [3 if name == "power" else 1 for name in faults])[0]
     if fault == "power" or (fault == "rebuild" and not can_lose):
-        return Round("power", whom, during, can_lose and dice.random() < LOSSES)
-    return Round(fault, "one" if whom in ("two", "all") else whom, during)
+        return Round("power", target, during, can_lose and rng.random() < NODE_LOSS_PROBABILITY)
+    return Round(fault, "one" if target in ("two", "all") else target, during)
 
 
-def expect_diagnosis(life: Life, victims: Sequence[Machine], kinds: Collection[str]) -> None:
+def expect_diagnosis(workload: Workload, victims: Sequence[Machine], kinds: Collection[str]) -> None:
     """Wait until doctor, on a node that is not a victim, reports one of these kinds for every victim."""
-    observer = next(node for node in life.nodes() if node not in victims)
-    names = {victim.name for victim in victims if victim != life.newcomer}
+    observer = next(node for node in workload.nodes() if node not in victims)
+    names = {victim.name for victim in victims if victim != workload.joining}
 
-    def is_named() -> bool:
-        found = findings_of(observer)
-        assert names <= {each["node"] for each in found if each["kind"] in kinds}, found
+    def is_reported() -> bool:
+        findings = findings_of(observer)
+        assert names <= {finding["node"] for finding in findings if finding["kind"] in kinds}, findings
         return True
 
     started_s = time.monotonic()
-    wait_until(f"doctor on {observer.name} reports {kinds} for {names}", is_named, DIAGNOSIS_S)
-    life.diagnoses_s.append(time.monotonic() - started_s)
+    wait_until(f"doctor on {observer.name} reports {kinds} for {names}", is_reported, DIAGNOSIS_TIMEOUT_S)
+    workload.diagnoses_s.append(time.monotonic() - started_s)
 
 
 @contextmanager
-def power_cut(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
-    homes_of_diary = life.homes_of_diary()
+def power_cut(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+    diary_nodes = workload.diary_nodes()
     cut_power(victims)
-    off = dice.sample(victims, len(victims))
+    off = rng.sample(victims, len(victims))
     lost = [off.pop()] if round.loses_one else []
-    if not life.nodes():  # doctor needs a node to run on
-        first = next(machine for machine in off if machine != life.newcomer)
+    if not workload.nodes():  # doctor needs a node to run on
+        first = next(machine for machine in off if machine != workload.joining)
         first.power_on()
         off.remove(first)
-    expect_diagnosis(life, off + lost, UNREACHABLE)
+    expect_diagnosis(workload, off + lost, UNREACHABLE)
     for machine in lost:
-        life.lose(machine, homes_of_diary)
+        workload.lose(machine, diary_nodes)
     yield
     for machine in off:
         machine.power_on()
-        time.sleep(dice.uniform(0, 2))
+        time.sleep(rng.uniform(0, 2))
 
 
 @contextmanager
-def freeze(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def freeze(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
     victims[0].freeze()
-    expect_diagnosis(life, victims, UNREACHABLE)
-    time.sleep(dice.choice((0, 12)))  # shorter or longer than a lease
+    expect_diagnosis(workload, victims, UNREACHABLE)
+    time.sleep(rng.choice((0, 12)))  # shorter or longer than a lease
     yield
     # No timer fires while everything is stopped. A singleton resumes together with the spawner, which then kills it.
-    life.witness.ignore(victims[0].address, THAW_S)
+    workload.monitor.ignore(victims[0].address, THAW_S)
     victims[0].thaw()
 
 
 @contextmanager
-def full_disk(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def full_disk(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
     victims[0].fill_disk()
-    expect_diagnosis(life, victims, ("disk",))
+    expect_diagnosis(workload, victims, ("disk",))
     yield
     victims[0].free_disk()
 
 
 @contextmanager
-def wrong_clock(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
-    victims[0].set_clock_offset(dice.choice(CLOCK_OFFSETS_S))
-    expect_diagnosis(life, victims, ("clock",))
+def wrong_clock(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+    victims[0].set_clock_offset(rng.choice(CLOCK_OFFSETS_S))
+    expect_diagnosis(workload, victims, ("clock",))
     yield
     victims[0].set_clock_offset(0)
 
 
 @contextmanager
-def store_cut(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def store_cut(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
     """Cut a node off from the store, so that its router's table is stale while another node reassigns its ports."""
-    life.lab.cut_store(victims[0].name)
-    expect_diagnosis(life, victims, ("store",))
-    rebooted = dice.choice([node for node in life.nodes() if node not in victims])
+    workload.lab.cut_store(victims[0].name)
+    expect_diagnosis(workload, victims, ("store",))
+    rebooted = rng.choice([node for node in workload.nodes() if node not in victims])
     rebooted.power_on()
     with suppress(AssertionError):  # whether jobs return to that node is up to the scheduler
         wait_until("the rebooted node runs an app", lambda: serves_an_app(rebooted), 20)
     yield
-    life.lab.heal()
+    workload.lab.heal()
 
 
 @contextmanager
-def rebuild(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def rebuild(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
     """Replace a node with an empty machine of the same name and join that; the operator's steps are part of it."""
-    homes_of_diary = life.homes_of_diary()
+    diary_nodes = workload.diary_nodes()
     cut_power(victims)
-    life.lose(victims[0], homes_of_diary)
-    expect_diagnosis(life, victims, UNREACHABLE)
+    workload.lose(victims[0], diary_nodes)
+    expect_diagnosis(workload, victims, UNREACHABLE)
     yield
-    life.invite()
+    workload.prepare_replacement()
 
 
 @contextmanager
-def new_address(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def new_address(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
     cut_power(victims)
-    expect_diagnosis(life, victims, UNREACHABLE)
+    expect_diagnosis(workload, victims, UNREACHABLE)
     yield
     victims[0].change_address()
 
@@ -507,79 +512,81 @@ FAULTS = {
     "rebuild": rebuild,
     "address": new_address,
 }
-"""Each one injects its fault and checks doctor's diagnosis on entry, and ends the fault on exit."""
+"""Each context manager injects its fault and checks doctor's diagnosis on entry, and ends the fault on exit."""
 
 
 @dataclass
-class Times:
-    """Seconds from power to the first good answer, and to whole, of each round."""
+class RecoveryTimes:
+    """For each round, the seconds from the end of the fault to the first good response and to full recovery."""
 
-    first_s: list[float] = field(default_factory=list)
-    whole_s: list[float] = field(default_factory=list)
+    first_response_s: list[float] = field(default_factory=list)
+    recovery_s: list[float] = field(default_factory=list)
 
     def __str__(self) -> str:
         return "; ".join(
             f"{name}: median {statistics.median(times):.1f} s, worst {max(times):.1f} s"
-            for name, times in (("first good answer", self.first_s), ("whole", self.whole_s))
+            for name, times in (("first good response", self.first_response_s), ("full recovery", self.recovery_s))
         )
 
 
-def recover(life: Life, deadline_s: float) -> tuple[list[str], str]:
-    """Wait until the cluster is whole; return what is still wrong at the deadline, and what was last to recover."""
-    wrong, last = ["nothing"], ""
-    while wrong and time.monotonic() < deadline_s:
-        last = wrong[0]
+def recover(workload: Workload, deadline_s: float) -> tuple[list[str], str]:
+    """Wait for full recovery. Return the problems that remain at the deadline, and the last problem to clear."""
+    problems, last = ["nothing"], ""
+    while problems and time.monotonic() < deadline_s:
+        last = problems[0]
         try:
-            life.join()
-            wrong = list(itertools.islice(unwell(life), 1))
+            workload.join()
+            problems = list(itertools.islice(recovery_problems(workload), 1))
         except (AssertionError, ServiceError, OSError, ValueError, subprocess.TimeoutExpired) as error:
-            wrong = [str(error)]
-        time.sleep(0.5 * len(wrong))
-    return wrong, last
+            problems = [str(error)]
+        time.sleep(0.5 * len(problems))
+    return problems, last
 
 
-def play(life: Life, dice: random.Random, round: Round, times: Times) -> list[str]:
-    """Play one round; return what is wrong after it."""
+def run_round(workload: Workload, rng: random.Random, round: Round, times: RecoveryTimes) -> list[str]:
+    """Run one round, and return the problems that remain after it."""
     print(round, end=": ", flush=True)
     if round.during == "join":
-        life.invite()
-    with life.operator:
-        for machine in life.nodes() if round.fault == "clock" else ():
-            if machine.install_clock() and (wrong := recover(life, time.monotonic() + WHOLE_S)[0]):
-                return wrong
-    victims = choose(life, dice, round.whom)
+        workload.prepare_replacement()
+    with workload.operator:
+        for machine in workload.nodes() if round.fault == "clock" else ():
+            if machine.install_clock() and (problems := recover(workload, time.monotonic() + RECOVERY_TIMEOUT_S)[0]):
+                return problems
+    victims = choose_victims(workload, rng, round.target)
     if round.during:
-        life.wait_for(round.during, dice)
+        workload.wait_for(round.during, rng)
     else:
-        time.sleep(dice.uniform(0, 4))
-    with FAULTS[round.fault](life, dice, round, victims):
-        time.sleep(dice.uniform(0, 10))
-        life.asked = "nothing"  # from here on the desired state stays the same
-        began = time.monotonic()
-    with life.operator:
-        wrong, last = recover(life, began + WHOLE_S)
-        life.asked = ""
-        times.whole_s.append(time.monotonic() - began)
-        times.first_s.append(next((at - began for at in life.answers if at > began), WHOLE_S))
+        time.sleep(rng.uniform(0, 4))
+    with FAULTS[round.fault](workload, rng, round, victims):
+        time.sleep(rng.uniform(0, 10))
+        workload.next_command = "nothing"  # from here on the desired state stays the same
+        started_s = time.monotonic()
+    with workload.operator:
+        problems, last = recover(workload, started_s + RECOVERY_TIMEOUT_S)
+        workload.next_command = ""
+        times.recovery_s.append(time.monotonic() - started_s)
+        times.first_response_s.append(
+            next((at - started_s for at in workload.response_times_s if at > started_s), RECOVERY_TIMEOUT_S)
+        )
         names = "".join(victim.name for victim in victims)
         print(
-            f"[{names}] diagnosed in {life.diagnoses_s[-1]:.1f} s, {times.first_s[-1]:.1f} s to an answer, "
-            f"{times.whole_s[-1]:.1f} s to whole; last to recover: {last[:200]}",
+            f"[{names}] diagnosed in {workload.diagnoses_s[-1]:.1f} s, {times.first_response_s[-1]:.1f} s to respond, "
+            f"{times.recovery_s[-1]:.1f} s to full recovery; last to recover: {last[:200]}",
             flush=True,
         )
-        return wrong or list(life.lost())
+        return problems or list(workload.violations())
 
 
-def begin(life: Life, count: int) -> None:
-    """Make a cluster, and the apps on it."""
-    if life.etcd:
-        set_store(life.lab.add(), life.etcd)
-        life.lab["a"].run("make", "up", cwd=str(ROOT))
-    while len(nodes := life.lab.machines()) < count:
-        life.lab.add_node()
-    nodes[0].run("bash", "-c", SETUP, "bash", life.key.with_suffix(".pub").read_text(), life.witness.address)
+def create_cluster(workload: Workload, count: int) -> None:
+    """Create the cluster and deploy the apps."""
+    if workload.etcd:
+        set_store(workload.lab.add(), workload.etcd)
+        workload.lab["a"].run("make", "up", cwd=str(ROOT))
+    while len(nodes := workload.lab.machines()) < count:
+        workload.lab.add_node()
+    nodes[0].run("bash", "-c", SETUP, "bash", workload.key.with_suffix(".pub").read_text(), workload.monitor.address)
     for app in ("page", "diary", "other"):
-        nodes[0].run(*life.push(app, "0", nodes[0]))
+        nodes[0].run(*workload.push(app, "0", nodes[0]))
     nodes[0].run("flynn", "-a", "page", "scale", "web=3", "clock=singleton")
     nodes[0].run("flynn", "-a", "other", "scale", "web=2")
     nodes[0].run("flynn", "-a", "diary", "volume", "add", "diary:/data")
@@ -594,47 +601,50 @@ def run(
     etcd: EtcdCluster | None = None,
     faults: Sequence[str] = (*FAULTS,),
 ) -> list[str]:
-    """Make a cluster and play the rounds, `None` at random; return what was wrong after the last."""
-    dice, times, life = random.Random(seed), Times(), Life(lab, seed, etcd)
-    begin(life, nodes)
-    with life.going_on():
-        with life.operator:
-            if wrong := recover(life, time.monotonic() + WHOLE_S)[0]:
-                return wrong
+    """Create a cluster and run the rounds until one fails. `None` is a random round. Return the problems found."""
+    rng, times, workload = random.Random(seed), RecoveryTimes(), Workload(lab, seed, etcd)
+    create_cluster(workload, nodes)
+    with workload.started():
+        with workload.operator:
+            if problems := recover(workload, time.monotonic() + RECOVERY_TIMEOUT_S)[0]:
+                return problems
         for number, round in enumerate(rounds, 1):
             print(f"round {number}: ", end="")
-            if wrong := play(life, dice, round or draw(dice, life, faults), times):
+            if problems := run_round(workload, rng, round or random_round(rng, workload, faults), times):
                 break
-    print(f"{number} rounds; {times}; slowest diagnosis: {max(life.diagnoses_s):.1f} s")
-    print(
-        f"requests answered: {len(life.answers)}, not: {life.failures}; lines in the diary: {len(life.diary)}; ", end=""
-    )
-    print(f"variables set and read: {len(life.notes)}; lives of the clock: {len(life.witness.lifetimes)}")
-    return wrong
+    print(f"{number} rounds; {times}; slowest diagnosis: {max(workload.diagnoses_s):.1f} s")
+    print(f"requests served: {len(workload.response_times_s)}, failed: {workload.failures}")
+    print(f"lines in the diary: {len(workload.diary)}")
+    print(f"variables set and read: {len(workload.notes)}; clock processes: {len(workload.monitor.lifetimes)}")
+    return problems
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.plug", description=__doc__)
     for name, default in (("rounds", 20), ("seed", 1), ("nodes", 3)):
         parser.add_argument(f"--{name}", type=int, default=default)
-    parser.add_argument("--store", choices=("own", "etcd"), default="own", help="etcd: the nodes follow Debian's")
+    parser.add_argument(
+        "--store", choices=("own", "etcd"), default="own", help="etcd: use Debian's etcd as an external store"
+    )
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=[*FAULTS], help="default: all")
     arguments = parser.parse_args()
     lab = Lab()
     if lab.directory.exists():
-        parser.error("there is a lab: python -m vagrant.lab down")
+        parser.error("a lab already exists; remove it with: python -m vagrant.lab down")
     lab.open()
     is_on_etcd = arguments.store == "etcd"
     # With etcd, nodes exchange no Raft traffic that the fault "store" could drop.
-    faults = [each for each in arguments.faults if not (is_on_etcd and each == "store")]
+    faults = [fault for fault in arguments.faults if not (is_on_etcd and fault == "store")]
     if arguments.nodes < 3:  # the other faults need a majority of healthy nodes
         faults = ["power"]
     with etcd_cluster(lab.directory, f"198.18.{lab.number}.1") if is_on_etcd else nullcontext() as etcd:
-        wrong = run(
+        problems = run(
             lab, [None] * arguments.rounds, seed=arguments.seed, nodes=arguments.nodes, etcd=etcd, faults=faults
         )
-    if wrong:
-        print("\n".join(["wrong:", *wrong, "the lab stays as it is: python -m vagrant.lab status"]))
+    if problems:
+        print(
+            "\n".join(["problems:", *problems, "the lab was left running for inspection: python -m vagrant.lab status"])
+        )
         return 1
     lab.close()
     return 0

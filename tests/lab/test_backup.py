@@ -1,4 +1,4 @@
-"""A cluster of two nodes is lost; its backup makes a fresh single node serve the same apps to the same people."""
+"""A backup of a lost two-node cluster restores its apps and user credentials on a fresh node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1500)]
 FILE = "/root/cluster.tar.zst"
-OF_PEOPLE = (".flynnrc", ".ssh", "hello")
+USER_FILES = (".flynnrc", ".ssh", "hello")
 WITH_VOLUME = """
 import msgspec
 from controller.cli.app import current_release
@@ -25,15 +25,15 @@ from controller.types import NewRelease, Release
 from hostd.types import MIB, VolumeMount
 
 session = Session("hello")
-now = current_release(session)
+current = current_release(session)
 volume = VolumeMount(name="data", path="/data", size_bytes=64 * MIB)
-web = msgspec.structs.replace(now.processes["web"], volumes=(volume,))
-new = NewRelease(artifact_ids=now.artifact_ids, processes={"web": web})
+web = msgspec.structs.replace(current.processes["web"], volumes=(volume,))
+new = NewRelease(artifact_ids=current.artifact_ids, processes={"web": web})
 deploy(session, session.request("POST", session.app_path("releases"), Release, new))
 """
 INTERRUPTED = """
 hostd restore "$1" >log 2>&1 &
-renice -n -19 $$ >/dev/null # on a busy machine the kill came after the restore had ended
+renice -n -19 $$ >/dev/null # otherwise a busy machine sends the signal after the restore has finished
 until grep -q "$2" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
 kill -9 $!
 """
@@ -54,60 +54,63 @@ def in_app(machine: Machine, script: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def kept(lab: Lab, node: Machine, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What people have after the cluster is gone: its backup, and their own keys and work."""
+def saved_files(lab: Lab, node: Machine, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Back up and destroy a cluster. Return a directory with the backup and the user's keys and repository."""
     other = lab.add_node()
-    node.run("hostd", "drain", node.name)  # so that the volume is on the other one
+    node.run("hostd", "drain", node.name)  # place the volume on the other node
     node.run("/opt/hostd/venv/bin/python", "-c", WITH_VOLUME)
-    in_app(other, "echo kept >/data/note")
+    in_app(other, "echo saved >/data/note")
     node.run("hostd", "backup", FILE)
     refused = node.try_run("hostd", "backup", FILE)
     assert (refused.status, "exists" in refused.text) == (75, True)
-    folder = tmp_path_factory.mktemp("kept")
-    for name in (Path(FILE).name, *OF_PEOPLE):
-        node_copy(Path(f"/proc/{node.pid}/root/root/{name}"), folder / name)
+    directory = tmp_path_factory.mktemp("saved")
+    for name in (Path(FILE).name, *USER_FILES):
+        copy_path(Path(f"/proc/{node.pid}/root/root/{name}"), directory / name)
     cut_power([node, other])
     for machine in (node, other):
         shutil.rmtree(machine.directory)
-    return folder
+    return directory
 
 
-def node_copy(source: Path, target: Path) -> None:
+def copy_path(source: Path, target: Path) -> None:
     if source.is_dir():
         shutil.copytree(source, target, dirs_exist_ok=True)  # flynn has created ~/.ssh already
     else:
         shutil.copy2(source, target)
 
 
-def test_a_fresh_node_becomes_the_lost_cluster(lab: Lab, kept: Path) -> None:
+def test_fresh_node_restores_the_lost_cluster(lab: Lab, saved_files: Path) -> None:
     fresh = lab.add_node()
     home = Path(f"/proc/{fresh.pid}/root/root")
-    node_copy(kept / Path(FILE).name, home / Path(FILE).name)
-    assert (home / ".flynnrc").read_text() != (kept / ".flynnrc").read_text()
-    for moment in ("run-app controller", "^volume "):  # the platform is down; the apps are half there
-        fresh.run("bash", "-c", INTERRUPTED, "-", FILE, moment)
+    copy_path(saved_files / Path(FILE).name, home / Path(FILE).name)
+    assert (home / ".flynnrc").read_text() != (saved_files / ".flynnrc").read_text()
+    for trigger in (
+        "run-app controller",
+        "^volume ",
+    ):  # first while the platform is down, then while apps are partly restored
+        fresh.run("bash", "-c", INTERRUPTED, "-", FILE, trigger)
     fresh.run("hostd", "restore", FILE)
-    assert (home / ".flynnrc").read_text() == (kept / ".flynnrc").read_text()
+    assert (home / ".flynnrc").read_text() == (saved_files / ".flynnrc").read_text()
     wait_until("the app serves", lambda: is_serving(fresh), 60)
-    assert in_app(fresh, "cat /data/note") == "kept\n"
+    assert in_app(fresh, "cat /data/note") == "saved\n"
     for name in (".ssh", "hello"):
-        node_copy(kept / name, home / name)
+        copy_path(saved_files / name, home / name)
     fresh.run("bash", "-c", PUSH)
     assert fresh.run("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1") == "Again\n"
-    assert in_app(fresh, "cat /data/note") == "kept\n"
+    assert in_app(fresh, "cat /data/note") == "saved\n"
     refused = fresh.try_run("hostd", "restore", FILE)
     assert (refused.status, "already has apps, including hello" in refused.text) == (75, True)
     fresh.run("hostd", "restore", "--remove-apps", FILE)
-    wait_until("the app is what it was", lambda: is_serving(fresh), 60)
+    wait_until("the app serves the restored version", lambda: is_serving(fresh), 60)
 
 
-def test_a_volume_without_a_file_system_of_its_own_travels_too(lab: Lab) -> None:
+def test_plain_directory_volume_can_be_exported_and_imported(lab: Lab) -> None:
     machine = lab.machines()[0] if lab.machines() else lab.add_node()
     run = ("hostd", "run", "--image", "base")
     machine.run(*run, "-v", "one:/data", "--", "sh", "-c", "mkdir /data/x; echo hello >/data/x/y; chown 5:6 /data/x/y")
     url = "http://host/v1/volumes"
-    ask = "curl -fsS --unix-socket /run/hostd/api/hostd.sock"
-    machine.run("bash", "-c", f"set -o pipefail; {ask} -X POST {url}/one/content | {ask} -T - {url}/two/content")
-    said = machine.run(*run, "-v", "two:/data", "--", "sh", "-c", "cat /data/x/y; stat -c %u:%g /data/x/y")
-    assert said == "hello\n5:6\n"
+    curl = "curl -fsS --unix-socket /run/hostd/api/hostd.sock"
+    machine.run("bash", "-c", f"set -o pipefail; {curl} -X POST {url}/one/content | {curl} -T - {url}/two/content")
+    output = machine.run(*run, "-v", "two:/data", "--", "sh", "-c", "cat /data/x/y; stat -c %u:%g /data/x/y")
+    assert output == "hello\n5:6\n"
     wait_until("no copy is left", lambda: json.loads(machine.run("hostd", "volume", "snapshots", "--json")) == [])

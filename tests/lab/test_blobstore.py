@@ -1,4 +1,4 @@
-"""A cluster moves its blobs to an S3 server, lives without it for a while, and moves them back."""
+"""A cluster moves its blobs to an S3 server, survives an outage of that server, and moves them back."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def s3(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]
         yield server
 
 
-def use(machine: Machine, s3: S3Server, secret: str) -> ProcessResult:
+def switch_to_s3(machine: Machine, s3: S3Server, secret: str) -> ProcessResult:
     return machine.try_run("sh", "-c", WITH_KEYS, "-", s3.access().url, stdin=f"{s3.key} {secret}\n")
 
 
@@ -38,14 +38,14 @@ def push(machine: Machine) -> ProcessResult:
 
 def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Server) -> None:
     other = lab.add_node()
-    refused = use(node, s3, "wrong")
+    refused = switch_to_s3(node, s3, "wrong")
     assert (refused.status, "signature" in refused.text) == (69, True)
     assert "on the nodes' disks" in other.run("hostd", "blobstore")
     assert s3.objects() == {}
 
-    done = use(other, s3, s3.secret)
-    assert (done.status, "Blobs are in" in done.out) == (0, True), done.text
-    wait_until("all have moved", lambda: node.try_run("hostd", "blobstore").out.endswith("MiB.\n"), 120)
+    result = switch_to_s3(other, s3, s3.secret)
+    assert (result.status, "Blobs are in" in result.out) == (0, True), result.text
+    wait_until("all blobs have moved", lambda: node.try_run("hostd", "blobstore").out.endswith("MiB.\n"), 120)
     assert push(node).status == 0
     node.run("flynn", "-a", "hello", "scale", "web=4")
     wait_until("both nodes serve", lambda: is_serving(node) and is_serving(other), 60)
@@ -55,9 +55,9 @@ def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Serv
     cut_power([node, other])
     node.power_on()
     other.power_on()
-    wait_until("both serve without it", lambda: is_serving(node) and is_serving(other), 120)
+    wait_until("both nodes serve while S3 is down", lambda: is_serving(node) and is_serving(other), 120)
     wait_until("git-receive is back", lambda: "cannot be used: no response" in push(node).text, 300)
-    s3.go_on()
+    s3.resume()
     wait_until("a push works again", lambda: push(node).status == 0, 300)
 
     node.run("hostd", "blobstore", "disks")

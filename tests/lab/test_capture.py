@@ -66,8 +66,8 @@ def platform_keys(machine: Machine) -> dict[str, str]:
 
 
 def is_served_by_both(machine: Machine, other: Machine) -> bool:
-    def names(each: Machine) -> set[str]:
-        return {job.spec.labels["app_name"] for job in platform_jobs(each) if job.is_up}
+    def names(node: Machine) -> set[str]:
+        return {job.spec.labels["app_name"] for job in platform_jobs(node) if job.is_up}
 
     return names(machine) == names(other) == set(PLATFORM)
 
@@ -78,9 +78,9 @@ def other(lab: Lab, node: Machine) -> Iterator[Machine]:
     machine = lab.add_node()
     wait_until("the platform runs on both nodes", lambda: is_served_by_both(node, machine), 240)
     yield machine
-    for each in (node, machine):
-        for job in platform_jobs(each):
-            print(each.name, job.spec.id, each.try_run("hostd", "log", job.spec.id).text[-2000:])
+    for member in (node, machine):
+        for job in platform_jobs(member):
+            print(member.name, job.spec.id, member.try_run("hostd", "log", job.spec.id).text[-2000:])
 
 
 def test_no_key_or_variable_crosses_between_nodes_in_clear(

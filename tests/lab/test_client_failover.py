@@ -38,8 +38,8 @@ def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, node: Machine)
     script = client.root / "usr/local/bin/flynn"
     script.write_text(f'#!/bin/sh\nPYTHONPATH={ROOT} exec {ROOT}/.venv/bin/python -m controller.cli.main "$@"\n')
     script.chmod(0o755)
-    known = tomllib.loads(node.run("cat", ".flynnrc"))["cluster"][0]
-    client.run("flynn", "cluster", "add", "-p", known["pin"], "-a", node.address, "lab", "flynn.test", known["key"])
+    cluster = tomllib.loads(node.run("cat", ".flynnrc"))["cluster"][0]
+    client.run("flynn", "cluster", "add", "-p", cluster["pin"], "-a", node.address, "lab", "flynn.test", cluster["key"])
 
     def is_everywhere(app: str) -> bool:
         jobs = json.loads(client.run("flynn", "-a", app, "ps", "--json"))
@@ -51,8 +51,8 @@ def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, node: Machine)
 
     cut_power([node])
     wait_until("the store has a leader", lambda: "down" in second.run("hostd", "nodes"), 60)
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     assert "site" in client.run("flynn", "apps")
-    print(f"flynn failed over in {time.monotonic() - began_s:.1f} s")
-    assert time.monotonic() - began_s < 15
+    print(f"flynn failed over in {time.monotonic() - started_s:.1f} s")
+    assert time.monotonic() - started_s < 15
     client.run("sh", "-c", "echo two >index.html && git commit -qam Two && git push flynn main", cwd="/root/site")

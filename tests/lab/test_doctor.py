@@ -18,58 +18,58 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pyt
 
 
 def findings(machine: Machine) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(machine.try_run("hostd", "doctor", "--json", timeout_s=30).out)
-    assert "force-new-cluster" not in str(found)
-    return found
+    report: list[dict[str, Any]] = json.loads(machine.try_run("hostd", "doctor", "--json", timeout_s=30).out)
+    assert "force-new-cluster" not in str(report)
+    return report
 
 
 def condition_kinds(machine: Machine) -> list[str]:
-    return [each.kind for each in machine.request("api/hostd.sock", "/conditions", list[Condition])]
+    return [condition.kind for condition in machine.request("api/hostd.sock", "/conditions", list[Condition])]
 
 
-def expect(machine: Machine, node: str, *kinds: str) -> None:
-    began_s = time.monotonic()
+def expect_finding(machine: Machine, node: str, *kinds: str) -> None:
+    started_s = time.monotonic()
 
-    def is_named() -> bool:
-        return any(each["node"] == node and each["kind"] in kinds for each in findings(machine))
+    def is_reported() -> bool:
+        return any(finding["node"] == node and finding["kind"] in kinds for finding in findings(machine))
 
     try:
-        wait_until(f"{machine.name} reports {kinds} of {node}", is_named, 40)
+        wait_until(f"{machine.name} reports {kinds} of {node}", is_reported, 40)
     finally:
-        print(f"after {time.monotonic() - began_s:.1f} s:\n{machine.try_run('hostd', 'doctor').text}")
+        print(f"after {time.monotonic() - started_s:.1f} s:\n{machine.try_run('hostd', 'doctor').text}")
 
 
 def expect_healthy(lab: Lab) -> None:
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     try:
         wait_until("no node has a finding", lambda: not any(map(findings, lab.machines())), 120)
     except AssertionError:
-        for each in lab.machines():
-            print(findings(each), each.run("tail", "-n", "30", "/var/lib/hostd/hostd.log"))
+        for machine in lab.machines():
+            print(findings(machine), machine.run("tail", "-n", "30", "/var/lib/hostd/hostd.log"))
         raise
-    print(f"healthy after {time.monotonic() - began_s:.1f} s")
+    print(f"healthy after {time.monotonic() - started_s:.1f} s")
 
 
 @pytest.fixture(scope="module")
-def three(lab: Lab, node: Machine) -> Lab:
+def three_nodes(lab: Lab, node: Machine) -> Lab:
     for _ in range(2):
         lab.add_node()
-    wait_until("all have a vote", lambda: "1 more may fail" in node.run("hostd", "nodes"), 120)
+    wait_until("all nodes are voters", lambda: "1 more may fail" in node.run("hostd", "nodes"), 120)
     expect_healthy(lab)
     print(node.run("hostd", "nodes"))
     return lab
 
 
 @pytest.fixture
-def cluster(three: Lab) -> Iterator[Lab]:
-    yield three
-    expect_healthy(three)
+def cluster(three_nodes: Lab) -> Iterator[Lab]:
+    yield three_nodes
+    expect_healthy(three_nodes)
 
 
 def test_full_disk(cluster: Lab) -> None:
     cluster["c"].fill_disk()
     try:
-        expect(cluster["a"], "c", "disk")
+        expect_finding(cluster["a"], "c", "disk")
     finally:
         cluster["c"].free_disk()
 
@@ -77,9 +77,9 @@ def test_full_disk(cluster: Lab) -> None:
 def test_cut_off_from_the_store_only(cluster: Lab) -> None:
     cluster.cut_store("c")
     try:
-        expect(cluster["a"], "c", "store")
-        wait_until("c has it", lambda: "store" in condition_kinds(cluster["c"]), 20)
-        expect(cluster["c"], "c", "store")
+        expect_finding(cluster["a"], "c", "store")
+        wait_until("c reports a store condition", lambda: "store" in condition_kinds(cluster["c"]), 20)
+        expect_finding(cluster["c"], "c", "store")
     finally:
         cluster.heal()
 
@@ -87,7 +87,7 @@ def test_cut_off_from_the_store_only(cluster: Lab) -> None:
 def test_frozen_node(cluster: Lab) -> None:
     cluster["c"].freeze()
     try:
-        expect(cluster["a"], "c", "node-down", "node-unreachable")
+        expect_finding(cluster["a"], "c", "node-down", "node-unreachable")
         assert "no more may fail" in cluster["a"].run("hostd", "nodes", timeout_s=15)
     finally:
         cluster["c"].thaw()
@@ -97,9 +97,11 @@ def test_frozen_node(cluster: Lab) -> None:
 def test_wrong_clock(cluster: Lab, offset_s: int) -> None:
     cluster["c"].set_clock_offset(offset_s)
     try:
-        expect(cluster["a"], "c", "clock")
-        expect(cluster["c"], "c", "clock")
-        assert not [each for each in findings(cluster["a"]) if each["kind"] == "clock" and each["node"] != "c"]
+        expect_finding(cluster["a"], "c", "clock")
+        expect_finding(cluster["c"], "c", "clock")
+        assert not [
+            finding for finding in findings(cluster["a"]) if finding["kind"] == "clock" and finding["node"] != "c"
+        ]
     finally:
         cluster["c"].set_clock_offset(0)
 
@@ -107,7 +109,7 @@ def test_wrong_clock(cluster: Lab, offset_s: int) -> None:
 def test_no_quorum(cluster: Lab) -> None:
     cut_power([cluster["b"], cluster["c"]])
     try:
-        expect(cluster["a"], "a", "store")
+        expect_finding(cluster["a"], "a", "store")
     finally:
         cluster["b"].power_on()
         cluster["c"].power_on()
@@ -126,12 +128,12 @@ def test_logs_of_a_node_that_is_down_are_named_and_removed_with_their_app(cluste
     cut_power([c])
     try:
         assert "node c" in a.try_run("flynn", "-a", "hello", "log").err
-        expect(a, "c", "node-down")
+        expect_finding(a, "c", "node-down")
         assert job_id in a.run("flynn", "-a", "hello", "ps", "-a")
         a.run("flynn", "-a", "hello", "delete", "-y")
-        wait_until("the other nodes have no logs of it", lambda: not jobs_on(a) + jobs_on(cluster["b"]), 60)
+        wait_until("the other nodes have no logs of the app", lambda: not jobs_on(a) + jobs_on(cluster["b"]), 60)
     finally:
         c.power_on()
-    wait_until("c answers", lambda: c.try_run("hostd", "status").status == 0, 60)
-    wait_until("c has no logs of it", lambda: not jobs_on(c), 90)
+    wait_until("c responds", lambda: c.try_run("hostd", "status").status == 0, 60)
+    wait_until("c has no logs of the app", lambda: not jobs_on(c), 90)
     assert not list(c.root.glob("var/lib/hostd/logs/hello*"))

@@ -1,4 +1,4 @@
-"""Nodes that follow a real etcd in place of a store of their own: the README's walk, a push, its leader's death."""
+"""Nodes that use an external etcd as their store: migration, the README's commands, and loss of etcd's leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
-USER = """
+USER_SETUP = """
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 printf 'Host *\\n StrictHostKeyChecking accept-new\\n' >~/.ssh/config
 git config --global user.email me@lab.test
@@ -32,79 +32,85 @@ def etcd(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdClu
         yield cluster
 
 
-def write(machine: Machine, path: str, text: str) -> None:
+def write_file(machine: Machine, path: str, text: str) -> None:
     machine.run("sh", "-c", f"mkdir -p $(dirname {path}) && cat >{path}", stdin=text)
 
 
 def set_store(machine: Machine, etcd: EtcdCluster) -> None:
-    write(machine, "/etc/hostd/etcd-ca.pem", etcd.ca.read_text())
-    write(machine, "/etc/hostd/etcd.pem", etcd.client.read_text())
+    write_file(machine, "/etc/hostd/etcd-ca.pem", etcd.ca.read_text())
+    write_file(machine, "/etc/hostd/etcd.pem", etcd.client.read_text())
     files = 'store_ca = "/etc/hostd/etcd-ca.pem"\nstore_cert = "/etc/hostd/etcd.pem"\n'
-    write(machine, "/etc/hostd/hostd.toml", f'store = "{",".join(etcd.urls)}"\n{files}')
+    write_file(machine, "/etc/hostd/hostd.toml", f'store = "{",".join(etcd.urls)}"\n{files}')
 
 
-def type_in(machine: Machine, lines: Sequence[str], cwd: str) -> str:
+def run_lines(machine: Machine, lines: Sequence[str], cwd: str) -> str:
     return machine.run("bash", "-ec", "\n".join(lines), cwd=cwd)
 
 
-def answer(machine: Machine) -> str:
+def page(machine: Machine) -> str:
     return machine.try_run("curl", "-s", "-m", "5", "-H", "Host: hello.flynn.test", "http://127.0.0.1").out
 
 
 def restart(machine: Machine) -> None:
-    """Do as `systemctl restart hostd` does: jobs live on."""
+    """Restart hostd as `systemctl restart hostd` would. Jobs keep running."""
     machine.run("sh", "-c", "pid=$(cat /run/hostd/hostd.pid); kill $pid; tail --pid=$pid -f /dev/null; hostd up")
 
 
-def processes(machine: Machine) -> int:
+def up_job_count(machine: Machine) -> int:
     jobs = json.loads(machine.run("flynn", "-a", "hello", "ps", "--json"))
     return sum(job["state"] == "up" for job in jobs)
 
 
-def test_a_snapshot_moves_a_cluster_there_and_back(node: Machine, etcd: EtcdCluster) -> None:
-    node.run("hostd", "discovery", "snapshot", "save", "there")
+def test_snapshot_migrates_cluster_to_etcd_and_back(node: Machine, etcd: EtcdCluster) -> None:
+    node.run("hostd", "discovery", "snapshot", "save", "to-etcd")
     set_store(node, etcd)
-    node.run("hostd", "discovery", "snapshot", "restore", "there")
+    node.run("hostd", "discovery", "snapshot", "restore", "to-etcd")
     restart(node)
-    wait_until("the controller follows", lambda: node.try_run("flynn", "-a", "hello", "scale", "web=3").status == 0, 60)
-    wait_until("there are three", lambda: processes(node) == 3, 60)
+    wait_until(
+        "the controller uses etcd", lambda: node.try_run("flynn", "-a", "hello", "scale", "web=3").status == 0, 60
+    )
+    wait_until("three jobs are up", lambda: up_job_count(node) == 3, 60)
     assert node.request("discovery/discovery.sock", "/status", StoreStatus).role == "agent"
 
-    node.run("hostd", "discovery", "snapshot", "save", "back")
+    node.run("hostd", "discovery", "snapshot", "save", "from-etcd")
     node.run("rm", "/etc/hostd/hostd.toml")
     restart(node)
-    node.run("hostd", "discovery", "snapshot", "restore", "back", "--discard-current")
-    wait_until("it is back", lambda: node.try_run("flynn", "-a", "hello", "scale", "web=4").status == 0, 60)
-    wait_until("there are four", lambda: processes(node) == 4, 60)
+    node.run("hostd", "discovery", "snapshot", "restore", "from-etcd", "--discard-current")
+    wait_until(
+        "the controller uses the built-in store",
+        lambda: node.try_run("flynn", "-a", "hello", "scale", "web=4").status == 0,
+        60,
+    )
+    wait_until("four jobs are up", lambda: up_job_count(node) == 4, 60)
     assert is_serving(node)
     cut_power([node])
 
 
-def test_the_walk_on_a_real_etcd(lab: Lab, etcd: EtcdCluster) -> None:
+def test_readme_commands_work_on_etcd(lab: Lab, etcd: EtcdCluster) -> None:
     etcd.http_client(etcd.leader()).request("POST", "/v3/kv/deleterange", body={"key": b"\0", "range_end": b"\0"})
     one = lab.add()
     set_store(one, etcd)
     one.run("make", "up", cwd=str(ROOT))
     _, prepare, push, later, *_ = blocks(PAGE.read_text())
-    type_in(one, [USER, *prepare], str(ROOT))
-    assert "Hello from Flynn" in type_in(one, push, "/root/hello")
+    run_lines(one, [USER_SETUP, *prepare], str(ROOT))
+    assert "Hello from Flynn" in run_lines(one, push, "/root/hello")
     etcd.kill(dead := etcd.leader())
-    assert "Hello from Flynn" in type_in(one, later, "/root/hello")
+    assert "Hello from Flynn" in run_lines(one, later, "/root/hello")
     etcd.start(dead)
 
     two = lab.add(is_empty=True)
     assert two.try_run("sh", "-c", json.loads(one.run("hostd", "token", "--json"))["line"]).status == 0
     nodes = json.loads(two.run("hostd", "nodes", "--json"))
     assert [(node["id"], node["raft_role"]) for node in nodes] == [(one.name, "external"), (two.name, "external")]
-    one.try_run("flynn", "-a", "hello", "scale", "web=4")  # the new node gets the images first, which may take longer
-    wait_until("there are four", lambda: processes(one) == 4, 300)
-    wait_until("both nodes serve", lambda: "Hello" in answer(one) and "Hello" in answer(two), 120)
+    one.try_run("flynn", "-a", "hello", "scale", "web=4")  # may time out while the new node fetches the images
+    wait_until("four jobs are up", lambda: up_job_count(one) == 4, 300)
+    wait_until("both nodes serve", lambda: "Hello" in page(one) and "Hello" in page(two), 120)
     cut_power([one, two])
     etcd.kill(etcd.leader())
     two.power_on()
     one.power_on()
-    wait_until("it is back", lambda: "Hello" in answer(one) and "Hello" in answer(two), 120)
-    wait_until("all is well", lambda: one.run("hostd", "doctor") == "No problems found.\n", 120)
+    wait_until("both nodes serve again", lambda: "Hello" in page(one) and "Hello" in page(two), 120)
+    wait_until("doctor finds no problems", lambda: one.run("hostd", "doctor") == "No problems found.\n", 120)
     one.run("hostd", "remove", two.name)
     assert [node.id for node in one.request("api/hostd.sock", "/nodes", list[NodeStatus])] == [one.name]
     cut_power([one, two])

@@ -1,4 +1,4 @@
-"""A cluster grows from one node to five and shrinks back to one, and no visitor notices."""
+"""A cluster grows from one node to five and shrinks back to one, without a failed request."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)
 
 
 def test_from_one_node_to_five_and_back(lab: Lab, node: Machine) -> None:
-    with http_load("hello", [node.address]) as visits:
+    with http_load("hello", [node.address]) as requests:
         grow_and_shrink(lab, node)
-    print(f"{len(visits)} requests")
-    assert visits
-    assert not [visit for visit in visits if visit.failure]
+    print(f"{len(requests)} requests")
+    assert requests
+    assert not [request for request in requests if request.failure]
 
 
 def grow_and_shrink(lab: Lab, node: Machine) -> None:
-    def votes() -> int:
+    def voter_count() -> int:
         return sum(
-            each["raft_role"] in ("leader", "voter") for each in json.loads(node.run("hostd", "nodes", "--json"))
+            member["raft_role"] in ("leader", "voter") for member in json.loads(node.run("hostd", "nodes", "--json"))
         )
 
     def hosts() -> list[str]:
@@ -34,15 +34,15 @@ def grow_and_shrink(lab: Lab, node: Machine) -> None:
     for count in (3, 5):
         while len(lab.machines()) < count:
             lab.add().run("sh", "-c", json.loads(node.run("hostd", "token", "--json"))["line"])
-        wait_until(f"{count} have votes", lambda count=count: votes() == count, 90)  # type: ignore[misc]
-    wait_until("all take jobs", lambda: len(node.run("flynn", "-a", "router", "ps", "-q").split()) == 5, 90)
+        wait_until(f"{count} nodes are voters", lambda count=count: voter_count() == count, 90)  # type: ignore[misc]
+    wait_until("every node runs a router", lambda: len(node.run("flynn", "-a", "router", "ps", "-q").split()) == 5, 90)
     node.run("flynn", "-a", "hello", "scale", "web=5")
-    # The first node has two from the start, and one of them moves only once it is half a minute old.
-    wait_until("each node has one", lambda: hosts() == ["a", "b", "c", "d", "e"], 90)
+    # The first node starts with two jobs. One of them moves only once it is 30 seconds old.
+    wait_until("each node runs one job", lambda: hosts() == ["a", "b", "c", "d", "e"], 90)
     for machine in reversed(lab.machines()[1:]):
         node.run("hostd", "drain", machine.name)
-        wait_until(f"{machine.name} is left", lambda machine=machine: machine.name not in hosts(), 90)  # type: ignore[misc]
+        wait_until(f"{machine.name} is drained", lambda machine=machine: machine.name not in hosts(), 90)  # type: ignore[misc]
         node.run("hostd", "remove", machine.name)
         cut_power([machine])
-    wait_until("all run on the last one", lambda: hosts() == ["a"] * 5, 30)
-    assert votes() == 1
+    wait_until("all jobs run on the last node", lambda: hosts() == ["a"] * 5, 30)
+    assert voter_count() == 1

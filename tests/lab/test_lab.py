@@ -1,4 +1,4 @@
-"""Machines of the lab behave as machines do: a cut cable, a cut power supply, a boot."""
+"""The lab's own faults behave like real ones: power cuts, network cuts, freezes, full disks and clock shifts."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from vagrant.lab.machine import Machine, cut_power
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
 
-def test_after_a_power_cut_a_node_and_its_apps_come_back_by_themselves(node: Machine) -> None:
+def test_node_and_apps_restart_after_power_cut(node: Machine) -> None:
     wait_until("the app serves", lambda: is_serving(node))
     before = node.request("api/hostd.sock", "/status", HostStatus)
-    node.run("sh", "-c", "echo 1 >kept; sync kept; echo 2 >lost")
+    node.run("sh", "-c", "echo 1 >synced; sync synced; echo 2 >lost")
     cut_power([node])
     assert not node.pid
     node.power_on()
-    assert node.run("ls").split() == ["hello", "kept"]
+    assert node.run("ls").split() == ["hello", "synced"]
     wait_until("the app serves again", lambda: is_serving(node), 60)
 
-    def is_whole() -> bool:
+    def all_jobs_run() -> bool:
         return node.request("api/hostd.sock", "/status", HostStatus).jobs_running == before.jobs_running
 
-    wait_until("all jobs are back", is_whole, 60)
+    wait_until("all jobs are back", all_jobs_run, 60)
 
 
-def test_a_cut_cable_lets_nothing_pass_until_it_is_healed(lab: Lab, node: Machine) -> None:
+def test_cut_link_drops_packets_until_healed(lab: Lab, node: Machine) -> None:
     other = lab.add(is_empty=True)
     assert other.try_run("sh", "-c", "command -v hostd; find /opt/hostd /var/cache/hostd -mindepth 1").out == ""
 
@@ -41,7 +41,7 @@ def test_a_cut_cable_lets_nothing_pass_until_it_is_healed(lab: Lab, node: Machin
         return machine.try_run("curl", "-s", "-m", "1", f"http://{address}").status == 0
 
     wait_until("machines reach each other", lambda: reaches(other, node.address))
-    lab.cut(node.name, other.name, is_one_way=True)  # no answer comes back
+    lab.cut(node.name, other.name, is_one_way=True)  # drops the responses
     assert not reaches(other, node.address)
     lab.heal()
     assert reaches(other, node.address)

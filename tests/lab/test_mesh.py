@@ -1,4 +1,4 @@
-"""Machines that reach each other by WireGuard alone are a cluster, also from behind NAT, and after a power cut."""
+"""A cluster whose nodes are connected only by WireGuard, with one node behind NAT."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ table ip router {
     chain in { type filter hook input priority filter; udp dport 51820 ct state new drop; }
 }
 """
-"""What a home router does to the machine behind it: another port outside, and nobody gets in uninvited."""
-BIG = "head -c 3000000 /dev/zero >/tmp/big; cd /tmp; exec python3 -m http.server $PORT"
+"""Simulate a home router: rewrite the source port and drop unsolicited inbound packets."""
+LARGE_FILE_SERVER = "head -c 3000000 /dev/zero >/tmp/big; cd /tmp; exec python3 -m http.server $PORT"
 
 
 @pytest.fixture(scope="module")
 def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
-    """Two more machines, the second behind NAT. Between all of them only the door and WireGuard are open."""
+    """Join two machines, the second behind NAT. Only the join port and WireGuard are open between machines."""
     lab.allow_only("tcp 1114", "udp 51820", "udp 40000")
     for _ in range(2):
         joining = lab.add()
@@ -38,7 +38,7 @@ def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
     return lab.machines()
 
 
-def seen_by(machine: Machine) -> dict[str, NodeStatus]:
+def nodes_by_id(machine: Machine) -> dict[str, NodeStatus]:
     return {node.id: node for node in machine.request("api/hostd.sock", "/nodes", list[NodeStatus])}
 
 
@@ -47,12 +47,14 @@ def hosts_of_app(node: Machine) -> set[str]:
     return {job["host_id"] for job in jobs if job["state"] == "up"}
 
 
-def test_an_app_runs_on_all_nodes(nodes: Sequence[Machine]) -> None:
-    wait_until("all are up", lambda: [each.is_up for each in seen_by(nodes[2]).values()] == [True] * 3, 60)
+def test_app_runs_on_all_nodes(nodes: Sequence[Machine]) -> None:
+    wait_until(
+        "all nodes are up", lambda: [member.is_up for member in nodes_by_id(nodes[2]).values()] == [True] * 3, 60
+    )
     nodes[0].run("flynn", "-a", "hello", "scale", "web=4")
-    wait_until("each has a process", lambda: hosts_of_app(nodes[0]) == {"a", "b", "c"}, 120)
-    for each in nodes:
-        wait_until(f"{each.name} serves", lambda each=each: is_serving(each), 30)  # type: ignore[misc]
+    wait_until("every node runs a job", lambda: hosts_of_app(nodes[0]) == {"a", "b", "c"}, 120)
+    for member in nodes:
+        wait_until(f"{member.name} serves", lambda member=member: is_serving(member), 30)  # type: ignore[misc]
 
 
 def test_mesh_mtu_applies_to_the_device_and_to_jobs(nodes: Sequence[Machine]) -> None:
@@ -81,35 +83,37 @@ def test_mesh_adapts_to_a_path_that_drops_large_packets(lab: Lab, nodes: Sequenc
     wait_until("the routes recover", lambda: limits() == [0, 0, 0], 90)
 
 
-def assert_large_download(near: Machine, far: Machine) -> None:
-    id = far.run("hostd", "run", "-d", "-p", "--image", "stack", "--", "sh", "-c", BIG).strip()
-    port = next(job["ports"][0] for job in json.loads(far.run("hostd", "ps", "--json")) if job["spec"]["id"] == id)
-    get = f"curl -sS -m 20 --retry 5 --retry-connrefused http://{seen_by(near)['c'].address}:{port}/big | wc -c"
-    assert near.run("hostd", "run", "--image", "stack", "--", "sh", "-c", get).split() == ["3000000"]
-    far.run("hostd", "stop", id)
+def assert_large_download(client: Machine, server: Machine) -> None:
+    id = server.run("hostd", "run", "-d", "-p", "--image", "stack", "--", "sh", "-c", LARGE_FILE_SERVER).strip()
+    port = next(job["ports"][0] for job in json.loads(server.run("hostd", "ps", "--json")) if job["spec"]["id"] == id)
+    download = (
+        f"curl -sS -m 20 --retry 5 --retry-connrefused http://{nodes_by_id(client)['c'].address}:{port}/big | wc -c"
+    )
+    assert client.run("hostd", "run", "--image", "stack", "--", "sh", "-c", download).split() == ["3000000"]
+    server.run("hostd", "stop", id)
 
 
-def test_a_job_reaches_another_nodes_router_but_not_its_own_services(nodes: Sequence[Machine]) -> None:
-    _, near, far = nodes
+def test_job_reaches_another_nodes_router_but_not_its_internal_services(nodes: Sequence[Machine]) -> None:
+    _, client, server = nodes
     probe = "import socket, sys; print(*(socket.socket().connect_ex((sys.argv[1], port)) for port in (80, 2222, 1115)))"
-    command = ("python3", "-c", probe, seen_by(near)[far.name].address)
-    assert near.run(*command).split() == ["0", "0", "0"]
-    assert near.run("hostd", "run", "--image", "stack", "--", *command).split() == ["0", "0", str(errno.ECONNREFUSED)]
+    command = ("python3", "-c", probe, nodes_by_id(client)[server.name].address)
+    assert client.run(*command).split() == ["0", "0", "0"]
+    assert client.run("hostd", "run", "--image", "stack", "--", *command).split() == ["0", "0", str(errno.ECONNREFUSED)]
 
 
-def test_a_device_that_is_lost_comes_back(nodes: Sequence[Machine]) -> None:
+def test_deleted_wireguard_device_is_recreated(nodes: Sequence[Machine]) -> None:
     nodes[1].run("ip", "link", "del", "hostd0wg")
-    wait_until("it is there again", lambda: nodes[1].try_run("wg", "show", "hostd0wg").status == 0, 30)
-    wait_until("the others are reached", lambda: is_reaching(nodes[1], nodes[2]), 30)
+    wait_until("the device is recreated", lambda: nodes[1].try_run("wg", "show", "hostd0wg").status == 0, 30)
+    wait_until("the node reaches its peer", lambda: can_reach(nodes[1], nodes[2]), 30)
 
 
-def is_reaching(machine: Machine, other: Machine) -> bool:
-    """Tell whether one node can open a connection to another one's member of the store."""
-    knock = "import socket, sys; socket.create_connection((sys.argv[1], 4001), 2)"
-    return machine.try_run("python3", "-c", knock, seen_by(other)[other.name].address).status == 0
+def can_reach(machine: Machine, other: Machine) -> bool:
+    """Return whether one node can connect to the Raft port of another."""
+    connect = "import socket, sys; socket.create_connection((sys.argv[1], 4001), 2)"
+    return machine.try_run("python3", "-c", connect, nodes_by_id(other)[other.name].address).status == 0
 
 
-def test_a_cluster_comes_back_from_a_power_cut(nodes: Sequence[Machine]) -> None:
+def test_cluster_recovers_from_power_cut(nodes: Sequence[Machine]) -> None:
     cut_power(nodes)
     for node in reversed(nodes):
         node.power_on()
@@ -119,13 +123,16 @@ def test_a_cluster_comes_back_from_a_power_cut(nodes: Sequence[Machine]) -> None
     wait_until("every process is back", lambda: hosts_of_app(nodes[0]) == {"a", "b", "c"}, 120)
 
 
-def test_a_node_that_was_removed_is_no_peer(nodes: Sequence[Machine]) -> None:
-    first, second, gone = nodes
-    key = seen_by(first)["c"].mesh_key
+def test_removed_node_is_no_longer_a_peer(nodes: Sequence[Machine]) -> None:
+    first, second, removed = nodes
+    key = nodes_by_id(first)["c"].mesh_key
     assert all(key in node.run("wg", "show", "hostd0wg", "peers") for node in (first, second))
     first.run("hostd", "remove", "c")
     for node in (first, second):
-        wait_until("its key is out", lambda node=node: key not in node.run("wg", "show", "hostd0wg", "peers"))  # type: ignore[misc]
-    gone.run("hostd", "down")
-    assert "hostd0wg" not in gone.run("ip", "link")
-    assert "wireguard-go" not in gone.run("ps", "-A", "-o", "comm")
+        wait_until(
+            "the removed node's key is deleted",
+            lambda node=node: key not in node.run("wg", "show", "hostd0wg", "peers"),
+        )  # type: ignore[misc]
+    removed.run("hostd", "down")
+    assert "hostd0wg" not in removed.run("ip", "link")
+    assert "wireguard-go" not in removed.run("ps", "-A", "-o", "comm")

@@ -19,8 +19,8 @@ LOSE_BLOBS = (
 
 def published(node: Machine) -> str:
     body = {"key": base64.b64encode(PROBLEMS_KEY.encode()).decode()}
-    found = node.request("discovery/discovery.sock", "/v3/kv/range", dict[str, Any], body)
-    return "".join(base64.b64decode(item["value"]).decode() for item in found.get("kvs", ()))
+    response = node.request("discovery/discovery.sock", "/v3/kv/range", dict[str, Any], body)
+    return "".join(base64.b64decode(item["value"]).decode() for item in response.get("kvs", ()))
 
 
 def test_missing_blobs_are_named_with_their_app(node: Machine) -> None:

@@ -25,14 +25,14 @@ VOLUME = "/var/lib/hostd/volumes/marker"
 
 
 @pytest.fixture(scope="module")
-def three(lab: Lab, node: Machine) -> None:
+def three_nodes(lab: Lab, node: Machine) -> None:
     for _ in range(2):
         lab.add_node()
-    wait_until("all nodes vote", partial(is_whole, node, "abc"), 120)
+    wait_until("all nodes vote", partial(all_nodes_up, node, "abc"), 120)
 
 
 @pytest.fixture(autouse=True)
-def daemon_logs(lab: Lab, three: None) -> Iterator[None]:
+def daemon_logs(lab: Lab, three_nodes: None) -> Iterator[None]:
     """Print the daemons' logs, which pytest shows if the test fails."""
     yield
     for machine in lab.machines():
@@ -45,21 +45,22 @@ def status(machine: Machine) -> HostStatus:
     return machine.request("api/hostd.sock", "/status", HostStatus)
 
 
-def is_whole(machine: Machine, names: str) -> bool:
+def all_nodes_up(machine: Machine, names: str) -> bool:
     nodes = machine.request("api/hostd.sock", "/nodes", list[NodeStatus])
     votes = len(names) < 3 or all(node.raft_role in ("leader", "voter") for node in nodes)
     return "".join(node.id for node in nodes) == names and all(node.is_up for node in nodes) and votes
 
 
-def has_stood_down(machine: Machine, why: str) -> bool:
-    found = status(machine)
-    is_reported = any(condition.kind == "removed" and why in condition.message for condition in found.conditions)
-    return is_reported and not found.jobs_running and ":4001 " not in machine.run("ss", "-Hltn")
+def has_stood_down(machine: Machine, reason: str) -> bool:
+    host_status = status(machine)
+    is_reported = any(
+        condition.kind == "removed" and reason in condition.message for condition in host_status.conditions
+    )
+    return is_reported and not host_status.jobs_running and ":4001 " not in machine.run("ss", "-Hltn")
 
 
 def token(machine: Machine) -> dict[str, str]:
-    made: dict[str, str] = json.loads(machine.run("hostd", "token", "--json"))
-    return made
+    return dict(json.loads(machine.run("hostd", "token", "--json")))
 
 
 def unverified() -> ssl.SSLContext:
@@ -72,15 +73,15 @@ def test_node_rejoins_after_an_address_change(lab: Lab) -> None:
     a, before = lab["a"], status(lab["a"])
     cut_power([lab["c"]])  # so a's vote is needed, and c misses the change
     a.change_address()
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     wait_until("a serves", partial(is_serving, a), 90)
     lab["c"].power_on()
     for machine in lab.machines():
-        wait_until(f"{machine.name} sees all nodes", partial(is_whole, machine, "abc"), 90)
+        wait_until(f"{machine.name} sees all nodes", partial(all_nodes_up, machine, "abc"), 90)
         wait_until(f"{machine.name} serves", partial(is_serving, machine), 90)
-    print(f"whole after {time.monotonic() - began_s:.1f} s")
-    seen = lab["c"].request("api/hostd.sock", "/nodes", list[NodeStatus])[0]
-    assert (seen.address, seen.uuid) == (a.address, before.uuid)
+    print(f"recovered after {time.monotonic() - started_s:.1f} s")
+    peer_view = lab["c"].request("api/hostd.sock", "/nodes", list[NodeStatus])[0]
+    assert (peer_view.address, peer_view.uuid) == (a.address, before.uuid)
     assert (status(a).cluster_id, status(a).generation) == (before.cluster_id, before.generation) != ("", "")
     assert a.address in lab["c"].run("curl", "-sf", "--unix-socket", "/run/hostd/api/nodes/a.sock", "http://a/status")
     with pytest.raises(ServiceError):  # a client without a node's key fails in the handshake
@@ -91,17 +92,17 @@ def test_removed_node_stands_down_and_joins_again_with_its_volumes(lab: Lab) -> 
     b, c, old_uuid = lab["b"], lab["c"], status(lab["c"]).uuid
     c.run("mkdir", VOLUME)
     assert "hostd rotate" in b.run("hostd", "remove", "c")
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     for service in ("hostd", "controller", "router"):
         instances = b.request("discovery/discovery.sock", f"/services/{service}/instances", list[Instance])
         assert c.address not in [instance.host for instance in instances]
     wait_until("c stands down", partial(has_stood_down, c, "was removed"), 30)
-    print(f"stood down after {time.monotonic() - began_s:.1f} s")
+    print(f"stood down after {time.monotonic() - started_s:.1f} s")
     assert "was removed" in c.run("hostd", "status")
     refused = c.try_run("hostd", "purge")
     assert (refused.status, "marker" in refused.out) == (64, True)
     c.run("sh", stdin=token(b)["line"])
-    wait_until("c is back", partial(is_whole, b, "abc"), 90)
+    wait_until("c is back", partial(all_nodes_up, b, "abc"), 90)
     wait_until("c serves", partial(is_serving, c), 90)
     c.run("test", "-d", VOLUME)
     assert status(c).uuid != old_uuid
@@ -110,26 +111,26 @@ def test_removed_node_stands_down_and_joins_again_with_its_volumes(lab: Lab) -> 
 def test_token_serves_one_machine_and_ends_with_its_removal(lab: Lab) -> None:
     cut_power([lab["c"]])
     lab["b"].run("hostd", "remove", "c")
-    c, made = lab.rebuild("c"), token(lab["b"])
-    c.run("sh", stdin=made["line"])
-    wait_until("the rebuilt node is up", partial(is_whole, lab["b"], "abc"), 90)
+    c, issued = lab.rebuild("c"), token(lab["b"])
+    c.run("sh", stdin=issued["line"])
+    wait_until("the rebuilt node is up", partial(all_nodes_up, lab["b"], "abc"), 90)
     roster = msgspec.json.decode(c.run("cat", "/var/lib/hostd/nodes.json"), type=Roster)
     first = roster.nodes["c"]
     copy = JoinRequest(
         host_id="c", uuid=first.uuid, certificate=first.certificate, secret="0" * 32, address=first.address,
         mesh_key="A" * 43 + "=", mesh_port=51820,
     )  # fmt: skip
-    caller = SyncHttpClient(made["url"].removesuffix("/join"), key=made["secret"], tls=unverified())
+    client = SyncHttpClient(issued["url"].removesuffix("/join"), key=issued["secret"], tls=unverified())
     with pytest.raises(Conflict, match="was used by c"):
-        caller.request("POST", "/join", body=copy)
+        client.request("POST", "/join", body=copy)
     cut_power([c])
     lab["b"].run("hostd", "remove", "c")
     with pytest.raises(ServiceError, match="has been removed"):
-        caller.request("GET", "/join")
+        client.request("GET", "/join")
     c.power_on()
     wait_until("c learns of its removal when it boots", partial(has_stood_down, c, "was removed"), 60)
     c.run("sh", stdin=token(lab["b"])["line"])
-    wait_until("c is back", partial(is_whole, c, "abc"), 90)
+    wait_until("c is back", partial(all_nodes_up, c, "abc"), 90)
 
 
 def test_old_majority_stands_down_after_force_new_cluster(lab: Lab) -> None:
@@ -148,14 +149,14 @@ def test_old_majority_stands_down_after_force_new_cluster(lab: Lab) -> None:
     for name in "ab":
         c.run("hostd", "remove", "--force", name)  # a and b may have the only copies of a blob
     b.run("sh", stdin=token(c)["line"])
-    wait_until("b is back", partial(is_whole, c, "bc"), 90)
+    wait_until("b is back", partial(all_nodes_up, c, "bc"), 90)
     assert status(b).generation == status(c).generation
 
 
 def test_purge_works_on_a_joined_node(lab: Lab) -> None:
     b = lab["b"]
     b.run("mkdir", "-p", VOLUME)
-    done = b.try_run("hostd", "purge", "--yes")  # the status is not 0: a lab's state directory is a mount point
-    assert "marker" in done.out
-    assert [path for path in (VOLUME, "/opt/hostd/venv") if (b.root / path[1:]).exists()] == [], done.text
+    result = b.try_run("hostd", "purge", "--yes")  # the status is not 0: a lab's state directory is a mount point
+    assert "marker" in result.out
+    assert [path for path in (VOLUME, "/opt/hostd/venv") if (b.root / path[1:]).exists()] == [], result.text
     assert "hostd0" not in b.run("ip", "link")

@@ -1,4 +1,4 @@
-"""The plug test's short form."""
+"""Short runs of the plug test."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ ROUNDS = (
 )
 
 
-def test_a_cluster_comes_back_whole_each_time_its_power_is_cut(lab: Lab) -> None:
+def test_cluster_recovers_from_power_cuts(lab: Lab) -> None:
     assert plug.run(lab, ROUNDS, seed=1, nodes=3) == []
 
 
 @pytest.mark.scenario
-def test_a_cluster_recovers_from_every_kind_of_fault(lab: Lab) -> None:
+def test_cluster_recovers_from_every_kind_of_fault(lab: Lab) -> None:
     rounds = [Round(fault, "the controller", "deploy") for fault in plug.FAULTS]
     assert plug.run(lab, rounds, seed=1, nodes=3) == []

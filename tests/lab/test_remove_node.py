@@ -41,7 +41,7 @@ def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
         a.run("flynn", "-a", app, "scale", "web=0")
 
     # Placement depends on free space, so force the worst case: the node that stays has no blobs.
-    (job_id,) = (each.meta["job_id"] for each in blob_stores(a) if each.meta["host_id"] == a.name)
+    (job_id,) = (instance.meta["job_id"] for instance in blob_stores(a) if instance.meta["host_id"] == a.name)
     a.run("hostd", "blobstore", "evacuate", a.name)
     a.run("hostd", "exec", job_id, "--", "sh", "-c", "rm -rf /data/blobs/sha256/*")
 
@@ -60,7 +60,7 @@ def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
 def test_dead_node_needs_force_if_apps_lack_blobs(lab: Lab) -> None:
     a, dead = lab["a"], lab.add_node()
     cut_power([dead])
-    (job_id,) = (each.meta["job_id"] for each in blob_stores(a) if each.meta["host_id"] == a.name)
+    (job_id,) = (instance.meta["job_id"] for instance in blob_stores(a) if instance.meta["host_id"] == a.name)
     a.run("hostd", "blobstore", "evacuate", dead.name)  # succeeds while a has every blob
     a.run("hostd", "exec", job_id, "--", "sh", "-c", "rm -rf /data/blobs/sha256/*")
     refused = a.try_run("hostd", "remove", dead.name)

@@ -26,7 +26,7 @@ flynn -a hello run -- sh -c 'head -c 8000000 /dev/urandom >/data/file; sha256sum
 flynn -a hello env set COLOR=red
 flynn -a hello route add http www.hello.test
 flynn -a hello route add tcp -p 3306
-flynn -a hello cron add tidy @yearly -- true
+flynn -a hello cron add cleanup @yearly -- true
 git clone -q hello other
 cd other
 flynn create other
@@ -54,10 +54,10 @@ exit 1
 
 
 def state(node: Machine) -> object:
-    """Return what a restore has to bring back."""
+    """Return the app state that a restore must reproduce."""
 
     def listed(command: str, *fields: str) -> list[list[object]]:
-        return [[each[field] for field in fields] for each in json.loads(node.run(*FLYNN, command, "list", "--json"))]
+        return [[item[field] for field in fields] for item in json.loads(node.run(*FLYNN, command, "list", "--json"))]
 
     return (
         listed("release", "id", "number", "outcome"),
@@ -106,7 +106,7 @@ def check_restored(node: Machine, saved: object) -> None:
 def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, saved: object) -> None:
     node.run("bash", "-c", PUSH)
     node.run(*FLYNN, "route", "add", "http", "new.hello.test")
-    node.run(*FLYNN, "cron", "remove", "tidy")
+    node.run(*FLYNN, "cron", "remove", "cleanup")
     node.run(*FLYNN, "run", "--", "touch", "/data/newer")
     refused = node.try_run(*RESTORE)
     assert (refused.status, "--overwrite" in refused.text) == (75, True), refused.text
@@ -124,8 +124,8 @@ def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, sa
 @pytest.mark.usefixtures("undisturbed")
 def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Machine, saved: object) -> None:
     node.run(*FLYNN, "delete", "-y", "--with-volumes", cwd="/")
-    for words, message in ((("http", "www.hello.test"), "www.hello.test"), (("tcp", "-p", "3306"), "port 3306")):
-        node.run("flynn", "-a", "other", "route", "add", *words)
+    for route_args, message in ((("http", "www.hello.test"), "www.hello.test"), (("tcp", "-p", "3306"), "port 3306")):
+        node.run("flynn", "-a", "other", "route", "add", *route_args)
         refused = node.try_run(*RESTORE)
         assert (refused.status, f"{message} is now routed to app other" in refused.text) == (75, True), refused.text
         node.run(*refused.text.rpartition("hint: ")[2].splitlines()[0].split())
@@ -146,7 +146,7 @@ def test_volume_that_was_lost_with_its_node_is_restored(lab: Lab, node: Machine,
     assert node.try_run("hostd", "backup", "/root/incomplete").status == 69
     partial = node.try_run("hostd", "restore", "--app", "hello", "--overwrite", "/root/incomplete")
     assert (partial.status, "no copy of volume data" in partial.text) == (69, True), partial.text
-    wait_until("it still waits", lambda: "restore --app hello" in node.run(*FLYNN, "ps"))
+    wait_until("the app still waits for its volume", lambda: "restore --app hello" in node.run(*FLYNN, "ps"))
     node.run(*RESTORE, "--overwrite")
     check_restored(node, saved)
 

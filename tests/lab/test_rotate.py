@@ -86,7 +86,7 @@ def key_statuses(machine: Machine, keys: list[tuple[str, str, str]]) -> list[str
 
 
 def ports_accepting(machine: Machine, certificate: str) -> list[int]:
-    """Return which of hostd's API, the store's API and the Raft port answer the holder of a certificate."""
+    """Return which of hostd's API, the store's API and the Raft port accept a client with this certificate."""
     (machine.root / "root/probe.pem").write_text(certificate)
     gateway = machine.request("api/hostd.sock", "/status", HostStatus).gateway
     listeners = ((machine.address, 1113), (gateway, 1111), (machine.address, 4001))
@@ -104,12 +104,12 @@ def test_rotation_under_load_refuses_everything_old(nodes: list[Machine]) -> Non
     assert key_statuses(a, keys) == ["200"] * 3
     assert ports_accepting(a, member) == [1113, 1111, 4001]
 
-    addresses, began_s = [machine.address for machine in nodes], time.monotonic()
-    with http_load("hello", addresses) as fresh, http_load("hello", addresses, keep_alive=True) as kept:
-        printed = b.run("hostd", "rotate")
-    print(printed, f"{len(fresh + kept)} requests in {time.monotonic() - began_s:.0f} s")
+    addresses, started_s = [machine.address for machine in nodes], time.monotonic()
+    with http_load("hello", addresses) as fresh, http_load("hello", addresses, keep_alive=True) as reused:
+        output = b.run("hostd", "rotate")
+    print(output, f"{len(fresh + reused)} requests in {time.monotonic() - started_s:.0f} s")
     assert len(fresh) > 100
-    assert [visit for visit in fresh + kept if visit.failure] == []
+    assert [request for request in fresh + reused if request.failure] == []
 
     for machine in nodes:
         assert key_statuses(machine, keys) == ["401"] * 3
@@ -125,7 +125,7 @@ def test_rotation_under_load_refuses_everything_old(nodes: list[Machine]) -> Non
     assert a.try_run("curl", "-skm", "5", token).status == 7  # without a token the port is closed
     a.run("cp", "old.flynnrc", ".flynnrc")
     assert a.try_run("flynn", "apps").status != 0
-    a.run("sh", "-c", printed.splitlines()[-1])
+    a.run("sh", "-c", output.splitlines()[-1])
     a.run("bash", "-c", PUSH)
 
 
@@ -149,12 +149,12 @@ def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> Non
 def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) -> None:
     a, b, c = nodes
     keys = keys_of(a)
-    with http_load("hello", [machine.address for machine in nodes]) as visits:
+    with http_load("hello", [machine.address for machine in nodes]) as requests:
         a.run("bash", "-c", KILLED, "-", "[2/7]")
         assert "being replaced" in b.try_run("hostd", "token").text
         b.run("bash", "-c", KILLED, "-", "[5/7]")
         c.run("hostd", "rotate")
-    assert [visit for visit in visits if visit.failure] == []
+    assert [request for request in requests if request.failure] == []
     assert key_statuses(a, keys) == ["401"] * 3
     a.run("bash", "-c", PUSH)
 

@@ -1,4 +1,4 @@
-"""Three real nodes: jobs spread, leave a drained node, and are replaced where one is lost; no singleton runs twice."""
+"""Scheduling on three nodes: jobs spread, leave a drained node, and are replaced when a node is lost."""
 
 from __future__ import annotations
 
@@ -6,55 +6,63 @@ import time
 
 import pytest
 
-from tests.lab.conftest import is_whole, jobs_of
+from tests.lab.conftest import has_full_formation, job_nodes
 from tests.lab.observers import SingletonMonitor, http_load
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import cut_power
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
-ELSEWHERE_S = 20.0
-"""Within this time the jobs of a lost node have to run on others."""
+FAILOVER_TIMEOUT_S = 20.0
+"""The jobs of a lost node must run on other nodes within this time."""
 
 
-def test_jobs_spread_and_every_node_serves(lab: Lab, witness: SingletonMonitor) -> None:
+def test_jobs_spread_and_every_node_serves(lab: Lab, monitor: SingletonMonitor) -> None:
     for name in "bc":
         lab["a"].run("hostd", "tag", name, "clock=yes")
     lab["a"].run("flynn", "-a", "page", "scale", "clock=1,clock=yes")
-    wait_until("a page is on each node", lambda: jobs_of(lab["a"])[0] == ["a", "b", "c"], 90)
-    assert jobs_of(lab["a"])[1] in (["b"], ["c"])
-    with http_load("page", [machine.address for machine in lab.machines()]) as visits:
-        wait_until("visitors are served", lambda: len(visits) > 100)
-    assert not [visit for visit in visits if visit.failure]
-    assert not witness.overlaps()
+    wait_until("each node runs a web job", lambda: job_nodes(lab["a"])[0] == ["a", "b", "c"], 90)
+    assert job_nodes(lab["a"])[1] in (["b"], ["c"])
+    with http_load("page", [machine.address for machine in lab.machines()]) as requests:
+        wait_until("requests are served", lambda: len(requests) > 100)
+    assert not [request for request in requests if request.failure]
+    assert not monitor.overlaps()
 
 
 @pytest.mark.parametrize("lost", ["the clock's node", "the first node"])
-def test_a_lost_node_takes_only_requests_under_way_with_it(lab: Lab, witness: SingletonMonitor, lost: str) -> None:
-    gone = lab["a" if "first" in lost else jobs_of(lab["a"])[1][0]]
-    others = [machine for machine in lab.machines() if machine != gone]
+def test_node_loss_fails_only_requests_in_flight(lab: Lab, monitor: SingletonMonitor, lost: str) -> None:
+    victim = lab["a" if "first" in lost else job_nodes(lab["a"])[1][0]]
+    others = [machine for machine in lab.machines() if machine != victim]
     addresses = [machine.address for machine in others] * 4
-    with http_load("page", addresses, "/slow") as visits, http_load("page", addresses, keep_alive=True) as kept:
-        wait_until("all visitors are served", lambda: min(len(visits), len(kept)) > 100)
-        cut_power([gone])
-        gone_at = time.monotonic()
+    with (
+        http_load("page", addresses, "/slow") as requests,
+        http_load("page", addresses, keep_alive=True) as keep_alive_requests,
+    ):
+        wait_until("both kinds of requests are served", lambda: min(len(requests), len(keep_alive_requests)) > 100)
+        cut_power([victim])
+        cut_at_s = time.monotonic()
         started_s = time.monotonic()
-        wait_until("all run elsewhere", lambda: is_whole(others[0], without={gone.name}), ELSEWHERE_S)
+        wait_until(
+            "all jobs run on other nodes",
+            lambda: has_full_formation(others[0], without={victim.name}),
+            FAILOVER_TIMEOUT_S,
+        )
         took_s = time.monotonic() - started_s
-    failed = [visit for visit in [*visits, *kept] if visit.failure]
-    print(f"{lost}: replaced after {took_s:.1f} s; {len(failed)} of {len(visits) + len(kept)} requests failed")
-    assert all(visit.at_s < gone_at for visit in failed), failed
-    gone.power_on()
-    wait_until("it is used again", lambda: jobs_of(others[0])[0] == ["a", "b", "c"], 90)
-    assert is_whole(others[0])
-    assert not witness.overlaps()
+    failed = [request for request in [*requests, *keep_alive_requests] if request.failure]
+    total = len(requests) + len(keep_alive_requests)
+    print(f"{lost}: replaced after {took_s:.1f} s; {len(failed)} of {total} requests failed")
+    assert all(request.at_s < cut_at_s for request in failed), failed
+    victim.power_on()
+    wait_until("the node runs a job again", lambda: job_nodes(others[0])[0] == ["a", "b", "c"], 90)
+    assert has_full_formation(others[0])
+    assert not monitor.overlaps()
 
 
-def test_a_drained_node_is_left_by_its_jobs_and_used_again(lab: Lab, witness: SingletonMonitor) -> None:
+def test_jobs_leave_a_drained_node_and_return_after_undrain(lab: Lab, monitor: SingletonMonitor) -> None:
     lab["a"].run("hostd", "drain", "c")
-    wait_until("they have moved", lambda: is_whole(lab["a"], without={"c"}), 30)
+    wait_until("the jobs have moved", lambda: has_full_formation(lab["a"], without={"c"}), 30)
     lab["a"].run("hostd", "undrain", "c")
     lab["a"].run("flynn", "-a", "page", "scale", "web=5")
-    assert "c" in jobs_of(lab["a"])[0]
-    assert len(witness.lifetimes) > 1
-    assert not witness.overlaps()
+    assert "c" in job_nodes(lab["a"])[0]
+    assert len(monitor.lifetimes) > 1
+    assert not monitor.overlaps()

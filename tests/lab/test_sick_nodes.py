@@ -22,7 +22,7 @@ git commit -q --allow-empty -m Again && git push flynn main
 
 
 @pytest.fixture(scope="module", autouse=True)
-def three(lab: Lab, node: Machine) -> None:
+def three_nodes(lab: Lab, node: Machine) -> None:
     for _ in range(2):
         lab.add_node()
     apps = ("controller", "blobstore", "router", "gitreceive")
@@ -30,8 +30,8 @@ def three(lab: Lab, node: Machine) -> None:
     first, *others = lab.machines()
     wait_until("the blobs are replicated", lambda: blobs_on(first) <= set().union(*map(blobs_on, others)), 30)
     lab["c"].install_clock()
-    for each in lab.machines():
-        wait_until("it serves", lambda each=each: is_serving(each), 90)  # type: ignore[misc]
+    for machine in lab.machines():
+        wait_until("the node serves", lambda machine=machine: is_serving(machine), 90)  # type: ignore[misc]
 
 
 def jobs_on(machine: Machine, app: str) -> list[Job]:
@@ -46,31 +46,33 @@ def blobs_on(machine: Machine) -> set[str]:
 
 def leader(machines: list[Machine]) -> Machine | None:
     request = {"key": base64.b64encode(CONTROLLER_LEADER.encode()).decode()}
-    found = machines[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
-    holder = base64.b64decode(found[0]["value"]).decode() if found else ""
-    return next((each for each in machines if holder in {job.spec.id for job in jobs_on(each, "controller")}), None)
+    entries = machines[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
+    holder = base64.b64decode(entries[0]["value"]).decode() if entries else ""
+    return next(
+        (machine for machine in machines if holder in {job.spec.id for job in jobs_on(machine, "controller")}), None
+    )
 
 
 def web_jobs(machine: Machine) -> dict[str, str]:
-    listed = json.loads(machine.run("flynn", "-a", "hello", "ps", "--json", timeout_s=30))
-    return {job["id"]: job["host_id"] for job in listed if job["state"] == "up" and job["type"] == "web"}
+    jobs = json.loads(machine.run("flynn", "-a", "hello", "ps", "--json", timeout_s=30))
+    return {job["id"]: job["host_id"] for job in jobs if job["state"] == "up" and job["type"] == "web"}
 
 
-def test_a_thawed_leader_stops_nothing_that_was_deployed_meanwhile(lab: Lab) -> None:
+def test_thawed_leader_does_not_stop_newer_jobs(lab: Lab) -> None:
     wait_until("a controller leads", lambda: leader(lab.machines()), 30)
     frozen = leader(lab.machines())
     assert frozen is not None
-    others = [each for each in lab.machines() if each != frozen]
+    others = [machine for machine in lab.machines() if machine != frozen]
     frozen.freeze()
     try:
-        wait_until("another leads", lambda: leader(others), 60)
+        wait_until("another controller leads", lambda: leader(others), 60)
         deploy = ("flynn", "-a", "hello", "env", "set", "V=2")
-        wait_until("it is deployed", lambda: others[0].try_run(*deploy, timeout_s=60).status == 0, 90)
+        wait_until("the release is deployed", lambda: others[0].try_run(*deploy, timeout_s=60).status == 0, 90)
         deployed = web_jobs(others[0])
     finally:
         frozen.thaw()
-    wait_until("its old jobs are stopped", lambda: not jobs_on(frozen, "hello"), 60)
-    wait_until("it serves again", lambda: is_serving(frozen), 60)
+    wait_until("the thawed node's old jobs are stopped", lambda: not jobs_on(frozen, "hello"), 60)
+    wait_until("the thawed node serves", lambda: is_serving(frozen), 60)
     assert len(deployed) == 2
     assert web_jobs(others[0]) == deployed
 
@@ -79,7 +81,9 @@ def test_deploys_scaling_and_pushes_work_while_one_disk_is_full(lab: Lab, node: 
     full = leader(lab.machines()[1:]) or lab["b"]
     full.fill_disk()
     try:
-        wait_until("a healthy node leads", lambda: leader([each for each in lab.machines() if each != full]), 60)
+        wait_until(
+            "a healthy node leads", lambda: leader([machine for machine in lab.machines() if machine != full]), 60
+        )
         node.run("flynn", "-a", "hello", "scale", "web=3", timeout_s=60)
         node.run("flynn", "-a", "hello", "env", "set", "V=3", timeout_s=90)
         for _ in range(3):
@@ -88,18 +92,18 @@ def test_deploys_scaling_and_pushes_work_while_one_disk_is_full(lab: Lab, node: 
     finally:
         full.free_disk()
     try:
-        wait_until("it is used again", lambda: full.name in web_jobs(node).values(), 120)
+        wait_until("the node runs a job again", lambda: full.name in web_jobs(node).values(), 120)
     finally:
         print(full.name, node.try_run("hostd", "nodes").text, node.try_run("flynn", "-a", "hello", "ps", "-a").text)
 
 
-def test_a_wrong_clock_does_not_delay_restarts_or_deploys(lab: Lab, node: Machine) -> None:
+def test_wrong_clock_does_not_delay_restarts_or_deploys(lab: Lab, node: Machine) -> None:
     wait_until("c has a job", lambda: "c" in web_jobs(node).values(), 120)
     lab["c"].set_clock_offset(2 * 86400)
     try:
         victim = jobs_on(lab["c"], "hello")[0]
         lab["c"].run("kill", "-KILL", str(victim.pid))
-        wait_until("it is replaced", lambda: len(web_jobs(node).keys() - {victim.spec.id}) == 3, 30)
+        wait_until("the job is replaced", lambda: len(web_jobs(node).keys() - {victim.spec.id}) == 3, 30)
         wait_until("another node leads", lambda: leader(lab.machines()[:2]), 60)
     finally:
         lab["c"].set_clock_offset(0)

@@ -40,7 +40,9 @@ def cluster(lab: Lab, node: Machine) -> Sequence[Machine]:
     machines = lab.machines()
     node.run("flynn", "-a", "hello", "scale", "web=3")
     wait_until("every node serves the app", lambda: all(map(is_serving, machines)), 240)
-    wait_until("every node votes", lambda: all(each.raft_role in ("leader", "voter") for each in node_list(node)), 60)
+    wait_until(
+        "every node votes", lambda: all(member.raft_role in ("leader", "voter") for member in node_list(node)), 60
+    )
     wait_until("the scheduler has spread the app", lambda: len(set(app_jobs(node).values())) == 3, 120)
     return machines
 
@@ -53,8 +55,8 @@ def print_logs(cluster: Sequence[Machine]) -> Iterator[None]:
             print(machine.name, machine.try_run("sh", "-c", "cd /var/lib/hostd; tail -n 25 *.log").text)
 
 
-def ask(machine: Machine, socket: str, path: str, into: type[T]) -> T:
-    """Ask a daemon. A failure is an `AssertionError`, which `wait_until` retries."""
+def request_daemon(machine: Machine, socket: str, path: str, into: type[T]) -> T:
+    """Send a request to a daemon. A failure is an `AssertionError`, which `wait_until` retries."""
     try:
         return machine.request(socket, path, into)
     except ServiceError as error:
@@ -62,7 +64,7 @@ def ask(machine: Machine, socket: str, path: str, into: type[T]) -> T:
 
 
 def node_list(machine: Machine) -> list[NodeStatus]:
-    return ask(machine, "api/hostd.sock", "/nodes", list[NodeStatus])
+    return request_daemon(machine, "api/hostd.sock", "/nodes", list[NodeStatus])
 
 
 def make_checkout(machine: Machine, path: str, statement: str) -> None:
@@ -75,23 +77,23 @@ def make_checkout(machine: Machine, path: str, statement: str) -> None:
 
 
 def run(machine: Machine, *command: str) -> ProcessResult:
-    began_s = time.monotonic()
-    done = machine.try_run(*command, cwd=CHECKOUT, timeout_s=300)
-    print(f"$ {' '.join(command)}  # {time.monotonic() - began_s:.1f} s\n{done.text}")
-    return done
+    started_s = time.monotonic()
+    result = machine.try_run(*command, cwd=CHECKOUT, timeout_s=300)
+    print(f"$ {' '.join(command)}  # {time.monotonic() - started_s:.1f} s\n{result.text}")
+    return result
 
 
 def programs(machine: Machine) -> tuple[str, str, str]:
     """Return the program of hostd, of the store's process, and the one that the node boots."""
-    status = ask(machine, "api/hostd.sock", "/update", UpdateStatus)
+    status = request_daemon(machine, "api/hostd.sock", "/update", UpdateStatus)
     store = machine.run("pgrep", "-af", "discovery[.]daemon").split("/programs/")[1][:12]
     return status.running, store, status.boot
 
 
-def assert_whole(cluster: Sequence[Machine], program: str) -> None:
+def assert_cluster_runs(cluster: Sequence[Machine], program: str) -> None:
     for machine in cluster:
         assert programs(machine) == (program,) * 3, machine.name
-        assert ask(machine, "discovery/discovery.sock", "/status", StoreStatus).leader_id
+        assert request_daemon(machine, "discovery/discovery.sock", "/status", StoreStatus).leader_id
     assert all(node.is_up for node in node_list(cluster[0]))
 
 
@@ -104,11 +106,11 @@ def app_jobs(machine: Machine) -> dict[str, str]:
 @contextmanager
 def app_undisturbed(cluster: Sequence[Machine], *, may_move: bool = False) -> Iterator[None]:
     before = app_jobs(cluster[0])
-    with http_load("hello", [machine.address for machine in cluster]) as visits:
+    with http_load("hello", [machine.address for machine in cluster]) as requests:
         yield
-    print(f"{len(visits)} requests")
-    assert visits
-    assert not [visit for visit in visits if visit.failure]
+    print(f"{len(requests)} requests")
+    assert requests
+    assert not [request for request in requests if request.failure]
     if may_move:
         wait_until("the app has one job on each node", lambda: sorted(app_jobs(cluster[0]).values()) == [*"abc"], 120)
     else:
@@ -122,18 +124,18 @@ def test_broken_program_is_rolled_back_on_every_node(cluster: Sequence[Machine],
     old = programs(first)[0]
     make_checkout(first, path, statement)
     with app_undisturbed(cluster):
-        began_s = time.monotonic()
-        done = run(first, "make", "up")
+        started_s = time.monotonic()
+        result = run(first, "make", "up")
         if statement == FAIL_IF_JOINED:
-            assert done.status == 0
+            assert result.status == 0
             assert old not in programs(first)
-            began_s = time.monotonic()
-            done = run(first, "hostd", "update")
-        took_s = time.monotonic() - began_s
-    assert done.status != 0
-    assert "planted failure" in done.err
-    assert ("hostd did not start" if path == HOSTD else "the store exited") in done.err
-    assert_whole(cluster, old)
+            started_s = time.monotonic()
+            result = run(first, "hostd", "update")
+        took_s = time.monotonic() - started_s
+    assert result.status != 0
+    assert "planted failure" in result.err
+    assert ("hostd did not start" if path == HOSTD else "the store exited") in result.err
+    assert_cluster_runs(cluster, old)
     assert took_s < LIMIT_S
 
 
@@ -143,12 +145,12 @@ def test_program_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str
     old = programs(first)[0]
     make_checkout(first, path, "signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()")
     with app_undisturbed(cluster, may_move=path == STORE):  # without its store, the node's lease expires
-        began_s = time.monotonic()
-        done = run(first, "make", "up")
-        took_s = time.monotonic() - began_s
-    assert done.status != 0
-    assert ("hostd did not start (timed out" if path == HOSTD else "the store is not healthy") in done.err
-    assert_whole(cluster, old)
+        started_s = time.monotonic()
+        result = run(first, "make", "up")
+        took_s = time.monotonic() - started_s
+    assert result.status != 0
+    assert ("hostd did not start (timed out" if path == HOSTD else "the store is not healthy") in result.err
+    assert_cluster_runs(cluster, old)
     assert took_s < LIMIT_S
 
 
@@ -158,12 +160,12 @@ def test_update_replaces_every_part_and_no_request_fails(cluster: Sequence[Machi
     make_checkout(first, STORE, "pass")
     with app_undisturbed(cluster):
         assert run(first, "make", "up").status == 0
-        done = run(first, "hostd", "update")
+        result = run(first, "hostd", "update")
     new = programs(first)[0]
-    assert done.status == 0
-    assert f"The cluster runs program {new}." in done.out
+    assert result.status == 0
+    assert f"The cluster runs program {new}." in result.out
     assert new != old
-    assert_whole(cluster, new)
+    assert_cluster_runs(cluster, new)
 
 
 def test_power_cut_during_an_update_boots_the_old_program(cluster: Sequence[Machine]) -> None:
@@ -175,7 +177,7 @@ def test_power_cut_during_an_update_boots_the_old_program(cluster: Sequence[Mach
         wait_until("the new store hangs", lambda: old not in programs(machine)[:2], 120)
         cut_power([machine])
     machine.power_on()
-    wait_until("the cluster is whole", lambda: assert_whole(cluster, old) is None, 120)  # type: ignore[func-returns-value]
+    wait_until("the cluster runs the old program", lambda: assert_cluster_runs(cluster, old) is None, 120)  # type: ignore[func-returns-value]
 
 
 def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Sequence[Machine]) -> None:
@@ -185,23 +187,23 @@ def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Seque
     wait_until("c is down", lambda: not node_list(first)[2].is_up, 60)
     make_checkout(first, HOSTD, "pass")
     assert run(first, "make", "up").status == 0
-    done = run(first, "hostd", "update")
-    assert done.status == 0
-    assert "c is down and was skipped" in done.out
+    result = run(first, "hostd", "update")
+    assert result.status == 0
+    assert "c is down and was skipped" in result.out
     new = programs(first)[0]
     assert new != old
     assert programs(first) == programs(second) == (new, old, old), "a store restarted, and two of three were down"
     down.power_on()
     for machine in reversed(cluster):
         wait_until(f"{machine.name} is updated", partial(lambda m: programs(m) == (new,) * 3, machine), 240)
-    assert_whole(cluster, new)
+    assert_cluster_runs(cluster, new)
 
 
 def test_make_up_reports_a_store_without_quorum(cluster: Sequence[Machine]) -> None:
     make_checkout(cluster[0], HOSTD, "pass")
     cut_power(cluster[1:])
-    began_s = time.monotonic()
-    done = run(cluster[0], "make", "up")
-    assert done.status != 0
-    assert "the store is down" in done.err
-    assert time.monotonic() - began_s < LIMIT_S
+    started_s = time.monotonic()
+    result = run(cluster[0], "make", "up")
+    assert result.status != 0
+    assert "the store is down" in result.err
+    assert time.monotonic() - started_s < LIMIT_S

@@ -32,7 +32,9 @@ def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) ->
     ]
     other = lab.add_node()
     wait_until(
-        "the node takes volumes", lambda: node.try_run(*FLYNN, "volume", "move", "data", other.name).status == 0, 60
+        "the new node accepts the volume",
+        lambda: node.try_run(*FLYNN, "volume", "move", "data", other.name).status == 0,
+        60,
     )
     assert in_app(node, "sha256sum /data/file") == checksum
     wait_until("the original is deleted", lambda: not copies(node), 30)
@@ -42,7 +44,9 @@ def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) ->
     (path,) = copies(other)
     path.rename(path.with_name(".aside"))
     node.run(*FLYNN, "scale", "-n", "web=1")
-    wait_until("it waits", lambda: f"is missing from node {other.name}" in node.run(*FLYNN, "ps"), 30)
+    wait_until(
+        "the job waits for its volume", lambda: f"is missing from node {other.name}" in node.run(*FLYNN, "ps"), 30
+    )
     assert not copies(other)
     path.with_name(".aside").rename(path)
     wait_until("the app serves", lambda: is_serving(node), 60)
@@ -52,9 +56,13 @@ def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) ->
     refused = node.try_run("hostd", "remove", other.name)
     assert (refused.status, "data of app hello" in refused.text) == (75, True), refused.text
     node.run("hostd", "remove", "--force", other.name)
-    wait_until("it says so", lambda: f"{other.name} (removed)" in node.try_run(*FLYNN, "volume").text, 90)
     wait_until(
-        "a backup says so",
+        "flynn volume reports the removed node",
+        lambda: f"{other.name} (removed)" in node.try_run(*FLYNN, "volume").text,
+        90,
+    )
+    wait_until(
+        "the backup reports the lost volume",
         lambda: "volume reset data" in node.try_run("sh", "-c", "hostd backup - >/dev/null").text,
         60,
     )

@@ -1,4 +1,4 @@
-"""A real S3 server: moto's, as a process that checks who asks."""
+"""An S3 server for tests: moto in a subprocess, with authentication enabled."""
 
 from __future__ import annotations
 
@@ -8,41 +8,43 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from controller.types import BucketAccess
+from tests.support.waiting import wait_until
 
 BUCKET, REGION = "blobs", "us-east-1"
 DEADLINE_S = 120.0
-_EVERYTHING = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "s3:*", "Resource": "*"}]}
+_FULL_ACCESS_POLICY = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "s3:*", "Resource": "*"}]}
 
 
 class S3Server:
-    """Has one bucket, and one user who may do everything there. It is in memory, so it is paused, not restarted."""
+    """One bucket and one user with full access. The data is in memory, so pause the server instead of restarting it."""
 
-    def __init__(self, folder: Path, address: str = "127.0.0.1") -> None:
-        with socket.create_server((address, 0)) as free:
-            port = free.getsockname()[1]
+    def __init__(self, directory: Path, address: str = "127.0.0.1") -> None:
+        with socket.create_server((address, 0)) as probe:
+            port = probe.getsockname()[1]
         self.url = f"http://{address}:{port}"
         program = Path(sys.executable).with_name("moto_server")
-        with (folder / "s3.log").open("wb") as log:
+        with (directory / "s3.log").open("wb") as log:
             self._process = subprocess.Popen(
                 [program, "--host", address, "--port", str(port)], stdout=log, stderr=log,
-                env={**os.environ, "INITIAL_NO_AUTH_ACTION_COUNT": "4"},  # those of `_prepare`
+                env={**os.environ, "INITIAL_NO_AUTH_ACTION_COUNT": "4"},  # the four calls in `_prepare`
             )  # fmt: skip
-        deadline_s = time.monotonic() + DEADLINE_S
-        while True:
-            with suppress(OSError), socket.create_connection((address, port), timeout=1):
-                break
-            assert self._process.poll() is None, f"the S3 server has ended: see {folder}/s3.log"
-            assert time.monotonic() < deadline_s, "the S3 server does not answer"
-            time.sleep(0.05)
+
+        def is_listening() -> bool:
+            with socket.create_connection((address, port), timeout=1):
+                return True
+
+        wait_until(
+            "the S3 server listens or exits", lambda: self._process.poll() is not None or is_listening(), DEADLINE_S
+        )
+        assert self._process.poll() is None, f"the S3 server has exited; see {directory}/s3.log"
         self.key, self.secret = self._prepare()
 
     def _client(self, service: str, key: str = "-", secret: str = "-") -> Any:
@@ -55,31 +57,31 @@ class S3Server:
     def _prepare(self) -> tuple[str, str]:
         users = self._client("iam")
         users.create_user(UserName="hostd")
-        users.put_user_policy(UserName="hostd", PolicyName="all", PolicyDocument=json.dumps(_EVERYTHING))
-        made = users.create_access_key(UserName="hostd")["AccessKey"]
+        users.put_user_policy(UserName="hostd", PolicyName="all", PolicyDocument=json.dumps(_FULL_ACCESS_POLICY))
+        access_key = users.create_access_key(UserName="hostd")["AccessKey"]
         self._client("s3").create_bucket(Bucket=BUCKET)
-        return made["AccessKeyId"], made["SecretAccessKey"]
+        return access_key["AccessKeyId"], access_key["SecretAccessKey"]
 
-    def access(self, **more: str | bool) -> BucketAccess:
-        known = BucketAccess(
+    def access(self, **overrides: str | bool) -> BucketAccess:
+        defaults = BucketAccess(
             url=f"{self.url}/{BUCKET}", prefix="hostd", region=REGION,
             access_key_id=self.key, secret_access_key=self.secret,
         )  # fmt: skip
-        return msgspec.structs.replace(known, **more)
+        return msgspec.structs.replace(defaults, **overrides)
 
     def objects(self) -> dict[str, int]:
-        """Return name and size of all objects."""
-        found = self._client("s3", self.key, self.secret).list_objects_v2(Bucket=BUCKET)
-        return {each["Key"]: each["Size"] for each in found.get("Contents", ())}
+        """Return the size in bytes of each object, by key."""
+        listing = self._client("s3", self.key, self.secret).list_objects_v2(Bucket=BUCKET)
+        return {entry["Key"]: entry["Size"] for entry in listing.get("Contents", ())}
 
     def put(self, name: str, content: bytes) -> None:
         self._client("s3", self.key, self.secret).put_object(Bucket=BUCKET, Key=name, Body=content)
 
     def pause(self) -> None:
-        """Have it take connections and say nothing."""
+        """Stop the process. Connections are still accepted, but get no response."""
         self._process.send_signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self._process.send_signal(signal.SIGCONT)
 
     def close(self) -> None:
@@ -88,9 +90,9 @@ class S3Server:
 
 
 @contextmanager
-def s3_server(folder: Path, address: str = "127.0.0.1") -> Iterator[S3Server]:
-    """Have one for a while."""
-    server = S3Server(folder, address)
+def s3_server(directory: Path, address: str = "127.0.0.1") -> Iterator[S3Server]:
+    """Start a server, and stop it on exit."""
+    server = S3Server(directory, address)
     try:
         yield server
     finally:

@@ -1,4 +1,4 @@
-"""Plain HTTP for tests: a client with one connection a request, and a server that is one function."""
+"""A minimal HTTP client and server for tests. The client opens one connection per request."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ from starlette.requests import HTTPConnection, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from discovery.wire.http.client import HttpResponse
 
 DEADLINE_S = 60.0
 INSECURE_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-"""For whoever does not ask who the server is."""
+"""A client context that does not verify the server's certificate."""
 INSECURE_TLS.check_hostname, INSECURE_TLS.verify_mode = False, ssl.CERT_NONE
 
 
 class Reply:
-    """What came back."""
+    """An HTTP response whose body can be read incrementally."""
 
-    def __init__(self, answer: HttpResponse, writer: asyncio.StreamWriter) -> None:
-        self.status = answer.status
-        self.headers = {name.decode(): value.decode("latin-1") for name, value in answer.headers.items()}
-        self._parts = aiter(answer)
+    def __init__(self, response: HttpResponse, writer: asyncio.StreamWriter) -> None:
+        self.status = response.status
+        self.headers = {name.decode(): value.decode("latin-1") for name, value in response.headers.items()}
+        self._chunks = aiter(response)
         self._writer = writer
-        self._held = b""
+        self._buffer = b""
 
     async def read(self) -> bytes:
-        held, self._held = self._held, b""
-        return held + b"".join([part async for part in self._parts])
+        buffered, self._buffer = self._buffer, b""
+        return buffered + b"".join([chunk async for chunk in self._chunks])
 
     async def text(self) -> str:
         return (await self.read()).decode()
@@ -43,24 +43,24 @@ class Reply:
     async def json(self) -> Any:
         return json.loads(await self.read())
 
-    async def until(self, mark: bytes, timeout_s: float = DEADLINE_S) -> bytes:
-        """Return what comes up to a mark, or to the end."""
+    async def until(self, delimiter: bytes, timeout_s: float = DEADLINE_S) -> bytes:
+        """Read up to and including `delimiter`, or to the end of the body."""
         async with asyncio.timeout(timeout_s):
-            while mark not in self._held and (part := await anext(self._parts, b"")):
-                self._held += part
-        found, there, self._held = self._held.partition(mark)
-        return found + there
+            while delimiter not in self._buffer and (chunk := await anext(self._chunks, b"")):
+                self._buffer += chunk
+        data, separator, self._buffer = self._buffer.partition(delimiter)
+        return data + separator
 
     async def line(self, timeout_s: float = DEADLINE_S) -> bytes:
         return await self.until(b"\n", timeout_s)
 
     def close(self) -> None:
-        """Hang up."""
+        """Abort the connection."""
         self._writer.transport.abort()
 
 
 class Session:
-    """Asks one server (`base`, or a unix socket), or any by its whole URL."""
+    """Sends requests to one server (`base` or a Unix socket), or to absolute URLs."""
 
     def __init__(self, base: str = "", *, unix: str = "", tls: ssl.SSLContext | None = None, **headers: str) -> None:
         self._base = base or ("http://unix" if unix else "")
@@ -68,13 +68,13 @@ class Session:
         self._tls = tls
         self._headers = headers
 
-    def get(self, url: str, **more: Any) -> AbstractAsyncContextManager[Reply]:
-        return self.request("GET", url, **more)
+    def get(self, url: str, **options: Any) -> AbstractAsyncContextManager[Reply]:
+        return self.request("GET", url, **options)
 
     def post(
-        self, url: str, data: bytes | AsyncIterator[bytes] = b"", **more: Any
+        self, url: str, data: bytes | AsyncIterator[bytes] = b"", **options: Any
     ) -> AbstractAsyncContextManager[Reply]:
-        return self.request("POST", url, data, **more)
+        return self.request("POST", url, data, **options)
 
     @asynccontextmanager
     async def request(
@@ -95,15 +95,17 @@ class Session:
             tls = (self._tls or True) if parts.scheme == "https" else None
             port = parts.port or (443 if tls else 80)
             reader, writer = await asyncio.open_connection(parts.hostname, port, ssl=tls)
-        answer = HttpResponse(reader)
+        response = HttpResponse(reader)
         try:
             lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
             writer.write(f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode())
             sending = asyncio.ensure_future(_send(writer, data))
-            async with asyncio.timeout(DEADLINE_S):
-                await answer.read_head()
-            yield Reply(answer, writer)
-            sending.cancel()
+            try:
+                async with asyncio.timeout(DEADLINE_S):
+                    await response.read_head()
+                yield Reply(response, writer)
+            finally:
+                sending.cancel()
         finally:
             writer.close()
 
@@ -112,29 +114,29 @@ async def _send(writer: asyncio.StreamWriter, data: bytes | AsyncIterator[bytes]
     if isinstance(data, bytes):
         writer.write(data)
         return
-    async for part in data:
-        writer.write(b"%x\r\n%b\r\n" % (len(part), part))
+    async for chunk in data:
+        writer.write(b"%x\r\n%b\r\n" % (len(chunk), chunk))
         await writer.drain()
     writer.write(b"0\r\n\r\n")
 
 
 Handler = Callable[[Any], Awaitable[Response]]
-"""Takes Starlette's `Request`; for a WebSocket that it refuses, an `HTTPConnection`."""
+"""Receives a Starlette `Request`, or an `HTTPConnection` for a WebSocket handshake that it must reject."""
 
 
-class _Everything(serve.Application):
+class _CatchAllApp(server.Application):
     def __init__(self, handler: Handler) -> None:
         super().__init__([])
         self._handler = handler
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        asked = Request(scope, receive, send) if scope["type"] == "http" else HTTPConnection(scope)
-        await (await self._handler(asked))(scope, receive, send)
+        connection = Request(scope, receive, send) if scope["type"] == "http" else HTTPConnection(scope)
+        await (await self._handler(connection))(scope, receive, send)
 
 
 @asynccontextmanager
 async def serving(handler: Handler, port: int = 0, tls: ssl.SSLContext | None = None) -> AsyncIterator[int]:
-    """Have all requests answered by a function; yield the port."""
+    """Serve every request with `handler`, and yield the port."""
     context = None if tls is None else (lambda: tls)
-    async with serve.listen_tcp(_Everything(handler), "127.0.0.1", port, context=context) as bound:
-        yield bound
+    async with server.listen_tcp(_CatchAllApp(handler), "127.0.0.1", port, context=context) as bound_port:
+        yield bound_port

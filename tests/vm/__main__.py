@@ -1,12 +1,12 @@
-"""Run tests in a Debian virtual machine of its own kernel, systemd and cgroup v2: `make test-vm`.
+"""Run tests in a Debian virtual machine with its own kernel, systemd and cgroup v2: `make test-vm`.
 
-    python -m tests.vm [--part NAME] [--memory-mib N] [--monitor PATH] [--shell COMMAND | pytest arguments...]
+Usage: python -m tests.vm [--part NAME] [--memory-mib N] [--monitor PATH] [--shell COMMAND | pytest arguments...]
 
-The machine is emulated in software (no KVM needed), so everything in it takes about ten times as long. Its root is
-built once with mmdebstrap from this machine's own Debian sources and cached by the list of its packages; this
-checkout, its virtual environment and the images of the cache go in on a second disk, at the same paths as here.
-The virtual machine has no network and writes to nothing of ours. Needs root and an image cache (`make images`).
-Ends with the status of pytest; 70 when the virtual machine itself failed.
+The VM is emulated in software, so it needs no KVM and runs about ten times slower than the host. Its root disk is built
+with mmdebstrap from the host's Debian sources, and cached. A second disk holds the checkout, its virtual environment
+and the cached images, at the same paths as on the host. The VM has no network and cannot modify host files.
+
+Needs root and an image cache (`make images`). Exits with pytest's status, or with 70 if the VM itself failed.
 """
 
 from __future__ import annotations
@@ -30,74 +30,77 @@ from rootfs.build import sources
 ROOT = Path(__file__).parents[2]
 CACHE = Path("/var/cache/hostd/vm")
 IMAGES = Path("/var/cache/hostd/images")
-FAILED = 70
-SLOW = {"HOSTD_TEST_SLOWNESS": "3"}
-"""Deadlines of tests are multiplied by it: every instruction is emulated."""
-EVERYTHING = (
+EXIT_VM_ERROR = 70
+SLOWNESS_ENV = {"HOSTD_TEST_SLOWNESS": "3"}
+"""Stretch the tests' deadlines, because every instruction is emulated."""
+KERNEL_TESTS = (
     "tests/hostd",
     "tests/netns",
     "tests/rootfs/test_mounts.py",
     "tests/rootfs/layers/test_unpack.py",
     "tests/rootfs/layers/test_cache.py",
 )
-"""What has to do with the kernel, as far as it needs root: the rest is the same everywhere, only ten times as slow."""
-LEFT_OUT = {
-    "tests/hostd/test_fault_points.py": "a node for each of 99 kills, an hour here; name it to run it",
-    "tests/hostd/test_rounds.py": "35 restarts beside twelve jobs, half an hour here; name it to run it",
+"""Tests that depend on the kernel. Only those that need root are run; the others behave the same on any kernel."""
+SKIPPED_BY_DEFAULT = {
+    "tests/hostd/test_fault_points.py": "starts 99 nodes and takes an hour; pass its path to run it",
+    "tests/hostd/test_rounds.py": "35 restarts take half an hour; pass its path to run it",
 }
-"""What of it is not run unless it is asked for, and why."""
-STORY = "tests/vm/test_systemd.py"
+"""Tests that run only on request, with the reason."""
+SYSTEMD_TESTS = "tests/vm/test_systemd.py"
 PARTS = {
     "isolation": tuple(
         f"tests/hostd/{name}" for name in ("escape", "test_default_job.py", "runtime/security/test_idmap.py")
     ),
     "kernel": (
         *(f"tests/hostd/runtime/{name}" for name in ("spawner", "cgroup", "test_exec.py", "network")),
-        *EVERYTHING[1:],
+        *KERNEL_TESTS[1:],
     ),
     "jobs": (),
-    "story": (STORY,),
+    "systemd": (SYSTEMD_TESTS,),
 }
-"""What may be run by itself, for somebody without the hour that all takes; `jobs` is what is in no other part."""
+"""Subsets that can run separately, because the whole run takes an hour. `jobs` is everything not in another part."""
 CLOCK = ("-smp", "1", "-icount", "shift=1,sleep=on")
-"""Two nanoseconds pass for each instruction: however busy the host is, no deadline inside comes too early. One
-processor, because with two that clock would have them take turns, at a tenth of the speed."""
+"""Advance the guest clock by 2 ns per instruction, so that load on the host cannot cause timeouts in the guest.
+
+Use one CPU: with this clock, two CPUs would take turns and run at a tenth of the speed.
+"""
 CPU = "max,-erms,-fsrm"
-"""Without the fast string instructions, which are the slow ones here: they are emulated byte by byte."""
+"""Disable the fast string instructions. They are emulated byte by byte, which is slow."""
 PACKAGES = (
     "systemd systemd-sysv dbus udev kmod initramfs-tools linux-image-cloud-amd64 python3 python3-venv "
     "nftables iptables iproute2 tini zstd libseccomp2 golang-github-containers-common ca-certificates e2fsprogs "
     "git openssh-client openssl procps util-linux curl wireguard-tools wireguard-go mmdebstrap strace gcc libc6-dev"
 ).split()
 DISK = Path(__file__).with_name("disk")
-"""What is laid over the root that mmdebstrap makes."""
+"""Files that are copied over the root file system from mmdebstrap."""
 UNITS = {"vm-payload.service": "local-fs.target", "vm-tests.service": "multi-user.target"}
 
 
-class Failed(Exception):
-    """The virtual machine could not be made or run."""
+class VmError(Exception):
+    """The virtual machine could not be built or run."""
 
 
-def key() -> str:
-    """Return what the root disk is made from, as a name."""
-    laid_over = [f"{path.relative_to(DISK)}\n{path.read_text()}" for path in sorted(DISK.rglob("*")) if path.is_file()]
-    text = "\n".join([*PACKAGES, *laid_over, sources.codename()])
+def cache_key() -> str:
+    """Return a hash of the root disk's inputs."""
+    overlay_files = [
+        f"{path.relative_to(DISK)}\n{path.read_text()}" for path in sorted(DISK.rglob("*")) if path.is_file()
+    ]
+    text = "\n".join([*PACKAGES, *overlay_files, sources.codename()])
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def build(say: bool = True) -> Path:
-    """Make the root disk, its kernel and its initrd unless they are there; return their folder.
+def build() -> Path:
+    """Build the root disk, kernel and initrd unless they are cached, and return their directory.
 
     Raises:
-        Failed: mmdebstrap or mkfs failed, with its last words.
+        VmError: mmdebstrap or mkfs failed. The message has the end of its output.
     """
-    done = CACHE / key()
-    if done.exists():
-        return done
-    if say:
-        print("vm: building the root disk, which takes two minutes", flush=True)
+    cached = CACHE / cache_key()
+    if cached.exists():
+        return cached
+    print("vm: building the root disk, which takes two minutes", flush=True)
     with tempfile.TemporaryDirectory(dir=CACHE, prefix="new-") as name:
-        folder, tree = Path(name), Path(name) / "tree"
+        directory, tree = Path(name), Path(name) / "tree"
         suite = sources.codename()
         archive = [source.line() for source in sources.debian_sources(suite)]
         _run(
@@ -113,50 +116,50 @@ def build(say: bool = True) -> Path:
             wants = tree / "etc/systemd/system" / f"{target}.wants"
             wants.mkdir(parents=True, exist_ok=True)
             (wants / unit).symlink_to(f"/etc/systemd/system/{unit}")
-        for what in ("vmlinuz", "initrd.img"):
-            shutil.copy(next(iter(sorted((tree / "boot").glob(f"{what}-*")))), folder / what)
-        _disk(folder / "root.raw", tree, "6G")
+        for filename in ("vmlinuz", "initrd.img"):
+            shutil.copy(next(iter(sorted((tree / "boot").glob(f"{filename}-*")))), directory / filename)
+        _disk(directory / "root.raw", tree, "6G")
         shutil.rmtree(tree)
-        folder.rename(done)
-        folder.mkdir()  # for TemporaryDirectory
-    return done
+        directory.rename(cached)
+        directory.mkdir()  # for TemporaryDirectory
+    return cached
 
 
 @contextlib.contextmanager
-def alone() -> Iterator[None]:
-    """Wait until no other run of ours has the machine; throw away what a killed one, or an older disk, left."""
+def lock_cache() -> Iterator[None]:
+    """Take the lock on the VM cache, and delete outdated disks and the leftovers of killed runs."""
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / ".lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         for old in CACHE.iterdir():
-            if old.is_dir() and old.name != key():
+            if old.is_dir() and old.name != cache_key():
                 shutil.rmtree(old, ignore_errors=True)
         yield
 
 
 def _run(*command: str) -> None:
-    done = subprocess.run(command, capture_output=True, text=True)
-    if done.returncode != 0:
-        raise Failed(f"{command[0]}: {done.returncode}\n{(done.stdout + done.stderr)[-3000:]}")
+    result = subprocess.run(command, capture_output=True, text=True)
+    if result.returncode != 0:
+        raise VmError(f"{command[0]}: {result.returncode}\n{(result.stdout + result.stderr)[-3000:]}")
 
 
 def _disk(path: Path, tree: Path, size: str) -> None:
     _run("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=1,root_owner=0:0", "-d", str(tree), str(path), size)
 
 
-def payload(folder: Path, command: str, cuts_power: bool) -> Path:
-    """Make the disk with this checkout, its virtual environment, and the images that tests start jobs from."""
-    tree = folder / "payload"
+def payload(directory: Path, command: str, cuts_power: bool) -> Path:
+    """Create the disk that holds the checkout, its virtual environment, and the images that the tests use."""
+    tree = directory / "payload"
     root = tree / "root"
-    listed = subprocess.run(
+    file_list = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT, check=True, capture_output=True, text=True,
     ).stdout  # fmt: skip
-    for name in filter(None, listed.split("\0")):
+    for name in filter(None, file_list.split("\0")):
         if (ROOT / name).is_file():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, root / name)
-    # compiling is what an emulated machine would do most of its time
+    # Compile on the host. The emulated machine would spend most of its time on it.
     _run(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
     skipped = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state")
     shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=skipped, copy_function=_link)
@@ -166,13 +169,13 @@ def payload(folder: Path, command: str, cuts_power: bool) -> Path:
         if newest := sorted(IMAGES.glob(f"{kind}-*.tar.zst"), key=lambda path: path.stat().st_mtime)[-1:]:
             for path in IMAGES.glob(newest[0].name.removesuffix(".tar.zst") + "*"):
                 _link(str(path), str(images / path.name))
-            # a layer's note may bear the shorter name
+            # A layer's metadata file may have the shorter name.
             for path in IMAGES.glob(newest[0].name.split(".")[0].rsplit("-", 1)[0] + "*.json"):
                 if not (images / path.name).exists():
                     _link(str(path), str(images / path.name))
-    values = {"ROOT": str(ROOT), "COMMAND": command, "CUTS_POWER": "1" if cuts_power else "", **SLOW}
+    values = {"ROOT": str(ROOT), "COMMAND": command, "CUTS_POWER": "1" if cuts_power else "", **SLOWNESS_ENV}
     (tree / "vm.env").write_text("".join(f"export {name}={shlex.quote(value)}\n" for name, value in values.items()))
-    disk = folder / "payload.raw"
+    disk = directory / "payload.raw"
     _disk(disk, tree, "6G")
     return disk
 
@@ -185,20 +188,20 @@ def _link(source: str, target: str) -> str:
     return target
 
 
-def boot(folder: Path, root: Path, disk: Path, memory_mib: int, monitor: str) -> int:
-    """Run the machine until it powers off; print what its console says; return the status of what it ran.
+def boot(directory: Path, root: Path, disk: Path, memory_mib: int, monitor: str) -> int:
+    """Run the VM until it powers off, print its console output, and return the exit status of its command.
 
-    It may be reset in the middle, as if its power were cut: what it had not synced is gone, and it starts again.
+    If the guest resets itself to simulate a power cut, it loses its unsynced writes and is booted again.
 
     Raises:
-        Failed: it ended without having said a status.
+        VmError: The VM stopped without reporting a status.
     """
     command = [
         "setpriv", "--pdeathsig", "KILL",
         "qemu-system-x86_64", "-accel", "tcg,thread=single,tb-size=1536", "-cpu", CPU, *CLOCK,
         "-m", str(memory_mib), "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio",
         *(["-monitor", f"unix:{monitor},server,nowait"] if monitor else []),
-        "-kernel", str(folder / "vmlinuz"), "-initrd", str(folder / "initrd.img"),
+        "-kernel", str(directory / "vmlinuz"), "-initrd", str(directory / "initrd.img"),
         "-append",
         "root=/dev/vda rw console=ttyS0 mitigations=off quiet panic=-1 systemd.show_status=false systemd.getty_auto=0",
         "-drive", f"file={root},format=qcow2,if=virtio,cache=unsafe",
@@ -206,14 +209,14 @@ def boot(folder: Path, root: Path, disk: Path, memory_mib: int, monitor: str) ->
         "-device", "virtio-rng-pci",
     ]  # fmt: skip
     status = _watch(command)
-    if status == _CUT:
+    if status == _POWER_CUT:
         status = _watch(command)
-    if status is None or status == _CUT:
-        raise Failed("the virtual machine ended without a result")
+    if status is None or status == _POWER_CUT:
+        raise VmError("the virtual machine ended without a result")
     return status
 
 
-_CUT = -1
+_POWER_CUT = -1
 
 
 def _watch(command: list[str]) -> int | None:
@@ -225,51 +228,51 @@ def _watch(command: list[str]) -> int | None:
                 line = raw.decode(errors="replace").rstrip()
                 print(line, flush=True)
                 if "vm-tests: cut" in line:
-                    status = _CUT
-                elif found := re.search(r"vm-tests: status (\d+)", line):
-                    status = int(found[1])
+                    status = _POWER_CUT
+                elif match := re.search(r"vm-tests: status (\d+)", line):
+                    status = int(match[1])
         finally:
             vm.kill()
     return status
 
 
 def selection(part: str) -> list[str]:
-    """Return what pytest is to run: all of it, or a part."""
-    others = [path for name, paths in PARTS.items() if name not in (part, "story") for path in paths]
-    paths = PARTS[part] if part else (*EVERYTHING, STORY)
-    ignored = [*LEFT_OUT, *(others if part == "jobs" else ())]
-    return [*(paths or EVERYTHING[:1]), "-m", "needs_root", *(f"--ignore={path}" for path in ignored)]
+    """Return the pytest arguments for a part, or for all tests if `part` is empty."""
+    others = [path for name, paths in PARTS.items() if name not in (part, "systemd") for path in paths]
+    paths = PARTS[part] if part else (*KERNEL_TESTS, SYSTEMD_TESTS)
+    ignored = [*SKIPPED_BY_DEFAULT, *(others if part == "jobs" else ())]
+    return [*(paths or KERNEL_TESTS[:1]), "-m", "needs_root", *(f"--ignore={path}" for path in ignored)]
 
 
 def main() -> int:
-    """Build what is missing, boot, run, return pytest's status."""
+    """Build the disks, run the tests in the VM, and return pytest's exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.vm", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--part", default="", choices=["", *PARTS], help="run a part only")
+    parser.add_argument("--part", default="", choices=["", *PARTS], help="run only this part")
     parser.add_argument("--memory-mib", type=int, default=3072, help="memory of the virtual machine")
-    parser.add_argument("--monitor", default="", help="path of a socket to talk to qemu through (stop, info registers)")
+    parser.add_argument("--monitor", default="", help="path of a socket for the QEMU monitor")
     parser.add_argument("--shell", default="", help="a shell command to run instead of pytest")
-    arguments, words = parser.parse_known_args()
-    pytest = "python -m pytest -p no:cacheprovider -p tests.vm.telling -v --durations=25 --color=no --timeout 1200 "
-    if not words and not arguments.shell:
-        for path, why in LEFT_OUT.items():
-            print(f"vm: left out: {path} ({why})")
-        print("vm: left out: tests that need no root, for they do not care which kernel this is", flush=True)
-    chosen = shlex.join(words or selection(arguments.part))
-    has_story = not arguments.shell and STORY in chosen
-    first = arguments.shell or pytest + chosen
-    command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first}; else {pytest} {STORY}; fi"
+    arguments, pytest_args = parser.parse_known_args()
+    pytest = "python -m pytest -p no:cacheprovider -p tests.vm.live_report -v --durations=25 --color=no --timeout 1200 "
+    if not pytest_args and not arguments.shell:
+        for path, reason in SKIPPED_BY_DEFAULT.items():
+            print(f"vm: skipped: {path} ({reason})")
+        print("vm: skipped: tests that do not need root, because they do not depend on the kernel", flush=True)
+    selected = shlex.join(pytest_args or selection(arguments.part))
+    has_systemd_tests = not arguments.shell and SYSTEMD_TESTS in selected
+    first_boot_command = arguments.shell or pytest + selected
+    command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first_boot_command}; else {pytest} {SYSTEMD_TESTS}; fi"
     try:
-        with alone(), tempfile.TemporaryDirectory(dir=CACHE, prefix="run-") as name:
-            folder = build()
+        with lock_cache(), tempfile.TemporaryDirectory(dir=CACHE, prefix="run-") as name:
+            directory = build()
             root = Path(name) / "root.qcow2"
-            _run("qemu-img", "create", "-q", "-f", "qcow2", "-b", str(folder / "root.raw"), "-F", "raw", str(root))
-            disk = payload(Path(name), command, has_story)
-            return boot(folder, root, disk, arguments.memory_mib, arguments.monitor)
-    except Failed as error:
+            _run("qemu-img", "create", "-q", "-f", "qcow2", "-b", str(directory / "root.raw"), "-F", "raw", str(root))
+            disk = payload(Path(name), command, has_systemd_tests)
+            return boot(directory, root, disk, arguments.memory_mib, arguments.monitor)
+    except VmError as error:
         print(f"vm: {error}", file=sys.stderr)
-        return FAILED
+        return EXIT_VM_ERROR
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""hostd as systemd's service on a real machine, and what a cut of the power leaves: two boots of one story.
+"""hostd as a systemd service, before and after a power cut. The tests run in order, across two boots.
 
-Runs in the virtual machine of `make test-vm` only, where process 1 is systemd and the machine may be reset.
+They run only in the virtual machine of `make test-vm`, where PID 1 is systemd and the machine can be reset.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ second_boot = pytest.mark.skipif(BOOT != "2", reason="happens after the power wa
 
 
 @dataclass
-class Machine(LabNode):
+class SystemdNode(LabNode):
     """The virtual machine itself as a node."""
 
     @property
@@ -49,8 +49,8 @@ class Machine(LabNode):
     def inside(self, *command: str) -> list[str]:
         return list(command)
 
-    def systemctl(self, *words: str) -> str:
-        return sh("systemctl", *words)
+    def systemctl(self, *args: str) -> str:
+        return sh("systemctl", *args)
 
     @property
     def main_pid(self) -> int:
@@ -59,7 +59,7 @@ class Machine(LabNode):
     def is_serving(self) -> bool:
         try:
             return bool(self.status().host_id)
-        except Exception:  # noqa: BLE001 — it is not there yet
+        except Exception:  # noqa: BLE001 — still starting
             return False
 
     def wait_serving(self) -> None:
@@ -70,9 +70,9 @@ class Machine(LabNode):
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[Machine]:
-    made = Machine("vm", STATE, True)
-    yield made
+def machine() -> Iterator[SystemdNode]:
+    node = SystemdNode("vm", STATE, True)
+    yield node
     print(sh("journalctl", "-u", "hostd", "--no-pager", "-n", "80"))
 
 
@@ -80,14 +80,14 @@ def append_script(name: str) -> tuple[str, ...]:
     return ("/bin/sh", "-c", f"echo {name} >> /data/order; sync; exec sleep 1000000")
 
 
-def is_running(machine: Machine, name: str) -> bool:
+def is_running(machine: SystemdNode, name: str) -> bool:
     job = machine.job(name)
     assert job.status in ("pending", "starting", "running"), (job.status, job.error, machine.log(name))
     return job.status == "running"
 
 
 @first_boot
-def test_the_unit_starts_hostd_and_says_when_it_serves(machine: Machine) -> None:
+def test_unit_starts_hostd_and_waits_for_readiness(machine: SystemdNode) -> None:
     from rootfs.build.images import build_images
 
     STATE.mkdir(mode=0o700)
@@ -95,10 +95,10 @@ def test_the_unit_starts_hostd_and_says_when_it_serves(machine: Machine) -> None
     UNIT.write_text((ROOT / "vagrant/hostd.service").read_text().replace("@VENV@", str(ROOT / ".venv")))
     Path("/etc/hostd").mkdir()
     Path("/etc/hostd/hostd.toml").write_text(f'state_dir = "{STATE}"\nhost_ip = "192.0.2.1"\nhost_id = "testvm"\n')
-    link = UNIT.with_name("hostd.service.d")
-    link.mkdir()
-    # the virtual machine has no network card: this one leads nowhere
-    (link / "net.conf").write_text(
+    drop_in_dir = UNIT.with_name("hostd.service.d")
+    drop_in_dir.mkdir()
+    # The virtual machine has no network card, so give it a dummy uplink.
+    (drop_in_dir / "net.conf").write_text(
         "[Service]\nExecStartPre=-ip link add up0 type veth peer name out0\n"
         "ExecStartPre=-ip addr add 192.0.2.1/24 dev up0\nExecStartPre=-ip link set up0 up\n"
         "ExecStartPre=-ip link set out0 up\nExecStartPre=-ip route add default via 192.0.2.2\n"
@@ -106,41 +106,41 @@ def test_the_unit_starts_hostd_and_says_when_it_serves(machine: Machine) -> None
     )
     machine.systemctl("daemon-reload")
     machine.systemctl("enable", "--now", "hostd")
-    assert machine.is_serving()  # `systemctl start` returns when it does, not before
+    assert machine.is_serving()  # `systemctl start` waits for readiness
     status = machine.status()
     assert status.cgroup_version == 2
     assert status.features["cgroup controllers missing"] == "none"
 
 
 @first_boot
-def test_what_an_operator_types_first_works_and_says_what_it_should(machine: Machine) -> None:
-    def said(*words: str) -> str:
-        done = machine.hostd(*words)
-        assert done.returncode == 0, (words, done.stdout, done.stderr)
-        return done.stdout
+def test_basic_operator_commands_work(machine: SystemdNode) -> None:
+    def hostd_output(*args: str) -> str:
+        result = machine.hostd(*args)
+        assert result.returncode == 0, (args, result.stdout, result.stderr)
+        return result.stdout
 
-    print(said("up"), said("status"))
-    assert said("run", "--image", "base", "--", "/bin/echo", "hi") == "hi\n"
-    machine.start(machine.spec("typed", "/bin/sleep", "1000000"))
-    wait_until("it runs", lambda: is_running(machine, "typed"))
-    assert said("exec", "typed", "--", "/usr/bin/id", "-u") == "0\n"
-    for words in (("ps",), ("stats",), ("df",), ("log", "typed"), ("inspect", "typed")):
-        print(said(*words))
-    assert "typed" in said("stats")
-    said("stop", "typed")
+    print(hostd_output("up"), hostd_output("status"))
+    assert hostd_output("run", "--image", "base", "--", "/bin/echo", "hi") == "hi\n"
+    machine.start(machine.spec("sleeper", "/bin/sleep", "1000000"))
+    wait_until("the job runs", lambda: is_running(machine, "sleeper"))
+    assert hostd_output("exec", "sleeper", "--", "/usr/bin/id", "-u") == "0\n"
+    for args in (("ps",), ("stats",), ("df",), ("log", "sleeper"), ("inspect", "sleeper")):
+        print(hostd_output(*args))
+    assert "sleeper" in hostd_output("stats")
+    hostd_output("stop", "sleeper")
 
 
 @first_boot
-def test_it_comes_back_however_often_it_dies(machine: Machine) -> None:
-    for _ in range(7):  # systemd gives a unit up after five starts in ten seconds, unless told otherwise
-        pid = wait_until("systemd starts it", lambda: machine.main_pid)
+def test_systemd_never_gives_up_restarting_hostd(machine: SystemdNode) -> None:
+    for _ in range(7):  # by default, systemd gives up after five starts in ten seconds
+        pid = wait_until("systemd starts hostd", lambda: machine.main_pid)
         os.kill(pid, 9)
-        wait_until("it is dead", lambda pid=pid: machine.main_pid != pid)  # type: ignore[misc]
-    wait_until("it serves again", machine.is_serving)
+        wait_until("hostd has exited", lambda pid=pid: machine.main_pid != pid)  # type: ignore[misc]
+    wait_until("hostd serves again", machine.is_serving)
 
 
 @first_boot
-def test_systemd_restarts_a_killed_hostd_and_no_job_notices(machine: Machine) -> None:
+def test_jobs_survive_when_hostd_is_killed(machine: SystemdNode) -> None:
     volume = (VolumeMount(name="order", path="/data"),)
     for name in ("first", "second", "third"):
         volume = (VolumeMount(name=f"order-{name}", path="/data"),)
@@ -150,13 +150,13 @@ def test_systemd_restarts_a_killed_hostd_and_no_job_notices(machine: Machine) ->
     assert len(before) == 3
     pid = machine.main_pid
     os.kill(pid, 9)
-    wait_until("systemd starts it again", lambda: machine.main_pid not in (0, pid))
+    wait_until("systemd restarts hostd", lambda: machine.main_pid not in (0, pid))
     machine.wait_serving()
     assert {job.spec.id: job.pid for job in machine.running()} == before
 
 
 @first_boot
-def test_a_restart_and_a_stop_of_the_service_leave_the_jobs_alone(machine: Machine) -> None:
+def test_jobs_survive_service_restart_and_stop(machine: SystemdNode) -> None:
     before = {job.spec.id: job.pid for job in machine.running()}
     machine.systemctl("restart", "hostd")
     machine.wait_serving()
@@ -169,29 +169,31 @@ def test_a_restart_and_a_stop_of_the_service_leave_the_jobs_alone(machine: Machi
 
 
 @first_boot
-def test_down_ends_all_and_systemd_does_not_bring_it_back(machine: Machine) -> None:
-    done = machine.hostd("down")
-    assert done.returncode == 0, done.stdout + done.stderr
-    wait_until("the service rests", lambda: machine.systemctl("show", "-P", "ActiveState", "hostd") == "inactive\n")
+def test_down_stops_all_jobs_and_systemd_does_not_restart_hostd(machine: SystemdNode) -> None:
+    result = machine.hostd("down")
+    assert result.returncode == 0, result.stdout + result.stderr
+    wait_until(
+        "the service is inactive", lambda: machine.systemctl("show", "-P", "ActiveState", "hostd") == "inactive\n"
+    )
     assert not [path for path in Path("/sys/fs/cgroup").iterdir() if path.name == "hostd"]
     machine.systemctl("start", "hostd")
     machine.wait_serving()
-    wait_until("what always restarts is back", lambda: len(machine.running()) == 3)
+    wait_until("the jobs with restart=always run", lambda: len(machine.running()) == 3)
     machine.start(machine.spec("once", "sleep", "1000000"))
-    wait_until("it runs", lambda: machine.job("once").status == "running")
-    # whatever was acknowledged is on the disk: nothing is synced here before the power is cut
+    wait_until("the job runs", lambda: machine.job("once").status == "running")
+    # No sync before the power cut: every acknowledged change must already be on disk.
 
 
 @second_boot
-def test_all_comes_back_by_itself_after_a_power_cut(machine: Machine) -> None:
+def test_jobs_restart_after_power_cut(machine: SystemdNode) -> None:
     machine.wait_serving()
-    wait_until("what always restarts is back", lambda: len(machine.running()) == 3)
+    wait_until("the jobs with restart=always run", lambda: len(machine.running()) == 3)
     running = sorted(machine.running(), key=lambda job: job.started_at)
     assert [job.spec.id.split("-")[0] for job in running] == ["first", "second", "third"]
 
 
 @second_boot
-def test_a_job_that_must_not_restart_is_reported_as_lost(machine: Machine) -> None:
+def test_job_without_restart_policy_is_reported_as_lost(machine: SystemdNode) -> None:
     job = machine.job("once")
     assert job.status == "crashed"
     assert job.exit_status is None
@@ -199,12 +201,12 @@ def test_a_job_that_must_not_restart_is_reported_as_lost(machine: Machine) -> No
 
 
 @second_boot
-def test_nothing_is_left_of_jobs_that_are_gone(machine: Machine) -> None:
+def test_ended_jobs_leave_no_directories_or_cgroups(machine: SystemdNode) -> None:
     ids = {job.spec.id for job in machine.running()}
-    wait_until("only what runs has directories", lambda: {path.name for path in (STATE / "jobs").iterdir()} <= ids)
+    wait_until("only running jobs have directories", lambda: {path.name for path in (STATE / "jobs").iterdir()} <= ids)
     cgroups = Path("/sys/fs/cgroup/hostd")
     assert {path.name for path in cgroups.iterdir() if path.is_dir()} == ids
     assert shutil.which("hostd")
-    done = subprocess.run(["hostd", "down"], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(["hostd", "down"], capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
     assert not cgroups.exists()

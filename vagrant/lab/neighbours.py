@@ -1,4 +1,4 @@
-"""Hostile jobs with default limits, a well-behaved service beside them, and a client that measures it."""
+"""Hostile jobs with default limits, a well-behaved service next to them, and a client that measures it."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from vagrant.lab.timeouts import wait_until
 SERVICE = """
 import asyncio, os
 BODY = b"x" * 1024
-ANSWER = b"HTTP/1.1 200 OK\\r\\nContent-Length: 1024\\r\\n\\r\\n" + BODY
+RESPONSE = b"HTTP/1.1 200 OK\\r\\nContent-Length: 1024\\r\\n\\r\\n" + BODY
 async def serve(reader, writer):
     try:
         while await reader.readuntil(b"\\r\\n\\r\\n"):
-            writer.write(ANSWER)
+            writer.write(RESPONSE)
             await writer.drain()
     except (asyncio.IncompleteReadError, ConnectionError):
         writer.close()
@@ -86,18 +86,18 @@ import json, socket, sys, time
 host, port, seconds, rate = sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4])
 connection = socket.create_connection((host, port), timeout=30)
 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-took, failed = [], 0
-begin = time.monotonic()
+latencies, failed = [], 0
+start = time.monotonic()
 for number in range(int(seconds * rate)):
-    due = begin + number / rate
+    due = start + number / rate
     if (pause := due - time.monotonic()) > 0: time.sleep(pause)
-    began = time.monotonic()
+    sent = time.monotonic()
     connection.sendall(b"GET / HTTP/1.1\\r\\nHost: x\\r\\n\\r\\n")
-    got = b""
-    while not got.endswith(b"x" * 1024): got += connection.recv(65536) or sys.exit("closed")
-    failed += not got.startswith(b"HTTP/1.1 200 ")
-    took.append(time.monotonic() - began)
-print(json.dumps({"took_ms": [1000 * t for t in took], "failed": failed}))
+    response = b""
+    while not response.endswith(b"x" * 1024): response += connection.recv(65536) or sys.exit("closed")
+    failed += not response.startswith(b"HTTP/1.1 200 ")
+    latencies.append(time.monotonic() - sent)
+print(json.dumps({"took_ms": [1000 * t for t in latencies], "failed": failed}))
 """
 """Send `rate` requests per second on one connection. A delay counts only toward the slow request, not later ones."""
 

@@ -104,7 +104,7 @@ async def test_s3_outage_is_reported_and_pending_blobs_are_uploaded_afterwards(
     with pytest.raises(Unavailable, match=f"{s3.url}/blobs cannot be used: no response"):
         await store_blob(client.address, SMALL)
     await client.fetch(SMALL_DIGEST, tmp_path / "blob")  # served from the disk until S3 is back
-    s3.go_on()
+    s3.resume()
     await async_wait_until("the blob has left the disks", lambda: not stores.instances_with(SMALL_DIGEST))
     assert len(s3.objects()) == 2
     await client.fetch(DIGEST, tmp_path / "blob")

@@ -1,4 +1,4 @@
-"""The app of the plug test: a page, a diary that keeps what it has answered, and a clock that must never run twice."""
+"""The plug test's app: a web page, a durable append-only diary, and a singleton clock process."""
 
 import os
 import socket
@@ -14,25 +14,25 @@ class Page(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
-        """Say which version was deployed and pushed, or what the diary has."""
+        """Respond with the deployed and the pushed version, or with the diary."""
         if self.path == "/diary":
             with open(DIARY) as file:
-                self.answer(file.read())
+                self.respond(file.read())
         else:
             if self.path == "/slow":
                 time.sleep(0.3)
             with open("pushed") as file:
-                self.answer(f"{os.environ.get('VERSION', '0')} {file.read().strip()}")
+                self.respond(f"{os.environ.get('VERSION', '0')} {file.read().strip()}")
 
     def do_POST(self) -> None:
-        """Write the path down, and answer once it is on the disk."""
+        """Append the path to the diary, and respond after it is synced to disk."""
         with open(DIARY, "a") as file:
             file.write(self.path[1:] + "\n")
             file.flush()
             os.fsync(file.fileno())
-        self.answer("")
+        self.respond("")
 
-    def answer(self, text: str) -> None:
+    def respond(self, text: str) -> None:
         self.send_response(200)
         self.send_header("Content-Length", str(len(text)))
         self.send_header("X-App", os.environ["FLYNN_APP_NAME"])
@@ -40,16 +40,16 @@ class Page(BaseHTTPRequestHandler):
         self.wfile.write(text.encode())
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Disable the access log."""
 
 
 def tick() -> None:
-    """Tell the witness which life this is, all the time."""
-    address, port = os.environ["WITNESS"].split(":")
-    life = uuid.uuid4().bytes
+    """Send this process's unique ID to the singleton monitor every 50 ms."""
+    address, port = os.environ["MONITOR_ADDRESS"].split(":")
+    process_id = uuid.uuid4().bytes
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as clock:
         while True:
-            clock.sendto(life, (address, int(port)))
+            clock.sendto(process_id, (address, int(port)))
             time.sleep(0.05)
 
 

@@ -1,6 +1,6 @@
-"""Says at once why a test failed, and how long each took that was slow: `-p tests.vm.telling`.
+"""A pytest plugin that reports failures and slow tests immediately: `-p tests.vm.live_report`.
 
-A run in the virtual machine takes long, and one that is cut off never comes to pytest's own report.
+A run in the virtual machine is long, and an interrupted one never prints pytest's summary.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 SLOW_S = 10.0
-"""By the virtual machine's clock: what takes longer is named where it happens."""
+"""Print the duration of any test phase that takes longer than this, by the guest's clock."""
 
 
-class Telling:
+class LiveReporter:
     def __init__(self, terminal: pytest.TerminalReporter) -> None:
         self._terminal = terminal
 
@@ -26,11 +26,11 @@ class Telling:
 
     def pytest_sessionfinish(self) -> None:
         up_s, idle_s = Path("/proc/uptime").read_text().split()
-        self._terminal.write(f"\nthe machine is up for {up_s} s and was idle for {idle_s} s of them\n")
+        self._terminal.write(f"\nuptime {up_s} s, idle {idle_s} s\n")
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_configure(config: pytest.Config) -> None:
     terminal = config.pluginmanager.get_plugin("terminalreporter")
     assert isinstance(terminal, pytest.TerminalReporter)
-    config.pluginmanager.register(Telling(terminal))
+    config.pluginmanager.register(LiveReporter(terminal))
