@@ -1,4 +1,4 @@
-"""A Flask app to push: it greets."""
+"""A minimal Flask app."""
 
 import os
 

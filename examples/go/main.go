@@ -9,8 +9,8 @@ import (
 
 func main() {
 	port := os.Getenv("PORT")
-	http.HandleFunc("/", func(answer http.ResponseWriter, _ *http.Request) {
-		fmt.Fprintf(answer, "Hello from Flynn on port %s\n", port)
+	http.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprintf(w, "Hello from Flynn on port %s\n", port)
 	})
 	log.Fatal(http.ListenAndServe(":"+port, nil))
 }

@@ -1,4 +1,4 @@
 <?php
-// Every path without a file of its own comes here.
+// This script handles every path that does not match a file.
 header("Content-Type: text/plain");
 echo "Hello from Flynn on port {$_SERVER["SERVER_PORT"]}\n";

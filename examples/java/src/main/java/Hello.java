@@ -3,7 +3,7 @@ import java.io.IOException;
 import java.net.InetSocketAddress;
 
 class Hello {
-    public static void main(String[] words) throws IOException {
+    public static void main(String[] args) throws IOException {
         int port = Integer.parseInt(System.getenv("PORT"));
         byte[] text = ("Hello from Flynn on port " + port + "\n").getBytes();
         HttpServer server = HttpServer.create(new InetSocketAddress(port), 0);
