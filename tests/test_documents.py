@@ -1,108 +1,224 @@
-"""The documents stay true: what they name exists, versions agree, nothing names a mirror."""
+"""Check the documentation against the code: links, commands, test names, settings and generated pages."""
 
 from __future__ import annotations
 
-import importlib
+import pkgutil
 import re
+import shlex
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 
+from bench import measure, report
+from controller.cli.main import flynn
+from discovery.wire.cli import HELP_OPTIONS, CliGroup
+from discovery.wire.errors import ServiceError
 from discovery.wire.version import VERSION
+from hostd.cli.node import run_daemon
 from hostd.config import SETTINGS
 from tests.e2e import readme
+from tests.hostd.cli.reference import command_tree
 
 ROOT = Path(__file__).parent.parent
+PACKAGES = ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack")
+GUIDE_PATTERNS = ("README.md", "examples/README.md", "docs/*.md")
+NOT_GUIDES = ("docs/benchmarks.md", "docs/measurements.md", "docs/reference/flynn.md", "docs/reference/hostd.md")
+CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
+CODE_SPAN = re.compile(r"`([^`]+)`")
 
 
-def text_of(name: str) -> str:
+def read(name: str) -> str:
     return (ROOT / name).read_text()
 
 
+def tracked_files(*patterns: str) -> list[str]:
+    """Return the tracked files that match these git pathspecs, in which `*` also matches `/`."""
+    output = subprocess.check_output(["git", "ls-files", "-z", "--", *patterns], cwd=ROOT, text=True)
+    return [name for name in output.split("\0") if (ROOT / name).is_file()]
+
+
+def guides() -> list[str]:
+    return [name for name in tracked_files(*GUIDE_PATTERNS) if name not in NOT_GUIDES]
+
+
+def anchors(page: Path) -> set[str]:
+    """Return the anchors that GitHub generates for the headings of a Markdown page."""
+    headings = re.findall(r"^#+ (.*)", CODE_BLOCK.sub("", page.read_text()), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def relative_links(page: Path) -> list[str]:
+    prose = CODE_SPAN.sub("", CODE_BLOCK.sub("", page.read_text()))
+    return [link for link in re.findall(r"\]\(([^)\s]+)\)", prose) if not re.match(r"\w+:", link)]
+
+
+def broken_links(page: Path) -> Iterator[str]:
+    for link in relative_links(page):
+        path, _, anchor = link.partition("#")
+        target = page.parent / path if path else page
+        if not target.exists() or (anchor and target.suffix == ".md" and anchor not in anchors(target)):
+            yield link
+
+
+def documented_commands(text: str) -> Iterator[list[str]]:
+    """Yield the `flynn` and `hostd` command lines in the `sh` blocks and code spans of a Markdown page."""
+    lines = [line for block in readme.blocks(text) for line in block]
+    for line in [*lines, *CODE_SPAN.findall(CODE_BLOCK.sub("", text))]:
+        for match in re.finditer(r"(?:^|&& |sudo )((?:flynn|hostd) [^&|>]*)", line):
+            # A match that starts inside quotes, as in ssh -c 'sudo hostd token', ends with the closing quote.
+            yield shlex.split(match[1].removesuffix("'") if match[1].count("'") % 2 else match[1])
+
+
+def usage_error(argv: list[str]) -> str | None:
+    """Describe an unknown command, unknown option or extra argument in `argv`, without running anything.
+
+    Missing arguments are accepted, because prose often names a command or an option without them.
+    """
+    hostd = command_tree()
+    hostd.add_command(run_daemon)  # The reference omits this command's options.
+    ctx = click.Context({"flynn": flynn, "hostd": hostd}[argv[0]], None, argv[0], help_option_names=list(HELP_OPTIONS))
+    args = argv[1:]
+    try:
+        while args:
+            command = ctx.command
+            if isinstance(command, CliGroup) and command.default_command and args[0].startswith("-"):
+                args = [command.default_command, *args]
+            _, args, _ = command.make_parser(ctx).parse_args(args)
+            if not args:
+                break
+            if not isinstance(command, click.Group):
+                return f"extra arguments: {shlex.join(args)}"
+            name, subcommand, args = command.resolve_command(ctx, args)
+            assert subcommand is not None
+            ctx = click.Context(subcommand, ctx, name, **subcommand.context_settings)
+    except click.BadOptionUsage:  # The option exists, but has no value.
+        return None
+    except (click.UsageError, ServiceError) as error:
+        return error.message
+    return None
+
+
+def test_relative_links_and_anchors_resolve() -> None:
+    assert not [f"{name}: {link}" for name in tracked_files("*.md") for link in broken_links(ROOT / name)]
+
+
+def test_link_check_finds_missing_files_and_anchors(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(
+        "# Use `flynn`, Node.js\n```sh\n# comment\n```\n"
+        "[a](#use-flynn-nodejs) [b](page.md) [c](https://example.test/) [d](missing.md) [e](page.md#comment)\n"
+    )
+    assert list(broken_links(page)) == ["missing.md", "page.md#comment"]
+
+
+def test_index_links_to_every_guide() -> None:
+    linked = {f"docs/{link}" for link in relative_links(ROOT / "docs/README.md")}
+    assert {name for name in guides() if not name.endswith("README.md")} <= linked
+
+
+def test_pages_that_the_code_mentions_exist() -> None:
+    sources = tracked_files(*PACKAGES, "vagrant", "bench", "Makefile", "*.md")
+    mentions = {
+        (name, page) for name in sources for page in re.findall(r"\bdocs/(?:reference/)?[\w-]+\.md", read(name))
+    }
+    assert not [f"{name}: {page}" for name, page in sorted(mentions) if not (ROOT / page).exists()]
+
+
+def test_guides_use_existing_commands_and_options() -> None:
+    commands = [(name, argv) for name in guides() for argv in documented_commands(read(name))]
+    assert len(commands) > 100
+    assert not [f"{name}: {shlex.join(argv)}: {error}" for name, argv in commands if (error := usage_error(argv))]
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["flynn nosuch", "flynn route-add-nosuch", "flynn ps --nosuch", "hostd restore --app a --nosuch", "hostd nodes a"],
+)
+def test_command_check_finds_invalid_commands(line: str) -> None:
+    commands = list(documented_commands(f"Run `{line}`.\n\n```sh\ncd app && {line}   # comment\n```\n"))
+    assert commands == [line.split(), line.split()]
+    assert usage_error(commands[0])
+
+
 @pytest.mark.parametrize("page", ["docs/reference/images.md", "docs/reference/heroku.md"])
-def test_the_tables_of_contracts_name_tests_that_exist(page: str) -> None:
-    rows = [line.split(" | ") for line in text_of(page).splitlines() if re.match(r"\| (?!---)", line)]
-    assert not [row for row in rows if len(row) != 3 or not row[2].strip("| ")], "each line has its test or a reason"
-    named = re.findall(r"`(\S+\.py)::(\w+)`", text_of(page))
-    assert len(named) > 20
-    missing = [f"{file}::{test}" for file, test in named if f"def {test}(" not in text_of(f"tests/{file}")]
-    assert not missing
+def test_compatibility_tables_name_existing_tests(page: str) -> None:
+    rows = [line.split(" | ") for line in read(page).splitlines() if re.match(r"\| (?!---)", line)]
+    assert not [row for row in rows if len(row) != 3 or not row[2].strip("| ")], "each row needs a test or a note"
+    tests = re.findall(r"`(\S+\.py)::(\w+)`", read(page))
+    assert len(tests) > 20
+    assert not [f"{file}::{test}" for file, test in tests if f"def {test}(" not in read(f"tests/{file}")]
 
 
-def test_the_changelog_names_the_version() -> None:
-    assert f"## {VERSION}" in text_of("CHANGELOG.md")
+def test_changelog_has_the_current_version() -> None:
+    assert f"## {VERSION}" in read("CHANGELOG.md")
 
 
-def test_a_merge_left_nothing_twice_in_the_changelog() -> None:
-    """git merges it by union, which can keep a text's old version beside the new one."""
-    begins = [line[:50] for line in text_of("CHANGELOG.md").splitlines() if line.startswith("- ")]
-    twice = {begin for begin in begins if begins.count(begin) > 1}
-    assert not twice, f"take main's version (git checkout main -- CHANGELOG.md) and add your lines again: {twice}"
+def test_changelog_has_no_duplicate_entries() -> None:
+    """git uses a union merge for the changelog, which can keep both the old and the new version of an entry."""
+    prefixes = [line[:50] for line in read("CHANGELOG.md").splitlines() if line.startswith("- ")]
+    duplicates = {prefix for prefix in prefixes if prefixes.count(prefix) > 1}
+    assert not duplicates, f"run `git checkout main -- CHANGELOG.md` and add your entries again: {duplicates}"
 
 
-def test_decisions_are_short_and_keep_their_numbers() -> None:
-    """What was tried and measured is in docs/measurements.md. Numbers may be missing, never change."""
-    entries = re.split(r"^(?=\d+\. )", text_of("DECISIONS.md"), flags=re.MULTILINE)[1:]
+def test_decisions_are_short_and_numbered_in_order() -> None:
+    """Gaps are allowed, because a removed decision's number is not reused."""
+    entries = re.split(r"^(?=\d+\. )", read("DECISIONS.md"), flags=re.MULTILINE)[1:]
     numbers = [int(entry.partition(".")[0]) for entry in entries]
     assert numbers == sorted(set(numbers))
-    long = [entry.partition("\n")[0] for entry in entries if len(entry.strip().splitlines()) > 10]
-    assert not long, f"at most ten lines each: context, choice, price: {long}"
+    too_long = [entry.partition("\n")[0] for entry in entries if len(entry.strip().splitlines()) > 10]
+    assert not too_long, f"a decision has at most ten lines (context, decision, cost): {too_long}"
 
 
-def test_every_make_target_of_the_readme_exists() -> None:
-    targets = set(re.findall(r"^([a-z-]+):.*##", text_of("Makefile"), re.MULTILINE))
-    named = set(re.findall(r"\bmake ([a-z-]+)", text_of("README.md") + text_of("CONTRIBUTING.md")))
-    assert named <= targets | {"git"}
+def test_documented_make_targets_exist() -> None:
+    targets = set(re.findall(r"^([a-z-]+):.*##", read("Makefile"), re.MULTILINE))
+    text = "".join(read(name) for name in [*guides(), "CONTRIBUTING.md"])
+    assert set(re.findall(r"(?:^ *|`|&& |=\S+ )make ([a-z-]+)", text, re.MULTILINE)) <= targets
 
 
-def test_the_readme_shows_what_a_test_runs() -> None:
-    page = text_of("README.md")
-    shown = [command for block in readme.blocks(page) for command in block]
-    for named in re.findall(r"`((?:make|flynn|hostd|git) [^`]+)`", page):
-        assert named in shown or named.endswith("--help"), f"README.md: {named} is in none of its sh blocks"
-    assert readme.shown_in_picture() == readme.blocks(page)[2], "python -m tests.e2e.readme records docs/walk.svg anew"
+def test_readme_mentions_only_commands_that_are_tested() -> None:
+    page = read("README.md")
+    tested = [command for block in readme.blocks(page) for command in block]
+    for command in re.findall(r"`((?:make|flynn|hostd|git) [^`]+)`", page):
+        assert command in tested or command.endswith("--help"), f"README.md: {command} is not in any sh block"
 
 
-def test_a_wrong_command_of_the_readme_is_found() -> None:
-    """tests/e2e/test_readme.py runs them all."""
+def test_readme_picture_shows_the_first_deployment() -> None:
+    commands = readme.blocks(read("README.md"))[2]
+    assert readme.shown_in_picture() == commands, "regenerate docs/walk.svg: python -m tests.e2e.readme"
+
+
+def test_readme_script_stops_at_the_first_failure() -> None:
+    """tests/e2e/test_readme.py relies on this to detect a broken command."""
     page = "```sh\nmake test\necho one    # a comment\nnosuch && true\necho two\n```\n"
-    done = subprocess.run(["bash", "-c", readme.script(page)], capture_output=True, text=True, check=False)
-    assert done.returncode != 0
-    assert done.stdout.splitlines() == ["$ echo one", "one", "$ nosuch && true"]
+    result = subprocess.run(["bash", "-c", readme.script(page)], capture_output=True, text=True, check=False)
+    assert result.returncode != 0
+    assert result.stdout.splitlines() == ["$ echo one", "one", "$ nosuch && true"]
 
 
-def test_every_setting_is_on_its_page() -> None:
-    rows = [f"| `{each.name}` | {each.default or '-'} | {each.help} |" for each in SETTINGS]
-    assert "\n".join(rows) in text_of("docs/reference/settings.md"), "\n".join(
-        ["docs/reference/settings.md has to say:", *rows]
-    )
+def test_every_setting_is_documented() -> None:
+    table = "\n".join(f"| `{setting.name}` | {setting.default or '-'} | {setting.help} |" for setting in SETTINGS)
+    assert table in read("docs/reference/settings.md"), f"docs/reference/settings.md must contain:\n{table}"
 
 
-def test_every_function_that_the_architecture_names_exists() -> None:
-    named = re.findall(
-        r"`((?:netns|rootfs|discovery|hostd|router|controller|buildpack)(?:\.\w+)+)`", text_of("ARCHITECTURE.md")
-    )
-    assert len(named) > 20
-    for name in named:
-        resolve(name)
+def test_names_in_the_architecture_document_exist() -> None:
+    names = re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.\w+)+)`", read("ARCHITECTURE.md"))
+    assert len(names) > 20
+    assert not [name for name in names if not is_importable(name)]
 
 
-def resolve(name: str) -> object:
-    parts = name.split(".")
-    for cut in range(len(parts), 0, -1):
-        try:
-            found: object = importlib.import_module(".".join(parts[:cut]))
-        except ModuleNotFoundError:
-            continue
-        for part in parts[cut:]:
-            assert hasattr(found, part), f"ARCHITECTURE.md names {name}, which does not exist"
-            found = getattr(found, part)
-        return found
-    raise AssertionError(f"ARCHITECTURE.md names {name}, which does not exist")
+def is_importable(name: str) -> bool:
+    try:
+        pkgutil.resolve_name(name)
+    except (ImportError, AttributeError):
+        return False
+    return True
 
 
-def test_nothing_names_a_mirror_or_registry_host() -> None:
+def test_no_file_names_a_mirror_or_registry_host() -> None:
+    # The names are split so that this file does not match.
     hosts = [
         "deb" + ".debian.org",
         "pypi" + ".org",
@@ -110,31 +226,23 @@ def test_nothing_names_a_mirror_or_registry_host() -> None:
         "files.python" + "hosted",
         "security" + ".debian.org",
     ]
-    files = subprocess.run(
-        ["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True
-    ).stdout.split("\0")
-    for name in filter(None, files):
-        try:
-            content = text_of(name)
-        except (UnicodeDecodeError, FileNotFoundError):
-            continue
-        assert not [host for host in hosts if host in content], name
+    for name in tracked_files():
+        content = (ROOT / name).read_bytes()
+        assert not [host for host in hosts if host.encode() in content], name
 
 
-def test_the_benchmarks_show_what_was_measured() -> None:
-    """After a change to bench/results.json: bench/run --report."""
-    from bench import measure, report
-
+def test_benchmark_page_matches_the_results() -> None:
+    """Run `bench/run --report` after bench/results.json changes."""
     rows = measure.load()
-    assert report.page(rows) == text_of("docs/benchmarks.md")
-    assert report.picture(rows) == text_of("docs/bench.svg")
+    assert report.page(rows) == read("docs/benchmarks.md")
+    assert report.picture(rows) == read("docs/bench.svg")
     for row in rows:
-        assert f"`{row.name}`" in text_of("bench/README.md"), f"bench/README.md does not say what {row.name} is"
+        assert f"`{row.name}`" in read("bench/README.md"), f"bench/README.md does not describe {row.name}"
 
 
-def test_every_room_file_begins_with_what_it_is_for() -> None:
-    for room in ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack"):
-        for path in (ROOT / room).rglob("*.py"):
+def test_modules_have_docstrings_and_init_files_are_empty() -> None:
+    for package in PACKAGES:
+        for path in (ROOT / package).rglob("*.py"):
             content = path.read_text()
-            assert path.name != "__init__.py" or content == "", f"{path}: __init__.py stays empty"
+            assert path.name != "__init__.py" or content == "", f"{path} must be empty"
             assert not content or re.match(r'(#!.*\n)?(#.*\n)*r?"""', content), f"{path} has no docstring"

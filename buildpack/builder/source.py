@@ -65,7 +65,7 @@ def fetch_submodules(submodules: str, ctx: context.BuildContext) -> None:
     ctx.with_env(**settings, **context.GIT_NO_PROMPT, SUBMODULES=submodules).run(
         ["sh", "-c", _SUBMODULES],
         "Failed to fetch a submodule",
-        "Private submodules need credentials. See docs/apps.md.",
+        "Private submodules need credentials. See docs/builds.md.",
     )
 
 

@@ -105,7 +105,7 @@ def _store_unavailable(cluster: ClusterReport) -> Condition:
         hint = (
             f"The cluster may be healthy without this node. Run `hostd doctor` on {', '.join(unreachable)}, and check "
             "this node's network, address and clock. Start any node that is off. Only if you have confirmed that most "
-            'nodes are permanently lost, follow "Votes" in docs/operating.md.'
+            'nodes are permanently lost, follow "Recover from quorum loss" in docs/backup-and-recovery.md.'
         )
     elif len(cluster.nodes) == 1:
         hint = (
