@@ -662,7 +662,7 @@ def test_jobs_restart_in_their_original_order_after_a_power_failure() -> None:
         for pid in (spawner, *pids):
             os.kill(pid, signal.SIGKILL)
         with sqlite3.connect(node.state_dir / "hostd.db") as database:
-            database.execute("UPDATE facts SET value = 'another' WHERE name = 'boot_id'")
+            database.execute("UPDATE metadata SET value = 'another' WHERE name = 'boot_id'")
         database.close()
         node.up()
         restarted = wait_until("all jobs are restarted", lambda: (jobs := node.jobs(active=""))[4:] and jobs)
