@@ -1,8 +1,8 @@
 """Deploy the sample apps in `tests/apps` and `examples` to a sandbox: `make apps [APP="flask next"]`.
 
 Each app must serve after its first push, configured only by the `before_push` commands in apps.toml. It is then pushed
-again, and both times are written to docs/apps-tried.md. With BROKEN=N, a version that fails to load is pushed N times
-over each working app, under HTTP load.
+again, and both times are written to docs/reference/tested-apps.md. With BROKEN=N, a version that fails to load is
+pushed N times over each working app, under HTTP load.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ def sample_app(sandbox: Sandbox, name: str) -> Iterator[SampleApp]:
 
 
 def record_times(name: str, first: str, second: str) -> None:
-    """Add or replace an app's row in docs/apps-tried.md, keeping the order of apps.toml."""
+    """Add or replace an app's row in docs/reference/tested-apps.md, keeping the order of apps.toml."""
     before = RESULTS_PAGE.read_text() if RESULTS_PAGE.exists() else ""
     rows = {row.split("|")[1].strip(): row for row in before.splitlines() if row.startswith("| ")}
     apps = read_apps()
