@@ -42,7 +42,7 @@ PRESSURE_KEEP_S = 600.0
 _BLOCK_BYTES = 512
 
 
-class GarbageCollector:
+class DiskCollector:
     """Reports and reclaims the disk space of one node."""
 
     def __init__(self, config: Config, files: FilesStep, jobs: JobManager) -> None:

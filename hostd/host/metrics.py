@@ -133,12 +133,12 @@ def _node_metrics(node: NodeStats) -> Iterator[Metric]:
 
 def _job_metrics(jobs: Sequence[JobStats]) -> Iterator[Metric]:
     for name, documentation, get_value in _JOB_METRICS:
-        family = _family(f"job_{name}", documentation, "job")
+        family = _family(f"job_{name}", documentation, "job_id")
         for job in jobs:
             family.add_metric([job.id], get_value(job))
         yield family
 
-    pressure = _family("job_pressure_waiting_seconds_total", "Pressure stall time (PSI).", "job", "resource", "kind")
+    pressure = _family("job_pressure_waiting_seconds_total", "Pressure stall time (PSI).", "job_id", "resource", "kind")
     for job in jobs:
         _add_pressure(pressure, job.pressure, job.id)
     yield pressure

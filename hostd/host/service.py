@@ -7,7 +7,7 @@ import asyncio
 from discovery.wire.errors import Unavailable
 from discovery.wire.version import VERSION
 from hostd.host import metrics, report, usage
-from hostd.host.gc import GarbageCollector
+from hostd.host.gc import DiskCollector
 from hostd.host.images import ImageService
 from hostd.host.volumes import VolumeService
 from hostd.jobs.context import HostContext
@@ -25,7 +25,7 @@ class HostService:
     def __init__(self, context: HostContext, jobs: JobManager) -> None:
         self.images = ImageService(context.files, context.records)
         self.volumes = VolumeService(context.files, context.cgroups)
-        self.gc = GarbageCollector(context.config, context.files, jobs)
+        self.gc = DiskCollector(context.config, context.files, jobs)
         self.counters = metrics.JobCounters()
         self.conditions = context.conditions
         self.is_ready = False

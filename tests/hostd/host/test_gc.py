@@ -15,7 +15,7 @@ from discovery.wire import clock
 from hostd.config import Config
 from hostd.config import load as load_config
 from hostd.host import gc
-from hostd.host.gc import GarbageCollector, excess_bytes, tree_bytes
+from hostd.host.gc import DiskCollector, excess_bytes, tree_bytes
 from hostd.jobs.jobs import expired_job_ids
 from hostd.jobs.store import JobRecord
 from hostd.logs.logs import LogManager
@@ -59,7 +59,7 @@ class GcHarness:
     def configure(self, **settings: Any) -> None:
         self.config = msgspec.structs.replace(self.config, **settings)
         jobs: Any = self.jobs
-        self.collector = GarbageCollector(self.config, self.files, jobs)
+        self.collector = DiskCollector(self.config, self.files, jobs)
 
     async def add_layer(self, name: str, *, kib: int = 64) -> LayerRef:
         raw = tar_of(file(name, os.urandom(kib * 1024)))

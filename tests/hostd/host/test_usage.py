@@ -81,8 +81,8 @@ def test_metrics_are_well_formed_and_values_are_escaped() -> None:
     counters.ended.labels('a "quoted"\n\\ reason').inc(2)
     stats = Stats(at=1.0, node=NODE, jobs=(job("a", 1.25, log_bytes=7), job("b", 2.5)))
     samples = parse_metrics(metrics.render(stats, counters).decode())
-    assert samples['hostd_job_cpu_seconds_total{job="a"}'] == 1.25
-    assert samples['hostd_job_log_bytes_total{job="a"}'] == 7
+    assert samples['hostd_job_cpu_seconds_total{job_id="a"}'] == 1.25
+    assert samples['hostd_job_log_bytes_total{job_id="a"}'] == 7
     assert samples["hostd_node_jobs"] == 2
     assert samples['hostd_jobs_ended_total{reason="a \\"quoted\\"\\n\\\\ reason"}'] == 2
     assert samples['hostd_node_pressure_waiting_seconds_total{kind="some",resource="cpu"}'] == 1.5
@@ -184,7 +184,7 @@ def test_busy_job_is_measured(node: LabNode) -> None:
         check=True,
     ).stdout
     samples = parse_metrics(text)
-    assert samples['hostd_job_memory_bytes{job="worker"}'] > 32 * MIB
+    assert samples['hostd_job_memory_bytes{job_id="worker"}'] > 32 * MIB
     assert samples["hostd_launch_seconds_count"] >= 1
     assert samples["hostd_node_network_pool_target"] == 4
     assert samples["hostd_node_memory_bytes"] > 0
