@@ -4,7 +4,7 @@ PROVISION := vagrant/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 
-.PHONY: help images up down purge deps check test test-fast test-vm lab plug-test scenario-test partition-test fuzz properties scale crash-rounds crash-test damage strangers bench failover completion apps
+.PHONY: help images up down purge deps check test test-fast test-vm lab plug-test scenario-test partition-test fuzz properties scale crash-rounds crash-test damage hostile-clients bench failover completion apps
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -77,13 +77,13 @@ failover: deps ## Measure how long writes are unavailable after the store's lead
 	@$(VENV)/bin/python -m tests.discovery.failover --runs $(or $(RUNS),50)
 
 crash-test: deps ## Check linearizability under kills, power cuts and packet loss (root, 45 minutes; ROUNDS=500 SEED=1)
-	@$(VENV)/bin/python -m tests.discovery.crash --rounds $(or $(ROUNDS),500) --seed $(or $(SEED),1) --core $(or $(CORE),ours)
+	@$(VENV)/bin/python -m tests.discovery.crash --rounds $(or $(ROUNDS),500) --seed $(or $(SEED),1) --core $(or $(CORE),daemon)
 
 damage: deps ## Start a store member on corrupt files and failing disks (45 minutes; FLIPS=1000 SEED=1)
 	@$(VENV)/bin/python -m tests.discovery.crash.damage --flips $(or $(FLIPS),1000) --seed $(or $(SEED),1)
 
-strangers: deps ## Strangers of every kind at a member's port, looked at all the time: make strangers SECONDS=600 KINDS=noise (root)
-	@$(VENV)/bin/python -m tests.discovery.crash.strangers --seconds $(or $(SECONDS),120) --idle 2000 $(if $(KINDS),--kinds $(KINDS))
+hostile-clients: deps ## Measure a store member's latency and memory under attack (root; SECONDS=120 KINDS=noise)
+	@$(VENV)/bin/python -m tests.discovery.crash.hostile_clients --seconds $(or $(SECONDS),120) --idle 2000 $(if $(KINDS),--kinds $(KINDS))
 
 bench: deps ## Run the benchmarks and write bench/results.json (root)
 	@bench/run

@@ -37,7 +37,7 @@ from typing import Any
 from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from hostd.types import Job
-from tests.discovery.crash.history import Operation, Seen
+from tests.discovery.crash.history import Observation, Operation
 from tests.discovery.crash.linearizable import check
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
 from tests.lab.observers import SingletonMonitor
@@ -265,9 +265,9 @@ class Workload:
     def _record_env_operation(self, machine: Machine, kind: Any, value: str | None, *args: str) -> None:
         start_s = time.monotonic()
         succeeded, output = try_command(machine, "flynn", "-a", "notes", "env", *args)
-        observed = Seen(output.strip()) if succeeded and kind == "get" else None
+        observed = Observation(output.strip()) if succeeded and kind == "get" else None
         if "is not set" in output:
-            succeeded, observed = True, Seen(None)
+            succeeded, observed = True, Observation(None)
         self.notes.append(
             Operation(
                 client=0,
@@ -275,7 +275,7 @@ class Workload:
                 key="NOTE",
                 value=value,
                 seen=observed,
-                asked=machine.name,
+                member=machine.name,
                 start_s=start_s,
                 end_s=time.monotonic(),
                 outcome="ok" if succeeded else "unknown",

@@ -1,4 +1,4 @@
-"""`python -m tests.discovery.crash`: the crash test from the command line. Exit status 1 if anything was wrong."""
+"""Run the store's crash test. The exit status is 1 if any round fails."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 
 from tests.discovery.crash import faults, rounds
-from tests.discovery.crash.arms import Arm, Ours, Shipped
-from tests.discovery.crash.broken import WAYS
+from tests.discovery.crash.bugs import BUGS
+from tests.discovery.crash.targets import DaemonTarget, StockTarget, Target
 
 
 def main() -> int:
@@ -19,46 +19,53 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=500)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
-        "--first", type=int, default=0, help="the number of the first round: its dice hang on seed and number"
+        "--first",
+        type=int,
+        default=0,
+        help="number of the first round; each round's faults depend on the seed and its number",
     )
     parser.add_argument("--clients", type=int, default=12)
-    parser.add_argument("--stop-at", type=int, default=10**9, help="end after so many rounds that failed")
-    parser.add_argument("--story", choices=list(faults.STORIES), default="", help="tell this one in every round")
-    parser.add_argument("--core", choices=["ours", "shipped"], default="ours", help="shipped: pysyncobj as it comes")
-    parser.add_argument("--broken", choices=["", *WAYS], default="", help="break this on purpose, in all members")
-    parser.add_argument("--reads", choices=["log", "leader"], default="log", help="how pysyncobj as shipped is read")
-    parser.add_argument("--out", type=Path, default=Path("/tmp/crash-test"), help="where failing rounds are kept")
-    asked = parser.parse_args()
+    parser.add_argument("--stop-at", type=int, default=10**9, help="stop after this many failed rounds")
+    parser.add_argument(
+        "--scenario", choices=list(faults.SCENARIOS), default="", help="use this scenario in every round"
+    )
+    parser.add_argument(
+        "--core", choices=["daemon", "stock"], default="daemon", help="test the discovery daemon or stock pysyncobj"
+    )
+    parser.add_argument("--bug", choices=["", *BUGS], default="", help="inject this bug into all members")
+    parser.add_argument("--reads", choices=["log", "leader"], default="log", help="how stock pysyncobj serves reads")
+    parser.add_argument("--out", type=Path, default=Path("/tmp/crash-test"), help="where to save failed rounds")
+    args = parser.parse_args()
     if os.geteuid() != 0:
-        sys.exit("the crash test makes network namespaces: run it as root")
-    arm: Arm = Shipped(asked.reads) if asked.core == "shipped" else Ours(broken=asked.broken)
-    return asyncio.run(_run(arm, asked))
+        sys.exit("the crash test creates network namespaces; run it as root")
+    target: Target = StockTarget(args.reads) if args.core == "stock" else DaemonTarget(bug=args.bug)
+    return asyncio.run(_run(target, args))
 
 
-async def _run(arm: Arm, asked: argparse.Namespace) -> int:
-    """Run, and clean up and say what was found so far when told to stop."""
+async def _run(target: Target, args: argparse.Namespace) -> int:
+    """Run the rounds. On a signal, clean up and print the results so far."""
     report = rounds.Report()
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
     assert task is not None
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        loop.add_signal_handler(number, task.cancel)
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        loop.add_signal_handler(signum, task.cancel)
     try:
         await rounds.run(
-            arm,
-            asked.rounds,
-            asked.seed,
-            asked.out,
+            target,
+            args.rounds,
+            args.seed,
+            args.out,
             report,
-            first=asked.first,
-            clients=asked.clients,
-            stop_at=asked.stop_at,
-            story=asked.story,
+            first=args.first,
+            clients=args.clients,
+            stop_at=args.stop_at,
+            scenario=args.scenario,
         )
     except asyncio.CancelledError:
         print("stopped early")
     print(report.summary())
-    return 0 if report.verdict.is_fine and report.counts["rounds"] == asked.rounds else 1
+    return 0 if report.verdict.passed and report.counts["rounds"] == args.rounds else 1
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Certificates of members in a folder: made by the same authority as on a real node."""
+"""Issue member certificates with the same CA code as a real node."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hostd.node.ca import Authority
 
 
-def certify(folder: Path, members: Iterable[str]) -> Authority:
-    """Make a new authority; leave its `ca.pem` and each member's `ID.pem` (with the key in it) in the folder."""
-    folder.mkdir(parents=True, exist_ok=True)
+def certify(work_dir: Path, members: Iterable[str]) -> Authority:
+    """Create a CA and write `ca.pem` and one `ID.pem` (certificate and key) for each member."""
+    work_dir.mkdir(parents=True, exist_ok=True)
     authority = Authority.create()
-    (folder / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
+    (work_dir / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
     for member in members:
-        file = folder / f"{member}.pem"
+        file = work_dir / f"{member}.pem"
         file.touch(mode=0o600)
         file.write_bytes(authority.issue_member(member))
     return authority

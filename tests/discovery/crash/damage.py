@@ -1,9 +1,10 @@
-"""What damaged files and refusing disks may do to one of three members: nothing that anybody could take for the truth.
+"""Check that corrupt files and failing disks never make a member serve wrong data.
 
-`python -m tests.discovery.crash.damage --flips 1000 --tears 0 --refusals 0 --seed 1` (`make damage`; 0: all). Two
-members live on while the third gets its files back in some damaged form and starts. It has to be what the others are,
-by itself or after `discovery.raft.rebuild`; where its disk refuses in the middle of work, what it answered has to be
-true, and with a healthy disk it has to be back by itself.
+Run `make damage`, or `python -m tests.discovery.crash.damage --flips 1000 --seed 1`.
+
+Two members keep running while the third, the victim, restarts from a corrupted copy of its files. It must converge with
+the others, either by itself or after `discovery.raft.rebuild`. If its disk fails while it is running, its responses
+must be truthful, and it must recover by itself once the disk is healthy.
 """
 
 from __future__ import annotations
@@ -32,58 +33,58 @@ from discovery.wire.errors import DeadlineExceeded, ServiceError
 from tests.discovery.members import DEADLINE_S, Members, members
 
 VICTIM = "c"
-REFUSED_WRITES = 8
+WRITES_PER_DISK_ERROR = 8
 
 
-class Wrong(AssertionError):
-    """A member holds or answers what is not so."""
+class ConsistencyError(AssertionError):
+    """A member stores or reports incorrect data."""
 
 
-class RefusingDisk(DiskIO):
-    """The real disk up to a certain change of it, which it refuses, and from then on all if it `stays` so."""
+class FailingDisk(DiskIO):
+    """A real disk whose `at`-th modifying operation fails. With `is_permanent`, all later ones fail too."""
 
-    def __init__(self, at: int, error: int, *, stays: bool) -> None:
-        self._left = at
+    def __init__(self, at: int, error: int, *, is_permanent: bool) -> None:
+        self._remaining = at
         self._error = error
-        self._stays = stays
-        self.has_refused = False
+        self._is_permanent = is_permanent
+        self.has_failed = False
 
-    def _may(self) -> None:
-        self._left -= 1
-        if self._left == 0 or (self._left < 0 and self._stays):
-            self.has_refused = True
+    def _maybe_fail(self) -> None:
+        self._remaining -= 1
+        if self._remaining == 0 or (self._remaining < 0 and self._is_permanent):
+            self.has_failed = True
             raise OSError(self._error, os.strerror(self._error))
 
     def open(self, path: Path, flags: int) -> int:
         if flags & os.O_CREAT:
-            self._may()
+            self._maybe_fail()
         return super().open(path, flags)
 
     def write(self, fd: int, raw: bytes | memoryview, at: int) -> int:
-        if self._left == 1 and len(raw) > 1:
-            super().write(fd, raw[: len(raw) // 2], at)  # a full disk takes what it can
-        self._may()
+        if self._remaining == 1 and len(raw) > 1:
+            super().write(fd, raw[: len(raw) // 2], at)  # A full disk performs a partial write.
+        self._maybe_fail()
         return super().write(fd, raw, at)
 
     def allocate(self, fd: int, size: int) -> None:
-        self._may()
+        self._maybe_fail()
         super().allocate(fd, size)
 
     def rename(self, old: Path, new: Path) -> None:
-        self._may()
+        self._maybe_fail()
         super().rename(old, new)
 
     def fsync(self, fd: int) -> None:
-        self._may()
+        self._maybe_fail()
         super().fsync(fd)
 
     def fdatasync(self, fd: int) -> None:
-        self._may()
+        self._maybe_fail()
         super().fdatasync(fd)
 
 
-class ForbiddenDisk(DiskIO):
-    """A disk where one file may not be opened; root, who runs us, is above permission bits."""
+class UnreadableFileDisk(DiskIO):
+    """A disk on which one file cannot be opened. File modes would not work, because the tests run as root."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -101,135 +102,139 @@ class ForbiddenDisk(DiskIO):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
 
 
-class Ward:
-    """Three members, one of them the victim, and a copy of its healthy files."""
+class DamageRig:
+    """A cluster of three members, and a backup of the victim's healthy files."""
 
-    def __init__(self, made: Members, dice: random.Random) -> None:
-        self.made = made
-        self.dice = dice
-        self.directory = made.folder / VICTIM
-        self._copy = made.folder / "copy"
+    def __init__(self, cluster: Members, rng: random.Random) -> None:
+        self.cluster = cluster
+        self.rng = rng
+        self.directory = cluster.folder / VICTIM
+        self._backup = cluster.folder / "copy"
         self.counts: Counter[str] = Counter()
         self._written = 0
 
     async def write(self, count: int) -> None:
-        leader = await self.made.all_voting()
+        leader = await self.cluster.all_voting()
         for _ in range(count):
             self._written += 1
             await leader.propose(PutRequest(key=b"k%d" % (self._written % 25), value=b"v%d" % self._written * 5))
 
     async def fill(self) -> None:
-        """Give the victim a snapshot, and a log after it, and keep a copy of its files."""
-        self.made.live[VICTIM].snapshotter.limits = SnapshotLimits(10, 2**30, 5)
+        """Give the victim a snapshot followed by log entries, and back up its files."""
+        self.cluster.live[VICTIM].snapshotter.limits = SnapshotLimits(10, 2**30, 5)
         await self.write(30)
-        await self.same()
-        self.made.live[VICTIM].snapshotter.limits = SnapshotLimits(10**6, 2**30, 5)
+        await self.assert_converged()
+        self.cluster.live[VICTIM].snapshotter.limits = SnapshotLimits(10**6, 2**30, 5)
         await self.write(12)
-        await self.same()
-        await self.made.stop(VICTIM)
-        self.keep()
+        await self.assert_converged()
+        await self.cluster.stop(VICTIM)
+        self.back_up()
 
-    def keep(self) -> None:
-        shutil.rmtree(self._copy, ignore_errors=True)
-        shutil.copytree(self.directory, self._copy)
+    def back_up(self) -> None:
+        shutil.rmtree(self._backup, ignore_errors=True)
+        shutil.copytree(self.directory, self._backup)
 
     def restore(self) -> None:
         shutil.rmtree(self.directory)
-        shutil.copytree(self._copy, self.directory)
+        shutil.copytree(self._backup, self.directory)
 
     def files(self) -> list[str]:
-        return sorted(path.name for path in self._copy.iterdir() if path.name not in ("lock", "reserve"))
+        return sorted(path.name for path in self._backup.iterdir() if path.name not in ("lock", "reserve"))
 
-    async def same(self) -> None:
-        """Wait until all members hold the same.
+    async def assert_converged(self) -> None:
+        """Wait until all members have applied the same entries, and compare their states.
 
         Raises:
-            Wrong: they do not.
+            ConsistencyError: The states differ.
         """
-        others = [member for id, member in self.made.live.items() if id != VICTIM]
-        victim = self.made.live[VICTIM]
+        others = [member for id, member in self.cluster.live.items() if id != VICTIM]
+        victim = self.cluster.live[VICTIM]
         async with asyncio.timeout(DEADLINE_S):
             while victim.index < max(member.index for member in others) or len({m.index for m in others}) > 1:
-                if VICTIM in self.made.ends:
-                    raise self.made.ends[VICTIM]
+                if VICTIM in self.cluster.ends:
+                    raise self.cluster.ends[VICTIM]
                 await asyncio.sleep(0.005)
             await victim.wait_ready()
-        images = [member.state.snapshot() for member in (*others, victim)]
-        if any(image != images[0] for image in images):
-            raise Wrong(f"members differ: {images}")
+        snapshots = [member.state.snapshot() for member in (*others, victim)]
+        if any(image != snapshots[0] for image in snapshots):
+            raise ConsistencyError(f"members differ: {snapshots}")
 
-    async def survive(self, what: str, damage: Callable[[Path], None], disk: DiskIO = DISK) -> None:
-        """Start the victim on its damaged files; it has to be right, by itself or rebuilt from its peers."""
+    async def check_recovery(self, description: str, damage: Callable[[Path], None], disk: DiskIO = DISK) -> None:
+        """Start the victim on corrupted files. It must converge, either by itself or after a rebuild."""
         self.restore()
         damage(self.directory)
-        if await self._starts(disk):
-            self.counts["by itself"] += 1
-            if self.made.live[VICTIM].identity.incarnation == membership.read_identity(self._copy).incarnation:
-                await self.made.stop(VICTIM)
+        if await self._try_start(disk):
+            self.counts["recovered"] += 1
+            if self.cluster.live[VICTIM].identity.incarnation == membership.read_identity(self._backup).incarnation:
+                await self.cluster.stop(VICTIM)
                 return
-            self.counts["as another life"] += 1
+            self.counts["new incarnation"] += 1
         else:
             rebuild.move_aside(self.directory, force=True)
-            for aside in self.made.folder.glob(f"{VICTIM}.damaged-*"):
+            for aside in self.cluster.folder.glob(f"{VICTIM}.damaged-*"):
                 shutil.rmtree(aside)
-            if not await self._starts(DISK):
-                raise Wrong(f"{what}: not even a rebuilt member comes back: {self.made.ends}")
+            if not await self._try_start(DISK):
+                raise ConsistencyError(
+                    f"{description}: the member does not start even after a rebuild: {self.cluster.ends}"
+                )
             self.counts["rebuilt"] += 1
-        await self.made.all_voting()
+        await self.cluster.all_voting()
         await self.write(5)
-        await self.same()
-        await self.made.stop(VICTIM)
-        self.keep()
+        await self.assert_converged()
+        await self.cluster.stop(VICTIM)
+        self.back_up()
 
-    async def _starts(self, disk: DiskIO) -> bool:
-        self.made.ends.pop(VICTIM, None)
+    async def _try_start(self, disk: DiskIO) -> bool:
+        self.cluster.ends.pop(VICTIM, None)
         try:
-            self.made.start(VICTIM, disk=disk)
+            self.cluster.start(VICTIM, disk=disk)
         except (CorruptFile, CodecError, ServiceError, OSError):
             return False
         try:
-            await self.same()
-        except Wrong:
+            await self.assert_converged()
+        except ConsistencyError:
             raise
-        except Exception:  # noqa: BLE001 — whatever it ended from
-            await self.made.stop(VICTIM)
+        except Exception:  # noqa: BLE001  # any failure counts as a failed start
+            await self.cluster.stop(VICTIM)
             return False
         return True
 
-    async def refuse(self, at: int, error: int, *, stays: bool) -> bool:
-        """Work on a disk that refuses its change number `at`; return whether it came to that."""
+    async def check_disk_error(self, at: int, error: int, *, is_permanent: bool) -> bool:
+        """Write while the disk fails its `at`-th operation. Return whether that operation was reached."""
         self.restore()
-        disk = RefusingDisk(10**9, error, stays=stays)
-        self.made.ends.pop(VICTIM, None)
-        victim = self.made.start(VICTIM, disk=disk)
-        await self.same()
+        disk = FailingDisk(10**9, error, is_permanent=is_permanent)
+        self.cluster.ends.pop(VICTIM, None)
+        victim = self.cluster.start(VICTIM, disk=disk)
+        await self.assert_converged()
         victim.snapshotter.limits = SnapshotLimits(4, 2**30, 5)
-        disk._left = at
-        done, refused = [], []
-        for number in range(REFUSED_WRITES):
+        disk._remaining = at
+        acknowledged, refused = [], []
+        for number in range(WRITES_PER_DISK_ERROR):
             key = b"refuse/%d" % number
-            value = b"%d/%d/%d" % (at, error, self.dice.getrandbits(60))
+            value = b"%d/%d/%d" % (at, error, self.rng.getrandbits(60))
             try:
                 await victim.propose(PutRequest(key=key, value=value), 1.0)
-                done.append((key, value))
+                acknowledged.append((key, value))
             except DeadlineExceeded:
                 pass
             except (ServiceError, RequestRefused):
                 refused.append((key, value))
-        await self.made.stop(VICTIM)
-        leader = await self.made.leader()
+        await self.cluster.stop(VICTIM)
+        leader = await self.cluster.leader()
         await leader.catch_up()
-        held = {record.key: record.value for record in leader.state.snapshot().base}
-        held |= {record.key: record.value for record in leader.state.snapshot().events if record.version}
-        if missing := [key for key, value in done if held.get(key) != value]:
-            raise Wrong(f"change {at} refused with {error}: {missing} were acknowledged")
-        if there := [key for key, value in refused if held.get(key) == value]:
-            raise Wrong(f"change {at} refused with {error}: {there} were said to be not done")
-        if not await self._starts(DISK):
-            raise Wrong(f"change {at} refused with {error}: it is not back by itself: {self.made.ends}")
-        await self.made.stop(VICTIM)
-        self.keep()
-        return disk.has_refused
+        stored = {record.key: record.value for record in leader.state.snapshot().base}
+        stored |= {record.key: record.value for record in leader.state.snapshot().events if record.version}
+        if missing := [key for key, value in acknowledged if stored.get(key) != value]:
+            raise ConsistencyError(f"operation {at} failed with errno {error}: acknowledged keys {missing} were lost")
+        if applied := [key for key, value in refused if stored.get(key) == value]:
+            raise ConsistencyError(f"operation {at} failed with errno {error}: refused keys {applied} were written")
+        if not await self._try_start(DISK):
+            raise ConsistencyError(
+                f"operation {at} failed with errno {error}: the member did not recover: {self.cluster.ends}"
+            )
+        await self.cluster.stop(VICTIM)
+        self.back_up()
+        return disk.has_failed
 
 
 def _last_segment(directory: Path) -> Path:
@@ -237,7 +242,7 @@ def _last_segment(directory: Path) -> Path:
 
 
 def tears(directory: Path) -> list[int]:
-    """Return every length at which the last three records of the log are torn."""
+    """Return every file length that truncates one of the last three log records."""
     raw = _last_segment(directory).read_bytes()
     ends = [frames.HEADER_BYTES, *(record.end for record in frames.decode_all(raw, "log", may_be_torn=True))]
     return list(range(ends[-4], ends[-1]))
@@ -256,54 +261,58 @@ def flip(name: str, bit: int) -> Callable[[Path], None]:
     return damage
 
 
-def _some(all_of: list[int], count: int, dice: random.Random) -> list[int]:
-    return all_of if not count or count >= len(all_of) else sorted(dice.sample(all_of, count))
+def _sample(population: list[int], count: int, rng: random.Random) -> list[int]:
+    return population if not count or count >= len(population) else sorted(rng.sample(population, count))
 
 
-async def run(folder: Path, seed: int, *, flips: int, tears_count: int, refusals: int) -> Counter[str]:
-    """Do all of it; 0 means every one.
+async def run(work_dir: Path, seed: int, *, flips: int, tears_count: int, disk_errors: int) -> Counter[str]:
+    """Run all fault cases and count the outcomes. For `tears_count` and `disk_errors`, 0 means every case.
 
     Raises:
-        Wrong: something is not as it has to be; says which damage did it.
+        ConsistencyError: A member stores or reports incorrect data.
     """
-    dice = random.Random(seed)
-    async with members(folder) as made:
-        ward = Ward(made, dice)
+    rng = random.Random(seed)
+    async with members(work_dir) as cluster:
+        ward = DamageRig(cluster, rng)
         await ward.fill()
-        for at in _some(tears(ward.directory), tears_count, dice):
-            await ward.survive(f"torn at {at}", tear(at))
+        for at in _sample(tears(ward.directory), tears_count, rng):
+            await ward.check_recovery(f"torn at {at}", tear(at))
         for name in ward.files():
-            if (ward._copy / name).exists():
-                await ward.survive(f"empty {name}", lambda directory, name=name: os.truncate(directory / name, 0))  # type: ignore[misc]
-            if (ward._copy / name).exists():
-                await ward.survive(f"no {name}", lambda directory, name=name: (directory / name).unlink())  # type: ignore[misc]
-            if (ward._copy / name).exists():
-                await ward.survive(f"forbidden {name}", lambda directory: None, ForbiddenDisk(name))
+            if (ward._backup / name).exists():
+                await ward.check_recovery(
+                    f"empty {name}", lambda directory, name=name: os.truncate(directory / name, 0)
+                )  # type: ignore[misc]
+            if (ward._backup / name).exists():
+                await ward.check_recovery(f"missing {name}", lambda directory, name=name: (directory / name).unlink())  # type: ignore[misc]
+            if (ward._backup / name).exists():
+                await ward.check_recovery(f"unreadable {name}", lambda directory: None, UnreadableFileDisk(name))
         for _ in range(flips):
-            name = dice.choice(ward.files())
-            size = len((ward._copy / name).read_bytes().rstrip(b"\0")) + 64
-            bit = dice.randrange(8 * min(size, (ward._copy / name).stat().st_size))
-            await ward.survive(f"bit {bit} of {name}", flip(name, bit))
-        for error, stays in ((errno.ENOSPC, True), (errno.ENOSPC, False), (errno.EIO, True), (errno.EIO, False)):
-            for at in _some(list(range(1, 41)), refusals, dice):
-                ward.counts["refused"] += await ward.refuse(at, error, stays=stays)
-        made.start(VICTIM)
-        await ward.same()
+            name = rng.choice(ward.files())
+            size = len((ward._backup / name).read_bytes().rstrip(b"\0")) + 64
+            bit = rng.randrange(8 * min(size, (ward._backup / name).stat().st_size))
+            await ward.check_recovery(f"bit {bit} of {name}", flip(name, bit))
+        for error, is_permanent in ((errno.ENOSPC, True), (errno.ENOSPC, False), (errno.EIO, True), (errno.EIO, False)):
+            for at in _sample(list(range(1, 41)), disk_errors, rng):
+                ward.counts["disk errors"] += await ward.check_disk_error(at, error, is_permanent=is_permanent)
+        cluster.start(VICTIM)
+        await ward.assert_converged()
         return ward.counts
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.discovery.crash.damage")
-    parser.add_argument("--flips", type=int, default=1000)
-    parser.add_argument("--tears", type=int, default=0, help="0: at every byte of the last three records")
-    parser.add_argument("--refusals", type=int, default=0, help="0: at every change of the disk")
+    parser.add_argument("--flips", type=int, default=1000, help="number of random bit flips")
+    parser.add_argument(
+        "--tears", type=int, default=0, help="number of truncations (0: every byte of the last three records)"
+    )
+    parser.add_argument("--disk-errors", type=int, default=0, help="disk errors of each kind (0: at every operation)")
     parser.add_argument("--seed", type=int, default=1)
-    asked = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="damage-") as folder:
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="damage-") as work_dir:
         counts = asyncio.run(
-            run(Path(folder), asked.seed, flips=asked.flips, tears_count=asked.tears, refusals=asked.refusals)
+            run(Path(work_dir), args.seed, flips=args.flips, tears_count=args.tears, disk_errors=args.disk_errors)
         )
-    print(f"nothing wrong: {dict(counts)}")
+    print(f"passed: {dict(counts)}")
     return 0
 
 

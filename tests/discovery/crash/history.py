@@ -1,8 +1,8 @@
-"""What clients did and saw, one operation a line, as the checker reads it and a failing round leaves it behind.
+"""The history of client operations, which the checker reads and a failed round saves as JSON Lines.
 
-A key holds a value and a version: the number of writes since it was made (0: there is no such key), as etcd
-counts. Values are unique, so that whoever reads one says which write it saw; the version tells a write that was
-applied twice. Times are of one monotonic clock, in seconds.
+A key has a value and a version. As in etcd, the version counts the writes since the key was created, and 0 means that
+the key does not exist. Values are unique, so a read identifies the write that it observed. The version reveals a write
+that was applied twice. Times are in seconds on a single monotonic clock.
 """
 
 from __future__ import annotations
@@ -17,20 +17,21 @@ Kind = Literal["get", "put", "cas", "delete"]
 Outcome = Literal["ok", "unknown", "refused"]
 
 
-class Seen(msgspec.Struct, frozen=True):
-    """A key as an answer shows it; `version` is -1 where the answer does not tell."""
+class Observation(msgspec.Struct, frozen=True):
+    """The state of a key as shown by a response. `version` is -1 if the response does not include it."""
 
     value: str | None
     version: int = -1
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One call of one client.
+    """One request by one client.
 
-    `ok`: answered. `unknown`: it may have happened, at any time after `start_s`, even after everything else.
-    `refused`: the answer says that it certainly did not happen.
-    `seen` is what the answer shows of the key just before the operation (for `get`: what it read; for a `cas` that
-    succeeded: nothing beyond `expected`). `succeeded` is the answer of a `cas`.
+    The outcome `ok` means that the request succeeded, and `refused` that it was certainly not applied. With `unknown`,
+    it may have been applied at any time after `start_s`, even after all other operations.
+
+    `seen` is the state of the key just before the operation, if the response shows it. For a `get`, that is the value
+    read. A successful `cas` shows nothing beyond `expected`. `succeeded` is the result of a `cas`.
     """
 
     client: int
@@ -42,11 +43,11 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     value: str | None = None
     expected: str | None = None
     succeeded: bool = True
-    seen: Seen | None = None
+    seen: Observation | None = None
     revision: int = 0
-    """The store's revision as the answer gives it; 0: it gives none."""
-    asked: str = ""
-    """Which member was asked; for whoever reads a failing history."""
+    """The store's revision in the response, or 0 if it has none."""
+    member: str = ""
+    """The member that received the request, to help debug a failed history."""
 
     @property
     def is_write(self) -> bool:

@@ -1,13 +1,13 @@
-"""Is there an order of all operations, each between its call and its answer, that a single register could have had?
+"""A linearizability checker for a versioned register.
 
-The search of Wing and Gong with Lowe's memory of configurations already seen, one key at a time (linearizability
-is local: a history is linearizable exactly if each key's part is). What is answered has to be placed; what is
-unknown may be placed anywhere after its call, or nowhere; what was refused must not have happened and takes no part,
-so its effect, if seen, is a violation.
+It uses the search of Wing and Gong with Lowe's memoization of visited configurations. Each key is checked separately,
+because a history is linearizable if and only if the history of each key is. A successful operation must take effect
+between its call and its response. An operation with an unknown outcome may take effect at any time after its call, or
+never. A refused operation is excluded, so any visible effect of it is a violation.
 
-Two things keep it quick on thousands of operations. Only operations that were called before the earliest pending
-answer can come next, so the search moves along in a narrow window. And unknown writes whose value nobody ever
-mentions are alike: only the first called of them needs to be tried.
+Two optimizations keep it fast for thousands of operations. Only operations called before the earliest pending response
+can come next, so the search considers a narrow window. Unknown writes whose values are never observed are equivalent,
+so only the earliest of them needs to be tried.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from tests.discovery.crash.history import Operation, Seen
+from tests.discovery.crash.history import Observation, Operation
 
 STEPS_MAX = 3_000_000
 
@@ -25,38 +25,42 @@ State = tuple[str | None, int]
 """A key's value and version."""
 ABSENT: State = (None, 0)
 
-_Place = tuple[int, int, int, State]
-"""A configuration: first answered operation not yet placed, which after it are, which unknown ones are, the state."""
+_Configuration = tuple[int, int, int, State]
+"""A search configuration.
+
+The fields are the index of the first successful operation not yet linearized, a bit mask of the linearized operations
+after it, a bit mask of the linearized unknown operations, and the register's state.
+"""
 
 
 class Undecided(Exception):
-    """The search took too long to say either."""
+    """The search exceeded `STEPS_MAX` without a result."""
 
 
 @dataclass(frozen=True)
 class Violation:
-    """A key whose operations no register can have answered; `stuck` are those around where every order ends."""
+    """A key whose history is not linearizable. `stuck` lists the operations near the deepest point of the search."""
 
     key: str
     stuck: list[Operation]
 
     def __str__(self) -> str:
-        shown = "\n".join(f"    {_show(operation)}" for operation in self.stuck)
-        return f"key {self.key} is not linearizable; no order gets past:\n{shown}"
+        lines = "\n".join(f"    {_format(operation)}" for operation in self.stuck)
+        return f"key {self.key} is not linearizable; no order gets past:\n{lines}"
 
 
 def check(history: Iterable[Operation], initial: dict[str, State] | None = None) -> list[Violation]:
-    """Return the keys that violate linearizability; `initial` are the keys that are there at the start.
+    """Return one violation for each key that is not linearizable. `initial` has the keys that exist at the start.
 
     Raises:
-        Undecided: a key's search took more than `STEPS_MAX` steps.
+        Undecided: The search for a key took more than `STEPS_MAX` steps.
     """
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         if operation.outcome != "refused":
             by_key[operation.key].append(operation)
-    found = (check_key(key, part, (initial or {}).get(key, ABSENT)) for key, part in sorted(by_key.items()))
-    return [violation for violation in found if violation is not None]
+    violations = (check_key(key, part, (initial or {}).get(key, ABSENT)) for key, part in sorted(by_key.items()))
+    return [violation for violation in violations if violation is not None]
 
 
 def check_key(key: str, operations: list[Operation], initial: State = ABSENT) -> Violation | None:
@@ -71,31 +75,31 @@ class _Search:
         self._unknown = sorted(
             (o for o in operations if o.outcome == "unknown" and o.is_write), key=lambda o: o.start_s
         )
-        self._alike = _alike(operations, self._unknown)
+        self._classes = _equivalence_classes(operations, self._unknown)
 
     def run(self, initial: State) -> Violation | None:
-        first: _Place = (0, 0, 0, initial)
-        seen = {first}
+        first: _Configuration = (0, 0, 0, initial)
+        visited = {first}
         stack = [self._next(first)]
         deepest = first
         while stack:
-            place = next(stack[-1], None)
-            if place is None:
+            configuration = next(stack[-1], None)
+            if configuration is None:
                 stack.pop()
-            elif place not in seen:
-                if place[0] == len(self._known):
+            elif configuration not in visited:
+                if configuration[0] == len(self._known):
                     return None
-                seen.add(place)
-                if len(seen) > STEPS_MAX:
+                visited.add(configuration)
+                if len(visited) > STEPS_MAX:
                     raise Undecided(f"key {self._key}: {len(self._known)} operations, {len(self._unknown)} unknown")
-                if place[0] > deepest[0]:
-                    deepest = place
-                stack.append(self._next(place))
+                if configuration[0] > deepest[0]:
+                    deepest = configuration
+                stack.append(self._next(configuration))
         return Violation(self._key, self._around(deepest)) if self._known else None
 
-    def _next(self, place: _Place) -> Iterator[_Place]:
-        """Yield the places that one more operation leads to."""
-        low, placed, unknown_placed, state = place
+    def _next(self, configuration: _Configuration) -> Iterator[_Configuration]:
+        """Yield the configurations reached by linearizing one more operation."""
+        low, placed, unknown_placed, state = configuration
         if low == len(self._known):
             return
         window, deadline_s = self._window(low, placed)
@@ -107,16 +111,16 @@ class _Search:
         for index, operation in enumerate(self._unknown):
             if operation.start_s > deadline_s:
                 break
-            if unknown_placed >> index & 1 or self._alike[index] in tried:
+            if unknown_placed >> index & 1 or self._classes[index] in tried:
                 continue
-            if self._alike[index] is not None:
-                tried.add(self._alike[index])
+            if self._classes[index] is not None:
+                tried.add(self._classes[index])
             after = step(state, operation)
             if after is not None and after != state:
                 yield (low, placed, unknown_placed | 1 << index, after)
 
     def _window(self, low: int, placed: int) -> tuple[list[int], float]:
-        """Return the answered operations that may come next, and the time by which one has to."""
+        """Return the successful operations that may come next, and the earliest response time among them."""
         window: list[int] = []
         deadline_s = math.inf
         for index in range(low, len(self._known)):
@@ -133,13 +137,16 @@ class _Search:
             low, placed = low + 1, placed >> 1
         return low, placed
 
-    def _around(self, place: _Place) -> list[Operation]:
-        window, _ = self._window(place[0], place[1])
-        return [*self._known[max(0, place[0] - 4) : place[0]], *(self._known[index] for index in window)]
+    def _around(self, configuration: _Configuration) -> list[Operation]:
+        window, _ = self._window(configuration[0], configuration[1])
+        return [
+            *self._known[max(0, configuration[0] - 4) : configuration[0]],
+            *(self._known[index] for index in window),
+        ]
 
 
 def step(state: State, operation: Operation) -> State | None:
-    """Return the state after an operation, `None` if the operation cannot have been answered as it was."""
+    """Return the state after an operation, or `None` if its response is impossible in `state`."""
     value, version = state
     seen = operation.seen if operation.outcome == "ok" else None
     if operation.kind == "cas":
@@ -156,31 +163,30 @@ def step(state: State, operation: Operation) -> State | None:
     return ABSENT if operation.kind == "delete" else state
 
 
-def _matches(state: State, seen: Seen) -> bool:
+def _matches(state: State, seen: Observation) -> bool:
     return state[0] == seen.value and seen.version in (-1, state[1])
 
 
-def _alike(operations: list[Operation], unknown: list[Operation]) -> list[object]:
-    """Return for each unknown operation what it is like: those that are equal do the same to everybody who looks."""
+def _equivalence_classes(operations: list[Operation], unknown: list[Operation]) -> list[object]:
+    """Return an equivalence class for each unknown operation, or `None` if its value is observed."""
     mentioned = {operation.seen.value for operation in operations if operation.seen is not None}
     mentioned |= {operation.expected for operation in operations if operation.kind == "cas"}
-    alike: list[object] = []
+    classes: list[object] = []
     for operation in unknown:
         if operation.kind == "delete":
-            alike.append("delete")
+            classes.append("delete")
         elif operation.value in mentioned:
-            alike.append(None)
+            classes.append(None)
         else:
-            alike.append((operation.kind, operation.expected))
-    return alike
+            classes.append((operation.kind, operation.expected))
+    return classes
 
 
-def _show(operation: Operation) -> str:
+def _format(operation: Operation) -> str:
     seen = "" if operation.seen is None else f" saw {operation.seen.value!r} v{operation.seen.version}"
-    what = f"{operation.kind} {operation.value!r}" if operation.is_write else "get"
+    action = f"{operation.kind} {operation.value!r}" if operation.is_write else "get"
     if operation.kind == "cas":
-        what += f" if {operation.expected!r}: {operation.succeeded}"
+        action += f" if {operation.expected!r}: {operation.succeeded}"
     times = f"{operation.start_s:.4f}..{operation.end_s:.4f}"
-    return (
-        f"{times} client {operation.client} {operation.asked} {what}{seen} ({operation.outcome}, r{operation.revision})"
-    )
+    result = f"{operation.outcome}, r{operation.revision}"
+    return f"{times} client {operation.client} {operation.member} {action}{seen} ({result})"

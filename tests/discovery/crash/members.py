@@ -1,4 +1,4 @@
-"""The member processes of a cluster under test: started, killed, stopped, cut from power, and what their disks kept."""
+"""Start, kill and pause the member processes of a cluster under test, and simulate power cuts."""
 
 from __future__ import annotations
 
@@ -13,48 +13,48 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.discovery.crash.arms import ROOT, Arm, environment, socket, state_directory, tape
+from tests.discovery.crash.client import GatewayClient, RequestFailed
 from tests.discovery.crash.network import Network
-from tests.discovery.crash.powercut import Platter
-from tests.discovery.crash.store import NotAnswered, Store
+from tests.discovery.crash.powercut import DiskModel
+from tests.discovery.crash.targets import ROOT, Target, environment, socket, state_directory, trace_path
 
-TOLD = {
+LOG_EVENTS = {
     "compactions": r"snapshot at log index \d+, revision",
     "snapshots received": r"snapshot at log index \d+ from",
     "torn tails": "truncating a torn tail",
     "uncommitted entries replaced": "replacing uncommitted entries",
     "elections": "this member is the leader",
 }
-"""What is counted in the logs: a crash test in which these do not happen shows little."""
+"""Log events to count. A run in which they never occur proves little."""
 STARTS_MAX = 3
-"""How often a member that ends by itself is started again, as hostd would."""
-ALARMS = r" (ERROR|CRITICAL) |^Traceback|Task exception was never retrieved"
-READY_S = 60.0
-"""A member that does not answer within this time, with everything healed, needs a hand."""
+"""How often to restart a member that exits unexpectedly, as hostd would."""
+ERROR_PATTERN = r" (ERROR|CRITICAL) |^Traceback|Task exception was never retrieved"
+READY_TIMEOUT_S = 60.0
+"""A member that is not ready this long after the faults are healed has failed to recover."""
 
 
 class Member:
-    """One process and its disk. `problems` collects what no member may do: end by itself, not come back."""
+    """A member process and its disk. `problems` records unexpected exits and failures to recover."""
 
-    def __init__(self, arm: Arm, folder: Path, network: Network, name: str) -> None:
+    def __init__(self, target: Target, work_dir: Path, network: Network, name: str) -> None:
         self.name = name
-        self._arm = arm
-        self._folder = folder
+        self._target = target
+        self._work_dir = work_dir
         self._network = network
-        self.directory = state_directory(folder, name)
+        self.directory = state_directory(work_dir, name)
         self.directory.mkdir(parents=True, mode=0o700)
-        self.platter = Platter(self.directory)
+        self.disk_model = DiskModel(self.directory)
         self._process: subprocess.Popen[bytes] | None = None
         self.problems: list[str] = []
         self.starts = 0
-        self._is_doomed = False
+        self._is_crash_armed = False
         self.cuts = 0
         self.log_lines: Counter[str] = Counter()
         self._log_read = 0
 
     @property
     def socket(self) -> Path:
-        return socket(self._folder, self.name)
+        return socket(self._work_dir, self.name)
 
     @property
     def pid(self) -> int:
@@ -63,11 +63,11 @@ class Member:
 
     @property
     def log(self) -> Path:
-        return self._folder / self.name / "log"
+        return self._work_dir / self.name / "log"
 
     @property
     def has_power_cuts(self) -> bool:
-        return self._arm.has_tape
+        return self._target.is_traced
 
     @property
     def is_up(self) -> bool:
@@ -76,7 +76,7 @@ class Member:
     def start(self) -> None:
         assert self._process is None
         self.socket.unlink(missing_ok=True)
-        command = self._network.inside(self.name, *self._arm.command(self._folder, self._network, self.name))
+        command = self._network.inside(self.name, *self._target.command(self._work_dir, self._network, self.name))
         with self.log.open("ab") as log:
             log.write(b"--- start %d\n" % self.starts)
             log.flush()
@@ -86,86 +86,90 @@ class Member:
         self.starts += 1
 
     def kill(self, power_cut: random.Random | None = None, *, is_total: bool = False) -> None:
-        """Kill -9; with dice for it, the disk keeps only what it had to."""
+        """Send SIGKILL. If a random generator is passed as `power_cut`, also discard unsynced writes."""
         if self._process is None:
             return
-        if not self._is_doomed:
-            self._look()
-        self._is_doomed = False
+        if not self._is_crash_armed:
+            self._check_exited()
+        self._is_crash_armed = False
         if self._process is not None:
             self._process.kill()
             self._process.wait()
             self._process = None
-        if self._arm.has_tape:
-            self.platter.follow(tape(self._folder, self.name))
+        if self._target.is_traced:
+            self.disk_model.replay(trace_path(self._work_dir, self.name))
             if power_cut is None:
-                self.platter.reconcile()
+                self.disk_model.reconcile()
             else:
-                self.platter.cut(power_cut, is_total=is_total)
+                self.disk_model.cut(power_cut, is_total=is_total)
                 self.cuts += 1
 
-    def doom(self) -> None:
-        """Have it die in the middle of one of its next steps on the disk, if it can; `kill` has to follow."""
-        if self._process is not None and self._arm.has_tape:
-            self._is_doomed = True
+    def arm_crash(self) -> None:
+        """Make the process die during one of its next disk operations, if supported. `kill` must be called next."""
+        if self._process is not None and self._target.is_traced:
+            self._is_crash_armed = True
             os.kill(self._process.pid, signal.SIGUSR1)
 
     def slow(self) -> None:
-        """Have its disk be a slow one, until it is started again."""
-        if self._process is not None and self._arm.has_tape:
+        """Slow down the disk until the next restart."""
+        if self._process is not None and self._target.is_traced:
             os.kill(self._process.pid, signal.SIGUSR2)
 
     def pause(self) -> None:
         if self._process is not None:
             os.kill(self._process.pid, signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         if self._process is not None:
             os.kill(self._process.pid, signal.SIGCONT)
 
-    def _look(self) -> None:
-        """Notice a process that ended by itself."""
+    def _check_exited(self) -> None:
+        """Record a problem if the process has exited unexpectedly."""
         if self._process is not None and self._process.poll() is not None:
-            self.problems.append(f"{self.name} ended by itself with {self._process.returncode}: {self.last_words()}")
+            self.problems.append(
+                f"{self.name} exited unexpectedly with status {self._process.returncode}: {self.log_tail()}"
+            )
             self._process = None
-            if self._arm.has_tape:
-                self.platter.follow(tape(self._folder, self.name))
-                self.platter.reconcile()
+            if self._target.is_traced:
+                self.disk_model.replay(trace_path(self._work_dir, self.name))
+                self.disk_model.reconcile()
 
     def read_log(self) -> list[str]:
-        """Count what the log says since the last look, and return what no member of a healthy disk may say."""
+        """Count the events logged since the last call, and return any error lines."""
         with self.log.open("rb") as file:
             file.seek(self._log_read)
             raw = file.read()
         self._log_read += len(raw)
         lines = raw.decode(errors="replace").splitlines()
-        self.log_lines.update(what for line in lines for what, said in TOLD.items() if re.search(said, line))
-        return [f"{self.name} says: {line}" for line in lines if re.search(ALARMS, line)]
+        self.log_lines.update(
+            event for line in lines for event, pattern in LOG_EVENTS.items() if re.search(pattern, line)
+        )
+        return [f"{self.name} logged: {line}" for line in lines if re.search(ERROR_PATTERN, line)]
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         lines = self.log.read_bytes().decode(errors="replace").strip().splitlines()
         return " | ".join(lines[-3:])[-600:]
 
     async def wait_ready(self) -> bool:
-        """Wait until the member answers as one of its cluster; start it again if it ends, and take note of that."""
-        deadline = time.monotonic() + READY_S
+        """Wait until the member serves linearizable reads. If it exits, record the problem and restart it."""
+        deadline = time.monotonic() + READY_TIMEOUT_S
         starts = self.starts
-        store = Store(self.socket, timeout_s=5.0)
+        store = GatewayClient(self.socket, timeout_s=5.0)
         try:
             while time.monotonic() < deadline:
-                self._look()
+                self._check_exited()
                 if self._process is None and self.starts >= starts + STARTS_MAX:
                     return False
                 if self._process is None:
                     self.start()
-                with contextlib.suppress(NotAnswered):
+                with contextlib.suppress(RequestFailed):
                     await store.call("maintenance/status", {})
-                    await store.get("is anybody there")
+                    await store.get("readiness-probe")
                     return True
                 await asyncio.sleep(0.03)
         finally:
             await store.close()
         self.problems.append(
-            f"{self.name} does not answer {READY_S:g} s after everything is healed: {self.last_words()}"
+            f"{self.name} is not ready {READY_TIMEOUT_S:g} s after the faults were healed: {self.log_tail()}"
         )
         return False

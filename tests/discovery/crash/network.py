@@ -1,7 +1,7 @@
-"""Three hosts on one switch: a network namespace for each member and one with the bridge between them.
+"""A test network with one namespace for each member and one for the bridge that connects them.
 
-Packets are lost as iptables' DROP on the receiving side, so one direction of a link can fail alone. Nothing is made
-outside these namespaces, and they are gone after `close`.
+Packets are dropped by iptables on the receiving side, so each direction of a link can fail separately. Nothing is
+created outside these namespaces, and `close` deletes them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 
 class Network:
-    """`members` are names; member number n has address 10.77.0.(n + 1)."""
+    """The namespaces of the named members. Member n has the address 10.77.0.(n + 1)."""
 
     def __init__(self, members: Sequence[str], tag: str = "") -> None:
         self.members = list(members)
@@ -27,7 +27,7 @@ class Network:
         return f"{self._tag}-{member}"
 
     def inside(self, member: str, *command: str) -> list[str]:
-        """Return a command that runs another in a member's namespace, as the same process."""
+        """Wrap a command so that it runs in a member's namespace, without an intermediate process."""
         return ["nsenter", f"--net=/run/netns/{self.namespace(member)}", "--", *command]
 
     def open(self) -> None:
@@ -35,31 +35,33 @@ class Network:
         _run("ip", "netns", "add", switch)
         _batch(switch, "link add name sw type bridge", "link set sw up", "link set lo up")
         for member in self.members:
-            own = self.namespace(member)
-            _run("ip", "netns", "add", own)
+            namespace = self.namespace(member)
+            _run("ip", "netns", "add", namespace)
             _batch(
                 switch,
-                f"link add name to-{member} type veth peer name eth0 netns {own}",
+                f"link add name to-{member} type veth peer name eth0 netns {namespace}",
                 f"link set to-{member} master sw up",
             )
-            _batch(own, "link set lo up", f"address add {self.address(member)}/24 dev eth0", "link set eth0 up")
+            _batch(namespace, "link set lo up", f"address add {self.address(member)}/24 dev eth0", "link set eth0 up")
 
     def close(self) -> None:
         for name in ("switch", *self.members):
             subprocess.run(["ip", "netns", "delete", self.namespace(name)], capture_output=True, check=False)
 
-    async def lose(self, source: str, target: str, share: float = 1.0) -> None:
-        """Lose this share of the packets from one member to another."""
-        some = [] if share >= 1.0 else ["-m", "statistic", "--mode", "random", "--probability", f"{share:.3f}"]
-        await self._iptables(target, "-A", "INPUT", "-s", self.address(source), *some, "-j", "DROP")
+    async def drop_packets(self, source: str, target: str, fraction: float = 1.0) -> None:
+        """Drop this fraction of the packets from one member to another."""
+        match_args = (
+            [] if fraction >= 1.0 else ["-m", "statistic", "--mode", "random", "--probability", f"{fraction:.3f}"]
+        )
+        await self._iptables(target, "-A", "INPUT", "-s", self.address(source), *match_args, "-j", "DROP")
 
     async def heal(self) -> None:
-        """Let everything through again."""
+        """Remove all packet loss."""
         await asyncio.gather(*(self._iptables(member, "-F", "INPUT") for member in self.members))
 
-    async def _iptables(self, member: str, *words: str) -> None:
+    async def _iptables(self, member: str, *args: str) -> None:
         process = await asyncio.create_subprocess_exec(
-            *self.inside(member, "iptables", "-w", *words), stderr=asyncio.subprocess.PIPE
+            *self.inside(member, "iptables", "-w", *args), stderr=asyncio.subprocess.PIPE
         )
         _, errors = await process.communicate()
         assert process.returncode == 0, errors.decode()
@@ -67,21 +69,21 @@ class Network:
 
 @contextmanager
 def network(members: Sequence[str], tag: str = "") -> Iterator[Network]:
-    made = Network(members, tag)
+    net = Network(members, tag)
     try:
-        made.open()
-        yield made
+        net.open()
+        yield net
     finally:
-        made.close()
+        net.close()
 
 
 def _run(*command: str) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"{' '.join(command)}: {done.stderr}"
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, f"{' '.join(command)}: {result.stderr}"
 
 
 def _batch(namespace: str, *lines: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         ["ip", "-netns", namespace, "-batch", "-"], input="\n".join(lines), capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, f"{namespace}: {lines}: {done.stderr}"
+    assert result.returncode == 0, f"{namespace}: {lines}: {result.stderr}"

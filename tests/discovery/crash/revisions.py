@@ -1,6 +1,6 @@
-"""Do the store's revisions go with time? A check across all keys, beside the one of `linearizable` within each.
+"""Check that revisions are consistent with real time across all keys.
 
-Every change has a revision of its own; whoever asks after somebody was answered may not be shown an older store.
+Every change must have a unique revision. A request must not observe an older revision than a response that preceded it.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from tests.discovery.crash.history import Operation
 
 
 def check_revisions(history: Iterable[Operation]) -> list[str]:
-    """Return what contradicts time; operations without a revision take no part."""
-    answered = sorted((o for o in history if o.outcome == "ok" and o.revision), key=lambda o: o.start_s)
-    return [*_shared(answered), *_backwards(answered)]
+    """Return the violations. Operations without a revision are ignored."""
+    successful = sorted((o for o in history if o.outcome == "ok" and o.revision), key=lambda o: o.start_s)
+    return [*_duplicate_revisions(successful), *_stale_revisions(successful)]
 
 
 def has_changed(operation: Operation) -> bool:
-    """Tell whether an answered operation made a revision."""
+    """Return whether a successful operation created a revision."""
     if operation.kind == "cas":
         return operation.succeeded
     if operation.kind == "delete":
@@ -26,35 +26,35 @@ def has_changed(operation: Operation) -> bool:
     return operation.kind == "put"
 
 
-def _shared(answered: list[Operation]) -> list[str]:
-    made: dict[int, Operation] = {}
-    found = []
-    for operation in answered:
+def _duplicate_revisions(successful: list[Operation]) -> list[str]:
+    by_revision: dict[int, Operation] = {}
+    violations = []
+    for operation in successful:
         if has_changed(operation):
-            other = made.setdefault(operation.revision, operation)
+            other = by_revision.setdefault(operation.revision, operation)
             if other is not operation:
-                found.append(f"revision {operation.revision} was made twice: {other} and {operation}")
-    return found
+                violations.append(f"revision {operation.revision} was assigned twice: {other} and {operation}")
+    return violations
 
 
-def _backwards(answered: list[Operation]) -> list[str]:
-    """Sweep by start, taking in whatever has ended before it."""
-    found: list[str] = []
-    ending = [(operation.end_s, number) for number, operation in enumerate(answered)]
+def _stale_revisions(successful: list[Operation]) -> list[str]:
+    """Find stale revisions by sweeping in start order and tracking the newest completed operation."""
+    violations: list[str] = []
+    ending = [(operation.end_s, number) for number, operation in enumerate(successful)]
     heapq.heapify(ending)
     newest: Operation | None = None
-    for operation in answered:
+    for operation in successful:
         while ending and ending[0][0] < operation.start_s:
-            ended = answered[heapq.heappop(ending)[1]]
+            ended = successful[heapq.heappop(ending)[1]]
             if newest is None or ended.revision > newest.revision:
                 newest = ended
         if newest is None:
             continue
-        is_late = (
+        is_stale = (
             operation.revision <= newest.revision if has_changed(operation) else operation.revision < newest.revision
         )
-        if is_late:
-            found.append(
-                f"revision {operation.revision} after {newest.revision} was answered: {operation} after {newest}"
+        if is_stale:
+            violations.append(
+                f"revision {operation.revision} was seen after {newest.revision}: {operation} after {newest}"
             )
-    return found
+    return violations

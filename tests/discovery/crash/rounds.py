@@ -1,11 +1,16 @@
-"""The crash test: rounds of faults under clients, each with its history checked; `python -m tests.discovery.crash`.
+"""The crash test: run rounds of faults under client load, and check the history of each round.
 
-A round: clients work, a story of `faults` happens, all is healed, every member has to come back by itself within
-`members.READY_S` and to answer reads. Then nothing may be wrong: the round's history is linearizable, revisions go
-with time, every acknowledged write is there with the version that it has to have, nothing refused is there, no member
-differs from another, and none ended by itself; every watch saw every change once and in order, and keys stayed for as
-long as their leases were kept alive (in every third round: their end is waited for). Whatever is wrong leaves the
-history, the members' logs and their files in `out`, and the next round begins with a new cluster.
+In each round, clients run while a fault scenario is injected. The faults are then healed, and every member must recover
+unaided within `members.READY_TIMEOUT_S`. The round passes if:
+
+- The history is linearizable and revisions are consistent with real time.
+- Every acknowledged write is present with the right version, and no refused write is.
+- All members have the same state, and none exited unexpectedly.
+- Every watch saw every change exactly once and in order.
+- Leased keys lasted as long as their leases were renewed. This is checked in about a third of the rounds, because it
+requires waiting for expiry.
+
+A failed round saves the history and the members' logs and files in `out`. The next round uses a new cluster.
 """
 
 from __future__ import annotations
@@ -23,72 +28,71 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from tests.discovery.crash import faults as stories
-from tests.discovery.crash import history as histories
-from tests.discovery.crash.arms import Arm
+from tests.discovery.crash import faults
+from tests.discovery.crash.client import GatewayClient, RequestFailed
 from tests.discovery.crash.faults import Faults
-from tests.discovery.crash.history import Operation, Seen
-from tests.discovery.crash.leasing import Holder
+from tests.discovery.crash.history import Observation, Operation, save
+from tests.discovery.crash.lease_holders import LeaseHolder
 from tests.discovery.crash.linearizable import Undecided, check
 from tests.discovery.crash.members import Member
 from tests.discovery.crash.network import Network, network
 from tests.discovery.crash.revisions import check_revisions
-from tests.discovery.crash.store import NotAnswered, Store
-from tests.discovery.crash.watching import Change, Watcher, all_of, differences
+from tests.discovery.crash.targets import Target
+from tests.discovery.crash.watchers import Change, Watcher, changes_between, differences
 from tests.discovery.crash.workload import Ledger, Workload
 
 T = TypeVar("T")
 NAMES = ("a", "b", "c")
-KEPT_ROUNDS = 5
-"""Keys of older rounds are deleted, so that the state stays small; they may not come back."""
-AGREE_S = 20.0
+RETAINED_ROUNDS = 5
+"""Keys from older rounds are deleted to keep the state small. They must not reappear."""
+CONVERGENCE_TIMEOUT_S = 20.0
 WATCHERS, HOLDERS = 3, 3
 
 
 @dataclass
 class Verdict:
-    """What a round, or all of them, came to."""
+    """The failures found in one or more rounds."""
 
     violations: list[str] = field(default_factory=list)
     lost: list[str] = field(default_factory=list)
-    hands: list[str] = field(default_factory=list)
+    recovery_failures: list[str] = field(default_factory=list)
 
     @property
-    def is_fine(self) -> bool:
-        return not (self.violations or self.lost or self.hands)
+    def passed(self) -> bool:
+        return not (self.violations or self.lost or self.recovery_failures)
 
     def add(self, other: Verdict) -> None:
         self.violations += other.violations
         self.lost += other.lost
-        self.hands += other.hands
+        self.recovery_failures += other.recovery_failures
 
     def lines(self) -> list[str]:
         return [
             *(f"VIOLATION: {text}" for text in self.violations),
             *(f"LOST: {text} was acknowledged" for text in self.lost),
-            *(f"NEEDS A HAND: {text}" for text in self.hands),
+            *(f"NOT RECOVERED: {text}" for text in self.recovery_failures),
         ]
 
 
 class Cluster:
-    """Three members on a network, and what is known of their keys."""
+    """Three members on a test network, and the expected state of their keys."""
 
-    def __init__(self, arm: Arm, folder: Path, net: Network) -> None:
+    def __init__(self, target: Target, work_dir: Path, net: Network) -> None:
         self.network = net
-        self.folder = folder
-        self.has_watches = arm.has_watches
-        self.authority = arm.prepare(folder, net)
-        self.members = [Member(arm, folder, net, name) for name in net.members]
-        self.stores = {member.name: Store(member.socket) for member in self.members}
+        self.work_dir = work_dir
+        self.has_watches = target.has_watches
+        self.authority = target.prepare(work_dir, net)
+        self.members = [Member(target, work_dir, net, name) for name in net.members]
+        self.stores = {member.name: GatewayClient(member.socket) for member in self.members}
         self.ledger = Ledger()
         self.deleted: set[str] = set()
 
     async def wait_ready(self) -> bool:
-        """Wait for all; the first that needs a hand ends it."""
+        """Wait until all members are ready. Return `False` as soon as one fails to recover."""
         waiting = [asyncio.ensure_future(member.wait_ready()) for member in self.members]
         try:
-            for each in asyncio.as_completed(waiting):
-                if not await each:
+            for readiness in asyncio.as_completed(waiting):
+                if not await readiness:
                     return False
             return True
         finally:
@@ -96,39 +100,39 @@ class Cluster:
                 task.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
 
-    async def forget(self, number: int) -> None:
-        """Delete what a round wrote, and remember that it is deleted."""
+    async def delete_round(self, number: int) -> None:
+        """Delete the keys written by a round, and record the deletion."""
         prefix = f"w/{number:06}/"
         for text in (prefix, f"r/{number:06}/"):
-            await self._until_done(partial(Store.delete_prefix, prefix=text))
+            await self._retry(partial(GatewayClient.delete_prefix, prefix=text))
         self.deleted |= {key for key in self.ledger.acknowledged if key.startswith(prefix)}
         self.ledger.forget(prefix)
 
     async def revision(self) -> int:
         """Return the store's revision, read linearizably."""
-        return (await self._until_done(lambda store: store.get("nobody's"))).revision
+        return (await self._retry(lambda store: store.get("unused"))).revision
 
     async def changes(self, first: int, last: int) -> list[Change]:
-        """Return the changes of these revisions, as one member tells of them; one that is not ready says so first."""
-        return await self._until_done(lambda store: all_of(store, first, last))
+        """Return the changes in a range of revisions from any one member, retrying if it is not ready."""
+        return await self._retry(lambda store: changes_between(store, first, last))
 
-    async def agreed(self, prefix: str) -> dict[str, tuple[dict[str, Seen], int]]:
-        """Read everything from each member's own copy, once all have applied the same."""
-        deadline = time.monotonic() + AGREE_S
+    async def read_converged(self, prefix: str) -> dict[str, tuple[dict[str, Observation], int]]:
+        """Read a prefix from each member's local state, once all have reached the same revision."""
+        deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
         while True:
-            found = {name: await self._copy(store, prefix) for name, store in self.stores.items()}
-            if len({revision for _, revision in found.values()}) == 1 or time.monotonic() > deadline:
-                return found
+            copies = {name: await self._read_local(store, prefix) for name, store in self.stores.items()}
+            if len({revision for _, revision in copies.values()}) == 1 or time.monotonic() > deadline:
+                return copies
             await asyncio.sleep(0.05)
 
-    async def _copy(self, store: Store, prefix: str) -> tuple[dict[str, Seen], int]:
-        return await self._until_done(lambda _: store.names(prefix, is_serializable=True))
+    async def _read_local(self, store: GatewayClient, prefix: str) -> tuple[dict[str, Observation], int]:
+        return await self._retry(lambda _: store.range(prefix, is_serializable=True))
 
-    async def _until_done(self, call: Callable[[Store], Awaitable[T]]) -> T:
+    async def _retry(self, call: Callable[[GatewayClient], Awaitable[T]]) -> T:
         for attempt in range(100):
             try:
                 return await call(random.choice(list(self.stores.values())))
-            except NotAnswered as error:
+            except RequestFailed as error:
                 if attempt == 99:
                     raise
                 await asyncio.sleep(0.1 if error.outcome == "refused" else 0.02)
@@ -142,42 +146,42 @@ class Cluster:
 
 
 @asynccontextmanager
-async def cluster(arm: Arm) -> AsyncIterator[Cluster]:
-    with tempfile.TemporaryDirectory(prefix="crash-") as folder, network(NAMES) as net:
-        made = Cluster(arm, Path(folder), net)
+async def running_cluster(target: Target) -> AsyncIterator[Cluster]:
+    with tempfile.TemporaryDirectory(prefix="crash-") as work_dir, network(NAMES) as net:
+        cluster = Cluster(target, Path(work_dir), net)
         try:
-            for member in made.members:
+            for member in cluster.members:
                 member.start()
-            assert await made.wait_ready(), [member.problems for member in made.members]
-            yield made
+            assert await cluster.wait_ready(), [member.problems for member in cluster.members]
+            yield cluster
         finally:
-            await made.close()
+            await cluster.close()
 
 
 class Round:
     """One round on a cluster."""
 
-    def __init__(self, made: Cluster, number: int, dice: random.Random, clients: int, story: str = "") -> None:
-        self._cluster = made
+    def __init__(self, cluster: Cluster, number: int, rng: random.Random, clients: int, scenario: str = "") -> None:
+        self._cluster = cluster
         self.number = number
-        self._dice = dice
-        self.story = story or stories.choose(dice)
-        self.work = Workload(made.stores, made.ledger, number, dice, clients)
-        self.faults = Faults(made.members, made.stores, made.network, dice)
-        self.back_s = 0.0
+        self._rng = rng
+        self.scenario = scenario or faults.choose(rng)
+        self.workload = Workload(cluster.stores, cluster.ledger, number, rng, clients)
+        self.faults = Faults(cluster.members, cluster.stores, cluster.network, rng)
+        self.recovery_s = 0.0
         self.watchers: list[Watcher] = []
-        self.holders: list[Holder] = []
+        self.holders: list[LeaseHolder] = []
 
     async def _watch(self, tasks: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
-        """Have watchers follow this round, and now and then holders have leases in it."""
+        """Start the watchers and, in about a third of the rounds, the lease holders."""
         if not self._cluster.has_watches:
             return []
         stores = self._cluster.stores
         first = await self._cluster.revision() + 1
-        self.watchers = [Watcher(stores, first, random.Random(self._dice.random())) for _ in range(WATCHERS)]
-        if self._dice.random() < 1 / 3:
+        self.watchers = [Watcher(stores, first, random.Random(self._rng.random())) for _ in range(WATCHERS)]
+        if self._rng.random() < 1 / 3:
             prefixes = [f"l/{self.number:06}/{holder}-" for holder in range(HOLDERS)]
-            self.holders = [Holder(stores, prefix, random.Random(self._dice.random())) for prefix in prefixes]
+            self.holders = [LeaseHolder(stores, prefix, random.Random(self._rng.random())) for prefix in prefixes]
         for holder in self.holders:
             tasks.create_task(holder.run())
         return [tasks.create_task(watcher.run()) for watcher in self.watchers]
@@ -190,88 +194,90 @@ class Round:
             verdict = await self._run(tasks)
             for task in watching:
                 task.cancel()
-        verdict.violations += [f"lease: {text}" for holder in self.holders for text in holder.wrong]
+        verdict.violations += [f"lease: {text}" for holder in self.holders for text in holder.violations]
         return verdict
 
-    async def _run(self, around: asyncio.TaskGroup) -> Verdict:
+    async def _run(self, outer_tasks: asyncio.TaskGroup) -> Verdict:
         async with asyncio.TaskGroup() as tasks:
-            working = tasks.create_task(self.work.run())
+            working = tasks.create_task(self.workload.run())
             await self.faults.wait(0.1, 0.5)
-            await stories.STORIES[self.story][0](self.faults)
+            await faults.SCENARIOS[self.scenario][0](self.faults)
             await self.faults.wait(0.1, 0.5)
-            began = time.monotonic()
+            start_s = time.monotonic()
             await self.faults.heal()
             is_ready = await self._cluster.wait_ready()
-            self.back_s = time.monotonic() - began
+            self.recovery_s = time.monotonic() - start_s
             await asyncio.sleep(0.2)
             for holder in self.holders:
                 holder.stop()
-                around.create_task(holder.see_it_go())
-            self.work.stop()
+                outer_tasks.create_task(holder.wait_for_expiry())
+            self.workload.stop()
             await working
-        verdict = Verdict(hands=[problem for member in self._cluster.members for problem in member.problems])
+        verdict = Verdict(
+            recovery_failures=[problem for member in self._cluster.members for problem in member.problems]
+        )
         verdict.violations += [alarm for member in self._cluster.members for alarm in member.read_log()]
         if is_ready:
-            await self._look(verdict)
+            await self._check(verdict)
         return verdict
 
-    async def _look(self, verdict: Verdict) -> None:
-        await self.work.final_reads()
-        verdict.violations += self.work.strange
+    async def _check(self, verdict: Verdict) -> None:
+        await self.workload.final_reads()
+        verdict.violations += self.workload.violations
         try:
-            verdict.violations += [str(violation) for violation in check(self.work.history)]
+            verdict.violations += [str(violation) for violation in check(self.workload.history)]
         except Undecided as error:
-            verdict.violations.append(f"undecided, which is not good enough: {error}")
-        verdict.violations += check_revisions(self.work.history)
+            verdict.violations.append(f"the linearizability check was inconclusive: {error}")
+        verdict.violations += check_revisions(self.workload.history)
         verdict.violations += await self._compare_watches()
-        copies = await self._cluster.agreed("w/")
-        for name, (found, _) in copies.items():
-            verdict.lost += [f"{key} (not on {name})" for key in self._cluster.ledger.lost(found)]
-            verdict.violations += [f"on {name}: {text}" for text in self._cluster.ledger.wrong(found)]
-            back = sorted(found.keys() & self._cluster.deleted)
-            verdict.violations += [f"on {name}: {key} was deleted and is back" for key in back]
-        if len({repr(sorted(found.items())) for found, _ in copies.values()}) > 1:
+        copies = await self._cluster.read_converged("w/")
+        for name, (keys, _) in copies.items():
+            verdict.lost += [f"{key} (not on {name})" for key in self._cluster.ledger.lost(keys)]
+            verdict.violations += [f"on {name}: {text}" for text in self._cluster.ledger.violations(keys)]
+            reappeared = sorted(keys.keys() & self._cluster.deleted)
+            verdict.violations += [f"on {name}: {key} reappeared after its deletion" for key in reappeared]
+        if len({repr(sorted(keys.items())) for keys, _ in copies.values()}) > 1:
             verdict.violations.append(f"members differ: {_differences(copies)}")
-        if self.number >= KEPT_ROUNDS:
-            await self._cluster.forget(self.number - KEPT_ROUNDS)
+        if self.number >= RETAINED_ROUNDS:
+            await self._cluster.delete_round(self.number - RETAINED_ROUNDS)
 
     async def _compare_watches(self) -> list[str]:
         if not self.watchers:
             return []
         first, last = self.watchers[0].first, await self._cluster.revision()
         for watcher in self.watchers:
-            await watcher.reach(last)
-        truth = await self._cluster.changes(first, last)
-        return differences(self.watchers, truth, self.work.history)
+            await watcher.wait_for_revision(last)
+        expected = await self._cluster.changes(first, last)
+        return differences(self.watchers, expected, self.workload.history)
 
 
 @dataclass
 class Report:
-    """All rounds so far."""
+    """The accumulated results of all rounds."""
 
     verdict: Verdict = field(default_factory=Verdict)
     counts: Counter[str] = field(default_factory=Counter)
-    told: Counter[str] = field(default_factory=Counter)
+    log_events: Counter[str] = field(default_factory=Counter)
     failed: list[int] = field(default_factory=list)
     slowest_s: float = 0.0
 
     def summary(self) -> str:
         count = self.counts
         return (
-            f"{count['rounds']} rounds: {count['ok']} operations answered, {count['unknown']} unknown, "
-            f"{count['refused']} refused; {count['starts']} starts, {count['cuts']} power cuts of a member that undid "
-            f"{count['undone']} steps; slowest return {self.slowest_s:.1f} s\n"
+            f"{count['rounds']} rounds: {count['ok']} operations succeeded, {count['unknown']} unknown, "
+            f"{count['refused']} refused; {count['starts']} starts, {count['cuts']} power cuts that undid "
+            f"{count['undone']} steps; slowest recovery {self.slowest_s:.1f} s\n"
             f"{count['watched']} changes watched, leases kept alive {count['kept alive']} times\n"
-            + "".join(f"{number} {what}, " for what, number in self.told.items()).rstrip(", ")
+            + "".join(f"{number} {event}, " for event, number in self.log_events.items()).rstrip(", ")
             + "\n"
             f"violations {len(self.verdict.violations)}, acknowledged writes lost {len(self.verdict.lost)}, "
-            f"members that needed a hand {len(self.verdict.hands)}"
-            + (f"; rounds that failed: {self.failed}" if self.failed else "")
+            f"recovery failures {len(self.verdict.recovery_failures)}"
+            + (f"; failed rounds: {self.failed}" if self.failed else "")
         )
 
 
 async def run(
-    arm: Arm,
+    target: Target,
     rounds: int,
     seed: int,
     out: Path,
@@ -280,67 +286,69 @@ async def run(
     first: int = 0,
     clients: int = 12,
     stop_at: int = 10**9,
-    story: str = "",
+    scenario: str = "",
 ) -> Report:
-    """Run rounds `first`…; a new cluster begins after each that failed; end after `stop_at` of those.
+    """Run `rounds` rounds, numbered from `first`, and stop early after `stop_at` failures.
 
-    With a `story` every round tells that one. `report` is filled as it goes, and returned.
+    If `scenario` is set, every round uses it. `report` is updated after each round and returned.
     """
     number = first
     while number < first + rounds and len(report.failed) < stop_at:
-        async with cluster(arm) as made:
+        async with running_cluster(target) as cluster:
             try:
-                is_fine = True
-                while is_fine and number < first + rounds:
-                    one = Round(made, number, random.Random(f"{seed}/{number}"), clients, story)
-                    is_fine = await _take(made, one, report, out / f"seed-{seed}-round-{number}")
+                passed = True
+                while passed and number < first + rounds:
+                    round = Round(cluster, number, random.Random(f"{seed}/{number}"), clients, scenario)
+                    passed = await _run_round(cluster, round, report, out / f"seed-{seed}-round-{number}")
                     number += 1
             finally:
-                _count(made, report)
+                _add_member_counts(cluster, report)
     return report
 
 
-async def _take(made: Cluster, one: Round, report: Report, out: Path) -> bool:
-    began = time.monotonic()
-    verdict = await one.run()
-    outcomes = Counter[str](operation.outcome for operation in one.work.history)
+async def _run_round(cluster: Cluster, round: Round, report: Report, out: Path) -> bool:
+    start_s = time.monotonic()
+    verdict = await round.run()
+    outcomes = Counter[str](operation.outcome for operation in round.workload.history)
     report.counts.update(outcomes)
     report.counts["rounds"] += 1
-    report.counts["watched"] += sum(len(watcher.seen) for watcher in one.watchers)
-    report.counts["kept alive"] += sum(holder.answered for holder in one.holders)
-    report.slowest_s = max(report.slowest_s, one.back_s)
+    report.counts["watched"] += sum(len(watcher.received) for watcher in round.watchers)
+    report.counts["kept alive"] += sum(holder.renewals for holder in round.holders)
+    report.slowest_s = max(report.slowest_s, round.recovery_s)
     report.verdict.add(verdict)
     print(
-        f"round {one.number:4} {one.story:<16} {outcomes['ok']:5} ok {outcomes['unknown']:3} unknown "
-        f"{outcomes['refused']:4} refused, back in {one.back_s:4.1f} s, {time.monotonic() - began:4.1f} s in all: "
-        f"{'fine' if verdict.is_fine else 'WRONG'} [{'; '.join(one.faults.said)}]",
+        f"round {round.number:4} {round.scenario:<17} {outcomes['ok']:5} ok {outcomes['unknown']:3} unknown "
+        f"{outcomes['refused']:4} refused, recovery {round.recovery_s:4.1f} s, total {time.monotonic() - start_s:4.1f} s: "
+        f"{'passed' if verdict.passed else 'FAILED'} [{'; '.join(round.faults.events)}]",
         flush=True,
     )
-    if not verdict.is_fine:
-        report.failed.append(one.number)
-        kept = _keep(made, one.work.history, verdict, out)
-        print("\n".join(["  " + line for line in verdict.lines()[:12]] + [f"  all of it in {kept}"]), flush=True)
-    return verdict.is_fine
+    if not verdict.passed:
+        report.failed.append(round.number)
+        saved = _save_failure(cluster, round.workload.history, verdict, out)
+        print("\n".join(["  " + line for line in verdict.lines()[:12]] + [f"  details saved in {saved}"]), flush=True)
+    return verdict.passed
 
 
-def _keep(made: Cluster, history: list[Operation], verdict: Verdict, folder: Path) -> Path:
-    shutil.rmtree(folder, ignore_errors=True)
-    shutil.copytree(made.folder, folder, ignore=lambda _, names: [name for name in names if name.endswith(".sock")])
-    histories.save(folder / "history.jsonl", history)
-    (folder / "verdict").write_text("\n".join(verdict.lines()) + "\n")
-    return folder
+def _save_failure(cluster: Cluster, history: list[Operation], verdict: Verdict, work_dir: Path) -> Path:
+    shutil.rmtree(work_dir, ignore_errors=True)
+    shutil.copytree(
+        cluster.work_dir, work_dir, ignore=lambda _, names: [name for name in names if name.endswith(".sock")]
+    )
+    save(work_dir / "history.jsonl", history)
+    (work_dir / "verdict").write_text("\n".join(verdict.lines()) + "\n")
+    return work_dir
 
 
-def _count(made: Cluster, report: Report) -> None:
-    for member in made.members:
-        report.counts.update(starts=member.starts, cuts=member.cuts, undone=member.platter.lost_steps)
-        report.told.update(member.log_lines)
+def _add_member_counts(cluster: Cluster, report: Report) -> None:
+    for member in cluster.members:
+        report.counts.update(starts=member.starts, cuts=member.cuts, undone=member.disk_model.lost_steps)
+        report.log_events.update(member.log_lines)
 
 
-def _differences(copies: dict[str, tuple[dict[str, Seen], int]]) -> str:
-    everything = set.union(*({*found.items()} for found, _ in copies.values()))
-    shown = {
-        name: (revision, sorted(everything - {*found.items()}, key=repr)[:5])
-        for name, (found, revision) in copies.items()
+def _differences(copies: dict[str, tuple[dict[str, Observation], int]]) -> str:
+    everything = set.union(*({*keys.items()} for keys, _ in copies.values()))
+    missing = {
+        name: (revision, sorted(everything - {*keys.items()}, key=repr)[:5])
+        for name, (keys, revision) in copies.items()
     }
-    return f"revision and what is not there: {shown}"
+    return f"revision and missing keys by member: {missing}"

@@ -1,16 +1,15 @@
-"""The short form of `make damage`."""
+"""A short run of `make damage`."""
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from tests.discovery.crash import damage
 
 
-async def test_damaged_files_and_refusing_disks_make_no_member_lie(tmp_path: Path) -> None:
-    counts = await damage.run(tmp_path, os.getpid(), flips=8, tears_count=5, refusals=2)
-    assert counts["by itself"] > 0
+async def test_corrupt_files_and_failing_disks_never_produce_wrong_data(tmp_path: Path) -> None:
+    counts = await damage.run(tmp_path, seed=1, flips=8, tears_count=5, disk_errors=2)
+    assert counts["recovered"] > 0
     assert counts["rebuilt"] > 0
-    assert counts["as another life"] > 0
-    assert counts["refused"] > 0
+    assert counts["new incarnation"] > 0
+    assert counts["disk errors"] > 0

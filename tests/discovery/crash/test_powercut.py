@@ -1,4 +1,4 @@
-"""The disk that loses its power keeps what was synced, loses some of the rest, and finds out who forgot to sync."""
+"""A simulated power cut keeps synced data, loses some unsynced data, and exposes missing syncs."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.discovery.crash.powercut import Platter
-from tests.discovery.crash.taping import TapingDisk
+from tests.discovery.crash.powercut import DiskModel
+from tests.discovery.crash.tracing_disk import TracingDisk
 
 CREATE = os.O_WRONLY | os.O_CREAT
 
 
 class Rig:
-    """A directory, its tape and its platter."""
+    """A state directory with its trace and disk model."""
 
-    def __init__(self, folder: Path) -> None:
-        self.directory = folder / "state"
+    def __init__(self, work_dir: Path) -> None:
+        self.directory = work_dir / "state"
         self.directory.mkdir()
-        self.tape = folder / "tape"
-        self.platter = Platter(self.directory)
-        self.disk = TapingDisk(self.tape)
+        self.trace = work_dir / "trace"
+        self.disk_model = DiskModel(self.directory)
+        self.disk = TracingDisk(self.trace)
 
     def write(self, name: str, raw: bytes, at: int = 0, *, is_synced: bool = True) -> None:
         fd = self.disk.open(self.directory / name, CREATE)
@@ -33,79 +33,77 @@ class Rig:
         self.disk.close(fd)
 
     def cut(self, seed: int) -> dict[str, bytes]:
-        self.platter.follow(self.tape)
-        self.platter.cut(random.Random(seed))
-        return self.found()
+        self.disk_model.replay(self.trace)
+        self.disk_model.cut(random.Random(seed))
+        return self.contents()
 
-    def found(self) -> dict[str, bytes]:
+    def contents(self) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in self.directory.iterdir()}
 
 
-def after_cuts(folder: Path, work: Callable[[Rig], None], count: int = 60) -> list[dict[str, bytes]]:
-    """Do the same work again and again and lose power after it, each time with other dice."""
-    found = []
+def after_cuts(work_dir: Path, work: Callable[[Rig], None], count: int = 60) -> list[dict[str, bytes]]:
+    """Run `work` and cut the power once for each seed. Return the resulting directory contents."""
+    results = []
     for seed in range(count):
-        (folder / str(seed)).mkdir()
-        rig = Rig(folder / str(seed))
+        (work_dir / str(seed)).mkdir()
+        rig = Rig(work_dir / str(seed))
         work(rig)
-        found.append(rig.cut(seed))
-    return found
+        results.append(rig.cut(seed))
+    return results
 
 
-def test_what_was_synced_stays(tmp_path: Path) -> None:
+def test_synced_data_survives(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"x" * 3000)
         rig.disk.sync_directory(rig.directory)
 
-    assert all(found == {"a": b"x" * 3000} for found in after_cuts(tmp_path, work))
+    assert all(files == {"a": b"x" * 3000} for files in after_cuts(tmp_path, work))
 
 
-def test_what_was_not_synced_is_there_or_not_or_torn_at_a_sector(tmp_path: Path) -> None:
+def test_unsynced_write_is_kept_lost_or_torn_at_a_sector(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"x" * 1024)
         rig.disk.sync_directory(rig.directory)
         rig.write("a", b"y" * 1024, 512, is_synced=False)
 
-    contents = {found["a"] for found in after_cuts(tmp_path, work)}
+    contents = {files["a"] for files in after_cuts(tmp_path, work)}
     assert b"x" * 1024 in contents
     assert b"x" * 512 + b"y" * 1024 in contents
-    assert b"x" * 1024 + b"y" * 512 in contents, "the later sector alone"
+    assert b"x" * 1024 + b"y" * 512 in contents, "the second sector can survive without the first"
     assert all(content.startswith(b"x" * 512) for content in contents)
 
 
-def test_later_writes_may_be_there_without_earlier_ones(tmp_path: Path) -> None:
+def test_later_writes_can_survive_without_earlier_ones(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"")
         rig.disk.sync_directory(rig.directory)
         rig.write("a", b"1" * 512, 0, is_synced=False)
         rig.write("a", b"2" * 512, 512, is_synced=False)
 
-    assert bytes(512) + b"2" * 512 in {found["a"] for found in after_cuts(tmp_path, work)}
+    assert bytes(512) + b"2" * 512 in {files["a"] for files in after_cuts(tmp_path, work)}
 
 
-def test_a_name_is_not_there_before_its_directory_is_synced(tmp_path: Path) -> None:
+def test_new_file_can_be_lost_until_the_directory_is_synced(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"x")
 
-    found = after_cuts(tmp_path, work)
-    assert {} in found
-    assert {"a": b"x"} in found
+    results = after_cuts(tmp_path, work)
+    assert {} in results
+    assert {"a": b"x"} in results
 
 
-def test_a_rename_is_whole_but_only_sure_after_the_sync_of_the_directory(tmp_path: Path) -> None:
+def test_rename_is_atomic_but_not_durable_without_a_directory_sync(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"old")
         rig.disk.sync_directory(rig.directory)
         rig.write("a.draft", b"new")
         rig.disk.rename(rig.directory / "a.draft", rig.directory / "a")
 
-    contents = {found["a"] for found in after_cuts(tmp_path, work)}
+    contents = {files["a"] for files in after_cuts(tmp_path, work)}
     assert contents == {b"old", b"new"}
 
 
-def test_a_rename_before_the_sync_of_the_content_can_leave_an_empty_file(tmp_path: Path) -> None:
-    """The classic mistake is found."""
-
+def test_rename_before_fsync_can_leave_an_empty_file(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"old")
         rig.disk.sync_directory(rig.directory)
@@ -113,10 +111,10 @@ def test_a_rename_before_the_sync_of_the_content_can_leave_an_empty_file(tmp_pat
         rig.disk.rename(rig.directory / "a.draft", rig.directory / "a")
         rig.disk.sync_directory(rig.directory)
 
-    assert b"" in {found["a"] for found in after_cuts(tmp_path, work)}
+    assert b"" in {files["a"] for files in after_cuts(tmp_path, work)}
 
 
-def test_an_unlink_may_come_back(tmp_path: Path) -> None:
+def test_unsynced_unlink_can_be_undone(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"x")
         rig.disk.sync_directory(rig.directory)
@@ -125,22 +123,22 @@ def test_an_unlink_may_come_back(tmp_path: Path) -> None:
     assert {"a": b"x"} in after_cuts(tmp_path, work)
 
 
-def test_a_kill_without_a_power_cut_keeps_everything_and_forgets_no_debt(tmp_path: Path) -> None:
+def test_unsynced_data_survives_a_kill_but_not_a_later_power_cut(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"x" * 100)
         rig.disk.sync_directory(rig.directory)
         rig.write("a", b"y" * 100, 100, is_synced=False)
-        rig.platter.follow(rig.tape)
-        assert rig.platter.reconcile() == []
-        assert rig.found() == {"a": b"x" * 100 + b"y" * 100}
-        rig.disk = TapingDisk(rig.tape)  # the next process syncs nothing of it either
+        rig.disk_model.replay(rig.trace)
+        assert rig.disk_model.reconcile() == []
+        assert rig.contents() == {"a": b"x" * 100 + b"y" * 100}
+        rig.disk = TracingDisk(rig.trace)  # The next process does not sync it either.
 
-    assert {found["a"] for found in after_cuts(tmp_path, work)} >= {b"x" * 100, b"x" * 100 + b"y" * 100}
+    assert {files["a"] for files in after_cuts(tmp_path, work)} >= {b"x" * 100, b"x" * 100 + b"y" * 100}
 
 
 @pytest.mark.parametrize("torn", ["write", "create", "rename", "unlink", "truncate"])
-def test_a_step_that_never_got_to_the_tape_is_made_up_for(tmp_path: Path, torn: str) -> None:
-    """The process was killed after the step and before the note of it."""
+def test_reconcile_adopts_an_unrecorded_operation(tmp_path: Path, torn: str) -> None:
+    """The process was killed between performing the operation and recording it."""
     rig = Rig(tmp_path)
     rig.write("a", b"x" * 100)
     rig.disk.sync_directory(rig.directory)
@@ -155,11 +153,11 @@ def test_a_step_that_never_got_to_the_tape_is_made_up_for(tmp_path: Path, torn: 
         path.unlink()
     else:
         os.truncate(path, 50)
-    expected = rig.found()
-    rig.platter.follow(rig.tape)
-    assert rig.platter.reconcile() != []
-    assert rig.platter.reconcile() == []
-    rig.disk = TapingDisk(rig.tape)
+    expected = rig.contents()
+    rig.disk_model.replay(rig.trace)
+    assert rig.disk_model.reconcile() != []
+    assert rig.disk_model.reconcile() == []
+    rig.disk = TracingDisk(rig.trace)
     for name in expected:
         fd = rig.disk.open(rig.directory / name, os.O_RDWR)
         rig.disk.fsync(fd)
@@ -167,10 +165,10 @@ def test_a_step_that_never_got_to_the_tape_is_made_up_for(tmp_path: Path, torn: 
     assert rig.cut(1) == expected
 
 
-def test_a_tape_that_ends_in_the_middle_of_a_word_is_read_up_to_there(tmp_path: Path) -> None:
+def test_incomplete_last_trace_record_is_ignored(tmp_path: Path) -> None:
     rig = Rig(tmp_path)
     rig.write("a", b"x" * 100)
     rig.disk.sync_directory(rig.directory)
-    with rig.tape.open("ab") as file:
-        file.write(rig.tape.read_bytes()[:30])
+    with rig.trace.open("ab") as file:
+        file.write(rig.trace.read_bytes()[:30])
     assert rig.cut(1) == {"a": b"x" * 100}

@@ -1,4 +1,4 @@
-"""The short form of `make crash-test`; and the proof that it can fail: pysyncobj as shipped does not pass it."""
+"""A short run of `make crash-test`, and proof that it detects stock pysyncobj and injected bugs."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from pathlib import Path
 import pytest
 
 from tests.discovery.crash import rounds
-from tests.discovery.crash.arms import Ours, Shipped
 from tests.discovery.crash.rounds import Report
+from tests.discovery.crash.targets import DaemonTarget, StockTarget
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 
-async def test_pysyncobj_as_shipped_does_not_pass(tmp_path: Path) -> None:
-    report = await rounds.run(Shipped(), 40, 1, tmp_path, Report(), stop_at=1, story="kill all")
+async def test_stock_pysyncobj_fails(tmp_path: Path) -> None:
+    report = await rounds.run(StockTarget(), 40, 1, tmp_path, Report(), stop_at=1, scenario="kill all")
     assert report.verdict.lost or report.verdict.violations, report.summary()
     assert (tmp_path / f"seed-1-round-{report.failed[0]}" / "history.jsonl").exists()
 
 
-async def test_no_fault_makes_three_members_lose_contradict_or_need_anything(tmp_path: Path) -> None:
-    report = await rounds.run(Ours(), 6, os.getpid(), tmp_path / "out", Report())
-    assert report.verdict.is_fine, report.verdict.lines()
+async def test_cluster_stays_consistent_and_recovers_from_faults(tmp_path: Path) -> None:
+    report = await rounds.run(DaemonTarget(), 6, 1, tmp_path / "out", Report())
+    assert report.verdict.passed, report.verdict.lines()
     assert report.counts["rounds"] == 6
 
 
 @pytest.mark.parametrize(
-    ("way", "story"), [("no-sync", "kill all"), ("early-confirmation", "late leader"), ("local-reads", "island")]
+    ("bug", "scenario"), [("no-sync", "kill all"), ("early-ack", "late leader"), ("local-reads", "isolate one")]
 )
-async def test_a_broken_promise_is_found(tmp_path: Path, way: str, story: str) -> None:
-    report = await rounds.run(Ours(broken=way), 20, 1, tmp_path / "out", Report(), stop_at=1, story=story)
-    assert not report.verdict.is_fine
+async def test_injected_bug_is_detected(tmp_path: Path, bug: str, scenario: str) -> None:
+    report = await rounds.run(DaemonTarget(bug=bug), 20, 1, tmp_path / "out", Report(), stop_at=1, scenario=scenario)
+    assert not report.verdict.passed

@@ -1,4 +1,4 @@
-"""Values that nobody else writes and that show whether they came back whole: a name, and padding made from it."""
+"""Self-verifying test values: a unique name followed by padding derived from it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import hashlib
 
 
 def encode(name: str, size: int = 0) -> bytes:
-    """Return the value of a name, of about this size."""
+    """Return the value for a name, padded to `size` bytes."""
     head = f"{name}:{size}:".encode()
     missing = size - len(head)
     if missing <= 0:
@@ -16,12 +16,12 @@ def encode(name: str, size: int = 0) -> bytes:
 
 
 def decode(raw: bytes) -> str:
-    """Return the name of a value.
+    """Return the name in a value.
 
     Raises:
-        ValueError: it is not as it was written.
+        ValueError: The value is corrupt.
     """
     name, size, _ = raw.split(b":", 2)
     if encode(name.decode(), int(size)) != raw:
-        raise ValueError(f"a value is not what was written: {raw[:80]!r}, {len(raw)} bytes")
+        raise ValueError(f"corrupt value: {raw[:80]!r}, {len(raw)} bytes")
     return name.decode()

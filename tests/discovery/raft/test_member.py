@@ -42,7 +42,7 @@ from discovery.store.state import State
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, ServiceError, Unavailable
 from hostd.node.ca import Authority
 from tests.discovery.conftest import DEADLINE_S, running
-from tests.discovery.crash.damage import RefusingDisk
+from tests.discovery.crash.damage import FailingDisk
 from tests.discovery.members import certify
 from tests.support.waiting import async_wait_until
 
@@ -337,7 +337,7 @@ def test_failed_constructor_releases_its_resources(tmp_path: Path, fault: str) -
         wal.close()
         options = {}
     elif fault == "disk":
-        options["disk"] = RefusingDisk(1, errno.EIO, stays=True)
+        options["disk"] = FailingDisk(1, errno.EIO, is_permanent=True)
     threads = threading.active_count()
     with pytest.raises((CorruptFile, Conflict, OSError)) as caught:
         Member(directory, "b" if fault == "wrong id" else "a", **options)

@@ -1,9 +1,8 @@
-"""A member that is pysyncobj as shipped, with its journal and dump files: what the crash test has to find fault with.
+"""A store member built on stock pysyncobj, which the crash test is expected to fail.
 
-`python -m tests.discovery.crash.shipped --socket S --address HOST:PORT --peers HOST:PORT,… --directory D`. A small
-versioned key-value consumer behind the part of etcd's gateway that `store` speaks. It is used with the care that the
-library's documentation asks for: whatever is set is one of its own options, every reply that could mean "not done" but
-is not documented so is reported as unknown, and reads go through the log unless it is told to read on the leader.
+It serves a small versioned key-value store through the subset of the etcd gateway that the test client uses. The
+library is used as its documentation recommends. Only its own options are set. A failure is reported as unknown unless
+it is documented to mean that the command was not applied. Reads go through the log unless `--reads leader` is given.
 """
 
 from __future__ import annotations
@@ -23,29 +22,29 @@ from starlette.routing import Route
 
 from discovery.wire.http import server
 
-CERTAINLY_NOT = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, FAIL_REASON.REQUEST_DENIED)
-Found = tuple[str, int] | None
+NOT_APPLIED_REASONS = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, FAIL_REASON.REQUEST_DENIED)
+Entry = tuple[str, int] | None
 
 
 class Keys(SyncObjConsumer):  # type: ignore[misc]  # untyped library
-    """Values (base64 text) with their versions; every method answers with what was there before."""
+    """Base64-encoded values and their versions. Each method returns the previous state."""
 
     def __init__(self) -> None:
         super().__init__()
         self.keys: dict[str, tuple[str, int]] = {}
 
     @replicated  # type: ignore[untyped-decorator]
-    def get(self, key: str) -> Found:
+    def get(self, key: str) -> Entry:
         return self.keys.get(key)
 
     @replicated  # type: ignore[untyped-decorator]
-    def put(self, key: str, value: str) -> Found:
+    def put(self, key: str, value: str) -> Entry:
         before = self.keys.get(key)
         self.keys[key] = (value, before[1] + 1 if before else 1)
         return before
 
     @replicated  # type: ignore[untyped-decorator]
-    def swap(self, key: str, expected: str | None, value: str) -> tuple[bool, Found]:
+    def swap(self, key: str, expected: str | None, value: str) -> tuple[bool, Entry]:
         before = self.keys.get(key)
         if (before[0] if before else None) != expected:
             return False, before
@@ -54,22 +53,22 @@ class Keys(SyncObjConsumer):  # type: ignore[misc]  # untyped library
 
     @replicated  # type: ignore[untyped-decorator]
     def delete(self, key: str, end: str | None) -> list[tuple[str, str, int]]:
-        gone = [name for name in self.keys if (name == key if end is None else key <= name < end)]
-        return [(name, *self.keys.pop(name)) for name in sorted(gone)]
+        deleted = [name for name in self.keys if (name == key if end is None else key <= name < end)]
+        return [(name, *self.keys.pop(name)) for name in sorted(deleted)]
 
     @replicated  # type: ignore[untyped-decorator]
-    def under(self, key: str, end: str) -> list[tuple[str, str, int]]:
+    def range(self, key: str, end: str) -> list[tuple[str, str, int]]:
         return [(name, *self.keys[name]) for name in sorted(self.keys) if key <= name < end]
 
 
-class NotDone(Exception):
+class GatewayError(Exception):
     def __init__(self, code: int) -> None:
         super().__init__(code)
         self.code = code
 
 
 class Member:
-    """One SyncObj, ticking in its own thread as it does by default."""
+    """A `SyncObj` that ticks in its own thread, which is the default."""
 
     def __init__(self, address: str, peers: list[str], directory: Path, compact_entries: int, reads: str) -> None:
         self.keys = Keys()
@@ -88,7 +87,7 @@ class Member:
             consumers=[self.keys],
         )
 
-    async def change(self, method: Callable[..., None], *arguments: Any) -> Any:
+    async def replicate(self, method: Callable[..., None], *arguments: Any) -> Any:
         """Replicate a call and wait for its result."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[tuple[Any, int]] = loop.create_future()
@@ -102,78 +101,78 @@ class Member:
             result, reason = await future
         if reason == FAIL_REASON.SUCCESS:
             return result
-        raise NotDone(14 if reason in CERTAINLY_NOT else 4)
+        raise GatewayError(14 if reason in NOT_APPLIED_REASONS else 4)
 
     async def read(self, key: str, end: str | None) -> list[tuple[str, str, int]]:
         if self._reads == "log":
             if end is not None:
-                return [tuple(one) for one in await self.change(self.keys.under, key, end)]
-            found = await self.change(self.keys.get, key)
-            return [(key, *found)] if found else []
+                return [tuple(entry) for entry in await self.replicate(self.keys.range, key, end)]
+            entry = await self.replicate(self.keys.get, key)
+            return [(key, *entry)] if entry else []
         if not self.core._isLeader() or not self.core.isReady():
-            raise NotDone(14)
+            raise GatewayError(14)
         keys = self.keys.keys
         return [(name, *keys[name]) for name in sorted(keys) if (name == key if end is None else key <= name < end)]
 
 
 class Gateway:
-    """As much of etcd's gateway as `store` asks for."""
+    """The subset of the etcd gateway that the test client uses."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
 
     def application(self) -> server.Application:
-        found = {
+        handlers = {
             "kv/range": self.range,
             "kv/put": self.put,
             "kv/deleterange": self.delete,
             "kv/txn": self.txn,
             "maintenance/status": self.status,
         }
-        routes = [Route(f"/v3/{path}", self._answering(each), methods=["POST"]) for path, each in found.items()]
+        routes = [Route(f"/v3/{path}", self._endpoint(handler), methods=["POST"]) for path, handler in handlers.items()]
         return server.Application(routes)
 
-    def _answering(self, handler: Callable[[Any], Any]) -> Callable[[Request], Any]:
-        async def answer(request: Request) -> Response:
+    def _endpoint(self, handler: Callable[[Any], Any]) -> Callable[[Request], Any]:
+        async def endpoint(request: Request) -> Response:
             try:
                 return JSONResponse(await handler(await request.json()))
-            except NotDone as error:
+            except GatewayError as error:
                 return JSONResponse({"code": error.code}, 503)
             except TimeoutError:
                 return JSONResponse({"code": 4}, 504)
 
-        return answer
+        return endpoint
 
     async def status(self, _: Any) -> Any:
         if not self._member.core.isReady() or self._member.core._getLeader() is None:
-            raise NotDone(14)
+            raise GatewayError(14)
         return {"leader": str(self._member.core._getLeader()), "is_leader": self._member.core._isLeader()}
 
-    async def range(self, asked: Any) -> Any:
-        return {"kvs": _kvs(await self._member.read(_text(asked["key"]), _end(asked)))}
+    async def range(self, body: Any) -> Any:
+        return {"kvs": _kvs(await self._member.read(_text(body["key"]), _end(body)))}
 
-    async def put(self, asked: Any) -> Any:
-        before = await self._member.change(self._member.keys.put, _text(asked["key"]), asked["value"])
-        return {"prev_kv": _kvs([("", *before)])[0]} if before and asked.get("prev_kv") else {}
+    async def put(self, body: Any) -> Any:
+        before = await self._member.replicate(self._member.keys.put, _text(body["key"]), body["value"])
+        return {"prev_kv": _kvs([("", *before)])[0]} if before and body.get("prev_kv") else {}
 
-    async def delete(self, asked: Any) -> Any:
-        gone = await self._member.change(self._member.keys.delete, _text(asked["key"]), _end(asked))
-        return {"deleted": str(len(gone)), "prev_kvs": _kvs([tuple(one) for one in gone])}
+    async def delete(self, body: Any) -> Any:
+        deleted = await self._member.replicate(self._member.keys.delete, _text(body["key"]), _end(body))
+        return {"deleted": str(len(deleted)), "prev_kvs": _kvs([tuple(entry) for entry in deleted])}
 
-    async def txn(self, asked: Any) -> Any:
-        key = _text(asked["compare"][0]["key"])
-        expected = asked["compare"][0]["value"] if asked["compare"][0]["target"] == "VALUE" else None
-        value = asked["success"][0]["requestPut"]["value"]
-        is_done, before = await self._member.change(self._member.keys.swap, key, expected, value)
-        if is_done:
+    async def txn(self, body: Any) -> Any:
+        key = _text(body["compare"][0]["key"])
+        expected = body["compare"][0]["value"] if body["compare"][0]["target"] == "VALUE" else None
+        value = body["success"][0]["requestPut"]["value"]
+        succeeded, before = await self._member.replicate(self._member.keys.swap, key, expected, value)
+        if succeeded:
             return {"succeeded": True}
         return {"responses": [{"response_range": {"kvs": _kvs([(key, *before)] if before else [])}}]}
 
 
-def _kvs(found: list[tuple[str, str, int]]) -> list[dict[str, str]]:
+def _kvs(entries: list[tuple[str, str, int]]) -> list[dict[str, str]]:
     return [
         {"key": base64.b64encode(name.encode()).decode(), "value": value, "version": str(version)}
-        for name, value, version in found
+        for name, value, version in entries
     ]
 
 
@@ -181,8 +180,8 @@ def _text(raw: str) -> str:
     return base64.b64decode(raw).decode()
 
 
-def _end(asked: Any) -> str | None:
-    return _text(asked["range_end"]) if "range_end" in asked else None
+def _end(body: Any) -> str | None:
+    return _text(body["range_end"]) if "range_end" in body else None
 
 
 async def run(arguments: argparse.Namespace) -> None:

@@ -1,0 +1,99 @@
+"""The implementations that the crash test can run: the discovery daemon and stock pysyncobj."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from hostd.node.ca import Authority
+from tests.discovery.crash.certificates import certify
+from tests.discovery.crash.network import Network
+
+ROOT = Path(__file__).parents[3]
+PORT = 4001
+
+
+class Target(Protocol):
+    """An implementation of a store member."""
+
+    @property
+    def is_traced(self) -> bool:
+        """Return whether disk I/O is traced, which is required to simulate power cuts."""
+
+    @property
+    def has_watches(self) -> bool:
+        """Return whether watches and leases are supported."""
+
+    def prepare(self, work_dir: Path, network: Network) -> Authority | None:
+        """Create the files that all members share, and return their CA if they use TLS."""
+
+    def command(self, work_dir: Path, network: Network, member: str) -> list[str]:
+        """Return the command that runs a member, with its files in `work_dir`/`member`."""
+
+
+def state_directory(work_dir: Path, member: str) -> Path:
+    return work_dir / member / "state"
+
+
+def socket(work_dir: Path, member: str) -> Path:
+    return work_dir / member / "d.sock"
+
+
+def trace_path(work_dir: Path, member: str) -> Path:
+    return work_dir / member / "trace"
+
+
+def environment() -> dict[str, str]:
+    return {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
+
+
+@dataclass(frozen=True)
+class StockTarget:
+    """Unmodified pysyncobj, with its own journal, dump files, transport and pickle encoding."""
+
+    reads: str = "log"
+    compact_entries: int = 100
+    is_traced: bool = False
+    has_watches: bool = False
+
+    def prepare(self, work_dir: Path, network: Network) -> None:
+        del work_dir, network
+
+    def command(self, work_dir: Path, network: Network, member: str) -> list[str]:
+        peers = ",".join(f"{network.address(other)}:{PORT}" for other in network.members if other != member)
+        return [
+            sys.executable, "-m", "tests.discovery.crash.stock_member",
+            "--socket", str(socket(work_dir, member)), "--directory", str(state_directory(work_dir, member)),
+            "--address", f"{network.address(member)}:{PORT}", "--peers", peers, "--reads", self.reads,
+            "--compact-entries", str(self.compact_entries),
+        ]  # fmt: skip
+
+
+@dataclass(frozen=True)
+class DaemonTarget:
+    """The discovery daemon, with frequent compaction and traced disk I/O."""
+
+    is_traced: bool = True
+    has_watches: bool = True
+    compact_entries: int = 150
+    sync_s: float = 0.01
+    bug: str = ""
+
+    def prepare(self, work_dir: Path, network: Network) -> Authority:
+        return certify(work_dir / "tls", network.members)
+
+    def command(self, work_dir: Path, network: Network, member: str) -> list[str]:
+        initial_members = ",".join(f"{name}={network.address(name)}:{PORT}" for name in network.members)
+        tls = work_dir / "tls"
+        return [
+            sys.executable, "-m", "tests.discovery.crash.traced_daemon",
+            "--trace", str(trace_path(work_dir, member)), "--sync-s", str(self.sync_s),
+            "--compact-entries", str(self.compact_entries), "--bug", self.bug, "--",
+            "--state-dir", str(state_directory(work_dir, member)), "--socket", str(socket(work_dir, member)),
+            "--member-id", member, "--raft-address", f"{network.address(member)}:{PORT}",
+            "--initial-members", initial_members, "--tls-ca", str(tls / "ca.pem"),
+            "--tls-cert", str(tls / f"{member}.pem"),
+        ]  # fmt: skip
