@@ -23,7 +23,7 @@ from tests.buildpack.fakes import FakeController
 from tests.buildpack.machine import DEADLINE_S as DEADLINE_S
 from tests.buildpack.machine import built, machine  # noqa: F401 — fixtures
 from tests.controller.blobstore.stores import Stores
-from tests.discovery.conftest import running as discovery_running
+from tests.discovery.conftest import running_daemon as discovery_running
 
 BLOBSTORE_KEY = "blobstore-key"
 ROUTER_TOKEN = "0123456789abcdef0123456789abcdef"

@@ -1,4 +1,4 @@
-"""The front door of discovery, with what its API offers and no daemon of ours asks for."""
+"""Discovery clients extended with the API calls that only tests use."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from discovery import client
-from discovery.client import _encode_compare, _key_value, _path, _prefix_range, compare_revision
+from discovery.client import _encode_compare, _key_value, _path, _prefix_range
 from discovery.types import (
     Compare,
     Delete,
@@ -16,7 +16,6 @@ from discovery.types import (
     KeyValue,
     LeaderChoice,
     Operation,
-    Put,
     Service,
     ServiceMeta,
 )
@@ -32,48 +31,43 @@ class Get:
 
 
 @dataclass(frozen=True)
-class Done:
-    """`answers` has, for each operation of the branch that ran, the keys read or removed."""
+class TransactionReads:
+    """The result of a transaction. `answers` has the keys read or deleted by each operation that ran."""
 
     succeeded: bool
-    answers: list[list[KeyValue]]
+    results: list[list[KeyValue]]
 
 
-def _step(step: Operation | Get) -> dict[str, Any]:
-    if isinstance(step, Get):
-        return {"request_range": _prefix_range(step.key) if step.is_prefix else {"key": step.key.encode()}}
-    shown = client._encode_operation(step)
-    if isinstance(step, Delete):
-        shown["request_delete_range"]["prev_kv"] = True
-    return shown
+def _encode_operation(operation: Operation | Get) -> dict[str, Any]:
+    if isinstance(operation, Get):
+        return {
+            "request_range": _prefix_range(operation.key) if operation.is_prefix else {"key": operation.key.encode()}
+        }
+    encoded = client._encode_operation(operation)
+    if isinstance(operation, Delete):
+        encoded["request_delete_range"]["prev_kv"] = True
+    return encoded
 
 
 class Store(client.Store):
     async def transact(
         self, compares: Sequence[Compare], then: Sequence[Operation | Get], otherwise: Sequence[Operation | Get] = ()
-    ) -> Done:
-        """Run `then` if all `compares` hold, else `otherwise`; return what they read."""
+    ) -> TransactionReads:
+        """Run `then` if all `compares` hold, and `otherwise` if not. Return the keys that they read or deleted."""
         body = {
             "compare": [_encode_compare(compare) for compare in compares],
-            "success": [_step(step) for step in then],
-            "failure": [_step(step) for step in otherwise],
+            "success": [_encode_operation(operation) for operation in then],
+            "failure": [_encode_operation(operation) for operation in otherwise],
         }
-        answer = await self._write("/v3/kv/txn", body)
-        inner = [response.inner() for response in answer.responses]
-        return Done(answer.succeeded, [[_key_value(kv) for kv in (one.kvs or one.prev_kvs)] for one in inner])
+        reply = await self._write("/v3/kv/txn", body)
+        inner = [response.inner() for response in reply.responses]
+        return TransactionReads(
+            reply.succeeded, [[_key_value(kv) for kv in (result.kvs or result.prev_kvs)] for result in inner]
+        )
 
     async def delete_prefix(self, prefix: str) -> int:
-        """Remove everything under a prefix; tell how many keys."""
+        """Delete all keys under a prefix and return their number."""
         return (await self._write("/v3/kv/deleterange", _prefix_range(prefix))).deleted
-
-    async def replace(self, key: str, value: bytes, *, mod_revision: int, lease: int = 0) -> int:
-        """Write a key that must still be at `mod_revision`; return the new one.
-
-        Raises:
-            TransactionFailed: it has changed, or is gone.
-        """
-        compare = compare_revision(key, mod_revision)
-        return await self._apply_if([compare], Put(key, value, lease), f"{key} is not at revision {mod_revision}")
 
 
 class Services(client.Services):
@@ -82,10 +76,10 @@ class Services(client.Services):
         return await self._http.request("GET", "/services", into=list[Service])
 
     async def create(self, service: str, *, leader_type: str = "oldest") -> None:
-        """Make a service; nothing happens if it exists so already (`register` also makes one).
+        """Create a service, unless an identical one exists.
 
         Raises:
-            Conflict: it exists with another leader type.
+            Conflict: The service exists with another leader type.
         """
         body = Service(name=service, leader_type=leader_type)
         await self._http.request("PUT", _path(service), body=body)
@@ -94,12 +88,12 @@ class Services(client.Services):
         """Remove a service with its instances and metadata.
 
         Raises:
-            ServiceNotFound: there is none.
+            ServiceNotFound: The service does not exist.
         """
         await self._http.request("DELETE", _path(service))
 
     async def watch_leader(self, service: str) -> AsyncGenerator[Instance | None, None]:
-        """Yield who leads a service, `None` for nobody, at once and whenever it is another."""
+        """Yield the current leader of a service (`None` if there is none), and then each new one."""
         leader: Instance | None = None
         is_current = False
         async for event in self._http.events(_path(service, "leader"), InstanceEvent, {"follow": "true"}):
@@ -109,34 +103,34 @@ class Services(client.Services):
                 yield leader
 
     async def leader(self, service: str) -> Instance | None:
-        """Return the instance that leads a service, if there is one."""
+        """Return the leader of a service, if there is one."""
         try:
             return await self._http.request("GET", _path(service, "leader"), into=Instance)
         except NotFound:
             return None
 
     async def set_leader(self, service: str, id: str) -> None:
-        """Say who leads a service that was created with leader type `manual`.
+        """Set the leader of a service whose leader type is `manual`.
 
         Raises:
-            NotFound: no such service or instance.
-            Conflict: its leader is the oldest.
+            NotFound: The service or instance does not exist.
+            Conflict: The leader type is `oldest`.
         """
         await self._http.request("PUT", _path(service, "leader"), body=LeaderChoice(id=id))
 
     async def meta(self, service: str) -> ServiceMeta:
-        """Return the metadata; empty at index 0 where none was set.
+        """Return the metadata, or empty metadata with index 0 if none is set.
 
         Raises:
-            ServiceNotFound: there is no such service.
+            ServiceNotFound: The service does not exist.
         """
         return await self._http.request("GET", _path(service, "meta"), into=ServiceMeta)
 
     async def set_meta(self, service: str, meta: ServiceMeta) -> ServiceMeta:
-        """Write metadata by compare-and-swap on its index; return it with the new index.
+        """Write metadata by compare-and-swap on its index, and return it with the new index.
 
         Raises:
-            Conflict: somebody else was first.
-            ServiceNotFound: there is no such service.
+            Conflict: The index has changed.
+            ServiceNotFound: The service does not exist.
         """
         return await self._http.request("PUT", _path(service, "meta"), into=ServiceMeta, body=meta)

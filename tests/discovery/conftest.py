@@ -1,4 +1,4 @@
-"""A discovery daemon inside the test's own loop, and one as a process of its own."""
+"""Fixtures that run a discovery daemon, either in the test's event loop or as a subprocess."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -19,17 +18,18 @@ from discovery.daemon import Daemon
 from discovery.wire.errors import ServiceError
 from discovery.wire.http import server
 from discovery.wire.http.sync_client import SyncHttpClient
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 20.0
 
 
 @asynccontextmanager
-async def running(directory: Path, socket: Path | None = None) -> AsyncIterator[Daemon]:
-    """Run the daemon's parts in this loop, with its API on a unix socket if one is given."""
+async def running_daemon(directory: Path, socket: Path | None = None) -> AsyncIterator[Daemon]:
+    """Run a daemon in the current event loop, and serve its API on `socket` if one is given."""
     daemon = Daemon.create(directory, "test")
     try:
         async with asyncio.TaskGroup() as tasks:
-            running = [tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())]
+            daemon_tasks = [tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())]
             async with asyncio.timeout(DEADLINE_S):
                 await daemon.member.wait_ready()
             try:
@@ -39,19 +39,16 @@ async def running(directory: Path, socket: Path | None = None) -> AsyncIterator[
                     async with server.listen_unix(daemon.application(), socket):
                         yield daemon
             finally:
-                for task in running:
+                for task in daemon_tasks:
                     task.cancel()
     finally:
         daemon.member.close()
 
 
-Running = Callable[..., AbstractAsyncContextManager[Daemon]]
-
-
 @pytest.fixture
 async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
-    """A daemon whose API answers at `tmp_path/d.sock`."""
-    async with running(tmp_path / "state", tmp_path / "d.sock") as daemon:
+    """A daemon that serves its API at `tmp_path/d.sock`."""
+    async with running_daemon(tmp_path / "state", tmp_path / "d.sock") as daemon:
         yield daemon
 
 
@@ -62,8 +59,8 @@ def address(daemon: Daemon, tmp_path: Path) -> str:
 
 
 @dataclass
-class Process:
-    """`python -m discovery.daemon` over one state folder, to be killed and started at will."""
+class DaemonProcess:
+    """A daemon subprocess that can be killed and restarted on the same state directory."""
 
     directory: Path
     flags: list[str] = field(default_factory=list)
@@ -91,16 +88,17 @@ class Process:
             self.wait_ready()
 
     def wait_ready(self) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while True:
-            try:
-                SyncHttpClient(self.address, timeout_s=2.0).request("GET", "/ping")
-                return
-            except ServiceError:
-                assert self.child is not None
-                assert self.child.poll() is None, self.log
-                assert time.monotonic() < deadline, self.log
-                time.sleep(0.02)
+        wait_until("the daemon responds or exits", self._has_settled, DEADLINE_S)
+        assert self.child is not None
+        assert self.child.poll() is None, self.log
+
+    def _has_settled(self) -> bool:
+        assert self.child is not None
+        try:
+            SyncHttpClient(self.address, timeout_s=2.0).request("GET", "/ping")
+        except ServiceError:
+            return self.child.poll() is not None
+        return True
 
     def kill(self) -> None:
         assert self.child is not None
@@ -114,8 +112,8 @@ class Process:
 
 
 @pytest.fixture
-def process(tmp_path: Path) -> Iterator[Process]:
-    process = Process(tmp_path)
+def process(tmp_path: Path) -> Iterator[DaemonProcess]:
+    process = DaemonProcess(tmp_path)
     yield process
     if process.child is not None and process.child.poll() is None:
         process.kill()

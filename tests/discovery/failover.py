@@ -1,7 +1,7 @@
-"""`python -m tests.discovery.failover --runs 50`: how long nothing can be written after a leader's `kill -9`.
+"""Measure how long writes are unavailable after the leader is killed.
 
-Three daemons with default settings. Each run kills the one that leads and measures until the first write is
-acknowledged, asked for through both of the others every 10 ms; then the dead one is started again and has to catch up.
+The cluster has three daemons with default settings. Each run kills the leader with SIGKILL and retries a write through
+both survivors every 10 ms until one succeeds. The killed member then restarts and catches up.
 """
 
 from __future__ import annotations
@@ -19,44 +19,44 @@ from discovery.client import Store
 from discovery.wire.errors import ServiceError
 from tests.discovery.raft.test_cluster import DaemonCluster
 
-_PAUSE_S = 0.01
-_ANSWER_S = 2.0
+_RETRY_DELAY_S = 0.01
+_REQUEST_TIMEOUT_S = 2.0
 
 
-async def _until_written(address: str, key: str) -> None:
+async def _write_with_retries(address: str, key: str) -> None:
     while True:
         with contextlib.suppress(ServiceError, TimeoutError):
-            async with asyncio.timeout(_ANSWER_S), Store(address) as store:
+            async with asyncio.timeout(_REQUEST_TIMEOUT_S), Store(address) as store:
                 await store.put(key, b"x")
                 return
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_RETRY_DELAY_S)
 
 
 async def _run_once(cluster: DaemonCluster, number: int) -> float:
     await cluster.put("before", b"x")
     leader = cluster.leader()
     cluster.processes[leader].kill()
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
-        asking = [
-            tasks.create_task(_until_written(process.address, f"after/{number}"))
+        writers = [
+            tasks.create_task(_write_with_retries(process.address, f"after/{number}"))
             for id, process in cluster.processes.items()
             if id != leader
         ]
-        await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
-        took_s = time.monotonic() - began_s
-        for task in asking:
+        await asyncio.wait(writers, return_when=asyncio.FIRST_COMPLETED)
+        duration_s = time.monotonic() - start_s
+        for task in writers:
             task.cancel()
     cluster.processes[leader].start()
     while await cluster.get(leader, f"after/{number}") is None:
-        await asyncio.sleep(_PAUSE_S)
-    return took_s
+        await asyncio.sleep(_RETRY_DELAY_S)
+    return duration_s
 
 
 async def measure(runs: int, limit_s: float) -> list[float]:
-    """Return the times of up to `runs` failovers, in seconds, sorted."""
-    with tempfile.TemporaryDirectory() as folder:
-        cluster = DaemonCluster(Path(folder))
+    """Return the sorted durations of up to `runs` failovers, in seconds."""
+    with tempfile.TemporaryDirectory() as directory:
+        cluster = DaemonCluster(Path(directory))
         end_s = time.monotonic() + limit_s
         try:
             cluster.start()
@@ -73,15 +73,15 @@ async def measure(runs: int, limit_s: float) -> list[float]:
 
 
 def main() -> int:
-    """Print median, 99th percentile and the worst; 1 if they are not below 1 s and 3 s."""
-    parser = argparse.ArgumentParser(prog="python -m tests.discovery.failover", description=(__doc__ or "")[:120])
+    """Print the median, 99th percentile and maximum. Return 1 unless the median is under 1 s and p99 under 3 s."""
+    parser = argparse.ArgumentParser(prog="python -m tests.discovery.failover", description=__doc__)
     parser.add_argument("--runs", type=int, default=50)
-    parser.add_argument("--limit-s", type=float, default=600.0, help="end after this long, with what there is")
-    given = parser.parse_args()
-    times = asyncio.run(measure(given.runs, given.limit_s))
-    median, high = statistics.median(times), times[min(len(times) - 1, int(len(times) * 0.99))]
-    print(f"{len(times)} failovers: median {median:.2f} s, p99 {high:.2f} s, worst {times[-1]:.2f} s")
-    return 0 if median < 1.0 and high < 3.0 else 1
+    parser.add_argument("--limit-s", type=float, default=600.0, help="stop after this long and report the runs so far")
+    args = parser.parse_args()
+    times = asyncio.run(measure(args.runs, args.limit_s))
+    median, p99 = statistics.median(times), times[min(len(times) - 1, int(len(times) * 0.99))]
+    print(f"{len(times)} failovers: median {median:.2f} s, p99 {p99:.2f} s, worst {times[-1]:.2f} s")
+    return 0 if median < 1.0 and p99 < 3.0 else 1
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Several members of one store inside the test's loop: real disks, real TLS over loopback."""
+"""Run several store members in the test's event loop, with real files and TLS over loopback."""
 
 from __future__ import annotations
 
@@ -18,24 +18,25 @@ from discovery.raft.storage.disk import DISK, DiskIO
 from discovery.raft.transport.messages import Message
 from discovery.wire.tls.identity import NODE_DOMAIN
 from hostd.node.ca import Authority
+from tests.support.waiting import async_wait_until
 
 DEADLINE_S = 30.0
 TIMING = Timing(heartbeat_s=0.05, election_s=0.4)
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that nobody listens on now."""
-    listening = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in listening]
-    for each in listening:
-        each.close()
+    """Return TCP ports that are currently unused."""
+    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
+    ports = [sock.getsockname()[1] for sock in sockets]
+    for sock in sockets:
+        sock.close()
     return ports
 
 
-def certify(authority: Authority, folder: Path, id: str, uuid: str = "") -> tuple[Path, Path]:
-    """Write a member's certificate; return it and the authority's."""
-    folder.mkdir(parents=True, exist_ok=True)
-    ca, bundle = folder / "ca.pem", folder / f"{id}.pem"
+def certify(authority: Authority, directory: Path, id: str, uuid: str = "") -> tuple[Path, Path]:
+    """Write the CA certificate and a member's certificate, and return their paths in that order."""
+    directory.mkdir(parents=True, exist_ok=True)
+    ca, bundle = directory / "ca.pem", directory / f"{id}.pem"
     ca.write_bytes(authority.certificate.public_bytes(Encoding.PEM))
     bundle.write_bytes(authority.issue_member(id, names=[uuid + NODE_DOMAIN] if uuid else []))
     return ca, bundle
@@ -43,28 +44,28 @@ def certify(authority: Authority, folder: Path, id: str, uuid: str = "") -> tupl
 
 @dataclass
 class Members:
-    """Members to be started, stopped and wiped at will."""
+    """A set of members that a test can start and stop individually."""
 
-    folder: Path
+    directory: Path
     tasks: asyncio.TaskGroup
     addresses: dict[str, str]
     timing: Timing = TIMING
     authority: Authority = field(default_factory=Authority.create)
     live: dict[str, Member] = field(default_factory=dict)
     running: dict[str, asyncio.Task[None]] = field(default_factory=dict)
-    ends: dict[str, Exception] = field(default_factory=dict)
-    """What members ended from by themselves."""
+    errors: dict[str, Exception] = field(default_factory=dict)
+    """The exceptions with which members exited."""
     uuids: dict[str, str] = field(default_factory=dict)
-    """Node IDs by member; the default is `uuid-` and the member's id."""
+    """Node IDs by member. The default is `uuid-` followed by the member ID."""
 
     def cluster(self, id: str) -> RaftConfig:
         uuid = self.uuids.get(id, f"uuid-{id}")
-        ca, bundle = certify(self.authority, self.folder / "tls", id, uuid)
+        ca, bundle = certify(self.authority, self.directory / "tls", id, uuid)
         return RaftConfig(self.addresses[id], dict(self.addresses), ca, bundle, bundle, uuid)
 
     def start(self, id: str, *, disk: DiskIO = DISK) -> Member:
-        """Start a member, at the address that `addresses` says by now."""
-        member = Member(self.folder / id, id, cluster=self.cluster(id), disk=disk, timing=self.timing)
+        """Start a member at its current address in `addresses`."""
+        member = Member(self.directory / id, id, cluster=self.cluster(id), disk=disk, timing=self.timing)
         self.live[id] = member
         self.running[id] = self.tasks.create_task(self._run(id, member))
         return member
@@ -72,18 +73,18 @@ class Members:
     async def _run(self, id: str, member: Member) -> None:
         try:
             await member.run()
-        except Exception as error:  # noqa: BLE001 — what it ended from is what a test asks about
-            self.ends[id] = error
+        except Exception as error:  # noqa: BLE001  # tests inspect the exception
+            self.errors[id] = error
 
     async def stop(self, id: str) -> None:
-        """End a member without any ceremony."""
+        """Stop a member abruptly, without transferring leadership."""
         task = self.running.pop(id)
         task.cancel()
         await asyncio.wait([task])
         self.live.pop(id).close()
 
-    def cut(self, *ids: str) -> None:
-        """Let no message of Raft between these members and the others through, in either direction."""
+    def partition(self, *ids: str) -> None:
+        """Drop all Raft messages between these members and the others, in both directions."""
         for id, member in self.live.items():
             assert member._transport is not None
             real = type(member._transport).send.__get__(member._transport)
@@ -95,37 +96,35 @@ class Members:
 
     async def leader(self, *, not_among: tuple[str, ...] = ()) -> Member:
         """Wait for a leader."""
-        async with asyncio.timeout(DEADLINE_S):
-            while True:
-                for id, member in self.live.items():
-                    if member.is_leader and id not in not_among:
-                        return member
-                await asyncio.sleep(0.01)
 
-    async def deposed(self, member: Member) -> None:
-        """Wait until a member knows that it leads no more; its successor may know sooner."""
-        async with asyncio.timeout(DEADLINE_S):
-            while member.is_leader:
-                await asyncio.sleep(0.01)
+        def find_leader() -> Member | None:
+            return next((member for id, member in self.live.items() if member.is_leader and id not in not_among), None)
 
-    async def voting(self, wanted: str | int) -> Member:
-        """Wait until these members (`abc`), or so many, have votes; return the leader."""
+        leader: Member = await async_wait_until("a leader is elected", find_leader, DEADLINE_S)
+        return leader
+
+    async def wait_for_step_down(self, member: Member) -> None:
+        """Wait until a member knows that it is no longer the leader, which may be after its successor is elected."""
+        await async_wait_until(f"{member.member_id} steps down", lambda: not member.is_leader, DEADLINE_S)
+
+    async def wait_for_voters(self, expected: str | int) -> Member:
+        """Wait until the voters are the given members (such as `abc`) or have the given count. Return the leader."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
                 leader = await self.leader()
                 voters = "".join(peer.id for peer in leader.status().members if peer.is_voter)
-                if wanted in (voters, len(voters)) and leader.core.is_membership_settled:
+                if expected in (voters, len(voters)) and leader.core.is_membership_settled:
                     return leader
                 await asyncio.sleep(0.01)
 
-    async def all_voting(self) -> Member:
-        """Wait until every member has a vote and is ready; return the leader."""
+    async def wait_all_voting(self) -> Member:
+        """Wait until every member is a voter and is ready. Return the leader."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
-                status = [member.status() for member in self.live.values()]
+                statuses = [member.status() for member in self.live.values()]
                 if all(
-                    each.leader_id and not each.is_learner and all(peer.is_voter for peer in each.members)
-                    for each in status
+                    status.leader_id and not status.is_learner and all(peer.is_voter for peer in status.members)
+                    for status in statuses
                 ):
                     break
                 await asyncio.sleep(0.01)
@@ -137,24 +136,26 @@ M = TypeVar("M", bound=Members)
 
 
 def members(
-    folder: Path, count: int = 3, *, timing: Timing = TIMING
+    directory: Path, count: int = 3, *, timing: Timing = TIMING
 ) -> contextlib.AbstractAsyncContextManager[Members]:
-    """Start members a, b, c… and wait until all have a vote."""
-    return started(Members, folder, count, timing)
+    """Start members a, b, c, … and wait until all are voters."""
+    return start_members(Members, directory, count, timing)
 
 
 @contextlib.asynccontextmanager
-async def started(kind: type[M], folder: Path, count: int, timing: Timing = TIMING) -> AsyncIterator[M]:
-    """Start members of this kind and wait until all have a vote; stop at the end those that live."""
+async def start_members(
+    members_class: type[M], directory: Path, count: int, timing: Timing = TIMING
+) -> AsyncIterator[M]:
+    """Start members using the given `Members` class, wait until all are voters, and stop them on exit."""
     ids = "abcdefg"[:count]
     addresses = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(count), strict=True)}
     async with asyncio.TaskGroup() as tasks:
-        made = kind(folder, tasks, addresses, timing)
+        cluster = members_class(directory, tasks, addresses, timing)
         try:
             for id in ids:
-                made.start(id)
-            await made.all_voting()
-            yield made
+                cluster.start(id)
+            await cluster.wait_all_voting()
+            yield cluster
         finally:
-            for id in list(made.live):
-                await made.stop(id)
+            for id in list(cluster.live):
+                await cluster.stop(id)

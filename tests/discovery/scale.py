@@ -1,7 +1,7 @@
-"""How a store of some size does: what is written at rest, memory, the time to come back and to be copied.
+"""Measure how the store scales: idle writes, memory, restart time and the time to mirror it.
 
-`python -m tests.discovery.scale` measures growing stores up to 100,000 keys and 1,000 services with 10,000
-instances on 1,000 simulated hosts, each with a lease that it renews every three seconds as hostd does.
+The full size is 100,000 keys and 1,000 services with 10,000 instances on 1,000 simulated hosts. Like hostd, each host
+renews a lease every three seconds.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from discovery.client import Services, Store
 from discovery.proxy.agent import Agent
 from discovery.types import Instance, Put, StoreStatus
 from discovery.wire.http.sync_client import SyncHttpClient
-from tests.discovery.conftest import Process
+from tests.discovery.conftest import DaemonProcess
 
-RENEW_S = 3.0
+RENEW_INTERVAL_S = 3.0
 
 
 @dataclass(frozen=True)
@@ -33,17 +33,17 @@ class Size:
     instances: int
     hosts: int
 
-    def part(self, fraction: float) -> Size:
-        shrunk = (self.keys, self.services, self.instances, self.hosts)
-        return Size(*(max(1, int(number * fraction)) for number in shrunk))
+    def scaled(self, fraction: float) -> Size:
+        counts = (self.keys, self.services, self.instances, self.hosts)
+        return Size(*(max(1, int(number * fraction)) for number in counts))
 
 
 FULL = Size(100_000, 1_000, 10_000, 1_000)
 
 
 @dataclass(frozen=True)
-class Found:
-    """What was measured; times in seconds unless they say ms, of the daemon alone unless they say agent."""
+class Measurements:
+    """The results for one size. They describe the member unless the field name mentions the agent."""
 
     size: Size
     fill_s: float
@@ -62,8 +62,8 @@ class Found:
 
 
 @contextmanager
-def daemon(folder: Path) -> Iterator[Process]:
-    process = Process(folder)
+def daemon(directory: Path) -> Iterator[DaemonProcess]:
+    process = DaemonProcess(directory)
     process.start()
     try:
         yield process
@@ -72,32 +72,32 @@ def daemon(folder: Path) -> Iterator[Process]:
             process.kill()
 
 
-def status(process: Process) -> StoreStatus:
+def status(process: DaemonProcess) -> StoreStatus:
     return SyncHttpClient(process.address).request("GET", "/status", into=StoreStatus)
 
 
-def cpu_s(process: Process) -> float:
+def cpu_s(process: DaemonProcess) -> float:
     assert process.child is not None
     fields = Path(f"/proc/{process.child.pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def rss_mib(process: Process) -> float:
+def rss_mib(process: DaemonProcess) -> float:
     assert process.child is not None
     lines = Path(f"/proc/{process.child.pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("VmRSS")) / 1024
 
 
-def disk_bytes(process: Process) -> int:
+def disk_bytes(process: DaemonProcess) -> int:
     return sum(path.stat().st_size for path in (process.directory / "state").iterdir())
 
 
-async def in_turns(count: int, jobs: Iterable[object]) -> None:
-    """Await many things, `count` at a time."""
-    left = iter(jobs)
+async def run_concurrently(count: int, jobs: Iterable[object]) -> None:
+    """Await all jobs, at most `count` at a time."""
+    remaining = iter(jobs)
 
     async def work() -> None:
-        for job in left:
+        for job in remaining:
             await job  # type: ignore[misc]
 
     async with asyncio.TaskGroup() as tasks:
@@ -110,33 +110,42 @@ async def fill(address: str, size: Size) -> list[int]:
     async with Store(address) as store, Services(address) as services:
         keys = range(size.keys)
         batches = [[Put(f"/app/{n}", b"v" * 100) for n in keys[at : at + 100]] for at in range(0, size.keys, 100)]
-        await in_turns(4, (store.txn([], batch) for batch in batches))
+        await run_concurrently(4, (store.txn([], batch) for batch in batches))
         leases = [await store.lease_grant(600) for _ in range(size.hosts)]
-        one = [
-            (Instance(id=f"h{n % size.hosts}-{55000 + n // size.hosts}", service=f"service-{n % size.services}",
-                      host=f"10.{n % size.hosts // 250}.{n % size.hosts % 250}.1", port=55000 + n // size.hosts),
-             leases[n % size.hosts])
-            for n in range(size.instances)
-        ]  # fmt: skip
-        await in_turns(16, (services.register(instance, lease=lease) for instance, lease in one))
+        registrations = (
+            services.register(_instance(n, size), lease=leases[n % size.hosts]) for n in range(size.instances)
+        )
+        await run_concurrently(16, registrations)
         return leases
 
 
-async def renew(store: Store, lease: int, delay_s: float, until_s: float, took: list[float]) -> None:
+def _instance(number: int, size: Size) -> Instance:
+    host, port = number % size.hosts, 55000 + number // size.hosts
+    return Instance(
+        id=f"h{host}-{port}",
+        service=f"service-{number % size.services}",
+        host=f"10.{host // 250}.{host % 250}.1",
+        port=port,
+    )
+
+
+async def renew(store: Store, lease: int, delay_s: float, until_s: float, latencies_s: list[float]) -> None:
     await asyncio.sleep(delay_s)
     while time.monotonic() < until_s:
-        begin = time.monotonic()
+        start_s = time.monotonic()
         await store.lease_keep_alive(lease)
-        took.append(time.monotonic() - begin)
-        await asyncio.sleep(RENEW_S)
+        latencies_s.append(time.monotonic() - start_s)
+        await asyncio.sleep(RENEW_INTERVAL_S)
 
 
-async def rest(process: Process, leases: list[int], seconds: float) -> tuple[float, float, float, list[float]]:
-    """Only renew leases for a while; return log entries, bytes and CPU seconds per second, and what renewals took."""
-    took: list[float] = []
+async def measure_idle(
+    process: DaemonProcess, leases: list[int], seconds: float
+) -> tuple[float, float, float, list[float]]:
+    """Only renew leases. Return log entries, bytes and CPU seconds per second, and the renewal latencies."""
+    latencies_s: list[float] = []
     async with Store(process.address) as store:
-        await asyncio.sleep(1.0)  # what was begun before (a snapshot, perhaps) is done
-        entries, size, used, begin = (
+        await asyncio.sleep(1.0)  # Let background work, such as a snapshot, finish.
+        entries, size, cpu_time_s, start_s = (
             status(process).applied_index,
             disk_bytes(process),
             cpu_s(process),
@@ -144,60 +153,71 @@ async def rest(process: Process, leases: list[int], seconds: float) -> tuple[flo
         )
         async with asyncio.TaskGroup() as tasks:
             for number, lease in enumerate(leases):
-                delay_s = RENEW_S * number / len(leases)
-                tasks.create_task(renew(store, lease, delay_s, begin + seconds, took))
-        passed = time.monotonic() - begin
+                delay_s = RENEW_INTERVAL_S * number / len(leases)
+                tasks.create_task(renew(store, lease, delay_s, start_s + seconds, latencies_s))
+        elapsed_s = time.monotonic() - start_s
         entries, size = status(process).applied_index - entries, disk_bytes(process) - size
-        return entries / passed, size / passed, (cpu_s(process) - used) / passed, took
+        return entries / elapsed_s, size / elapsed_s, (cpu_s(process) - cpu_time_s) / elapsed_s, latencies_s
 
 
-async def copy(process: Process) -> tuple[float, float]:
-    """Return how long an agent takes to have everything, and then a change to reach it (median of 20)."""
-    begin = time.monotonic()
+async def measure_agent(process: DaemonProcess) -> tuple[float, float]:
+    """Return the time for an agent's initial sync, and the median time for a write to reach it."""
+    start_s = time.monotonic()
     agent = Agent.create([process.address], "agent")
     async with asyncio.TaskGroup() as tasks:
         task = tasks.create_task(agent.run())
         while not agent.mirror.is_connected:
             await asyncio.sleep(0.005)
-        copied_s, took = time.monotonic() - begin, []
+        copied_s, latencies_s = time.monotonic() - start_s, []
         async with Store(process.address) as store:
             for number in range(20):
-                begin = time.monotonic()
+                start_s = time.monotonic()
                 revision = await store.put("/probe", b"%d" % number)
                 await agent.mirror.wait_revision(revision, 10.0)
-                took.append(time.monotonic() - begin)
+                latencies_s.append(time.monotonic() - start_s)
         assert agent.mirror.state.key_count == status(process).keys
         task.cancel()
-    return copied_s, sorted(took)[len(took) // 2]
+    return copied_s, sorted(latencies_s)[len(latencies_s) // 2]
 
 
-async def measure(size: Size, folder: Path, rest_s: float) -> Found:
-    with daemon(folder) as process:
-        begin = time.monotonic()
+async def measure(size: Size, directory: Path, rest_s: float) -> Measurements:
+    with daemon(directory) as process:
+        start_s = time.monotonic()
         leases = await fill(process.address, size)
-        fill_s = time.monotonic() - begin
-        entries, grown, used, took = await rest(process, leases, rest_s)
+        fill_s = time.monotonic() - start_s
+        entries, bytes_per_s, cpu_time_s, latencies_s = await measure_idle(process, leases, rest_s)
         rss, disk = rss_mib(process), disk_bytes(process) / 2**20
-        copied_s, change_s = await copy(process)
+        copied_s, change_s = await measure_agent(process)
         before = status(process)
         process.kill()
-        begin = time.monotonic()
+        start_s = time.monotonic()
         process.start()
-        restart_s, restart_cpu_s = time.monotonic() - begin, cpu_s(process)
+        restart_s, restart_cpu_s = time.monotonic() - start_s, cpu_s(process)
         after = status(process)
         assert (after.keys, after.instances, after.leases) == (before.keys, before.instances, before.leases)
         assert (after.services, after.instances) == (size.services, size.instances)
-    took.sort()
-    return Found(
-        size, fill_s, entries, grown, len(took) / rest_s,
-        took[len(took) // 2] * 1000, took[len(took) * 99 // 100] * 1000,
-        used * 100, rss, disk, restart_s, restart_cpu_s, copied_s, change_s * 1000,
-    )  # fmt: skip
+    latencies_s.sort()
+    return Measurements(
+        size=size,
+        fill_s=fill_s,
+        writes_per_s_at_rest=entries,
+        bytes_per_s_at_rest=bytes_per_s,
+        renewals_per_s=len(latencies_s) / rest_s,
+        renewal_p50_ms=latencies_s[len(latencies_s) // 2] * 1000,
+        renewal_p99_ms=latencies_s[len(latencies_s) * 99 // 100] * 1000,
+        cpu_percent_at_rest=cpu_time_s * 100,
+        rss_mib=rss,
+        disk_mib=disk,
+        restart_s=restart_s,
+        restart_cpu_s=restart_cpu_s,
+        agent_copy_s=copied_s,
+        change_to_agent_ms=change_s * 1000,
+    )
 
 
-def show(found: Found) -> str:
-    lines = [str(found.size)]
-    for name, value in vars(found).items():
+def format_measurements(measurements: Measurements) -> str:
+    lines = [str(measurements.size)]
+    for name, value in vars(measurements).items():
         if name != "size":
             lines.append(f"  {name:<22} {value:>10.2f}")
     return "\n".join(lines)
@@ -205,14 +225,14 @@ def show(found: Found) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.discovery.scale", description=__doc__)
-    parser.add_argument("--rest", type=float, default=20.0, metavar="SECONDS", help="how long to look at it at rest")
-    parser.add_argument("--parts", type=float, nargs="*", default=[0.01, 0.1, 1.0], help="of the full size")
-    given = parser.parse_args()
+    parser.add_argument("--rest", type=float, default=20.0, metavar="SECONDS", help="duration of the idle phase")
+    parser.add_argument("--parts", type=float, nargs="*", default=[0.01, 0.1, 1.0], help="fractions of the full size")
+    args = parser.parse_args()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, max(soft, 8192)), hard))
-    for part in given.parts:
+    for fraction in args.parts:
         with tempfile.TemporaryDirectory(prefix="hostd-scale-") as name:
-            print(show(asyncio.run(measure(FULL.part(part), Path(name), given.rest))), flush=True)
+            print(format_measurements(asyncio.run(measure(FULL.scaled(fraction), Path(name), args.rest))), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The daemon as a process: killed at any moment, it comes back with everything that it had acknowledged."""
+"""The daemon as a process: it keeps every acknowledged write, whenever it is killed."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -15,18 +16,18 @@ import pytest
 from discovery.client import Store
 from discovery.wire.errors import Internal, ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
-from tests.discovery.conftest import DEADLINE_S, Process
+from tests.discovery.conftest import DEADLINE_S, DaemonProcess
 
 
 class Writers:
-    """Clients that write unique values for as long as they may, and note what was acknowledged."""
+    """Clients that write unique values until the first error, and record the acknowledged ones."""
 
     def __init__(self, address: str, count: int) -> None:
         self.address = address
         self.count = count
         self.acknowledged: dict[str, bytes] = {}
         self.attempted: dict[str, bytes] = {}
-        self.enough = asyncio.Event()
+        self.target_reached = asyncio.Event()
 
     async def write(self, store: Store, writer: int, round: int) -> None:
         number = 0
@@ -40,7 +41,7 @@ class Writers:
                 return
             self.acknowledged[key] = value
             if len(self.acknowledged) > self.count:
-                self.enough.set()
+                self.target_reached.set()
 
     async def run(self, writers: int, round: int) -> None:
         async with Store(self.address) as store, asyncio.TaskGroup() as tasks:
@@ -49,27 +50,27 @@ class Writers:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-async def test_kill_nine_under_writes_loses_nothing_acknowledged(process: Process, seed: int) -> None:
-    dice = random.Random(seed)
+async def test_sigkill_under_load_keeps_acknowledged_writes(process: DaemonProcess, seed: int) -> None:
+    rng = random.Random(seed)
     process.start()
     for round in range(5):
-        writers = Writers(process.address, dice.randrange(50, 300))
+        writers = Writers(process.address, rng.randrange(50, 300))
         async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
             tasks.create_task(writers.run(8, round))
-            await writers.enough.wait()
-            await asyncio.sleep(dice.random() * 0.05)
+            await writers.target_reached.wait()
+            await asyncio.sleep(rng.random() * 0.05)
             process.kill()
         process.start()
         async with Store(process.address) as store:
             stored = {item.key: item.value.rstrip(b"x") for item in (await store.range("w/")).items}
         for key, value in writers.acknowledged.items():
-            # the one write that was under way may be done or not; nothing older may come back
+            # The write in flight may or may not have been applied, but no older value may return.
             assert stored[key] in (value, writers.attempted[key]), key
     assert "CRITICAL" not in process.log
 
 
-async def test_kill_nine_during_compaction_loses_nothing_acknowledged(process: Process) -> None:
-    """Large values make the log long at once, so that snapshots are written all the time."""
+async def test_sigkill_during_compaction_keeps_acknowledged_writes(process: DaemonProcess) -> None:
+    """Large values grow the log quickly, so snapshots are frequent."""
     process.start()
     acknowledged: dict[str, bytes] = {}
 
@@ -94,19 +95,19 @@ async def test_kill_nine_during_compaction_loses_nothing_acknowledged(process: P
         process.start()
         async with Store(process.address) as store:
             for key, value in acknowledged.items():
-                found = await store.get(key)
-                assert found is not None
-                assert int(found.value.split(b"x")[0]) >= int(value.split(b"x")[0])
+                item = await store.get(key)
+                assert item is not None
+                assert int(item.value.split(b"x")[0]) >= int(value.split(b"x")[0])
 
 
-async def test_a_torn_tail_is_cut_and_said(process: Process) -> None:
+async def test_torn_tail_is_truncated_and_logged(process: DaemonProcess) -> None:
     process.start()
     async with Store(process.address) as store:
         for n in range(5):
             await store.put(f"k{n}", b"v")
     process.kill()
-    journal = next((process.directory / "state").glob("journal-*"))
-    with journal.open("ab") as file:
+    segment = next((process.directory / "state").glob("journal-*"))
+    with segment.open("ab") as file:
         file.write(b"\xd5HR\x1e half a record")
     process.start()
     async with Store(process.address) as store:
@@ -114,16 +115,16 @@ async def test_a_torn_tail_is_cut_and_said(process: Process) -> None:
     assert "torn tail" in process.log
 
 
-async def test_damage_is_refused_with_a_clear_message(process: Process) -> None:
+async def test_corrupt_log_is_refused_with_a_clear_message(process: DaemonProcess) -> None:
     process.start()
     async with Store(process.address) as store:
         for n in range(5):
             await store.put(f"key-{n}", b"v")
     process.kill()
-    journal = next((process.directory / "state").glob("journal-*"))
-    raw = bytearray(journal.read_bytes())
+    segment = next((process.directory / "state").glob("journal-*"))
+    raw = bytearray(segment.read_bytes())
     raw[raw.find(b"key-1")] ^= 0xFF
-    journal.write_bytes(raw)
+    segment.write_bytes(raw)
     process.start(is_expected_up=False)
     assert process.child is not None
     assert process.child.wait(DEADLINE_S) == Internal.exit_code
@@ -131,7 +132,7 @@ async def test_damage_is_refused_with_a_clear_message(process: Process) -> None:
     assert "Traceback" not in process.log
 
 
-async def test_leases_survive_a_restart_and_then_expire(process: Process) -> None:
+async def test_leases_survive_a_restart_and_then_expire(process: DaemonProcess) -> None:
     process.start()
     async with Store(process.address) as store:
         lease = await store.lease_grant(2)
@@ -145,20 +146,21 @@ async def test_leases_survive_a_restart_and_then_expire(process: Process) -> Non
                     break
 
 
-def test_a_signal_stops_it_at_once_even_with_watchers(process: Process) -> None:
+@pytest.mark.timing
+def test_sigterm_stops_the_daemon_promptly_despite_open_watches(process: DaemonProcess) -> None:
     process.start()
-    seen = threading.Event()
+    received = threading.Event()
 
     def follow() -> None:
         try:
             for _ in SyncHttpClient(process.address).events("/instances", dict, {"follow": "1"}):
-                seen.set()
+                received.set()
         except ServiceError:
             pass
 
     follower = threading.Thread(target=follow)
     follower.start()
-    assert seen.wait(DEADLINE_S)
+    assert received.wait(DEADLINE_S)
     assert process.child is not None
     process.child.send_signal(signal.SIGTERM)
     assert process.child.wait(1.5) == 0
@@ -166,7 +168,7 @@ def test_a_signal_stops_it_at_once_even_with_watchers(process: Process) -> None:
     assert not (process.directory / "d.sock").exists()
 
 
-def test_the_state_is_private(process: Process) -> None:
+def test_state_and_socket_are_accessible_only_to_the_owner(process: DaemonProcess) -> None:
     process.start()
     state = process.directory / "state"
     assert state.stat().st_mode & 0o077 == 0
@@ -174,7 +176,7 @@ def test_the_state_is_private(process: Process) -> None:
     assert (process.directory / "d.sock").stat().st_mode & 0o077 == 0
 
 
-def test_a_second_daemon_on_the_same_state_says_why_not(process: Process, tmp_path: Path) -> None:
+def test_second_daemon_reports_that_the_state_is_in_use(process: DaemonProcess, tmp_path: Path) -> None:
     process.start()
     other = subprocess.run(
         [sys.executable, "-m", "discovery.daemon",
@@ -188,7 +190,8 @@ def test_a_second_daemon_on_the_same_state_says_why_not(process: Process, tmp_pa
     assert "in use" in other.stderr
 
 
-def test_at_rest_it_uses_next_to_no_time(process: Process) -> None:
+@pytest.mark.timing
+def test_idle_daemon_uses_almost_no_cpu(process: DaemonProcess) -> None:
     def ticks() -> int:
         assert process.child is not None
         fields = Path(f"/proc/{process.child.pid}/stat").read_text().rsplit(")")[1].split()
@@ -196,7 +199,7 @@ def test_at_rest_it_uses_next_to_no_time(process: Process) -> None:
 
     process.flags = ["--dns-address", "127.0.0.1:0"]
     process.start()
-    threading.Event().wait(0.5)
+    time.sleep(0.5)
     before = ticks()
-    threading.Event().wait(3.0)
+    time.sleep(3.0)
     assert ticks() - before <= 1  # 0.33 % of a core

@@ -1,4 +1,4 @@
-"""`python -m tests.fuzz TARGET --seconds 600`: see `harness`."""
+"""Fuzz one parser: `python -m tests.fuzz TARGET --seconds 600`."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ TARGETS = {
     "layers": "images:LayerTars",
     "archives": "images:Archives",
     "documents": "images:Documents",
-    "specs": "inputs:JobSpecs",
-    "frames": "inputs:AttachFrames",
-    "spawner": "spawner:Messages",
-    "dns": "stored:DnsQueries",
-    "etcd": "stored:EtcdRequests",
-    "services": "stored:ServiceDocuments",
-    "stored": "stored:StoredBytes",
-    "peers": "spoken:PeerMessages",
-    "streams": "spoken:Streams",
+    "specs": "host_api:JobSpecs",
+    "frames": "host_api:AttachFrames",
+    "spawner": "spawner:SpawnerMessages",
+    "dns": "store:DnsQueries",
+    "etcd": "store:EtcdRequests",
+    "services": "store:ServiceDocuments",
+    "stored": "store:StoredBytes",
+    "peers": "protocols:PeerMessages",
+    "streams": "protocols:Streams",
 }
 MODULES = {
     "layers": ("rootfs", "tarfile"),
@@ -40,19 +40,19 @@ MODULES = {
     "peers": ("discovery",),
     "streams": ("discovery",),
 }
-"""What is watched for coverage; has to be known before it is imported."""
-_BOXED = "HOSTD_FUZZ_BOXED"
+"""The packages to instrument for coverage. They must be known before the target is imported."""
+_SANDBOXED = "HOSTD_FUZZ_SANDBOXED"
 
 
-def target_of(name: str) -> Target:
+def load_target(name: str) -> Target:
     module, _, kind = TARGETS[name].partition(":")
-    made: Target = getattr(importlib.import_module(f"tests.fuzz.{module}"), kind)()
-    return made
+    target: Target = getattr(importlib.import_module(f"tests.fuzz.{module}"), kind)()
+    return target
 
 
-def box(findings: Path) -> None:
-    """Go on in namespaces of our own, with everything but /run and /dev/shm read-only: what is fuzzed runs as root."""
-    if os.environ.get(_BOXED):
+def enter_sandbox(findings: Path) -> None:
+    """Re-execute in new namespaces with a read-only root filesystem, because the target runs as root."""
+    if os.environ.get(_SANDBOXED):
         return
     findings.mkdir(parents=True, exist_ok=True)
     script = (
@@ -62,7 +62,7 @@ def box(findings: Path) -> None:
         ' exec "$@"'
     )
     command = ["unshare", "-m", "-u", "-i", "-n", "-p", "-f", "--kill-child", "--mount-proc", "sh", "-c", script, "sh"]
-    os.execvpe("unshare", [*command, sys.executable, "-m", "tests.fuzz", *sys.argv[1:]], os.environ | {_BOXED: "1"})
+    os.execvpe("unshare", [*command, sys.executable, "-m", "tests.fuzz", *sys.argv[1:]], os.environ | {_SANDBOXED: "1"})
 
 
 def main() -> int:
@@ -71,33 +71,33 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--findings", type=Path, default=HERE / "findings")
-    parser.add_argument("--replay", action="store_true", help="only the seeds and the kept corpus")
-    parser.add_argument("--one", type=Path, help="only this input")
-    parser.add_argument("--plain", action="store_true", help="without atheris even if it is there")
-    given = parser.parse_args()
-    if given.target == "spawner":
-        box(given.findings.absolute())
-    has_coverage = importlib.util.find_spec("atheris") is not None and not given.plain and given.target != "spawner"
-    if has_coverage and not (given.replay or given.one):
+    parser.add_argument("--replay", action="store_true", help="run only the seeds and the saved corpus")
+    parser.add_argument("--input", type=Path, help="run only this input file")
+    parser.add_argument("--no-coverage", action="store_true", help="do not use atheris even if it is installed")
+    args = parser.parse_args()
+    if args.target == "spawner":
+        enter_sandbox(args.findings.absolute())
+    has_coverage = importlib.util.find_spec("atheris") is not None and not args.no_coverage and args.target != "spawner"
+    if has_coverage and not (args.replay or args.input):
         import atheris
 
-        with atheris.instrument_imports(include=list(MODULES[given.target])):
-            target = target_of(given.target)
+        with atheris.instrument_imports(include=list(MODULES[args.target])):
+            target = load_target(args.target)
     else:
-        target = target_of(given.target)
+        target = load_target(args.target)
     target.open()
     try:
-        if given.one:
-            print(target.run(given.one.read_bytes()))
+        if args.input:
+            print(target.run(args.input.read_bytes()))
             return 0
-        if given.replay:
-            print(f"{given.target}: {replay(given.target, target)} inputs, nothing found")
+        if args.replay:
+            print(f"{args.target}: {replay(args.target, target)} inputs, no findings")
             return 0
-        session = Session(given.target, target, given.findings)
+        session = Session(args.target, target, args.findings)
         if has_coverage:
-            search_by_coverage(session, given.seconds, given.seed, Path(tempfile.mkdtemp(prefix="fuzz-corpus-")))
-        search(session, given.seconds, given.seed)
-        print(f"{given.target}: {session.report()}")
+            search_by_coverage(session, args.seconds, args.seed, Path(tempfile.mkdtemp(prefix="fuzz-corpus-")))
+        search(session, args.seconds, args.seed)
+        print(f"{args.target}: {session.report()}")
         return 1 if session.findings else 0
     finally:
         target.close()

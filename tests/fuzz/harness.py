@@ -1,10 +1,11 @@
-"""Feeds one target mutated inputs for some time, keeps what is new, and writes down what must not happen.
+"""Run a fuzz target on mutated inputs and save the inputs that cause failures.
 
-A target is a class with seeds, a mutator that knows its structure, and `run`, which returns a word for what became of
-the input (the class of the refusal, say) and raises for what must not happen. With atheris (`pip install atheris`) the
-search is guided by coverage; without, by outcomes never seen before.
-A finding is kept once per place in the code, as `findings/TARGET/NAME`. To make a new target: a class in a file beside
-this one, and a line in `TARGETS` of `__main__`.
+A target has seeds, a structure-aware mutator and a `run` method. `run` returns a short label for the outcome, such as
+the error class, and raises on a bug. The search is guided by coverage if atheris is installed, and otherwise by new
+outcome labels.
+
+One finding is saved for each failure location, as `findings/TARGET/NAME`. To add a target, write a class in this
+package and list it in `TARGETS` in `__main__`.
 """
 
 from __future__ import annotations
@@ -24,62 +25,62 @@ CORPUS = HERE / "corpus"
 
 
 class Target(Protocol):
-    """What can be fuzzed."""
+    """A parser to fuzz."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...
     def seeds(self) -> Iterable[bytes]: ...
-    def mutate(self, data: bytes, dice: random.Random) -> bytes: ...
+    def mutate(self, data: bytes, rng: random.Random) -> bytes: ...
     def run(self, data: bytes) -> str: ...
 
 
 class Violation(AssertionError):
-    """An invariant that did not hold."""
+    """An invariant was violated."""
 
 
 class Session:
-    """Counts, and keeps findings."""
+    """Runs inputs, counts their outcomes and saves findings."""
 
-    def __init__(self, name: str, target: Target, folder: Path) -> None:
+    def __init__(self, name: str, target: Target, directory: Path) -> None:
         self.target = target
-        self.folder = folder / name
+        self.directory = directory / name
         self.count = 0
         self.outcomes: dict[str, int] = {}
         self.findings: dict[str, str] = {}
         self.slowest_s = 0.0
-        self.began = time.monotonic()
+        self.start_s = time.monotonic()
 
     def run(self, data: bytes) -> bool:
-        """Try one input; True if what became of it is new."""
+        """Run one input and return whether its outcome is new."""
         self.count += 1
-        at = time.monotonic()
+        start_s = time.monotonic()
         try:
             outcome = self.target.run(data)
         except Exception as error:
-            self._keep(data, error)
+            self._save_finding(data, error)
             return False
-        self.slowest_s = max(self.slowest_s, time.monotonic() - at)
+        self.slowest_s = max(self.slowest_s, time.monotonic() - start_s)
         self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
         return self.outcomes[outcome] == 1
 
-    def _keep(self, data: bytes, error: Exception) -> None:
+    def _save_finding(self, data: bytes, error: Exception) -> None:
         frames = traceback.extract_tb(error.__traceback__)
-        place = "|".join(f"{Path(frame.filename).name}:{frame.lineno}" for frame in frames[-3:])
-        key = f"{type(error).__name__}|{place}"
+        location = "|".join(f"{Path(frame.filename).name}:{frame.lineno}" for frame in frames[-3:])
+        key = f"{type(error).__name__}|{location}"
         if key in self.findings:
             return
         name = hashlib.sha256(key.encode()).hexdigest()[:12]
         self.findings[key] = name
-        self.folder.mkdir(parents=True, exist_ok=True)
-        (self.folder / name).write_bytes(data)
+        self.directory.mkdir(parents=True, exist_ok=True)
+        (self.directory / name).write_bytes(data)
         text = "".join(traceback.format_exception(error))
-        (self.folder / f"{name}.txt").write_text(text)
+        (self.directory / f"{name}.txt").write_text(text)
         print(f"FINDING {name} of {len(data)} bytes\n{text[-1500:]}", flush=True)
 
     def report(self) -> str:
-        seconds = time.monotonic() - self.began
+        seconds = time.monotonic() - self.start_s
         outcomes = ", ".join(
-            f"{word} {count}" for word, count in sorted(self.outcomes.items(), key=lambda x: -x[1])[:12]
+            f"{outcome} {count}" for outcome, count in sorted(self.outcomes.items(), key=lambda x: -x[1])[:12]
         )
         return (
             f"{self.count} inputs in {seconds:.0f} s ({self.count / max(seconds, 0.001):.0f}/s), "
@@ -89,7 +90,7 @@ class Session:
 
 
 def replay(name: str, target: Target) -> int:
-    """Run every seed and every input of the kept corpus; return how many."""
+    """Run every seed and every input in the saved corpus, and return their number."""
     count = 0
     for data in (*target.seeds(), *(path.read_bytes() for path in sorted((CORPUS / name).glob("*")))):
         target.run(data)
@@ -98,51 +99,51 @@ def replay(name: str, target: Target) -> int:
 
 
 def search(session: Session, seconds: float, seed: int) -> None:
-    """Mutate what is known, and keep what leads to an outcome never seen."""
-    dice = random.Random(seed)
+    """Mutate known inputs, and keep each one that produces a new outcome."""
+    rng = random.Random(seed)
     known = list(session.target.seeds())
     for data in known:
         session.run(data)
-    end, said = time.monotonic() + seconds, time.monotonic()
+    end, last_report_s = time.monotonic() + seconds, time.monotonic()
     while time.monotonic() < end:
-        data = dice.choice(known)
-        for _ in range(dice.choice((1, 1, 2, 3, 5))):
-            data = session.target.mutate(data, dice)
+        data = rng.choice(known)
+        for _ in range(rng.choice((1, 1, 2, 3, 5))):
+            data = session.target.mutate(data, rng)
         if session.run(data) and len(known) < 5000:
             known.append(data)
-        if time.monotonic() - said > 30:
-            said = time.monotonic()
+        if time.monotonic() - last_report_s > 30:
+            last_report_s = time.monotonic()
             print(session.report(), flush=True)
 
 
 def search_by_coverage(session: Session, seconds: float, seed: int, corpus: Path) -> None:
-    """Let libFuzzer (through atheris) choose; never returns, since libFuzzer ends the process itself."""
+    """Fuzz with libFuzzer through atheris. This never returns, because libFuzzer exits the process."""
     import atheris
 
     corpus.mkdir(parents=True, exist_ok=True)
-    session.folder.parent.mkdir(parents=True, exist_ok=True)
+    session.directory.parent.mkdir(parents=True, exist_ok=True)
     for data in session.target.seeds():
         (corpus / hashlib.sha256(data).hexdigest()[:16]).write_bytes(data)
 
     def mutate(data: bytes, size_max: int, number: int) -> bytes:
-        dice = random.Random(number)
-        if dice.random() < 0.25:
+        rng = random.Random(number)
+        if rng.random() < 0.25:
             return bytes(atheris.Mutate(data, size_max))
-        for _ in range(dice.choice((1, 1, 2, 4))):
-            data = session.target.mutate(data, dice)
+        for _ in range(rng.choice((1, 1, 2, 4))):
+            data = session.target.mutate(data, rng)
         return data[:size_max]
 
-    said = [time.monotonic()]
+    last_report_s = [time.monotonic()]
 
-    def one(data: bytes) -> int:
+    def run_one(data: bytes) -> int:
         session.run(data)
         now = time.monotonic()
-        is_over = now - session.began > seconds
-        if now - said[0] > 60 or is_over:
-            said[0] = now
+        is_over = now - session.start_s > seconds
+        if now - last_report_s[0] > 60 or is_over:
+            last_report_s[0] = now
             print(session.report(), flush=True)
         if is_over:
-            os._exit(1 if session.findings else 0)  # libFuzzer would, too, without a word of ours
+            os._exit(1 if session.findings else 0)  # libFuzzer's own exit would skip the report and status.
         return 0
 
     flags = [
@@ -153,6 +154,6 @@ def search_by_coverage(session: Session, seconds: float, seed: int, corpus: Path
         "-len_control=0",
         "-verbosity=0",
     ]
-    flags += [f"-artifact_prefix={session.folder}-"]
-    atheris.Setup([sys.argv[0], *flags, str(corpus)], one, custom_mutator=mutate)
+    flags += [f"-artifact_prefix={session.directory}-"]
+    atheris.Setup([sys.argv[0], *flags, str(corpus)], run_one, custom_mutator=mutate)
     atheris.Fuzz()

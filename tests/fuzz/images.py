@@ -1,4 +1,4 @@
-"""Targets: layers, whole images, and the documents that describe them."""
+"""Fuzz targets for layers, image archives and OCI documents."""
 
 from __future__ import annotations
 
@@ -29,31 +29,31 @@ from tests.rootfs import ociimages
 from tests.rootfs.tars import compress, device, directory, file, link, tar_of
 
 LIMITS = UnpackLimits(bytes_max=2_000_000, ratio_exempt_bytes=1_000_000, ratio_max=10, entries_max=2000)
-ROOMS = Path("/dev/shm") if Path("/dev/shm").is_dir() else Path(tempfile.gettempdir())
+SCRATCH_DIR = Path("/dev/shm") if Path("/dev/shm").is_dir() else Path(tempfile.gettempdir())
 
 
-def check_kinds(path: Path) -> None:
-    """Find what no layer may make: devices that are no whiteouts."""
+def check_no_devices(path: Path) -> None:
+    """Raise `Violation` if a layer contains a device other than a whiteout."""
     for parent, dirs, names in os.walk(path):
         for name in (*dirs, *names):
-            found = os.lstat(os.path.join(parent, name))
-            if stat.S_ISBLK(found.st_mode) or (stat.S_ISCHR(found.st_mode) and found.st_rdev):
+            status = os.lstat(os.path.join(parent, name))
+            if stat.S_ISBLK(status.st_mode) or (stat.S_ISCHR(status.st_mode) and status.st_rdev):
                 raise Violation(f"device {parent}/{name}")
 
 
 class LayerTars:
-    """Unpack a layer as hostd does: nothing outside, all or nothing, and looking through says the same."""
+    """Unpack a layer as hostd does. Unpacking must be atomic, stay in its directory and agree with validation."""
 
     def open(self) -> None:
-        self._room = Path(tempfile.mkdtemp(prefix="fuzz-layers-", dir=ROOMS))
-        self._top = self._room / "a/b/c/d"
+        self._scratch = Path(tempfile.mkdtemp(prefix="fuzz-layers-", dir=SCRATCH_DIR))
+        self._top = self._scratch / "a/b/c/d"
         self._top.mkdir(parents=True)
         (self._top / "canary").write_bytes(b"canary")
         self._loop = asyncio.new_event_loop()
 
     def close(self) -> None:
         self._loop.close()
-        shutil.rmtree(self._room)
+        shutil.rmtree(self._scratch)
 
     def seeds(self) -> Iterable[bytes]:
         capability, _ = file("c", b"x")
@@ -67,8 +67,8 @@ class LayerTars:
             ),
             *(link("h", "a/b", is_hard=True), file("a/.wh.gone"), file("a/.wh..wh..opq"), (capability, b"x")),
         )
-        for how in ("plain", "gzip", "zstd"):
-            yield compress(plain, how)
+        for compression in ("plain", "gzip", "zstd"):
+            yield compress(plain, compression)
         yield tar_of(
             *(directory("u/l"), link("l", "/u/l"), file("l/f", b"f"), link("h", "l/f", is_hard=True), device("u/d")),
             *(
@@ -88,8 +88,8 @@ class LayerTars:
                 tar.addfile(member, io.BytesIO(b"abc"))
         yield old.getvalue()
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
-        return mutation.of_tar(data, dice)
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
+        return mutation.mutate_tar(data, rng)
 
     def run(self, data: bytes) -> str:
         digest = "sha256:" + hashlib.sha256(data).hexdigest()
@@ -97,11 +97,11 @@ class LayerTars:
         blob.write_bytes(data)
         try:
             validate_layer(blob, digest=digest, limits=LIMITS)
-            looked = "fine"
+            validated = "ok"
         except RootfsError as error:
-            looked = _word(error)
+            validated = _error_label(error)
         layers = LayerCache(self._top / "layers", limits=LIMITS, boot_id="fuzz")
-        layers.sync = lambda: None  # type: ignore[method-assign]  # syncing the disk is not what is looked at
+        layers.sync = lambda: None  # type: ignore[method-assign]  # Durability is not under test.
         layers.open()
 
         async def get_blob() -> Path:
@@ -109,21 +109,21 @@ class LayerTars:
 
         try:
             self._loop.run_until_complete(layers.ensure(digest, get_blob))
-            unpacked = "fine"
+            unpacked = "ok"
         except RootfsError as error:
-            unpacked = _word(error)
+            unpacked = _error_label(error)
         finally:
             layers.close()
-        found = sorted(path.name for path in layers.path.iterdir())
-        wanted = [digest_hex(digest), f"{digest_hex(digest)}.ready"] if unpacked == "fine" else []
-        if found != wanted:
-            raise Violation(f"{unpacked}, yet there is {found}")
-        is_for_the_disk = "cannot be stored" in unpacked or "cannot set attribute" in unpacked
-        if (looked == "fine") != (unpacked == "fine") and not is_for_the_disk:
-            raise Violation(f"looking through says {looked}, unpacking {unpacked}")
-        check_kinds(layers.path)
-        if sorted(os.listdir(self._top)) != ["blob", "canary", "layers"] or os.listdir(self._room) != ["a"]:
-            raise Violation(f"outside: {list(self._room.rglob('*'))[:20]}")
+        actual = sorted(path.name for path in layers.path.iterdir())
+        expected = [digest_hex(digest), f"{digest_hex(digest)}.ready"] if unpacked == "ok" else []
+        if actual != expected:
+            raise Violation(f"the outcome is {unpacked}, but the directory contains {actual}")
+        is_filesystem_error = "cannot be stored" in unpacked or "cannot set attribute" in unpacked
+        if (validated == "ok") != (unpacked == "ok") and not is_filesystem_error:
+            raise Violation(f"validation returned {validated}, but unpacking returned {unpacked}")
+        check_no_devices(layers.path)
+        if sorted(os.listdir(self._top)) != ["blob", "canary", "layers"] or os.listdir(self._scratch) != ["a"]:
+            raise Violation(f"files outside the layer directory: {list(self._scratch.rglob('*'))[:20]}")
         if (self._top / "canary").read_bytes() != b"canary":
             raise Violation("the canary has changed")
         shutil.rmtree(layers.path)
@@ -131,14 +131,14 @@ class LayerTars:
 
 
 class Archives:
-    """Import an image: typed refusals only, whole blobs only, a name only for what unpacks."""
+    """Import an image. Errors must be typed, blobs must be intact, and every imported layer must be valid."""
 
     def open(self) -> None:
-        self._room = Path(tempfile.mkdtemp(prefix="fuzz-images-", dir=ROOMS))
-        (self._room / "canary").write_bytes(b"canary")
+        self._scratch = Path(tempfile.mkdtemp(prefix="fuzz-images-", dir=SCRATCH_DIR))
+        (self._scratch / "canary").write_bytes(b"canary")
 
     def close(self) -> None:
-        shutil.rmtree(self._room)
+        shutil.rmtree(self._scratch)
 
     def seeds(self) -> Iterable[bytes]:
         yield ociimages.archive(ociimages.image("plain"))
@@ -152,30 +152,30 @@ class Archives:
         saved["blobs/l"] = saved.pop("1/layer.tar")
         yield ociimages.tar_with_links(saved, {"1/layer.tar": "../blobs/l"})
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
-        if dice.random() < 0.3:
-            return mutation.of_tar(data, dice)
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
+        if rng.random() < 0.3:
+            return mutation.mutate_tar(data, rng)
         files = _files_of(data)
         if not files:
-            return mutation.of_bytes(data, dice)
-        name = dice.choice(list(files))
+            return mutation.mutate_bytes(data, rng)
+        name = rng.choice(list(files))
         if files[name][:1] in (b"{", b"["):
-            files[name] = mutation.of_json_text(files[name], dice)
+            files[name] = mutation.mutate_json_text(files[name], rng)
         else:
-            files[name] = mutation.of_tar(files[name], dice)
-        if dice.random() < 0.85:
+            files[name] = mutation.mutate_tar(files[name], rng)
+        if rng.random() < 0.85:
             files = relink(files)
-        return ociimages.archive(files, dice.choice(("plain", "plain", "gzip", "zstd")))
+        return ociimages.archive(files, rng.choice(("plain", "plain", "gzip", "zstd")))
 
     def run(self, data: bytes) -> str:
-        path = self._room / "image.tar"
+        path = self._scratch / "image.tar"
         path.write_bytes(data)
-        store = ImageStore(self._room / "images")
+        store = ImageStore(self._scratch / "images")
         try:
             images = import_images(store, path, limits=ImageLimits(layer=LIMITS, bytes_max=4_000_000, entries_max=3000))
-            outcome = f"fine:{len(images)}"
+            outcome = f"ok:{len(images)}"
         except RootfsError as error:
-            images, outcome = (), _word(error)
+            images, outcome = (), _error_label(error)
         try:
             for image in images:
                 for layer in image.layers:
@@ -184,21 +184,22 @@ class Archives:
                 raise Violation("an image has no name")
             for blob in store.blobs.iterdir() if store.blobs.is_dir() else ():
                 if blob.name != hashlib.sha256(blob.read_bytes()).hexdigest():
-                    raise Violation(f"blob {blob.name} is something else")
-            if sorted(os.listdir(self._room)) not in (["canary", "image.tar", "images"], ["canary", "image.tar"]):
-                raise Violation(f"outside: {os.listdir(self._room)}")
+                    raise Violation(f"blob {blob.name} does not match its digest")
+            if sorted(os.listdir(self._scratch)) not in (["canary", "image.tar", "images"], ["canary", "image.tar"]):
+                raise Violation(f"files outside the image store: {os.listdir(self._scratch)}")
         finally:
             shutil.rmtree(store.path, ignore_errors=True)
         return outcome
 
 
 def relink(files: ociimages.Files) -> ociimages.Files:
-    """Make names and descriptors follow blobs that were changed, from the layers up."""
+    """Update file names and descriptors to match mutated blobs, from the layers up."""
     for _ in range(4):
         changed = [
-            name for name, content in files.items()
+            name
+            for name, content in files.items()
             if name.startswith("blobs/sha256/") and name[13:] != hashlib.sha256(content).hexdigest()
-        ]  # fmt: skip
+        ]
         if not changed:
             break
         for name in changed:
@@ -206,28 +207,28 @@ def relink(files: ociimages.Files) -> ociimages.Files:
             old, new = name[13:], hashlib.sha256(content).hexdigest()
             files[f"blobs/sha256/{new}"] = content
             pattern = re.compile(rb'(sha256:)%s("\s*,\s*"size":\s*)\d+' % re.escape(os.fsencode(old)))
-            for each, text in list(files.items()):
+            for other_name, text in list(files.items()):
                 if text[:1] == b"{":
                     text = pattern.sub(rb"\g<1>%s\g<2>%d" % (new.encode(), len(content)), text)
-                    files[each] = text.replace(os.fsencode(old), new.encode())
+                    files[other_name] = text.replace(os.fsencode(old), new.encode())
     return files
 
 
 def _files_of(data: bytes) -> ociimages.Files:
-    _, plain = mutation._plain(data)
+    _, plain = mutation._decompress(data)
     files: ociimages.Files = {}
     try:
         with tarfile.open(fileobj=io.BytesIO(plain)) as tar:
             for member in tar:
                 if member.isreg() and 0 <= member.size < 1 << 20 and (content := tar.extractfile(member)):
                     files[member.name] = content.read()
-    except Exception:  # whatever: it is no tar any more
+    except Exception:  # The input is no longer a valid tar.
         return {}
     return files
 
 
 class Documents:
-    """Read manifests, indexes, configs and references: values or a typed refusal."""
+    """Parse manifests, indexes, configs and references. Each must return a value or raise a typed error."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...
@@ -237,13 +238,13 @@ class Documents:
             yield from (content for content in files.values() if content[:1] in (b"{", b"["))
         yield from (b"registry.test:5000/a/b_c.d:tag@sha256:" + b"0" * 64, b"alpine", b"localhost/x:1")
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
-        return mutation.of_bytes(data, dice) if dice.random() < 0.2 else mutation.of_json_text(data, dice)
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
+        return mutation.mutate_bytes(data, rng) if rng.random() < 0.2 else mutation.mutate_json_text(data, rng)
 
     def run(self, data: bytes) -> str:
-        words = []
+        outcomes = []
         text = data.decode("utf-8", "replace")
-        for act in (
+        for parse in (
             lambda: documents.detect_media_type(data),
             lambda: documents.select_platform(documents.parse_index(data)),
             lambda: documents.parse_manifest(data),
@@ -254,15 +255,15 @@ class Documents:
             lambda: reference.is_loopback(text),
         ):
             try:
-                act()
-                words.append("y")
+                parse()
+                outcomes.append("y")
             except RootfsError as error:
-                words.append(type(error).__name__[:1])
-        return "".join(words)
+                outcomes.append(type(error).__name__[:1])
+        return "".join(outcomes)
 
 
-def _word(error: RootfsError) -> str:
-    """Return the kind of refusal, without the parts that differ each time."""
-    str(error).encode()  # an operator has to be able to read it
+def _error_label(error: RootfsError) -> str:
+    """Return the error's class and message, without the parts that vary between inputs."""
+    str(error).encode()  # The message must be printable.
     text = re.sub(r"'[^']*'|\"[^\"]*\"|sha256:\w+|/\S+|\d+", "", str(error))
     return f"{type(error).__name__}:{' '.join(text.split())[:60]}"

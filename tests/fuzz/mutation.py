@@ -1,4 +1,4 @@
-"""Small changes that a parser does not like: of bytes, of JSON, of tars (with their checksums put right again)."""
+"""Mutators for raw bytes, JSON and tar archives. Mutated tar headers get valid checksums."""
 
 from __future__ import annotations
 
@@ -17,85 +17,86 @@ TEXTS = (
 VALUES: tuple[Any, ...] = (None, True, False, [], {}, [[]], *NUMBERS, *TEXTS)
 
 
-def of_bytes(data: bytes, dice: random.Random) -> bytes:
+def mutate_bytes(data: bytes, rng: random.Random) -> bytes:
     out = bytearray(data)
-    at = dice.randrange(len(out) + 1)
-    kind = dice.randrange(7)
+    position = rng.randrange(len(out) + 1)
+    kind = rng.randrange(7)
     if kind == 0 and out:
-        out[at % len(out)] ^= 1 << dice.randrange(8)
+        out[position % len(out)] ^= 1 << rng.randrange(8)
     elif kind == 1 and out:
-        out[at % len(out)] = dice.choice((0, 1, 0x7F, 0x80, 0xFF, dice.randrange(256)))
+        out[position % len(out)] = rng.choice((0, 1, 0x7F, 0x80, 0xFF, rng.randrange(256)))
     elif kind == 2:
-        out[at:at] = dice.randbytes(dice.randrange(1, 9))
+        out[position:position] = rng.randbytes(rng.randrange(1, 9))
     elif kind == 3:
-        del out[at : at + dice.choice((1, 2, 8, 64, 512))]
+        del out[position : position + rng.choice((1, 2, 8, 64, 512))]
     elif kind == 4:
-        del out[at:]
+        del out[position:]
     elif kind == 5:
-        length = dice.choice((1, 8, 64, 512, 1024))
-        start = dice.randrange(len(out) + 1)
-        out[at:at] = out[start : start + length]
+        length = rng.choice((1, 8, 64, 512, 1024))
+        start = rng.randrange(len(out) + 1)
+        out[position:position] = out[start : start + length]
     else:
-        out[at : at + 4] = dice.choice((b"\0\0\0\0", b"\xff\xff\xff\xff", b"\x7f\xff\xff\xff", b"0000"))
+        out[position : position + 4] = rng.choice((b"\0\0\0\0", b"\xff\xff\xff\xff", b"\x7f\xff\xff\xff", b"0000"))
     return bytes(out)
 
 
-def of_json(value: Any, dice: random.Random) -> Any:
-    """Return a copy with one thing changed somewhere."""
-    if isinstance(value, dict) and value and dice.random() < 0.8:
-        key = dice.choice(list(value))
+def mutate_json(value: Any, rng: random.Random) -> Any:
+    """Return a copy with one random mutation."""
+    if isinstance(value, dict) and value and rng.random() < 0.8:
+        key = rng.choice(list(value))
         copy = dict(value)
-        kind = dice.randrange(8)
+        kind = rng.randrange(8)
         if kind == 0:
             del copy[key]
         elif kind == 1:
-            copy[dice.choice(TEXTS)] = copy[key]
+            copy[rng.choice(TEXTS)] = copy[key]
         elif kind == 2:
-            copy[key] = copy[dice.choice(list(value))]
+            copy[key] = copy[rng.choice(list(value))]
         else:
-            copy[key] = of_json(copy[key], dice)
+            copy[key] = mutate_json(copy[key], rng)
         return copy
-    if isinstance(value, list) and value and dice.random() < 0.85:
+    if isinstance(value, list) and value and rng.random() < 0.85:
         copy_list = list(value)
-        at = dice.randrange(len(value))
-        kind = dice.randrange(8)
+        position = rng.randrange(len(value))
+        kind = rng.randrange(8)
         if kind == 0:
-            del copy_list[at]
+            del copy_list[position]
         elif kind == 1:
-            copy_list.insert(at, copy_list[dice.randrange(len(value))])
+            copy_list.insert(position, copy_list[rng.randrange(len(value))])
         elif kind == 2:
-            copy_list = copy_list * dice.choice((2, 3, 50))
+            copy_list = copy_list * rng.choice((2, 3, 50))
         else:
-            copy_list[at] = of_json(copy_list[at], dice)
+            copy_list[position] = mutate_json(copy_list[position], rng)
         return copy_list
-    if isinstance(value, str) and value and dice.random() < 0.5:
-        return of_bytes(value.encode("utf-8", "surrogatepass"), dice).decode("utf-8", "replace")
-    if isinstance(value, int) and dice.random() < 0.4:
-        return value + dice.choice((-1, 1, 1000, -1000))
-    if dice.random() < 0.03:
+    if isinstance(value, str) and value and rng.random() < 0.5:
+        return mutate_bytes(value.encode("utf-8", "surrogatepass"), rng).decode("utf-8", "replace")
+    if isinstance(value, int) and rng.random() < 0.4:
+        return value + rng.choice((-1, 1, 1000, -1000))
+    if rng.random() < 0.03:
         deep: Any = value
-        for _ in range(dice.choice((5, 500, 5000))):
+        for _ in range(rng.choice((5, 500, 5000))):
             deep = [deep]
         return deep
-    if dice.random() < 0.6:  # of another type it hardly comes past the decoder
-        alike = [each for each in VALUES if type(each) is type(value)]
-        return dice.choice(alike or VALUES)
-    return dice.choice(VALUES)
+    if rng.random() < 0.6:  # A value of another type rarely gets past the decoder.
+        same_type = [candidate for candidate in VALUES if type(candidate) is type(value)]
+        return rng.choice(same_type or VALUES)
+    return rng.choice(VALUES)
 
 
-def of_json_text(data: bytes, dice: random.Random) -> bytes:
+def mutate_json_text(data: bytes, rng: random.Random) -> bytes:
     try:
-        return dump(of_json(json.loads(data), dice))
+        return dump(mutate_json(json.loads(data), rng))
     except (ValueError, RecursionError):
-        return of_bytes(data, dice)
+        return mutate_bytes(data, rng)
 
 
 def dump(value: Any) -> bytes:
     return json.dumps(value).encode("utf-8", "surrogatepass")
 
 
-_FIELDS = {"name": (0, 100), "mode": (100, 108), "uid": (108, 116), "gid": (116, 124), "size": (124, 136)} | {
-    "mtime": (136, 148), "type": (156, 157), "link": (157, 257), "magic": (257, 265), "major": (329, 337), "prefix": (345, 500)
+_FIELDS = {
+    "name": (0, 100), "mode": (100, 108), "uid": (108, 116), "gid": (116, 124), "size": (124, 136), "mtime": (136, 148),
+    "type": (156, 157), "link": (157, 257), "magic": (257, 265), "major": (329, 337), "prefix": (345, 500),
 }  # fmt: skip
 _NAMES = (
     b"../x",
@@ -123,20 +124,20 @@ _PAX = (
 )  # fmt: skip
 
 
-def of_tar(data: bytes, dice: random.Random) -> bytes:
-    """Change a tar, packed or not, and pack it again."""
-    if dice.random() < 0.15:
-        return of_bytes(data, dice)
-    how, plain = _plain(data)
-    plain = _of_plain_tar(plain, dice)
-    if dice.random() < 0.1:
-        how = dice.choice(("plain", "gzip", "zstd"))
-    if how == "gzip":
+def mutate_tar(data: bytes, rng: random.Random) -> bytes:
+    """Mutate a tar archive, decompressing and recompressing it if needed."""
+    if rng.random() < 0.15:
+        return mutate_bytes(data, rng)
+    compression, plain = _decompress(data)
+    plain = _mutate_plain_tar(plain, rng)
+    if rng.random() < 0.1:
+        compression = rng.choice(("plain", "gzip", "zstd"))
+    if compression == "gzip":
         return gzip.compress(plain, 1, mtime=0)
-    return zstandard.ZstdCompressor().compress(plain) if how == "zstd" else plain
+    return zstandard.ZstdCompressor().compress(plain) if compression == "zstd" else plain
 
 
-def _plain(data: bytes) -> tuple[str, bytes]:
+def _decompress(data: bytes) -> tuple[str, bytes]:
     try:
         if data[:2] == b"\x1f\x8b":
             return "gzip", gzip.decompress(data)[: 1 << 20]
@@ -147,63 +148,66 @@ def _plain(data: bytes) -> tuple[str, bytes]:
     return "plain", data
 
 
-def _of_plain_tar(data: bytes, dice: random.Random) -> bytes:
-    blocks = [data[at : at + 512] for at in range(0, len(data), 512)]
-    heads = [at for at, block in enumerate(blocks) if len(block) == 512 and block[257:262] == b"ustar"]
-    if not heads:
-        return of_bytes(data, dice)
-    at = dice.choice(heads)
-    kind = dice.randrange(8)
+def _mutate_plain_tar(data: bytes, rng: random.Random) -> bytes:
+    blocks = [data[position : position + 512] for position in range(0, len(data), 512)]
+    headers = [position for position, block in enumerate(blocks) if len(block) == 512 and block[257:262] == b"ustar"]
+    if not headers:
+        return mutate_bytes(data, rng)
+    position = rng.choice(headers)
+    kind = rng.randrange(8)
     if kind < 4:
-        blocks[at] = _of_header(blocks[at], dice)
+        blocks[position] = _mutate_header(blocks[position], rng)
     elif kind == 4:
-        blocks[at:at] = _pax_member(dice)
+        blocks[position:position] = _pax_member(rng)
     elif kind == 5:
-        other = dice.choice(heads)
-        blocks[at:at] = blocks[other : other + dice.choice((1, 2, 3))]
+        other = rng.choice(headers)
+        blocks[position:position] = blocks[other : other + rng.choice((1, 2, 3))]
     elif kind == 6:
-        del blocks[at : at + dice.choice((1, 2))]
+        del blocks[position : position + rng.choice((1, 2))]
     else:
-        blocks[at] = of_bytes(blocks[at], dice)
+        blocks[position] = mutate_bytes(blocks[position], rng)
     return b"".join(blocks)
 
 
-def _of_header(block: bytes, dice: random.Random) -> bytes:
-    name = dice.choice(list(_FIELDS))
+def _mutate_header(block: bytes, rng: random.Random) -> bytes:
+    name = rng.choice(list(_FIELDS))
     start, end = _FIELDS[name]
     if name in ("name", "prefix"):
-        value = dice.choice(_NAMES)
+        value = rng.choice(_NAMES)
     elif name == "link":
-        value = dice.choice(_LINKS)
+        value = rng.choice(_LINKS)
     elif name == "type":
-        value = bytes((dice.choice(_TYPES),))
+        value = bytes((rng.choice(_TYPES),))
     else:
-        value = dice.choice(_SIZES) if dice.random() < 0.7 else dice.randbytes(end - start)
+        value = rng.choice(_SIZES) if rng.random() < 0.7 else rng.randbytes(end - start)
     out = bytearray(block)
     out[start:end] = value[: end - start].ljust(end - start, b"\0")
-    return summed(out)
+    return with_checksum(out)
 
 
-def summed(block: bytearray) -> bytes:
-    """Put a header's checksum right."""
+def with_checksum(block: bytearray) -> bytes:
+    """Return a tar header with its checksum corrected."""
     block[148:156] = b" " * 8
     block[148:156] = b"%06o\0 " % (sum(block) & 0o777777)
     return bytes(block)
 
 
-def _pax_member(dice: random.Random) -> list[bytes]:
+def _pax_member(rng: random.Random) -> list[bytes]:
     records = b""
-    for _ in range(dice.choice((1, 2, 5))):
-        body = b" " + dice.choice(_PAX) + b"\n"
+    for _ in range(rng.choice((1, 2, 5))):
+        body = b" " + rng.choice(_PAX) + b"\n"
         length = len(body) + 1
         while len(str(length)) + len(body) != length:
             length = len(str(length)) + len(body)
         records += str(length).encode() + body
-    head = bytearray(512)
-    head[0:3] = b"pax"
-    head[100:108], head[108:116], head[116:124] = (b"0000644\0",) * 3
-    head[124:136] = b"%011o\0" % len(records)
-    head[136:148] = b"00000000000\0"
-    head[156:157] = dice.choice((b"x", b"g", b"L", b"K"))
-    head[257:265] = b"ustar\00000"
-    return [summed(head), *(records[at : at + 512].ljust(512, b"\0") for at in range(0, len(records), 512))]
+    header = bytearray(512)
+    header[0:3] = b"pax"
+    header[100:108], header[108:116], header[116:124] = (b"0000644\0",) * 3
+    header[124:136] = b"%011o\0" % len(records)
+    header[136:148] = b"00000000000\0"
+    header[156:157] = rng.choice((b"x", b"g", b"L", b"K"))
+    header[257:265] = b"ustar\00000"
+    return [
+        with_checksum(header),
+        *(records[position : position + 512].ljust(512, b"\0") for position in range(0, len(records), 512)),
+    ]

@@ -1,8 +1,10 @@
-"""Target: the messages of the spawner, sent to a real one by a peer of uid 0.
+"""Fuzz target for the spawner protocol, which sends messages to a real spawner as root.
 
-An input is a JSON list of messages (or raw bytes, when it is no such list), sent on one connection. Afterwards the
-spawner has to answer, and once its processes are killed and acked and its namespaces dropped, nothing may be left:
-no process, no namespace, no fd. Runs only in the box that `__main__` makes: the requests are mutated, the rights are not.
+An input is a JSON list of messages, or raw bytes otherwise, sent on one connection. Afterwards the spawner must still
+respond. Once its processes are killed and acknowledged and its namespaces are dropped, it must not leak any process,
+namespace or file descriptor.
+
+Run this only in the sandbox that `__main__` creates, because mutated requests execute with root privileges.
 """
 
 from __future__ import annotations
@@ -33,36 +35,36 @@ _DEADLINE_S = 20.0
 _LENGTH = struct.Struct(">I")
 
 
-def _spawn(number: int, **more: Any) -> dict[str, Any]:
-    fields: dict[str, Any] = {"id": "p", "args": ("/bin/true",), "env": {"PATH": "/usr/bin:/bin"}, **more}
+def _spawn(number: int, **overrides: Any) -> dict[str, Any]:
+    fields: dict[str, Any] = {"id": "p", "args": ("/bin/true",), "env": {"PATH": "/usr/bin:/bin"}, **overrides}
     return {"n": number, "op": "spawn", "request": msgspec.to_builtins(SpawnRequest(**fields))}
 
 
-class Messages:
+class SpawnerMessages:
     def open(self) -> None:
         self._dir = Path(tempfile.mkdtemp(prefix="fuzz-spawner-", dir="/run"))
         self.restarts = 0
-        self._is_spoiled = False
+        self._is_dirty = False
         self._start()
 
     def _start(self) -> None:
         command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(self._dir)]
-        env = {"PATH": os.defpath, "GLIBC_TUNABLES": NO_RSEQ}  # as hostd starts it
+        env = {"PATH": os.defpath, "GLIBC_TUNABLES": NO_RSEQ}  # the same environment as under hostd
         subprocess.run(command, check=True, stdin=subprocess.DEVNULL, timeout=_DEADLINE_S, env=env)
         self.pid = int((self._dir / "spawner.pid").read_text())
-        self._ask([{"n": 0, "op": "hello", "protocol": 1}])
-        # What it makes for itself with the first process and then keeps: the seed.
-        self._ask([_spawn(1), {"n": 2, "op": "kill", "id": "p"}, {"n": 3, "op": "ack", "id": "p"}])
+        self._request([{"n": 0, "op": "hello", "protocol": 1}])
+        # The first spawn starts the zygote, which stays running. Include it in the baseline.
+        self._request([_spawn(1), {"n": 2, "op": "kill", "id": "p"}, {"n": 3, "op": "ack", "id": "p"}])
         _reap()
-        self._seeds = len(_processes()) - 1
+        self._baseline_processes = len(_processes()) - 1
         self._fds = self._count_fds()
 
     def close(self) -> None:
         with contextlib.suppress(OSError, Violation):
-            self._ask([{"n": 1, "op": "quit", "kill_all": True}])
+            self._request([{"n": 1, "op": "quit", "kill_all": True}])
 
     def seeds(self) -> Iterable[bytes]:
-        box: dict[str, Any] = {"namespaces": ("mount", "pid", "uts", "ipc", "net", "cgroup"), "hostname": "h"}
+        isolation: dict[str, Any] = {"namespaces": ("mount", "pid", "uts", "ipc", "net", "cgroup"), "hostname": "h"}
         mounts = [["mount", "tmpfs", "/", "tmpfs", 0, None], ["mkdir", "/a/b", 0o755], ["symlink", "x", "/l"]]
         for messages in (
             [{"n": 1, "op": "hello", "protocol": 1}, {"n": 2, "op": "list"}, {"n": 3, "op": "watch"}],
@@ -71,24 +73,24 @@ class Messages:
             [_spawn(1, args=("/bin/sleep", "60")), {"n": 2, "op": "signal", "id": "p", "number": 15}],
             [_spawn(1, has_stdin=True, waits=True), {"n": 2, "op": "start", "id": "p"}, {"n": 3, "op": "close_stdin", "id": "p"}, {"n": 4, "op": "take", "id": "p"}],
             [_spawn(1, has_tty=True, args=("/bin/sleep", "60")), {"n": 2, "op": "kill", "id": "p"}],
-            [{"n": 1, "op": "create_netns", "name": "a"}, _spawn(2, netns="a", **box)],
-            [_spawn(1, mounts=mounts, **box)],
-            [_spawn(1, capabilities=("CHOWN",), has_no_new_privs=True, rlimits={"NOFILE": 64}, uid=7, gid=7, **box)],
-            [_spawn(1, args=("/bin/sleep", "60"), **box), {"n": 2, "op": "exec", "request": msgspec.to_builtins(
+            [{"n": 1, "op": "create_netns", "name": "a"}, _spawn(2, netns="a", **isolation)],
+            [_spawn(1, mounts=mounts, **isolation)],
+            [_spawn(1, capabilities=("CHOWN",), has_no_new_privs=True, rlimits={"NOFILE": 64}, uid=7, gid=7, **isolation)],
+            [_spawn(1, args=("/bin/sleep", "60"), **isolation), {"n": 2, "op": "exec", "request": msgspec.to_builtins(
                 ExecRequest(id="e", job_id="p", args=("/bin/true",)))}, {"n": 3, "op": "kill", "id": "p"}],
             [{"n": 1, "op": "quit", "kill_all": False}],
         ):  # fmt: skip
             yield mutation.dump(messages)
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
-        return mutation.of_bytes(data, dice) if dice.random() < 0.08 else mutation.of_json_text(data, dice)
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
+        return mutation.mutate_bytes(data, rng) if rng.random() < 0.08 else mutation.mutate_json_text(data, rng)
 
     def run(self, data: bytes) -> str:
-        if self._is_spoiled:  # by a finding; the next one is not to be blamed
+        if self._is_dirty:  # Do not blame this input for the previous finding.
             self._replace()
-        self._is_spoiled = True
+        self._is_dirty = True
         outcome = self._run(data)
-        self._is_spoiled = False
+        self._is_dirty = False
         return outcome
 
     def _replace(self) -> None:
@@ -110,13 +112,13 @@ class Messages:
             self.restarts += 1
             self._start()
             return "quit"
-        self._clear()
+        self._clean_up()
         return outcome
 
-    # one input
+    # Running one input
 
     def _send(self, data: bytes) -> str:
-        """Send the input; return what was answered, in short."""
+        """Send the input and return a summary of the replies."""
         try:
             messages = json.loads(data)
         except (ValueError, RecursionError):
@@ -124,19 +126,19 @@ class Messages:
         frames = [data]
         if isinstance(messages, list):
             frames = [_framed(mutation.dump(message)) for message in messages[:50]]
-        words: list[str] = []
-        is_patient = True
+        labels: list[str] = []
+        waits_for_replies = True
         with self._connect() as peer:
             with contextlib.suppress(BrokenPipeError, ConnectionResetError, BlockingIOError):
                 for frame in frames:
                     peer.sendall(frame)
-                if is_patient := len(data) % 2 == 0:
-                    words = [_word_of(answer) for answer, _ in zip(_answers(peer, 0.08), frames, strict=False)]
-                else:  # whoever does not wait for answers leaves them with the spawner
+                if waits_for_replies := len(data) % 2 == 0:
+                    labels = [_reply_label(reply) for reply, _ in zip(_read_replies(peer, 0.08), frames, strict=False)]
+                else:  # Half-close without reading, so that replies queue up in the spawner.
                     peer.shutdown(socket.SHUT_WR)
-            if not is_patient:
-                words = [_word_of(answer) for answer in _answers(peer, 2.0)]
-        return ",".join(words)[:60] or "silence"
+            if not waits_for_replies:
+                labels = [_reply_label(reply) for reply in _read_replies(peer, 2.0)]
+        return ",".join(labels)[:60] or "no reply"
 
     def _connect(self) -> socket.socket:
         peer = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -144,29 +146,29 @@ class Messages:
         peer.connect(str(self._dir / "spawner.sock"))
         return peer
 
-    def _ask(self, messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def _request(self, messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
         with self._connect() as peer:
             for message in messages:
                 peer.sendall(_framed(mutation.dump(message)))
-            found = []
-            for answer in _answers(peer, _DEADLINE_S):
-                if "n" in answer:
-                    found.append(answer)
-                if len(found) == len(messages):
-                    return found
-        raise Violation(f"no answer to {messages}")
+            replies = []
+            for reply in _read_replies(peer, _DEADLINE_S):
+                if "n" in reply:
+                    replies.append(reply)
+                if len(replies) == len(messages):
+                    return replies
+        raise Violation(f"no reply to {messages}")
 
     def _is_serving(self, outcome: str) -> bool:
         try:
-            self._ask([{"n": 0, "op": "list"}])
+            self._request([{"n": 0, "op": "list"}])
             return True
         except (OSError, Violation) as error:
             log = (self._dir / "spawner.log").read_text()[-2000:]
-            if not self._is_gone():
-                raise Violation(f"it does not answer after {outcome}: {error!r}\n{log}") from error
+            if not self._has_exited():
+                raise Violation(f"the spawner does not respond after {outcome}: {error!r}\n{log}") from error
             return False
 
-    def _is_gone(self) -> bool:
+    def _has_exited(self) -> bool:
         end = time.monotonic() + _DEADLINE_S
         while time.monotonic() < end and not (self._dir / "spawner.sock").exists():
             _reap()
@@ -175,39 +177,38 @@ class Messages:
             time.sleep(0.005)
         return False
 
-    def _clear(self) -> None:
-        """End what the input has begun, and look whether anything is left."""
+    def _clean_up(self) -> None:
+        """Clean up everything that the input started, and check for leaks."""
         end = time.monotonic() + _DEADLINE_S
         while time.monotonic() < end:
-            (listing,) = self._ask([{"n": 0, "op": "list"}])
+            (listing,) = self._request([{"n": 0, "op": "list"}])
             for child in listing["children"]:
-                self._ask([{"n": 1, "op": "kill", "id": child["id"]}])
-                self._ask([{"n": 2, "op": "ack", "id": child["id"]}])
+                self._request([{"n": 1, "op": "kill", "id": child["id"]}])
+                self._request([{"n": 2, "op": "ack", "id": child["id"]}])
             for name in listing["netns"]:
-                self._ask([{"n": 3, "op": "drop_netns", "name": name}])
+                self._request([{"n": 3, "op": "drop_netns", "name": name}])
             _reap()
             others = _processes() - {self.pid}
             fds = self._count_fds()
-            is_clear = not (listing["children"] or listing["netns"]) and len(others) <= self._seeds
+            is_clear = not (listing["children"] or listing["netns"]) and len(others) <= self._baseline_processes
             if is_clear and fds <= self._fds:
                 return
-            for pid in (
-                others if len(others) > self._seeds else ()
-            ):  # of a plain process that left its parent: nobody's but ours
+            # The orphans of a plain process are reparented to the fuzzer, which must kill them.
+            for pid in others if len(others) > self._baseline_processes else ():
                 with contextlib.suppress(OSError):
                     if _parent_of(pid) != self.pid:
                         os.kill(pid, signal.SIGKILL)
             time.sleep(0.005)
         links = [os.readlink(f"/proc/{self.pid}/fd/{fd}") for fd in os.listdir(f"/proc/{self.pid}/fd")]
-        raise Violation(f"left: {listing}, processes {others}, {fds} fds, not {self._fds}: {sorted(links)}")
+        raise Violation(f"leak: {listing}, processes {others}, {fds} fds instead of {self._fds}: {sorted(links)}")
 
     def _count_fds(self) -> int:
-        """Count what it holds, but for the namespaces of users, which it keeps on purpose."""
-        folder = f"/proc/{self.pid}/fd"
+        """Count the spawner's file descriptors, except for the user namespaces that it caches."""
+        fd_dir = f"/proc/{self.pid}/fd"
         count = 0
-        for fd in os.listdir(folder):
+        for fd in os.listdir(fd_dir):
             with contextlib.suppress(FileNotFoundError):
-                count += not os.readlink(f"{folder}/{fd}").startswith("user:")
+                count += not os.readlink(f"{fd_dir}/{fd}").startswith("user:")
         return count
 
 
@@ -215,10 +216,10 @@ def _framed(body: bytes) -> bytes:
     return _LENGTH.pack(len(body)) + body
 
 
-def _answers(peer: socket.socket, timeout_s: float) -> Iterable[dict[str, Any]]:
-    """Yield answers until the end, or until nothing comes any more."""
+def _read_replies(peer: socket.socket, timeout_s: float) -> Iterable[dict[str, Any]]:
+    """Yield replies until EOF or a timeout."""
     peer.settimeout(timeout_s)
-    held = b""
+    buffer = b""
     while True:
         try:
             data, rights, _, _ = socket.recv_fds(peer, 1 << 16, 64)
@@ -228,19 +229,19 @@ def _answers(peer: socket.socket, timeout_s: float) -> Iterable[dict[str, Any]]:
             os.close(fd)
         if not data:
             return
-        held += data
-        while len(held) >= 4 and len(held) >= 4 + _LENGTH.unpack_from(held)[0]:
-            end = 4 + _LENGTH.unpack_from(held)[0]
-            yield json.loads(held[4:end])
-            held = held[end:]
+        buffer += data
+        while len(buffer) >= 4 and len(buffer) >= 4 + _LENGTH.unpack_from(buffer)[0]:
+            end = 4 + _LENGTH.unpack_from(buffer)[0]
+            yield json.loads(buffer[4:end])
+            buffer = buffer[end:]
 
 
-def _word_of(answer: dict[str, Any]) -> str:
-    if "error" in answer:
-        error = answer["error"]
+def _reply_label(reply: dict[str, Any]) -> str:
+    if "error" in reply:
+        error = reply["error"]
         text = str(error.get("message", ""))[:24] if error["code"] == "invalid" else str(error.get("step", ""))
         return f"{error['code']}:{text}"
-    return "event" if "event" in answer else "fds" if "fds" in answer else "yes"
+    return "event" if "event" in reply else "fds" if "fds" in reply else "ok"
 
 
 def _reap() -> None:

@@ -1,4 +1,4 @@
-"""What fuzzing has found, and where it begins, in every test run."""
+"""Replay the fuzz seeds and past findings as regression tests."""
 
 import os
 import shutil
@@ -7,14 +7,14 @@ import sys
 
 import pytest
 
-from tests.fuzz.__main__ import TARGETS, target_of
+from tests.fuzz.__main__ import TARGETS, load_target
 from tests.fuzz.harness import CORPUS, replay
 
 
 @pytest.mark.needs_root
 @pytest.mark.parametrize("name", sorted(set(TARGETS) - {"spawner"}))
 def test_replay(name: str) -> None:
-    target = target_of(name)
+    target = load_target(name)
     target.open()
     try:
         assert replay(name, target) >= 3

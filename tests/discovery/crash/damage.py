@@ -22,7 +22,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from discovery.raft import rebuild
-from discovery.raft.membership import config as membership
+from discovery.raft.membership import config
 from discovery.raft.snapshotter import SnapshotLimits
 from discovery.raft.storage import frames
 from discovery.raft.storage.disk import DISK, DiskIO
@@ -108,13 +108,13 @@ class DamageRig:
     def __init__(self, cluster: Members, rng: random.Random) -> None:
         self.cluster = cluster
         self.rng = rng
-        self.directory = cluster.folder / VICTIM
-        self._backup = cluster.folder / "copy"
+        self.directory = cluster.directory / VICTIM
+        self._backup = cluster.directory / "copy"
         self.counts: Counter[str] = Counter()
         self._written = 0
 
     async def write(self, count: int) -> None:
-        leader = await self.cluster.all_voting()
+        leader = await self.cluster.wait_all_voting()
         for _ in range(count):
             self._written += 1
             await leader.propose(PutRequest(key=b"k%d" % (self._written % 25), value=b"v%d" % self._written * 5))
@@ -151,8 +151,8 @@ class DamageRig:
         victim = self.cluster.live[VICTIM]
         async with asyncio.timeout(DEADLINE_S):
             while victim.index < max(member.index for member in others) or len({m.index for m in others}) > 1:
-                if VICTIM in self.cluster.ends:
-                    raise self.cluster.ends[VICTIM]
+                if VICTIM in self.cluster.errors:
+                    raise self.cluster.errors[VICTIM]
                 await asyncio.sleep(0.005)
             await victim.wait_ready()
         snapshots = [member.state.snapshot() for member in (*others, victim)]
@@ -165,27 +165,27 @@ class DamageRig:
         damage(self.directory)
         if await self._try_start(disk):
             self.counts["recovered"] += 1
-            if self.cluster.live[VICTIM].identity.incarnation == membership.read_identity(self._backup).incarnation:
+            if self.cluster.live[VICTIM].identity.incarnation == config.read_identity(self._backup).incarnation:
                 await self.cluster.stop(VICTIM)
                 return
             self.counts["new incarnation"] += 1
         else:
             rebuild.move_aside(self.directory, force=True)
-            for aside in self.cluster.folder.glob(f"{VICTIM}.damaged-*"):
+            for aside in self.cluster.directory.glob(f"{VICTIM}.damaged-*"):
                 shutil.rmtree(aside)
             if not await self._try_start(DISK):
                 raise ConsistencyError(
-                    f"{description}: the member does not start even after a rebuild: {self.cluster.ends}"
+                    f"{description}: the member does not start even after a rebuild: {self.cluster.errors}"
                 )
             self.counts["rebuilt"] += 1
-        await self.cluster.all_voting()
+        await self.cluster.wait_all_voting()
         await self.write(5)
         await self.assert_converged()
         await self.cluster.stop(VICTIM)
         self.back_up()
 
     async def _try_start(self, disk: DiskIO) -> bool:
-        self.cluster.ends.pop(VICTIM, None)
+        self.cluster.errors.pop(VICTIM, None)
         try:
             self.cluster.start(VICTIM, disk=disk)
         except (CorruptFile, CodecError, ServiceError, OSError):
@@ -203,7 +203,7 @@ class DamageRig:
         """Write while the disk fails its `at`-th operation. Return whether that operation was reached."""
         self.restore()
         disk = FailingDisk(10**9, error, is_permanent=is_permanent)
-        self.cluster.ends.pop(VICTIM, None)
+        self.cluster.errors.pop(VICTIM, None)
         victim = self.cluster.start(VICTIM, disk=disk)
         await self.assert_converged()
         victim.snapshotter.limits = SnapshotLimits(4, 2**30, 5)
@@ -230,7 +230,7 @@ class DamageRig:
             raise ConsistencyError(f"operation {at} failed with errno {error}: refused keys {applied} were written")
         if not await self._try_start(DISK):
             raise ConsistencyError(
-                f"operation {at} failed with errno {error}: the member did not recover: {self.cluster.ends}"
+                f"operation {at} failed with errno {error}: the member did not recover: {self.cluster.errors}"
             )
         await self.cluster.stop(VICTIM)
         self.back_up()

@@ -318,7 +318,8 @@ async def _run_round(cluster: Cluster, round: Round, report: Report, out: Path) 
     report.verdict.add(verdict)
     print(
         f"round {round.number:4} {round.scenario:<17} {outcomes['ok']:5} ok {outcomes['unknown']:3} unknown "
-        f"{outcomes['refused']:4} refused, recovery {round.recovery_s:4.1f} s, total {time.monotonic() - start_s:4.1f} s: "
+        f"{outcomes['refused']:4} refused, recovery {round.recovery_s:4.1f} s, "
+        f"total {time.monotonic() - start_s:4.1f} s: "
         f"{'passed' if verdict.passed else 'FAILED'} [{'; '.join(round.faults.events)}]",
         flush=True,
     )

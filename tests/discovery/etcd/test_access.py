@@ -29,7 +29,7 @@ from discovery.store.operations import (
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority
-from tests.discovery.conftest import DEADLINE_S, running
+from tests.discovery.conftest import DEADLINE_S, running_daemon
 from tests.support.web import INSECURE_TLS, Session
 
 
@@ -75,7 +75,7 @@ async def api(tmp_path: Path) -> AsyncIterator[TlsApi]:
     authority = Authority.ensure(tmp_path)
     (tmp_path / "server.pem").write_bytes(authority.issue_server(["127.0.0.1"]))
     config = tls_listener.TlsListenerConfig("127.0.0.1", 0, tmp_path / "ca.pem", tmp_path / "server.pem")
-    async with running(tmp_path / "state") as daemon:
+    async with running_daemon(tmp_path / "state") as daemon:
         async with tls_listener.listen(config, daemon.application) as port:
             yield TlsApi(tmp_path, authority, port, daemon)
 

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from discovery.wire.http import server
-from tests.discovery.conftest import DEADLINE_S, running
+from tests.discovery.conftest import DEADLINE_S, running_daemon
 from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
@@ -140,7 +140,7 @@ class Side:
 async def sides(etcd: str, tmp_path: Path) -> AsyncIterator[tuple[Side, Side]]:
     """Yield our store and etcd at the same revision. etcd outlives each test, so it is never behind."""
     async with (
-        running(tmp_path / "state") as daemon,
+        running_daemon(tmp_path / "state") as daemon,
         server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port,
     ):
         session = Session()

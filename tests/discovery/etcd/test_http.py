@@ -14,7 +14,7 @@ import pytest
 
 from discovery.daemon import Daemon
 from discovery.wire.http import protocol, server
-from tests.discovery.conftest import DEADLINE_S, running
+from tests.discovery.conftest import DEADLINE_S, running_daemon
 from tests.support.waiting import async_wait_until
 
 PUT = b'{"key":"YQ==","value":"MQ=="}'
@@ -65,7 +65,10 @@ class StoreServer:
 
 @pytest.fixture
 async def store(tmp_path: Path) -> AsyncIterator[StoreServer]:
-    async with running(tmp_path / "state") as daemon, server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
+    async with (
+        running_daemon(tmp_path / "state") as daemon,
+        server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port,
+    ):
         store = StoreServer(daemon, port)
         yield store
         for client in store.clients:
@@ -195,7 +198,7 @@ async def test_client_disconnect_does_not_affect_other_clients(store: StoreServe
 
 
 async def test_shutdown_finishes_requests_in_flight(tmp_path: Path) -> None:
-    async with running(tmp_path / "state") as daemon:
+    async with running_daemon(tmp_path / "state") as daemon:
         async with server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
             idle = RawClient(*await asyncio.open_connection("127.0.0.1", port))
             busy = RawClient(*await asyncio.open_connection("127.0.0.1", port))

@@ -21,8 +21,8 @@ from discovery.types import Instance, StoreStatus
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from discovery.wire.http import server
 from discovery.wire.http.client import HttpClient
-from tests.discovery.members import TIMING, Members, started
-from tests.discovery.proxy.test_agent import following, until
+from tests.discovery.members import TIMING, Members, start_members
+from tests.discovery.proxy.test_agent import running_agent, wait_connected
 from tests.support.waiting import async_wait_until
 
 DEADLINE_S = 60.0
@@ -35,10 +35,10 @@ class DaemonCluster(Members):
     daemons: dict[str, Daemon] = field(default_factory=dict)
 
     def address(self, id: str) -> str:
-        return f"unix://{self.folder / id}.sock"
+        return f"unix://{self.directory / id}.sock"
 
     def start(self, id: str, *, disk: DiskIO = DISK) -> Member:
-        daemon = self.daemons[id] = Daemon.create(self.folder / id, id, self.cluster(id), TIMING)
+        daemon = self.daemons[id] = Daemon.create(self.directory / id, id, self.cluster(id), TIMING)
         self.live[id] = daemon.member
         self.running[id] = self.tasks.create_task(self._serve(id, daemon))
         return daemon.member
@@ -48,10 +48,10 @@ class DaemonCluster(Members):
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(daemon.member.run())
                 tasks.create_task(daemon.leases.run())
-                async with server.listen_unix(daemon.application(), Path(f"{self.folder / id}.sock")):
+                async with server.listen_unix(daemon.application(), Path(f"{self.directory / id}.sock")):
                     await asyncio.Event().wait()
         except* (ServiceError, OSError) as group:
-            self.ends[id] = group
+            self.errors[id] = group
 
     async def status(self, id: str) -> StoreStatus:
         async with HttpClient(self.address(id)) as client:
@@ -63,7 +63,7 @@ class DaemonCluster(Members):
 
 
 def daemon_cluster(directory: Path, count: int = 3) -> contextlib.AbstractAsyncContextManager[DaemonCluster]:
-    return started(DaemonCluster, directory, count)
+    return start_members(DaemonCluster, directory, count)
 
 
 async def voters(cluster: DaemonCluster, id: str) -> list[str]:
@@ -86,13 +86,15 @@ async def test_any_member_can_demote_promote_and_remove(tmp_path: Path) -> None:
         assert [member.id for member in status.members if member.is_leader] == [leader]
         await cluster.change_member(follower, other, "demote")
         await wait_for_voters(cluster, follower, [leader])  # With two voters, losing either would stop the store.
-        await until(lambda: cluster.daemons[other].status().role == "learner")
+        await async_wait_until("the member is a learner", lambda: cluster.daemons[other].status().role == "learner")
         async with Store(cluster.address(other)) as store:
             await store.put("a", b"1")  # A learner still replicates and forwards writes.
         await cluster.change_member(follower, other, "promote")
         await wait_for_voters(cluster, follower, sorted(cluster.live))
         await cluster.change_member(follower, leader, "demote")  # Transfers leadership first.
-        await until(lambda: cluster.daemons[leader].status().role == "learner")
+        await async_wait_until(
+            "the old leader is a learner", lambda: cluster.daemons[leader].status().role == "learner"
+        )
         assert (await cluster.leader()).member_id in (follower, other)
         await wait_for_voters(cluster, follower, [(await cluster.leader()).member_id])
         with pytest.raises(NotFound):
@@ -111,14 +113,14 @@ async def test_forced_new_cluster_keeps_keys_and_leases(tmp_path: Path) -> None:
             lease = await store.lease_grant(60)
             for number in range(20):
                 await store.put(f"k/{number}", b"v", lease=lease if number == 3 else 0)
-        await until(lambda: cluster.live["a"].state.revision == 21)
+        await async_wait_until("member a applies the writes", lambda: cluster.live["a"].state.revision == 21)
         with pytest.raises(Conflict):
-            offline.force(cluster.folder / "a")
+            offline.force(cluster.directory / "a")
         for id in ("b", "c", "a"):
             await cluster.stop(id)
-        state_dir = cluster.folder / "a"
+        state_dir = cluster.directory / "a"
         assert offline.force(state_dir) == {"revision": 21, "keys": 20, "leases": 1}
-        assert offline.adopt_staged(state_dir) == cluster.folder / "a.before-1"
+        assert offline.adopt_staged(state_dir) == cluster.directory / "a.before-1"
         cluster.start("a")
         await wait_for_voters(cluster, "a", ["a"])
         async with Store(cluster.address("a")) as store:
@@ -132,11 +134,13 @@ async def test_forced_new_cluster_keeps_keys_and_leases(tmp_path: Path) -> None:
         assert cluster.live["b"].state.read(RangeRequest(key=b"new")).count == 0
         await cluster.stop("b")
         # It can rejoin after it is wiped and promoted.
-        shutil.rmtree(cluster.folder / "b")
+        shutil.rmtree(cluster.directory / "b")
         await cluster.change_member("a", "b", "promote", address=cluster.addresses["b"])
         cluster.start("b")
         await wait_for_voters(cluster, "a", ["a"])
-        await until(lambda: cluster.live["b"].state.revision == cluster.live["a"].state.revision)
+        await async_wait_until(
+            "member b catches up", lambda: cluster.live["b"].state.revision == cluster.live["a"].state.revision
+        )
         assert cluster.live["b"].state.snapshot() == cluster.live["a"].state.snapshot()
 
 
@@ -144,12 +148,12 @@ async def test_requested_force_is_applied_at_the_next_start(tmp_path: Path) -> N
     async with daemon_cluster(tmp_path) as cluster:
         async with Store(cluster.address("a")) as store:
             await store.put("a", b"1")
-        await until(lambda: cluster.live["a"].state.revision == 2)
-        offline.request_force(cluster.folder / "a")
+        await async_wait_until("member a applies the write", lambda: cluster.live["a"].state.revision == 2)
+        offline.request_force(cluster.directory / "a")
         for id in list(cluster.live):
             await cluster.stop(id)
-        assert "forced a new cluster" in offline.apply_pending(cluster.folder / "a")
-        assert offline.apply_pending(cluster.folder / "a") == ""
+        assert "forced a new cluster" in offline.apply_pending(cluster.directory / "a")
+        assert offline.apply_pending(cluster.directory / "a") == ""
         cluster.start("a")
         await wait_for_voters(cluster, "a", ["a"])
 
@@ -158,9 +162,9 @@ async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, mon
     monkeypatch.setattr(mirror, "PROBE_INTERVAL_S", 0.2)
     async with (
         daemon_cluster(tmp_path) as cluster,
-        following(tmp_path / "agent.sock", *map(cluster.address, cluster.live)) as agent,
+        running_agent(tmp_path / "agent.sock", *map(cluster.address, cluster.live)) as agent,
     ):
-        await until(lambda: agent.mirror.is_connected)
+        await wait_connected(agent)
         agent_address = f"unix://{tmp_path / 'agent.sock'}"
         async with Services(agent_address) as services, Store(agent_address) as store:
             lease = await store.lease_grant(60)
@@ -178,12 +182,12 @@ async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, mon
                             await asyncio.sleep(0.1)
                 assert len(agent.catalog.instances("web")) == round + 1
                 cluster.start(leader)
-                await cluster.all_voting()
+                await cluster.wait_all_voting()
             state = (await cluster.leader()).state
-            await until(lambda: agent.mirror.state.revision == state.revision)
+            await async_wait_until("the mirror catches up", lambda: agent.mirror.state.revision == state.revision)
             everything = RangeRequest(key=b"\0", range_end=b"\0")
             assert agent.mirror.state.read(everything) == state.read(everything)
             assert agent.mirror.resyncs == 1
             assert await store.lease_keep_alive(lease) == 60
             await store.lease_revoke(lease)
-            await until(lambda: not agent.catalog.instances("web"))
+            await async_wait_until("the instance leaves the catalog", lambda: not agent.catalog.instances("web"))

@@ -27,7 +27,7 @@ import pytest
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.node.ca import Authority
-from tests.discovery.conftest import Process
+from tests.discovery.conftest import DaemonProcess
 from tests.discovery.etcd.test_etcd_differential import free_ports
 from tests.support.waiting import wait_until
 
@@ -224,10 +224,10 @@ def directory() -> Iterator[Path]:
 class StoreCluster:
     """The store's daemon processes and their TLS ports."""
 
-    daemons: list[Process]
+    daemons: list[DaemonProcess]
     ports: list[int]
 
-    def leader(self) -> Process:
+    def leader(self) -> DaemonProcess:
         """Return the daemon that reports itself as the leader."""
         for daemon in self.daemons:
             with contextlib.suppress(ServiceError):
@@ -255,7 +255,7 @@ def store(directory: Path) -> Iterator[StoreCluster]:
         state = directory / f"store{number}"
         state.mkdir()
         (state / "member.pem").write_bytes(authority.issue_member(str(number)))
-        daemons.append(Process(state, [
+        daemons.append(DaemonProcess(state, [
             f"--api-listen=127.0.0.1:{ports[number]}",
             f"--api-ca={directory}/ca.pem", f"--api-cert={directory}/server.pem",
             f"--member-id={number}", f"--raft-address=127.0.0.1:{peers[number]}", f"--initial-members={initial}",

@@ -1,9 +1,9 @@
-"""Agents: a copy that follows members through breaks, restarts and compactions, and misses nothing."""
+"""An agent mirrors the store through disconnects, restarts and compactions without missing a change."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -19,8 +19,7 @@ from hypothesis import strategies as st
 from discovery.client import compare_missing
 from discovery.daemon import Daemon
 from discovery.errors import LeaseNotFound, ServiceNotFound, TransactionFailed
-from discovery.etcd import replies, tls_listener
-from discovery.etcd import requests as shapes
+from discovery.etcd import replies, requests, tls_listener
 from discovery.proxy import encode, mirror
 from discovery.proxy.agent import Agent
 from discovery.proxy.upstream import Upstream
@@ -28,42 +27,41 @@ from discovery.store.operations import Compact, Operation, PutRequest, RangeRequ
 from discovery.store.state import State
 from discovery.types import Delete, Instance, Put, Service, ServiceMeta
 from discovery.wire.errors import DeadlineExceeded, ServiceError, Unavailable
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority
 from tests.discovery.client import Get, Services, Store
-from tests.discovery.conftest import DEADLINE_S, Process, running
+from tests.discovery.conftest import DEADLINE_S, DaemonProcess, running_daemon
 from tests.discovery.registry.test_dns import free_port
 from tests.discovery.store.test_state_model import DELETES, PUTS, TRANSACTIONS, near
+from tests.support.waiting import async_wait_until
 
 EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0")
 
 
 @pytest.fixture(autouse=True)
-def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+def _probe_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror, "PROBE_INTERVAL_S", 0.1)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():
-            await asyncio.sleep(0.01)
+async def wait_connected(agent: Agent) -> None:
+    await async_wait_until("the agent is connected", lambda: agent.mirror.is_connected, DEADLINE_S)
 
 
 @asynccontextmanager
-async def following(socket: Path, *addresses: str) -> AsyncIterator[Agent]:
+async def running_agent(socket: Path, *addresses: str) -> AsyncIterator[Agent]:
     agent = Agent.create(addresses, "agent-1")
     async with asyncio.TaskGroup() as tasks:
         task = tasks.create_task(agent.run())
-        async with serve.listen_unix(agent.application(), socket):
+        async with server.listen_unix(agent.application(), socket):
             yield agent
         task.cancel()
 
 
 @pytest.fixture
 async def agent(daemon: Daemon, address: str, tmp_path: Path) -> AsyncIterator[Agent]:
-    async with following(tmp_path / "a.sock", address) as agent:
-        await until(lambda: agent.mirror.is_connected)
+    async with running_agent(tmp_path / "a.sock", address) as agent:
+        await wait_connected(agent)
         yield agent
 
 
@@ -73,30 +71,28 @@ def agent_address(agent: Agent, tmp_path: Path) -> str:
     return f"unix://{tmp_path / 'a.sock'}"
 
 
-async def same(agent: Agent, state: State) -> None:
-    await until(lambda: agent.mirror.state.revision == state.revision)
+async def assert_mirrored(agent: Agent, state: State) -> None:
+    await async_wait_until("the mirror catches up", lambda: agent.mirror.state.revision == state.revision)
     assert agent.mirror.state.read(EVERYTHING) == state.read(EVERYTHING)
 
 
-async def test_what_is_asked_of_an_agent_is_as_if_asked_of_a_member(
-    agent_address: str, agent: Agent, daemon: Daemon
-) -> None:
+async def test_agent_serves_the_same_api_as_a_member(agent_address: str, agent: Agent, daemon: Daemon) -> None:
     async with Store(agent_address) as store, Services(agent_address) as services:
         assert await store.put("a", b"1") == 2
-        assert agent.mirror.state.revision == 2, "one sees one's own writes"
+        assert agent.mirror.state.revision == 2, "a client reads its own writes"
         assert await store.create("b", b"\xff\0", lease=await store.lease_grant(30)) == 3
         with pytest.raises(TransactionFailed):
             await store.create("b", b"2")
         with pytest.raises(LeaseNotFound):
             await store.put("c", b"1", lease=12345)
-        done = await store.transact([compare_missing("x")], [Put("x", b"1"), Get("x"), Delete("a")])
-        assert done.succeeded
-        assert [[item.key for item in answer] for answer in done.answers] == [[], ["x"], ["a"]]
+        result = await store.transact([compare_missing("x")], [Put("x", b"1"), Get("x"), Delete("a")])
+        assert result.succeeded
+        assert [[item.key for item in items] for items in result.results] == [[], ["x"], ["a"]]
         lease = await store.lease_grant(30)
         assert await store.lease_keep_alive(lease) == 30
-        one = await services.register(Instance(id="i", service="web", host="10.0.0.1", port=1), lease=lease)
-        assert one.created_index > 0
-        assert await services.instances("web") == [one] == list(agent.catalog.instances("web"))
+        instance = await services.register(Instance(id="i", service="web", host="10.0.0.1", port=1), lease=lease)
+        assert instance.created_index > 0
+        assert await services.instances("web") == [instance] == list(agent.catalog.instances("web"))
         meta = await services.set_meta("web", ServiceMeta(data={"a": "1"}))
         assert await services.meta("web") == meta
         await services.create("db", leader_type="manual")
@@ -106,41 +102,41 @@ async def test_what_is_asked_of_an_agent_is_as_if_asked_of_a_member(
         with pytest.raises(ServiceNotFound):
             await services.remove("web")
         assert await services.all() == [Service(name="db", leader_type="manual")]
-    await same(agent, daemon.member.state)
+    await assert_mirrored(agent, daemon.member.state)
     assert daemon.member.state.read(EVERYTHING).count == 3
 
 
-async def test_a_new_agent_copies_everything_in_pages(daemon: Daemon, address: str, tmp_path: Path) -> None:
+async def test_new_agent_copies_the_store_in_pages(daemon: Daemon, address: str, tmp_path: Path) -> None:
     async with Store(address) as store:
         lease = await store.lease_grant(30)
         for number in range(30):
             await store.txn([], [Put(f"k/{number}/{n}", b"v" * n, lease if n == 3 else 0) for n in range(20)])
         await store.delete_prefix("k/7/")
-        async with following(tmp_path / "a.sock", address) as agent:
-            await until(lambda: agent.mirror.is_connected)
-            await same(agent, daemon.member.state)
+        async with running_agent(tmp_path / "a.sock", address) as agent:
+            await wait_connected(agent)
+            await assert_mirrored(agent, daemon.member.state)
             await store.lease_revoke(lease)
             await store.put("k/7/1", b"again")
             await store.put("k/8/1", b"again")
-            await same(agent, daemon.member.state)
+            await assert_mirrored(agent, daemon.member.state)
             assert agent.mirror.resyncs == 1
 
 
-async def test_without_members_it_reads_and_says_what_it_cannot(process: Process, tmp_path: Path) -> None:
+async def test_disconnected_agent_serves_only_local_reads(process: DaemonProcess, tmp_path: Path) -> None:
     process.start()
     port = free_port()
     async with Store(process.address) as store, Services(process.address) as services:
         await services.register(Instance(id="i", service="web", host="10.0.0.1", port=1))
         await store.put("a", b"1")
-    async with following(tmp_path / "a.sock", process.address) as agent, asyncio.TaskGroup() as tasks:
-        await until(lambda: agent.mirror.is_connected)
+    async with running_agent(tmp_path / "a.sock", process.address) as agent, asyncio.TaskGroup() as tasks:
+        await wait_connected(agent)
         task = tasks.create_task(serve_dns(agent, port))
         process.kill()
-        await until(lambda: not agent.mirror.is_connected)
-        here = f"unix://{tmp_path / 'a.sock'}"
-        async with Store(here, timeout_s=1.0) as store, Services(here, timeout_s=1.0) as services:
-            assert [one.host for one in await services.instances("web")] == ["10.0.0.1"]
-            assert (await ask(port, "web.discoverd")).answer[0][0].to_text() == "10.0.0.1"
+        await async_wait_until("the agent disconnects", lambda: not agent.mirror.is_connected)
+        local_address = f"unix://{tmp_path / 'a.sock'}"
+        async with Store(local_address, timeout_s=1.0) as store, Services(local_address, timeout_s=1.0) as services:
+            assert [instance.host for instance in await services.instances("web")] == ["10.0.0.1"]
+            assert (await query_dns(port, "web.discoverd")).answer[0][0].to_text() == "10.0.0.1"
             local = await store._http.request("POST", "/v3/kv/range", body={"key": "YQ==", "serializable": True})
             assert b'"MQ=="' in local
             with pytest.raises(Unavailable):
@@ -148,9 +144,9 @@ async def test_without_members_it_reads_and_says_what_it_cannot(process: Process
             with pytest.raises(Unavailable):
                 await store.put("a", b"2")
         process.start()
-        async with Store(here) as store:
+        async with Store(local_address) as store:
             await store.put("a", b"3")
-        await until(lambda: agent.mirror.is_connected)
+        await wait_connected(agent)
         assert agent.mirror.resyncs == 1
         task.cancel()
 
@@ -162,7 +158,7 @@ async def serve_dns(agent: Agent, port: int) -> None:
     await DnsServer(agent.catalog, Resolvers(Path("/nonexistent"), ""), agent.mirror.is_ready).run("127.0.0.1", port)
 
 
-async def ask(port: int, name: str) -> dns.message.Message:
+async def query_dns(port: int, name: str) -> dns.message.Message:
     async with asyncio.timeout(DEADLINE_S):
         while True:
             try:
@@ -171,11 +167,14 @@ async def ask(port: int, name: str) -> dns.message.Message:
                 continue
 
 
-async def test_before_it_knows_anything_it_says_so(tmp_path: Path) -> None:
+async def test_agent_is_unavailable_before_its_first_snapshot(tmp_path: Path) -> None:
     port = free_port()
-    async with following(tmp_path / "a.sock", f"unix://{tmp_path / 'nobody'}") as agent, asyncio.TaskGroup() as tasks:
+    async with (
+        running_agent(tmp_path / "a.sock", f"unix://{tmp_path / 'missing'}") as agent,
+        asyncio.TaskGroup() as tasks,
+    ):
         task = tasks.create_task(serve_dns(agent, port))
-        assert (await ask(port, "web.discoverd")).rcode() == dns.rcode.SERVFAIL
+        assert (await query_dns(port, "web.discoverd")).rcode() == dns.rcode.SERVFAIL
         async with Store(f"unix://{tmp_path / 'a.sock'}", timeout_s=0.5) as store:
             with pytest.raises(Unavailable):
                 await store.get("a")
@@ -184,54 +183,54 @@ async def test_before_it_knows_anything_it_says_so(tmp_path: Path) -> None:
         task.cancel()
 
 
-async def test_a_watch_through_an_agent_misses_nothing_while_members_come_and_go(
-    process: Process, tmp_path: Path
-) -> None:
+async def test_watch_through_an_agent_survives_member_restarts(process: DaemonProcess, tmp_path: Path) -> None:
     process.start()
-    seen: list[bytes] = []
-    async with following(tmp_path / "a.sock", process.address) as agent, asyncio.TaskGroup() as tasks:
+    received: list[bytes] = []
+    async with running_agent(tmp_path / "a.sock", process.address) as agent, asyncio.TaskGroup() as tasks:
 
         async def watch() -> None:
             async with (
                 Store(f"unix://{tmp_path / 'a.sock'}") as store,
-                aclosing(store.watch("w/", from_revision=2)) as all,
+                aclosing(store.watch("w/", from_revision=2)) as events,
             ):
-                async for event in all:
+                async for event in events:
                     if event.value is not None and not event.is_current:
-                        seen.append(event.value)
+                        received.append(event.value)
 
-        await agent.mirror.wait_ready()  # a later copy would not have revision 2
+        await agent.mirror.wait_ready()  # A later snapshot would not include revision 2.
         task = tasks.create_task(watch())
-        wanted = []
+        expected = []
         for round in range(4):
             async with Store(process.address) as store:
                 for number in range(20):
-                    wanted.append(b"%d-%d" % (round, number))
-                    await store.put(f"w/{number % 3}", wanted[-1])
+                    expected.append(b"%d-%d" % (round, number))
+                    await store.put(f"w/{number % 3}", expected[-1])
             process.kill()
             process.start()
-        await until(lambda: len(seen) >= len(wanted))
-        assert seen == wanted
+        await async_wait_until("the watch delivers all writes", lambda: len(received) >= len(expected))
+        assert received == expected
         assert agent.mirror.resyncs == 1
         task.cancel()
 
 
-async def test_what_was_compacted_while_it_was_away_comes_as_the_difference(process: Process, tmp_path: Path) -> None:
+async def test_changes_compacted_while_disconnected_arrive_as_a_difference(
+    process: DaemonProcess, tmp_path: Path
+) -> None:
     process.start()
-    heard: list[tuple[str, str]] = []
+    received: list[tuple[str, str]] = []
     caught_up = asyncio.Event()
     async with Services(process.address) as services:
         for id in ("stays", "goes", "changes"):
             await services.register(Instance(id=id, service="web", host="10.0.0.1", port=1))
     async with (
-        following(tmp_path / "a.sock", f"unix://{tmp_path / 'link'}") as agent,
+        running_agent(tmp_path / "a.sock", f"unix://{tmp_path / 'link'}") as agent,
         asyncio.TaskGroup() as tasks,
     ):
 
         async def watch() -> None:
             async with Services(f"unix://{tmp_path / 'a.sock'}") as services, aclosing(services.watch("web")) as events:
                 async for event in events:
-                    heard.append((event.kind, event.instance.id if event.instance else ""))
+                    received.append((event.kind, event.instance.id if event.instance else ""))
                     if event.kind == "current":
                         caught_up.set()
 
@@ -239,10 +238,10 @@ async def test_what_was_compacted_while_it_was_away_comes_as_the_difference(proc
         task = tasks.create_task(watch())
         async with asyncio.timeout(DEADLINE_S):
             await caught_up.wait()
-        assert sorted(heard[:3]) == [("up", "changes"), ("up", "goes"), ("up", "stays")]
-        del heard[:]
+        assert sorted(received[:3]) == [("up", "changes"), ("up", "goes"), ("up", "stays")]
+        del received[:]
         (tmp_path / "link").unlink()
-        process.kill()  # breaks the agent's connections; it cannot find the way back until the link is there
+        process.kill()  # Breaks the agent's connections. It cannot reconnect until the link is restored.
         process.start()
         async with Services(process.address) as services, Store(process.address) as store:
             await services.deregister("web", "goes")
@@ -251,42 +250,44 @@ async def test_what_was_compacted_while_it_was_away_comes_as_the_difference(proc
             revision = await store.put("x", b"1")
             await store._http.request("POST", "/v3/kv/compaction", body={"revision": revision})
         (tmp_path / "link").symlink_to(tmp_path / "d.sock")
-        await until(lambda: len(heard) >= 3)
-        assert sorted(heard) == [("down", "goes"), ("up", "comes"), ("update", "changes")]
+        await async_wait_until("the watch delivers three events", lambda: len(received) >= 3)
+        assert sorted(received) == [("down", "goes"), ("up", "comes"), ("update", "changes")]
         assert agent.mirror.resyncs == 2
-        assert [one.id for one in agent.catalog.instances("web")] == ["stays", "changes", "comes"]
+        assert [instance.id for instance in agent.catalog.instances("web")] == ["stays", "changes", "comes"]
         task.cancel()
 
 
-async def test_a_store_that_is_another_now_is_copied_anew(tmp_path: Path) -> None:
-    """As after `force-new-cluster` or a restore: what the copy has and members have not any more must go."""
+async def test_replaced_store_triggers_a_new_snapshot(tmp_path: Path) -> None:
+    """After `force-new-cluster` or a restore, the mirror must drop keys that the members no longer have."""
     socket = tmp_path / "d.sock"
-    async with following(tmp_path / "a.sock", f"unix://{socket}") as agent:
-        async with running(tmp_path / "one", socket):
+    async with running_agent(tmp_path / "a.sock", f"unix://{socket}") as agent:
+        async with running_daemon(tmp_path / "one", socket):
             async with Store(f"unix://{socket}") as store:
                 for number in range(10):
                     await store.put(f"old/{number}", b"1")
-            await until(lambda: agent.mirror.state.revision == 11)
-        async with running(tmp_path / "two", socket) as daemon:
+            await async_wait_until("the mirror catches up", lambda: agent.mirror.state.revision == 11)
+        async with running_daemon(tmp_path / "two", socket) as daemon:
             async with Store(f"unix://{socket}") as store:
                 await store.put("new", b"1")
-            await until(lambda: agent.mirror.is_connected and agent.mirror.resyncs == 2)
-            await same(agent, daemon.member.state)
+            await async_wait_until(
+                "the agent takes a new snapshot", lambda: agent.mirror.is_connected and agent.mirror.resyncs == 2
+            )
+            await assert_mirrored(agent, daemon.member.state)
 
 
-async def test_it_turns_to_a_member_that_answers(daemon: Daemon, address: str, tmp_path: Path) -> None:
+async def test_agent_fails_over_to_a_reachable_member(daemon: Daemon, address: str, tmp_path: Path) -> None:
     dead = [f"unix://{tmp_path / 'dead-1'}", f"unix://{tmp_path / 'dead-2'}"]
     second = tmp_path / "second.sock"
-    async with following(tmp_path / "a.sock", *dead, f"unix://{second}", *dead) as agent:
-        async with serve.listen_unix(daemon.application(), second):
-            await until(lambda: agent.mirror.is_connected)
+    async with running_agent(tmp_path / "a.sock", *dead, f"unix://{second}", *dead) as agent:
+        async with server.listen_unix(daemon.application(), second):
+            await wait_connected(agent)
             async with Store(f"unix://{tmp_path / 'a.sock'}") as store:
                 await store.put("a", b"1")
-        await until(lambda: not agent.mirror.is_connected)
+        await async_wait_until("the agent disconnects", lambda: not agent.mirror.is_connected)
         del address
 
 
-async def test_a_member_whose_watch_is_behind_its_reads_is_left(
+async def test_agent_abandons_a_member_whose_watch_lags(
     agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mirror, "LAG_MAX_S", 0.2)
@@ -296,48 +297,48 @@ async def test_a_member_whose_watch_is_behind_its_reads_is_left(
     daemon.member.on_applied._listeners.clear()
     async with Store(f"unix://{agent.upstream.address.removeprefix('unix://')}") as store:
         await store.put("a", b"1")
-    await until(lambda: agent.mirror.failures > failures)
-    await same(agent, daemon.member.state)
+    await async_wait_until("the agent abandons the member", lambda: agent.mirror.failures > failures)
+    await assert_mirrored(agent, daemon.member.state)
 
 
-async def test_history_of_a_copy_is_bounded(agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mirror_history_is_bounded(agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror, "EVENTS_MAX", 10)
     async with Store(agent.upstream.address) as store:
         for number in range(50):
             await store.put("a", b"%d" % number)
-    await same(agent, daemon.member.state)
+    await assert_mirrored(agent, daemon.member.state)
     assert agent.mirror.state.history_events <= 11
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(PUTS | DELETES | TRANSACTIONS, max_size=8))
-def test_a_result_survives_the_way_through_json(bodies: list[Operation]) -> None:
-    """And what a copy makes of the events is what the store is."""
-    state, copy = State(), State()
+def test_results_round_trip_through_json(bodies: list[Operation]) -> None:
+    """A mirror that applies the resulting events must also equal the store."""
+    state, replica = State(), State()
     for body in bodies:
-        asked = near(body, state.revision)
-        assert isinstance(asked, TxnOp)
-        path, json = encode.request(asked)
-        kinds: dict[str, Any] = {"put": shapes.PutJson, "deleterange": shapes.DeleteJson, "txn": shapes.TxnJson}
-        request: Any = shapes.decode(msgspec.json.encode(json), kinds[path.rpartition("/")[2]])
+        operation = near(body, state.revision)
+        assert isinstance(operation, TxnOp)
+        path, json = encode.request(operation)
+        kinds: dict[str, Any] = {"put": requests.PutJson, "deleterange": requests.DeleteJson, "txn": requests.TxnJson}
+        request: Any = requests.decode(msgspec.json.encode(json), kinds[path.rpartition("/")[2]])
         try:
             outcome = state.apply(request.to_operation())
         except RequestRefused:
             continue
-        raw = msgspec.json.encode(shapes.encode_outcome(outcome))
-        wanted = _without_previous(msgspec.to_builtins(outcome.result))
-        got = encode.result(asked, replies.decode(raw, replies.Reply))
-        assert _without_previous(msgspec.to_builtins(got)) == wanted
+        raw = msgspec.json.encode(requests.encode_outcome(outcome))
+        expected = _without_previous(msgspec.to_builtins(outcome.result))
+        actual = encode.result(operation, replies.decode(raw, replies.Reply))
+        assert _without_previous(msgspec.to_builtins(actual)) == expected
         if outcome.events:
-            assert copy.apply_mirrored([event.record for event in outcome.events]) == outcome.events
-    assert copy.read(EVERYTHING) == state.read(EVERYTHING)
-    assert copy.events_from(1) == state.events_from(1)
+            assert replica.apply_mirrored([event.record for event in outcome.events]) == outcome.events
+    assert replica.read(EVERYTHING) == state.read(EVERYTHING)
+    assert replica.events_from(1) == state.events_from(1)
     if state.revision > 2:
         state.apply(Compact(revision=state.revision))
 
 
 def _without_previous(value: object) -> object:
-    """Whether removed keys are to be shown is of the request; an agent always has them shown to itself."""
+    """Remove `has_previous`, which depends on the request. An agent always requests the previous values."""
     if isinstance(value, dict):
         return {key: _without_previous(item) for key, item in value.items() if key != "has_previous"}
     if isinstance(value, list):
@@ -345,47 +346,47 @@ def _without_previous(value: object) -> object:
     return value
 
 
-async def test_a_change_that_may_be_done_is_never_made_again(tmp_path: Path) -> None:
-    """The first member answers a read, takes the change and dies; the second must not be asked to do it once more."""
-    asked: list[str] = []
+async def test_write_with_unknown_outcome_is_not_retried(tmp_path: Path) -> None:
+    """The first member serves a read, receives the write and dies. The write must not be sent to the second."""
+    contacted: list[str] = []
 
-    async def dies(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if not asked:
-            return await says(reader, writer, "first")
+    async def crash_on_write(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if not contacted:
+            return await respond(reader, writer, "first")
         await reader.readuntil(b"\r\n\r\n")
-        asked.append("first")
+        contacted.append("first")
         writer.close()
 
-    async def says(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str = "second") -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str = "second") -> None:
         await reader.readuntil(b"\r\n\r\n")
-        asked.append(name)
+        contacted.append(name)
         body = b'{"header":{"revision":"7"},"kvs":[]}'
         writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
         writer.close()
 
-    first = await asyncio.start_unix_server(dies, tmp_path / "first")
-    second = await asyncio.start_unix_server(says, tmp_path / "second")
-    upstream = Upstream([f"unix://{tmp_path / name}" for name in ("nobody", "first", "second")])
-    while not upstream.address.endswith("nobody"):
+    first = await asyncio.start_unix_server(crash_on_write, tmp_path / "first")
+    second = await asyncio.start_unix_server(respond, tmp_path / "second")
+    upstream = Upstream([f"unix://{tmp_path / name}" for name in ("missing", "first", "second")])
+    while not upstream.address.endswith("missing"):
         upstream.fail_over(upstream.address)
-    copy = mirror.Mirror(upstream, "agent")
+    replica = mirror.Mirror(upstream, "agent")
     with pytest.raises(DeadlineExceeded):
-        await copy.propose(PutRequest(key=b"a"))
-    assert asked == ["first", "first"]
-    assert (await copy.read(RangeRequest(key=b"a"))).count == 0
-    assert asked == ["first", "first", "first", "second"], "a read may be asked again"
+        await replica.propose(PutRequest(key=b"a"))
+    assert contacted == ["first", "first"]
+    assert (await replica.read(RangeRequest(key=b"a"))).count == 0
+    assert contacted == ["first", "first", "first", "second"], "a read may be retried"
     await upstream.close()
     first.close()
     second.close()
 
 
-async def test_a_probe_that_is_overtaken_by_the_watch_loses_nothing(
+async def test_probe_overtaken_by_the_watch_causes_no_resync(
     agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An answer may be older than what the watch has told meanwhile."""
+    """The reply to a probe may be older than changes that the watch has delivered in the meantime."""
     real = agent.upstream.request_current
 
-    async def late(path: str, body: Any) -> bytes:
+    async def delayed_request(path: str, body: Any) -> bytes:
         raw = await real(path, body)
         async with Store(agent.upstream.address) as store:
             revision = await store.put("a", b"1")
@@ -393,42 +394,44 @@ async def test_a_probe_that_is_overtaken_by_the_watch_loses_nothing(
         return raw
 
     before = agent.mirror.state.revision
-    monkeypatch.setattr(agent.upstream, "request_current", late)
+    monkeypatch.setattr(agent.upstream, "request_current", delayed_request)
     assert await agent.mirror._probe() >= before
     monkeypatch.setattr(agent.upstream, "request_current", real)
-    await same(agent, daemon.member.state)
+    await assert_mirrored(agent, daemon.member.state)
     assert (agent.mirror.resyncs, agent.mirror.failures) == (1, 0)
 
 
-async def test_over_tls_it_shows_its_certificate_and_may_what_a_host_may(tmp_path: Path) -> None:
+async def test_agent_authenticates_with_its_certificate_and_has_the_host_role(tmp_path: Path) -> None:
     authority = Authority.ensure(tmp_path)
-    ca, server, host = (tmp_path / name for name in ("ca.pem", "server.pem", "host.pem"))
-    server.write_bytes(authority.issue_server(["127.0.0.1"]))
+    ca, server_pem, host = (tmp_path / name for name in ("ca.pem", "server.pem", "host.pem"))
+    server_pem.write_bytes(authority.issue_server(["127.0.0.1"]))
     host.write_bytes(authority.issue_client("host-9", role="host"))
-    where = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, server)
+    listener_config = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, server_pem)
     async with (
-        running(tmp_path / "state") as daemon,
-        tls_listener.listen(where, daemon.application) as port,
+        running_daemon(tmp_path / "state") as daemon,
+        tls_listener.listen(listener_config, daemon.application) as port,
     ):
         tls = client_context(str(host), str(host), ca.read_text())
         agent = Agent.create([f"https://127.0.0.1:{port}"], "host-9", tls)
         async with asyncio.TaskGroup() as tasks:
             task = tasks.create_task(agent.run())
-            async with serve.listen_unix(agent.application(), tmp_path / "a.sock"):
-                await until(lambda: agent.mirror.is_connected)
-                here = f"unix://{tmp_path / 'a.sock'}"
-                async with Store(here) as store, Services(here) as services:
+            async with server.listen_unix(agent.application(), tmp_path / "a.sock"):
+                await wait_connected(agent)
+                local_address = f"unix://{tmp_path / 'a.sock'}"
+                async with Store(local_address) as store, Services(local_address) as services:
                     lease = await store.lease_grant(30)
-                    one = await services.register(Instance(id="i", service="web", host="10.0.0.1", port=1), lease=lease)
-                    assert await services.instances("web") == [one]
+                    instance = await services.register(
+                        Instance(id="i", service="web", host="10.0.0.1", port=1), lease=lease
+                    )
+                    assert await services.instances("web") == [instance]
                     assert await store.lease_keep_alive(lease) == 30
                     with pytest.raises(ServiceError, match="permission denied"):
                         await store.put("/of/others", b"1")
-                await same(agent, daemon.member.state)
+                await assert_mirrored(agent, daemon.member.state)
             task.cancel()
 
 
-def test_many_who_find_one_member_dead_skip_no_other() -> None:
+def test_concurrent_failovers_skip_only_the_dead_member() -> None:
     upstream = Upstream(["unix:///one", "unix:///other"])
     dead = upstream.address
     for _ in range(2):

@@ -13,7 +13,7 @@ import pytest
 from discovery.client import Store
 from discovery.wire.errors import ServiceError
 from hostd.node.ca import Authority
-from tests.discovery.conftest import Process
+from tests.discovery.conftest import DaemonProcess
 from tests.discovery.members import certify, free_ports
 from tests.support.waiting import async_wait_until
 
@@ -26,7 +26,7 @@ class DaemonCluster:
     def __init__(self, directory: Path, ids: str = "abc") -> None:
         authority = Authority.create()
         initial = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(len(ids)), strict=True)}
-        self.processes: dict[str, Process] = {}
+        self.processes: dict[str, DaemonProcess] = {}
         for id in ids:
             ca, bundle = certify(authority, directory / "tls", id)
             (directory / id).mkdir()
@@ -37,7 +37,7 @@ class DaemonCluster:
                 "tls-cert": str(bundle),
                 "initial-members": ",".join(f"{member}={address}" for member, address in initial.items()),
             }
-            self.processes[id] = Process(directory / id, [f"--{name}={text}" for name, text in flags.items()])
+            self.processes[id] = DaemonProcess(directory / id, [f"--{name}={text}" for name, text in flags.items()])
 
     def start(self) -> None:
         for process in self.processes.values():

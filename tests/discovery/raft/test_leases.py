@@ -13,7 +13,7 @@ from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.store.operations import Lease, LeaseRevoke, Outcome, PutRequest
 from discovery.wire.errors import ServiceError
-from tests.discovery.conftest import DEADLINE_S, running
+from tests.discovery.conftest import DEADLINE_S, running_daemon
 from tests.discovery.members import Members, members
 from tests.support.waiting import async_wait_until
 
@@ -33,10 +33,10 @@ async def cluster_with_leases(directory: Path) -> AsyncIterator[tuple[Members, d
 async def test_partitioned_leader_does_not_renew_leases(tmp_path: Path) -> None:
     """The next leader counts the TTL from its election, so it could expire the lease earlier than promised."""
     async with cluster_with_leases(tmp_path) as (cluster, leases):
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         lease = await leases[leader.member_id].grant(5)
         assert await leases[leader.member_id].keep_alive(lease.id) == 5
-        cluster.cut(leader.member_id)
+        cluster.partition(leader.member_id)
         assert leader.is_leader, "the leader should not have noticed the partition yet"
         for request in (
             leases[leader.member_id].keep_alive(lease.id),
@@ -49,17 +49,17 @@ async def test_partitioned_leader_does_not_renew_leases(tmp_path: Path) -> None:
 async def test_expiry_decided_by_a_deposed_leader_is_dropped(tmp_path: Path) -> None:
     """The lease's clients may have been renewing it at the new leader in the meantime."""
     async with cluster_with_leases(tmp_path) as (cluster, leases):
-        old = await cluster.all_voting()
+        old = await cluster.wait_all_voting()
         lease = await leases[old.member_id].grant(5)
         await old.propose(PutRequest(key=b"held", lease=lease.id))
-        cluster.cut(old.member_id)
+        cluster.partition(old.member_id)
         leases[old.member_id]._deadlines[lease.id] = 0.0
         leases[old.member_id]._changed.set()
         new = await cluster.leader(not_among=(old.member_id,))
-        await cluster.deposed(old)
+        await cluster.wait_for_step_down(old)
         assert await leases[new.member_id].keep_alive(lease.id) == 5
-        cluster.cut()
-        await cluster.all_voting()
+        cluster.partition()
+        await cluster.wait_all_voting()
         await old.propose(PutRequest(key=b"later"))  # Takes the same path as a resubmitted revocation would.
         await asyncio.sleep(0.2)
         assert await leases[new.member_id].keep_alive(lease.id) == 5
@@ -90,7 +90,7 @@ class _LaggingLeader:
 
 
 async def test_unapplied_lease_is_not_reported_as_missing(tmp_path: Path) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         for method in ("keep_alive", "remaining_s"):
             leases = Leases(_LaggingLeader(daemon.member))  # type: ignore[arg-type]
             if method == "remaining_s":
@@ -117,7 +117,7 @@ def blocked_revocations(member: Member) -> Iterator[tuple[asyncio.Event, asyncio
 
 
 async def test_lease_renewed_during_another_revocation_does_not_expire(tmp_path: Path) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         leases = daemon.leases
         first, second = await leases.grant(60), await leases.grant(60)
         with blocked_revocations(daemon.member) as (blocked, released):

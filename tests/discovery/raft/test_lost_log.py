@@ -60,7 +60,7 @@ async def test_member_without_its_log_rejoins_as_a_new_incarnation(
     tmp_path: Path, lose: Callable[[Path], None], *, has_snapshot: bool
 ) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         victim = next(member for member in cluster.live.values() if member is not leader)
         id, before = victim.member_id, victim.identity
         if has_snapshot:
@@ -76,7 +76,7 @@ async def test_member_without_its_log_rejoins_as_a_new_incarnation(
         assert victim.identity.incarnation != before.incarnation, "the old incarnation's votes were lost"
         assert victim.identity.lost_cluster_id == leader.cluster_id
         assert not victim.core.is_voter
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert await read_value(victim, "k29") == b"v"
         await async_wait_until(
             "the lost log is marked as recovered", lambda: read_identity(tmp_path / id).lost_cluster_id == 0
@@ -84,13 +84,13 @@ async def test_member_without_its_log_rejoins_as_a_new_incarnation(
         identity = victim.identity
         await cluster.stop(id)
         assert cluster.start(id).identity == identity, "a normal restart must keep the incarnation"
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
 
 
 async def test_member_without_its_log_cannot_help_elect_a_stale_leader(tmp_path: Path) -> None:
     """The only follower with an acknowledged entry loses its log. It must not vote for a member without the entry."""
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         current_id, stale_id = (id for id in cluster.live if id != leader.member_id)
         await cluster.stop(stale_id)
         await leader.propose(put("acknowledged"))
@@ -102,7 +102,7 @@ async def test_member_without_its_log_cannot_help_elect_a_stale_leader(tmp_path:
         await asyncio.sleep(6 * cluster.timing.election_s)
         assert not any(member.core.leader_id for member in cluster.live.values())
         cluster.start(leader.member_id)
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert await read_value(cluster.live[current_id], "acknowledged") == b"v"
 
 
@@ -111,7 +111,7 @@ async def test_no_cluster_is_bootstrapped_if_all_members_lost_their_logs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, *, has_snapshots: bool
 ) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         for member in cluster.live.values():
             member.snapshotter.limits = SnapshotLimits(10 if has_snapshots else 10**6, 2**40, 0)
         for n in range(30):
@@ -156,7 +156,7 @@ async def _start_as_leader(cluster: Members, id: str) -> Member:
 
 async def test_wiped_members_do_not_bootstrap_while_one_remembers_the_cluster(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        await (await cluster.all_voting()).propose(put("k"))
+        await (await cluster.wait_all_voting()).propose(put("k"))
         for id in "abc":
             await cluster.stop(id)
         truncate_log(tmp_path / "c")
@@ -173,13 +173,13 @@ async def test_wiped_members_do_not_bootstrap_while_one_remembers_the_cluster(tm
         await cluster.stop("c")
         shutil.rmtree(tmp_path / "c")
         cluster.start("c")
-        await (await cluster.all_voting()).propose(put("new"))
+        await (await cluster.wait_all_voting()).propose(put("new"))
         assert not any(member.not_ready_reason for member in cluster.live.values())
 
 
 async def test_two_of_five_members_recover_from_lost_logs_at_the_same_time(tmp_path: Path) -> None:
     async with members(tmp_path, 5) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         victims = [id for id in cluster.live if id != leader.member_id][:2]
         for id in victims:
             cluster.live[id].snapshotter.limits = SnapshotLimits(10, 2**40, 0)
@@ -194,7 +194,7 @@ async def test_two_of_five_members_recover_from_lost_logs_at_the_same_time(tmp_p
             delete_log(tmp_path / id)
         for id in victims:
             cluster.start(id)
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert await read_value(cluster.live[victims[0]], "k29") == b"v"
 
 
@@ -251,7 +251,7 @@ async def test_kill_during_the_first_start_is_not_mistaken_for_a_lost_log(tmp_pa
         assert read_identity(tmp_path / "a").lost_cluster_id == 0
         for id in "abc":
             cluster.start(id)
-        await (await cluster.all_voting()).propose(put("k"))
+        await (await cluster.wait_all_voting()).propose(put("k"))
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])

@@ -41,7 +41,7 @@ from discovery.store.operations import (
 from discovery.store.state import State
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, ServiceError, Unavailable
 from hostd.node.ca import Authority
-from tests.discovery.conftest import DEADLINE_S, running
+from tests.discovery.conftest import DEADLINE_S, running_daemon
 from tests.discovery.crash.damage import FailingDisk
 from tests.discovery.members import certify
 from tests.support.waiting import async_wait_until
@@ -57,11 +57,11 @@ async def read_value(member: Member, key: str) -> bytes | None:
 
 
 async def test_acknowledged_writes_survive_a_restart(tmp_path: Path) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}", b"%d" % n)) for n in range(200)))
         await daemon.member.propose(DeleteRequest(key=b"k7"))
         before = daemon.member.state.snapshot()
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         assert daemon.member.state.snapshot() == before
         assert await read_value(daemon.member, "k199") == b"199"
         assert daemon.member.term == 2
@@ -75,7 +75,7 @@ async def test_write_is_acknowledged_after_its_sync(tmp_path: Path, monkeypatch:
         write(wal, raw, offset, is_disk_full=is_disk_full)
         synced.extend(raw)
 
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         monkeypatch.setattr(WriteAheadLog, "_write_durably", record_write)
         for number in range(30):
             key = f"key-{number}-end"
@@ -84,7 +84,7 @@ async def test_write_is_acknowledged_after_its_sync(tmp_path: Path, monkeypatch:
 
 
 async def test_concurrent_proposals_share_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         calls = 0
         write = WriteAheadLog._write_durably
 
@@ -119,7 +119,7 @@ async def test_disk_error_stops_the_member_and_reports_an_unknown_outcome(
 
 
 async def test_full_disk_refuses_writes_but_serves_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         await daemon.member.propose(put("a"))
         monkeypatch.setattr(proposals, "DISK_RESERVE_BYTES", 2**62)
         daemon.member.proposals._disk_checked_s = 0.0
@@ -129,7 +129,7 @@ async def test_full_disk_refuses_writes_but_serves_reads(tmp_path: Path, monkeyp
 
 
 async def test_refused_command_does_not_block_the_next_one(tmp_path: Path) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         with pytest.raises(RequestRefused, match="lease not found"):
             await daemon.member.propose(PutRequest(key=b"a", lease=99))
         await daemon.member.propose(put("a"))
@@ -137,7 +137,7 @@ async def test_refused_command_does_not_block_the_next_one(tmp_path: Path) -> No
 
 async def test_command_that_raises_does_not_block_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In unmodified pysyncobj, one such command blocks the state machine forever."""
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         with monkeypatch.context() as patch:
             patch.setattr(State, "_grant", lambda *_: 1 // 0)
             with pytest.raises(Internal):
@@ -146,7 +146,7 @@ async def test_command_that_raises_does_not_block_the_store(tmp_path: Path, monk
 
 
 async def test_failing_listener_does_not_affect_other_listeners(tmp_path: Path) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         events: list[KeyEvent] = []
 
         def fail(_: list[KeyEvent]) -> None:
@@ -194,7 +194,7 @@ async def test_no_port_is_opened(tmp_path: Path) -> None:
         return {inode for inode in inodes if f"socket:[{inode}]" in open_files}
 
     before = listening()
-    async with running(tmp_path):
+    async with running_daemon(tmp_path):
         assert listening() == before
 
 
@@ -207,7 +207,7 @@ async def wait_for_snapshot(member: Member) -> None:
 
 
 async def test_log_compaction_preserves_the_state(tmp_path: Path) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         member = daemon.member
         member.snapshotter.limits = SnapshotLimits(50, 2**40, 0)
         for round in range(6):
@@ -217,10 +217,10 @@ async def test_log_compaction_preserves_the_state(tmp_path: Path) -> None:
         assert len(list(tmp_path.glob("snapshot-*"))) == 1
         assert len(list(tmp_path.glob("journal-*"))) <= 3
         before = member.state.snapshot()
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         assert daemon.member.state.snapshot() == before
         await daemon.member.propose(put("after"))
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         assert await read_value(daemon.member, "after") == b"v"
 
 
@@ -229,7 +229,7 @@ async def test_crash_between_snapshot_and_log_compaction_loses_nothing(
 ) -> None:
     """In this case unmodified pysyncobj discards all acknowledged writes after the snapshot."""
     monkeypatch.setattr(WriteAheadLog, "compact", lambda self, index, *, keep: None)
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         daemon.member.snapshotter.limits.entries = 20
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(50)))
         await wait_for_snapshot(daemon.member)
@@ -237,7 +237,7 @@ async def test_crash_between_snapshot_and_log_compaction_loses_nothing(
         before = daemon.member.state.snapshot()
     monkeypatch.undo()
     assert list(tmp_path.glob("snapshot-*"))
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         assert daemon.member.state.snapshot() == before
 
 
@@ -245,35 +245,35 @@ async def test_failed_snapshot_leaves_the_log_intact(tmp_path: Path, monkeypatch
     def fail(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         with monkeypatch.context() as patch:
             patch.setattr(snapshot, "save", fail)
             daemon.member.snapshotter.limits.entries = 20
             await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(50)))
             await wait_for_snapshot(daemon.member)
         before = daemon.member.state.snapshot()
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         assert daemon.member.state.snapshot() == before
 
 
 async def test_history_is_compacted_through_the_log(tmp_path: Path) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         for n in range(10):
             await daemon.member.propose(put("a", b"%d" % n))
         await daemon.member.propose(Compact(revision=9))
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         assert daemon.member.state.compacted == 9
         assert await read_value(daemon.member, "a") == b"9"
 
 
 async def test_two_daemons_cannot_share_a_directory(tmp_path: Path) -> None:
-    async with running(tmp_path):
+    async with running_daemon(tmp_path):
         with pytest.raises(Conflict, match="in use"):
             Member(tmp_path, "other")
 
 
 async def test_corrupt_log_prevents_startup(tmp_path: Path) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         for n in range(5):
             await daemon.member.propose(put(f"k{n}"))
     path = next(tmp_path.glob("journal-*"))
@@ -294,7 +294,7 @@ async def test_member_that_is_not_ready_raises_a_retryable_error(tmp_path: Path)
 
 
 async def test_idle_member_writes_nothing(tmp_path: Path) -> None:
-    async with running(tmp_path) as daemon:
+    async with running_daemon(tmp_path) as daemon:
         outcome = await daemon.member.propose(put("a"))
         assert isinstance(outcome, Outcome)
         size = daemon.member.disk_bytes()

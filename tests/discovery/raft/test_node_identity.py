@@ -54,7 +54,7 @@ async def test_another_node_cannot_take_over_a_members_name(tmp_path: Path) -> N
 
         await leader.change_membership(MembershipChange("remove", id))
         await leader.change_membership(MembershipChange("add", id, cluster.addresses[id], "rebuilt"))
-        await cluster.voting(3)
+        await cluster.wait_for_voters(3)
         await rebuilt.propose(PutRequest(key=b"marker", value=b"x"))
 
 

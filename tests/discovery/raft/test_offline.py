@@ -18,19 +18,19 @@ from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli import main as cli
-from tests.discovery.conftest import Process
-from tests.discovery.proxy.test_agent import following
+from tests.discovery.conftest import DaemonProcess
+from tests.discovery.proxy.test_agent import running_agent
 from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture
-def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Process]:
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DaemonProcess]:
     """Run a discovery daemon at the paths where the `hostd` commands expect it."""
     monkeypatch.setenv("HOSTD_STATE_DIR", str(tmp_path / "lib"))
     monkeypatch.setenv("HOSTD_RUN_DIR", str(tmp_path / "run"))
     (tmp_path / "run" / "discovery").mkdir(parents=True)
     (tmp_path / "lib").mkdir()
-    process = Process(tmp_path / "run" / "discovery")
+    process = DaemonProcess(tmp_path / "run" / "discovery")
     (tmp_path / "run" / "discovery" / "discovery.sock").symlink_to("d.sock")
     process.flags = ["--state-dir", str(tmp_path / "lib" / "discovery"), "--member-id", "host-1"]
     process.start()
@@ -39,13 +39,13 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Process]:
         process.kill()
 
 
-async def write(process: Process, *keys: str) -> None:
+async def write(process: DaemonProcess, *keys: str) -> None:
     async with Store(process.address) as store:
         for key in keys:
             await store.put(key, b"v")
 
 
-async def keys(process: Process) -> list[str]:
+async def keys(process: DaemonProcess) -> list[str]:
     async with Store(process.address) as store:
         return [item.key for item in (await store.range("")).items]
 
@@ -55,7 +55,7 @@ def run(*args: str) -> int:
 
 
 async def test_save_and_restore_through_the_command(
-    node: Process, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    node: DaemonProcess, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await write(node, "a", "b")
     file = tmp_path / "store.snapshot"
@@ -92,7 +92,7 @@ async def test_save_and_restore_through_the_command(
     assert await keys(node) == ["a", "b", "c"]
 
 
-async def test_running_daemon_switches_to_the_restored_store_on_restart(node: Process, tmp_path: Path) -> None:
+async def test_running_daemon_switches_to_the_restored_store_on_restart(node: DaemonProcess, tmp_path: Path) -> None:
     """In production, hostd restarts the daemon."""
     await write(node, "a")
     file = tmp_path / "store.snapshot"
@@ -108,7 +108,7 @@ async def test_running_daemon_switches_to_the_restored_store_on_restart(node: Pr
     assert "switched to the staged store" in node.log
 
 
-async def test_status_and_members(node: Process, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_status_and_members(node: DaemonProcess, capsys: pytest.CaptureFixture[str]) -> None:
     await write(node, "a")
     assert run("status", "--json") == 0
     status = json.loads(capsys.readouterr().out)
@@ -141,7 +141,7 @@ def test_commands_give_a_hint_when_the_daemon_is_not_running(
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_snapshot_truncated_or_corrupted_at_any_byte_is_refused(node: Process, tmp_path: Path) -> None:
+async def test_snapshot_truncated_or_corrupted_at_any_byte_is_refused(node: DaemonProcess, tmp_path: Path) -> None:
     await write(node, "a", "b")
     file, directory = tmp_path / "store.snapshot", tmp_path / "other"
     assert run("snapshot", "save", str(file)) == 0
@@ -163,7 +163,7 @@ class Crash(BaseException):
 
 @pytest.mark.parametrize("step", range(12))
 async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
-    node: Process, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+    node: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     await write(node, "a")
     file, directory = tmp_path / "store.snapshot", tmp_path / "lib" / "discovery"
@@ -199,11 +199,11 @@ async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
         assert await keys(node) == ["a"], "without a crash the restore must complete"
 
 
-async def test_proxy_that_saw_lost_revisions_resyncs(node: Process, tmp_path: Path) -> None:
+async def test_proxy_that_saw_lost_revisions_resyncs(node: DaemonProcess, tmp_path: Path) -> None:
     file, directory = tmp_path / "store.snapshot", tmp_path / "lib" / "discovery"
     await write(node, "a")
     assert run("snapshot", "save", str(file)) == 0
-    async with following(tmp_path / "a.sock", node.address) as agent:
+    async with running_agent(tmp_path / "a.sock", node.address) as agent:
         await write(node, "lost-1", "lost-2")
         await async_wait_until("the proxy has the writes", lambda: agent.mirror.state.revision == 4)
         node.stop()

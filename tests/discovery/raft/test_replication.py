@@ -63,7 +63,7 @@ async def test_port_in_use_is_not_reported_as_a_disk_error(tmp_path: Path) -> No
         with socket.create_server(("127.0.0.1", port)):
             cluster.start("a")
             await asyncio.wait_for(cluster.running["a"], DEADLINE_S)
-        failure = cluster.ends.pop("a")
+        failure = cluster.errors.pop("a")
         assert isinstance(failure, ExceptionGroup)
         (error,) = failure.exceptions
         assert isinstance(error, Unavailable)
@@ -77,32 +77,32 @@ async def test_data_survives_a_restart_of_all_members(tmp_path: Path) -> None:
             await cluster.stop(id)
         for id in "abc":
             cluster.start(id)
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert await read_value(cluster.live["c"], "k299") == b"299"
         await assert_converged(cluster)
 
 
 async def test_new_leader_serves_after_the_leader_stops(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         await leader.propose(put("before"))
         await cluster.stop(leader.member_id)
         other = await cluster.leader()
         await other.propose(put("after"))
         assert await read_value(followers(cluster)[0], "before") == b"v"
         cluster.start(leader.member_id)
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert await read_value(cluster.live[leader.member_id], "after") == b"v"
         await assert_converged(cluster)
 
 
 async def test_only_serializable_reads_succeed_without_a_quorum(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         await leader.propose(put("before"))
         for other in followers(cluster):
             await cluster.stop(other.member_id)
-        await cluster.deposed(leader)
+        await cluster.wait_for_step_down(leader)
         with pytest.raises(NotLeader, match="no leader"):
             await leader.propose(put("rejected"), timeout_s=0.5)
         with pytest.raises(Unavailable, match="quorum"):
@@ -112,7 +112,7 @@ async def test_only_serializable_reads_succeed_without_a_quorum(tmp_path: Path) 
 
 async def test_write_on_an_isolated_leader_times_out_and_applies_at_most_once(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         others = followers(cluster)
         for other in others:
             await cluster.stop(other.member_id)
@@ -120,7 +120,7 @@ async def test_write_on_an_isolated_leader_times_out_and_applies_at_most_once(tm
             await leader.propose(put("unknown"), timeout_s=0.2)
         for other in others:
             cluster.start(other.member_id)
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         records = (await cluster.live[others[0].member_id].read(RangeRequest(key=b"unknown"))).records
         assert not records or records[0].version == 1
 
@@ -128,7 +128,7 @@ async def test_write_on_an_isolated_leader_times_out_and_applies_at_most_once(tm
 async def test_forwarded_proposal_survives_a_leader_failure(tmp_path: Path) -> None:
     """The follower resubmits each proposal with the same ID, and it is applied exactly once."""
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         follower = followers(cluster)[0]
         writing = asyncio.gather(*(follower.propose(put(f"k{n}")) for n in range(50)))
         await asyncio.sleep(0)
@@ -143,7 +143,7 @@ async def test_forwarded_proposal_survives_a_leader_failure(tmp_path: Path) -> N
 
 async def test_duplicate_entry_is_applied_once(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         await leader.propose(put("a"))
         payloads = [entry[0] for entry in leader._wal.entries if entry[0][:1] == b"\x00"]
         leader.core.proposals += payloads * 3
@@ -154,7 +154,7 @@ async def test_duplicate_entry_is_applied_once(tmp_path: Path) -> None:
 
 async def test_leadership_transfer_elects_another_member_in_the_next_term(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         await leader.propose(put("a"))
         term = leader.term
         await leader.transfer_leadership()
@@ -166,7 +166,7 @@ async def test_leadership_transfer_elects_another_member_in_the_next_term(tmp_pa
 
 async def test_wiped_member_rejoins_as_a_new_incarnation(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         await asyncio.gather(*(leader.propose(put(f"k{n}")) for n in range(100)))
         wiped = followers(cluster)[0].member_id
         before = cluster.live[wiped].identity.incarnation
@@ -174,27 +174,27 @@ async def test_wiped_member_rejoins_as_a_new_incarnation(tmp_path: Path) -> None
         shutil.rmtree(tmp_path / wiped)
         cluster.start(wiped)
         assert cluster.live[wiped].identity.incarnation != before
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert await read_value(cluster.live[wiped], "k99") == b"v"
         await assert_converged(cluster)
 
 
 async def test_wiped_first_member_does_not_bootstrap_a_second_cluster(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         await leader.propose(put("a"))
         cluster_id = leader.cluster_id
         await cluster.stop("a")
         shutil.rmtree(tmp_path / "a")
         cluster.start("a")
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert cluster.live["a"].cluster_id == cluster_id
         assert await read_value(cluster.live["a"], "a") == b"v"
 
 
 async def test_lagging_follower_receives_a_snapshot(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         behind = followers(cluster)[0].member_id
         await cluster.stop(behind)
         for member in cluster.live.values():
@@ -208,7 +208,7 @@ async def test_lagging_follower_receives_a_snapshot(tmp_path: Path) -> None:
         member = cluster.start(behind)
         resets: list[int] = []
         member.on_reset(resets.append)
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert await read_value(member, "k4-99") == big
         assert len(resets) == 1
         await assert_converged(cluster)
@@ -220,25 +220,25 @@ async def test_lagging_follower_receives_a_snapshot(tmp_path: Path) -> None:
 
 async def test_members_are_added_and_removed_one_at_a_time(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         await leader.propose(put("a"))
         cluster.addresses["d"] = f"127.0.0.1:{free_ports(1)[0]}"
         await followers(cluster)[0].change_membership(MembershipChange("add", "d", cluster.addresses["d"]))
         cluster.start("d")
         assert await read_value(cluster.live["d"], "a") == b"v"
-        await cluster.voting("abc")
+        await cluster.wait_for_voters("abc")
         await cluster.live["d"].change_membership(MembershipChange("remove", leader.member_id))
         assert leader.member_id not in {peer.id for peer in (await cluster.leader()).status().members}
         await cluster.stop(leader.member_id)
         await (await cluster.leader()).propose(put("b"))
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
 
 
 async def test_corrupt_member_fails_to_start_and_recovers_after_rebuild(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         for n in range(20):
             await leader.propose(put(f"k{n}", b"%d" % n))
         victim = followers(cluster)[0].member_id
@@ -252,7 +252,7 @@ async def test_corrupt_member_fails_to_start_and_recovers_after_rebuild(
         assert rebuild.main(["--state-dir", str(tmp_path / victim)]) == 0
         assert "will recover" in capsys.readouterr().out
         cluster.start(victim)
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert await read_value(cluster.live[victim], "k7") == b"7"
         await assert_converged(cluster)
         assert rebuild.main(["--state-dir", str(tmp_path / victim)]) == Conflict.exit_code, "the member is running"
@@ -267,20 +267,20 @@ def test_rebuild_of_a_standalone_member_requires_force(tmp_path: Path) -> None:
 
 async def test_member_reconnects_from_a_new_address(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         moved = followers(cluster)[0].member_id
         await cluster.stop(moved)
         cluster.addresses[moved] = f"127.0.0.1:{free_ports(1)[0]}"
         member = cluster.start(moved)
         await leader.propose(put("a"))
         await async_wait_until("the moved member has the key", lambda: read_value(member, "a", serializable=True))
-        await cluster.all_voting()
+        await cluster.wait_all_voting()
         assert {peer.id: peer.address for peer in leader.status().members} == cluster.addresses
 
 
 async def test_leader_with_a_full_disk_transfers_leadership(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         id = leader.member_id
         await leader.propose(put("a"))
         full = FullDisk()
@@ -302,18 +302,18 @@ async def test_cluster_member_cannot_start_standalone(tmp_path: Path) -> None:
 
 async def test_partitioned_leader_stops_serving_and_rejoins_without_an_election(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        old = await cluster.all_voting()
+        old = await cluster.wait_all_voting()
         await old.propose(put("a", b"1"))
-        cluster.cut(old.member_id)
+        cluster.partition(old.member_id)
         reading = asyncio.ensure_future(old.read(RangeRequest(key=b"a"), timeout_s=DEADLINE_S))
         new = await cluster.leader(not_among=(old.member_id,))
         await new.propose(put("a", b"2"))
-        await cluster.deposed(old)
+        await cluster.wait_for_step_down(old)
         assert not reading.done(), "the old leader must not return stale data"
         term = new.term
         await asyncio.sleep(3 * cluster.timing.election_s)
         assert old.term <= term, "a failed pre-vote must not increment the term"
-        cluster.cut()
+        cluster.partition()
         assert (await reading).records[0].value == b"2"
         assert new.is_leader
         assert new.term == term
@@ -322,14 +322,14 @@ async def test_partitioned_leader_stops_serving_and_rejoins_without_an_election(
 
 async def test_partitioned_follower_rejoins_without_an_election(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         behind = followers(cluster)[0]
-        cluster.cut(behind.member_id)
+        cluster.partition(behind.member_id)
         term = leader.term
         for n in range(50):
             await leader.propose(put(f"k{n}"))
         await asyncio.sleep(3 * cluster.timing.election_s)
-        cluster.cut()
+        cluster.partition()
         assert await read_value(behind, "k49") == b"v"
         assert (leader.is_leader, leader.term) == (True, term)
         await assert_converged(cluster)
@@ -339,7 +339,7 @@ async def test_leases_are_renewed_through_followers_and_reset_by_a_new_leader(tm
     async with members(tmp_path) as cluster:
         leases = {id: Leases(member) for id, member in cluster.live.items()}
         running = [cluster.tasks.create_task(manager.run()) for manager in leases.values()]
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         follower = followers(cluster)[0].member_id
         short, long = await leases[follower].grant(1), await leases[follower].grant(3600)
         await cluster.live[follower].propose(PutRequest(key=b"short", lease=short.id))
@@ -372,11 +372,11 @@ class FullDisk(DiskIO):
 
 async def test_follower_with_a_full_disk_forwards_writes_to_the_leader(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        id = (await cluster.all_voting()).member_id
+        id = (await cluster.wait_all_voting()).member_id
         await cluster.stop(id)
         await cluster.leader()
         cluster.start(id, disk=FullDisk())
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         await cluster.live[id].propose(put("a"))
         assert await read_value(leader, "a") == b"v"
 
@@ -394,13 +394,13 @@ class FailingDisk(DiskIO):
 
 async def test_leader_with_a_failed_disk_is_replaced(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         id = leader.member_id
         await cluster.stop(id)
         await cluster.leader()
         disk = FailingDisk()
         cluster.start(id, disk=disk)
-        current = await cluster.all_voting()
+        current = await cluster.wait_all_voting()
         while current.member_id != id:
             await current.transfer_leadership()
             current = await cluster.leader()
@@ -413,7 +413,7 @@ async def test_leader_with_a_failed_disk_is_replaced(tmp_path: Path) -> None:
         other = await cluster.leader(not_among=(id,))
         assert await read_value(other, "a") == b"v"
         await other.propose(put("d"))
-        failure = cluster.ends[id]
+        failure = cluster.errors[id]
         if isinstance(failure, ExceptionGroup):  # Python before 3.11.4 wraps what `except*` raises
             (failure,) = failure.exceptions
         assert isinstance(failure, OSError)

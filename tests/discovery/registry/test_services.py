@@ -1,4 +1,4 @@
-"""Services and instances: what is kept, who leads, what followers hear."""
+"""The service registry: registration, leaders, metadata and watches."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from discovery.types import Instance, Service, ServiceMeta
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from tests.discovery.client import Services, Store
 from tests.discovery.conftest import DEADLINE_S
+from tests.support.waiting import async_wait_until
 
 
 def instance(id: str, service: str = "web", port: int = 55000, host: str = "10.0.0.1") -> Instance:
     return Instance(id=id, service=service, host=host, port=port)
 
 
-async def test_registering_makes_the_service_and_says_the_age(address: str) -> None:
+async def test_register_creates_the_service_and_sets_created_index(address: str) -> None:
     async with Services(address) as services:
         first = await services.register(instance("h1-55000"))
         second = await services.register(instance("h1-55001", port=55001))
@@ -30,7 +31,7 @@ async def test_registering_makes_the_service_and_says_the_age(address: str) -> N
         assert await services.instances("nosuch") == []
 
 
-async def test_registering_the_same_again_writes_nothing(address: str, daemon: Daemon) -> None:
+async def test_identical_registration_writes_nothing(address: str, daemon: Daemon) -> None:
     async with Services(address) as services, Store(address) as store:
         lease = await store.lease_grant(30)
         await services.register(instance("a"), lease=lease)
@@ -42,7 +43,7 @@ async def test_registering_the_same_again_writes_nothing(address: str, daemon: D
         assert daemon.member.state.lease_keys(lease) == []
 
 
-async def test_an_instance_ends_with_its_lease(address: str) -> None:
+async def test_instance_is_removed_with_its_lease(address: str) -> None:
     async with Services(address) as services, Store(address) as store:
         lease = await store.lease_grant(30)
         await services.register(instance("a"), lease=lease)
@@ -66,14 +67,14 @@ async def test_an_instance_ends_with_its_lease(address: str) -> None:
         Instance(id="a", service="web", host="10.0.0.1", port=1, protocol="sctp"),
     ],
 )
-async def test_instances_that_nobody_could_reach_are_refused(address: str, daemon: Daemon, bad: Instance) -> None:
+async def test_invalid_instances_are_rejected(address: str, daemon: Daemon, bad: Instance) -> None:
     async with Services(address) as services:
         with pytest.raises(Invalid):
             await services.register(bad)
     assert daemon.member.state.revision == 1
 
 
-async def test_the_oldest_leads_and_the_next_follows(address: str) -> None:
+async def test_oldest_instance_is_the_leader(address: str) -> None:
     async with Services(address) as services:
         assert await services.leader("web") is None
         for id in ("c", "a", "b"):
@@ -90,7 +91,7 @@ async def test_the_oldest_leads_and_the_next_follows(address: str) -> None:
             await services.set_leader("web", "b")
 
 
-async def test_a_leader_set_by_hand(address: str) -> None:
+async def test_manual_leader(address: str) -> None:
     async with Services(address) as services:
         await services.create("db", leader_type="manual")
         await services.create("db", leader_type="manual")
@@ -123,7 +124,7 @@ async def test_metadata_by_compare_and_swap(address: str) -> None:
         assert second.index > first.index
 
 
-async def test_removing_a_service_removes_what_belongs_to_it_and_no_more(address: str, daemon: Daemon) -> None:
+async def test_remove_deletes_only_the_keys_of_that_service(address: str, daemon: Daemon) -> None:
     async with Services(address) as services:
         await services.register(instance("a"))
         await services.register(instance("a", service="web-2"))
@@ -137,14 +138,14 @@ async def test_removing_a_service_removes_what_belongs_to_it_and_no_more(address
     assert len(daemon.catalog.instances("web")) == 0
 
 
-async def test_followers_hear_snapshot_current_and_changes(address: str) -> None:
-    heard: list[tuple[str, str]] = []
+async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> None:
+    received: list[tuple[str, str]] = []
     async with Services(address) as services, Store(address) as store:
         await services.register(instance("a"))
         lease = await store.lease_grant(30)
         async with asyncio.timeout(DEADLINE_S), aclosing(services.watch("web")) as events:
             async for event in events:
-                heard.append((event.kind, event.instance.id if event.instance else ""))
+                received.append((event.kind, event.instance.id if event.instance else ""))
                 if event.kind == "current":
                     await services.register(instance("b"), lease=lease)
                     await services.register(instance("x", service="other"))
@@ -152,40 +153,40 @@ async def test_followers_hear_snapshot_current_and_changes(address: str) -> None
                     await store.lease_revoke(lease)
                 if event.kind == "down":
                     break
-    assert heard == [("up", "a"), ("current", ""), ("up", "b"), ("update", "a"), ("down", "b")]
+    assert received == [("up", "a"), ("current", ""), ("up", "b"), ("update", "a"), ("down", "b")]
 
 
-async def test_following_everything(address: str) -> None:
-    heard = []
+async def test_watch_of_all_services(address: str) -> None:
+    received = []
     async with Services(address) as services:
         await services.register(instance("a", service="one"))
         async with asyncio.timeout(DEADLINE_S), aclosing(services.watch()) as events:
             async for event in events:
-                heard.append((event.kind, event.instance.service if event.instance else ""))
+                received.append((event.kind, event.instance.service if event.instance else ""))
                 if event.kind == "current":
                     await services.register(instance("a", service="two"))
-                if len(heard) == 3:
+                if len(received) == 3:
                     break
-        assert heard == [("up", "one"), ("current", ""), ("up", "two")]
+        assert received == [("up", "one"), ("current", ""), ("up", "two")]
         with pytest.raises(Invalid):
             async for _ in services.watch("no such name"):
                 pass
 
 
-async def test_nonsense_under_our_prefix_harms_nobody(address: str, daemon: Daemon) -> None:
+async def test_invalid_values_under_the_registry_prefix_are_ignored(address: str, daemon: Daemon) -> None:
     async with Services(address) as services, Store(address) as store:
         await store.put("/discoverd/instances/web/bad", b"\xff not json")
         await store.put("/discoverd/services/odd", b"{")
         await services.register(instance("a"))
-        assert [found.id for found in await services.instances("web")] == ["a"]
+        assert [listed.id for listed in await services.instances("web")] == ["a"]
         async for event in services.watch("web"):
             if event.kind == "current":
                 break
     assert len(Catalog(daemon.member.state).instances("web")) == 1
 
 
-async def test_who_follows_the_leader_hears_of_every_other_one(address: str, daemon: Daemon) -> None:
-    heard: list[str] = []
+async def test_leader_watch_yields_every_leader_change(address: str, daemon: Daemon) -> None:
+    received: list[str] = []
     async with Services(address) as services, Store(address) as store:
         await services.create("db", leader_type="manual")
         lease = await store.lease_grant(30)
@@ -193,8 +194,8 @@ async def test_who_follows_the_leader_hears_of_every_other_one(address: str, dae
             await services.register(instance(id, service="db"), lease=lease)
         async with asyncio.timeout(DEADLINE_S), aclosing(services.watch_leader("db")) as leaders:
             async for leader in leaders:
-                heard.append(leader.id if leader else "")
-                match len(heard):
+                received.append(leader.id if leader else "")
+                match len(received):
                     case 1:
                         await services.set_leader("db", "b")
                     case 2:
@@ -204,7 +205,7 @@ async def test_who_follows_the_leader_hears_of_every_other_one(address: str, dae
                         await store.lease_revoke(lease)
                     case 4:
                         break
-        assert heard == ["", "b", "a", ""]
+        assert received == ["", "b", "a", ""]
         await services.remove("db")
         await services.register(instance("x", service="db"))
         async with asyncio.timeout(DEADLINE_S), aclosing(services.watch_leader("db")) as leaders:
@@ -212,6 +213,4 @@ async def test_who_follows_the_leader_hears_of_every_other_one(address: str, dae
                 assert leader is not None
                 assert leader.id == "x"
                 break
-    async with asyncio.timeout(DEADLINE_S):
-        while daemon.watches.count:
-            await asyncio.sleep(0.01)
+    await async_wait_until("all watches are closed", lambda: not daemon.watches.count, DEADLINE_S)

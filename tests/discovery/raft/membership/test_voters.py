@@ -144,13 +144,13 @@ async def join(cluster: Members, id: str) -> Member:
 async def test_learner_replaces_a_lost_voter(tmp_path: Path) -> None:
     async with members(tmp_path, timing=replace(TIMING, lost_s=LOST_S)) as cluster:
         await join(cluster, "d")
-        leader = await cluster.voting("abc")
+        leader = await cluster.wait_for_voters("abc")
         await async_wait_until("d has caught up", lambda: "d" in leader.core.ready_peers(0))
         async with writing(cluster) as acknowledged:
             dead = next(id for id in "abc" if id != leader.member_id)
             await cluster.stop(dead)
             await wait_for_writes(acknowledged)
-            await cluster.voting("abcd".replace(dead, ""))
+            await cluster.wait_for_voters("abcd".replace(dead, ""))
             other = next(id for id in "abc" if id not in (dead, leader.member_id))
             await cluster.stop(other)  # The quorum now depends on d.
             await wait_for_writes(acknowledged)
@@ -160,22 +160,22 @@ async def test_learner_replaces_a_lost_voter(tmp_path: Path) -> None:
         await async_wait_until(
             "all members know the leader", lambda: all(member.core.leader_id for member in cluster.live.values())
         )
-        await cluster.voting(3)
+        await cluster.wait_for_voters(3)
         for member in cluster.live.values():
             assert (await member.read(RangeRequest(key=b"w%d" % acknowledged[-1]))).count == 1
 
 
 async def test_lost_voter_is_not_demoted_without_a_replacement(tmp_path: Path) -> None:
     async with members(tmp_path, timing=replace(TIMING, lost_s=0.6)) as cluster:
-        leader = await cluster.all_voting()
+        leader = await cluster.wait_all_voting()
         dead, other = (id for id in cluster.live if id != leader.member_id)
         await cluster.stop(dead)
         await asyncio.sleep(2.0)
-        await cluster.voting("abc")
+        await cluster.wait_for_voters("abc")
         with pytest.raises(Conflict, match="too few"):
             await leader.change_membership(MembershipChange("remove", other))
         await leader.change_membership(MembershipChange("remove", dead))
-        await cluster.voting(leader.member_id)
+        await cluster.wait_for_voters(leader.member_id)
         await cluster.stop(other)
         await leader.propose(PutRequest(key=b"alone"))
 
@@ -185,19 +185,19 @@ async def test_cluster_grows_to_five_and_shrinks_to_one_during_writes(tmp_path: 
         await join(cluster, "b")
         await async_wait_until("b has caught up", lambda: "b" in cluster.live["a"].core.ready_peers(0))
         await asyncio.sleep(0.5)
-        await cluster.voting("a")  # With two voters, losing either one would stop the store.
+        await cluster.wait_for_voters("a")  # With two voters, losing either one would stop the store.
         await join(cluster, "c")
-        await cluster.voting("abc")
+        await cluster.wait_for_voters("abc")
         await join(cluster, "d")
         await join(cluster, "e")
-        await cluster.voting("abcde")
+        await cluster.wait_for_voters("abcde")
         await wait_for_writes(acknowledged)
         # This removes the leader first and the sole voter last.
         for id, voter_count in zip("abcd", (3, 3, 1, 1), strict=True):
             via = next(member for other, member in cluster.live.items() if other != id)
             await via.change_membership(MembershipChange("remove", id))
             await cluster.stop(id)
-            await cluster.voting(voter_count)
+            await cluster.wait_for_voters(voter_count)
             await wait_for_writes(acknowledged)
         last = cluster.live["e"]
         assert [peer.id for peer in last.status().members] == ["e"]

@@ -1,4 +1,4 @@
-"""Targets of discovery's wires: what members say to each other, and streams of messages from clients."""
+"""Fuzz targets for discovery's protocols: Raft peer messages and JSON request streams."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 from collections.abc import Iterable
 
 from discovery.etcd.jsonstream import JsonSplitter
-from discovery.raft.transport import messages as peerwire
+from discovery.raft.transport import messages
 from discovery.raft.transport.messages import (
     ErrorReply,
     Join,
@@ -28,14 +28,14 @@ from tests.fuzz.harness import Violation
 
 
 class PeerMessages:
-    """Decode what another member sends: a message that comes back the same, or `InvalidPeerMessage`."""
+    """Decode a peer message. It must round-trip or raise `InvalidPeerMessage`."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...
 
     def seeds(self) -> Iterable[bytes]:
         payload = codec.encode_command(StoreCommand(id=1, time_ms=2, operation=PutRequest(key=b"a", value=b"1")))
-        messages: list[Message] = [
+        samples: list[Message] = [
             RpcRequest(1, Propose(payload)),
             RpcRequest(2, RenewLeases([1, 2, 3])),
             RpcRequest(3, Join("127.0.0.1:4001", 7)),
@@ -44,31 +44,31 @@ class PeerMessages:
             RpcResponse(2, LeaseTtls([10, 0])),
             RpcResponse(3, ErrorReply("not_leader", "b leads")),
         ]
-        for message in messages:
-            yield peerwire.encode(message)[peerwire.LENGTH.size :]
+        for message in samples:
+            yield messages.encode(message)[messages.LENGTH.size :]
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
-        return mutation.of_bytes(data, dice)
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
+        return mutation.mutate_bytes(data, rng)
 
     def run(self, data: bytes) -> str:
         try:
-            message = peerwire.decode(data)
-        except peerwire.InvalidPeerMessage:
+            message = messages.decode(data)
+        except messages.InvalidPeerMessage:
             return "unreadable"
-        again = peerwire.encode(message)[peerwire.LENGTH.size :]
-        if peerwire.decode(again) != message:
-            raise Violation("a message comes back as another")
+        encoded = messages.encode(message)[messages.LENGTH.size :]
+        if messages.decode(encoded) != message:
+            raise Violation("the message does not round-trip")
         if isinstance(message, RpcRequest) and isinstance(message.call, Propose):
             try:
                 codec.decode_command(message.call.command)
             except CodecError:
-                return "Ask Propose of nonsense"
+                return "RpcRequest Propose with an invalid command"
         inner = getattr(message, "call", None) or getattr(message, "result", None)
         return f"{type(message).__name__} {type(inner).__name__ if inner is not None else ''}"
 
 
 class Streams:
-    """Cut a stream of messages: however it arrives, the same objects, which are all of it; else `Refused`."""
+    """Split a JSON stream. It must be lossless and independent of chunking, or raise `RequestRefused`."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...
@@ -79,31 +79,31 @@ class Streams:
         yield json.dumps(create).encode() + b" \n" + json.dumps({"cancel_request": {"watch_id": 1}}).encode()
         yield b'{"a":"\\"}{\\\\"}{"b":{}}{}'
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
-        return mutation.of_bytes(data, dice) if dice.random() < 0.7 else data + mutation.of_json_text(data, dice)
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
+        return mutation.mutate_bytes(data, rng) if rng.random() < 0.7 else data + mutation.mutate_json_text(data, rng)
 
     def run(self, data: bytes) -> str:
-        whole, rest, refused = self._cut([data])
-        dice = random.Random(len(data))
-        cuts = sorted(dice.randrange(len(data) + 1) for _ in range(5))
+        objects, rest, refused = self._split([data])
+        rng = random.Random(len(data))
+        cuts = sorted(rng.randrange(len(data) + 1) for _ in range(5))
         parts = [data[a:b] for a, b in zip([0, *cuts], [*cuts, len(data)], strict=True)]
-        if self._cut(parts) != (whole, rest, refused):
-            raise Violation("it matters how the bytes arrive")
-        if not refused and b"".join(data.split()) != b"".join(b"".join([*whole, rest]).split()):
-            raise Violation("something got lost")
-        for message in whole:
+        if self._split(parts) != (objects, rest, refused):
+            raise Violation("the result depends on the chunk boundaries")
+        if not refused and b"".join(data.split()) != b"".join(b"".join([*objects, rest]).split()):
+            raise Violation("input bytes were lost")
+        for message in objects:
             if not (message.startswith(b"{") and message.endswith(b"}")):
-                raise Violation(f"no object: {message[:50]!r}")
-        return f"{min(len(whole), 4)} objects{', refused' if refused else ''}{', rest' if rest else ''}"
+                raise Violation(f"not a JSON object: {message[:50]!r}")
+        return f"{min(len(objects), 4)} objects{', refused' if refused else ''}{', rest' if rest else ''}"
 
     @staticmethod
-    def _cut(parts: Iterable[bytes]) -> tuple[list[bytes], bytes, bool]:
-        messages, found = JsonSplitter(), []
+    def _split(parts: Iterable[bytes]) -> tuple[list[bytes], bytes, bool]:
+        splitter, objects = JsonSplitter(), []
         for part in parts:
-            messages.feed(part)
+            splitter.feed(part)
             try:
-                for message in messages.take():
-                    found.append(message)
+                for message in splitter.take():
+                    objects.append(message)
             except RequestRefused:
-                return found, b"", True
-        return found, bytes(messages._buffer), False
+                return objects, b"", True
+        return objects, bytes(splitter._buffer), False

@@ -1,4 +1,4 @@
-"""Targets of discovery: DNS queries, the store's JSON, the services' JSON and values, and what is in our files."""
+"""Fuzz targets for discovery: DNS queries, etcd requests, service documents and on-disk files."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import dns.message
 import dns.rcode
 import msgspec
 
-from discovery.etcd import requests as shapes
+from discovery.etcd import requests
 from discovery.raft.storage import frames
 from discovery.raft.storage.frames import CorruptFile
 from discovery.registry import answers, resolvers
-from discovery.registry import dns as our_dns
+from discovery.registry import dns as dns_server
 from discovery.registry.services import INSTANCES, LEADERS, SERVICES, Catalog, check_instance, check_label
 from discovery.store import codec
 from discovery.store.codec import CodecError
@@ -35,7 +35,7 @@ from tests.fuzz import mutation
 from tests.fuzz.harness import Violation
 
 
-def filled() -> State:
+def sample_state() -> State:
     state = State()
     for service, host in (("web", "10.0.0.1"), ("web", "10.0.0.2"), ("v6", "fd00::1"), ("big", "10.1.0.1")):
         for number in range(30 if service == "big" else 1):
@@ -46,15 +46,12 @@ def filled() -> State:
     return state
 
 
-_FILLED = filled().snapshot()
-
-
 class DnsQueries:
-    """Answer a datagram: a kept answer says what a fresh one does, none is longer than asked for, nothing else raises."""
+    """Answer a DNS query. Cached and fresh responses must match and fit the size limit, and nothing may raise."""
 
     def open(self) -> None:
-        directory = Catalog(filled())
-        self._kept, self._fresh = answers.ZoneResponder(directory), answers.ZoneResponder(directory)
+        catalog = Catalog(sample_state())
+        self._cached, self._fresh = answers.ZoneResponder(catalog), answers.ZoneResponder(catalog)
 
     def close(self) -> None: ...
 
@@ -66,57 +63,57 @@ class DnsQueries:
         yield dns.message.make_query("discoverd", "AXFR", use_edns=1).to_wire()
         yield dns.message.make_query("example.test", "A").to_wire()
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
-        if dice.random() < 0.2 and len(data) > 16:
-            at = dice.randrange(2, 12)
-            return data[:at] + dice.randbytes(1) + data[at + 1 :]
-        return mutation.of_bytes(data, dice)
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
+        if rng.random() < 0.2 and len(data) > 16:
+            at = rng.randrange(2, 12)
+            return data[:at] + rng.randbytes(1) + data[at + 1 :]
+        return mutation.mutate_bytes(data, rng)
 
     def run(self, data: bytes) -> str:
         resolvers._is_answer(data, data)
         if len(data) < 12 or data[2] & 0x80:
             return "ignored"
         for is_udp in (True, False):
-            quick = self._kept.cached_answer(data, is_udp=is_udp)
-            query = our_dns._parse(data)
+            cached = self._cached.cached_answer(data, is_udp=is_udp)
+            query = dns_server._parse(data)
             if isinstance(query, bytes):
-                if quick is not None:
-                    raise Violation("an answer to what is no query")
+                if cached is not None:
+                    raise Violation("the cache answered an invalid query")
                 dns.message.from_wire(query, ignore_trailing=True)
                 return f"refused {dns.rcode.Rcode(query[3] & 15).name}"
             if not answers.is_in_zone(query):
-                if quick is not None:
-                    raise Violation("an answer about other names")
+                if cached is not None:
+                    raise Violation("the cache answered a query outside the zone")
                 return "forwarded"
             fresh = self._fresh.answer(data, query, is_udp=is_udp)
-            self._kept.answer(data, query, is_udp=is_udp)
+            self._cached.answer(data, query, is_udp=is_udp)
             outcome = self._check(data, fresh, answers._size_limit(query, is_udp=is_udp))
-            if quick is not None and self._check(data, quick, answers._size_limit(query, is_udp=is_udp)) != outcome:
-                raise Violation("a kept answer is not what a fresh one is")
+            if cached is not None and self._check(data, cached, answers._size_limit(query, is_udp=is_udp)) != outcome:
+                raise Violation("the cached response differs from a fresh one")
         return outcome
 
     @staticmethod
     def _check(data: bytes, answer: bytes, limit: int) -> str:
         if len(answer) > limit:
-            raise Violation(f"{len(answer)} bytes for {limit}")
+            raise Violation(f"the response has {len(answer)} bytes, but the limit is {limit}")
         if answer[:2] != data[:2]:
-            raise Violation("the id of another")
-        shown = dns.message.from_wire(answer)
-        if not dns.message.from_wire(data).is_response(shown):
-            raise Violation("no answer to this")
-        counts = [sum(map(len, section)) for section in (shown.answer, shown.authority)]
-        return f"{dns.rcode.to_text(shown.rcode())} {counts} {shown.flags:x}"
+            raise Violation("the response has the wrong ID")
+        response = dns.message.from_wire(answer)
+        if not dns.message.from_wire(data).is_response(response):
+            raise Violation("the response does not match the query")
+        counts = [sum(map(len, section)) for section in (response.answer, response.authority)]
+        return f"{dns.rcode.to_text(response.rcode())} {counts} {response.flags:x}"
 
 
 REQUESTS: dict[str, type[msgspec.Struct]] = {
-    "range": shapes.RangeJson,
-    "put": shapes.PutJson,
-    "delete": shapes.DeleteJson,
-    "txn": shapes.TxnJson,
-    "watch": shapes.WatchJson,
-    "grant": shapes.GrantJson,
-    "lease": shapes.LeaseJson,
-    "compact": shapes.CompactJson,
+    "range": requests.RangeJson,
+    "put": requests.PutJson,
+    "delete": requests.DeleteJson,
+    "txn": requests.TxnJson,
+    "watch": requests.WatchJson,
+    "grant": requests.GrantJson,
+    "lease": requests.LeaseJson,
+    "compact": requests.CompactJson,
 }
 _STEP = {"request_put": {"key": "YQ==", "value": "MQ==", "prev_kv": True, "ignore_lease": False}}
 _DOCUMENTS = (
@@ -137,7 +134,7 @@ _DOCUMENTS = (
 
 
 class EtcdRequests:
-    """Decode a request of the gateway, carry it out, write its answer: all that is wrong with it is `Refused`."""
+    """Decode and apply a gateway request, and encode the reply. The only error allowed is `RequestRefused`."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...
@@ -146,43 +143,45 @@ class EtcdRequests:
         for kind, document in _DOCUMENTS:
             yield kind.encode() + b" " + mutation.dump(document)
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
         kind, _, text = data.partition(b" ")
-        if dice.random() < 0.05:
-            kind = dice.choice(list(REQUESTS)).encode()
+        if rng.random() < 0.05:
+            kind = rng.choice(list(REQUESTS)).encode()
         return (
-            kind + b" " + (mutation.of_bytes(text, dice) if dice.random() < 0.1 else mutation.of_json_text(text, dice))
+            kind
+            + b" "
+            + (mutation.mutate_bytes(text, rng) if rng.random() < 0.1 else mutation.mutate_json_text(text, rng))
         )
 
     def run(self, data: bytes) -> str:
-        word, _, text = data.partition(b" ")
-        kind = word.decode("ascii", "replace")
+        prefix, _, text = data.partition(b" ")
+        kind = prefix.decode("ascii", "replace")
         if kind not in REQUESTS:
             return "unknown"
-        state = filled()
+        state = sample_state()
         try:
-            request = shapes.decode(text, REQUESTS[kind])
-            if not isinstance(request, shapes.RangeJson | shapes.PutJson | shapes.DeleteJson | shapes.TxnJson):
+            request = requests.decode(text, REQUESTS[kind])
+            if not isinstance(request, requests.RangeJson | requests.PutJson | requests.DeleteJson | requests.TxnJson):
                 return f"{kind} decoded"
             operation = request.to_operation()
             if isinstance(operation, RangeRequest):
-                msgspec.json.encode(shapes.encode_range(state.read(operation)))
+                msgspec.json.encode(requests.encode_range(state.read(operation)))
                 return f"{kind} read"
             before = state.snapshot()
             payload = codec.encode_command(StoreCommand(id=1, time_ms=0, operation=operation))
             if codec.decode_command(payload).operation != operation:
-                raise Violation("another command comes out of the log than went in")
+                raise Violation("the command does not round-trip through the log encoding")
             try:
                 outcome = state.apply(operation)
             except RequestRefused:
                 if state.snapshot() != before:
-                    raise Violation("a refused command left a trace") from None
+                    raise Violation("a refused command changed the state") from None
                 raise
-            msgspec.json.encode(shapes.encode_outcome(outcome))
+            msgspec.json.encode(requests.encode_outcome(outcome))
             for event in outcome.events:
-                msgspec.json.encode(shapes.encode_event(event, has_previous=True))
+                msgspec.json.encode(requests.encode_event(event, has_previous=True))
             if codec.decode_state(codec.encode_state(state.snapshot())) != state.snapshot():
-                raise Violation("another state comes out of a snapshot than went in")
+                raise Violation("the state does not round-trip through a snapshot")
         except RequestRefused as refused:
             msgspec.json.encode(refused.message)
             return f"{kind} {refused.code}"
@@ -190,7 +189,7 @@ class EtcdRequests:
 
 
 class ServiceDocuments:
-    """Decode what registers and what is stored under our prefix: refusals are typed, and nonsense in the store is skipped."""
+    """Decode registry requests and stored values. Errors must be typed, and invalid stored values are skipped."""
 
     KINDS = (Instance, Service, ServiceMeta, LeaderChoice)
 
@@ -205,30 +204,30 @@ class ServiceDocuments:
         yield mutation.dump({"data": {"a": "1"}, "index": 3})
         yield mutation.dump({"id": "a", "service": "web", "host": "fd00::1", "port": 65535, "created_index": 3})
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
-        return mutation.of_bytes(data, dice) if dice.random() < 0.1 else mutation.of_json_text(data, dice)
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
+        return mutation.mutate_bytes(data, rng) if rng.random() < 0.1 else mutation.mutate_json_text(data, rng)
 
     def run(self, data: bytes) -> str:
-        taken = []
+        accepted = []
         for kind in self.KINDS:
             try:
-                made = msgspec.json.decode(data, type=kind)
-                taken.append(kind.__name__)
+                document = msgspec.json.decode(data, type=kind)
+                accepted.append(kind.__name__)
             except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
                 continue
-            if isinstance(made, Instance):
+            if isinstance(document, Instance):
                 try:
-                    check_instance(made)
-                    taken.append("fit")
+                    check_instance(document)
+                    accepted.append("valid")
                 except Invalid as error:
                     msgspec.json.encode(error.message)
-        self._stored(data)
-        return " ".join(taken) or "nothing"
+        self._check_stored(data)
+        return " ".join(accepted) or "nothing"
 
     @staticmethod
-    def _stored(data: bytes) -> None:
-        """Anybody with the right to write may put anything there; DNS must live with it."""
-        state = filled()
+    def _check_stored(data: bytes) -> None:
+        """Check that DNS tolerates arbitrary values, which any client with write access can store."""
+        state = sample_state()
         for key in (
             INSTANCES + b"web/odd",
             SERVICES + b"web",
@@ -237,20 +236,20 @@ class ServiceDocuments:
             INSTANCES + b"odd/",
         ):
             state.apply(PutRequest(key=key, value=data[: 1 << 20]))
-        directory = Catalog(state)
-        made = answers.ZoneResponder(directory)
+        catalog = Catalog(state)
+        responder = answers.ZoneResponder(catalog)
         for name in ("web", "leader.db", "odd"):
             query = dns.message.make_query(f"{name}.discoverd", "SRV" if name == "web" else "ANY")
-            dns.message.from_wire(made.answer(query.to_wire(), query, is_udp=False))
-        for service in directory.services():
+            dns.message.from_wire(responder.answer(query.to_wire(), query, is_udp=False))
+        for service in catalog.services():
             msgspec.json.encode(service)
-        for instance in directory.instances("web"):
+        for instance in catalog.instances("web"):
             msgspec.json.encode(instance)
             check_label(instance.service, "service")
 
 
 class StoredBytes:
-    """Read a log or a snapshot back from its frames: what comes out was put in, all else is `CorruptFile` or `CodecError`."""
+    """Decode a log or snapshot file. The only errors allowed are `CorruptFile` and `CodecError`."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...
@@ -269,39 +268,39 @@ class StoredBytes:
         yield frames.header(b"JRN") + b"".join(map(frames.encode, payloads))
         yield frames.header(b"JRN") + frames.encode(payloads[0]) + frames.encode(payloads[1], durable=40)
         yield frames.header(b"SNP") + b"".join(
-            frames.encode(chunk) for chunk in codec.encode_state(filled().snapshot())
+            frames.encode(chunk) for chunk in codec.encode_state(sample_state().snapshot())
         )
 
-    def mutate(self, data: bytes, dice: random.Random) -> bytes:
-        if dice.random() < 0.4:
-            return mutation.of_bytes(data, dice)
-        try:  # inside a record, with its check put right again: a damaged disk does not do that, a newer version might
-            records = list(frames.decode_all(data, "it", may_be_torn=True))
+    def mutate(self, data: bytes, rng: random.Random) -> bytes:
+        if rng.random() < 0.4:
+            return mutation.mutate_bytes(data, rng)
+        try:  # Mutate a record and fix its checksum. A faulty disk would not do that, but a newer version might.
+            records = list(frames.decode_all(data, "input", may_be_torn=True))
         except CorruptFile:
             records = []
         if not records:
-            return mutation.of_bytes(data, dice)
-        at = dice.randrange(len(records))
-        made = [record.payload for record in records]
-        made[at] = mutation.of_bytes(made[at], dice)
-        return data[: frames.HEADER_BYTES] + b"".join(map(frames.encode, made))
+            return mutation.mutate_bytes(data, rng)
+        at = rng.randrange(len(records))
+        payloads = [record.payload for record in records]
+        payloads[at] = mutation.mutate_bytes(payloads[at], rng)
+        return data[: frames.HEADER_BYTES] + b"".join(map(frames.encode, payloads))
 
     def run(self, data: bytes) -> str:
         is_log = data[:8] == b"HOSTDJRN"
         try:
-            frames.check_header(data, b"JRN" if is_log else b"SNP", "it")
-            payloads = [record.payload for record in frames.decode_all(data, "it", may_be_torn=is_log)]
+            frames.check_header(data, b"JRN" if is_log else b"SNP", "input")
+            payloads = [record.payload for record in frames.decode_all(data, "input", may_be_torn=is_log)]
         except CorruptFile as error:
             return "".join(letter for letter in str(error) if not letter.isdigit())[:30]
         state = State()
         try:
             if not is_log:
-                image = codec.decode_state(payloads)
-                return self._load(image)
+                snapshot = codec.decode_state(payloads)
+                return self._load(snapshot)
             for payload in payloads:
                 command = codec.decode_command(payload)
                 if codec.decode_command(codec.encode_command(command)) != command:
-                    raise Violation("a command comes back as another")
+                    raise Violation("the command does not round-trip")
                 try:
                     state.apply(command.operation)
                 except RequestRefused:
@@ -311,6 +310,6 @@ class StoredBytes:
         return f"{len(payloads)} commands"
 
     @staticmethod
-    def _load(image: object) -> str:
-        state = State.from_snapshot(image)  # type: ignore[arg-type]
-        return f"image with {len(state.leases())} leases"
+    def _load(snapshot: object) -> str:
+        state = State.from_snapshot(snapshot)  # type: ignore[arg-type]
+        return f"snapshot with {len(state.leases())} leases"
