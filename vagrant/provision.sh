@@ -330,6 +330,10 @@ run_up_steps() {
 # Print the end of the failed step's output, which has the reason. $1 is the step's exit status.
 report_failure() {
     local title
+    if [ "$1" = 130 ]; then # SIGINT
+        printf '\nInterrupted. Run make up again to resume. The log is in %s.\n' "$up_log"
+        return
+    fi
     title=$(sed -n 's/^----- //p' "$up_log" | tail -n 1)
     printf '\n%s failed with exit status %s. The last lines of the log:\n\n' "${title:-make up}" "$1"
     tac "$up_log" | sed '/^----- /,$d' | tac | tail -n 40 | sed 's/^/    /'

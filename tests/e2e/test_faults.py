@@ -533,8 +533,11 @@ def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
             ("gen-tls-cert controller-cert pin", signal.SIGKILL),
         ):
             interrupted = run_with_trigger(
-                other, line, lambda process, number=number: os.killpg(process.pid, number), *make_up()
-            )  # type: ignore[misc]
+                other,
+                line,
+                lambda process, number=number: os.killpg(process.pid, number),  # type: ignore[misc]
+                *make_up(),
+            )
             assert interrupted.status != 0, interrupted.text
         result = other.try_run(*make_up())
         assert result.status == 0, result.text

@@ -131,8 +131,8 @@ def test_removed_node_is_no_longer_a_peer(nodes: Sequence[Machine]) -> None:
     for node in (first, second):
         wait_until(
             "the removed node's key is deleted",
-            lambda node=node: key not in node.run("wg", "show", "hostd0wg", "peers"),
-        )  # type: ignore[misc]
+            lambda node=node: key not in node.run("wg", "show", "hostd0wg", "peers"),  # type: ignore[misc]
+        )
     removed.run("hostd", "down")
     assert "hostd0wg" not in removed.run("ip", "link")
     assert "wireguard-go" not in removed.run("ps", "-A", "-o", "comm")

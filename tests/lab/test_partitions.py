@@ -49,8 +49,10 @@ def test_minority_rejects_writes_and_cluster_recovers(lab: Lab, monitor: Singlet
         }
         for name in in_majority:
             wait_until(
-                "all jobs run in the majority", lambda name=name: has_full_formation(lab[name], without=leaderless), 60
-            )  # type: ignore[misc]
+                "all jobs run in the majority",
+                lambda name=name: has_full_formation(lab[name], without=leaderless),  # type: ignore[misc]
+                60,
+            )
         with ThreadPoolExecutor() as pool:
             results = list(pool.map(lambda machine: machine.try_run("flynn", "create", apps[machine.name]), machines))
         assert monitor.is_silent() == (not in_majority)
