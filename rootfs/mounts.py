@@ -156,7 +156,7 @@ def plan(
         NameInvalid: A bind target is invalid, or the layers do not fit into one mount call.
     """
     steps: list[Step] = [("idmap", path) for path in idmaps] if uid_base else []
-    steps.extend(("attach", *each) for each in attached)
+    steps.extend(("attach", *arguments) for arguments in attached)
     steps.extend(_overlay(lower, upper, work))
     steps.append(("mount", "proc", "/proc", "proc", _RESTRICTED, None))
     steps.extend(_dev(has_mqueue=kernel.has_mqueue, shm_bytes=shm_bytes, uid_base=uid_base))
@@ -164,7 +164,7 @@ def plan(
     steps.extend(_protect_kernel_paths(kernel))
     steps.extend(_cgroup_view(cgroups or {}))
     # Mount parents before children, so that binds can be nested.
-    for bind in sorted(binds, key=lambda each: (each.target.count("/"), each.target)):
+    for bind in sorted(binds, key=lambda bind: (bind.target.count("/"), bind.target)):
         steps.extend(_bind(bind))
     return steps
 

@@ -180,6 +180,8 @@ def _preserve_previous_stack(store: ImageStore, layers: list[StoredLayer]) -> No
 
 
 class _Build:
+    """One run of `build_images`. Builds independent layers in parallel."""
+
     def __init__(self, cache: _BuildCache, code_root: Path, progress: Progress, *, suite: str, is_fresh: bool) -> None:
         self._cache = cache
         self._code_root = code_root
@@ -260,8 +262,8 @@ class _Build:
         def build(target: Path) -> StoredLayer:
             free_bytes = shutil.disk_usage(self._cache.scratch).free
             if free_bytes < _FREE_BYTES_MIN:
-                free = f"{self._cache.path} has {free_bytes / 2**30:.1f} GiB free"
-                raise OutOfSpace(free, hint="building needs about 4 GiB; free some disk space")
+                message = f"{self._cache.path} has only {free_bytes / 2**30:.1f} GiB free"
+                raise OutOfSpace(message, hint="building needs about 4 GiB; free some disk space")
             scratch = Path(tempfile.mkdtemp(dir=self._cache.scratch, prefix=f"{recipe.name}-"))
             trees = [self._cache.tree(self._keys[layer.digest], layer) for layer in layers]
             self._report(f"{recipe.name}: Debian {self._debian.suite}, {len(recipe.packages)} packages requested")
@@ -290,8 +292,8 @@ class _Build:
 
         def build(target: Path) -> StoredLayer:
             self._report(f"{label}: fetching {', '.join(wheel.requirement for wheel in recipe.wheels)}")
-            found = [python_layers.wheel_files(wheel, self._cache.scratch) for wheel in recipe.wheels]
-            return layer_tar.from_files((file for files in found for file in files), target)
+            per_wheel = [python_layers.wheel_files(wheel, self._cache.scratch) for wheel in recipe.wheels]
+            return layer_tar.from_files((file for files in per_wheel for file in files), target)
 
         return self._layer(label, key, build)
 

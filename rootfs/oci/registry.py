@@ -81,12 +81,12 @@ def pull(
     registry = _RegistryClient(store, reference, credentials, is_insecure, retry_policy or RetryPolicy())
     with store.busy():
         progress(f"{reference}: contacting {registry.base_url}")
-        first = registry.manifest(reference.tag_or_digest)
+        content, media_type = registry.manifest(reference.tag_or_digest)
 
         def read(entry: Descriptor) -> bytes:
             return verify_content(registry.manifest(entry.digest)[0], entry)
 
-        manifest = resolve_manifest(first[0], read, first[1])
+        manifest = resolve_manifest(content, read, media_type)
         BlobImporter(store, progress=progress).import_blobs(manifest, registry.fetch, registry.for_each)
         return store.add_image(image_name, manifest, reference=str(reference), is_replacing=is_replacing)
 
@@ -98,6 +98,8 @@ def check_login(store: ImageStore, registry: str, credentials: RegistryCredentia
 
 
 class _NoRedirects(HTTPRedirectHandler):
+    """Leaves redirects to `_RegistryClient`, which checks each target."""
+
     def redirect_request(self, *_: Any) -> None:
         return None
 
@@ -156,14 +158,8 @@ class _RegistryClient:
                     )
                 content = self._read_all(response, DOCUMENT_BYTES_MAX)
                 declared = response.headers.get("Docker-Content-Digest", "")
-            expected = (
-                tag_or_digest
-                if tag_or_digest.startswith("sha256:")
-                else declared
-                if declared.startswith("sha256:")
-                else ""
-            )
-            if expected:
+            expected = tag_or_digest if tag_or_digest.startswith("sha256:") else declared
+            if expected.startswith("sha256:"):
                 verify_content(content, Descriptor(digest=expected, size=len(content)))
             return content, response.headers.get_content_type()
 
@@ -281,8 +277,8 @@ class _RegistryClient:
             request.add_unredirected_header("Authorization", authorization)
         try:
             return self._open(request, timeout=self._retry_policy.stall_timeout_s)
-        except HTTPError as answer:
-            return answer
+        except HTTPError as error_response:
+            return error_response
         except (URLError, OSError, http.client.HTTPException, ValueError) as error:
             raise _RetryableError(str(getattr(error, "reason", error))) from error
 

@@ -206,10 +206,10 @@ def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mappi
         "frontend http",
         f"    bind fd@{descriptors[settings.http_port]}",
         f"    bind fd@{descriptors[settings.https_port]} {tls}",
-        "    tcp-request connection set-var(sess.own) dst",
+        "    tcp-request connection set-var(sess.local_addr) dst",
         "    tcp-request connection set-var-fmt(sess.client) %[src]",  # Format the address once per connection.
-        "    acl is_own src,strcmp(sess.own) eq 0",
-        f"    tcp-request connection reject if {{ fe_conn gt {remote_max} }} !is_own",
+        "    acl is_local src,strcmp(sess.local_addr) eq 0",
+        f"    tcp-request connection reject if {{ fe_conn gt {remote_max} }} !is_local",
         *_admission(settings, settings.connections_max * 3 // 4),
         # One HTTP/2 connection can carry a hundred concurrent requests, each with its own backend connection.
         f"    http-request track-sc1 {CLIENT_KEY} table h2-sources if {{ fc_http_major 2 }}",
@@ -240,8 +240,8 @@ def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mappi
         *lines,
         # The health check, for local clients only. It also works if an app uses the host's address as its domain.
         "    acl is_check path /ping",
-        "    acl is_by_address req.hdr(host),field(1,:),strcmp(sess.own) eq 0",
-        "    use_backend unknown-host if is_check is_own is_by_address",
+        "    acl is_by_address req.hdr(host),field(1,:),strcmp(sess.local_addr) eq 0",
+        "    use_backend unknown-host if is_check is_local is_by_address",
         "    use_backend %[var(txn.backend)]",
         "    default_backend unknown-host",
         "",
@@ -255,8 +255,8 @@ def _unknown_host_backend(settings: HaproxySettings) -> list[str]:
         "backend unknown-host",
         # The health check is forwarded from the HTTP port to the TLS port, so it tests both.
         "    acl is_check path /ping",
-        "    acl is_own src,strcmp(sess.own) eq 0",
-        f'    http-request return status 404 content-type text/plain string "{NOT_FOUND}" unless is_check is_own',
+        "    acl is_local src,strcmp(sess.local_addr) eq 0",
+        f'    http-request return status 404 content-type text/plain string "{NOT_FOUND}" unless is_check is_local',
         "    http-request return status 200 if { ssl_fc }",
         f"    http-request set-header Host {address}",
         "    http-reuse never",

@@ -35,9 +35,10 @@ class Visitor:
         self._urls = (f"http://127.0.0.1:{settings.http_port}", f"https://127.0.0.1:{settings.https_port}")
         self.responses = 0
         self.failures: list[str] = []
+        self.is_stopped = False
 
     async def visit(self) -> None:
-        while True:
+        while not self.is_stopped:
             url = self._urls[(self.responses + len(self.failures)) % 2]
             try:
                 async with (
@@ -62,12 +63,12 @@ async def neighbour(settings: HaproxySettings) -> AsyncIterator[Visitor]:
     """Send traffic to an unrelated app during the block, and assert that at most 1 % of its requests fail."""
     visitor = Visitor(settings)
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(visitor.visit())
+        group.create_task(visitor.visit())
         try:
             yield visitor
             await visitor.wait_until_served()
         finally:
-            task.cancel()
+            visitor.is_stopped = True  # Let the last request finish, so that it closes its connection.
     assert len(visitor.failures) <= visitor.responses / 100, (visitor.responses, visitor.failures[:5])
 
 
@@ -247,6 +248,7 @@ async def test_5100_idle_clients_do_not_starve_other_apps(
         await async_wait_until("HAProxy has closed the idle connections", has_recovered, RECOVERY_TIMEOUT_S)
 
 
+@pytest.mark.timing
 async def test_health_check_is_answered_at_the_connection_limit(
     haproxy: Haproxy, settings: HaproxySettings, stalled: Instance
 ) -> None:

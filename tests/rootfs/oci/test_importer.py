@@ -46,10 +46,10 @@ def store(tmp_path: Path) -> ImageStore:
     return ImageStore(tmp_path / "images")
 
 
-def imported(store: ImageStore, tmp_path: Path, content: bytes, **more: Any) -> tuple[StoredImage, ...]:
+def imported(store: ImageStore, tmp_path: Path, content: bytes, **kwargs: Any) -> tuple[StoredImage, ...]:
     path = tmp_path / "app.tar"
     path.write_bytes(content)
-    return import_images(store, path, **more)
+    return import_images(store, path, **kwargs)
 
 
 def _import_as(store: ImageStore, tmp_path: Path, files: Files, *, is_archive: bool) -> None:
@@ -59,10 +59,10 @@ def _import_as(store: ImageStore, tmp_path: Path, files: Files, *, is_archive: b
         import_images(store, write(tmp_path / "layout", files))
 
 
-def _custom_layout(layers: tuple[bytes, ...] = (LAYER_ONE,), media_type: str = "", **more: Any) -> Files:
-    """Return a layout with a hand-built manifest. `more` adds fields to each layer descriptor."""
+def _custom_layout(layers: tuple[bytes, ...] = (LAYER_ONE,), media_type: str = "", **kwargs: Any) -> Files:
+    """Return a layout with a hand-built manifest. `kwargs` adds fields to each layer descriptor."""
     files: Files = {}
-    parts = [add_blob(files, layer, media_type or OCI + "layer.v1.tar", **more) for layer in layers]
+    parts = [add_blob(files, layer, media_type or OCI + "layer.v1.tar", **kwargs) for layer in layers]
     document = {
         "schemaVersion": 2,
         "layers": parts,
@@ -163,9 +163,9 @@ def test_optional_fields_may_be_null(store: ImageStore, tmp_path: Path) -> None:
     for number, runtime in enumerate(
         (None, {}, dict.fromkeys(fields), {"Healthcheck": {"Test": ["NONE"]}, "Memory": 1})
     ):
-        more: dict[str, Any] = {"config": runtime, "created": None, "author": None, "history": None, "variant": "v8"}
+        kwargs: dict[str, Any] = {"config": runtime, "created": None, "author": None, "history": None, "variant": "v8"}
         files: Files = {}
-        content = archive(layout(manifest(files, **more), files=files))
+        content = archive(layout(manifest(files, **kwargs), files=files))
         (stored,) = imported(store, tmp_path, content, name=f"image-{number}")
         assert stored.config == StoredImageConfig()
 

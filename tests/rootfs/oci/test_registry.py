@@ -61,9 +61,9 @@ def server() -> Iterator[FakeRegistry]:
         yield registry
 
 
-def pulled(store: ImageStore, registry: str, path: str = "app", **more: Any) -> StoredImage:
-    more.setdefault("retry_policy", FAST_RETRIES)
-    return pull(store, parse(f"{registry}/{path}"), is_insecure=True, **more)
+def pulled(store: ImageStore, registry: str, path: str = "app", **kwargs: Any) -> StoredImage:
+    kwargs.setdefault("retry_policy", FAST_RETRIES)
+    return pull(store, parse(f"{registry}/{path}"), is_insecure=True, **kwargs)
 
 
 def has_only_complete_blobs(store: ImageStore) -> bool:
@@ -188,9 +188,9 @@ def _interrupt_blobs(after: int, times: int) -> Any:
         if len(content) - begin <= after:
             return False
         cuts.append(begin)
-        more = {"Content-Range": f"bytes {begin}-{len(content) - 1}/{len(content)}"} if begin else {}
+        kwargs = {"Content-Range": f"bytes {begin}-{len(content) - 1}/{len(content)}"} if begin else {}
         request.reply(
-            206 if begin else 200, content[begin : begin + after], Content_Length=str(len(content) - begin), **more
+            206 if begin else 200, content[begin : begin + after], Content_Length=str(len(content) - begin), **kwargs
         )
         return True
 
@@ -236,7 +236,7 @@ def test_corrupt_partial_download_is_discarded(store: ImageStore, has_ranges: bo
             server.faults.append(_ignore_range)
         digest = sha(tar_of(file("noise", NOISE)))
         store.partial(digest).parent.mkdir(parents=True)
-        store.partial(digest).write_bytes(b"rubbish" * 1000)
+        store.partial(digest).write_bytes(b"garbage" * 1000)
         pulled(store, server.name)
         assert store.has_blob(digest)
 
@@ -357,6 +357,7 @@ FAULTS: dict[str, tuple[Any, Any]] = {
 }
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("name", FAULTS)
 def test_misbehaving_registry_fails_the_pull_promptly(store: ImageStore, server: FakeRegistry, name: str) -> None:
     fault, expected_error = FAULTS[name]
@@ -400,7 +401,7 @@ def _require_auth(scheme: str, authorization: str) -> Any:
     return fault
 
 
-def test_token_is_fetched_with_the_password_and_sent_instead_of_it(store: ImageStore, server: FakeRegistry) -> None:
+def test_password_is_exchanged_for_a_token(store: ImageStore, server: FakeRegistry) -> None:
     server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token",service="reg"', "Bearer t0ken"))
     server.faults.append(_reply("/token", 200, b'{"token":"t0ken"}'))
     pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
@@ -412,10 +413,10 @@ def test_token_is_fetched_with_the_password_and_sent_instead_of_it(store: ImageS
     assert authorizations == {"", "Bearer t0ken"}
 
 
-@pytest.mark.parametrize("answer", [b"", b"{}", b'{"token":7}', b'{"token":"a\\nb"}', b"[" * 5000, b" " * 100_000])
-def test_invalid_token_is_rejected(store: ImageStore, server: FakeRegistry, answer: bytes) -> None:
+@pytest.mark.parametrize("body", [b"", b"{}", b'{"token":7}', b'{"token":"a\\nb"}', b"[" * 5000, b" " * 100_000])
+def test_invalid_token_is_rejected(store: ImageStore, server: FakeRegistry, body: bytes) -> None:
     server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token"', "Bearer x"))
-    server.faults.append(_reply("/token", 200, answer))
+    server.faults.append(_reply("/token", 200, body))
     with pytest.raises((AccessDenied, ImageInvalid)):
         pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
 

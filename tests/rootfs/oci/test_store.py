@@ -100,12 +100,12 @@ def test_unknown_image_and_bad_name(store: ImageStore) -> None:
 def test_collect_keeps_referenced_blobs_and_active_writes(store: ImageStore) -> None:
     layer = add_layer(store, b"base")
     store.set_image("web", [layer], StoredImageConfig())
-    kept, dropped = store.add_blob(b"kept"), store.add_blob(b"dropped")
+    retained, dropped = store.add_blob(b"kept"), store.add_blob(b"dropped")
     (store.blobs / ".left-by-a-crash").write_bytes(b"x")
     with store.new_blob() as writer:
         writer.write(b"at work")
-        assert store.collect([kept]) == len(b"dropped") + 1
-    assert store.has_blob(kept)
+        assert store.collect([retained]) == len(b"dropped") + 1
+    assert store.has_blob(retained)
     assert store.has_blob(layer.digest)
     assert not store.has_blob(dropped)
     assert store.has_blob(digest(b"at work"))

@@ -51,7 +51,7 @@ async def test_requests_are_routed_by_host_then_longest_path_then_wildcard(
 
 async def test_404_and_503_pages_suggest_a_next_step(haproxy: Haproxy, settings: HaproxySettings) -> None:
     await haproxy.apply(build_table([route("none", "a.test")], {}))
-    status, text = await get(settings, "nobody.test")
+    status, text = await get(settings, "unknown.test")
     assert (status, "flynn route add http" in text) == (404, True)
     status, text = await get(settings, "a.test")
     assert (status, "flynn ps" in text) == (503, True)
@@ -189,12 +189,12 @@ async def test_in_flight_request_completes_after_its_server_is_removed(
     async with backend("slow", gate) as slow:
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [slow]}))
         async with asyncio.TaskGroup() as group:
-            answer = group.create_task(get(settings, "a.test"))
+            request = group.create_task(get(settings, "a.test"))
             await asyncio.wait_for(arrived.wait(), 5)
             await haproxy.apply(build_table([route("web", "a.test")], {}))
             assert (await get(settings, "a.test"))[0] == 503
             release.set()
-        assert answer.result()[0] == 200
+        assert request.result()[0] == 200
 
 
 async def test_apply_restarts_a_killed_haproxy(haproxy: Haproxy, settings: HaproxySettings) -> None:
