@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 import socket
 import ssl
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +17,6 @@ import pytest
 from buildpack.receive import proxyheader
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
-from discovery.wire.http import protocol
 from discovery.wire.http.client import HttpClient
 from router.certs import make_self_signed
 from router.haproxy.config import SPARE_BACKENDS, HaproxySettings
@@ -299,11 +299,19 @@ async def test_tls_is_mozillas_intermediate_profile(
 
 
 async def test_client_cannot_strip_proxy_headers_with_the_connection_header(
-    haproxy: Haproxy, settings: HaproxySettings, monkeypatch: pytest.MonkeyPatch
+    haproxy: Haproxy, settings: HaproxySettings
 ) -> None:
     """A proxy inside the app would remove the headers that `Connection` names (RFC 9110, §7.6.1)."""
-    monkeypatch.setattr(protocol, "_websocket", None)  # Treat an upgrade as an ordinary request.
-    async with backend("web") as instance:
+
+    async def echo_headers(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Respond with the request's headers. Unlike `backend`, treat an upgrade as an ordinary request."""
+        with closing(writer):
+            lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().splitlines()[1:]
+            body = json.dumps([line.split(": ", 1) for line in lines]).encode()
+            writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+
+    async with await asyncio.start_server(echo_headers, "127.0.0.1", 0) as server:
+        instance = Instance(id="web", service="web", host="127.0.0.1", port=server.sockets[0].getsockname()[1])
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}))
         url = f"http://127.0.0.1:{settings.http_port}/headers"
         for connection in ("x-forwarded-for, x-forwarded-proto", "close, X-Forwarded-For", "upgrade, x-forwarded-for"):
