@@ -114,7 +114,7 @@ def is_spawner_outdated(pid: int) -> bool:
 
 @functools.cache
 def version() -> str:
-    """Return the version of the running program with its fingerprint, such as `0.1.0+3f2a9c01b7de`."""
+    """Return the version of the running program with its fingerprint, such as `0.2.0+3f2a9c01b7de`."""
     return "+".join(filter(None, (VERSION, fingerprint())))
 
 
