@@ -153,11 +153,11 @@ def test_compatibility_tables_name_existing_tests(page: str) -> None:
 
 
 def test_changelog_has_the_current_version() -> None:
-    assert f"## {VERSION}" in read("CHANGELOG.md")
+    assert re.search(rf"^## {re.escape(VERSION)} - \d{{4}}-\d\d-\d\d$", read("CHANGELOG.md"), re.MULTILINE)
 
 
 def test_changelog_has_no_duplicate_entries() -> None:
-    """git uses a union merge for the changelog, which can keep both the old and the new version of an entry."""
+    """A badly resolved merge can keep both the old and the new version of an entry."""
     prefixes = [line[:50] for line in read("CHANGELOG.md").splitlines() if line.startswith("- ")]
     duplicates = {prefix for prefix in prefixes if prefixes.count(prefix) > 1}
     assert not duplicates, f"run `git checkout main -- CHANGELOG.md` and add your entries again: {duplicates}"
@@ -165,11 +165,14 @@ def test_changelog_has_no_duplicate_entries() -> None:
 
 def test_decisions_are_short_and_numbered_in_order() -> None:
     """Gaps are allowed, because a removed decision's number is not reused."""
-    entries = re.split(r"^(?=\d+\. )", read("DECISIONS.md"), flags=re.MULTILINE)[1:]
+    entries = read("DECISIONS.md").split("\n## ")[1:]
+    assert len(entries) > 20
     numbers = [int(entry.partition(".")[0]) for entry in entries]
     assert numbers == sorted(set(numbers))
     too_long = [entry.partition("\n")[0] for entry in entries if len(entry.strip().splitlines()) > 10]
     assert not too_long, f"a decision has at most ten lines (context, decision, cost): {too_long}"
+    for entry in entries:
+        assert re.findall(r"^- \*\*(\w+):", entry, re.MULTILINE) == ["Context", "Decision", "Cost"], entry
 
 
 def test_documented_make_targets_exist() -> None:
@@ -203,8 +206,9 @@ def test_every_setting_is_documented() -> None:
     assert table in read("docs/reference/settings.md"), f"docs/reference/settings.md must contain:\n{table}"
 
 
-def test_names_in_the_architecture_document_exist() -> None:
-    names = re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.\w+)+)`", read("ARCHITECTURE.md"))
+@pytest.mark.parametrize("page", ["ARCHITECTURE.md", "DECISIONS.md"])
+def test_names_in_the_design_documents_exist(page: str) -> None:
+    names = re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.\w+)+)`", read(page))
     assert len(names) > 20
     assert not [name for name in names if not is_importable(name)]
 
