@@ -124,7 +124,7 @@ async def test_clients_that_connect_during_exit_are_served_by_next_daemon(job: A
 async def test_hung_daemon_fails_health_check_and_dead_daemon_ends_job(job: ActivatorJob) -> None:
     (daemon,) = job.daemons()
     os.kill(daemon, signal.SIGSTOP)
-    assert "no answer" in await job.health_error()
+    assert "no response" in await job.health_error()
     os.kill(daemon, signal.SIGKILL)
     assert await asyncio.wait_for(job.process.wait(), DEADLINE_S) == 128 + signal.SIGKILL
 
