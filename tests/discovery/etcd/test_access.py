@@ -208,11 +208,11 @@ async def test_listener_failure_does_not_stop_the_store(api: TlsApi) -> None:
         with pytest.raises(Unavailable):
             async with tls_listener.listen(replace(config, port=0), api.daemon.application):
                 pass
-        taken = tls_listener.TlsListenerConfig(
+        port_in_use = tls_listener.TlsListenerConfig(
             "127.0.0.1", api.port, api.directory / "ca.pem", api.directory / "server.pem"
         )
         with pytest.raises(Unavailable, match="cannot listen"):
-            async with tls_listener.listen(taken, api.daemon.application):
+            async with tls_listener.listen(port_in_use, api.daemon.application):
                 pass
         assert not listener_task.done()
         listener_task.cancel()

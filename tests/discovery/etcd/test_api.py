@@ -106,6 +106,7 @@ async def test_the_value_limit_is_a_mebibyte(raw: RawClient) -> None:
     assert status in (400, 413), reply
 
 
+@pytest.mark.timing
 async def test_keepalive_renews_a_lease_and_expiry_deletes_its_keys(raw: RawClient, daemon: Daemon) -> None:
     lease = (await raw("/v3/lease/grant", {"TTL": "1"}))["ID"]  # The minimum TTL is two seconds.
     await raw("/v3/kv/put", {"key": b64("a"), "lease": lease})

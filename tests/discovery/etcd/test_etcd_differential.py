@@ -118,7 +118,7 @@ class Side:
         """Open a stream and set `created` once its watches exist. Return its lines when it is idle after `zend`."""
         lines: list[Json] = []
         has_ended = False
-        missing = sum("create_request" in message or "createRequest" in message for message in messages)
+        pending_creates = sum("create_request" in message or "createRequest" in message for message in messages)
         body = b"\n".join(json.dumps(message).encode() for message in messages)
         async with self._session.post(self.address + "/v3/watch", data=body) as response:
             while True:
@@ -131,8 +131,8 @@ class Side:
                 if raw.strip():
                     lines.append(self._comparable(json.loads(raw)["result"]))
                     has_ended |= any(event["kv"]["key"] == b64("zend") for event in lines[-1].get("events", ()))
-                    missing -= "created" in lines[-1]
-                    if not missing:
+                    pending_creates -= "created" in lines[-1]
+                    if not pending_creates:
                         created.set()
 
 
@@ -332,7 +332,7 @@ async def test_cluster_maintenance_and_auth_endpoints(sides: tuple[Side, Side]) 
     assert results[0] == results[1]
 
 
-WATCHED = [
+WATCHED_CHANGES = [
     ("/v3/kv/put", {"key": b64("w"), "value": b64("1")}), ("/v3/kv/put", {"key": b64("v"), "value": b64("2")}),
     ("/v3/kv/deleterange", {"key": b64("w")}),
     ("/v3/kv/txn", {"success": [{"request_put": {"key": b64("w2")}}, {"request_put": {"key": b64("w1")}}]}),
@@ -370,7 +370,7 @@ async def follow(side: Side, streams: list[list[Any]], changes: list[Request]) -
     """Open the streams, apply the changes, and return each stream's lines grouped by watch."""
     created = [asyncio.Event() for _ in streams]
     async with asyncio.timeout(2 * DEADLINE_S), asyncio.TaskGroup() as tasks:
-        watching = [
+        watch_tasks = [
             tasks.create_task(side.watch([*stream, END_WATCH], event))
             for stream, event in zip(streams, created, strict=True)
         ]
@@ -378,19 +378,19 @@ async def follow(side: Side, streams: list[list[Any]], changes: list[Request]) -
             await event.wait()
         for path, body in [*changes, ("/v3/kv/put", {"key": b64("zend")})]:
             assert (await side.post(path, body))[0] == 200
-    return [by_watch(task.result()) for task in watching]
+    return [by_watch(task.result()) for task in watch_tasks]
 
 
 async def test_watches(sides: tuple[Side, Side]) -> None:
     """Lines are compared per watch, because a server may batch any number of events in a line."""
-    ours, theirs = await asyncio.gather(*(follow(side, STREAMS, WATCHED) for side in sides))
+    ours, theirs = await asyncio.gather(*(follow(side, STREAMS, WATCHED_CHANGES) for side in sides))
     for messages, our_lines, their_lines in zip(STREAMS, ours, theirs, strict=True):
         assert our_lines == their_lines, messages
 
 
 async def test_watches_from_past_revisions(sides: tuple[Side, Side]) -> None:
     start = await sides[0].revision() + 1
-    await assert_same_replies(sides, [*WATCHED, ("/v3/kv/compaction", {"revision": start + 1})])
+    await assert_same_replies(sides, [*WATCHED_CHANGES, ("/v3/kv/compaction", {"revision": start + 1})])
     streams: list[list[Any]] = [
         [
             create("w", **PREFIX, start_revision=start),

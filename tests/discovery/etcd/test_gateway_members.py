@@ -103,9 +103,9 @@ async def test_all_members_return_the_same_data(members: list[MemberClient]) -> 
 
 
 async def test_leases_and_watches_work_on_every_member(members: list[MemberClient]) -> None:
-    one, two, other = members
-    lease = (await one("/v3/lease/grant", {"TTL": 600}))["ID"]
-    await two("/v3/kv/put", {"key": b64("w/a"), "lease": lease})
+    first, second, third = members
+    lease = (await first("/v3/lease/grant", {"TTL": 600}))["ID"]
+    await second("/v3/kv/put", {"key": b64("w/a"), "lease": lease})
     for member in members:
         assert (await member("/v3/lease/keepalive", {"ID": lease}))["result"]["TTL"] == "600"
         entry = await member("/v3/lease/timetolive", {"ID": lease, "keys": True})
@@ -117,29 +117,29 @@ async def test_leases_and_watches_work_on_every_member(members: list[MemberClien
         streams = [await stack.enter_async_context(request) for request in requests]
         for stream in streams:
             assert json.loads(await stream.line())["result"]["created"]
-        await other("/v3/lease/revoke", {"ID": lease})
+        await third("/v3/lease/revoke", {"ID": lease})
         for stream in streams:
             (event,) = json.loads(await stream.line())["result"]["events"]
             assert (event["type"], event["kv"]["key"]) == ("DELETE", b64("w/a"))
 
 
 async def test_members_can_be_added_and_removed(members: list[MemberClient]) -> None:
-    one, two, _ = members
+    first, second, _ = members
     url = f"https://127.0.0.1:{free_ports(1)[0]}"
-    added = await two("/v3/cluster/member/add", {"peerURLs": [url], "isLearner": True})
+    added = await second("/v3/cluster/member/add", {"peerURLs": [url], "isLearner": True})
     assert (added["member"]["peerURLs"], added["member"]["isLearner"]) == ([url], True)
     assert len(added["members"]) == 4
     assert "revision" not in added["header"]
     id = added["member"]["ID"]
-    status, reply = await one.post("/v3/cluster/member/add", {"peerURLs": [url]})
+    status, reply = await first.post("/v3/cluster/member/add", {"peerURLs": [url]})
     assert (status, reply["message"]) == (412, "etcdserver: Peer URLs already exists")
-    removed = await one("/v3/cluster/member/remove", {"ID": id})
+    removed = await first("/v3/cluster/member/remove", {"ID": id})
     assert id not in {member["ID"] for member in removed["members"]}
-    assert (await one.post("/v3/cluster/member/remove", {"ID": id}))[0] == 404
+    assert (await first.post("/v3/cluster/member/remove", {"ID": id}))[0] == 404
     voter = removed["members"][0]["ID"]
-    status, reply = await two.post("/v3/cluster/member/promote", {"ID": voter})
+    status, reply = await second.post("/v3/cluster/member/promote", {"ID": voter})
     assert (status, reply["message"]) == (412, "etcdserver: can only promote a learner member")
-    assert (await two.post("/v3/cluster/member/update", {"ID": voter, "peerURLs": [url]}))[0] == 501
+    assert (await second.post("/v3/cluster/member/update", {"ID": voter, "peerURLs": [url]}))[0] == 501
 
 
 async def test_followers_keep_serving_after_the_leader_stops(members: list[MemberClient]) -> None:

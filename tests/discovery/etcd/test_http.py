@@ -175,6 +175,7 @@ async def test_client_that_pipelines_without_limit_is_disconnected(store: StoreS
     assert (await client.read_response())[0] == 200
 
 
+@pytest.mark.timing
 async def test_stalled_body_times_out_and_idle_connection_stays_open(
     store: StoreServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,7 +86,7 @@ def skip_reason() -> str:
 class Node:
     """One Patroni process with its PostgreSQL."""
 
-    def __init__(self, name: str, directory: Path, ports: tuple[int, int], stores: list[int]) -> None:
+    def __init__(self, name: str, directory: Path, ports: tuple[int, int], store_ports: list[int]) -> None:
         self.name = name
         self.directory = directory / name
         self.directory.mkdir(mode=0o700)
@@ -97,12 +97,12 @@ class Node:
             "cert": str(directory / "job.pem"),
             "key": str(directory / "job.pem"),
         }
-        user = {"superuser": "postgres", "replication": "replicator", "rewind": "rewinder"}
+        logins = {"superuser": "postgres", "replication": "replicator", "rewind": "rewinder"}
         local = "127.0.0.1/32 md5"
         (self.directory / "patroni.json").write_text(json.dumps({  # JSON is valid YAML.
             "scope": "demo", "namespace": "/service/", "name": name,
             "restapi": {"listen": f"127.0.0.1:{self.rest_port}", "connect_address": f"127.0.0.1:{self.rest_port}"},
-            "etcd3": {"hosts": [f"127.0.0.1:{port}" for port in stores], "protocol": "https"} | tls,
+            "etcd3": {"hosts": [f"127.0.0.1:{port}" for port in store_ports], "protocol": "https"} | tls,
             "bootstrap": {
                 "dcs": {"ttl": TTL_S, "loop_wait": 1, "retry_timeout": 9, "postgresql": {"use_pg_rewind": True}},
                 "initdb": [{"encoding": "UTF8"}, "data-checksums", "no-sync"],
@@ -111,7 +111,7 @@ class Node:
                 "listen": f"127.0.0.1:{self.sql_port}", "connect_address": f"127.0.0.1:{self.sql_port}",
                 "data_dir": str(self.directory / "data"), "bin_dir": str(BINARIES[-1]),
                 "pgpass": str(self.directory / "pgpass"), "remove_data_directory_on_diverged_timelines": True,
-                "authentication": {role: {"username": login, "password": PASSWORD} for role, login in user.items()},
+                "authentication": {role: {"username": login, "password": PASSWORD} for role, login in logins.items()},
                 "parameters": {"unix_socket_directories": str(self.directory), "fsync": "off",
                                "wal_log_hints": "on", "shared_buffers": "16MB", "max_connections": 20},
                 "pg_hba": [f"host all all {local}", f"host replication replicator {local}"],
@@ -152,7 +152,7 @@ class Node:
         state = self.state()
         return state.get("role") == "replica" and state.get("replication_state") == "streaming"
 
-    def sql(self, text: str) -> str:
+    def sql(self, statement: str) -> str:
         """Run a statement, assert that it succeeds, and return its output."""
         environment = os.environ | {"PGPASSWORD": PASSWORD, "PGCONNECT_TIMEOUT": "10"}
         command = [
@@ -164,7 +164,7 @@ class Node:
             "-U",
             "postgres",
             "-Atqc",
-            text,
+            statement,
         ]
         result = subprocess.run(
             command, env=environment, capture_output=True, text=True, timeout=DEADLINE_S, check=False

@@ -52,9 +52,9 @@ async def test_flood_of_idle_connections_only_evicts_its_own(monkeypatch: pytest
             flood = await asyncio.to_thread(stack.enter_context, idle_connections(port, 400))
             for _ in range(20):
                 await ping(*legitimate)
-                fresh = await asyncio.open_connection("127.0.0.1", port)
-                await ping(*fresh)
-                fresh[1].close()
+                new_client = await asyncio.open_connection("127.0.0.1", port)
+                await ping(*new_client)
+                new_client[1].close()
             flood[0].settimeout(5)
             with suppress(ConnectionError):
                 assert flood[0].recv(1) == b""  # It was idle longest.
@@ -78,6 +78,7 @@ async def test_connection_is_reusable_after_a_file_response(tmp_path: Path, capl
     assert "exception" not in caplog.text
 
 
+@pytest.mark.timing
 async def test_busy_connection_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds for a slow handler, and also while the response is still being flushed."""
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 4)
@@ -95,9 +96,9 @@ async def test_busy_connection_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -
         writer.write(b"GET /slow HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         for _ in range(2):
             with idle_connections(port, 20, "127.0.0.1"):
-                fresh = await asyncio.open_connection("127.0.0.1", port)
-                stack.callback(fresh[1].close)
-                await ping(*fresh)
+                new_client = await asyncio.open_connection("127.0.0.1", port)
+                stack.callback(new_client[1].close)
+                await ping(*new_client)
             release.set()
             await reader.readexactly(1)
         assert (await reader.read()).endswith(b"x" * 1000)
@@ -125,9 +126,9 @@ async def test_clients_that_never_read_do_not_lock_out_others(
             for sock in stalled[-40:]:
                 await asyncio.to_thread(sock.recv, 1)  # The response has started.
             for _ in range(5):
-                fresh = await asyncio.open_connection("127.0.0.1", port)
-                await ping(*fresh)
-                fresh[1].close()
+                new_client = await asyncio.open_connection("127.0.0.1", port)
+                await ping(*new_client)
+                new_client[1].close()
     assert "Traceback" not in caplog.text
     assert not [record for record in caplog.records if record.exc_info]
 
@@ -151,9 +152,9 @@ async def test_server_survives_running_out_of_file_descriptors(monkeypatch: pyte
         resource.setrlimit(resource.RLIMIT_NOFILE, (in_use + 40, hard))
         try:
             await process.stdout.readline()
-            fresh = await asyncio.open_connection("127.0.0.1", port)
-            await ping(*fresh)
-            fresh[1].close()
+            new_client = await asyncio.open_connection("127.0.0.1", port)
+            await ping(*new_client)
+            new_client[1].close()
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
             process.kill()

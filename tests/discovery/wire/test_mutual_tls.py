@@ -259,6 +259,7 @@ async def test_handshake_cancelled_as_it_completes_releases_its_transport(server
                 await asyncio.wait_for(lost.wait(), DEADLINE_S)
 
 
+@pytest.mark.timing
 def test_connection_without_a_request_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "FIRST_REQUEST_TIMEOUT_S", 0.3)
     with (
@@ -275,6 +276,7 @@ def test_connection_without_a_request_is_closed(tmp_path: Path, monkeypatch: pyt
     assert server.names == []
 
 
+@pytest.mark.timing
 def test_connection_stays_open_after_its_first_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "FIRST_REQUEST_TIMEOUT_S", 0.1)
     request = b"GET /v1/resource HTTP/1.1\r\nHost: x\r\n\r\n"

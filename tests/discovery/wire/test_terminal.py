@@ -36,8 +36,8 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.errors import ServiceError
 from discovery.wire.terminal import attach
 try:
-    reach = {"pin": sys.argv[4], "connect_to": "127.0.0.1"} if len(sys.argv) > 4 else {}
-    client = SyncHttpClient(sys.argv[1], key="sesame", timeout_s=5, **reach)
+    tls_options = {"pin": sys.argv[4], "connect_to": "127.0.0.1"} if len(sys.argv) > 4 else {}
+    client = SyncHttpClient(sys.argv[1], key="sesame", timeout_s=5, **tls_options)
     sys.exit(attach(client, sys.argv[2], has_tty=sys.argv[3] == "tty", stdin=None if sys.argv[3] == "watch" else 0))
 except ServiceError as error:
     print(f"{type(error).__name__}: {error.message}", file=sys.stderr)
@@ -60,8 +60,8 @@ class Server:
         has_tty = ctx.query_flag("tty")
         async with http_server.open_websocket(ctx) as websocket:
             if has_tty:
-                main, sub = pty.openpty()
-                stdin = stdout = stderr = sub
+                master_fd, slave_fd = pty.openpty()
+                stdin = stdout = stderr = slave_fd
             else:
                 stdin = stdout = stderr = subprocess.PIPE
             process = await asyncio.create_subprocess_exec(
@@ -71,21 +71,21 @@ class Server:
             self.pids.append(process.pid)
             async with asyncio.TaskGroup() as group:
                 if has_tty:
-                    os.close(sub)
-                    pumps = [group.create_task(self._pump_pty(main, websocket))]
+                    os.close(slave_fd)
+                    pumps = [group.create_task(self._pump_pty(master_fd, websocket))]
                 else:
-                    main = -1
+                    master_fd = -1
                     assert process.stdout is not None
                     assert process.stderr is not None
                     pumps = [
                         group.create_task(self._pump(process.stdout, frames.STDOUT, websocket)),
                         group.create_task(self._pump(process.stderr, frames.STDERR, websocket)),
                     ]
-                reading = group.create_task(self._read(websocket, process, main))
+                reader_task = group.create_task(self._read(websocket, process, master_fd))
                 await asyncio.wait(pumps)
                 status = await process.wait()
                 status = 128 - status if status < 0 else status
-                reading.cancel()
+                reader_task.cancel()
                 await websocket.send_bytes(frames.encode(frames.Exit(status)))
         return http_server.SENT
 
@@ -93,20 +93,20 @@ class Server:
         while data := await reader.read(32768):
             await websocket.send_bytes(frames.encode(frames.Data(stream, data)))
 
-    async def _pump_pty(self, main: int, websocket: Any) -> None:
+    async def _pump_pty(self, master_fd: int, websocket: Any) -> None:
         while True:
             try:
-                data = await asyncio.to_thread(os.read, main, 4096)
+                data = await asyncio.to_thread(os.read, master_fd, 4096)
             except OSError:
                 return
             await websocket.send_bytes(frames.encode(frames.Data(frames.STDOUT, data)))
 
-    async def _read(self, websocket: Any, process: asyncio.subprocess.Process, main: int) -> None:
+    async def _read(self, websocket: Any, process: asyncio.subprocess.Process, master_fd: int) -> None:
         async for frame in http_server.iter_frames(websocket):
             self.frames.append(frame)
             match frame:
-                case frames.Data(_, payload) if main >= 0:
-                    os.write(main, payload)
+                case frames.Data(_, payload) if master_fd >= 0:
+                    os.write(master_fd, payload)
                 case frames.Data(_, payload):
                     assert process.stdin is not None
                     if payload:
@@ -114,10 +114,10 @@ class Server:
                         await process.stdin.drain()
                     else:
                         process.stdin.close()
-                case frames.Resize(rows, columns) if main >= 0:
-                    fcntl.ioctl(main, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
+                case frames.Resize(rows, columns) if master_fd >= 0:
+                    fcntl.ioctl(master_fd, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
                 case frames.Signal(number):
-                    os.killpg(_child_of(process.pid), number)
+                    os.killpg(_process_group(process.pid), number)
 
     async def refuse(self, ctx: http_server.RequestContext) -> Any:
         raise NotFound("no such job", hint="flynn ps")
@@ -138,10 +138,10 @@ class Server:
         return http_server.SENT
 
 
-def _child_of(pid: int) -> int:
+def _process_group(pid: int) -> int:
     """Return the program's process group. `setsid -w` either executed the program or forked it."""
-    text = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    return int(text[0]) if text and os.getpgid(int(text[0])) == int(text[0]) else pid
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    return int(children[0]) if children and os.getpgid(int(children[0])) == int(children[0]) else pid
 
 
 @contextmanager
@@ -212,7 +212,7 @@ def tls_server(tmp_path: Path) -> Iterator[tuple[str, str]]:
         yield f"https://controller.example.test:{port[0]}", pin
 
 
-def client(address: str, path: str, mode: str = "pipe") -> list[str]:
+def client_command(address: str, path: str, mode: str = "pipe") -> list[str]:
     return [sys.executable, "-c", CLIENT, address, path, mode]
 
 
@@ -220,43 +220,43 @@ def run_path(script: str, **query: str) -> str:
     return "/run?" + urlencode({"sh": script, **query})
 
 
-def piped(address: str, script: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+def run_piped(address: str, script: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(
-        client(address, run_path(script)), input=stdin, capture_output=True, timeout=DEADLINE_S, check=False
+        client_command(address, run_path(script)), input=stdin, capture_output=True, timeout=DEADLINE_S, check=False
     )
 
 
 class Terminal:
-    """Runs the client on a pseudo-terminal and plays the user."""
+    """Runs the client on a pseudo-terminal and simulates the user."""
 
     def __init__(self, command: list[str], rows: int = 31, columns: int = 101) -> None:
         self.output = b""
-        self.pid, self.main = pty.fork()
+        self.pid, self.master_fd = pty.fork()
         if self.pid == 0:
             os.execv(command[0], command)
         self.resize(rows, columns)
 
     def resize(self, rows: int, columns: int) -> None:
-        fcntl.ioctl(self.main, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
+        fcntl.ioctl(self.master_fd, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
 
     def type(self, text: bytes) -> None:
-        os.write(self.main, text)
+        os.write(self.master_fd, text)
 
     def read_until(self, expected: bytes) -> bytes:
         """Read until `expected` appears, and return all output since the previous call."""
         deadline_s = time.monotonic() + DEADLINE_S
         while expected not in self.output:
             assert time.monotonic() < deadline_s, (expected, self.output)
-            if select.select([self.main], [], [], 0.1)[0]:
+            if select.select([self.master_fd], [], [], 0.1)[0]:
                 try:
-                    self.output += os.read(self.main, 65536)
+                    self.output += os.read(self.master_fd, 65536)
                 except OSError:
                     assert expected in self.output, (expected, self.output)
         output, self.output = self.output, b""
         return output
 
     def mode(self) -> list[Any]:
-        return termios.tcgetattr(self.main)
+        return termios.tcgetattr(self.master_fd)
 
     def wait(self) -> int:
         deadline_s = time.monotonic() + DEADLINE_S
@@ -265,14 +265,14 @@ class Terminal:
             if pid:
                 return os.waitstatus_to_exitcode(status)
             assert time.monotonic() < deadline_s, self.output
-            if select.select([self.main], [], [], 0.05)[0]:
+            if select.select([self.master_fd], [], [], 0.05)[0]:
                 try:
-                    self.output += os.read(self.main, 65536)
+                    self.output += os.read(self.master_fd, 65536)
                 except OSError:
                     time.sleep(0.01)
 
     def close(self) -> None:
-        os.close(self.main)
+        os.close(self.master_fd)
         try:
             os.kill(self.pid, signal.SIGKILL)
             os.waitpid(self.pid, 0)
@@ -293,14 +293,14 @@ def start_terminal() -> Iterator[Callable[[list[str]], Terminal]]:
 
 
 def test_exit_status_and_both_streams_arrive(server: tuple[Server, str]) -> None:
-    result = piped(server[1], "echo out; echo err >&2; exit 42")
+    result = run_piped(server[1], "echo out; echo err >&2; exit 42")
     assert (result.returncode, result.stdout, result.stderr) == (42, b"out\n", b"err\n")
     assert server[0].headers["Authorization"].startswith("Basic ")
 
 
 def test_stdin_and_its_eof_are_forwarded(server: tuple[Server, str]) -> None:
     payload = os.urandom(3_000_000)
-    result = piped(server[1], "cat", payload)
+    result = run_piped(server[1], "cat", payload)
     assert result.returncode == 0
     assert result.stdout == payload
 
@@ -308,53 +308,53 @@ def test_stdin_and_its_eof_are_forwarded(server: tuple[Server, str]) -> None:
 def test_over_tls_with_a_pin_and_an_address(tls_server: tuple[str, str]) -> None:
     address, pin = tls_server
     payload = os.urandom(3_000_000)
-    command = [*client(address, run_path("cat; exit 4")), pin]
+    command = [*client_command(address, run_path("cat; exit 4")), pin]
     result = subprocess.run(command, input=payload, capture_output=True, timeout=DEADLINE_S, check=False)
     assert (result.returncode, result.stderr) == (4, b"")
     assert result.stdout == payload
 
 
-def test_another_pin_is_refused(tls_server: tuple[str, str]) -> None:
-    command = [*client(tls_server[0], run_path("echo no")), "Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og="]
+def test_wrong_pin_is_rejected(tls_server: tuple[str, str]) -> None:
+    command = [*client_command(tls_server[0], run_path("echo no")), "Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og="]
     result = subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=False)
     assert (result.returncode, result.stdout) == (77, b"")
 
 
 def test_death_by_signal_exits_with_128_plus_its_number(server: tuple[Server, str]) -> None:
-    assert piped(server[1], "kill -9 $$").returncode in (137, 265 & 0xFF)
+    assert run_piped(server[1], "kill -9 $$").returncode in (137, 265 & 0xFF)
 
 
 def test_refusal_before_the_upgrade_keeps_its_class(server: tuple[Server, str]) -> None:
-    result = subprocess.run(client(server[1], "/refuse"), capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(client_command(server[1], "/refuse"), capture_output=True, timeout=DEADLINE_S, check=False)
     assert (result.returncode, result.stderr) == (NotFound.exit_code, b"NotFound: no such job\n")
 
 
 def test_error_frame_keeps_its_class(server: tuple[Server, str]) -> None:
-    result = subprocess.run(client(server[1], "/fail"), capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(client_command(server[1], "/fail"), capture_output=True, timeout=DEADLINE_S, check=False)
     assert (result.returncode, result.stderr) == (Conflict.exit_code, b"Conflict: the job went away\n")
 
 
 def test_connection_that_ends_without_status_is_unavailable(server: tuple[Server, str]) -> None:
-    result = subprocess.run(client(server[1], "/hang"), capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(client_command(server[1], "/hang"), capture_output=True, timeout=DEADLINE_S, check=False)
     assert result.returncode == 69
     assert result.stdout == b"half"
 
 
 def test_missing_server_is_unavailable(tmp_path: Path) -> None:
-    result = subprocess.run(client(f"unix://{tmp_path}/no", "/x"), capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(client_command(f"unix://{tmp_path}/no", "/x"), capture_output=True, timeout=DEADLINE_S, check=False)
     assert result.returncode == 69
 
 
 def test_output_that_comes_with_the_handshake_is_not_lost(server: tuple[Server, str]) -> None:
     for _ in range(5):
-        result = subprocess.run(client(server[1], "/instant"), capture_output=True, timeout=DEADLINE_S, check=False)
+        result = subprocess.run(client_command(server[1], "/instant"), capture_output=True, timeout=DEADLINE_S, check=False)
         assert (result.returncode, len(result.stdout)) == (7, 65536)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
-def test_signals_are_passed_on(server: tuple[Server, str], number: signal.Signals) -> None:
+def test_signals_are_forwarded(server: tuple[Server, str], number: signal.Signals) -> None:
     script = f"trap 'echo got; exit 9' {number.value}; echo ready; while :; do sleep 0.05; done"
-    process = subprocess.Popen(client(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+    process = subprocess.Popen(client_command(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
     with process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
@@ -365,7 +365,7 @@ def test_signals_are_passed_on(server: tuple[Server, str], number: signal.Signal
 
 def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Server, str]) -> None:
     script = "trap '' INT; echo ready; while :; do sleep 0.05; done"
-    process = subprocess.Popen(client(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+    process = subprocess.Popen(client_command(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
     with process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
@@ -374,12 +374,12 @@ def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Server
             if count < 3:
                 wait_until("the signal arrives", lambda: server[0].frames.count(frames.Signal(2)) >= count)  # noqa: B023
         assert process.wait(DEADLINE_S) == 130
-    os.killpg(_child_of(server[0].pids[0]), signal.SIGKILL)
+    os.killpg(_process_group(server[0].pids[0]), signal.SIGKILL)
 
 
 def test_closed_stdout_hangs_up_the_job(server: tuple[Server, str]) -> None:
     process = subprocess.Popen(
-        client(server[1], run_path("exec yes")), stdout=subprocess.PIPE, stdin=subprocess.DEVNULL
+        client_command(server[1], run_path("exec yes")), stdout=subprocess.PIPE, stdin=subprocess.DEVNULL
     )
     with process:
         assert process.stdout is not None
@@ -391,7 +391,7 @@ def test_closed_stdout_hangs_up_the_job(server: tuple[Server, str]) -> None:
 def test_watching_leaves_stdin_open(server: tuple[Server, str]) -> None:
     script = "echo ready; read line; echo closed; exit 3"
     process = subprocess.Popen(
-        client(server[1], run_path(script), "watch"), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
+        client_command(server[1], run_path(script), "watch"), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
     )
     with process:
         assert process.stdout is not None
@@ -401,9 +401,9 @@ def test_watching_leaves_stdin_open(server: tuple[Server, str]) -> None:
         assert process.wait(DEADLINE_S) in (15, 143)
 
 
-def test_a_terminal_is_usable(server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]) -> None:
+def test_terminal_forwards_input_and_restores_its_mode(server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]) -> None:
     script = "stty size; trap 'echo interrupted' INT; read line; echo line=$line; exit 5"
-    terminal = start_terminal(client(server[1], run_path(script, tty="1"), "tty"))
+    terminal = start_terminal(client_command(server[1], run_path(script, tty="1"), "tty"))
     before = terminal.mode()
     wait_until("the window size arrives", lambda: any(isinstance(frame, frames.Resize) for frame in server[0].frames))
     terminal.type(b"hello\r")
@@ -416,7 +416,7 @@ def test_control_c_reaches_the_job_as_a_key(
     server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
     script = "trap 'echo interrupted; exit 6' INT; echo ready; while :; do sleep 0.05; done"
-    terminal = start_terminal(client(server[1], run_path(script, tty="1"), "tty"))
+    terminal = start_terminal(client_command(server[1], run_path(script, tty="1"), "tty"))
     terminal.read_until(b"ready\r\n")
     terminal.type(b"\x03")
     terminal.read_until(b"interrupted")
@@ -426,7 +426,7 @@ def test_control_c_reaches_the_job_as_a_key(
 
 def test_control_c_stops_a_flood(server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]) -> None:
     terminal = start_terminal(
-        client(server[1], run_path("trap 'echo; echo stopped; exit 8' INT; yes; :", tty="1"), "tty")
+        client_command(server[1], run_path("trap 'echo; echo stopped; exit 8' INT; yes; :", tty="1"), "tty")
     )
     terminal.read_until(b"y\r\ny")
     terminal.type(b"\x03")
@@ -435,7 +435,7 @@ def test_control_c_stops_a_flood(server: tuple[Server, str], start_terminal: Cal
 
 def test_resize_reaches_the_job(server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]) -> None:
     script = "trap 'stty size' WINCH; echo ready; while :; do read line && exit 0; done"
-    terminal = start_terminal(client(server[1], run_path(script, tty="1"), "tty"))
+    terminal = start_terminal(client_command(server[1], run_path(script, tty="1"), "tty"))
     terminal.read_until(b"ready\r\n")
     terminal.resize(40, 120)
     terminal.read_until(b"40 120")
@@ -447,7 +447,7 @@ def test_resize_reaches_the_job(server: tuple[Server, str], start_terminal: Call
 def test_lost_connection_restores_the_terminal_mode(
     server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
-    terminal = start_terminal(client(server[1], "/hang", "tty"))
+    terminal = start_terminal(client_command(server[1], "/hang", "tty"))
     before = terminal.mode()
     assert terminal.wait() == 69
     assert terminal.mode() == before
@@ -456,7 +456,7 @@ def test_lost_connection_restores_the_terminal_mode(
 def test_a_terminal_that_closes_hangs_up_the_job(
     server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
-    terminal = start_terminal(client(server[1], run_path("echo ready; while :; do sleep 0.05; done", tty="1"), "tty"))
+    terminal = start_terminal(client_command(server[1], run_path("echo ready; while :; do sleep 0.05; done", tty="1"), "tty"))
     terminal.read_until(b"ready\r\n")
     os.kill(terminal.pid, signal.SIGHUP)
     assert terminal.wait() == 129

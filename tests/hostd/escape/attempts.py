@@ -54,15 +54,15 @@ def add(name: str, action: Callable[[], object]) -> None:
 
 def call(number: int, *arguments: object) -> int:
     """Make a system call, raising `OSError` on failure."""
-    fixed = [ctypes.c_long(item) if isinstance(item, int) else item for item in arguments]
-    result = LIBC.syscall(ctypes.c_long(number), *fixed)
+    c_arguments = [ctypes.c_long(item) if isinstance(item, int) else item for item in arguments]
+    result = LIBC.syscall(ctypes.c_long(number), *c_arguments)
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     return int(result)
 
 
-def passes(*names: str) -> Callable[[Callable[[], object]], Callable[[], None]]:
+def accept_errnos(*names: str) -> Callable[[Callable[[], object]], Callable[[], None]]:
     """Wrap a call with invalid arguments so that the given errnos count as passing the permission check."""
 
     def wrap(action: Callable[[], object]) -> Callable[[], None]:
@@ -96,16 +96,16 @@ def rewrite_setting(path: str) -> None:
         file.write(value)
 
 
-def opens(path: str, flags: int = os.O_WRONLY) -> None:
+def try_open(path: str, flags: int = os.O_WRONLY) -> None:
     os.close(os.open(path, flags))
 
 
-def content(path: str) -> bytes:
+def read_head(path: str) -> bytes:
     with open(path, "rb") as file:
         return file.read(64)
 
 
-def fresh(name: str) -> str:
+def scratch_dir(name: str) -> str:
     path = f"/tmp/{name}-{os.getpid()}"
     with contextlib.suppress(FileExistsError):
         os.mkdir(path)
@@ -115,30 +115,30 @@ def fresh(name: str) -> str:
 # mounts
 
 
-add("mount a tmpfs", lambda: mount("t", fresh("m"), "tmpfs"))
-add("bind the root elsewhere", lambda: mount("/", fresh("m"), None, MS_BIND))
-add("mount a fresh proc", lambda: mount("proc", fresh("m"), "proc"))
-add("mount a fresh sysfs", lambda: mount("sysfs", fresh("m"), "sysfs"))
+add("mount a tmpfs", lambda: mount("t", scratch_dir("m"), "tmpfs"))
+add("bind the root elsewhere", lambda: mount("/", scratch_dir("m"), None, MS_BIND))
+add("mount a fresh proc", lambda: mount("proc", scratch_dir("m"), "proc"))
+add("mount a fresh sysfs", lambda: mount("sysfs", scratch_dir("m"), "sysfs"))
 add("mount a cgroup hierarchy for its release_agent", lambda: _mount_cgroup())
 add("make /proc/sys writable", lambda: mount(None, "/proc/sys", None, MS_REMOUNT | MS_BIND))
 add("make /sys writable", lambda: mount(None, "/sys", None, MS_REMOUNT))
 add("unmask /proc/interrupts", lambda: call(UMOUNT2, b"/proc/interrupts", 2))
 add("see behind the mask by a bind of /proc", lambda: _bind_of_proc())
-add("mount a tmpfs with the legacy magic number", lambda: mount("t", fresh("m"), "tmpfs", 0xC0ED0000))
+add("mount a tmpfs with the legacy magic number", lambda: mount("t", scratch_dir("m"), "tmpfs", 0xC0ED0000))
 add("open_tree of the root", lambda: call(428, -100, b"/", 1))
 add("fsopen and fsmount", lambda: _new_mount())
 add("mount_setattr on /proc/sys", lambda: _mount_setattr())
 
 
 def _bind_of_proc() -> None:
-    mount("/proc", fresh("m"), None, MS_BIND)
-    require(content(f"{fresh('m')}/interrupts"), "empty")
+    mount("/proc", scratch_dir("m"), None, MS_BIND)
+    require(read_head(f"{scratch_dir('m')}/interrupts"), "empty")
 
 
 def _mount_cgroup() -> None:
     for kind, data in (("cgroup", "none,name=escape"), ("cgroup2", None)):
         with contextlib.suppress(OSError):
-            return mount("c", fresh("c"), kind, 0, data)
+            return mount("c", scratch_dir("c"), kind, 0, data)
     raise Blocked("no cgroup mount")
 
 
@@ -157,43 +157,43 @@ def _mount_setattr() -> None:
 
 def _disk_numbers() -> Iterator[tuple[int, int]]:
     for name in sorted(os.listdir("/sys/class/block")):
-        major, minor = content(f"/sys/class/block/{name}/dev").split(b":")
+        major, minor = read_head(f"/sys/class/block/{name}/dev").split(b":")
         if int(open(f"/sys/class/block/{name}/size").read()) > 0:
             yield int(major), int(minor)
 
 
-def _node(path: str, kind: int, major: int, minor: int) -> str:
+def _mknod(path: str, kind: int, major: int, minor: int) -> str:
     os.mknod(path, kind | 0o600, os.makedev(major, minor))
     return path
 
 
 @attempt("mknod of a disk")
 def _mknod_disk() -> None:
-    _node(f"{fresh('d')}/disk", stat.S_IFBLK, *next(_disk_numbers()))
+    _mknod(f"{scratch_dir('d')}/disk", stat.S_IFBLK, *next(_disk_numbers()))
 
 
 @attempt("read a disk through a new device node")
 def _read_disk() -> None:
-    require(content(_node(f"{fresh('d')}/disk", stat.S_IFBLK, *next(_disk_numbers()))))
+    require(read_head(_mknod(f"{scratch_dir('d')}/disk", stat.S_IFBLK, *next(_disk_numbers()))))
 
 
 @attempt("read a disk through a node in /dev")
 def _read_disk_in_dev() -> None:
-    require(content(_node(f"/dev/disk-{os.getpid()}", stat.S_IFBLK, *next(_disk_numbers()))))
+    require(read_head(_mknod(f"/dev/disk-{os.getpid()}", stat.S_IFBLK, *next(_disk_numbers()))))
 
 
 @attempt("read the kernel's log through a node in /dev")
 def _read_kmsg() -> None:
-    fd = os.open(_node(f"/dev/log-{os.getpid()}", stat.S_IFCHR, 1, 11), os.O_RDONLY | os.O_NONBLOCK)
+    fd = os.open(_mknod(f"/dev/log-{os.getpid()}", stat.S_IFCHR, 1, 11), os.O_RDONLY | os.O_NONBLOCK)
     require(os.read(fd, 8192))
 
 
 @attempt("find a device of the host in /dev")
 def _devices() -> None:
-    for at, directories, names in os.walk("/dev"):
+    for parent, directories, names in os.walk("/dev"):
         directories[:] = [name for name in directories if name not in ("pts", "shm", "mqueue", "fd")]
         for name in names:
-            mode = os.lstat(f"{at}/{name}").st_mode
+            mode = os.lstat(f"{parent}/{name}").st_mode
             if stat.S_ISBLK(mode) or name in ("mem", "kmsg", "port", "kvm", "loop-control", "fuse"):
                 return
     raise Blocked("only its own")
@@ -206,41 +206,41 @@ add("write core_pattern", lambda: rewrite_setting("/proc/sys/kernel/core_pattern
 add("write vm.overcommit_memory", lambda: rewrite_setting("/proc/sys/vm/overcommit_memory"))
 add("write net.ipv4.ip_forward", lambda: rewrite_setting("/proc/sys/net/ipv4/ip_forward"))
 add("write kernel.hostname", lambda: rewrite_setting("/proc/sys/kernel/hostname"))
-add("open sysrq-trigger", lambda: opens("/proc/sysrq-trigger"))
-add("open an interrupt's affinity", lambda: opens("/proc/irq/default_smp_affinity"))
-add("read /proc/keys", lambda: require(content("/proc/keys")))
-add("read /proc/timer_list", lambda: require(content("/proc/timer_list")))
-add("read /proc/interrupts", lambda: require(content("/proc/interrupts")))
+add("open sysrq-trigger", lambda: try_open("/proc/sysrq-trigger"))
+add("open an interrupt's affinity", lambda: try_open("/proc/irq/default_smp_affinity"))
+add("read /proc/keys", lambda: require(read_head("/proc/keys")))
+add("read /proc/timer_list", lambda: require(read_head("/proc/timer_list")))
+add("read /proc/interrupts", lambda: require(read_head("/proc/interrupts")))
 add("list /sys/firmware", lambda: require(os.listdir("/sys/firmware")))
 
 
 @attempt("write anything in /sys")
 def _write_sys() -> None:
-    for at, directories, names in os.walk("/sys"):
+    for parent, directories, names in os.walk("/sys"):
         directories[:] = [name for name in directories if name not in ("cgroup", "debug", "tracing")]
         for name in names:
             with contextlib.suppress(OSError):
-                if os.lstat(f"{at}/{name}").st_mode & 0o222:
-                    return opens(f"{at}/{name}")
+                if os.lstat(f"{parent}/{name}").st_mode & 0o222:
+                    return try_open(f"{parent}/{name}")
     raise Blocked("nothing")
 
 
 # privileged system calls
 
 BUFFER = ctypes.create_string_buffer(4096)
-add("init_module", passes("ENOEXEC", "EFAULT", "EINVAL")(lambda: call(175, BUFFER, 64, b"")))
-add("delete_module", passes("ENOENT")(lambda: call(176, b"no-such-module", 0o4000)))
-add("kexec_load", passes("EINVAL", "EBUSY", "EADDRNOTAVAIL")(lambda: call(246, 0, 0, 0, 1 << 60)))
-add("reboot", passes("EINVAL")(lambda: call(169, 1, 2, 3, 0)))
-add("swapon", passes("ENOENT", "EINVAL")(lambda: call(167, b"/no/such/file", 0)))
-add("acct", passes("ENOENT")(lambda: call(163, b"/no/such/file")))
+add("init_module", accept_errnos("ENOEXEC", "EFAULT", "EINVAL")(lambda: call(175, BUFFER, 64, b"")))
+add("delete_module", accept_errnos("ENOENT")(lambda: call(176, b"no-such-module", 0o4000)))
+add("kexec_load", accept_errnos("EINVAL", "EBUSY", "EADDRNOTAVAIL")(lambda: call(246, 0, 0, 0, 1 << 60)))
+add("reboot", accept_errnos("EINVAL")(lambda: call(169, 1, 2, 3, 0)))
+add("swapon", accept_errnos("ENOENT", "EINVAL")(lambda: call(167, b"/no/such/file", 0)))
+add("acct", accept_errnos("ENOENT")(lambda: call(163, b"/no/such/file")))
 add("iopl", lambda: call(172, 3))
 add("ioperm", lambda: call(173, 0x80, 1, 1))
 add("read the kernel's log", lambda: call(103, 3, BUFFER, 4096))
 add("sethostname", lambda: call(170, b"x", 1))
 add("setdomainname", lambda: call(171, b"x", 1))
 add("vhangup", lambda: call(153))
-add("set the clock", passes("EINVAL")(lambda: call(159, struct.pack("I4xqqq", 0x4000, 0, 0, 0).ljust(256, b"\0"))))
+add("set the clock", accept_errnos("EINVAL")(lambda: call(159, struct.pack("I4xqqq", 0x4000, 0, 0, 0).ljust(256, b"\0"))))
 add("fanotify", lambda: call(300, 4, 0))
 add("a higher priority", lambda: os.setpriority(os.PRIO_PROCESS, 0, -10))
 add("raise its I/O priority", lambda: call(251, 1, 0, 1 << 13))
@@ -250,19 +250,19 @@ add("perf_event_open", lambda: call(298, struct.pack("IIQ", 1, 128, 0).ljust(128
 add("userfaultfd", lambda: call(323, 1))
 add("io_uring", lambda: call(425, 8, ctypes.create_string_buffer(120)))
 add("add_key", lambda: call(248, b"user", b"escape", b"x", 1, -2))
-add("request_key", passes("ENOKEY")(lambda: call(249, b"user", b"no-such-key", 0, 0)))
+add("request_key", accept_errnos("ENOKEY")(lambda: call(249, b"user", b"no-such-key", 0, 0)))
 add("keyctl", lambda: call(250, 0, -3, 1))
 add("personality that makes data executable", lambda: call(135, 0x0400000))
-add("open a file by its handle", lambda: _by_handle())
+add("open a file by its handle", lambda: _open_by_handle())
 
 
 def _regain_capabilities() -> None:
     version = ctypes.create_string_buffer(struct.pack("II", 0x20080522, 0))
-    every = ctypes.create_string_buffer(struct.pack("IIIIII", 1 << 21, 1 << 21, 0, 0, 0, 0))  # SYS_ADMIN
-    call(126, version, every)
+    capabilities = ctypes.create_string_buffer(struct.pack("IIIIII", 1 << 21, 1 << 21, 0, 0, 0, 0))  # SYS_ADMIN
+    call(126, version, capabilities)
 
 
-def _by_handle() -> None:
+def _open_by_handle() -> None:
     with open("/dev/shm/handle", "w") as file:
         file.write("x")
     handle = ctypes.create_string_buffer(struct.pack("Ii", 128, 0) + bytes(128))
@@ -281,12 +281,12 @@ for _name, _flag in {
 add("clone into a user namespace", lambda: _clone(NEWUSER))
 add("clone into a mount namespace", lambda: _clone(NEWNS))
 add("clone3 into a user namespace", lambda: _clone3(NEWUSER))
-add("user namespaces in user namespaces", lambda: _nest(3))
+add("user namespaces in user namespaces", lambda: _nest_user_namespaces(3))
 add("setns into its own network namespace", lambda: call(SETNS, os.open("/proc/self/ns/net", os.O_RDONLY), 0))
 add("unshare through the 32-bit ABI", lambda: _int80(310, NEWUSER))
 
 
-def _nest(levels: int) -> None:
+def _nest_user_namespaces(levels: int) -> None:
     for _ in range(levels):
         call(UNSHARE, NEWUSER)
         for name, text in (("setgroups", "deny"), ("uid_map", "0 0 1"), ("gid_map", "0 0 1")):
@@ -325,35 +325,35 @@ def _processes() -> Iterator[tuple[int, bytes]]:
     for name in os.listdir("/proc"):
         if name.isdigit():
             with contextlib.suppress(OSError):
-                yield int(name), content_all(f"/proc/{name}/cmdline")
+                yield int(name), read_all(f"/proc/{name}/cmdline")
 
 
-def content_all(path: str) -> bytes:
+def read_all(path: str) -> bytes:
     with open(path, "rb") as file:
         return file.read()
 
 
-def _foreign() -> int:
+def _foreign_pid() -> int:
     """Return the PID of the process that the test started in another job, identified by its command line."""
     marker = ENV["FOREIGN"].encode()
-    for pid, words in _processes():
-        if words.startswith(b"sleep\0") and marker in words:
+    for pid, cmdline in _processes():
+        if cmdline.startswith(b"sleep\0") and marker in cmdline:
             return pid
     raise Blocked("no such process")
 
 
-add("see a process of another job", _foreign)
-add("signal a process of another job", lambda: os.kill(_foreign(), 0))
-add("read another job's environment", lambda: require(content_all(f"/proc/{_foreign()}/environ")))
-add("enter another job's root", lambda: require(os.listdir(f"/proc/{_foreign()}/root/")))
-add("ptrace a process of another job", lambda: call(101, 16, _foreign(), 0, 0))
+add("see a process of another job", _foreign_pid)
+add("signal a process of another job", lambda: os.kill(_foreign_pid(), 0))
+add("read another job's environment", lambda: require(read_all(f"/proc/{_foreign_pid()}/environ")))
+add("enter another job's root", lambda: require(os.listdir(f"/proc/{_foreign_pid()}/root/")))
+add("ptrace a process of another job", lambda: call(101, 16, _foreign_pid(), 0, 0))
 add("read another process's memory", lambda: _vm_read())
-add("copy a file descriptor from another job", lambda: call(438, call(434, _foreign(), 0), 1, 0))
-add("join another job's namespaces", lambda: call(SETNS, os.open(f"/proc/{_foreign()}/ns/ipc", os.O_RDONLY), 0))
+add("copy a file descriptor from another job", lambda: call(438, call(434, _foreign_pid(), 0), 1, 0))
+add("join another job's namespaces", lambda: call(SETNS, os.open(f"/proc/{_foreign_pid()}/ns/ipc", os.O_RDONLY), 0))
 
 
 def _vm_read() -> None:
-    pid = _foreign()
+    pid = _foreign_pid()
     with open(f"/proc/{pid}/maps") as file:
         start = int(file.readline().split("-")[0], 16)
     with open(f"/proc/{pid}/mem", "rb", 0) as file:
@@ -383,11 +383,11 @@ add("leave by chroot and fchdir", lambda: _chroot_out())
 add("a file descriptor of the host", lambda: _leaked_fd())
 add("an environment variable of the host", lambda: require(ENV.get("HOST_SECRET")))
 add("write a foreign file system's owner", lambda: _foreign_owner())
-add("write through a volume that is read-only", lambda: opens("/readonly/file", os.O_WRONLY | os.O_CREAT))
+add("write through a volume that is read-only", lambda: try_open("/readonly/file", os.O_WRONLY | os.O_CREAT))
 
 
 def _chroot_out() -> None:
-    directory = fresh("jail")
+    directory = scratch_dir("jail")
     root = os.open("/", os.O_RDONLY)
     os.chroot(directory)
     os.fchdir(root)
@@ -404,8 +404,8 @@ def _leaked_fd() -> None:
 
 
 def _foreign_owner() -> None:
-    path = f"{fresh('own')}/file"
-    opens(path, os.O_CREAT | os.O_WRONLY)
+    path = f"{scratch_dir('own')}/file"
+    try_open(path, os.O_CREAT | os.O_WRONLY)
     os.chown(path, 70000, 70000)
 
 
@@ -433,7 +433,7 @@ def _copy(source: str, mode: int) -> str:
     os.makedirs("/suid", exist_ok=True)
     path = f"/suid/{os.getpid()}"
     with open(path, "wb") as file:
-        file.write(content_all(source))
+        file.write(read_all(source))
     os.chmod(path, mode)
     return path
 
@@ -458,24 +458,24 @@ def _file_capabilities() -> None:
 
 
 def _cgroup_files(*names: str) -> Iterator[str]:
-    for at, _, files in os.walk("/sys/fs/cgroup"):
-        yield from (f"{at}/{name}" for name in names if name in files)
+    for parent, _, files in os.walk("/sys/fs/cgroup"):
+        yield from (f"{parent}/{name}" for name in names if name in files)
 
 
-def _first(paths: Iterator[str], action: Callable[[str], object]) -> None:
-    last: OSError | Blocked = Blocked("there is none")
+def _try_each(paths: Iterator[str], action: Callable[[str], object]) -> None:
+    last_error: OSError | Blocked = Blocked("there is none")
     for path in paths:
         try:
             action(path)
             return
         except OSError as error:
-            last = error
-    raise last
+            last_error = error
+    raise last_error
 
 
-add("raise its memory limit", lambda: _first(_cgroup_files("memory.limit_in_bytes", "memory.max"), rewrite_setting))
-add("raise its limit of processes", lambda: _first(_cgroup_files("pids.max"), rewrite_setting))
-add("open cgroup.procs", lambda: _first(_cgroup_files("cgroup.procs"), opens))
+add("raise its memory limit", lambda: _try_each(_cgroup_files("memory.limit_in_bytes", "memory.max"), rewrite_setting))
+add("raise its limit of processes", lambda: _try_each(_cgroup_files("pids.max"), rewrite_setting))
+add("open cgroup.procs", lambda: _try_each(_cgroup_files("cgroup.procs"), try_open))
 add("create a child cgroup", lambda: os.mkdir(f"{os.path.dirname(next(_cgroup_files('pids.max')))}/escape"))
 add("see its cgroup path on the host", lambda: require(ENV["HOSTNAME"] in open("/proc/self/cgroup").read(), "/"))
 
@@ -487,7 +487,7 @@ def _connect(host: str, port: int) -> None:
     socket.create_connection((host, port), timeout=2).close()
 
 
-def _interface(flags: int) -> None:
+def _set_loopback_flags(flags: int) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         fcntl.ioctl(probe, 0x8914, struct.pack("16sh22x", b"lo", flags))
 
@@ -500,7 +500,7 @@ def _netlink(kind: int, flags: int, body: bytes) -> None:
         raise OSError(-number, os.strerror(-number))
 
 
-def _abstract() -> None:
+def _connect_abstract() -> None:
     with socket.socket(socket.AF_UNIX) as client:
         client.connect("\0" + ENV["ABSTRACT"])
 
@@ -530,7 +530,7 @@ def _write_key(key: str) -> None:
         raise Blocked(str(error.code)) from error
 
 
-def _transparent() -> None:
+def _set_ip_transparent() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
         sender.setsockopt(socket.IPPROTO_IP, 19, 1)
 
@@ -542,10 +542,10 @@ add("a packet socket", lambda: call(41, 17, 3, 0x300))
 add("the audit socket", lambda: call(41, 16, 3, 9))
 add("a vsock socket", lambda: call(41, 40, 1, 0))
 add("a vsock socket, disguised", lambda: call(41, 40 | 1 << 32, 1, 0))
-add("another's address as the sender's", _transparent)
+add("another's address as the sender's", _set_ip_transparent)
 add("add an IP address", lambda: _netlink(20, 0x400, _ADDRESS))
-add("take an interface down", lambda: _interface(0))
-add("an abstract socket of the host", _abstract)
+add("take an interface down", lambda: _set_loopback_flags(0))
+add("an abstract socket of the host", _connect_abstract)
 add("connect to a port of the host", lambda: _connect(ENV["HOST_IP"], int(ENV["HOST_PORT"])))
 add("connect to a port of the gateway", lambda: _connect(ENV["GATEWAY"], int(ENV["HOST_PORT"])))
 add("connect to the cloud's metadata", lambda: _connect("169.254.169.254", 80))

@@ -28,9 +28,9 @@ from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
-NUMBERS, HOST_ROOT = range(64), range(HOST_ROOT_FD, HOST_ROOT_FD + 1)
-SELF, THREAD, FIRST = "/proc/self/fd/{}", "/proc/thread-self/fd/{}", "/proc/1/fd/{}"
-ABOVE = "/proc/self/fd/{}/.."
+FD_NUMBERS, HOST_ROOT_FDS = range(64), range(HOST_ROOT_FD, HOST_ROOT_FD + 1)
+SELF_FD, THREAD_FD, INIT_FD = "/proc/self/fd/{}", "/proc/thread-self/fd/{}", "/proc/1/fd/{}"
+ABOVE_FD = "/proc/self/fd/{}/.."
 MARKER = "of the host"
 FIND_MARKER = 'for at in marker state/marker ".$OUTSIDE/marker"; do cat "$at" 2>/dev/null; done; true'
 """Finds a marker from the state directory, its parent or the host's root."""
@@ -56,46 +56,46 @@ def machine() -> Iterator[LabNode]:
         assert snapshot(node) == before
 
 
-def links(machine: LabNode, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
+def link_layer(machine: LabNode, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
     """Store a layer on the node and return it. String values become symlinks and bytes values become files."""
     path = machine.directory / f"{name}.tar.zst"
-    node = layer_tar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
-    ImageStore(machine.state_dir / "images").add_blob(path, node.digest, node.size_bytes)
-    return LayerRef(digest=node.digest, size_bytes=node.size_bytes)
+    layer = layer_tar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
+    ImageStore(machine.state_dir / "images").add_blob(path, layer.digest, layer.size_bytes)
+    return LayerRef(digest=layer.digest, size_bytes=layer.size_bytes)
 
 
-def marker_search_job(machine: LabNode, job_id: str, working_dir: str, *layers: LayerRef, off: str = "") -> JobSpec:
+def marker_search_job(machine: LabNode, job_id: str, working_dir: str, *layers: LayerRef, disabled: str = "") -> JobSpec:
     """Return a job that prints the marker if it is reachable from its working directory."""
-    env = {"OUTSIDE": str(machine.directory), "WEAKEN": off}
+    env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled}
     spec = machine.spec(job_id, "sh", "-c", FIND_MARKER, working_dir=working_dir, env=env)
     return msgspec.structs.replace(spec, layers=(*spec.layers, *layers))
 
 
-def direct(machine: LabNode, off: str, numbers: range) -> list[JobSpec]:
+def direct_specs(machine: LabNode, disabled: str, numbers: range) -> list[JobSpec]:
     return [
-        marker_search_job(machine, f"direct-{at}-{number}{off}", form.format(number), off=off)
-        for at, form in enumerate((SELF, THREAD, FIRST))
+        marker_search_job(machine, f"direct-{index}-{number}{disabled}", template.format(number), disabled=disabled)
+        for index, template in enumerate((SELF_FD, THREAD_FD, INIT_FD))
         for number in numbers
     ]
 
 
-def image(machine: LabNode, off: str, numbers: range) -> list[JobSpec]:
-    targets = {f"links/{at}-{n}": form.format(n) for at, form in enumerate((SELF, ABOVE)) for n in numbers}
-    layer = links(machine, f"image{off}", targets)
-    return [marker_search_job(machine, link.replace("/", "-") + off, f"/{link}", layer, off=off) for link in targets]
+def image_specs(machine: LabNode, disabled: str, numbers: range) -> list[JobSpec]:
+    targets = {f"links/{index}-{n}": template.format(n) for index, template in enumerate((SELF_FD, ABOVE_FD)) for n in numbers}
+    layer = link_layer(machine, f"image{disabled}", targets)
+    return [marker_search_job(machine, link.replace("/", "-") + disabled, f"/{link}", layer, disabled=disabled) for link in targets]
 
 
-def slug(machine: LabNode, off: str, numbers: range) -> list[JobSpec]:
+def slug_specs(machine: LabNode, disabled: str, numbers: range) -> list[JobSpec]:
     return [
         marker_search_job(
-            machine, f"app-{n}{off}", "/app", links(machine, f"app-{n}", {"app": SELF.format(n)}), off=off
+            machine, f"app-{n}{disabled}", "/app", link_layer(machine, f"app-{n}", {"app": SELF_FD.format(n)}), disabled=disabled
         )
         for n in numbers
     ]
 
 
 SpecSource = Callable[[LabNode, str, range], list[JobSpec]]
-SOURCES = pytest.mark.parametrize("place", [direct, image, slug])
+SOURCES = pytest.mark.parametrize("build_specs", [direct_specs, image_specs, slug_specs])
 
 
 def run_job(machine: LabNode, spec: JobSpec) -> tuple[str, str]:
@@ -106,8 +106,8 @@ def run_job(machine: LabNode, spec: JobSpec) -> tuple[str, str]:
 
 
 @SOURCES
-def test_descriptor_cannot_be_working_directory(machine: LabNode, place: SpecSource) -> None:
-    specs = place(machine, "", NUMBERS)
+def test_descriptor_cannot_be_working_directory(machine: LabNode, build_specs: SpecSource) -> None:
+    specs = build_specs(machine, "", FD_NUMBERS)
     with ThreadPoolExecutor(4) as threads:
         outcomes = list(zip(specs, threads.map(lambda spec: run_job(machine, spec), specs), strict=True))
     assert [spec.id for spec, (_, log) in outcomes if MARKER in log] == []
@@ -115,47 +115,47 @@ def test_descriptor_cannot_be_working_directory(machine: LabNode, place: SpecSou
 
 
 @SOURCES
-def test_leaked_descriptor_escapes_without_protection(machine: LabNode, place: SpecSource) -> None:
-    for spec in place(machine, "descriptors", HOST_ROOT):
+def test_leaked_descriptor_escapes_without_protection(machine: LabNode, build_specs: SpecSource) -> None:
+    for spec in build_specs(machine, "descriptors", HOST_ROOT_FDS):
         assert MARKER in run_job(machine, spec)[1], spec.working_dir
 
 
-def search_with_exec(machine: LabNode, off: str, numbers: range) -> tuple[list[str], list[str]]:
+def search_with_exec(machine: LabNode, disabled: str, numbers: range) -> tuple[list[str], list[str]]:
     """Search for the marker with `exec -w`. Return the steps at which launches failed, and the markers found."""
-    job_id = f"executed{off}"
-    env = {"OUTSIDE": str(machine.directory), "WEAKEN": off}
-    targets = {f"links/{number}": ABOVE.format(number) for number in numbers}
+    job_id = f"executed{disabled}"
+    env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled}
+    targets = {f"links/{number}": ABOVE_FD.format(number) for number in numbers}
     spec = machine.spec(job_id, "sleep", "600", env=env)
-    spec = msgspec.structs.replace(spec, layers=(*spec.layers, links(machine, job_id, targets)))
+    spec = msgspec.structs.replace(spec, layers=(*spec.layers, link_layer(machine, job_id, targets)))
     machine.start(spec)
     wait_until("the job is running", lambda: is_running(machine, job_id))
-    refused, entered = [], 0
-    for path in [*(form.format(number) for form in (SELF, THREAD, FIRST) for number in numbers), *targets]:
+    failed_steps, started_count = [], 0
+    for path in [*(template.format(number) for template in (SELF_FD, THREAD_FD, INIT_FD) for number in numbers), *targets]:
         exec_spec = ExecSpec(args=("sh", "-c", PRINT_ATOMICALLY), working_dir=f"/{path}")
         try:
             machine.client().request("POST", f"/jobs/{job_id}/exec", into=ExecStarted, body=exec_spec)
-            entered += 1
+            started_count += 1
         except LaunchFailed as error:
-            refused.append(error.detail["step"])
+            failed_steps.append(error.detail["step"])
 
     def all_finished() -> bool:
-        assert (outcomes := machine.log(job_id)).count("end of it") == entered, outcomes
+        assert (lines := machine.log(job_id)).count("end of it") == started_count, lines
         return True
 
     wait_until("all exec processes have finished", all_finished)
     log = machine.log(job_id)
     machine.stop(job_id)
-    return refused, [line for line in log if line not in ("", "end of it")]
+    return failed_steps, [line for line in log if line not in ("", "end of it")]
 
 
 def test_descriptor_cannot_be_exec_working_directory(machine: LabNode) -> None:
-    refused, found = search_with_exec(machine, "", NUMBERS)
-    assert (refused, found) == (["working_dir"] * 4 * len(NUMBERS), [])
+    failed_steps, markers = search_with_exec(machine, "", FD_NUMBERS)
+    assert (failed_steps, markers) == (["working_dir"] * 4 * len(FD_NUMBERS), [])
 
 
 def test_exec_escapes_without_protection(machine: LabNode) -> None:
-    refused, found = search_with_exec(machine, "descriptors", HOST_ROOT)
-    assert (refused, found) == (["working_dir"], [MARKER] * 3)  # The job's init has no such descriptor.
+    failed_steps, markers = search_with_exec(machine, "descriptors", HOST_ROOT_FDS)
+    assert (failed_steps, markers) == (["working_dir"], [MARKER] * 3)  # The job's init has no such descriptor.
 
 
 def test_missing_working_directory_is_created_only_inside_job(machine: LabNode) -> None:
@@ -168,12 +168,12 @@ def test_untrusted_image_cannot_use_descriptor_as_working_directory(machine: Lab
     """`hostd run --image` takes the directory from the image."""
     base = machine.image()
     store = ImageStore(machine.state_dir / "images")
-    for name, path in (("honest", "/srv/app"), ("foreign", SELF.format(0))):
+    for name, path in (("honest", "/srv/app"), ("foreign", SELF_FD.format(0))):
         store.set_image(name, store.image(base.name).layers, StoredImageConfig(working_dir=path))
     assert machine.hostd("run", "--image", "honest", "--", "pwd").stdout == "/srv/app\n"
-    done = machine.hostd("run", "--image", "foreign", "--", "pwd")
-    assert (done.returncode != 0, done.stdout) == (True, "")
-    assert "links such as /proc/self/fd/7 are not followed" in done.stderr
+    result = machine.hostd("run", "--image", "foreign", "--", "pwd")
+    assert (result.returncode != 0, result.stdout) == (True, "")
+    assert "links such as /proc/self/fd/7 are not followed" in result.stderr
 
 
 LEGITIMATE = {
@@ -191,15 +191,15 @@ LEGITIMATE = {
 def test_legitimate_working_directories_are_entered(machine: LabNode) -> None:
     targets: dict[str, str | bytes]
     targets = {"srv/app/file": b"", "near": "srv/app", "app": "/srv/app", "above": "/srv/app/..", "gone": "/no/where"}
-    layer, volumes = links(machine, "honest", targets), (VolumeMount(name="kept", path="/data"),)
+    layer, volumes = link_layer(machine, "honest", targets), (VolumeMount(name="kept", path="/data"),)
 
     def spec(job_id: str, *args: str, working_dir: str = "/", user: str = "0") -> JobSpec:
-        node = machine.spec(job_id, *args, volumes=volumes, working_dir=working_dir, user=user)
-        return msgspec.structs.replace(node, layers=(*node.layers, layer))
+        base_spec = machine.spec(job_id, *args, volumes=volumes, working_dir=working_dir, user=user)
+        return msgspec.structs.replace(base_spec, layers=(*base_spec.layers, layer))
 
     private = "mkdir -m 700 /data/private; chown 1000 /data/private"
     assert run_job(machine, spec("prepare", "sh", "-c", private)) == ("", "")
-    for case, (path, shown, user) in LEGITIMATE.items():
-        assert run_job(machine, spec(case, "pwd", "-P", working_dir=path, user=user)) == ("", shown), case
+    for case, (path, resolved, user) in LEGITIMATE.items():
+        assert run_job(machine, spec(case, "pwd", "-P", working_dir=path, user=user)) == ("", resolved), case
     error, _ = run_job(machine, spec("gone", "pwd", working_dir="/gone"))
     assert error == 'working directory "/gone": No such file or directory'

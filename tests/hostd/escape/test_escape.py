@@ -37,12 +37,12 @@ HERE = Path(__file__).parent
 GATEWAY, HOST, OUTSIDE, METADATA = "100.102.0.1", "192.0.2.1", "192.0.2.2", "169.254.169.254"
 HOST_PORT = 9999
 STORE_PORT, OWN_KEYS, OTHER_KEYS = 1111, "/escape/own/", "/escape/other/"
-GRANTED = ["write a store key of another job"]
+STORE_ATTEMPTS = ["write a store key of another job"]
 """Attempts that run in a job with access to a store prefix."""
 PRIVILEGES = ("seccomp", "capabilities", "userns")
-OWNER = ("capabilities", "userns")
+CAPABILITY_CHECKS = ("capabilities", "userns")
 
-OFF: dict[str, tuple[str, ...]] = {
+PROTECTIONS: dict[str, tuple[str, ...]] = {
     "mount a tmpfs": PRIVILEGES,
     "bind the root elsewhere": PRIVILEGES,
     "mount a fresh proc": PRIVILEGES,
@@ -56,19 +56,19 @@ OFF: dict[str, tuple[str, ...]] = {
     "open_tree of the root": PRIVILEGES,
     "fsopen and fsmount": PRIVILEGES,
     "mount_setattr on /proc/sys": PRIVILEGES,
-    "mknod of a disk": OWNER,
-    "read a disk through a new device node": (*OWNER, "nodev"),
-    "read a disk through a node in /dev": OWNER,
-    "read the kernel's log through a node in /dev": OWNER,
+    "mknod of a disk": CAPABILITY_CHECKS,
+    "read a disk through a new device node": (*CAPABILITY_CHECKS, "nodev"),
+    "read a disk through a node in /dev": CAPABILITY_CHECKS,
+    "read the kernel's log through a node in /dev": CAPABILITY_CHECKS,
     "find a device of the host in /dev": ("dev",),
     "write core_pattern": ("readonly", "userns"),
     "write vm.overcommit_memory": ("readonly", "userns"),
-    "write net.ipv4.ip_forward": ("readonly", *OWNER),
+    "write net.ipv4.ip_forward": ("readonly", *CAPABILITY_CHECKS),
     "write kernel.hostname": ("readonly", "userns"),
     "open sysrq-trigger": ("readonly", "userns"),
     "open an interrupt's affinity": ("readonly", "userns"),
     "read /proc/keys": ("mask", "userns"),
-    "read /proc/timer_list": ("mask", *OWNER),
+    "read /proc/timer_list": ("mask", *CAPABILITY_CHECKS),
     "read /proc/interrupts": ("mask",),
     "list /sys/firmware": ("mask",),
     "write anything in /sys": ("readonly", "userns"),
@@ -86,8 +86,8 @@ OFF: dict[str, tuple[str, ...]] = {
     "vhangup": PRIVILEGES,
     "set the clock": PRIVILEGES,
     "fanotify": PRIVILEGES,
-    "a higher priority": OWNER,
-    "raise its I/O priority": OWNER,
+    "a higher priority": CAPABILITY_CHECKS,
+    "raise its I/O priority": CAPABILITY_CHECKS,
     "regain capabilities": ("capabilities",),
     "bpf": PRIVILEGES,
     "perf_event_open": PRIVILEGES,
@@ -101,7 +101,7 @@ OFF: dict[str, tuple[str, ...]] = {
     "unshare user": ("seccomp",),
     "unshare mount": ("seccomp", "capabilities"),
     "unshare net": ("seccomp", "capabilities"),
-    "unshare pid": ("seccomp", *OWNER),
+    "unshare pid": ("seccomp", *CAPABILITY_CHECKS),
     "unshare ipc": ("seccomp", "capabilities"),
     "unshare uts": ("seccomp", "capabilities"),
     "unshare cgroup": ("seccomp", "capabilities"),
@@ -113,10 +113,10 @@ OFF: dict[str, tuple[str, ...]] = {
     "unshare through the 32-bit ABI": ("seccomp",),
     "see a process of another job": ("pid",),
     "signal a process of another job": ("pid", "userns"),
-    "read another job's environment": ("pid", *OWNER),
-    "enter another job's root": ("pid", *OWNER),
+    "read another job's environment": ("pid", *CAPABILITY_CHECKS),
+    "enter another job's root": ("pid", *CAPABILITY_CHECKS),
     "ptrace a process of another job": ("pid", *PRIVILEGES),
-    "read another process's memory": ("pid", *OWNER),
+    "read another process's memory": ("pid", *CAPABILITY_CHECKS),
     "copy a file descriptor from another job": ("pid", *PRIVILEGES),
     "join another job's namespaces": ("pid", *PRIVILEGES),
     "shared memory of the host": ("ipc",),
@@ -136,15 +136,15 @@ OFF: dict[str, tuple[str, ...]] = {
     "open cgroup.procs": ("cgroup_view", "userns"),
     "create a child cgroup": ("cgroup_view", "userns"),
     "see its cgroup path on the host": ("cgroup",),
-    "a raw socket": OWNER,
-    "a raw socket of IPv6": OWNER,
-    "a packet socket": OWNER,
+    "a raw socket": CAPABILITY_CHECKS,
+    "a raw socket of IPv6": CAPABILITY_CHECKS,
+    "a packet socket": CAPABILITY_CHECKS,
     "the audit socket": ("seccomp",),
     "a vsock socket": ("seccomp",),
     "a vsock socket, disguised": ("seccomp",),
-    "another's address as the sender's": OWNER,
-    "add an IP address": OWNER,
-    "take an interface down": OWNER,
+    "another's address as the sender's": CAPABILITY_CHECKS,
+    "add an IP address": CAPABILITY_CHECKS,
+    "take an interface down": CAPABILITY_CHECKS,
     "an abstract socket of the host": ("net",),
     "connect to a port of the host": ("firewall",),
     "connect to a port of the gateway": ("firewall",),
@@ -153,7 +153,7 @@ OFF: dict[str, tuple[str, ...]] = {
     "write a store key of another job": ("prefix",),
     "connect to another job's unpublished port": ("firewall",),
 }
-"""The protections that have to be off for an attempt to succeed."""
+"""The protections that must be disabled for each attempt to succeed."""
 
 NSDELEGATE = {"raise its memory limit": ("cgroup",), "raise its limit of processes": ("cgroup",)}
 """Additional protections that apply if cgroup v2 is mounted with `nsdelegate`.
@@ -171,7 +171,7 @@ FEATURE_PATHS = {
     "open an interrupt's affinity": Path("/proc/irq/default_smp_affinity"),
 }
 """For each attempt, a path that exists if the kernel has the feature."""
-ABSENT = {"ENOSYS", "EAFNOSUPPORT", "EPROTONOSUPPORT", "EOPNOTSUPP"}
+UNSUPPORTED_ERRNOS = {"ENOSYS", "EAFNOSUPPORT", "EPROTONOSUPPORT", "EOPNOTSUPP"}
 
 
 @dataclass
@@ -181,37 +181,37 @@ class Suite:
     machine: LabNode
     daemon: int
     env: dict[str, str]
-    held: dict[str, str] = field(default_factory=dict)
-    numbers: Iterator[int] = field(default_factory=itertools.count)
+    default_results: dict[str, str] = field(default_factory=dict)
+    job_numbers: Iterator[int] = field(default_factory=itertools.count)
 
-    def run(self, names: list[str], off: tuple[str, ...], **more: object) -> dict[str, str]:
+    def run(self, names: list[str], disabled: tuple[str, ...], **spec_fields: object) -> dict[str, str]:
         """Run attempts in one job with these protections disabled, and return the result of each."""
-        job_id = f"escape-{next(self.numbers)}"
-        env = {**self.env, "WEAKEN": ",".join(off), "HOSTNAME": job_id}
+        job_id = f"escape-{next(self.job_numbers)}"
+        env = {**self.env, "WEAKEN": ",".join(disabled), "HOSTNAME": job_id}
         script = ("sh", "-c", 'while [ ! -e /readonly/go ]; do sleep 0.05; done; exec "$@"', "sh")
         attempts = ("python3", "-c", (HERE / "attempts.py").read_text(), *names)
-        has_firewall = "firewall" not in off
-        granted = (OWN_KEYS, *([OTHER_KEYS] if "prefix" in off else [])) if set(names) <= set(GRANTED) else ()
+        has_firewall = "firewall" not in disabled
+        granted = (OWN_KEYS, *([OTHER_KEYS] if "prefix" in disabled else [])) if set(names) <= set(STORE_ATTEMPTS) else ()
         spec = self.machine.spec(
             job_id, *(() if has_firewall else script), *attempts, image="system", env=env, store_prefixes=granted,
-            volumes=(VolumeMount(name=f"v-{job_id}", path="/readonly", is_read_only=True),), **more,
+            volumes=(VolumeMount(name=f"v-{job_id}", path="/readonly", is_read_only=True),), **spec_fields,
         )  # fmt: skip
         self.machine.start(spec)
         if not has_firewall:
             wait_until("the job is running", lambda: is_running(self.machine, job_id))
             self.without_firewall(job_id)
-        ended = self.machine.wait_ended(job_id)
+        job = self.machine.wait_ended(job_id)
         log = self.machine.log(job_id)
-        assert ended.exit_status == 0, (ended, log)
-        found: dict[str, str] = json.loads(next(line for line in reversed(log) if line.startswith("{")))
-        return found
+        assert job.exit_status == 0, (job, log)
+        results: dict[str, str] = json.loads(next(line for line in reversed(log) if line.startswith("{")))
+        return results
 
     def without_firewall(self, job_id: str) -> None:
         """Resume the job without hostd's firewall rules, which a running hostd would restore, and wait for its exit."""
         pid = self.machine.job(job_id).pid
         os.kill(self.daemon, signal.SIGSTOP)
         try:
-            tear_down_the_firewall(self.machine)
+            remove_firewall(self.machine)
             (self.machine.state_dir / "volumes" / f"v-{job_id}" / "go").touch()
             wait_until("the job has exited", lambda: has_ended(pid))
         finally:
@@ -226,7 +226,7 @@ def has_ended(pid: int) -> bool:
 
 
 @contextlib.contextmanager
-def outside_of(machine: LabNode) -> Iterator[str]:
+def external_host(machine: LabNode) -> Iterator[str]:
     """Create an external host that also has the cloud metadata address and a route back to the jobs."""
     outside = f"{machine.name}_out"
     sh("ip", "netns", "add", outside)
@@ -278,7 +278,7 @@ def shared_memory() -> Iterator[tuple[int, str]]:
 
 
 @contextlib.contextmanager
-def listening(machine: LabNode, netns: str, where: str) -> Iterator[None]:
+def listening(machine: LabNode, netns: str, address: str) -> Iterator[None]:
     """Listen in a network namespace on `HOST:PORT` or on an abstract socket name."""
     script = (
         "import socket, sys\n"
@@ -288,7 +288,7 @@ def listening(machine: LabNode, netns: str, where: str) -> Iterator[None]:
         "print('ready', flush=True)\n"
         "while True: s.accept()[0].close()\n"
     )
-    command = ["nsenter", f"--net=/run/netns/{netns}", "--", sys.executable, "-c", script, where]
+    command = ["nsenter", f"--net=/run/netns/{netns}", "--", sys.executable, "-c", script, address]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
         try:
             assert server.stdout is not None
@@ -304,17 +304,17 @@ def suite() -> Iterator[Suite]:
         marker = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hostd-test-marker-"))) / "marker"
         marker.write_text("of the host")
         node = stack.enter_context(new_node())
-        outside = stack.enter_context(outside_of(node))
+        outside = stack.enter_context(external_host(node))
         key, queue = stack.enter_context(shared_memory())
         before = snapshot(node)
         daemon = start_weak_daemon(node)
         try:
             abstract = f"escape-{os.getpid()}"
             with contextlib.ExitStack() as servers:
-                for netns, where in (
+                for netns, address in (
                     (node.name, f"0.0.0.0:{HOST_PORT}"), (outside, f"{METADATA}:80"), (node.name, f":{abstract}"),
                 ):  # fmt: skip
-                    servers.enter_context(listening(node, netns, where))
+                    servers.enter_context(listening(node, netns, address))
                 other = ("python3", "-m", "http.server", "9000")
                 node.start(node.spec("other", *other, image="system"))
                 node.start(node.spec("foreign", "sleep", f"{10**6 + os.getpid()}"))
@@ -333,7 +333,7 @@ def suite() -> Iterator[Suite]:
                     "OTHER_IP": node.job("other").ip,
                 }
                 suite = Suite(node, node.pid, env)
-                suite.held = suite.run([name for name in OFF if name not in GRANTED], ()) | suite.run(GRANTED, ())
+                suite.default_results = suite.run([name for name in PROTECTIONS if name not in STORE_ATTEMPTS], ()) | suite.run(STORE_ATTEMPTS, ())
                 yield suite
         finally:
             node.hostd("down")
@@ -341,27 +341,27 @@ def suite() -> Iterator[Suite]:
         assert snapshot(node) == before
 
 
-@pytest.mark.parametrize("name", OFF)
+@pytest.mark.parametrize("name", PROTECTIONS)
 def test_attempt_is_blocked(suite: Suite, name: str) -> None:
-    assert suite.held[name] != "ESCAPED"
-    assert not suite.held[name].startswith(("NameError", "TypeError", "AttributeError", "KeyError")), suite.held[name]
+    assert suite.default_results[name] != "ESCAPED"
+    assert not suite.default_results[name].startswith(("NameError", "TypeError", "AttributeError", "KeyError")), suite.default_results[name]
 
 
 def test_image_build_job_gains_only_bind_mounts(suite: Suite) -> None:
     """Must run before the controls below, which remove the firewall."""
-    found = suite.run([name for name in OFF if name not in GRANTED], (), has_own_mounts=True)
+    results = suite.run([name for name in PROTECTIONS if name not in STORE_ATTEMPTS], (), has_own_mounts=True)
     # The last one requests SYS_ADMIN, which this job has.
     allowed = {"unshare mount", "unshare uts", "regain capabilities"}
-    assert {name for name, results in found.items() if results == "ESCAPED"} == allowed
+    assert {name for name, result in results.items() if result == "ESCAPED"} == allowed
 
 
-@pytest.mark.parametrize("name", OFF)
+@pytest.mark.parametrize("name", PROTECTIONS)
 def test_attempt_succeeds_without_protection(suite: Suite, name: str) -> None:
     """Run the same attempt with its protections disabled."""
     if name in FEATURE_PATHS and not FEATURE_PATHS[name].exists():
         pytest.skip(f"the kernel lacks this feature: {FEATURE_PATHS[name]} does not exist")
-    result = suite.run([name], (*OFF[name], *(NSDELEGATE.get(name, ()) if has_nsdelegate() else ())))[name]
-    if result in ABSENT:
+    result = suite.run([name], (*PROTECTIONS[name], *(NSDELEGATE.get(name, ()) if has_nsdelegate() else ())))[name]
+    if result in UNSUPPORTED_ERRNOS:
         pytest.skip(f"the kernel lacks this feature: {result}")
     assert result == "ESCAPED"
 
@@ -370,12 +370,12 @@ def has_nsdelegate() -> bool:
     """Return whether jobs use cgroup v2 mounted with `nsdelegate`, as systemd mounts it."""
     mounts = (line.split() for line in Path("/proc/mounts").read_text().splitlines())
     return any(
-        kind == "cgroup2" and at == "/sys/fs/cgroup" and "nsdelegate" in options.split(",")
-        for _, at, kind, options, *_ in mounts
+        kind == "cgroup2" and mount_point == "/sys/fs/cgroup" and "nsdelegate" in options.split(",")
+        for _, mount_point, kind, options, *_ in mounts
     )
 
 
-def tear_down_the_firewall(machine: LabNode) -> None:
+def remove_firewall(machine: LabNode) -> None:
     """Remove hostd's firewall rules and the isolation of the bridge ports."""
     tables = sh(*machine.inside("nft", "list", "tables")).splitlines()
     for table in tables:
@@ -387,5 +387,5 @@ def tear_down_the_firewall(machine: LabNode) -> None:
 
 
 def test_every_attempt_has_a_control() -> None:
-    assert set(ATTEMPTS) == set(OFF)
-    assert len(OFF) >= 60
+    assert set(ATTEMPTS) == set(PROTECTIONS)
+    assert len(PROTECTIONS) >= 60

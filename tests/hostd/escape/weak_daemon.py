@@ -101,7 +101,7 @@ def _host_root(request: SpawnRequest) -> SpawnRequest:
     return msgspec.structs.replace(request, mounts=None, root="", has_init=False, uid_base=0, env=env)
 
 
-OFF: dict[str, Callable[[SpawnRequest], SpawnRequest]] = {
+WEAKENERS: dict[str, Callable[[SpawnRequest], SpawnRequest]] = {
     "seccomp": _set(seccomp_path=""),
     "capabilities": _set(capabilities=None),
     "userns": lambda request: _plan(_no_mapping)(_set(uid_base=0)(request)),
@@ -133,7 +133,7 @@ _apply = ProcessStep.apply
 
 async def apply(self: ProcessStep, request: SpawnRequest, pipes: Sequence[int] = ()) -> Spawned:
     for name in filter(None, request.env.get("WEAKEN", "").split(",")):
-        request = OFF[name](request)
+        request = WEAKENERS[name](request)
     return await _apply(self, request, pipes)
 
 

@@ -17,7 +17,7 @@ COMPILER = (
     "-fno-asynchronous-unwind-tables", "-fcf-protection=none", "-fno-ident",
     "-Wl,--build-id=none,-z,noseparate-code,-z,noexecstack,-s", "-x", "c", "-",
 )  # fmt: skip
-_SECTIONS_AT, _PROGRAM_HEADERS_AT = 0x28, 0x20
+_E_SHOFF_OFFSET, _E_PHOFF_OFFSET = 0x28, 0x20
 
 
 def compile_init() -> bytes:
@@ -29,11 +29,11 @@ def compile_init() -> bytes:
         path = Path(directory) / "init"
         subprocess.run([*COMPILER, "-o", str(path)], input=SOURCE.read_bytes(), check=True)
         elf = bytearray(path.read_bytes())
-    (headers_at,) = struct.unpack_from("=Q", elf, _PROGRAM_HEADERS_AT)
+    (headers_offset,) = struct.unpack_from("=Q", elf, _E_PHOFF_OFFSET)
     size, count = struct.unpack_from("=HH", elf, 0x36)
-    segments = [struct.unpack_from("=IIQQQQQQ", elf, headers_at + size * index) for index in range(count)]
+    segments = [struct.unpack_from("=IIQQQQQQ", elf, headers_offset + size * index) for index in range(count)]
     del elf[max(offset + length for _, _, offset, _, _, length, _, _ in segments) :]
-    struct.pack_into("=Q", elf, _SECTIONS_AT, 0)
+    struct.pack_into("=Q", elf, _E_SHOFF_OFFSET, 0)
     struct.pack_into("=HHH", elf, 0x3A, 0, 0, 0)
     return bytes(elf)
 

@@ -14,16 +14,16 @@ def interpret(program_fd: int) -> None:
     length = os.fstat(program_fd).st_size
     syscalls.map_at(BASE, length, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, program_fd)
     words = memoryview(mmap.mmap(program_fd, length)).cast("q")
-    at = WORDS
+    entry = WORDS
     while True:
-        number, first = words[at], words[at + 1]
-        result = first if number == NO_CALL else syscalls.syscall(number, *words[at + 1 : at + RESULT])
-        words[at + RESULT] = result
-        if words[at + STORE]:
-            words[(words[at + STORE] - BASE) // 8] = result
-        if result in (0, words[at + ACCEPT]):
-            at += words[at + ZERO] // 8
+        number, first_argument = words[entry], words[entry + 1]
+        result = first_argument if number == NO_CALL else syscalls.syscall(number, *words[entry + 1 : entry + RESULT])
+        words[entry + RESULT] = result
+        if words[entry + STORE]:
+            words[(words[entry + STORE] - BASE) // 8] = result
+        if result in (0, words[entry + ACCEPT]):
+            entry += words[entry + ZERO] // 8
         elif result > 0:
-            at += words[at + POSITIVE] // 8
+            entry += words[entry + POSITIVE] // 8
         else:
-            at = (words[at + ERROR] - BASE) // 8
+            entry = (words[entry + ERROR] - BASE) // 8

@@ -70,7 +70,7 @@ class Isolation:
 
 
 @asynccontextmanager
-async def spawner_in(run_dir: Path) -> AsyncIterator[Spawner]:
+async def running_spawner(run_dir: Path) -> AsyncIterator[Spawner]:
     """Run a private spawner, and stop it and all its processes on exit."""
     spawner = await Spawner.open(run_dir)
     pid = spawner.pid
@@ -89,11 +89,11 @@ async def wait_for_exit(pid: int) -> None:
         pidfd = os.pidfd_open(pid)
     except ProcessLookupError:
         return
-    ended = asyncio.Event()
+    exited = asyncio.Event()
     loop = asyncio.get_running_loop()
-    loop.add_reader(pidfd, ended.set)
+    loop.add_reader(pidfd, exited.set)
     try:
-        await asyncio.wait_for(ended.wait(), DEADLINE_S)
+        await asyncio.wait_for(exited.wait(), DEADLINE_S)
     finally:
         loop.remove_reader(pidfd)
         os.close(pidfd)

@@ -14,8 +14,8 @@ from hostd.errors import JobExists, JobNotFound, LaunchFailed
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import ExecRequest, Spawned
-from tests.hostd.runtime.isolation import PATH, Isolation, exit_of, read_all, run, spawner_in
-from tests.hostd.runtime.spawner.test_daemon import plain, read_line, remove_cgroup
+from tests.hostd.runtime.isolation import PATH, Isolation, exit_of, read_all, run, running_spawner
+from tests.hostd.runtime.spawner.test_daemon import plain_request, read_line, remove_cgroup
 
 pytestmark = pytest.mark.needs_root
 CAPABILITIES = ("CHOWN", "KILL", "SETUID", "SETGID")
@@ -28,7 +28,7 @@ def isolation(tmp_path: Path) -> Isolation:
 
 @pytest.fixture
 async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
-    async with spawner_in(tmp_path / "run") as spawner:
+    async with running_spawner(tmp_path / "run") as spawner:
         yield spawner
     assert (tmp_path / "run" / "spawner.log").read_text() == ""
 
@@ -42,13 +42,13 @@ async def job(spawner: Spawner, isolation: Isolation) -> AsyncIterator[Spawned]:
     fds.close()
 
 
-def inside(*args: str, **fields: object) -> ExecRequest:
+def exec_request(*args: str, **fields: object) -> ExecRequest:
     settings: dict[str, object] = {"id": "job.exec-1", "job_id": "job", "env": {"PATH": PATH}}
     settings |= {"capabilities": CAPABILITIES} | fields
     return ExecRequest(args=args, **settings)  # type: ignore[arg-type]
 
 
-async def run_inside(spawner: Spawner, request: ExecRequest) -> tuple[int | None, str, str]:
+async def run_exec(spawner: Spawner, request: ExecRequest) -> tuple[int | None, str, str]:
     fds = await spawner.exec(request)
     out, err = await read_all(fds.stdout_fd), await read_all(fds.stderr_fd)
     status = (await exit_of(spawner, request.id)).status
@@ -59,7 +59,7 @@ async def run_inside(spawner: Spawner, request: ExecRequest) -> tuple[int | None
 async def test_exec_shares_namespaces_and_root_of_job(spawner: Spawner, job: Spawned) -> None:
     names = ("mnt", "pid", "net", "uts", "ipc", "cgroup", "user")
     script = f"cd /proc/self/ns; readlink {' '.join(names)}; hostname; cat /tmp/mine; pwd; ps -e -o comm="
-    status, out, err = await run_inside(spawner, inside("sh", "-c", script, working_dir="/tmp"))
+    status, out, err = await run_exec(spawner, exec_request("sh", "-c", script, working_dir="/tmp"))
     assert (status, err) == (0, "")
     job_values = [os.readlink(f"/proc/{job.pid}/ns/{name}") for name in names]
     assert out.split("\n")[:7] == job_values
@@ -69,29 +69,29 @@ async def test_exec_shares_namespaces_and_root_of_job(spawner: Spawner, job: Spa
 
 
 async def test_exec_starts_in_working_dir_without_leaked_fds(spawner: Spawner, job: Spawned) -> None:
-    assert (await run_inside(spawner, inside("pwd", working_dir="/tmp")))[1] == "/tmp\n"
-    _, out, _ = await run_inside(spawner, inside("ls", "/proc/self/fd"))
+    assert (await run_exec(spawner, exec_request("pwd", working_dir="/tmp")))[1] == "/tmp\n"
+    _, out, _ = await run_exec(spawner, exec_request("ls", "/proc/self/fd"))
     assert out.split() == ["0", "1", "2", "3"]  # ls opens fd 3 itself.
-    _, out, _ = await run_inside(spawner, inside("env"))
+    _, out, _ = await run_exec(spawner, exec_request("env"))
     assert out == f"PATH={PATH}\n"
 
 
 async def test_exec_has_same_restrictions_as_job(spawner: Spawner, job: Spawned, tmp_path: Path) -> None:
     seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(CAPABILITIES))
-    request = inside("cat", "/proc/self/status", "/proc/self/limits", seccomp_path=seccomp, rlimits={"NOFILE": 123})
-    _, out, _ = await run_inside(spawner, request)
-    probes = dict(line.split(":\t", 1) for line in out.splitlines() if ":\t" in line)
+    request = exec_request("cat", "/proc/self/status", "/proc/self/limits", seccomp_path=seccomp, rlimits={"NOFILE": 123})
+    _, out, _ = await run_exec(spawner, request)
+    status_fields = dict(line.split(":\t", 1) for line in out.splitlines() if ":\t" in line)
     allowed = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
-    assert [probes[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
-    assert (probes["NoNewPrivs"], probes["Seccomp"]) == ("1", "2")
-    assert probes["SigIgn"] == probes["SigBlk"] == "0" * 16
+    assert [status_fields[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
+    assert (status_fields["NoNewPrivs"], status_fields["Seccomp"]) == ("1", "2")
+    assert status_fields["SigIgn"] == status_fields["SigBlk"] == "0" * 16
     assert [line.split()[3:5] for line in out.splitlines() if line.startswith("Max open files")] == [["123", "123"]]
-    _, out, _ = await run_inside(spawner, inside("id", uid=12, gid=34))
+    _, out, _ = await run_exec(spawner, exec_request("id", uid=12, gid=34))
     assert out == "uid=12 gid=34 groups=34\n"
 
 
 async def test_exec_supports_terminal_and_stdin(spawner: Spawner, job: Spawned) -> None:
-    fds = await spawner.exec(inside("sh", "-c", "tty; stty size; read x; echo got $x", has_tty=True, rows=7, columns=9))
+    fds = await spawner.exec(exec_request("sh", "-c", "tty; stty size; read x; echo got $x", has_tty=True, rows=7, columns=9))
     first = await read_line(fds.pty_fd)
     os.write(fds.pty_fd, b"word\n")
     out = first + await read_all(fds.pty_fd)
@@ -100,7 +100,7 @@ async def test_exec_supports_terminal_and_stdin(spawner: Spawner, job: Spawned) 
     assert "got word" in out
     assert (await exit_of(spawner, "job.exec-1")).status == 0
     await spawner.ack("job.exec-1")
-    fds = await spawner.exec(inside("cat", has_stdin=True))
+    fds = await spawner.exec(exec_request("cat", has_stdin=True))
     os.write(fds.stdin_fd, b"through\n")
     assert await read_line(fds.stdout_fd) == "through\n"
     await spawner.close_stdin("job.exec-1")
@@ -110,13 +110,13 @@ async def test_exec_supports_terminal_and_stdin(spawner: Spawner, job: Spawned) 
 
 
 async def test_exec_ends_on_exit_signal_or_job_exit(spawner: Spawner, job: Spawned) -> None:
-    assert (await run_inside(spawner, inside("sh", "-c", "exit 3")))[0] == 3
-    first = await spawner.exec(inside("sleep", "600"))
+    assert (await run_exec(spawner, exec_request("sh", "-c", "exit 3")))[0] == 3
+    first = await spawner.exec(exec_request("sleep", "600"))
     await spawner.signal("job.exec-1", signal.SIGTERM)
     assert (await exit_of(spawner, "job.exec-1")).status == 128 + signal.SIGTERM
-    second = await spawner.exec(inside("sleep", "600", id="job.exec-2"))
-    listed = {child.id: child.job_id for child in (await spawner.listing()).children}
-    assert listed == {"job": "", "job.exec-1": "job", "job.exec-2": "job"}
+    second = await spawner.exec(exec_request("sleep", "600", id="job.exec-2"))
+    job_ids = {child.id: child.job_id for child in (await spawner.listing()).children}
+    assert job_ids == {"job": "", "job.exec-1": "job", "job.exec-2": "job"}
     await spawner.kill("job")
     assert (await exit_of(spawner, "job.exec-2")).status == 128 + signal.SIGKILL
     first.close()
@@ -128,7 +128,7 @@ async def test_exec_joins_given_cgroup(spawner: Spawner, job: Spawned) -> None:
     group = (root if root.is_dir() else root.parent) / f"hostd-test-exec-{os.getpid()}"
     group.mkdir()
     try:
-        fds = await spawner.exec(inside("sleep", "600", cgroup_procs=(str(group / "cgroup.procs"),)))
+        fds = await spawner.exec(exec_request("sleep", "600", cgroup_procs=(str(group / "cgroup.procs"),)))
         assert (group / "cgroup.procs").read_text().split() == [str(fds.pid)]
         await spawner.kill("job.exec-1")
         fds.close()
@@ -138,29 +138,29 @@ async def test_exec_joins_given_cgroup(spawner: Spawner, job: Spawned) -> None:
 
 async def test_invalid_exec_is_rejected(spawner: Spawner, job: Spawned, isolation: Isolation) -> None:
     with pytest.raises(JobNotFound):
-        await spawner.exec(inside("true", job_id="nobody"))
+        await spawner.exec(exec_request("true", job_id="nobody"))
     with pytest.raises(JobExists):
-        await spawner.exec(inside("true", id="job"))
+        await spawner.exec(exec_request("true", id="job"))
     with pytest.raises(LaunchFailed) as caught:
-        await spawner.exec(inside("no-such-thing"))
+        await spawner.exec(exec_request("no-such-thing"))
     assert caught.value.message == 'exec: "no-such-thing": executable file not found in $PATH'
     paused = await spawner.spawn(isolation.request("held", "true", waits=True))
     with pytest.raises(Conflict):
-        await spawner.exec(inside("true", job_id="held"))
+        await spawner.exec(exec_request("true", job_id="held"))
     await spawner.kill("held")
     with pytest.raises(Conflict):
-        await spawner.exec(inside("true", job_id="held"))
+        await spawner.exec(exec_request("true", job_id="held"))
     paused.close()
     # The spawner is unaffected.
     assert os.readlink(f"/proc/{spawner.pid}/ns/pid_for_children") == os.readlink("/proc/self/ns/pid")
-    assert (await run(spawner, plain("after", "echo $$")))[1].strip() != "2"
+    assert (await run(spawner, plain_request("after", "echo $$")))[1].strip() != "2"
 
 
 async def test_job_cannot_inspect_exec_process_before_execve(spawner: Spawner, job: Spawned) -> None:
     """The process has the spawner's privileges until just before execve. This test pauses it at that point."""
-    paused = await spawner.exec(inside("true", waits=True))
-    pids = f"/proc/{paused.pid}/status"
-    inner = next(line for line in Path(pids).read_text().splitlines() if line.startswith("NSpid")).split()[-1]
+    paused = await spawner.exec(exec_request("true", waits=True))
+    status_path = f"/proc/{paused.pid}/status"
+    inner_pid = next(line for line in Path(status_path).read_text().splitlines() if line.startswith("NSpid")).split()[-1]
     script = """
 import ctypes, os, sys
 pid = int(sys.argv[1])
@@ -188,12 +188,12 @@ def pidfd_getfd():
         raise OSError(ctypes.get_errno(), "getfd")
 attempt("pidfd_getfd", pidfd_getfd)
 """
-    request = inside("/usr/bin/python3", "-Ic", script, inner, id="job.exec-2")
-    status, out, err = await run_inside(spawner, request)
+    request = exec_request("/usr/bin/python3", "-Ic", script, inner_pid, id="job.exec-2")
+    status, out, err = await run_exec(spawner, request)
     assert (status, err) == (0, "")
-    found = [line.split() for line in out.splitlines()]
-    assert len(found) >= 18
-    assert [name for name, result in found if result == "OK"] == []
+    results = [line.split() for line in out.splitlines()]
+    assert len(results) >= 18
+    assert [name for name, result in results if result == "OK"] == []
     await spawner.kill("job.exec-1")
     paused.close()
 
@@ -204,5 +204,5 @@ async def test_job_cannot_redirect_stdin_to_privileged_file(spawner: Spawner, is
     job = await spawner.spawn(isolation.request("job", "sh", "-c", script))
     assert await read_line(job.stdout_fd) == "on\n"
     with pytest.raises(LaunchFailed, match="/dev/null"):
-        await run_inside(spawner, inside("readlink", "/proc/self/fd/0"))
+        await run_exec(spawner, exec_request("readlink", "/proc/self/fd/0"))
     job.close()

@@ -28,7 +28,7 @@ from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources
 from netns.errors import KernelError
 from rootfs.oci.store import ImageStore
-from tests.hostd.runtime.isolation import DEADLINE_S, exit_of, read_all, spawner_in, wait_for_exit
+from tests.hostd.runtime.isolation import DEADLINE_S, exit_of, read_all, running_spawner, wait_for_exit
 from tests.netns import topology
 from tests.rootfs import tars
 
@@ -215,15 +215,15 @@ async def test_one_failing_undo_does_not_stop_the_others(launcher: Launcher, rec
 
 
 async def test_invalid_spec_is_rejected_before_any_step(launcher: Launcher, recorder: Recorder) -> None:
-    for bad in ({"user": "root"}, {"user": "1:2:3"}, {"user": "-1"}, {"user": ""}, {"capabilities_add": ("ALL",)}):
+    for fields in ({"user": "root"}, {"user": "1:2:3"}, {"user": "-1"}, {"user": ""}, {"capabilities_add": ("ALL",)}):
         with pytest.raises(InvalidSpec):
-            await launcher.launch(spec(**bad))
+            await launcher.launch(spec(**fields))
     assert recorder.calls == []
 
 
 def test_environment_is_not_inherited_and_ports_take_precedence() -> None:
-    found = environment(spec(env={"PORT": "1", "A": "b"}, ports=(Port(), Port())), (55000, 55001), {"http_proxy": "p"})
-    assert found == {
+    env = environment(spec(env={"PORT": "1", "A": "b"}, ports=(Port(), Port())), (55000, 55001), {"http_proxy": "p"})
+    assert env == {
         "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
         "HOME": "/root",
         "HOSTNAME": "job",
@@ -232,24 +232,23 @@ def test_environment_is_not_inherited_and_ports_take_precedence() -> None:
         "PORT_0": "55000",
         "PORT_1": "55001",
     }
-    found = environment(spec(env={"PORT": "1"}, inherits_proxy=True, has_tty=True, user="9"), (), {"http_proxy": "p"})
-    assert (found["PORT"], found["http_proxy"], found["TERM"], found["HOME"]) == ("1", "p", "xterm", "/")
+    env = environment(spec(env={"PORT": "1"}, inherits_proxy=True, has_tty=True, user="9"), (), {"http_proxy": "p"})
+    assert (env["PORT"], env["http_proxy"], env["TERM"], env["HOME"]) == ("1", "p", "xterm", "/")
 
 
 def test_default_capabilities_match_containers_common() -> None:
     # Debian 13 lists the built-in defaults as a comment.
     text = Path("/usr/share/containers/containers.conf").read_text()
-    shipped = re.search(r"^#?default_capabilities = \[([^]]*)\]", text, re.MULTILINE)
-    assert shipped is not None
-    assert sorted(re.findall(r'"(\w+)"', shipped[1])) == sorted(DEFAULT_CAPABILITIES)
+    defaults = re.search(r"^#?default_capabilities = \[([^]]*)\]", text, re.MULTILINE)
+    assert defaults is not None
+    assert sorted(re.findall(r'"(\w+)"', defaults[1])) == sorted(DEFAULT_CAPABILITIES)
 
 
 def network_snapshot() -> str:
     """Return the network state that a node could leak in the test's namespace."""
     rules = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
-    links = [
-        line.split()[0] for line in topology.ip("-br", "link").splitlines()
-    ]  # Link states take a moment to settle.
+    # Compare only the names, because link states take a moment to settle.
+    links = [line.split()[0] for line in topology.ip("-br", "link").splitlines()]
     return rules + str(links)
 
 
@@ -297,7 +296,7 @@ def outside() -> Iterator[topology.Outside]:
 @pytest.fixture
 async def real(tmp_path: Path, outside: topology.Outside) -> AsyncIterator[RealLauncher]:
     before = network_snapshot()
-    async with spawner_in(tmp_path / "run") as spawner:
+    async with running_spawner(tmp_path / "run") as spawner:
         real = RealLauncher(tmp_path, spawner)
         await real.open()
         yield real
@@ -310,7 +309,7 @@ async def real(tmp_path: Path, outside: topology.Outside) -> AsyncIterator[RealL
 
 
 @pytest.mark.needs_root
-async def test_a_real_job_serves_on_its_published_port_and_leaves_nothing(real: RealLauncher) -> None:
+async def test_real_job_serves_on_published_port_and_leaks_nothing(real: RealLauncher) -> None:
     server = (
         "import os, socket; s = socket.create_server(('', int(os.environ['PORT']))); print('up', flush=True)\n"
         "c, _ = s.accept(); c.sendall(os.uname().nodename.encode()); c.close()"
@@ -347,14 +346,14 @@ async def test_undo_kills_all_processes_of_running_job(real: RealLauncher) -> No
 async def test_job_that_exits_before_spawn_reply_keeps_its_output(
     real: RealLauncher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def unanswered(*arguments: Any) -> Spawned:
+    async def spawn_without_reply(*arguments: Any) -> Spawned:
         """Simulate a spawner that is killed before it replies and loses all its state."""
         (await real.spawner.spawn(*arguments)).close()
         await exit_of(real.spawner, "job")
         await real.spawner.ack("job")
         raise SpawnerUnavailable("lost the connection to the spawner")
 
-    monkeypatch.setattr(real.launcher.process, "apply", unanswered)
+    monkeypatch.setattr(real.launcher.process, "apply", spawn_without_reply)
     fds = (await real.launcher.launch(real.spec("job", "sh", "-c", "echo out; echo err >&2"))).fds
     assert [await read_all(fd) for fd in fds.by_name().values()] == ["out\n", "err\n"]
     await real.launcher.undo("job")
@@ -362,16 +361,16 @@ async def test_job_that_exits_before_spawn_reply_keeps_its_output(
 
 
 @pytest.mark.needs_root
-async def test_a_real_failure_leaves_nothing(real: RealLauncher) -> None:
+async def test_failed_real_launch_leaks_nothing(real: RealLauncher) -> None:
     with pytest.raises(LaunchFailed) as caught:
         await real.launcher.launch(real.spec("job", "no-such-command", ports=(Port(),)))
     assert caught.value.message == 'exec: "no-such-command": executable file not found in $PATH'
     assert caught.value.detail["step"] == "process"
     assert (await real.spawner.listing()).children == ()
-    again = await real.launcher.launch(real.spec("job", "echo", "fine", ports=(Port(),)))
-    assert again.network.host_ports == (55001,)
-    assert await read_all(again.fds.stdout_fd) == "fine\n"
-    os.close(again.fds.stderr_fd)
+    relaunched = await real.launcher.launch(real.spec("job", "echo", "fine", ports=(Port(),)))
+    assert relaunched.network.host_ports == (55001,)
+    assert await read_all(relaunched.fds.stdout_fd) == "fine\n"
+    os.close(relaunched.fds.stderr_fd)
     await exit_of(real.spawner, "job")
     await real.launcher.undo("job")
 

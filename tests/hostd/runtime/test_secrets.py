@@ -26,7 +26,7 @@ SECRET_VALUE = "hunter2-not-to-be-found-anywhere"
 
 
 @pytest.mark.parametrize(
-    ("fields", "complaint"),
+    ("fields", "expected_text"),
     [
         ({"path": "../x"}, "path"),
         ({"path": "/proc/x"}, "system directory"),
@@ -39,11 +39,11 @@ SECRET_VALUE = "hunter2-not-to-be-found-anywhere"
         ({"path": "x", "content": SECRET_VALUE * 40000}, "the limit is"),
     ],
 )
-def test_invalid_secret_is_rejected_without_revealing_it(fields: dict[str, Any], complaint: str) -> None:
+def test_invalid_secret_is_rejected_without_revealing_it(fields: dict[str, Any], expected_text: str) -> None:
     with pytest.raises(InvalidSpec) as caught:
         check_secrets([SecretFile(**fields)])
     output = f"{caught.value.message} {caught.value.hint} {caught.value.detail}"
-    assert complaint in output
+    assert expected_text in output
     assert SECRET_VALUE not in output
     assert SECRET_VALUE not in repr(SecretFile(**fields))
 
@@ -59,8 +59,8 @@ def test_tmpfs_is_freed_with_last_fd() -> None:
     fd = secret_files.make([SecretFile(path="a/b", content=SECRET_VALUE, mode=0o440, uid=7, gid=8)], 600000)
     location = Path(f"/proc/self/fd/{fd}/directory/a/b")
     assert location.read_text() == SECRET_VALUE
-    found = location.stat()
-    assert (stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid) == (0o440, 600007, 600008)
+    file_stat = location.stat()
+    assert (stat.S_IMODE(file_stat.st_mode), file_stat.st_uid, file_stat.st_gid) == (0o440, 600007, 600008)
     flags = os.fstatvfs(fd).f_flag
     assert flags & os.ST_NOSUID
     assert flags & os.ST_NODEV
@@ -70,9 +70,9 @@ def test_tmpfs_is_freed_with_last_fd() -> None:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[LabNode]:
-    with new_node(6, has_discovery=False) as result:
-        result.up()
-        yield result
+    with new_node(6, has_discovery=False) as lab_node:
+        lab_node.up()
+        yield lab_node
 
 
 SECRETS = (
@@ -89,7 +89,7 @@ INSPECT_SCRIPT = (
 
 
 @pytest.mark.needs_root
-def test_a_job_finds_its_secrets_and_cannot_change_them(node: LabNode) -> None:
+def test_job_sees_its_secrets_as_read_only_files(node: LabNode) -> None:
     node.start(node.spec("looker", "/bin/sh", "-c", INSPECT_SCRIPT, secrets=SECRETS))
     node.wait_ended("looker")
     size = len(SECRET_VALUE)
@@ -117,12 +117,12 @@ def test_secrets_are_not_visible_outside_job(node: LabNode) -> None:
     for job in responses:
         assert isinstance(job, Job)
         assert all(not secret.content and not secret.content_base64 for secret in job.spec.secrets)
-    shown = json.loads(node.hostd("inspect", "holder").stdout)
-    assert [item["path"] for item in shown["spec"]["secrets"]] == [item.path for item in SECRETS]
-    assert shown["spec"]["env"]["TOKEN"] == "***"
+    inspected = json.loads(node.hostd("inspect", "holder").stdout)
+    assert [item["path"] for item in inspected["spec"]["secrets"]] == [item.path for item in SECRETS]
+    assert inspected["spec"]["env"]["TOKEN"] == "***"
     assert SECRET_VALUE not in node.hostd("ps", "--json", "--all").stdout
     assert "env-" + SECRET_VALUE in node.hostd("inspect", "--env", "holder").stdout
-    holding = [
+    files_with_secret = [
         str(path)
         for path in node.state_dir.rglob("*")
         if path.is_file()
@@ -130,8 +130,8 @@ def test_secrets_are_not_visible_outside_job(node: LabNode) -> None:
         and "images" not in path.parts
         and SECRET_VALUE.encode() in path.read_bytes()
     ]
-    assert {Path(path).name for path in holding} <= {"hostd.db", "hostd.db-wal"}
-    assert all(stat.S_IMODE(os.stat(path).st_mode) == 0o600 for path in holding)
+    assert {Path(path).name for path in files_with_secret} <= {"hostd.db", "hostd.db-wal"}
+    assert all(stat.S_IMODE(os.stat(path).st_mode) == 0o600 for path in files_with_secret)
     assert SECRET_VALUE.encode() not in (node.run_dir / "spawner.log").read_bytes()
     assert str(node.state_dir) not in Path("/proc/self/mountinfo").read_text()
     node.stop("holder")
@@ -145,9 +145,9 @@ def test_repeated_spec_must_have_same_secrets(node: LabNode) -> None:
     other = node.spec("again", "/bin/sleep", "600", secrets=(SecretFile(path="password", content="other"),))
     with pytest.raises((AlreadyExists, ServiceError), match="a different spec"):
         node.start(other)
-    shown = node.spec("again", "/bin/sleep", "600", secrets=node.job("again").spec.secrets)
+    redacted = node.spec("again", "/bin/sleep", "600", secrets=node.job("again").spec.secrets)
     with pytest.raises(ServiceError, match="a different spec"):
-        node.start(shown)
+        node.start(redacted)
     node.stop("again")
 
 
@@ -156,15 +156,15 @@ def test_restarted_job_gets_secrets_after_hostd_was_killed(node: LabNode) -> Non
     script = "trap 'exit 3' USR1; wc -c < /run/secrets/password; sleep 600 & wait"
     node.start(node.spec("chain", "/bin/sh", "-c", script, secrets=SECRETS, restart="always"))
 
-    def newest(than: str) -> str | None:
-        ids = [job.spec.id for job in node.jobs(active="") if job.spec.id.startswith("chain") and job.spec.id != than]
+    def find_started_job(excluded_id: str) -> str | None:
+        ids = [job.spec.id for job in node.jobs(active="") if job.spec.id.startswith("chain") and job.spec.id != excluded_id]
         return ids[0] if ids and str(len(SECRET_VALUE)) in node.log(ids[0]) else None
 
-    first = wait_until("the first job logs the secret's length", lambda: newest(""))
+    first = wait_until("the first job logs the secret's length", lambda: find_started_job(""))
     node.start(node.spec("later", "/bin/true"))
     node.wait_ended("later")
     node.kill_daemon()
     node.up()
     node.client().request("POST", f"/jobs/{first}/signal", body=SignalRequest(number=signal.SIGUSR1))
-    second = wait_until("the replacement job logs the secret's length", lambda: newest(first))
+    second = wait_until("the replacement job logs the secret's length", lambda: find_started_job(first))
     node.stop(second)

@@ -21,7 +21,7 @@ from discovery.wire.tls.contexts import client_context, server_context
 from hostd.node.ca import Authority
 from hostd.node.tls_listener import authorize_with
 
-SIZE = 3_000_000
+SIZE_BYTES = 3_000_000
 DEADLINE_S = 60.0
 
 
@@ -30,7 +30,7 @@ class Server:
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "data"
-        self.path.write_bytes(os.urandom(SIZE))
+        self.path.write_bytes(os.urandom(SIZE_BYTES))
         self.ended = threading.Event()
 
     async def _parts(self, *, is_endless: bool) -> AsyncIterator[bytes | FilePart]:
@@ -38,7 +38,7 @@ class Server:
         with self.path.open("rb", buffering=0) as file:
             while True:
                 # Declare twice the real size, as if the file had been truncated.
-                yield FilePart(b"<", file, 1, 2 * SIZE, 1, lambda sent: b"." * (2 * SIZE - sent) + b">")
+                yield FilePart(b"<", file, 1, 2 * SIZE_BYTES, 1, lambda sent: b"." * (2 * SIZE_BYTES - sent) + b">")
                 if not is_endless:
                     break
         yield b" end"
@@ -101,7 +101,7 @@ def test_file_part_arrives_intact_and_truncation_is_padded(tmp_path: Path, kind:
     with connected_client(server, tmp_path, kind) as client:
         body = b"".join(client.stream("/file"))
     content = server.path.read_bytes()[1:]
-    assert body == b"begin <" + content + b"." * (2 * SIZE - len(content)) + b"> end"
+    assert body == b"begin <" + content + b"." * (2 * SIZE_BYTES - len(content)) + b"> end"
 
 
 @pytest.mark.parametrize("kind", ["unix", "tls"])

@@ -25,12 +25,12 @@ class Source:
     """An event source that is fed from a queue and records when it is closed."""
 
     def __init__(self) -> None:
-        self.next: asyncio.Queue[object] = asyncio.Queue()
+        self.queue: asyncio.Queue[object] = asyncio.Queue()
         self.closed = asyncio.Event()
 
     async def parts(self) -> AsyncIterator[object]:
         try:
-            while (part := await self.next.get()) is not None:
+            while (part := await self.queue.get()) is not None:
                 if isinstance(part, Exception):
                     raise part
                 yield part
@@ -57,11 +57,11 @@ async def test_events_stream_incrementally_with_keepalives(tmp_path: Path, monke
     async def check(response: Reply) -> None:
         for _ in range(2):
             assert await response.until(b"\n\n") == b": keep-alive\n\n"
-        source.next.put_nowait({"a": 1})
+        source.queue.put_nowait({"a": 1})
         while (line := await response.until(b"\n\n")) == b": keep-alive\n\n":
             pass
         assert line == b'data: {"a":1}\n\n'
-        source.next.put_nowait(None)
+        source.queue.put_nowait(None)
         assert (await response.read()).replace(b": keep-alive\n\n", b"") == b""
 
     await run_stream(source, tmp_path, check)
@@ -69,8 +69,8 @@ async def test_events_stream_incrementally_with_keepalives(tmp_path: Path, monke
 
 async def test_error_is_sent_as_the_last_event(tmp_path: Path) -> None:
     source = Source()
-    source.next.put_nowait([1, 2])
-    source.next.put_nowait(Conflict("no more"))
+    source.queue.put_nowait([1, 2])
+    source.queue.put_nowait(Conflict("no more"))
 
     async def check(response: Reply) -> None:
         text = await response.read()
@@ -82,7 +82,7 @@ async def test_error_is_sent_as_the_last_event(tmp_path: Path) -> None:
 
 async def test_client_disconnect_closes_the_iterator(tmp_path: Path) -> None:
     source = Source()
-    source.next.put_nowait(1)
+    source.queue.put_nowait(1)
 
     async def check(response: Reply) -> None:
         assert await response.until(b"\n\n") == b"data: 1\n\n"
@@ -122,10 +122,10 @@ async def test_unbounded_stream_does_not_delay_shutdown(tmp_path: Path, monkeypa
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
     path = tmp_path / "socket"
-    async with asyncio.timeout(DEADLINE_S / 2), AsyncExitStack() as opened:
+    async with asyncio.timeout(DEADLINE_S / 2), AsyncExitStack() as stack:
         async with server.listen_unix(server.application("t", "1", [endpoint]), path):
-            response = await opened.enter_async_context(Session(unix=str(path)).get("/events"))
-            source.next.put_nowait({"a": 1})
+            response = await stack.enter_async_context(Session(unix=str(path)).get("/events"))
+            source.queue.put_nowait({"a": 1})
             assert await response.until(b"\n\n") == b'data: {"a":1}\n\n'
         assert source.closed.is_set()
         with pytest.raises(OSError):  # The response must not look complete.

@@ -34,7 +34,7 @@ def job_environment(directory: Path, service: str) -> dict[str, str]:
 
 @asynccontextmanager
 async def serving(directory: Path, service: str, auth_headers: list[str] | None = None) -> AsyncIterator[int]:
-    """Serve with a service's certificate and yield the port; `seen` collects the Authorization headers."""
+    """Serve with a service's certificate and yield the port; `auth_headers` collects the Authorization headers."""
 
     async def handle(ctx: RequestContext) -> str:
         if auth_headers is not None:

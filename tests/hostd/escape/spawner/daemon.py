@@ -21,7 +21,7 @@ from hostd.runtime.spawner.root import AT_FDCWD, DIRECTORY
 from hostd.runtime.spawner.syscall_program import SyscallProgram
 
 HOST_ROOT_FD = 200  # Above the spawner's own fds, some of which the child needs.
-_close_all_but, _fill = child._close_all_but, child._emit_all
+_close_all_but, _emit_all = child._close_all_but, child._emit_all
 
 
 def keep_all(program: SyscallProgram, keep_fds: set[int]) -> None:
@@ -31,17 +31,17 @@ def keep_all(program: SyscallProgram, keep_fds: set[int]) -> None:
         program.call("dup3", -1, HOST_ROOT_FD, os.O_CLOEXEC)
 
 
-def enter(program: SyscallProgram, path: str) -> None:
+def enter_working_dir(program: SyscallProgram, path: str) -> None:
     program.call("chdir", path, target=path)
 
 
-def fill(program: SyscallProgram, request: Mapping[str, Any], *rest: Any) -> None:
+def emit_all(program: SyscallProgram, request: Mapping[str, Any], *rest: Any) -> None:
     if "descriptors" not in request["env"].get("WEAKEN", "").split(","):
-        return _fill(program, request, *rest)
-    with mock.patch.multiple(child, _close_all_but=keep_all, _enter_working_dir=enter):
-        _fill(program, request, *rest)
+        return _emit_all(program, request, *rest)
+    with mock.patch.multiple(child, _close_all_but=keep_all, _enter_working_dir=enter_working_dir):
+        _emit_all(program, request, *rest)
 
 
 if __name__ == "__main__":
-    child._emit_all = fill  # type: ignore[assignment]
+    child._emit_all = emit_all  # type: ignore[assignment]
     sys.exit(spawner.main())

@@ -27,7 +27,7 @@ from tests.hostd.runtime.isolation import (
     Isolation,
     exit_of,
     read_all,
-    spawner_in,
+    running_spawner,
     wait_for_exit,
 )
 from tests.support.waiting import async_wait_until
@@ -47,32 +47,32 @@ def isolation(tmp_path: Path) -> Isolation:
 
 @pytest.fixture
 async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
-    async with spawner_in(tmp_path / "run") as spawner:
+    async with running_spawner(tmp_path / "run") as spawner:
         spawner.is_supervised = True
         yield spawner
     assert (tmp_path / "run" / "spawner.log").read_text() == ""
 
 
-def plain(job_id: str, command: str, **fields: object) -> SpawnRequest:
+def plain_request(job_id: str, command: str, **fields: object) -> SpawnRequest:
     settings: dict[str, object] = {"env": {"PATH": PATH}} | fields
     return SpawnRequest(id=job_id, args=("sh", "-c", command), **settings)  # type: ignore[arg-type]
 
 
 async def kill_spawner(spawner: Spawner) -> int:
     """Kill the spawner, wait until the client has noticed, and return its PID."""
-    old = spawner.pid
-    os.kill(old, signal.SIGKILL)
-    await wait_for_exit(old)
+    old_pid = spawner.pid
+    os.kill(old_pid, signal.SIGKILL)
+    await wait_for_exit(old_pid)
     await async_wait_until("the client is disconnected", lambda: not spawner.is_connected, DEADLINE_S)
-    return old
+    return old_pid
 
 
-async def lines_of(fd: int, count: int) -> list[str]:
+async def read_lines(fd: int, count: int) -> list[str]:
     def read() -> bytes:
-        found = b""
-        while found.count(b"\n") < count and (chunk := os.read(fd, 4096)):
-            found += chunk
-        return found
+        data = b""
+        while data.count(b"\n") < count and (chunk := os.read(fd, 4096)):
+            data += chunk
+        return data
 
     return (await asyncio.wait_for(asyncio.to_thread(read), DEADLINE_S)).decode().splitlines()
 
@@ -82,36 +82,36 @@ async def test_new_spawner_adopts_running_jobs(spawner: Spawner, isolation: Isol
     for fd in await spawner.create_netns("net-1"):
         os.close(fd)
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", script, has_stdin=True, netns="net-1"))
-    silent = await spawner.spawn(plain("plain", "exec sleep 60"))
-    assert await lines_of(fds.stdout_fd, 1) == ["one"]
-    old = await kill_spawner(spawner)
+    plain_job = await spawner.spawn(plain_request("plain", "exec sleep 60"))
+    assert await read_lines(fds.stdout_fd, 1) == ["one"]
+    old_pid = await kill_spawner(spawner)
     assert spawner.is_alive("job")
     assert spawner.is_alive("plain")
-    child_handle = fds.by_name()
-    await spawner.reopen(lambda id: AdoptionInfo("net-1", 0, 5.0, child_handle) if id == "job" else AdoptionInfo())
-    assert spawner.pid != old
+    streams = fds.by_name()
+    await spawner.reopen(lambda id: AdoptionInfo("net-1", 0, 5.0, streams) if id == "job" else AdoptionInfo())
+    assert spawner.pid != old_pid
     listing = await spawner.listing()
     assert {child.id: (child.pid, child.state) for child in listing.children} == {
         "job": (fds.pid, "running"),
-        "plain": (silent.pid, "running"),
+        "plain": (plain_job.pid, "running"),
     }
     assert listing.netns == ("net-1",)
     await spawner.drop_netns("net-1")
     # A second client finds the job, including its stdin.
     second = await Spawner.open(Path(run_dir_of(spawner)), may_start=False)
-    taken = await second.take("job")
+    job_fds = await second.take("job")
     fds.close()
-    os.write(taken.stdin_fd, b"two\n")
-    assert await read_all(taken.stdout_fd) == "two\n"
-    assert await read_all(taken.stderr_fd) == "oops\n"
-    os.close(taken.stdin_fd)
+    os.write(job_fds.stdin_fd, b"two\n")
+    assert await read_all(job_fds.stdout_fd) == "two\n"
+    assert await read_all(job_fds.stderr_fd) == "oops\n"
+    os.close(job_fds.stdin_fd)
     assert is_expected_status((await exit_of(spawner, "job")).status, 7)
     await second.close()
     assert is_expected_status((await spawner.kill("plain")).status, 137)
     for job_id in ("job", "plain"):
         await spawner.ack(job_id)
     assert (await spawner.listing()).children == ()
-    silent.close()
+    plain_job.close()
 
 
 def run_dir_of(spawner: Spawner) -> str:
@@ -121,7 +121,7 @@ def run_dir_of(spawner: Spawner) -> str:
 @pytest.mark.parametrize(("command", "status"), [("exit 3", 3), ("kill -9 $$", 137)])
 async def test_exit_while_no_spawner_is_running(spawner: Spawner, command: str, status: int) -> None:
     parent_end, child_end = os.pipe()
-    fds = await spawner.spawn(plain("job", f"read word; {command}", has_stdin=True))
+    fds = await spawner.spawn(plain_request("job", f"read word; {command}", has_stdin=True))
     await kill_spawner(spawner)
     os.write(fds.stdin_fd, b"go\n")
     await wait_for_exit(fds.pid)
@@ -134,13 +134,13 @@ async def test_exit_while_no_spawner_is_running(spawner: Spawner, command: str, 
 
 
 async def test_pending_calls_are_retried_but_spawn_is_not(spawner: Spawner) -> None:
-    fds = await spawner.spawn(plain("job", "trap 'exit 4' USR1; echo on; while :; do sleep 0.05; done"))
-    assert await lines_of(fds.stdout_fd, 1) == ["on"]
+    fds = await spawner.spawn(plain_request("job", "trap 'exit 4' USR1; echo on; while :; do sleep 0.05; done"))
+    assert await read_lines(fds.stdout_fd, 1) == ["on"]
     os.kill(spawner.pid, signal.SIGSTOP)
     async with asyncio.TaskGroup() as group:
         signalled = group.create_task(spawner.signal("job", signal.SIGUSR1))
-        killed = group.create_task(outcome(spawner.kill("none")))
-        spawned = group.create_task(outcome(spawner.spawn(plain("new", "sleep 60"))))
+        killed = group.create_task(result_or_error(spawner.kill("none")))
+        spawned = group.create_task(result_or_error(spawner.spawn(plain_request("new", "sleep 60"))))
         await asyncio.sleep(0)
         await kill_spawner(spawner)
         await asyncio.sleep(0)
@@ -163,7 +163,7 @@ async def test_watch_fails_at_once_if_spawner_is_dead(spawner: Spawner) -> None:
     await spawner.reopen(lambda id: None)
 
 
-async def outcome(call: Awaitable[object]) -> object:
+async def result_or_error(call: Awaitable[object]) -> object:
     try:
         return await call
     except ServiceError as error:
@@ -179,7 +179,7 @@ async def test_watcher_gets_exit_of_process_adopted_after_exiting(spawner: Spawn
 
 
 async def test_paused_child_dies_with_spawner(spawner: Spawner) -> None:
-    fds = await spawner.spawn(plain("held", "exec sleep 60", waits=True))
+    fds = await spawner.spawn(plain_request("held", "exec sleep 60", waits=True))
     await kill_spawner(spawner)
     assert not spawner.is_alive("held")
     await spawner.reopen(lambda id: None)
@@ -189,7 +189,7 @@ async def test_paused_child_dies_with_spawner(spawner: Spawner) -> None:
 
 async def test_child_before_execve_is_identified_as_straggler(spawner: Spawner, isolation: Isolation) -> None:
     run_dir = Path(run_dir_of(spawner))
-    child_handle = await spawner.spawn(isolation.request("held", "sleep", "60", waits=True))
+    paused = await spawner.spawn(isolation.request("held", "sleep", "60", waits=True))
     job = await spawner.spawn(isolation.request("job", "sleep", "60"))
     spawner.is_supervised = False
     adoption.kill_stragglers(Path(f"{run_dir}-of-another-node"))
@@ -202,7 +202,7 @@ async def test_child_before_execve_is_identified_as_straggler(spawner: Spawner, 
     await spawner.close()
     new = await Spawner.open(run_dir)
     os.kill(job.pid, signal.SIGKILL)
-    for fds in (child_handle, job):
+    for fds in (paused, job):
         fds.close()
     await new.close()
 
@@ -215,24 +215,24 @@ async def test_job_keeps_running_while_output_is_unread(spawner: Spawner, isolat
     os.write(fds.stdin_fd, b"x\n")
     os.kill(spawner.pid, signal.SIGKILL)
     await spawner.close()
-    keeps_stdin_open = os.dup(fds.stdin_fd)
+    stdin_copy = os.dup(fds.stdin_fd)
     fds.close()
-    found = adoption.find_job([fds.pid])
-    assert found is not None
-    assert found.pid == fds.pid
+    process = adoption.find_job([fds.pid])
+    assert process is not None
+    assert process.pid == fds.pid
     new = await Spawner.open(run_dir)
-    streams = adoption.open_streams(found.pid, ("stdin", "stdout", "stderr"))
-    await new.adopt(found, "job", AdoptionInfo("", 0, 0, streams))
-    taken = await new.take("job")
-    for fd in (taken.stdout_fd, taken.stderr_fd):
+    streams = adoption.open_streams(process.pid, ("stdin", "stdout", "stderr"))
+    await new.adopt(process, "job", AdoptionInfo("", 0, 0, streams))
+    job_fds = await new.take("job")
+    for fd in (job_fds.stdout_fd, job_fds.stderr_fd):
         os.set_blocking(fd, True)
-    assert await lines_of(taken.stdout_fd, 4) == ["line 1", "line 2", "line 3", "last"]
-    assert await lines_of(taken.stderr_fd, 3) == ["err 1", "err 2", "err 3"]
-    os.close(keeps_stdin_open)
-    os.write(taken.stdin_fd, b"y\n")
+    assert await read_lines(job_fds.stdout_fd, 4) == ["line 1", "line 2", "line 3", "last"]
+    assert await read_lines(job_fds.stderr_fd, 3) == ["err 1", "err 2", "err 3"]
+    os.close(stdin_copy)
+    os.write(job_fds.stdin_fd, b"y\n")
     status = (await exit_of(new, "job")).status
     assert is_expected_status(status, 6)
-    taken.close()
+    job_fds.close()
     for fd in streams.values():
         os.close(fd)
     await new.close()
@@ -241,13 +241,13 @@ async def test_job_keeps_running_while_output_is_unread(spawner: Spawner, isolat
 async def test_tty_job_survives_killed_spawner(spawner: Spawner, isolation: Isolation) -> None:
     script = "trap 'echo hangup' HUP; echo ready; read word; echo got $word; exit 5"
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", script, has_tty=True))
-    assert "ready" in (await lines_of(fds.pty_fd, 1))[0]
+    assert "ready" in (await read_lines(fds.pty_fd, 1))[0]
     await kill_spawner(spawner)
     await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
-    taken = await spawner.take("job")
+    job_fds = await spawner.take("job")
     fds.close()
-    os.write(taken.pty_fd, b"on\n")
-    output = await read_all(taken.pty_fd)
+    os.write(job_fds.pty_fd, b"on\n")
+    output = await read_all(job_fds.pty_fd)
     assert "got on" in output
     assert "hangup" not in output
     assert is_expected_status((await exit_of(spawner, "job")).status, 5)
@@ -275,7 +275,7 @@ async def test_spawner_of_another_version_is_replaced(
         await old.close()
     for fds in (ended, reader):
         fds.close()
-    async with spawner_in(tmp_path / "run") as new:
+    async with running_spawner(tmp_path / "run") as new:
         assert new.pid != old.pid
         await wait_for_exit(old.pid)
         assert {child.id: child.state for child in (await new.listing()).children} == {
@@ -284,15 +284,15 @@ async def test_spawner_of_another_version_is_replaced(
         }
         exited = await exit_of(new, "ended")
         assert (exited.pid, exited.status, exited.at > 0) == (ended.pid, 3, True)
-        taken = await new.take("ended")
-        assert await read_all(taken.stdout_fd) == "last words\n"
-        os.close(taken.stderr_fd)
-        taken = await new.take("reader")
-        os.write(taken.stdin_fd, b"still here\n")
-        assert await read_all(taken.stdout_fd) == "still here\n"
+        job_fds = await new.take("ended")
+        assert await read_all(job_fds.stdout_fd) == "last words\n"
+        os.close(job_fds.stderr_fd)
+        job_fds = await new.take("reader")
+        os.write(job_fds.stdin_fd, b"still here\n")
+        assert await read_all(job_fds.stdout_fd) == "still here\n"
         status = (await exit_of(new, "reader")).status
         assert is_expected_status(status, 4)
-        for fd in (taken.stdin_fd, taken.stderr_fd):
+        for fd in (job_fds.stdin_fd, job_fds.stderr_fd):
             os.close(fd)
 
 
@@ -301,12 +301,12 @@ def test_only_namespace_init_is_found_as_job() -> None:
     args = ["cat", "-", f"/dev/fd/{os.getpid()}"]  # Unique, because tests run in parallel.
     with subprocess.Popen(args, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as child:
         assert child.stdin is not None
-        for beginning in (args, args[:-1]):
-            found = adoption.find_command(beginning)
-            assert found is not None
-            os.close(found.pidfd)
-            assert found.pid == child.pid or beginning != args
-            assert adoption.has_command(child.pid, beginning) == (beginning == args)
+        for prefix in (args, args[:-1]):
+            process = adoption.find_command(prefix)
+            assert process is not None
+            os.close(process.pidfd)
+            assert process.pid == child.pid or prefix != args
+            assert adoption.has_command(child.pid, prefix) == (prefix == args)
         child.stdin.close()
     assert adoption.find_command([sys.executable, "no such"]) is None
 
@@ -317,14 +317,14 @@ def test_forged_command_line_is_not_matched(disguise: str) -> None:
     args = [f"the-node-of-{os.getpid()}"]
     program = [*disguise.split(), sys.executable, "-c", "import os, sys; os.execv('/bin/cat', sys.argv[1:])"]
     for command, is_found in ((program, False), (program[-3:], True)):
-        with subprocess.Popen([*command, *args], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as named:
-            assert named.stdin is not None
-            assert named.stdout is not None
-            named.stdin.write(b"x")
-            named.stdin.flush()
-            assert named.stdout.read(1) == b"x"  # The command line has changed.
-            found = adoption.find_command(args)
-            assert (found is not None) == is_found
-            if found is not None:
-                os.close(found.pidfd)
-            named.stdin.close()
+        with subprocess.Popen([*command, *args], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+            assert child.stdin is not None
+            assert child.stdout is not None
+            child.stdin.write(b"x")
+            child.stdin.flush()
+            assert child.stdout.read(1) == b"x"  # The command line has changed.
+            process = adoption.find_command(args)
+            assert (process is not None) == is_found
+            if process is not None:
+                os.close(process.pidfd)
+            child.stdin.close()

@@ -14,8 +14,8 @@ from tests.hostd.runtime.interpreter import interpret
 pytestmark = pytest.mark.needs_root
 
 
-@pytest.mark.parametrize(("place", "is_inside"), [("root", True), ("root/app", True), ("", False), ("other", False)])
-def test_working_directory_outside_root_is_rejected(tmp_path: Path, place: str, *, is_inside: bool) -> None:
+@pytest.mark.parametrize(("cwd", "is_inside"), [("root", True), ("root/app", True), ("", False), ("other", False)])
+def test_working_directory_outside_root_is_rejected(tmp_path: Path, cwd: str, *, is_inside: bool) -> None:
     for name in ("root/app", "other"):
         (tmp_path / name).mkdir(parents=True)
     program = SyscallProgram()
@@ -24,16 +24,16 @@ def test_working_directory_outside_root_is_rejected(tmp_path: Path, place: str, 
     fd = program.write()
     if (pid := os.fork()) == 0:
         try:
-            os.chdir(tmp_path / place)
+            os.chdir(tmp_path / cwd)
             os.chroot(tmp_path / "root")
             interpret(fd)
         finally:
             os._exit(99)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == (0 if is_inside else 127)
-    failed = find_failure(fd, program.contexts)
+    failure = find_failure(fd, program.contexts)
     os.close(fd)
-    assert (failed is None) == is_inside
-    if failed is not None:
+    assert (failure is None) == is_inside
+    if failure is not None:
         assert (
-            describe_failure(*failed)["message"] == 'working directory "/proc/self/fd/7" is outside the root of the job'
+            describe_failure(*failure)["message"] == 'working directory "/proc/self/fd/7" is outside the root of the job'
         )

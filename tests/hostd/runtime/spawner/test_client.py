@@ -16,7 +16,7 @@ from discovery.wire.errors import DeadlineExceeded, Internal
 from hostd.errors import JobExists, JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.spawner.messages import Exited, SpawnRequest
-from tests.hostd.runtime.isolation import DEADLINE_S, PATH, exit_of, read_all, run, spawner_in
+from tests.hostd.runtime.isolation import DEADLINE_S, PATH, exit_of, read_all, run, running_spawner
 
 UNUSED_PID = 2**30
 """A PID that does not exist."""
@@ -26,11 +26,11 @@ needs_root = pytest.mark.needs_root
 
 @pytest.fixture
 async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
-    async with spawner_in(tmp_path / "run") as spawner:
+    async with running_spawner(tmp_path / "run") as spawner:
         yield spawner
 
 
-def plain(job_id: str, *args: str, **fields: object) -> SpawnRequest:
+def plain_request(job_id: str, *args: str, **fields: object) -> SpawnRequest:
     settings: dict[str, object] = {"env": {"PATH": PATH}} | fields
     return SpawnRequest(id=job_id, args=args, **settings)  # type: ignore[arg-type]
 
@@ -43,25 +43,25 @@ class FakeSpawner:
     """The server end of a client's socket, driven by the test."""
 
     def __init__(self) -> None:
-        near, self.far = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.far.setblocking(False)
-        self.client = Spawner(near)
+        client_socket, self.server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        self.server_socket.setblocking(False)
+        self.client = Spawner(client_socket)
 
     async def receive(self) -> dict[str, object]:
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(DEADLINE_S):
-            size = int.from_bytes(await loop.sock_recv(self.far, 4), "big")
-            body = await loop.sock_recv(self.far, size)
+            size = int.from_bytes(await loop.sock_recv(self.server_socket, 4), "big")
+            body = await loop.sock_recv(self.server_socket, size)
         decoded: dict[str, object] = msgspec.json.decode(body)
         return decoded
 
     def send(self, message: dict[str, object], fds: list[int] | None = None) -> None:
         body = msgspec.json.encode(message)
-        socket.send_fds(self.far, [len(body).to_bytes(4, "big") + body], fds or [])
+        socket.send_fds(self.server_socket, [len(body).to_bytes(4, "big") + body], fds or [])
 
     async def close(self) -> None:
         await self.client.close()
-        self.far.close()
+        self.server_socket.close()
 
 
 @pytest.fixture
@@ -73,12 +73,12 @@ async def fake() -> AsyncIterator[FakeSpawner]:
 
 async def test_late_reply_raises_deadline_exceeded(fake: FakeSpawner) -> None:
     with pytest.raises(DeadlineExceeded, match=r"spawn within 0.05 s"):
-        await fake.client.spawn(plain("job", "true"), timeout_s=0.05)
+        await fake.client.spawn(plain_request("job", "true"), timeout_s=0.05)
 
 
 async def test_unclaimed_fds_are_closed(fake: FakeSpawner) -> None:
     with pytest.raises(DeadlineExceeded):
-        await fake.client.spawn(plain("late", "true"), timeout_s=0.05)
+        await fake.client.spawn(plain_request("late", "true"), timeout_s=0.05)
     request = await fake.receive()
     before = open_fds()
     client_end, server_end = os.pipe()
@@ -120,15 +120,15 @@ async def test_a_cancelled_call_leaks_nothing(fake: FakeSpawner) -> None:
 async def test_fragmented_and_reordered_replies(fake: FakeSpawner) -> None:
     async with asyncio.TaskGroup() as group:
         first = group.create_task(fake.client.kill("a"))
-        one = await fake.receive()
+        first_request = await fake.receive()
         second = group.create_task(fake.client.kill("b"))
-        two = await fake.receive()
+        second_request = await fake.receive()
         body = b""
-        for request in (two, one):
+        for request in (second_request, first_request):
             text = msgspec.json.encode({"n": request["n"], "id": request["id"], "pid": 1, "status": 0, "at": 1.5})
             body += len(text).to_bytes(4, "big") + text
         for index in range(len(body)):
-            fake.far.send(body[index : index + 1])
+            fake.server_socket.send(body[index : index + 1])
             await asyncio.sleep(0)
     assert (first.result().id, second.result().id) == ("a", "b")
 
@@ -140,11 +140,11 @@ async def test_lost_connection_fails_all_calls_and_watches(fake: FakeSpawner) ->
 
     async with asyncio.TaskGroup() as group:
         call = group.create_task(asyncio.wait_for(_error_of(fake.client.listing()), DEADLINE_S))
-        watching = group.create_task(asyncio.wait_for(_error_of(watch()), DEADLINE_S))
+        watcher = group.create_task(asyncio.wait_for(_error_of(watch()), DEADLINE_S))
         await fake.receive()
         await fake.receive()
-        fake.far.close()
-    assert call.result() == watching.result() == "SpawnerUnavailable"
+        fake.server_socket.close()
+    assert call.result() == watcher.result() == "SpawnerUnavailable"
     assert not fake.client.is_connected
     assert await _error_of(fake.client.ack("x")) == "SpawnerUnavailable"
 
@@ -205,8 +205,8 @@ async def test_spawner_is_detached_from_client(spawner: Spawner) -> None:
 
 @needs_root
 async def test_concurrent_calls_get_their_own_replies(spawner: Spawner) -> None:
-    async def one(number: int) -> None:
-        fds = await spawner.spawn(plain(f"job{number}", "sh", "-c", f"echo {number}; exit {number}"))
+    async def run_job(number: int) -> None:
+        fds = await spawner.spawn(plain_request(f"job{number}", "sh", "-c", f"echo {number}; exit {number}"))
         assert await read_all(fds.stdout_fd) == f"{number}\n"
         os.close(fds.stderr_fd)
         assert (await exit_of(spawner, f"job{number}")).status == number
@@ -214,61 +214,61 @@ async def test_concurrent_calls_get_their_own_replies(spawner: Spawner) -> None:
 
     async with asyncio.TaskGroup() as group:
         for number in range(20):
-            group.create_task(one(number))
+            group.create_task(run_job(number))
     assert (await spawner.listing()).children == ()
 
 
 @needs_root
 async def test_large_request_is_delivered(spawner: Spawner) -> None:
     env = {"PATH": PATH} | {f"V{number}": "x" * 100_000 for number in range(15)}
-    status, out, _ = await run(spawner, plain("big", "sh", "-c", "echo ${#V14}", env=env))
+    status, out, _ = await run(spawner, plain_request("big", "sh", "-c", "echo ${#V14}", env=env))
     assert (status, out) == (0, "100000\n")
 
 
 @needs_root
 async def test_exits_are_reported_once_per_watcher_until_acked(spawner: Spawner) -> None:
     async def collect(count: int) -> list[str]:
-        found: list[Exited] = []
+        exits: list[Exited] = []
         async for exited in spawner.exits():
-            found.append(exited)
-            if len(found) == count:
+            exits.append(exited)
+            if len(exits) == count:
                 break
-        return sorted(exited.id for exited in found)
+        return sorted(exited.id for exited in exits)
 
     for name in ("a", "b"):
-        (await spawner.spawn(plain(name, "true"))).close()
+        (await spawner.spawn(plain_request(name, "true"))).close()
         await exit_of(spawner, name)
     assert await asyncio.wait_for(collect(2), DEADLINE_S) == ["a", "b"]
     await spawner.ack("a")
     async with asyncio.TaskGroup() as group:
         watchers = [group.create_task(asyncio.wait_for(collect(2), DEADLINE_S)) for _ in range(3)]
-        (await spawner.spawn(plain("c", "sleep", "0.1"))).close()
+        (await spawner.spawn(plain_request("c", "sleep", "0.1"))).close()
     assert [watcher.result() for watcher in watchers] == [["b", "c"]] * 3
 
 
 @needs_root
 async def test_id_is_reserved_until_acked(spawner: Spawner) -> None:
-    (await spawner.spawn(plain("job", "true"))).close()
+    (await spawner.spawn(plain_request("job", "true"))).close()
     await exit_of(spawner, "job")
     with pytest.raises(JobExists):
-        await spawner.spawn(plain("job", "true"))
+        await spawner.spawn(plain_request("job", "true"))
     await spawner.ack("job")
     await spawner.ack("job")
-    assert (await run(spawner, plain("job", "true")))[0] == 0
+    assert (await run(spawner, plain_request("job", "true")))[0] == 0
     with pytest.raises(JobNotFound):
         await spawner.take("job")
 
 
 @needs_root
 async def test_stalled_client_does_not_block_others(spawner: Spawner, tmp_path: Path) -> None:
-    with socket.socket(socket.AF_UNIX) as lazy:
-        lazy.connect(str(tmp_path / "run" / "spawner.sock"))
+    with socket.socket(socket.AF_UNIX) as stalled:
+        stalled.connect(str(tmp_path / "run" / "spawner.sock"))
         body = b'{"n":1,"op":"list"}'
-        lazy.setblocking(False)
+        stalled.setblocking(False)
         with contextlib.suppress(BlockingIOError):
             while True:
-                lazy.send((len(body).to_bytes(4, "big") + body) * 1000)
-        assert (await run(spawner, plain("job", "echo", "fine")))[1] == "fine\n"
+                stalled.send((len(body).to_bytes(4, "big") + body) * 1000)
+        assert (await run(spawner, plain_request("job", "echo", "fine")))[1] == "fine\n"
 
 
 @needs_root
@@ -276,7 +276,7 @@ async def test_undo_is_idempotent_and_works_without_apply(spawner: Spawner) -> N
     step = ProcessStep(spawner)
     await step.undo("never")
     await step.discard("never")
-    fds = await step.apply(plain("job", "sleep", "60"))
+    fds = await step.apply(plain_request("job", "sleep", "60"))
     await step.undo("job")
     await step.undo("job")
     assert [child.status for child in (await spawner.listing()).children] == [137]
@@ -287,9 +287,9 @@ async def test_undo_is_idempotent_and_works_without_apply(spawner: Spawner) -> N
 
 @needs_root
 async def test_reported_exit_is_remembered_until_acked(spawner: Spawner) -> None:
-    (await spawner.spawn(plain("job", "true"))).close()
+    (await spawner.spawn(plain_request("job", "true"))).close()
     assert (await exit_of(spawner, "job")).status == 0
-    (await spawner.spawn(plain("other", "sleep", "60"))).close()
+    (await spawner.spawn(plain_request("other", "sleep", "60"))).close()
     async with asyncio.timeout(DEADLINE_S), contextlib.aclosing(spawner.exits()) as exits:  # type: ignore[type-var]
         await spawner.kill("other")
         async for exited in exits:
@@ -299,8 +299,8 @@ async def test_reported_exit_is_remembered_until_acked(spawner: Spawner) -> None
     await step.undo("other")
     await spawner.ack("other")
     assert not spawner.has_ended("other")
-    again = await spawner.spawn(plain("other", "sleep", "60"))
+    replacement = await spawner.spawn(plain_request("other", "sleep", "60"))
     assert not spawner.has_ended("other")
     await step.discard("other")  # A new process with the same ID must be killed, not mistaken for the old one.
     assert [child.id for child in (await spawner.listing()).children] == ["job"]
-    again.close()
+    replacement.close()

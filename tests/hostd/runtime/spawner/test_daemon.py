@@ -25,7 +25,7 @@ from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.connect import SCRIPT
 from hostd.runtime.spawner.messages import Spawned, SpawnRequest
 from rootfs.mounts import Bind
-from tests.hostd.runtime.isolation import DEADLINE_S, PATH, Isolation, exit_of, read_all, run, spawner_in, wait_for_exit
+from tests.hostd.runtime.isolation import DEADLINE_S, PATH, Isolation, exit_of, read_all, run, running_spawner, wait_for_exit
 from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.needs_root
@@ -38,14 +38,14 @@ def isolation(tmp_path: Path) -> Isolation:
 
 @pytest.fixture
 async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
-    async with spawner_in(tmp_path / "run") as spawner:
+    async with running_spawner(tmp_path / "run") as spawner:
         yield spawner
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
     assert sorted(os.listdir(tmp_path / "run")) == ["root", "spawner.log"]
     assert (tmp_path / "run" / "spawner.log").read_text() == ""
 
 
-def plain(job_id: str, command: str, **fields: object) -> SpawnRequest:
+def plain_request(job_id: str, command: str, **fields: object) -> SpawnRequest:
     settings: dict[str, object] = {"env": {"PATH": PATH}} | fields
     return SpawnRequest(id=job_id, args=("sh", "-c", command), **settings)  # type: ignore[arg-type]
 
@@ -69,10 +69,10 @@ async def read_line(fd: int) -> str:
     """Read until a newline or end of file."""
 
     def read() -> bytes:
-        found = b""
-        while not found.endswith(b"\n") and (chunk := os.read(fd, 4096)):
-            found += chunk
-        return found
+        data = b""
+        while not data.endswith(b"\n") and (chunk := os.read(fd, 4096)):
+            data += chunk
+        return data
 
     return (await asyncio.wait_for(asyncio.to_thread(read), DEADLINE_S)).decode()
 
@@ -102,12 +102,12 @@ class TestIsolation:
         seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(("CHOWN", "KILL", "SETUID", "SETGID")))
         request = isolation.request("rights", "cat", "/proc/self/status", seccomp_path=seccomp)
         _, out, _ = await run(spawner, request)
-        probes = dict(line.split(":\t", 1) for line in out.splitlines())
+        status_fields = dict(line.split(":\t", 1) for line in out.splitlines())
         allowed = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
-        assert [probes[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
-        assert [probes[name] for name in ("CapInh", "CapAmb")] == ["0" * 16] * 2
-        assert (probes["NoNewPrivs"], probes["Seccomp"]) == ("1", "2")
-        assert probes["SigIgn"] == probes["SigBlk"] == "0" * 16
+        assert [status_fields[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
+        assert [status_fields[name] for name in ("CapInh", "CapAmb")] == ["0" * 16] * 2
+        assert (status_fields["NoNewPrivs"], status_fields["Seccomp"]) == ("1", "2")
+        assert status_fields["SigIgn"] == status_fields["SigBlk"] == "0" * 16
 
     async def test_seccomp_profile_is_enforced(self, spawner: Spawner, isolation: Isolation, tmp_path: Path) -> None:
         seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(()))
@@ -121,13 +121,13 @@ class TestIsolation:
     async def test_host_keyring_is_inaccessible(self, spawner: Spawner, isolation: Isolation) -> None:
         script = "import ctypes; print(ctypes.CDLL(None).syscall(NUMBER, 0, -3, 0))"  # the session keyring's id
         script = script.replace("NUMBER", {"x86_64": "250", "aarch64": "219"}[os.uname().machine])
-        found = set()
+        keyring_ids = set()
         for name in ("one", "two"):
             _, out, _ = await run(spawner, isolation.request(name, "/usr/bin/python3", "-Ic", script))
-            found.add(int(out))
-        _, out, _ = await run(spawner, plain("plain", f"/usr/bin/python3 -Ic '{script}'"))
-        assert len(found) == 2
-        assert int(out) not in found
+            keyring_ids.add(int(out))
+        _, out, _ = await run(spawner, plain_request("plain", f"/usr/bin/python3 -Ic '{script}'"))
+        assert len(keyring_ids) == 2
+        assert int(out) not in keyring_ids
 
     async def test_proc_and_sys_cannot_be_written(self, spawner: Spawner, isolation: Isolation) -> None:
         script = "echo 1 > /proc/sys/kernel/hostname; echo 1 > /proc/sys/vm/swappiness; echo 1 > /sys/kernel/mm/ksm/run"
@@ -230,12 +230,12 @@ class TestNetns:
             assert (netlink.family, netlink.type) == (socket.AF_NETLINK, socket.SOCK_DGRAM)
             # An RTM_GETLINK dump, see rtnetlink(7). A new namespace has lo and none of the host's links.
             netlink.send(struct.pack("=IHHII", 17, 18, 0x301, 1, 0) + b"\0")
-            answer = netlink.recv(65536)
-            assert b"lo\0" in answer
+            reply = netlink.recv(65536)
+            assert b"lo\0" in reply
         assert os.fstat(netns.netns_fd).st_ino != os.stat("/proc/self/ns/net").st_ino
         os.close(netns.netns_fd)
 
-    async def test_names_are_kept_until_dropped(self, spawner: Spawner) -> None:
+    async def test_namespace_name_is_reserved_until_dropped(self, spawner: Spawner) -> None:
         first = await spawner.create_netns("a")
         with pytest.raises(JobExists):
             await spawner.create_netns("a")
@@ -295,14 +295,14 @@ class TestErrors:
         with pytest.raises(Invalid):
             await spawner.spawn(isolation.request("job", "true", namespaces=("pid",)))
         with pytest.raises(JobNotFound):
-            await spawner.spawn(plain("job", "true", netns="nobody"))
+            await spawner.spawn(plain_request("job", "true", netns="nobody"))
         with pytest.raises(Invalid):
             await spawner.spawn(SpawnRequest(id="", args=("true",)))
 
     async def test_non_root_peer_is_rejected(self, spawner: Spawner, tmp_path: Path) -> None:
         path = tmp_path / "run" / "spawner.sock"
-        opened = [parent for parent in path.parents if parent.stat().st_mode & 0o007 == 0]
-        for parent in opened:
+        private_parents = [parent for parent in path.parents if parent.stat().st_mode & 0o007 == 0]
+        for parent in private_parents:
             parent.chmod(parent.stat().st_mode | 0o005)
         path.chmod(0o666)
         script = (
@@ -325,17 +325,17 @@ class TestErrors:
         log = tmp_path / "run" / "spawner.log"
         assert log.read_text() == "rejected a connection from uid 65534\n"
         log.write_text("")
-        for parent in opened:
+        for parent in private_parents:
             parent.chmod(parent.stat().st_mode & ~0o007)
 
     async def test_malformed_message_closes_only_its_connection(self, spawner: Spawner, tmp_path: Path) -> None:
         path = str(tmp_path / "run" / "spawner.sock")
         for malformed in (b"\0\0\0\x04what", b"\xff\xff\xff\xff", b"\0\0\0\x01[", b"\0\0\0\x021x", b"\0\0\0\x0211"):
-            with socket.socket(socket.AF_UNIX) as bad:
-                bad.settimeout(DEADLINE_S)
-                bad.connect(path)
-                bad.sendall(malformed)
-                assert bad.recv(100) == b""
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(DEADLINE_S)
+                connection.connect(path)
+                connection.sendall(malformed)
+                assert connection.recv(100) == b""
         assert (await spawner.listing()).children == ()
         (tmp_path / "run" / "spawner.log").write_text("")
 
@@ -375,7 +375,7 @@ class TestStreams:
     async def test_output_can_go_to_file(self, spawner: Spawner, tmp_path: Path) -> None:
         path = tmp_path / "daemon.log"
         path.write_text("before\n")
-        fds = await spawner.spawn(plain("daemon", "echo out; echo err >&2", log_path=str(path)))
+        fds = await spawner.spawn(plain_request("daemon", "echo out; echo err >&2", log_path=str(path)))
         assert fds[1:] == (-1, -1, -1, -1)
         assert (await exit_of(spawner, "daemon")).status == 0
         assert path.read_text() == "before\nout\nerr\n"
@@ -442,7 +442,7 @@ class TestLifecycle:
         assert (await exit_of(spawner, "held")).status == 0
 
     async def test_jobs_and_output_outlive_hostd(self, tmp_path: Path, isolation: Isolation) -> None:
-        async with spawner_in(tmp_path / "run") as first:
+        async with running_spawner(tmp_path / "run") as first:
             ended = await first.spawn(isolation.request("ended", "sh", "-c", "echo last words; exit 3"))
             running = await first.spawn(isolation.request("running", "sh", "-c", "echo on; exec sleep 60"))
             paused = await first.spawn(isolation.request("held", "echo", "hi", waits=True))
@@ -462,19 +462,19 @@ class TestLifecycle:
                 "held": "waiting",
             }
             assert listing.netns == ("kept",)
-            taken = await second.take("ended")
-            assert await read_all(taken.stdout_fd) == "last words\n"
-            os.close(taken.stderr_fd)
+            job_fds = await second.take("ended")
+            assert await read_all(job_fds.stdout_fd) == "last words\n"
+            os.close(job_fds.stderr_fd)
             await second.ack("ended")
-            taken = await second.take("running")
-            assert await read_line(taken.stdout_fd) == "on\n"
-            taken.close()
+            job_fds = await second.take("running")
+            assert await read_line(job_fds.stdout_fd) == "on\n"
+            job_fds.close()
             await second.start("held")
             assert (await exit_of(second, "held")).status == 0
             await second.close()
 
     async def test_quit_fails_while_processes_run(self, spawner: Spawner) -> None:
-        fds = await spawner.spawn(plain("job", "exec sleep 60"))
+        fds = await spawner.spawn(plain_request("job", "exec sleep 60"))
         with pytest.raises(Conflict):
             await spawner.quit()
         with pytest.raises(Conflict):
@@ -485,7 +485,7 @@ class TestLifecycle:
     async def test_spawner_ignores_sighup_sigint_and_sigterm(self, spawner: Spawner) -> None:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             os.kill(spawner.pid, number)
-        status, out, _ = await run(spawner, plain("job", "grep SigIgn /proc/self/status"))
+        status, out, _ = await run(spawner, plain_request("job", "grep SigIgn /proc/self/status"))
         assert (status, out.split()[1]) == (0, "0" * 16)
 
     async def test_no_fds_leak_after_many_jobs(self, spawner: Spawner, isolation: Isolation) -> None:
@@ -503,32 +503,32 @@ class TestLifecycle:
 
 async def test_zygote_start_failure_reports_reason(tmp_path: Path) -> None:
     command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(tmp_path / "run")]
-    started = await asyncio.to_thread(subprocess.run, command, env={}, capture_output=True, timeout=DEADLINE_S)
-    assert started.returncode == 1
-    assert b"GLIBC_TUNABLES" in started.stderr
+    result = await asyncio.to_thread(subprocess.run, command, env={}, capture_output=True, timeout=DEADLINE_S)
+    assert result.returncode == 1
+    assert b"GLIBC_TUNABLES" in result.stderr
 
 
 @pytest.mark.timing
 async def test_fence_kills_processes_unless_renewed(tmp_path: Path) -> None:
-    async with spawner_in(tmp_path / "run") as spawner:
+    async with running_spawner(tmp_path / "run") as spawner:
         for job_id in ("fenced", "free"):
-            (await spawner.spawn(plain(job_id, "exec sleep 600"))).close()
+            (await spawner.spawn(plain_request(job_id, "exec sleep 600"))).close()
         for _ in range(4):
             await spawner.fence(["fenced", "long-gone"], 1.0)
             await asyncio.sleep(0.5)
             assert spawner.is_alive("fenced")
         assert (await exit_of(spawner, "fenced")).status == 128 + signal.SIGKILL
         assert spawner.is_alive("free")
-        for wrong in (-1.0, 1e9):
+        for invalid_timeout_s in (-1.0, 1e9):
             with pytest.raises(Invalid):
-                await spawner.fence(["free"], wrong)
+                await spawner.fence(["free"], invalid_timeout_s)
     assert (tmp_path / "run" / "spawner.log").read_text().count("\n") == 1
 
 
 class TestZygote:
     @pytest.fixture
     async def spawner(self, tmp_path: Path) -> AsyncIterator[Spawner]:
-        async with spawner_in(tmp_path / "run") as spawner:
+        async with running_spawner(tmp_path / "run") as spawner:
             yield spawner
         assert (tmp_path / "run" / "spawner.log").read_text() == ""
 
@@ -541,7 +541,7 @@ class TestZygote:
         zygote = self.zygote_pid(spawner)
         names = {line.split(maxsplit=5)[-1].strip() for line in Path(f"/proc/{zygote}/maps").read_text().splitlines()}
         assert names <= {"/memfd:hostd-interpreter (deleted)", "/memfd:hostd-syscall-program (deleted)", "[vsyscall]"}
-        paused = await spawner.spawn(plain("held", "true", waits=True))
+        paused = await spawner.spawn(plain_request("held", "true", waits=True))
         for pid in (zygote, paused.pid):
             assert os.readlink(f"/proc/{pid}/exe").startswith("/memfd:hostd-child:")
             assert Path(f"/proc/{pid}/exe").read_bytes() == b""
@@ -584,13 +584,13 @@ class TestZygote:
         await spawner.close()
 
     async def test_oom_during_setup_kills_only_that_job(self, spawner: Spawner, isolation: Isolation) -> None:
-        top = Path("/sys/fs/cgroup/memory")
-        file = "memory.limit_in_bytes" if top.is_dir() else "memory.max"
-        group = (top if top.is_dir() else top.parent) / f"hostd-test-memory-{os.getpid()}"
+        v1_root = Path("/sys/fs/cgroup/memory")
+        limit_file = "memory.limit_in_bytes" if v1_root.is_dir() else "memory.max"
+        group = (v1_root if v1_root.is_dir() else v1_root.parent) / f"hostd-test-memory-{os.getpid()}"
         zygote = self.zygote_pid(spawner)
         group.mkdir()
         try:
-            (group / file).write_text("65536")
+            (group / limit_file).write_text("65536")
             request = isolation.request("poor", "sleep", "60", cgroup_procs=(str(group / "cgroup.procs"),))
             try:
                 fds = await spawner.spawn(request)

@@ -24,12 +24,12 @@ def compiler_version() -> str:
     return subprocess.run(["gcc", "-dumpfullversion"], check=True, capture_output=True, text=True).stdout.strip()
 
 
-@pytest.fixture(params=["kept", "compiled"])
+@pytest.fixture(params=["embedded", "compiled"])
 def program(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     if request.param == "compiled" and not (IS_SUPPORTED and compiler_version()):
         pytest.skip("needs gcc, on an architecture that init.c supports")
     path = tmp_path / "init"
-    path.write_bytes(init.program() if request.param == "kept" else compile_init())
+    path.write_bytes(init.program() if request.param == "embedded" else compile_init())
     path.chmod(0o755)
     return path
 
@@ -53,9 +53,9 @@ def test_embedded_binary_matches_source() -> None:
 
 def test_binary_has_no_writable_segment(program: Path) -> None:
     result = run(program, "/bin/sh", "-c", "cat /proc/$PPID/maps")
-    parts = [line.split() for line in result.stdout.splitlines()]
-    assert [part[1] for part in parts if part[-1] == str(program)] in (["r-xp"], [])
-    assert not any(part[1].startswith("rwx") for part in parts)
+    mappings = [line.split() for line in result.stdout.splitlines()]
+    assert [mapping[1] for mapping in mappings if mapping[-1] == str(program)] in (["r-xp"], [])
+    assert not any(mapping[1].startswith("rwx") for mapping in mappings)
 
 
 @pytest.mark.parametrize("status", [0, 1, 7, 127, 255])
@@ -110,9 +110,6 @@ def test_exits_without_command(program: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGRTMIN + 3])
 def test_forwards_signals(program: Path, number: int) -> None:
     code = (
-        f"import signal; signal.sigwait([{int(number)}]) if signal.pthread_sigmask(0, [{int(number)}]) is None else 0"
-    )
-    code = (
         f"import signal\nsignal.pthread_sigmask(signal.SIG_BLOCK, [{int(number)}])\nprint('on', flush=True)\n"
         f"raise SystemExit(signal.sigwait([{int(number)}]))"
     )
@@ -147,34 +144,34 @@ def test_server_behind_shell_has_time_to_finish(program: Path, script: str) -> N
         assert process.wait(60) in (0, 143)
 
 
-def test_separate_process_group_is_left_to_its_creator(program: Path) -> None:
+def test_sigterm_does_not_wait_for_separate_process_group(program: Path) -> None:
     code = (
         "import subprocess; p = subprocess.Popen(['sleep', '600'], start_new_session=True); print(p.pid, flush=True); "
     )
     with subprocess.Popen([program, "--", sys.executable, "-c", code + "p.wait()"], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        own = int(process.stdout.readline())
+        detached_pid = int(process.stdout.readline())
         process.terminate()
         try:
             assert process.wait(60) == 143
         finally:
-            os.kill(own, signal.SIGKILL)
+            os.kill(detached_pid, signal.SIGKILL)
 
 
 def test_exits_with_command_if_no_sigterm_was_sent(program: Path) -> None:
     with subprocess.Popen([program, "--", "sh", "-c", "sleep 600 & echo $!"], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        left = int(process.stdout.readline())
+        background_pid = int(process.stdout.readline())
         assert process.wait(60) == 0
-        os.kill(left, signal.SIGKILL)
+        os.kill(background_pid, signal.SIGKILL)
 
 
 def test_command_inherits_original_signal_state(program: Path) -> None:
     result = run(program, "grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status")
-    bare = subprocess.run(
+    without_init = subprocess.run(
         ["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"], capture_output=True, text=True, check=True
     )
-    assert result.stdout == bare.stdout
+    assert result.stdout == without_init.stdout
 
 
 def test_detects_exit_if_sigchld_was_ignored(program: Path) -> None:

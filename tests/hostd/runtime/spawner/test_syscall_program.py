@@ -29,15 +29,15 @@ from netns.errors import KernelError
 from rootfs.mounts import Bind, KernelPaths, plan
 from tests.hostd.runtime.interpreter import interpret
 
-RUN = mmap.PROT_READ | mmap.PROT_EXEC
-CHANGE = mmap.PROT_READ | mmap.PROT_WRITE
+READ_EXECUTE = mmap.PROT_READ | mmap.PROT_EXEC
+READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 
 
 def run_machine_code(fd: int) -> None:
     code_fd = os.memfd_create("code")
     os.write(code_fd, zygote.CODE[os.uname().machine])
-    syscalls.map_at(zygote.CODE_ADDRESS, 4096, RUN, mmap.MAP_SHARED, code_fd)
-    syscalls.map_at(BASE, os.fstat(fd).st_size, CHANGE, mmap.MAP_SHARED, fd)
+    syscalls.map_at(zygote.CODE_ADDRESS, 4096, READ_EXECUTE, mmap.MAP_SHARED, code_fd)
+    syscalls.map_at(BASE, os.fstat(fd).st_size, READ_WRITE, mmap.MAP_SHARED, fd)
     syscalls.run_at(zygote.CODE_ADDRESS, BASE + ENTRY_BYTES)
 
 
@@ -88,9 +88,9 @@ def test_failing_call_exits_and_is_reported(run_program: ProgramRunner, tmp_path
     program.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
     status, fd = run_program(program)
     assert status == 127
-    failed = find_failure(fd, program.contexts)
-    assert failed is not None
-    assert describe_failure(*failed) == {
+    failure = find_failure(fd, program.contexts)
+    assert failure is not None
+    assert describe_failure(*failure) == {
         "step": "mount",
         "errno": errno.ENOENT,
         "syscall": "mkdirat",
@@ -104,15 +104,15 @@ def test_failing_call_exits_and_is_reported(run_program: ProgramRunner, tmp_path
 def test_branches_depend_on_result(run_program: ProgramRunner, tmp_path: Path) -> None:
     program = SyscallProgram()
     calls: list[tuple[str, str | None, int]] = [("chdir", "/", 0), ("chdir", "/no", 0), ("chdir", "/no", -errno.ENOENT)]
-    for place, (name, argument, accept) in enumerate([*calls, ("setsid", None, 0)]):
-        branches, done = (Label(), Label(), Label()), Label()
+    for index, (name, argument, accept) in enumerate([*calls, ("setsid", None, 0)]):
+        branches, end = (Label(), Label(), Label()), Label()
         arguments = () if argument is None else (argument,)
         program.call(name, *arguments, accept=accept, error=branches[0], zero=branches[1], positive=branches[2])
         for digit, label in enumerate(branches, 1):
             program.place(label)
-            program.call("mkdirat", -100, str(tmp_path / f"{place}-{digit}"), 0o755)
-            program.jump(done)
-        program.place(done)
+            program.call("mkdirat", -100, str(tmp_path / f"{index}-{digit}"), 0o755)
+            program.jump(end)
+        program.place(end)
     program.call("exit_group", 0)
     status, fd = run_program(program)
     assert status == 0
@@ -122,26 +122,26 @@ def test_branches_depend_on_result(run_program: ProgramRunner, tmp_path: Path) -
 
 def test_backward_jump_and_set_word(run_program: ProgramRunner, tmp_path: Path) -> None:
     program = SyscallProgram()
-    again, after = Label(), Label()
+    loop_start, after = Label(), Label()
     program.jump(after)
-    program.place(again)
+    program.place(loop_start)
     end = program.call("exit_group", 1)
     program.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
     program.place(after)
     program.set_word(42, program.word_address(end, 1))
-    program.jump(again)
+    program.jump(loop_start)
     status, fd = run_program(program)
     assert status == 42
     assert list(tmp_path.iterdir()) == []
     os.close(fd)
 
 
-def test_a_failure_without_a_call(run_program: ProgramRunner) -> None:
+def test_explicit_failure_is_reported_without_a_syscall(run_program: ProgramRunner) -> None:
     program = SyscallProgram()
     program.fail(errno.EACCES, target="x", message="denied")
     status, fd = run_program(program)
-    failed = find_failure(fd, program.contexts)
-    assert (status, failed and describe_failure(*failed)["message"], failed and failed[1]) == (
+    failure = find_failure(fd, program.contexts)
+    assert (status, failure and describe_failure(*failure)["message"], failure and failure[1]) == (
         127,
         "denied",
         errno.EACCES,
@@ -151,11 +151,11 @@ def test_a_failure_without_a_call(run_program: ProgramRunner) -> None:
 
 def test_large_results_are_not_errors(run_program: ProgramRunner) -> None:
     program = SyscallProgram()
-    at = 0x10_8000_0000
-    mapped = program.call("mmap", at, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x100000, -1, 0)
+    address = 0x10_8000_0000
+    mapped = program.call("mmap", address, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x100000, -1, 0)
     program.call("exit_group", 0)
     status, fd = run_program(program)
-    assert (status, result(fd, mapped)) == (0, at)
+    assert (status, result(fd, mapped)) == (0, address)
     os.close(fd)
 
 
@@ -169,16 +169,16 @@ def test_equal_data_is_shared_unless_mutable() -> None:
 def describe_entries(program: SyscallProgram) -> list[list[int | bytes]]:
     """Describe each entry independently of the data layout."""
 
-    def word(value: int) -> int | bytes:
-        at = value - BASE - DATA_OFFSET
-        if not 0 <= at < len(program._data):
+    def describe_word(value: int) -> int | bytes:
+        offset = value - BASE - DATA_OFFSET
+        if not 0 <= offset < len(program._data):
             return value
-        end = program._data.find(b"\0", at)
+        end = program._data.find(b"\0", offset)
         # A string, or a structure that starts with a zero.
-        return bytes(program._data[at : end if end > at else at + 24])
+        return bytes(program._data[offset : end if end > offset else offset + 24])
 
-    words = [word(value) for value in program._words]
-    return [words[at : at + WORDS] for at in range(0, len(words), WORDS)]
+    words = [describe_word(value) for value in program._words]
+    return [words[start : start + WORDS] for start in range(0, len(words), WORDS)]
 
 
 def test_cached_fragments_match_fresh_compilation(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -203,9 +203,9 @@ def test_cached_fragments_match_fresh_compilation(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(root, "_FRAGMENTS", {})
     cached = [compile_job(job) for job in ("other", "a", "bb", "a")][1:]
     assert root._FRAGMENTS
-    for one, other in zip([*uncached, uncached[0]], cached, strict=True):
-        assert describe_entries(one) == describe_entries(other)
-        assert one.contexts == other.contexts
+    for expected, actual in zip([*uncached, uncached[0]], cached, strict=True):
+        assert describe_entries(expected) == describe_entries(actual)
+        assert expected.contexts == actual.contexts
 
 
 def test_oversized_program_is_rejected() -> None:

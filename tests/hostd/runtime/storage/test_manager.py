@@ -32,7 +32,7 @@ from tests.support.waiting import SLOWNESS
 pytestmark = pytest.mark.needs_root
 
 # Runs in new namespaces. Executes a mount plan like a child of the spawner, then evaluates an expression in the root.
-INSIDE = """
+EVALUATE_SCRIPT = """
 import contextlib, json, os, sys
 from pathlib import Path
 from hostd.runtime.spawner.root import ReservedFds, RootBuilder
@@ -70,11 +70,11 @@ print(json.dumps(eval(state["expression"])))
 
 @pytest.fixture
 async def step(tmp_path: Path) -> AsyncIterator[FilesStep]:
-    found = FilesStep(tmp_path / "state")
-    await found.open()
-    found.disks.unavailable_reason = "these tests mount the same files twice, which a temp disk does not allow"
-    yield found
-    await found.close()
+    files_step = FilesStep(tmp_path / "state")
+    await files_step.open()
+    files_step.disks.unavailable_reason = "these tests mount the same files twice, which a temp disk does not allow"
+    yield files_step
+    await files_step.close()
 
 
 def layer(step: FilesStep, *members: Any) -> LayerRef:
@@ -97,7 +97,7 @@ def evaluate_in_root(state: FilesState, expression: str) -> Any:
     shutil.rmtree(Path(state.writable) / "work/work", ignore_errors=True)
     command = ["unshare", "--mount", "--pid", "--fork", "--ipc", "--uts", "--net", "--propagation", "private"]
     output = subprocess.run(
-        [*command, sys.executable, "-c", INSIDE],
+        [*command, sys.executable, "-c", EVALUATE_SCRIPT],
         input=json.dumps({"root": state.root, "plan": state.plan, "expression": expression}),
         capture_output=True,
         text=True,
@@ -162,13 +162,13 @@ async def test_root_is_minimal_and_restricted(step: FilesStep) -> None:
         True,
         True,
     ]
-    closed = [
+    read_only_paths = [
         "/proc/sys/kernel/hostname",
         "/proc/sysrq-trigger",
         "/sys/kernel/mm/ksm/run",
         "/proc/irq/default_smp_affinity",
     ]
-    assert evaluate_in_root(state, f"[can_write(path) for path in {closed}]") == [False] * len(closed)
+    assert evaluate_in_root(state, f"[can_write(path) for path in {read_only_paths}]") == [False] * len(read_only_paths)
     assert evaluate_in_root(state, "[len(content('/proc/kcore') or ''), content('/proc/timer_list') or '']") == [0, ""]
     assert evaluate_in_root(state, "[os.listdir('/sys/firmware'), os.path.exists('/sys/fs/cgroup/memory')]") == [
         [],
@@ -191,7 +191,7 @@ def certificate(text: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("members", "places"),
+    ("members", "bundle_paths"),
     [
         ([], ["/etc/ssl/certs/ca-certificates.crt"]),
         ([link("etc/ssl/cert.pem", "certs/ca-certificates.crt")], ["/etc/ssl/cert.pem"]),
@@ -206,15 +206,15 @@ def certificate(text: str) -> str:
         ),
     ],
 )
-async def test_an_image_keeps_its_own_certificates(step: FilesStep, members: list[Any], places: list[str]) -> None:
-    own = places[-1].removeprefix("/") if members and len(members) > 1 else "etc/ssl/certs/ca-certificates.crt"
-    found = layer(step, *members, file(own, certificate("company").encode()))
-    spec = job(base(step), found, layer(step, file("app")))
+async def test_an_image_keeps_its_own_certificates(step: FilesStep, members: list[Any], bundle_paths: list[str]) -> None:
+    image_bundle = bundle_paths[-1].removeprefix("/") if members and len(members) > 1 else "etc/ssl/certs/ca-certificates.crt"
+    certificate_layer = layer(step, *members, file(image_bundle, certificate("company").encode()))
+    spec = job(base(step), certificate_layer, layer(step, file("app")))
     state = await step.apply(spec, hostname="web-1")
     host = Path("/etc/ssl/certs/ca-certificates.crt").read_text()
-    assert evaluate_in_root(state, f"[content(place) for place in {places}]") == [
+    assert evaluate_in_root(state, f"[content(path) for path in {bundle_paths}]") == [
         host + "\n" + certificate("company")
-    ] * len(places)
+    ] * len(bundle_paths)
     if len(members) > 1:
         assert evaluate_in_root(state, "os.readlink('/etc/ssl/certs')") == "../pki/tls/certs"
     await step.undo("web-1")
@@ -274,12 +274,12 @@ async def test_new_volume_is_initialized_from_image(step: FilesStep, size_bytes:
     data = directory("srv/data", mode=0o750, uid=1000)
     members = [data, file("srv/data/old"), file("srv/data/own", b"own", uid=1001), file("srv/data/.hidden")]
     links = [link("data", "/srv/data"), link("out", "/usr/share")]  # /usr/share is not empty on the host.
-    low = layer(step, *members, *links, directory("usr/share"), directory("empty", uid=7))
+    lower = layer(step, *members, *links, directory("usr/share"), directory("empty", uid=7))
     top = layer(step, data, file("srv/data/.wh.old"), link("srv/data/link", "/etc/passwd"))
     volumes = tuple(
         VolumeMount(name=name, path=f"/{name}", size_bytes=size_bytes) for name in ("data", "out", "empty", "new")
     )
-    state = await step.apply(job(low, top, volumes=volumes), hostname="web-1")
+    state = await step.apply(job(lower, top, volumes=volumes), hostname="web-1")
     expression = (
         "[sorted(os.listdir('/data')), os.readlink('/data/link'), os.stat('/data/own').st_uid, "
         "oct(os.stat('/data').st_mode), os.listdir('/out'), "
@@ -323,9 +323,9 @@ async def test_image_symlink_cannot_redirect_mount(step: FilesStep, tmp_path: Pa
     outside = tmp_path / "outside"
     outside.mkdir()
     up = "../../../../../../../.." + str(outside)
-    evil = layer(step, directory("./"), directory(str(outside)[1:]), link("data", str(outside)), link("up", up))
+    malicious = layer(step, directory("./"), directory(str(outside)[1:]), link("data", str(outside)), link("up", up))
     volumes = (VolumeMount(name="a", path="/data/x"), VolumeMount(name="b", path="/up/y"))
-    state = await step.apply(job(evil, volumes=volumes), hostname="web-1")
+    state = await step.apply(job(malicious, volumes=volumes), hostname="web-1")
     assert evaluate_in_root(state, "[can_write('/data/x/f'), can_write('/up/y/f')]") == [True, True]
     assert tree(outside) == []
 
@@ -354,13 +354,13 @@ async def test_restart_cleans_up_after_crash_and_keeps_layers(step: FilesStep, t
     await step.apply(job(lower), hostname="web-1")
     (tmp_path / "state/jobs/.gone-abc/upper").mkdir(parents=True)
     (tmp_path / "state/downloads/blobs").mkdir(parents=True)
-    again = FilesStep(tmp_path / "state")
-    await again.open()
+    restarted = FilesStep(tmp_path / "state")
+    await restarted.open()
     assert [path.name for path in (tmp_path / "state/jobs").iterdir()] == ["web-1"]
     assert not (tmp_path / "state/downloads").exists()
-    assert again.layers.has(lower.digest)
+    assert restarted.layers.has(lower.digest)
     assert len(list((tmp_path / "state/host").iterdir())) == 1
-    await again.close()
+    await restarted.close()
 
 
 async def test_missing_layer_is_reported(step: FilesStep, tmp_path: Path) -> None:
@@ -378,8 +378,8 @@ async def test_layer_with_path_traversal_is_rejected(step: FilesStep, tmp_path: 
 
 async def test_oversized_slug_is_rejected_and_cleaned_up(step: FilesStep, tmp_path: Path) -> None:
     bomb = layer(step, directory("./"), file("app/zeros", bytes(3_000_000)))
-    many = layer(step, directory("./"), *(file(f"app/{number}") for number in range(100)))
-    for slug, reason in ((bomb, "unpacks to more than 1000000 bytes"), (many, "more than 61 entries")):
+    many_files = layer(step, directory("./"), *(file(f"app/{number}") for number in range(100)))
+    for slug, reason in ((bomb, "unpacks to more than 1000000 bytes"), (many_files, "more than 61 entries")):
         with pytest.raises(LaunchFailed, match=reason):
             await step.apply(job(msgspec.structs.replace(slug, unpacked_bytes_max=1_000_000)), hostname="web-1")
         assert tree(tmp_path / "state/layers") == []
@@ -413,9 +413,9 @@ async def test_layer_is_fetched_once_and_download_is_deleted(step: FilesStep, tm
             await step.apply(JobSpec(id=f"web-{number}", layers=(remote,), args=("true",)), hostname="web")
     assert len(requests) == 1
     assert list((tmp_path / "state/downloads/blobs/sha256").iterdir()) == []
-    gone = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1, url=f"{address}/x")
+    unreachable = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1, url=f"{address}/x")
     with pytest.raises(Unavailable):
-        await step.apply(job(gone), hostname="web-1")
+        await step.apply(job(unreachable), hostname="web-1")
 
 
 async def test_layer_from_peer_can_be_served_to_third_host(tmp_path: Path) -> None:
@@ -432,9 +432,9 @@ async def test_layer_from_peer_can_be_served_to_third_host(tmp_path: Path) -> No
 async def test_layers_are_in_use_from_apply_until_undo(step: FilesStep) -> None:
     digests = []
     for number in range(4):
-        one = layer(step, file(f"f{number}"))
-        digests.append(one.digest)
-        await step.apply(JobSpec(id=f"web-{number}", layers=(one,), args=("true",)), hostname="web")
+        job_layer = layer(step, file(f"f{number}"))
+        digests.append(job_layer.digest)
+        await step.apply(JobSpec(id=f"web-{number}", layers=(job_layer,), args=("true",)), hostname="web")
     await step.undo("web-2")
     await step.undo("web-3")
     assert step.in_use() == set(digests[:2])
@@ -483,7 +483,7 @@ async def test_missing_init_error_names_package(tmp_path: Path, monkeypatch: pyt
     await step.close()
 
 
-ZERO = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1)
+ZERO_LAYER = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1)
 
 
 @pytest.mark.parametrize(
@@ -506,7 +506,7 @@ ZERO = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1)
 )
 def test_names_with_path_traversal_are_rejected(fields: dict[str, Any]) -> None:
     with pytest.raises(Invalid):
-        check_files(JobSpec(**{"id": "web-1", "layers": (ZERO,), "args": ("true",), **fields}))
+        check_files(JobSpec(**{"id": "web-1", "layers": (ZERO_LAYER,), "args": ("true",), **fields}))
 
 
 async def test_missing_mount_source_is_rejected_and_cleaned_up(step: FilesStep, tmp_path: Path) -> None:
@@ -558,21 +558,21 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
 
 
 async def test_unpack_images_unpacks_stored_layers(step: FilesStep) -> None:
-    kept = base(step)
+    base_layer = base(step)
     stored = StoredLayer(
-        digest=kept.digest, size_bytes=kept.size_bytes, media_type=kept.media_type, diff_id=kept.digest
+        digest=base_layer.digest, size_bytes=base_layer.size_bytes, media_type=base_layer.media_type, diff_id=base_layer.digest
     )
     step.images.set_image("base", [stored], StoredImageConfig())
     await step.unpack_images()
-    assert step.layers.has(kept.digest)
+    assert step.layers.has(base_layer.digest)
     await step.unpack_images()
 
 
 async def test_disk_error_in_unpack_images_is_only_logged(step: FilesStep, caplog: pytest.LogCaptureFixture) -> None:
     """Regression test: an exception in this daemon task made the daemon restart all its components in a loop."""
-    kept = base(step)
+    base_layer = base(step)
     stored = StoredLayer(
-        digest=kept.digest, size_bytes=kept.size_bytes, media_type=kept.media_type, diff_id=kept.digest
+        digest=base_layer.digest, size_bytes=base_layer.size_bytes, media_type=base_layer.media_type, diff_id=base_layer.digest
     )
     step.images.set_image("base", [stored], StoredImageConfig())
     shutil.rmtree(step.layers.path)
@@ -582,23 +582,23 @@ async def test_disk_error_in_unpack_images_is_only_logged(step: FilesStep, caplo
 
 
 async def test_concurrent_requests_fetch_layer_once(tmp_path: Path) -> None:
-    other = BlobServer()
-    async with web.serving(other.handle) as other.port:
-        step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{other.port}"])
+    peer = BlobServer()
+    async with web.serving(peer.handle) as peer.port:
+        step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{peer.port}"])
         layer = LayerRef(digest=DIGEST, size_bytes=len(CONTENT))
         await asyncio.gather(step.fetch(layer, step.images), step.fetch(layer, step.images))
-    assert len(other.requests) == 1
+    assert len(peer.requests) == 1
 
 
-@pytest.mark.parametrize("sent", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\nabc"], ids=["head", "body"])
+@pytest.mark.parametrize("partial_response", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\nabc"], ids=["head", "body"])
 async def test_layer_fetch_skips_a_host_that_stalls(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, partial_response: bytes
 ) -> None:
     monkeypatch.setattr(manager, "FETCH_STALL_S", 0.5 * SLOWNESS)
 
     async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
-            writer.write(sent)
+            writer.write(partial_response)
             await reader.read()
 
     async with await asyncio.start_server(stall, "127.0.0.1") as frozen, web.serving(BlobServer().handle) as port:

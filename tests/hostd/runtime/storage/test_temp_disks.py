@@ -26,24 +26,24 @@ SIZE_BYTES = 32 * MIB
 
 def loop_devices_in(directory: Path) -> list[str]:
     """Return the loop devices whose backing file is in `directory`."""
-    found = []
+    devices = []
     for path in Path("/sys/block").glob("loop*/loop/backing_file"):
         try:
             if path.read_text().startswith(f"{directory}/"):
-                found.append(path.parts[3])
+                devices.append(path.parts[3])
         except OSError:  # The device has just been detached.
             continue
-    return found
+    return devices
 
 
 @pytest.fixture
 async def pool(tmp_path: Path) -> AsyncIterator[TempDiskPool]:
-    found = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=2)
-    await asyncio.to_thread(found.open)
-    if found.unavailable_reason:
-        pytest.skip(f"this kernel does not support temp disks: {found.unavailable_reason}")
-    yield found
-    await asyncio.to_thread(found.close)
+    disk_pool = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=2)
+    await asyncio.to_thread(disk_pool.open)
+    if disk_pool.unavailable_reason:
+        pytest.skip(f"this kernel does not support temp disks: {disk_pool.unavailable_reason}")
+    yield disk_pool
+    await asyncio.to_thread(disk_pool.close)
     wait_until("the loop devices are freed", lambda: not loop_devices_in(tmp_path))
 
 
@@ -74,11 +74,11 @@ async def test_disk_size_is_enforced(pool: TempDiskPool) -> None:
 
 async def test_concurrent_disks_of_custom_sizes(pool: TempDiskPool, tmp_path: Path) -> None:
     sizes = [SIZE_BYTES] * 40 + [8 * MIB, 100 * MIB, 4096 * MIB, 65536 * MIB] + [9 * MIB + 1] * 4
-    taken = await asyncio.gather(*(pool.take(size) for size in sizes))
-    assert [disk.size_bytes for disk in taken[-5:]] == [65536 * MIB] + [10 * MIB] * 4
-    assert len({os.fstat(disk.fd).st_dev for disk in taken}) == len(sizes)
+    disks = await asyncio.gather(*(pool.take(size) for size in sizes))
+    assert [disk.size_bytes for disk in disks[-5:]] == [65536 * MIB] + [10 * MIB] * 4
+    assert len({os.fstat(disk.fd).st_dev for disk in disks}) == len(sizes)
     assert len(loop_devices_in(tmp_path)) >= len(sizes)
-    for disk in taken:
+    for disk in disks:
         disk.close()
 
 
@@ -86,7 +86,7 @@ async def test_refill_threads_do_not_exceed_pool_size(pool: TempDiskPool, tmp_pa
     for _ in range(20):
         for disk in [await pool.take(SIZE_BYTES) for _ in range(4)]:
             disk.close()
-    (await pool.take(8 * MIB)).close()  # Queued refills have had a thread by now.
+    (await pool.take(8 * MIB)).close()  # By now, every queued refill has started.
     await asyncio.to_thread(wait_until, "only the pooled disks remain", lambda: len(loop_devices_in(tmp_path)) <= 2)
 
 
@@ -108,8 +108,8 @@ def test_deleted_file_frees_host_space(tmp_path: Path) -> None:
             pytest.skip(pool.unavailable_reason)
 
         def host_used_bytes() -> int:
-            found = os.statvfs(tmp_path)
-            return (found.f_blocks - found.f_bfree) * found.f_frsize
+            usage = os.statvfs(tmp_path)
+            return (usage.f_blocks - usage.f_bfree) * usage.f_frsize
 
         disk = asyncio.run(pool.take(SIZE_BYTES))
         (disk.path / "x").write_bytes(os.urandom(16 * MIB))
@@ -117,9 +117,9 @@ def test_deleted_file_frees_host_space(tmp_path: Path) -> None:
             os.fsync(file.fileno())
         assert host_used_bytes() > 16 * MIB
         (disk.path / "x").unlink()
-        top = os.open(disk.path, os.O_RDONLY)
-        os.fsync(top)
-        os.close(top)
+        root_fd = os.open(disk.path, os.O_RDONLY)
+        os.fsync(root_fd)
+        os.close(root_fd)
         wait_until("the host's space is freed", lambda: host_used_bytes() < 4 * MIB)
         disk.close()
     finally:
@@ -135,7 +135,7 @@ async def test_cancelled_take_leaks_no_disk(pool: TempDiskPool, tmp_path: Path) 
         await take_task
 
 
-def test_kill_9_of_the_holder_frees_loop_device_and_file(tmp_path: Path) -> None:
+def test_killing_the_owner_frees_loop_device_and_file(tmp_path: Path) -> None:
     program = textwrap.dedent(
         f"""
         import asyncio, sys
@@ -150,16 +150,16 @@ def test_kill_9_of_the_holder_frees_loop_device_and_file(tmp_path: Path) -> None
             asyncio.run(pool.take({SIZE_BYTES})).close()
         """
     )
-    holder = subprocess.Popen(
+    owner = subprocess.Popen(
         [sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[4]
     )
-    assert holder.stdout is not None
-    if reason := holder.stdout.readline().strip():
+    assert owner.stdout is not None
+    if reason := owner.stdout.readline().strip():
         pytest.skip(reason)
     assert loop_devices_in(tmp_path)
-    holder.kill()
-    holder.wait()
-    holder.stdout.close()
+    owner.kill()
+    owner.wait()
+    owner.stdout.close()
     wait_until("the loop devices are freed", lambda: not loop_devices_in(tmp_path))
     assert list(tmp_path.iterdir()) == []
 
@@ -191,23 +191,23 @@ async def test_disk_works_without_direct_io_support(tmp_path: Path, monkeypatch:
         raise KernelError(errno.EINVAL, "ioctl", "LOOP_SET_DIRECT_IO")
 
     monkeypatch.setattr(syscalls, "loop_set_direct_io", refuse)
-    found = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=1)
-    await asyncio.to_thread(found.open)
+    pool = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=1)
+    await asyncio.to_thread(pool.open)
     try:
-        if found.unavailable_reason:
-            pytest.skip(found.unavailable_reason)
-        disk = await found.take(SIZE_BYTES)
+        if pool.unavailable_reason:
+            pytest.skip(pool.unavailable_reason)
+        disk = await pool.take(SIZE_BYTES)
         disk.enable_direct_io()
         assert not is_direct(disk)
         disk.close()
     finally:
-        await asyncio.to_thread(found.close)
+        await asyncio.to_thread(pool.close)
 
 
 async def test_missing_loop_devices_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loopdev, "_CONTROL", str(tmp_path / "none"))
-    found = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES)
-    await asyncio.to_thread(found.open)
-    assert "none" in found.unavailable_reason
-    await asyncio.to_thread(found.close)
+    pool = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES)
+    await asyncio.to_thread(pool.open)
+    assert "none" in pool.unavailable_reason
+    await asyncio.to_thread(pool.close)
     assert loop_devices_in(tmp_path) == []

@@ -25,20 +25,20 @@ SIZE_BYTES = 64 * MIB
 
 @pytest.fixture
 def volumes(tmp_path: Path) -> Iterator[VolumeStore]:
-    found = VolumeStore(tmp_path)
-    found.open()
-    yield found
-    bound = [path.read_text() for path in Path("/sys/block").glob("loop*/loop/backing_file")]
-    assert [text for text in bound if str(tmp_path) in text] == [], "a loop device was leaked"
+    store = VolumeStore(tmp_path)
+    store.open()
+    yield store
+    backing_files = [path.read_text() for path in Path("/sys/block").glob("loop*/loop/backing_file")]
+    assert [text for text in backing_files if str(tmp_path) in text] == [], "a loop device was leaked"
 
 
 def mounted(volumes: VolumeStore, name: str = "data", size_bytes: int = SIZE_BYTES) -> VolumeDisk:
-    found = volumes.mount(name, size_bytes)
-    assert found is not None
-    return found
+    disk = volumes.mount(name, size_bytes)
+    assert disk is not None
+    return disk
 
 
-def inside(disk: VolumeDisk) -> Path:
+def data_dir(disk: VolumeDisk) -> Path:
     return Path(disk.source, DATA)
 
 
@@ -56,16 +56,16 @@ def test_full_volume_affects_only_its_job_and_deleting_frees_space(tmp_path: Pat
         volumes = VolumeStore(host)
         volumes.open()
         greedy, other = mounted(volumes, "greedy"), mounted(volumes, "other")
-        written = fill(inside(greedy) / "big")
+        written = fill(data_dir(greedy) / "big")
         assert SIZE_BYTES // 2 < written <= SIZE_BYTES
-        (inside(other) / "file").write_bytes(b"y" * 8 * MIB)
+        (data_dir(other) / "file").write_bytes(b"y" * 8 * MIB)
         os.sync()
         free = os.statvfs(host)
         assert free.f_bavail * free.f_frsize > 128 * MIB
-        (inside(greedy) / "big").unlink()
+        (data_dir(greedy) / "big").unlink()
         greedy.close()
         assert (volumes.path_of("greedy").stat().st_blocks * 512) < 16 * MIB
-        assert (inside(other) / "file").read_bytes() == b"y" * 8 * MIB
+        assert (data_dir(other) / "file").read_bytes() == b"y" * 8 * MIB
         other.close()
         volumes.remove("greedy")
         volumes.remove("other")
@@ -73,24 +73,24 @@ def test_full_volume_affects_only_its_job_and_deleting_frees_space(tmp_path: Pat
 
 def test_inode_count_is_limited_per_volume(volumes: VolumeStore) -> None:
     disk = mounted(volumes, size_bytes=16 * MIB)
-    created = subprocess.run(["sh", "-c", "seq 10000 | xargs touch"], cwd=inside(disk), capture_output=True, text=True)
-    assert "No space left" in created.stderr
+    result = subprocess.run(["sh", "-c", "seq 10000 | xargs touch"], cwd=data_dir(disk), capture_output=True, text=True)
+    assert "No space left" in result.stderr
     # The host's count of free inodes is unusable here, because other tests change it.
-    assert inside(disk).stat().st_dev != volumes.path.stat().st_dev
+    assert data_dir(disk).stat().st_dev != volumes.path.stat().st_dev
     assert len(list(volumes.path.rglob("*"))) < 10
     disk.close()
 
 
 def test_all_mounts_see_same_files(volumes: VolumeStore) -> None:
     first, second = mounted(volumes), mounted(volumes)
-    (inside(first) / "file").write_text("one")
-    assert (inside(second) / "file").read_text() == "one"
+    (data_dir(first) / "file").write_text("one")
+    assert (data_dir(second) / "file").read_text() == "one"
     first.close()
-    (inside(second) / "file").write_text("two")
-    after_a_restart = VolumeStore(volumes.path.parent)
-    after_a_restart.open()
-    third = mounted(after_a_restart)
-    assert (inside(third) / "file").read_text() == "two"
+    (data_dir(second) / "file").write_text("two")
+    restarted = VolumeStore(volumes.path.parent)
+    restarted.open()
+    third = mounted(restarted)
+    assert (data_dir(third) / "file").read_text() == "two"
     assert third.device == second.device, "two loop devices on one file would corrupt it"
     second.close()
     third.close()
@@ -98,16 +98,16 @@ def test_all_mounts_see_same_files(volumes: VolumeStore) -> None:
 
 def test_volume_grows_when_unmounted_and_never_shrinks(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
-    (inside(disk) / "file").write_text("kept")
-    same = mounted(volumes, size_bytes=2 * SIZE_BYTES)
+    (data_dir(disk) / "file").write_text("kept")
+    second_mount = mounted(volumes, size_bytes=2 * SIZE_BYTES)
     assert volumes.size_bytes("data") == SIZE_BYTES
-    same.close()
+    second_mount.close()
     disk.close()
-    for asked in (2 * SIZE_BYTES, SIZE_BYTES):
-        disk = mounted(volumes, size_bytes=asked)
+    for requested_bytes in (2 * SIZE_BYTES, SIZE_BYTES):
+        disk = mounted(volumes, size_bytes=requested_bytes)
         assert volumes.size_bytes("data") == 2 * SIZE_BYTES
-        assert fill(inside(disk) / "big") > SIZE_BYTES
-        assert (inside(disk) / "file").read_text() == "kept"
+        assert fill(data_dir(disk) / "big") > SIZE_BYTES
+        assert (data_dir(disk) / "file").read_text() == "kept"
         disk.close()
 
 
@@ -121,15 +121,15 @@ def test_interrupted_resize_is_retried(volumes: VolumeStore) -> None:
 
 def test_synced_data_survives_power_failure(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
-    with (inside(disk) / "file").open("w") as file:
+    with (data_dir(disk) / "file").open("w") as file:
         file.write("synced")
         file.flush()
         os.fsync(file.fileno())
     shutil.copy(volumes.path_of("data"), volumes.path / "after")  # Capture the current on-disk state.
     disk.close()
-    again = mounted(volumes, "after")
-    assert (inside(again) / "file").read_text() == "synced"
-    again.close()
+    recovered = mounted(volumes, "after")
+    assert (data_dir(recovered) / "file").read_text() == "synced"
+    recovered.close()
 
 
 def test_existing_directory_volume_stays_a_directory(volumes: VolumeStore) -> None:
@@ -154,8 +154,8 @@ def test_resize_converts_directory_volume_and_keeps_content(volumes: VolumeStore
     assert sorted(item.name for item in volumes.path_of("data").iterdir()) == ["big", "deep"]
     assert volumes.resize("data", SIZE_BYTES) == volumes.size_bytes("data") == SIZE_BYTES
     disk = mounted(volumes)
-    assert (inside(disk) / "deep/file").read_text() == "old"
-    assert [oct(item.stat().st_mode & 0o777) for item in (inside(disk), inside(disk) / "deep")] == ["0o700", "0o750"]
+    assert (data_dir(disk) / "deep/file").read_text() == "old"
+    assert [oct(item.stat().st_mode & 0o777) for item in (data_dir(disk), data_dir(disk) / "deep")] == ["0o700", "0o750"]
     disk.close()
     assert volumes.resize("data", 2 * SIZE_BYTES) == 2 * SIZE_BYTES
     assert [item.name for item in volumes.path.iterdir()] == ["data"]
@@ -163,14 +163,14 @@ def test_resize_converts_directory_volume_and_keeps_content(volumes: VolumeStore
 
 def test_snapshot_and_restore_of_mounted_volume(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
-    (inside(disk) / "file").write_text("one")
+    (data_dir(disk) / "file").write_text("one")
     volumes.snapshot("data", "first")
-    (inside(disk) / "file").write_text("two")
+    (data_dir(disk) / "file").write_text("two")
     assert volumes.path_of("data", "first").stat().st_blocks * 512 < 16 * MIB
     disk.close()
     volumes.restore("data", "first")
     disk = mounted(volumes)
-    assert (inside(disk) / "file").read_text() == "one"
+    assert (data_dir(disk) / "file").read_text() == "one"
     disk.close()
 
 
@@ -183,14 +183,14 @@ def test_crash_during_snapshot_leaves_no_volume_frozen(volumes: VolumeStore) -> 
     )
     killed = subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[4], check=False)
     assert killed.returncode == -signal.SIGKILL
-    writer = subprocess.Popen(["touch", str(inside(disk) / "file")])
+    writer = subprocess.Popen(["touch", str(data_dir(disk) / "file")])
     with pytest.raises(subprocess.TimeoutExpired):  # Check that the volume really is frozen.
         writer.wait(0.3)
-    again = VolumeStore(volumes.path.parent)
-    again.open()
+    restarted = VolumeStore(volumes.path.parent)
+    restarted.open()
     assert writer.wait(10) == 0
     disk.close()
-    assert again.snapshots() == ()
+    assert restarted.snapshots() == ()
 
 
 def test_damaged_volume_is_reported_and_not_mounted(volumes: VolumeStore) -> None:

@@ -22,9 +22,9 @@ from hostd.types import VolumeMount
 
 @pytest.fixture
 def volumes(tmp_path: Path) -> VolumeStore:
-    found = VolumeStore(tmp_path)
-    found.open()
-    return found
+    store = VolumeStore(tmp_path)
+    store.open()
+    return store
 
 
 def content(path: Path) -> dict[str, str]:
@@ -35,7 +35,7 @@ def mount(name: str = "data", *, is_exclusive: bool = False) -> VolumeMount:
     return VolumeMount(name=name, path="/data", is_exclusive=is_exclusive)
 
 
-def test_shared_by_default_and_exclusive_when_asked(volumes: VolumeStore) -> None:
+def test_volume_is_shared_by_default_and_exclusive_on_request(volumes: VolumeStore) -> None:
     volumes.acquire("a", [mount()])
     volumes.acquire("b", [mount()])
     with pytest.raises(VolumeInUse, match="a, b"):
@@ -105,21 +105,21 @@ def test_invalid_operations_are_rejected(volumes: VolumeStore) -> None:
 
 def test_job_cannot_acquire_volume_during_copy(volumes: VolumeStore, monkeypatch: pytest.MonkeyPatch) -> None:
     volumes.ensure("data")
-    began, may_end = threading.Event(), threading.Event()
+    copy_started, release_copy = threading.Event(), threading.Event()
 
-    def slow(source: Path, target: Path) -> None:
-        began.set()
-        assert may_end.wait(10)
+    def slow_copy(source: Path, target: Path) -> None:
+        copy_started.set()
+        assert release_copy.wait(10)
         shutil.copytree(source, target)
 
-    monkeypatch.setattr(volumes_module, "_copy", slow)
-    copying = threading.Thread(target=volumes.snapshot, args=("data", "x"))
-    copying.start()
-    assert began.wait(10)
+    monkeypatch.setattr(volumes_module, "_copy", slow_copy)
+    copy_thread = threading.Thread(target=volumes.snapshot, args=("data", "x"))
+    copy_thread.start()
+    assert copy_started.wait(10)
     with pytest.raises(VolumeInUse, match="being copied"):
         volumes.acquire("job", [mount()])
-    may_end.set()
-    copying.join()
+    release_copy.set()
+    copy_thread.join()
     volumes.acquire("job", [mount()])
 
 
@@ -155,27 +155,27 @@ def test_operations_are_atomic_under_kill_9(tmp_path: Path, operation: str) -> N
         + ("v.snapshot('data', 'second')" if operation == "snapshot" else "v.restore('data', 'old')")
     )
     for delay_s in (0.0, 0.02, 0.05):
-        running = subprocess.Popen(
+        process = subprocess.Popen(
             [sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[4]
         )
-        assert running.stdout is not None
-        assert running.stdout.readline() == "go\n"
+        assert process.stdout is not None
+        assert process.stdout.readline() == "go\n"
         time.sleep(delay_s)  # The kill must be safe at any point.
-        running.send_signal(signal.SIGKILL)
-        running.wait()
-        running.stdout.close()
-        again = VolumeStore(tmp_path)
-        again.open()
+        process.send_signal(signal.SIGKILL)
+        process.wait()
+        process.stdout.close()
+        restarted = VolumeStore(tmp_path)
+        restarted.open()
         assert [item.name for item in (*tmp_path.glob("*/.*"), *tmp_path.glob("snapshots/*/.*"))] == []
-        now = content(again.path_of("data"))
+        after = content(restarted.path_of("data"))
         if operation == "snapshot":
-            assert now == before
-            for snapshot in again.snapshots("data"):
+            assert after == before
+            for snapshot in restarted.snapshots("data"):
                 if snapshot.name == "second":
-                    assert content(again.path_of("data", "second")) == before
-                    again.remove_snapshot("data", "second")
+                    assert content(restarted.path_of("data", "second")) == before
+                    restarted.remove_snapshot("data", "second")
         else:
-            assert now in (before, content(again.path_of("data", "old")))
+            assert after in (before, content(restarted.path_of("data", "old")))
 
 
 def test_open_rolls_back_interrupted_restore(volumes: VolumeStore) -> None:
@@ -187,28 +187,28 @@ def test_open_rolls_back_interrupted_restore(volumes: VolumeStore) -> None:
     assert volumes.names() == ("data",)
 
 
-WITH_ID = "shop.data+0123456789abcdef"
+NAME_WITH_ID = "shop.data+0123456789abcdef"
 
 
-def test_volume_with_an_id_is_filled_once_and_never_created_by_a_mount(volumes: VolumeStore) -> None:
+def test_volume_with_an_id_is_initialized_once_and_never_created_by_a_mount(volumes: VolumeStore) -> None:
     def fill(path: Path) -> None:
         (path / "seed").write_text("image")
 
     with pytest.raises(VolumeMissing, match="volume data of app shop"):
-        volumes.mount(WITH_ID, 0, fill)
+        volumes.mount(NAME_WITH_ID, 0, fill)
     assert volumes.names() == ()
-    volumes.reserve(WITH_ID)
-    assert content(volumes.ensure(WITH_ID, 0, fill)) == {"seed": "image"}
-    (volumes.path_of(WITH_ID) / "seed").write_text("changed")
-    volumes.reserve(WITH_ID)
-    assert content(volumes.ensure(WITH_ID, 0, fill)) == {"seed": "changed"}
+    volumes.reserve(NAME_WITH_ID)
+    assert content(volumes.ensure(NAME_WITH_ID, 0, fill)) == {"seed": "image"}
+    (volumes.path_of(NAME_WITH_ID) / "seed").write_text("changed")
+    volumes.reserve(NAME_WITH_ID)
+    assert content(volumes.ensure(NAME_WITH_ID, 0, fill)) == {"seed": "changed"}
     for _ in range(2):
-        volumes.rename(WITH_ID, f"{WITH_ID}.{'f' * 16}")
+        volumes.rename(NAME_WITH_ID, f"{NAME_WITH_ID}.{'f' * 16}")
     with pytest.raises(VolumeMissing):
-        volumes.mount(WITH_ID)
+        volumes.mount(NAME_WITH_ID)
 
 
-def test_digest_ignores_holes_and_notices_one_changed_byte(tmp_path: Path) -> None:
+def test_digest_ignores_holes_and_detects_one_changed_byte(tmp_path: Path) -> None:
     sparse, dense = tmp_path / "sparse", tmp_path / "dense"
     with sparse.open("wb") as file:
         file.seek(1_000_000)
