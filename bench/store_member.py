@@ -13,7 +13,7 @@ from pathlib import Path
 
 from discovery.daemon import Daemon
 from discovery.raft.membership.config import RaftConfig
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 
 
 async def run(folder: Path, port: int, name: str, members: str) -> None:
@@ -23,7 +23,7 @@ async def run(folder: Path, port: int, name: str, members: str) -> None:
         tasks.create_task(daemon.member.run())
         tasks.create_task(daemon.leases.run())
         await daemon.member.wait_ready()
-        async with serve.listen_tcp(daemon.application(), "127.0.0.1", port):
+        async with server.listen_tcp(daemon.application(), "127.0.0.1", port):
             gc.freeze()
             await asyncio.Event().wait()
 

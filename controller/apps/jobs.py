@@ -24,7 +24,7 @@ from controller.state import ownership, validation
 from controller.state.store import ControllerStore
 from controller.types import App, AppJob, NewJob, Release
 from discovery.wire import clock
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach import frames
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from discovery.wire.http.server import MessageSocket, iter_messages
 from hostd.errors import HostFull
@@ -207,7 +207,7 @@ class AppJobs:
             if close_code in (None, _CLOSE_SERVICE_RESTART) or not job.spec.has_stdin:
                 return
             with suppress(OSError, ServiceError):  # The job may have just ended.
-                await upstream.send_bytes(attach.encode(attach.Signal(signal.SIGHUP)))
+                await upstream.send_bytes(frames.encode(frames.Signal(signal.SIGHUP)))
                 await self.stop(app, job.spec.id)
 
 

@@ -31,7 +31,7 @@ from starlette.responses import Response
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire import clock
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach import frames
 from discovery.wire.errors import ErrorBody, NotFound, Unavailable
 from discovery.wire.http.server import (
     SENT,
@@ -335,12 +335,12 @@ class FakeHost:
         async with open_websocket(request) as websocket:
             await asyncio.sleep(self.attach_delay_s)  # like hostd, which reads no input until the job is launched
             async for frame in iter_frames(websocket):
-                if isinstance(frame, attach.Data) and frame.payload:
-                    await websocket.send_bytes(attach.encode(attach.Data(attach.STDOUT, frame.payload.upper())))
-                elif isinstance(frame, attach.Data):
+                if isinstance(frame, frames.Data) and frame.payload:
+                    await websocket.send_bytes(frames.encode(frames.Data(frames.STDOUT, frame.payload.upper())))
+                elif isinstance(frame, frames.Data):
                     break
             self.end(job.spec.id, status="crashed", exit_status=42)
-            await websocket.send_bytes(attach.encode(attach.Exit(42)))
+            await websocket.send_bytes(frames.encode(frames.Exit(42)))
         return SENT
 
     async def job_log(self, request: RequestContext) -> Response:

@@ -11,7 +11,7 @@ from uvicorn.config import Config
 
 from controller.apps import jobs
 from controller.types import NewApp, NewJob
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach import frames
 from discovery.wire.http import protocol
 from discovery.wire.http.server import iter_frames
 from tests.controller.client import ControllerClient
@@ -38,11 +38,11 @@ async def test_attach_survives_a_delay_longer_than_the_ping_interval(
     await client.set_release("example", (await new_release(client, app)).id)
     job = await client.run_job("example", NewJob(args=("serve",)))
     async with client.attach("example", job.id) as websocket:
-        await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"hello")))
+        await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"hello")))
         await asyncio.sleep(client_pause_s)
-        await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"")))
+        await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"")))
         received = [frame async for frame in iter_frames(websocket)]
-    assert received == [attach.Data(attach.STDOUT, b"HELLO"), attach.Exit(42)]
+    assert received == [frames.Data(frames.STDOUT, b"HELLO"), frames.Exit(42)]
 
 
 async def test_exit_status_is_relayed_after_the_host_stops_accepting_input() -> None:

@@ -16,9 +16,9 @@ import msgspec
 import pytest
 
 from discovery.client import Services
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach import frames as attach_frames
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from hostd.client import HostClient
 from hostd.errors import JobExists, JobNotRunning
 from hostd.jobs.drain import count_connections
@@ -267,15 +267,15 @@ def _established(pid: int, port: int) -> bool:
 
 
 async def attach_and_read(
-    client: HostClient, job_id: str, *frames: attach.Frame, has_logs: bool = False
-) -> tuple[bytes, attach.Frame]:
+    client: HostClient, job_id: str, *frames: attach_frames.Frame, has_logs: bool = False
+) -> tuple[bytes, attach_frames.Frame]:
     """Send `frames`, then read until the connection closes. Return the job's output and the last frame."""
     output, last = b"", None
     async with asyncio.timeout(20 * SLOWNESS), client.attach(job_id, has_logs=has_logs) as websocket:
         for frame in frames:
-            await websocket.send_bytes(attach.encode(frame))
-        async for frame in serve.iter_frames(websocket):
-            if isinstance(frame, attach.Data):
+            await websocket.send_bytes(attach_frames.encode(frame))
+        async for frame in server.iter_frames(websocket):
+            if isinstance(frame, attach_frames.Data):
                 output += frame.payload
             last = frame
     assert last is not None
@@ -284,8 +284,8 @@ async def attach_and_read(
 
 async def test_attach_forwards_stdin_and_eof(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("sorter", "/usr/bin/sort", has_stdin=True))
-    input_frames = attach.Data(attach.STDIN, b"b\na\n"), attach.Data(attach.STDIN, b"")
-    assert await attach_and_read(client, "sorter", *input_frames) == (b"a\nb\n", attach.Exit(0))
+    input_frames = attach_frames.Data(attach_frames.STDIN, b"b\na\n"), attach_frames.Data(attach_frames.STDIN, b"")
+    assert await attach_and_read(client, "sorter", *input_frames) == (b"a\nb\n", attach_frames.Exit(0))
 
 
 async def test_terminal_has_the_requested_size_and_can_be_resized(node: LabNode, client: HostClient) -> None:
@@ -293,12 +293,12 @@ async def test_terminal_has_the_requested_size_and_can_be_resized(node: LabNode,
     await client.start(node.spec("term", "/bin/sh", "-c", script, has_tty=True, has_stdin=True, rows=30, columns=99))
     output = b""
     async with asyncio.timeout(20 * SLOWNESS), client.attach("term") as websocket:
-        async for frame in serve.iter_frames(websocket):
-            if isinstance(frame, attach.Data):
+        async for frame in server.iter_frames(websocket):
+            if isinstance(frame, attach_frames.Data):
                 output += frame.payload
                 if output == b"30 99\r\n":
-                    await websocket.send_bytes(attach.encode(attach.Resize(40, 120)))
-    assert (output, frame) == (b"30 99\r\n40 120\r\n", attach.Exit(7))
+                    await websocket.send_bytes(attach_frames.encode(attach_frames.Resize(40, 120)))
+    assert (output, frame) == (b"30 99\r\n40 120\r\n", attach_frames.Exit(7))
 
 
 async def test_control_c_interrupts_a_program_with_a_terminal(node: LabNode, client: HostClient) -> None:
@@ -306,12 +306,12 @@ async def test_control_c_interrupts_a_program_with_a_terminal(node: LabNode, cli
     await client.start(node.spec("shell", "/bin/sh", "-c", script, has_tty=True, has_stdin=True))
     output = b""
     async with asyncio.timeout(20 * SLOWNESS), client.attach("shell") as websocket:
-        async for frame in serve.iter_frames(websocket):
-            if isinstance(frame, attach.Data):
+        async for frame in server.iter_frames(websocket):
+            if isinstance(frame, attach_frames.Data):
                 output += frame.payload
                 if output == b"ready\r\n":
-                    await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"\x03")))
-    assert (output, frame) == (b"ready\r\n^C", attach.Exit(130))
+                    await websocket.send_bytes(attach_frames.encode(attach_frames.Data(attach_frames.STDIN, b"\x03")))
+    assert (output, frame) == (b"ready\r\n^C", attach_frames.Exit(130))
 
 
 async def test_late_client_gets_the_log_first_and_every_byte_once(node: LabNode, client: HostClient) -> None:
@@ -319,7 +319,7 @@ async def test_late_client_gets_the_log_first_and_every_byte_once(node: LabNode,
     await client.start(node.spec("printer", "/bin/sh", "-c", script))
     output, last = await attach_and_read(client, "printer", has_logs=True)
     assert output.decode().splitlines() == [*(f"line {n}" for n in range(2000)), "end"]
-    assert last == attach.Exit(0)
+    assert last == attach_frames.Exit(0)
     assert await attach_and_read(client, "printer", has_logs=True) == (output, last)  # also after the job has ended
 
 
@@ -340,7 +340,7 @@ async def test_job_that_waits_for_a_client_can_be_stopped(node: LabNode, client:
 async def test_attached_client_receives_the_launch_error(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("never", "nosuchprogram", has_tty=True))
     _, last = await attach_and_read(client, "never")
-    assert isinstance(last, attach.Error)
+    assert isinstance(last, attach_frames.Error)
     assert "nosuchprogram" in last.body.message
 
 
@@ -351,8 +351,8 @@ async def test_attach_to_an_unknown_job_fails(client: HostClient) -> None:
 
 async def test_job_with_logging_disabled_writes_no_log(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("quiet", "/bin/cat", has_stdin=True, has_log=False))
-    input_frames = attach.Data(attach.STDIN, b"secret\n"), attach.Data(attach.STDIN, b"")
-    assert await attach_and_read(client, "quiet", *input_frames) == (b"secret\n", attach.Exit(0))
+    input_frames = attach_frames.Data(attach_frames.STDIN, b"secret\n"), attach_frames.Data(attach_frames.STDIN, b"")
+    assert await attach_and_read(client, "quiet", *input_frames) == (b"secret\n", attach_frames.Exit(0))
     assert not (node.state_dir / "logs" / "quiet").exists()
 
 

@@ -34,7 +34,7 @@ from discovery.raft.transport.messages import LENGTH, Hello, InvalidPeerMessage,
 from discovery.wire import acceptor, clock
 from discovery.wire.acceptor import Acceptor
 from discovery.wire.errors import Unavailable
-from discovery.wire.tls import identity as roles
+from discovery.wire.tls import identity
 from discovery.wire.tls.contexts import ReloadingContext, explain_verify_error
 
 log = logging.getLogger(__name__)
@@ -96,8 +96,8 @@ class MemberCredentials:
 
 def _member_id_of(transport: asyncio.BaseTransport) -> str:
     """Return the member ID in the peer's certificate, or "" if it is not a member certificate."""
-    certificate = roles.peer_certificate(transport) or {}
-    return roles.common_name(certificate) if roles.unit_of(certificate) == roles.MEMBER else ""
+    certificate = identity.peer_certificate(transport) or {}
+    return identity.common_name(certificate) if identity.unit_of(certificate) == identity.MEMBER else ""
 
 
 class _FrameDecoder:
@@ -175,7 +175,7 @@ class _Connection(asyncio.Protocol):
             self.peers.warn(f"refused {_peer_address(transport)}: its certificate is for {self.id or 'a non-member'}")
             transport.abort()
             return
-        self.uuid = roles.node_uuid_of(roles.peer_certificate(transport) or {})
+        self.uuid = identity.node_uuid_of(identity.peer_certificate(transport) or {})
         if self.uuid in self.peers.refused:
             self.peers.warn(f"refused {_peer_address(transport)}: this node was removed as member {self.id}")
             transport.abort()

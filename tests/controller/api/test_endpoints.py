@@ -41,7 +41,7 @@ from controller.types import (
     RouteChange,
     Scale,
 )
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import iter_frames
@@ -245,10 +245,10 @@ async def test_attach_relays_input_output_and_exit_status(client: ControllerClie
     job = await client.run_job("example", NewJob(args=("serve",)))
     assert host.starts[-1].has_stdin
     async with client.attach("example", job.id) as websocket:
-        await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"hello")))
-        await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"")))
+        await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"hello")))
+        await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"")))
         received = [frame async for frame in iter_frames(websocket)]
-    assert received == [attach.Data(attach.STDOUT, b"HELLO"), attach.Exit(42)]
+    assert received == [frames.Data(frames.STDOUT, b"HELLO"), frames.Exit(42)]
     last = [update async for update in client.wait_job("example", job.id)][-1]
     assert (last.state, last.exit_status) == ("crashed", 42)
 
@@ -258,10 +258,10 @@ async def test_attach_relays_frames_of_the_maximum_size(client: ControllerClient
     await client.set_release("example", (await new_release(client, app)).id)
     job = await client.run_job("example", NewJob(args=("serve",)))
     async with client.attach("example", job.id) as websocket:
-        await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"x" * 65536)))
-        await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"")))
+        await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"x" * 65536)))
+        await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"")))
         received = [frame async for frame in iter_frames(websocket)]
-    assert received == [attach.Data(attach.STDOUT, b"X" * 65536), attach.Exit(42)]
+    assert received == [frames.Data(frames.STDOUT, b"X" * 65536), frames.Exit(42)]
 
 
 async def test_one_off_job_is_stopped_when_its_client_disconnects(client: ControllerClient, host: FakeHost) -> None:
@@ -270,7 +270,7 @@ async def test_one_off_job_is_stopped_when_its_client_disconnects(client: Contro
     job = await client.run_job("example", NewJob(args=("serve",)))
     with suppress(Unavailable):  # The test aborts the connection.
         async with client.attach("example", job.id) as websocket:
-            await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"hello")))
+            await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"hello")))
             await websocket.receive()
             websocket._writer.transport.abort()
     last = [update async for update in client.wait_job("example", job.id)][-1]

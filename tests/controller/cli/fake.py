@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from starlette.requests import HTTPConnection
 
-from controller import types as t
+from controller import types
 from controller.errors import (
     AppExists,
     AppNotFound,
@@ -24,9 +24,9 @@ from controller.errors import (
     UnknownProcessType,
 )
 from discovery.wire import clock
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach import frames
 from discovery.wire.errors import Unauthorized, Unavailable
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from hostd.errors import JobNotFound
 from hostd.types import LogLine
 from router.errors import RouteExists, RouteNotFound
@@ -41,20 +41,20 @@ class FakeController:
 
     def __init__(self) -> None:
         self.host_count = 1
-        self.apps: dict[str, t.App] = {}
-        self.releases: dict[str, list[t.Release]] = {}
+        self.apps: dict[str, types.App] = {}
+        self.releases: dict[str, list[types.Release]] = {}
         self.scales: dict[str, dict[str, int]] = {}
-        self.jobs: dict[str, t.AppJob] = {}
-        self.deployments: list[t.Deployment] = []
+        self.jobs: dict[str, types.AppJob] = {}
+        self.deployments: list[types.Deployment] = []
         self.routes: list[Route] = []
-        self.volumes: dict[str, list[t.AppVolume]] = {}
+        self.volumes: dict[str, list[types.AppVolume]] = {}
         self.problems: dict[str, str] = {}
         self.waiting: dict[str, str] = {}
-        self.keys: list[t.SshKey] = []
+        self.keys: list[types.SshKey] = []
         self.lines: list[LogLine] = []
-        self.new_jobs: list[t.NewJob] = []
+        self.new_jobs: list[types.NewJob] = []
         self.requests: list[str] = []
-        self.frames: list[attach.Frame] = []
+        self.frames: list[frames.Frame] = []
         self.faults: set[str] = set()
         self.delay_s = 0.0
         self.id_count = 0
@@ -65,23 +65,23 @@ class FakeController:
 
     # Test setup
 
-    def add_app(self, name: str) -> t.App:
-        app = t.App(id=self.new_id("app"), name=name, created_at=clock.now_s())
+    def add_app(self, name: str) -> types.App:
+        app = types.App(id=self.new_id("app"), name=name, created_at=clock.now_s())
         self.apps[app.id] = app
         self.releases[app.id] = []
         self.scales[app.id] = {}
         return app
 
-    def add_release(self, name: str, **fields: Any) -> t.Release:
+    def add_release(self, name: str, **fields: Any) -> types.Release:
         app = self.find(name)
         defaults: dict[str, Any] = {
             "artifact_ids": ("slug1",),
             "processes": {
-                "web": t.ProcessType(args=("start", "web")),
-                "worker": t.ProcessType(args=("start", "worker")),
+                "web": types.ProcessType(args=("start", "web")),
+                "worker": types.ProcessType(args=("start", "worker")),
             },
         }
-        release = t.Release(
+        release = types.Release(
             id=self.new_id("release"),
             app_id=app.id,
             number=len(self.releases[app.id]) + 1,
@@ -92,9 +92,9 @@ class FakeController:
         self.apps[app.id] = msgspec.structs.replace(app, release_id=release.id)
         return release
 
-    def add_job(self, name: str, type: str = "web", state: t.JobState = "up", **fields: Any) -> t.AppJob:
+    def add_job(self, name: str, type: str = "web", state: types.JobState = "up", **fields: Any) -> types.AppJob:
         app = self.find(name)
-        job = t.AppJob(
+        job = types.AppJob(
             id=self.new_id("job"),
             app_id=app.id,
             release_id=app.release_id,
@@ -107,7 +107,7 @@ class FakeController:
         self.jobs[job.id] = job
         return job
 
-    def find(self, name: str) -> t.App:
+    def find(self, name: str) -> types.App:
         for app in self.apps.values():
             if name in (app.id, app.name):
                 return app
@@ -115,15 +115,15 @@ class FakeController:
 
     # Request handlers
 
-    async def cluster(self, call: serve.RequestContext) -> t.ClusterInfo:
-        return t.ClusterInfo(
+    async def cluster(self, call: server.RequestContext) -> types.ClusterInfo:
+        return types.ClusterInfo(
             version="1", domain=DOMAIN, git_address="git.example.test:2222", host_count=self.host_count
         )
 
-    async def list_apps(self, call: serve.RequestContext) -> list[t.App]:
+    async def list_apps(self, call: server.RequestContext) -> list[types.App]:
         return list(self.apps.values())
 
-    async def create_app(self, call: serve.RequestContext) -> t.App:
+    async def create_app(self, call: server.RequestContext) -> types.App:
         name = call.body.name or self.new_id("generated-")
         if any(app.name == name for app in self.apps.values()):
             raise AppExists(f"an app named {name!r} exists already")
@@ -133,31 +133,33 @@ class FakeController:
         )
         return app
 
-    async def get_app(self, call: serve.RequestContext) -> t.App:
+    async def get_app(self, call: server.RequestContext) -> types.App:
         return self.find(call.path["app"])
 
-    async def change_app(self, call: serve.RequestContext) -> t.App:
+    async def change_app(self, call: server.RequestContext) -> types.App:
         app = msgspec.structs.replace(self.find(call.path["app"]), deploy_timeout_s=call.body.deploy_timeout_s)
         self.apps[app.id] = app
         return app
 
-    async def list_volumes(self, call: serve.RequestContext) -> list[t.AppVolume]:
+    async def list_volumes(self, call: server.RequestContext) -> list[types.AppVolume]:
         return self.volumes.get(self.find(call.path["app"]).id, [])
 
-    async def delete_app(self, call: serve.RequestContext) -> t.AppDeleted:
+    async def delete_app(self, call: server.RequestContext) -> types.AppDeleted:
         app = self.find(call.path["app"])
         del self.apps[app.id]
         removed = [route for route in self.routes if route.owner == app.id]
         self.routes = [route for route in self.routes if route.owner != app.id]
         volumes = len(self.volumes.pop(app.id, [])) if call.query_flag("volumes") else 0
-        return t.AppDeleted(app_id=app.id, routes=len(removed), releases=len(self.releases[app.id]), volumes=volumes)
+        return types.AppDeleted(
+            app_id=app.id, routes=len(removed), releases=len(self.releases[app.id]), volumes=volumes
+        )
 
-    async def list_releases(self, call: serve.RequestContext) -> list[t.Release]:
+    async def list_releases(self, call: server.RequestContext) -> list[types.Release]:
         return self.releases[self.find(call.path["app"]).id][::-1]
 
-    async def create_release(self, call: serve.RequestContext) -> t.Release:
+    async def create_release(self, call: server.RequestContext) -> types.Release:
         app = self.find(call.path["app"])
-        release = t.Release(
+        release = types.Release(
             id=self.new_id("release"),
             app_id=app.id,
             number=len(self.releases[app.id]) + 1,
@@ -167,29 +169,29 @@ class FakeController:
         self.releases[app.id].append(release)
         return release
 
-    async def get_release(self, call: serve.RequestContext) -> t.Release:
+    async def get_release(self, call: server.RequestContext) -> types.Release:
         reference = call.path["release"]
         for release in self.releases[self.find(call.path["app"]).id]:
             if reference in (release.id, f"v{release.number}"):
                 return release
         raise ReleaseNotFound(f"no release {reference!r}")
 
-    async def current_release(self, call: serve.RequestContext) -> t.Release:
+    async def current_release(self, call: server.RequestContext) -> types.Release:
         app = self.find(call.path["app"])
         if not app.release_id:
             raise NoRelease(f"{app.name} has no release yet", hint="git push flynn main")
         return next(release for release in self.releases[app.id] if release.id == app.release_id)
 
-    async def set_current(self, call: serve.RequestContext) -> t.Release:
+    async def set_current(self, call: server.RequestContext) -> types.Release:
         app = self.find(call.path["app"])
         self.apps[app.id] = msgspec.structs.replace(app, release_id=call.body.release_id)
         return await self.current_release(call)
 
-    async def formations(self, call: serve.RequestContext) -> list[t.Formation]:
+    async def formations(self, call: server.RequestContext) -> list[types.Formation]:
         app = self.find(call.path["app"])
-        return [t.Formation(app_id=app.id, release_id=app.release_id, processes=self.scales[app.id])]
+        return [types.Formation(app_id=app.id, release_id=app.release_id, processes=self.scales[app.id])]
 
-    async def scale(self, call: serve.RequestContext) -> t.Formation:
+    async def scale(self, call: server.RequestContext) -> types.Formation:
         release = await self.current_release(call)
         for kind in call.body.processes:
             if kind not in release.processes:
@@ -200,9 +202,9 @@ class FakeController:
         self.scales[release.app_id] = counts
         if "restart_after_scale" in self.faults:
             self.faults |= {"unavailable", "waiting_unavailable"}
-        return t.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
+        return types.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
 
-    async def list_jobs(self, call: serve.RequestContext) -> list[t.AppJob]:
+    async def list_jobs(self, call: server.RequestContext) -> list[types.AppJob]:
         if "unavailable" in self.faults:
             self.faults.discard("unavailable")
             raise Unavailable("the controller is starting")
@@ -213,7 +215,7 @@ class FakeController:
             jobs if call.query_flag("all") else [job for job in jobs if job.state not in ("down", "crashed", "failed")]
         )
 
-    async def list_waiting(self, _: serve.RequestContext) -> dict[str, str]:
+    async def list_waiting(self, _: server.RequestContext) -> dict[str, str]:
         if "waiting_unavailable" in self.faults:
             self.faults.discard("waiting_unavailable")
             raise Unavailable("the controller is starting")
@@ -222,11 +224,11 @@ class FakeController:
     async def list_nothing(self, _: object) -> list[object]:
         return []
 
-    def _schedule(self, app: t.App) -> None:
+    def _schedule(self, app: types.App) -> None:
         """Advance every job by one state, and start or stop jobs to match the formation."""
         if "stuck" in self.faults:
             return
-        steps: dict[str, t.JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
+        steps: dict[str, types.JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
         if "crash" in self.faults:
             steps["starting"] = "crashed"
         for kind, count in self.scales[app.id].items():
@@ -241,20 +243,20 @@ class FakeController:
             for job in alive[count:]:
                 self.jobs[job.id] = msgspec.structs.replace(job, state="stopping")
 
-    async def create_job(self, call: serve.RequestContext) -> t.AppJob:
+    async def create_job(self, call: server.RequestContext) -> types.AppJob:
         self.new_jobs.append(call.body)
         return self.add_job(call.path["app"], "", "starting", args=call.body.args)
 
-    async def stop_job(self, call: serve.RequestContext) -> None:
+    async def stop_job(self, call: server.RequestContext) -> None:
         if call.path["job"] not in self.jobs:
             raise JobNotFound(f"no job {call.path['job']!r}", hint="flynn ps")
         job = self.jobs[call.path["job"]]
         self.jobs[job.id] = msgspec.structs.replace(job, state="down")
 
-    async def attach_job(self, call: serve.RequestContext) -> Any:
+    async def attach_job(self, call: server.RequestContext) -> Any:
         """Run the job's command locally, with pipes."""
         job = self.jobs[call.path["job"]]
-        async with serve.open_websocket(call) as websocket:
+        async with server.open_websocket(call) as websocket:
             process = await asyncio.create_subprocess_exec(
                 *job.args,
                 stdin=asyncio.subprocess.PIPE,
@@ -262,28 +264,28 @@ class FakeController:
                 stderr=asyncio.subprocess.PIPE,
             )
             assert process.stdin is not None
-            async for frame in serve.iter_frames(websocket):
+            async for frame in server.iter_frames(websocket):
                 self.frames.append(frame)
-                if isinstance(frame, attach.Data) and not frame.payload:
+                if isinstance(frame, frames.Data) and not frame.payload:
                     break
-                if isinstance(frame, attach.Data):
+                if isinstance(frame, frames.Data):
                     process.stdin.write(frame.payload)
-                if isinstance(frame, attach.Resize):
+                if isinstance(frame, frames.Resize):
                     break  # A terminal never closes stdin.
             process.stdin.close()
             out, err = await process.communicate()
-            for stream, data in ((attach.STDOUT, out), (attach.STDERR, err)):
+            for stream, data in ((frames.STDOUT, out), (frames.STDERR, err)):
                 if data:
-                    await websocket.send_bytes(attach.encode(attach.Data(stream, data)))
-            await websocket.send_bytes(attach.encode(attach.Exit(process.returncode or 0)))
-        return serve.SENT
+                    await websocket.send_bytes(frames.encode(frames.Data(stream, data)))
+            await websocket.send_bytes(frames.encode(frames.Exit(process.returncode or 0)))
+        return server.SENT
 
-    async def create_deployment(self, call: serve.RequestContext) -> t.Deployment:
+    async def create_deployment(self, call: server.RequestContext) -> types.Deployment:
         app = self.find(call.path["app"])
-        status: t.DeploymentStatus = "failed" if "deploy" in self.faults else "complete"
+        status: types.DeploymentStatus = "failed" if "deploy" in self.faults else "complete"
         error = "web job0099 crashed with exit status 1" if status == "failed" else ""
         now = clock.now_s()
-        deployment = t.Deployment(
+        deployment = types.Deployment(
             id=self.new_id("deployment"),
             app_id=app.id,
             old_release_id=app.release_id,
@@ -299,16 +301,16 @@ class FakeController:
             self.apps[app.id] = msgspec.structs.replace(app, release_id=call.body.release_id)
         return deployment
 
-    async def list_deployments(self, call: serve.RequestContext) -> list[t.Deployment]:
+    async def list_deployments(self, call: server.RequestContext) -> list[types.Deployment]:
         return self.deployments[::-1]
 
-    async def get_deployment(self, call: serve.RequestContext) -> t.Deployment:
+    async def get_deployment(self, call: server.RequestContext) -> types.Deployment:
         return next(deployment for deployment in self.deployments if deployment.id == call.path["id"])
 
-    async def deployment_events(self, call: serve.RequestContext) -> Any:
+    async def deployment_events(self, call: server.RequestContext) -> Any:
         deployment = await self.get_deployment(call)
 
-        async def events() -> AsyncIterator[t.DeploymentEvent]:
+        async def events() -> AsyncIterator[types.DeploymentEvent]:
             for index, state in enumerate(("starting", "up")):
                 if index == 1 and "disconnect" in self.faults:
                     self.faults.discard("disconnect")
@@ -316,7 +318,7 @@ class FakeController:
                 if index == 1 and "freeze" in self.faults:
                     self.faults.discard("freeze")
                     await asyncio.Event().wait()
-                yield t.DeploymentEvent(
+                yield types.DeploymentEvent(
                     deployment_id=deployment.id,
                     status="running",
                     at=1700000000.0 + index,
@@ -325,16 +327,16 @@ class FakeController:
                     job_state=state,
                 )
             if deployment.error:
-                yield t.DeploymentEvent(
+                yield types.DeploymentEvent(
                     deployment_id=deployment.id, status="running", at=1700000001.5, error=deployment.error
                 )
-            yield t.DeploymentEvent(
+            yield types.DeploymentEvent(
                 deployment_id=deployment.id, status=deployment.status, at=1700000002.0, error=deployment.error
             )
 
-        return await serve.send_events(call, events())
+        return await server.send_events(call, events())
 
-    async def log(self, call: serve.RequestContext) -> Any:
+    async def log(self, call: server.RequestContext) -> Any:
         async def lines() -> AsyncIterator[LogLine]:
             matching = [
                 line
@@ -349,9 +351,9 @@ class FakeController:
                     raise Unavailable("the controller is shutting down")
                 yield line
 
-        return await serve.send_events(call, lines())
+        return await server.send_events(call, lines())
 
-    async def list_routes(self, call: serve.RequestContext) -> list[RouteStatus]:
+    async def list_routes(self, call: server.RequestContext) -> list[RouteStatus]:
         app = self.find(call.path["app"])
         return [
             RouteStatus(**msgspec.structs.asdict(route), problem=self.problems.get(route.id, ""))
@@ -359,9 +361,9 @@ class FakeController:
             if route.owner == app.id
         ]
 
-    async def add_route(self, call: serve.RequestContext) -> Route:
+    async def add_route(self, call: server.RequestContext) -> Route:
         app = self.find(call.path["app"])
-        new: t.NewRoute = call.body
+        new: types.NewRoute = call.body
         if new.kind == "http" and (new.domain, new.path) in {(route.domain, route.path) for route in self.routes}:
             raise RouteExists(f"a route for {new.domain} exists already", hint="flynn route")
         fields = msgspec.structs.asdict(new) | {"service": new.service or f"{app.name}-web", "port": new.port or 3000}
@@ -370,26 +372,26 @@ class FakeController:
         self.routes.append(Route(id=self.new_id("route"), owner=app.id, **fields))
         return self.routes[-1]
 
-    async def change_route(self, call: serve.RequestContext) -> Route:
+    async def change_route(self, call: server.RequestContext) -> Route:
         (index,) = (n for n, route in enumerate(self.routes) if route.id == call.path["route"])
         fields = {name: value for name, value in msgspec.structs.asdict(call.body).items() if value is not None}
         self.routes[index] = msgspec.structs.replace(self.routes[index], **fields)
         return self.routes[index]
 
-    async def remove_route(self, call: serve.RequestContext) -> None:
+    async def remove_route(self, call: server.RequestContext) -> None:
         matches = [route for route in self.routes if route.id == call.path["route"]]
         if not matches:
             raise RouteNotFound("no such route")
         self.routes.remove(matches[0])
 
-    async def list_keys(self, call: serve.RequestContext) -> list[t.SshKey]:
+    async def list_keys(self, call: server.RequestContext) -> list[types.SshKey]:
         return self.keys
 
-    async def add_key(self, call: serve.RequestContext) -> t.SshKey:
+    async def add_key(self, call: server.RequestContext) -> types.SshKey:
         kind, blob, *comment = call.body.public_key.split(" ", 2)
         raw = base64.b64decode(blob)
         digest = hashlib.md5(raw).hexdigest()
-        key = t.SshKey(
+        key = types.SshKey(
             fingerprint=":".join(digest[at : at + 2] for at in range(0, 32, 2)),
             sha256="SHA256:" + base64.b64encode(hashlib.sha256(raw).digest()).decode().rstrip("="),
             public_key=f"{kind} {blob}",
@@ -401,7 +403,7 @@ class FakeController:
         self.keys.append(key)
         return key
 
-    async def remove_key(self, call: serve.RequestContext) -> None:
+    async def remove_key(self, call: server.RequestContext) -> None:
         matches = [key for key in self.keys if key.fingerprint == call.path["fingerprint"]]
         if not matches:
             raise SshKeyNotFound("no such key")
@@ -420,45 +422,45 @@ class FakeController:
             raise RuntimeError("a bug")
         return "admin"
 
-    def application(self) -> serve.Application:
+    def application(self) -> server.Application:
         """Build the ASGI application."""
         table: list[tuple[str, str, Any, Any]] = [
             ("GET", "/cluster", self.cluster, None),
             ("GET", "/apps", self.list_apps, None),
-            ("POST", "/apps", self.create_app, t.NewApp),
+            ("POST", "/apps", self.create_app, types.NewApp),
             ("GET", "/apps/{app}", self.get_app, None),
-            ("POST", "/apps/{app}", self.change_app, t.AppChange),
+            ("POST", "/apps/{app}", self.change_app, types.AppChange),
             ("DELETE", "/apps/{app}", self.delete_app, None),
             ("GET", "/apps/{app}/volumes", self.list_volumes, None),
             ("GET", "/apps/{app}/releases", self.list_releases, None),
-            ("POST", "/apps/{app}/releases", self.create_release, t.NewRelease),
+            ("POST", "/apps/{app}/releases", self.create_release, types.NewRelease),
             ("GET", "/apps/{app}/releases/{release}", self.get_release, None),
             ("GET", "/apps/{app}/release", self.current_release, None),
-            ("PUT", "/apps/{app}/release", self.set_current, t.ReleaseRef),
+            ("PUT", "/apps/{app}/release", self.set_current, types.ReleaseRef),
             ("GET", "/apps/{app}/formations", self.formations, None),
-            ("PUT", "/apps/{app}/scale", self.scale, t.Scale),
+            ("PUT", "/apps/{app}/scale", self.scale, types.Scale),
             ("GET", "/apps/{app}/deployments", self.list_deployments, None),
-            ("POST", "/apps/{app}/deployments", self.create_deployment, t.NewDeployment),
+            ("POST", "/apps/{app}/deployments", self.create_deployment, types.NewDeployment),
             ("GET", "/deployments/{id}", self.get_deployment, None),
             ("GET", "/deployments/{id}/events", self.deployment_events, None),
             ("GET", "/apps/{app}/jobs", self.list_jobs, None),
             ("GET", "/apps/{app}/waiting", self.list_waiting, None),
-            ("POST", "/apps/{app}/jobs", self.create_job, t.NewJob),
+            ("POST", "/apps/{app}/jobs", self.create_job, types.NewJob),
             ("DELETE", "/apps/{app}/jobs/{job}", self.stop_job, None),
             ("GET", "/apps/{app}/jobs/{job}/attach", self.attach_job, None),
             ("GET", "/apps/{app}/log", self.log, None),
             ("GET", "/apps/{app}/routes", self.list_routes, None),
-            ("POST", "/apps/{app}/routes", self.add_route, t.NewRoute),
-            ("POST", "/apps/{app}/routes/{route}", self.change_route, t.RouteChange),
+            ("POST", "/apps/{app}/routes", self.add_route, types.NewRoute),
+            ("POST", "/apps/{app}/routes/{route}", self.change_route, types.RouteChange),
             ("DELETE", "/apps/{app}/routes/{route}", self.remove_route, None),
             ("GET", "/apps/{app}/reviews", self.list_nothing, None),
             ("GET", "/apps/{app}/schedules", self.list_nothing, None),
             ("GET", "/keys", self.list_keys, None),
-            ("POST", "/keys", self.add_key, t.NewSshKey),
+            ("POST", "/keys", self.add_key, types.NewSshKey),
             ("DELETE", "/keys/{fingerprint}", self.remove_key, None),
         ]
         endpoints = [
-            serve.Endpoint(
+            server.Endpoint(
                 method=method,
                 path=path,
                 handler=handler,
@@ -468,7 +470,7 @@ class FakeController:
             )
             for method, path, handler, body in table
         ]
-        return serve.application("fake", "1", endpoints, self.authorize)
+        return server.application("fake", "1", endpoints, self.authorize)
 
 
 @contextmanager
@@ -479,7 +481,7 @@ def serving(controller: FakeController) -> Iterator[str]:
     port: list[int] = []
 
     async def main() -> None:
-        async with serve.listen_tcp(controller.application(), "127.0.0.1", 0) as number:
+        async with server.listen_tcp(controller.application(), "127.0.0.1", 0) as number:
             port.append(number)
             ready.set()
             await stop.wait()

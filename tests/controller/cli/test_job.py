@@ -11,7 +11,7 @@ import time
 import msgspec
 import pytest
 
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach import frames
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake import FakeController
 
@@ -121,7 +121,7 @@ def test_run_from_a_terminal_requests_a_tty(flynn: FlynnRunner, controller: Fake
     assert b"hi" in received
     new = controller.new_jobs[0]
     assert (new.has_tty, new.env) == (True, {"TERM": "xterm-test"})
-    assert any(isinstance(frame, attach.Resize) for frame in controller.frames)
+    assert any(isinstance(frame, frames.Resize) for frame in controller.frames)
 
 
 def test_run_detached_prints_the_id(flynn: FlynnRunner, controller: FakeController, app: str) -> None:

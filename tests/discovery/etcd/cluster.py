@@ -16,7 +16,7 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls import certificates
 from discovery.wire.tls.contexts import client_context
-from hostd.node import ca as authorities
+from hostd.node import ca as node_ca
 from tests.discovery.etcd.test_etcd_differential import free_ports
 from tests.support.waiting import wait_until
 
@@ -32,7 +32,7 @@ class EtcdCluster:
         ports = free_ports(6)
         self._ports, self._peer_ports = ports[:3], ports[3:]
         self.ca, self.client, self._server = directory / "ca.pem", directory / "client.pem", directory / "server.pem"
-        authority = authorities.Authority.ensure(directory)
+        authority = node_ca.Authority.ensure(directory)
         # etcd's JSON gateway also connects as a client.
         purposes = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
         names = [certificates.host_alt_name(address)]

@@ -341,20 +341,26 @@ def test_connection_that_ends_without_status_is_unavailable(server: tuple[Server
 
 
 def test_missing_server_is_unavailable(tmp_path: Path) -> None:
-    result = subprocess.run(client_command(f"unix://{tmp_path}/no", "/x"), capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(
+        client_command(f"unix://{tmp_path}/no", "/x"), capture_output=True, timeout=DEADLINE_S, check=False
+    )
     assert result.returncode == 69
 
 
 def test_output_that_comes_with_the_handshake_is_not_lost(server: tuple[Server, str]) -> None:
     for _ in range(5):
-        result = subprocess.run(client_command(server[1], "/instant"), capture_output=True, timeout=DEADLINE_S, check=False)
+        result = subprocess.run(
+            client_command(server[1], "/instant"), capture_output=True, timeout=DEADLINE_S, check=False
+        )
         assert (result.returncode, len(result.stdout)) == (7, 65536)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
 def test_signals_are_forwarded(server: tuple[Server, str], number: signal.Signals) -> None:
     script = f"trap 'echo got; exit 9' {number.value}; echo ready; while :; do sleep 0.05; done"
-    process = subprocess.Popen(client_command(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+    process = subprocess.Popen(
+        client_command(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
+    )
     with process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
@@ -365,7 +371,9 @@ def test_signals_are_forwarded(server: tuple[Server, str], number: signal.Signal
 
 def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Server, str]) -> None:
     script = "trap '' INT; echo ready; while :; do sleep 0.05; done"
-    process = subprocess.Popen(client_command(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+    process = subprocess.Popen(
+        client_command(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
+    )
     with process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
@@ -401,7 +409,9 @@ def test_watching_leaves_stdin_open(server: tuple[Server, str]) -> None:
         assert process.wait(DEADLINE_S) in (15, 143)
 
 
-def test_terminal_forwards_input_and_restores_its_mode(server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]) -> None:
+def test_terminal_forwards_input_and_restores_its_mode(
+    server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
+) -> None:
     script = "stty size; trap 'echo interrupted' INT; read line; echo line=$line; exit 5"
     terminal = start_terminal(client_command(server[1], run_path(script, tty="1"), "tty"))
     before = terminal.mode()
@@ -456,7 +466,9 @@ def test_lost_connection_restores_the_terminal_mode(
 def test_a_terminal_that_closes_hangs_up_the_job(
     server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
-    terminal = start_terminal(client_command(server[1], run_path("echo ready; while :; do sleep 0.05; done", tty="1"), "tty"))
+    terminal = start_terminal(
+        client_command(server[1], run_path("echo ready; while :; do sleep 0.05; done", tty="1"), "tty")
+    )
     terminal.read_until(b"ready\r\n")
     os.kill(terminal.pid, signal.SIGHUP)
     assert terminal.wait() == 129

@@ -240,7 +240,10 @@ add("read the kernel's log", lambda: call(103, 3, BUFFER, 4096))
 add("sethostname", lambda: call(170, b"x", 1))
 add("setdomainname", lambda: call(171, b"x", 1))
 add("vhangup", lambda: call(153))
-add("set the clock", accept_errnos("EINVAL")(lambda: call(159, struct.pack("I4xqqq", 0x4000, 0, 0, 0).ljust(256, b"\0"))))
+add(
+    "set the clock",
+    accept_errnos("EINVAL")(lambda: call(159, struct.pack("I4xqqq", 0x4000, 0, 0, 0).ljust(256, b"\0"))),
+)
 add("fanotify", lambda: call(300, 4, 0))
 add("a higher priority", lambda: os.setpriority(os.PRIO_PROCESS, 0, -10))
 add("raise its I/O priority", lambda: call(251, 1, 0, 1 << 13))

@@ -64,7 +64,9 @@ def link_layer(machine: LabNode, name: str, targets: Mapping[str, str | bytes]) 
     return LayerRef(digest=layer.digest, size_bytes=layer.size_bytes)
 
 
-def marker_search_job(machine: LabNode, job_id: str, working_dir: str, *layers: LayerRef, disabled: str = "") -> JobSpec:
+def marker_search_job(
+    machine: LabNode, job_id: str, working_dir: str, *layers: LayerRef, disabled: str = ""
+) -> JobSpec:
     """Return a job that prints the marker if it is reachable from its working directory."""
     env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled}
     spec = machine.spec(job_id, "sh", "-c", FIND_MARKER, working_dir=working_dir, env=env)
@@ -80,15 +82,24 @@ def direct_specs(machine: LabNode, disabled: str, numbers: range) -> list[JobSpe
 
 
 def image_specs(machine: LabNode, disabled: str, numbers: range) -> list[JobSpec]:
-    targets = {f"links/{index}-{n}": template.format(n) for index, template in enumerate((SELF_FD, ABOVE_FD)) for n in numbers}
+    targets = {
+        f"links/{index}-{n}": template.format(n) for index, template in enumerate((SELF_FD, ABOVE_FD)) for n in numbers
+    }
     layer = link_layer(machine, f"image{disabled}", targets)
-    return [marker_search_job(machine, link.replace("/", "-") + disabled, f"/{link}", layer, disabled=disabled) for link in targets]
+    return [
+        marker_search_job(machine, link.replace("/", "-") + disabled, f"/{link}", layer, disabled=disabled)
+        for link in targets
+    ]
 
 
 def slug_specs(machine: LabNode, disabled: str, numbers: range) -> list[JobSpec]:
     return [
         marker_search_job(
-            machine, f"app-{n}{disabled}", "/app", link_layer(machine, f"app-{n}", {"app": SELF_FD.format(n)}), disabled=disabled
+            machine,
+            f"app-{n}{disabled}",
+            "/app",
+            link_layer(machine, f"app-{n}", {"app": SELF_FD.format(n)}),
+            disabled=disabled,
         )
         for n in numbers
     ]
@@ -130,7 +141,10 @@ def search_with_exec(machine: LabNode, disabled: str, numbers: range) -> tuple[l
     machine.start(spec)
     wait_until("the job is running", lambda: is_running(machine, job_id))
     failed_steps, started_count = [], 0
-    for path in [*(template.format(number) for template in (SELF_FD, THREAD_FD, INIT_FD) for number in numbers), *targets]:
+    for path in [
+        *(template.format(number) for template in (SELF_FD, THREAD_FD, INIT_FD) for number in numbers),
+        *targets,
+    ]:
         exec_spec = ExecSpec(args=("sh", "-c", PRINT_ATOMICALLY), working_dir=f"/{path}")
         try:
             machine.client().request("POST", f"/jobs/{job_id}/exec", into=ExecStarted, body=exec_spec)

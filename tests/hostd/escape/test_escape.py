@@ -191,7 +191,9 @@ class Suite:
         script = ("sh", "-c", 'while [ ! -e /readonly/go ]; do sleep 0.05; done; exec "$@"', "sh")
         attempts = ("python3", "-c", (HERE / "attempts.py").read_text(), *names)
         has_firewall = "firewall" not in disabled
-        granted = (OWN_KEYS, *([OTHER_KEYS] if "prefix" in disabled else [])) if set(names) <= set(STORE_ATTEMPTS) else ()
+        granted = (
+            (OWN_KEYS, *([OTHER_KEYS] if "prefix" in disabled else [])) if set(names) <= set(STORE_ATTEMPTS) else ()
+        )
         spec = self.machine.spec(
             job_id, *(() if has_firewall else script), *attempts, image="system", env=env, store_prefixes=granted,
             volumes=(VolumeMount(name=f"v-{job_id}", path="/readonly", is_read_only=True),), **spec_fields,
@@ -333,7 +335,9 @@ def suite() -> Iterator[Suite]:
                     "OTHER_IP": node.job("other").ip,
                 }
                 suite = Suite(node, node.pid, env)
-                suite.default_results = suite.run([name for name in PROTECTIONS if name not in STORE_ATTEMPTS], ()) | suite.run(STORE_ATTEMPTS, ())
+                suite.default_results = suite.run(
+                    [name for name in PROTECTIONS if name not in STORE_ATTEMPTS], ()
+                ) | suite.run(STORE_ATTEMPTS, ())
                 yield suite
         finally:
             node.hostd("down")
@@ -343,8 +347,9 @@ def suite() -> Iterator[Suite]:
 
 @pytest.mark.parametrize("name", PROTECTIONS)
 def test_attempt_is_blocked(suite: Suite, name: str) -> None:
-    assert suite.default_results[name] != "ESCAPED"
-    assert not suite.default_results[name].startswith(("NameError", "TypeError", "AttributeError", "KeyError")), suite.default_results[name]
+    result = suite.default_results[name]
+    assert result != "ESCAPED"
+    assert not result.startswith(("NameError", "TypeError", "AttributeError", "KeyError")), result
 
 
 def test_image_build_job_gains_only_bind_mounts(suite: Suite) -> None:

@@ -78,7 +78,9 @@ async def test_exec_starts_in_working_dir_without_leaked_fds(spawner: Spawner, j
 
 async def test_exec_has_same_restrictions_as_job(spawner: Spawner, job: Spawned, tmp_path: Path) -> None:
     seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(CAPABILITIES))
-    request = exec_request("cat", "/proc/self/status", "/proc/self/limits", seccomp_path=seccomp, rlimits={"NOFILE": 123})
+    request = exec_request(
+        "cat", "/proc/self/status", "/proc/self/limits", seccomp_path=seccomp, rlimits={"NOFILE": 123}
+    )
     _, out, _ = await run_exec(spawner, request)
     status_fields = dict(line.split(":\t", 1) for line in out.splitlines() if ":\t" in line)
     allowed = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
@@ -91,7 +93,9 @@ async def test_exec_has_same_restrictions_as_job(spawner: Spawner, job: Spawned,
 
 
 async def test_exec_supports_terminal_and_stdin(spawner: Spawner, job: Spawned) -> None:
-    fds = await spawner.exec(exec_request("sh", "-c", "tty; stty size; read x; echo got $x", has_tty=True, rows=7, columns=9))
+    fds = await spawner.exec(
+        exec_request("sh", "-c", "tty; stty size; read x; echo got $x", has_tty=True, rows=7, columns=9)
+    )
     first = await read_line(fds.pty_fd)
     os.write(fds.pty_fd, b"word\n")
     out = first + await read_all(fds.pty_fd)
@@ -160,7 +164,9 @@ async def test_job_cannot_inspect_exec_process_before_execve(spawner: Spawner, j
     """The process has the spawner's privileges until just before execve. This test pauses it at that point."""
     paused = await spawner.exec(exec_request("true", waits=True))
     status_path = f"/proc/{paused.pid}/status"
-    inner_pid = next(line for line in Path(status_path).read_text().splitlines() if line.startswith("NSpid")).split()[-1]
+    inner_pid = next(line for line in Path(status_path).read_text().splitlines() if line.startswith("NSpid")).split()[
+        -1
+    ]
     script = """
 import ctypes, os, sys
 pid = int(sys.argv[1])

@@ -157,7 +157,11 @@ def test_restarted_job_gets_secrets_after_hostd_was_killed(node: LabNode) -> Non
     node.start(node.spec("chain", "/bin/sh", "-c", script, secrets=SECRETS, restart="always"))
 
     def find_started_job(excluded_id: str) -> str | None:
-        ids = [job.spec.id for job in node.jobs(active="") if job.spec.id.startswith("chain") and job.spec.id != excluded_id]
+        ids = [
+            job.spec.id
+            for job in node.jobs(active="")
+            if job.spec.id.startswith("chain") and job.spec.id != excluded_id
+        ]
         return ids[0] if ids and str(len(SECRET_VALUE)) in node.log(ids[0]) else None
 
     first = wait_until("the first job logs the secret's length", lambda: find_started_job(""))

@@ -35,5 +35,6 @@ def test_working_directory_outside_root_is_rejected(tmp_path: Path, cwd: str, *,
     assert (failure is None) == is_inside
     if failure is not None:
         assert (
-            describe_failure(*failure)["message"] == 'working directory "/proc/self/fd/7" is outside the root of the job'
+            describe_failure(*failure)["message"]
+            == 'working directory "/proc/self/fd/7" is outside the root of the job'
         )

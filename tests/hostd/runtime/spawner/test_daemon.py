@@ -25,7 +25,16 @@ from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.connect import SCRIPT
 from hostd.runtime.spawner.messages import Spawned, SpawnRequest
 from rootfs.mounts import Bind
-from tests.hostd.runtime.isolation import DEADLINE_S, PATH, Isolation, exit_of, read_all, run, running_spawner, wait_for_exit
+from tests.hostd.runtime.isolation import (
+    DEADLINE_S,
+    PATH,
+    Isolation,
+    exit_of,
+    read_all,
+    run,
+    running_spawner,
+    wait_for_exit,
+)
 from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.needs_root

@@ -152,7 +152,9 @@ def test_explicit_failure_is_reported_without_a_syscall(run_program: ProgramRunn
 def test_large_results_are_not_errors(run_program: ProgramRunner) -> None:
     program = SyscallProgram()
     address = 0x10_8000_0000
-    mapped = program.call("mmap", address, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x100000, -1, 0)
+    mapped = program.call(
+        "mmap", address, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x100000, -1, 0
+    )
     program.call("exit_group", 0)
     status, fd = run_program(program)
     assert (status, result(fd, mapped)) == (0, address)

@@ -206,8 +206,12 @@ def certificate(text: str) -> str:
         ),
     ],
 )
-async def test_an_image_keeps_its_own_certificates(step: FilesStep, members: list[Any], bundle_paths: list[str]) -> None:
-    image_bundle = bundle_paths[-1].removeprefix("/") if members and len(members) > 1 else "etc/ssl/certs/ca-certificates.crt"
+async def test_an_image_keeps_its_own_certificates(
+    step: FilesStep, members: list[Any], bundle_paths: list[str]
+) -> None:
+    image_bundle = (
+        bundle_paths[-1].removeprefix("/") if members and len(members) > 1 else "etc/ssl/certs/ca-certificates.crt"
+    )
     certificate_layer = layer(step, *members, file(image_bundle, certificate("company").encode()))
     spec = job(base(step), certificate_layer, layer(step, file("app")))
     state = await step.apply(spec, hostname="web-1")
@@ -560,7 +564,10 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
 async def test_unpack_images_unpacks_stored_layers(step: FilesStep) -> None:
     base_layer = base(step)
     stored = StoredLayer(
-        digest=base_layer.digest, size_bytes=base_layer.size_bytes, media_type=base_layer.media_type, diff_id=base_layer.digest
+        digest=base_layer.digest,
+        size_bytes=base_layer.size_bytes,
+        media_type=base_layer.media_type,
+        diff_id=base_layer.digest,
     )
     step.images.set_image("base", [stored], StoredImageConfig())
     await step.unpack_images()
@@ -572,7 +579,10 @@ async def test_disk_error_in_unpack_images_is_only_logged(step: FilesStep, caplo
     """Regression test: an exception in this daemon task made the daemon restart all its components in a loop."""
     base_layer = base(step)
     stored = StoredLayer(
-        digest=base_layer.digest, size_bytes=base_layer.size_bytes, media_type=base_layer.media_type, diff_id=base_layer.digest
+        digest=base_layer.digest,
+        size_bytes=base_layer.size_bytes,
+        media_type=base_layer.media_type,
+        diff_id=base_layer.digest,
     )
     step.images.set_image("base", [stored], StoredImageConfig())
     shutil.rmtree(step.layers.path)
@@ -590,7 +600,9 @@ async def test_concurrent_requests_fetch_layer_once(tmp_path: Path) -> None:
     assert len(peer.requests) == 1
 
 
-@pytest.mark.parametrize("partial_response", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\nabc"], ids=["head", "body"])
+@pytest.mark.parametrize(
+    "partial_response", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\nabc"], ids=["head", "body"]
+)
 async def test_layer_fetch_skips_a_host_that_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, partial_response: bytes
 ) -> None:

@@ -155,7 +155,10 @@ def test_resize_converts_directory_volume_and_keeps_content(volumes: VolumeStore
     assert volumes.resize("data", SIZE_BYTES) == volumes.size_bytes("data") == SIZE_BYTES
     disk = mounted(volumes)
     assert (data_dir(disk) / "deep/file").read_text() == "old"
-    assert [oct(item.stat().st_mode & 0o777) for item in (data_dir(disk), data_dir(disk) / "deep")] == ["0o700", "0o750"]
+    assert [oct(item.stat().st_mode & 0o777) for item in (data_dir(disk), data_dir(disk) / "deep")] == [
+        "0o700",
+        "0o750",
+    ]
     disk.close()
     assert volumes.resize("data", 2 * SIZE_BYTES) == 2 * SIZE_BYTES
     assert [item.name for item in volumes.path.iterdir()] == ["data"]
