@@ -532,12 +532,12 @@ async def test_mount_source_inside_volume_is_rejected(step: FilesStep, tmp_path:
 async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
     script = (
         "import asyncio, os, sys; from pathlib import Path; from hostd.runtime.storage.manager import FilesStep\n"
-        "from hostd.types import JobSpec, Layer\n"
+        "from hostd.types import JobSpec, LayerRef\n"
         "async def main():\n"
         f"    step = FilesStep(Path({str(tmp_path / 'state')!r}))\n"
         "    await step.open()\n"
         "    print('ready', flush=True)\n"
-        "    layer = Layer(digest=sys.argv[1], size_bytes=1)\n"
+        "    layer = LayerRef(digest=sys.argv[1], size_bytes=1)\n"
         "    await step.apply(JobSpec(id='web-1', layers=(layer,), args=('true',)), hostname='web-1')\n"
         "asyncio.run(main())\n"
     )
