@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from discovery.raft import core as cores
+from discovery.raft import core as raft_core
 from discovery.raft.core import LogConflict
 from discovery.raft.membership.config import Membership
 from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, TimeoutNow, VoteReply, VoteRequest
-from discovery.wire import clock as clocks
+from discovery.wire import clock as clock_module
 from tests.discovery.members import free_ports
 from tests.discovery.raft.harness import CoreNode, FakeClock, UpstreamNode, library
 
@@ -25,7 +25,7 @@ from tests.discovery.raft.harness import CoreNode, FakeClock, UpstreamNode, libr
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     fake = FakeClock()
-    monkeypatch.setattr(clocks, "monotonic_s", fake)
+    monkeypatch.setattr(clock_module, "monotonic_s", fake)
     monkeypatch.setattr(library, "monotonicTime", fake)
     return fake
 
@@ -51,7 +51,7 @@ def is_settled(member: CoreNode) -> bool:
 
 
 def test_only_the_adapter_uses_private_names_of_pysyncobj() -> None:
-    files = Path(cores.__file__).parents[1].rglob("*.py")
+    files = Path(raft_core.__file__).parents[1].rglob("*.py")
     assert [path.name for path in files if "_SyncObj__" in path.read_text()] == ["pysyncobj_adapter.py"]
 
 
@@ -126,7 +126,7 @@ def test_pre_vote_is_not_skipped_if_the_timer_expires_during_a_step(
 ) -> None:
     node.append("b", 1, (1, 0))
     times = itertools.count(node.core.election_due_s - 0.0005, 0.001)
-    monkeypatch.setattr(clocks, "monotonic_s", lambda: next(times))
+    monkeypatch.setattr(clock_module, "monotonic_s", lambda: next(times))
     for _ in range(2):
         node.step()
     assert node.core.term == 1
@@ -480,7 +480,7 @@ def test_new_leader_serves_reads_only_after_committing_in_its_term(node: CoreNod
     node.receive("b", AppendEntriesReply(node.core.term, True, 0, node.core._round))
     node.step()
     assert indexes == []
-    assert cores.NO_OP == node.wal.entries[-1][0][0]
+    assert raft_core.NO_OP == node.wal.entries[-1][0][0]
 
 
 # Promotion of a second voter

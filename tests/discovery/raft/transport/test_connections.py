@@ -15,8 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery.raft.transport import connections as transport
-from discovery.raft.transport import messages
+from discovery.raft.transport import connections, messages
 from discovery.raft.transport.connections import MemberCredentials, PeerTransport
 from discovery.raft.transport.messages import (
     VERSION,
@@ -78,7 +77,7 @@ def two_addresses() -> dict[str, str]:
 
 
 async def dial(address: str, context: ssl.SSLContext) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    host, port = transport.split_address(address)
+    host, port = connections.split_address(address)
     async with asyncio.timeout(DEADLINE_S):
         while True:
             try:
@@ -215,7 +214,7 @@ async def test_idle_unauthenticated_clients_do_not_block_members(
         clients = []
         async with serving(tmp_path, authority, "a", addresses) as (_, handler):
             await asyncio.sleep(0)
-            host, port = transport.split_address(addresses["a"])
+            host, port = connections.split_address(addresses["a"])
             for _ in range(300):
                 with contextlib.suppress(OSError):
                     clients.append(await asyncio.to_thread(socket.create_connection, (host, port), 5))
@@ -229,7 +228,7 @@ async def test_idle_unauthenticated_clients_do_not_block_members(
 
 
 async def test_idle_member_is_disconnected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport, "IDLE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(connections, "IDLE_TIMEOUT_S", 0.5)
     authority, addresses = Authority.create(), two_addresses()
     ca, bundle = certify(authority, tmp_path, "b")
     async with serving(tmp_path, authority, "a", {"a": addresses["a"]}):
