@@ -280,8 +280,9 @@ async def run(work_dir: Path, seed: int, *, flips: int, tears_count: int, disk_e
         for name in ward.files():
             if (ward._backup / name).exists():
                 await ward.check_recovery(
-                    f"empty {name}", lambda directory, name=name: os.truncate(directory / name, 0)
-                )  # type: ignore[misc]
+                    f"empty {name}",
+                    lambda directory, name=name: os.truncate(directory / name, 0),  # type: ignore[misc]
+                )
             if (ward._backup / name).exists():
                 await ward.check_recovery(f"missing {name}", lambda directory, name=name: (directory / name).unlink())  # type: ignore[misc]
             if (ward._backup / name).exists():
