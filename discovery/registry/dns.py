@@ -87,13 +87,13 @@ class DnsServer:
         """Answer a local query immediately, or start a task to forward it."""
         if len(raw) < 12 or raw[2] & 0x80:
             return  # The header is incomplete, or this is a response. Replying could create a loop.
-        answer = self._answer(raw, is_udp=True)
-        if isinstance(answer, bytes):
-            _send(udp, answer, peer)
+        response = self._answer(raw, is_udp=True)
+        if isinstance(response, bytes):
+            _send(udp, response, peer)
         elif self._tasks is not None and not self._forwards.locked():
-            self._tasks.create_task(self._forward_datagram(raw, answer, peer, udp))
+            self._tasks.create_task(self._forward_datagram(raw, response, peer, udp))
         else:
-            _send(udp, _error_response(answer, dns.rcode.SERVFAIL), peer)
+            _send(udp, _error_response(response, dns.rcode.SERVFAIL), peer)
 
     def _answer(self, raw: bytes, *, is_udp: bool) -> bytes | dns.message.Message:
         """Return the encoded response, or the parsed query if it must be forwarded."""
@@ -109,8 +109,8 @@ class DnsServer:
     async def _forward_datagram(
         self, raw: bytes, query: dns.message.Message, peer: tuple[str, int], udp: socket.socket
     ) -> None:
-        answer = await self._forward(raw, query, is_udp=True)
-        _send(udp, answer, peer)
+        response = await self._forward(raw, query, is_udp=True)
+        _send(udp, response, peer)
 
     async def _forward(self, raw: bytes, query: dns.message.Message, *, is_udp: bool) -> bytes:
         async with self._forwards:
@@ -139,19 +139,19 @@ class DnsServer:
             if len(raw) < 12 or raw[2] & 0x80:
                 return
             self._limit.set_busy(writer.transport)
-            answer = self._answer(raw, is_udp=False)
-            if not isinstance(answer, bytes):
-                answer = await self._forward(raw, answer, is_udp=False)
-            writer.write(struct.pack(">H", len(answer)) + answer)
+            response = self._answer(raw, is_udp=False)
+            if not isinstance(response, bytes):
+                response = await self._forward(raw, response, is_udp=False)
+            writer.write(struct.pack(">H", len(response)) + response)
             async with asyncio.timeout(TCP_IDLE_S):
                 await writer.drain()
             self._limit.set_idle(writer.transport)
 
 
-def _send(udp: socket.socket, answer: bytes, peer: tuple[str, int]) -> None:
+def _send(udp: socket.socket, response: bytes, peer: tuple[str, int]) -> None:
     """Send a response, or drop it if the socket cannot take it. The client will retry."""
     with contextlib.suppress(OSError):
-        udp.sendto(answer, peer)
+        udp.sendto(response, peer)
 
 
 def _parse(raw: bytes) -> dns.message.Message | bytes:

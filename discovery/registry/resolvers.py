@@ -57,13 +57,13 @@ class Resolvers:
         for server in self.servers():
             try:
                 async with asyncio.timeout(FORWARD_TIMEOUT_S):
-                    answer = await send_query(raw, server, self._port)
+                    response = await send_query(raw, server, self._port)
             except (OSError, TimeoutError, asyncio.IncompleteReadError):
                 self._demoted_until[server] = clock.monotonic_s() + DEMOTION_S
                 continue
-            if len(answer) >= 12 and answer[3] & 0x0F not in (_SERVFAIL, _REFUSED):
-                return answer
-            error_response = error_response or answer
+            if len(response) >= 12 and response[3] & 0x0F not in (_SERVFAIL, _REFUSED):
+                return response
+            error_response = error_response or response
         return error_response
 
     def _read(self) -> list[str]:
@@ -82,19 +82,19 @@ class _ResponseProtocol(asyncio.DatagramProtocol):
 
     def __init__(self, raw: bytes) -> None:
         self._query = raw
-        self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        if _is_answer(self._query, data) and not self.answer.done():
-            self.answer.set_result(data)
+        if _is_response(self._query, data) and not self.response.done():
+            self.response.set_result(data)
 
     def error_received(self, exc: Exception) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(exc)
-            self.answer.exception()  # Mark it as retrieved, because the caller may have timed out.
+        if not self.response.done():
+            self.response.set_exception(exc)
+            self.response.exception()  # Mark it as retrieved, because the caller may have timed out.
 
 
-def _is_answer(query: bytes, data: bytes) -> bool:
+def _is_response(query: bytes, data: bytes) -> bool:
     """Return whether a datagram matches the query's ID and question."""
     if len(data) < 12 or data[:2] != query[:2] or not data[2] & 0x80:
         return False
@@ -116,7 +116,7 @@ async def _query_udp(raw: bytes, server: str, port: int) -> bytes:
     )
     try:
         transport.sendto(question)
-        return raw[:2] + (await reply.answer)[2:]
+        return raw[:2] + (await reply.response)[2:]
     finally:
         transport.close()
 

@@ -32,7 +32,7 @@ class Get:
 
 @dataclass(frozen=True)
 class TransactionReads:
-    """The result of a transaction. `answers` has the keys read or deleted by each operation that ran."""
+    """The result of a transaction. `results` has the keys read or deleted by each operation that ran."""
 
     succeeded: bool
     results: list[list[KeyValue]]

@@ -145,9 +145,9 @@ class Archives:
         yield ociimages.archive(ociimages.image("gzip"), "gzip")
         yield ociimages.archive(ociimages.docker_save())
         files: ociimages.Files = {}
-        own = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.ARCHITECTURE}}
+        native = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.ARCHITECTURE}}
         other = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.OTHER_ARCHITECTURE}}
-        yield ociimages.archive(ociimages.layout(own, other, files=files), "zstd")
+        yield ociimages.archive(ociimages.layout(native, other, files=files), "zstd")
         saved = ociimages.docker_save()
         saved["blobs/l"] = saved.pop("1/layer.tar")
         yield ociimages.tar_with_links(saved, {"1/layer.tar": "../blobs/l"})

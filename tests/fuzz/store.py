@@ -70,7 +70,7 @@ class DnsQueries:
         return mutation.mutate_bytes(data, rng)
 
     def run(self, data: bytes) -> str:
-        resolvers._is_answer(data, data)
+        resolvers._is_response(data, data)
         if len(data) < 12 or data[2] & 0x80:
             return "ignored"
         for is_udp in (True, False):

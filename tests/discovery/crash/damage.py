@@ -252,6 +252,14 @@ def tear(at: int) -> Callable[[Path], None]:
     return lambda directory: os.truncate(_last_segment(directory), at)
 
 
+def empty(name: str) -> Callable[[Path], None]:
+    return lambda directory: os.truncate(directory / name, 0)
+
+
+def delete(name: str) -> Callable[[Path], None]:
+    return lambda directory: (directory / name).unlink()
+
+
 def flip(name: str, bit: int) -> Callable[[Path], None]:
     def damage(directory: Path) -> None:
         raw = bytearray((directory / name).read_bytes())
@@ -273,31 +281,28 @@ async def run(work_dir: Path, seed: int, *, flips: int, tears_count: int, disk_e
     """
     rng = random.Random(seed)
     async with members(work_dir) as cluster:
-        ward = DamageRig(cluster, rng)
-        await ward.fill()
-        for at in _sample(tears(ward.directory), tears_count, rng):
-            await ward.check_recovery(f"torn at {at}", tear(at))
-        for name in ward.files():
-            if (ward._backup / name).exists():
-                await ward.check_recovery(
-                    f"empty {name}",
-                    lambda directory, name=name: os.truncate(directory / name, 0),  # type: ignore[misc]
-                )
-            if (ward._backup / name).exists():
-                await ward.check_recovery(f"missing {name}", lambda directory, name=name: (directory / name).unlink())  # type: ignore[misc]
-            if (ward._backup / name).exists():
-                await ward.check_recovery(f"unreadable {name}", lambda directory: None, UnreadableFileDisk(name))
+        rig = DamageRig(cluster, rng)
+        await rig.fill()
+        for at in _sample(tears(rig.directory), tears_count, rng):
+            await rig.check_recovery(f"torn at {at}", tear(at))
+        for name in rig.files():
+            if (rig._backup / name).exists():
+                await rig.check_recovery(f"empty {name}", empty(name))
+            if (rig._backup / name).exists():
+                await rig.check_recovery(f"missing {name}", delete(name))
+            if (rig._backup / name).exists():
+                await rig.check_recovery(f"unreadable {name}", lambda directory: None, UnreadableFileDisk(name))
         for _ in range(flips):
-            name = rng.choice(ward.files())
-            size = len((ward._backup / name).read_bytes().rstrip(b"\0")) + 64
-            bit = rng.randrange(8 * min(size, (ward._backup / name).stat().st_size))
-            await ward.check_recovery(f"bit {bit} of {name}", flip(name, bit))
+            name = rng.choice(rig.files())
+            size = len((rig._backup / name).read_bytes().rstrip(b"\0")) + 64
+            bit = rng.randrange(8 * min(size, (rig._backup / name).stat().st_size))
+            await rig.check_recovery(f"bit {bit} of {name}", flip(name, bit))
         for error, is_permanent in ((errno.ENOSPC, True), (errno.ENOSPC, False), (errno.EIO, True), (errno.EIO, False)):
             for at in _sample(list(range(1, 41)), disk_errors, rng):
-                ward.counts["disk errors"] += await ward.check_disk_error(at, error, is_permanent=is_permanent)
+                rig.counts["disk errors"] += await rig.check_disk_error(at, error, is_permanent=is_permanent)
         cluster.start(VICTIM)
-        await ward.assert_converged()
-        return ward.counts
+        await rig.assert_converged()
+        return rig.counts
 
 
 def main() -> int:

@@ -145,9 +145,9 @@ class DiskModel:
         self.lost_steps += len(file.pending) - len(chosen)
         is_torn = rng.random() < 0.5
         for change in chosen:
-            for piece in _sectors(change) if is_torn and change.raw is not None else [change]:
-                if piece is change or rng.random() < 0.7:
-                    piece.apply(content)
+            for sector in _sectors(change) if is_torn and change.raw is not None else [change]:
+                if sector is change or rng.random() < 0.7:
+                    sector.apply(content)
         return content
 
     def _view(self) -> dict[str, _File]:
@@ -211,9 +211,9 @@ def _choose_survivors(pending: list[T], rng: random.Random) -> list[T]:
 
 def _sectors(change: _Change) -> list[_Change]:
     assert change.raw is not None
-    pieces, position = [], 0
+    sectors, position = [], 0
     while position < len(change.raw):
         end = position + SECTOR_BYTES - (change.offset + position) % SECTOR_BYTES
-        pieces.append(_Change(change.step, change.offset + position, change.raw[position:end]))
+        sectors.append(_Change(change.step, change.offset + position, change.raw[position:end]))
         position = end
-    return pieces
+    return sectors

@@ -216,7 +216,7 @@ class Round:
         verdict = Verdict(
             recovery_failures=[problem for member in self._cluster.members for problem in member.problems]
         )
-        verdict.violations += [alarm for member in self._cluster.members for alarm in member.read_log()]
+        verdict.violations += [line for member in self._cluster.members for line in member.read_log()]
         if is_ready:
             await self._check(verdict)
         return verdict

@@ -285,9 +285,9 @@ def test_swapped_responses_are_detected() -> None:
 @pytest.mark.timing
 def test_checks_thousands_of_operations_in_seconds() -> None:
     history = Register(1, unknown_share=0.05).history(6000, keys=6, clients=16)
-    began = time.monotonic()
+    start_s = time.monotonic()
     assert check(history) == []
-    assert time.monotonic() - began < 30
+    assert time.monotonic() - start_s < 30
     history[3000] = msgspec.structs.replace(
         history[3000], kind="get", outcome="ok", seen=Observation("never written", -1)
     )

@@ -87,18 +87,18 @@ def texts(message: dns.message.Message) -> list[str]:
 
 async def test_service_lists_each_host_once(port: int) -> None:
     for is_tcp in (False, True):
-        answer = await query_dns(port, "web.discoverd", is_tcp=is_tcp)
-        assert texts(answer) == ["10.0.0.1", "10.0.0.2"]
-        assert answer.flags & dns.flags.AA
-        assert answer.answer[0].ttl == 0
+        response = await query_dns(port, "web.discoverd", is_tcp=is_tcp)
+        assert texts(response) == ["10.0.0.1", "10.0.0.2"]
+        assert response.flags & dns.flags.AA
+        assert response.answer[0].ttl == 0
 
 
 async def test_srv_targets_resolve(port: int) -> None:
     for name in ("web.discoverd", "_web._tcp.discoverd"):
-        answer = await query_dns(port, name, "SRV")
+        response = await query_dns(port, name, "SRV")
         expected = [f"1 1 {p} {id}.web._i.discoverd." for id, p in (("h1-1", 1), ("h1-2", 2), ("h2-1", 1))]
-        assert texts(answer) == sorted(expected)
-        assert len(answer.additional) == 3
+        assert texts(response) == sorted(expected)
+        assert len(response.additional) == 3
     assert texts(await query_dns(port, "h2-1.web._i.discoverd")) == ["10.0.0.2"]
     assert texts(await query_dns(port, "_web._udp.discoverd", "SRV")) == []
 
@@ -111,29 +111,29 @@ async def test_leader_is_the_oldest_instance(port: int, daemon: Daemon) -> None:
 
 async def test_address_families_any_queries_and_case_preservation(port: int) -> None:
     assert texts(await query_dns(port, "v6.discoverd", "AAAA")) == ["fd00::1"]
-    nothing = await query_dns(port, "v6.discoverd", "A")
-    assert (nothing.rcode(), nothing.answer) == (dns.rcode.NOERROR, [])
-    assert nothing.authority[0].rdtype == dns.rdatatype.SOA
+    no_data = await query_dns(port, "v6.discoverd", "A")
+    assert (no_data.rcode(), no_data.answer) == (dns.rcode.NOERROR, [])
+    assert no_data.authority[0].rdtype == dns.rdatatype.SOA
     assert len(texts(await query_dns(port, "web.discoverd", "ANY"))) == 5
-    answer = await query_dns(port, "WeB.DiscoverD")
-    assert texts(answer) == ["10.0.0.1", "10.0.0.2"]
-    assert answer.question[0].name.to_text() == "WeB.DiscoverD."
+    response = await query_dns(port, "WeB.DiscoverD")
+    assert texts(response) == ["10.0.0.1", "10.0.0.2"]
+    assert response.question[0].name.to_text() == "WeB.DiscoverD."
 
 
 @pytest.mark.parametrize(
     "name", ["nosuch", "leader.nosuch", "_nosuch._tcp", "x.web._i", "a.b.c", "web.web", "_web._sctp", "_web"]
 )
 async def test_unknown_names_return_nxdomain(port: int, name: str) -> None:
-    answer = await query_dns(port, f"{name}.discoverd")
-    assert answer.rcode() == dns.rcode.NXDOMAIN
-    assert answer.authority[0].rdtype == dns.rdatatype.SOA
+    response = await query_dns(port, f"{name}.discoverd")
+    assert response.rcode() == dns.rcode.NXDOMAIN
+    assert response.authority[0].rdtype == dns.rdatatype.SOA
 
 
 async def test_empty_service_and_zone_apex_exist(port: int) -> None:
     for name in ("empty.discoverd", "leader.empty.discoverd", "discoverd"):
-        answer = await query_dns(port, name)
-        assert (answer.rcode(), answer.answer) == (dns.rcode.NOERROR, [])
-        assert answer.authority[0].rdtype == dns.rdatatype.SOA
+        response = await query_dns(port, name)
+        assert (response.rcode(), response.answer) == (dns.rcode.NOERROR, [])
+        assert response.authority[0].rdtype == dns.rdatatype.SOA
     assert len(texts(await query_dns(port, "discoverd", "SOA"))) == 1
 
 
@@ -177,17 +177,17 @@ async def test_large_response_is_truncated_over_udp_and_complete_over_tcp(port: 
 async def test_empty_non_terminals_return_noerror(port: int) -> None:
     """A resolver that uses QNAME minimization (RFC 9156) would stop at NXDOMAIN."""
     for name in ("_i", "_tcp", "_udp", "leader", "web._i"):
-        answer = await query_dns(port, f"{name}.discoverd")
-        assert (answer.rcode(), answer.answer) == (dns.rcode.NOERROR, []), name
-        assert answer.authority[0].rdtype == dns.rdatatype.SOA
+        response = await query_dns(port, f"{name}.discoverd")
+        assert (response.rcode(), response.answer) == (dns.rcode.NOERROR, []), name
+        assert response.authority[0].rdtype == dns.rdatatype.SOA
 
 
 async def test_unsupported_queries_get_the_right_error(port: int) -> None:
     assert (await query_dns(port, "web.discoverd", "AXFR")).rcode() == dns.rcode.REFUSED
     assert (await query_dns(port, "web.discoverd", "A", rdclass=3)).rcode() == dns.rcode.REFUSED
     assert (await query_dns(port, "web.discoverd", "A", use_edns=1)).rcode() == dns.rcode.BADVERS
-    answer = await query_dns(port, "web.discoverd", "A", use_edns=0)
-    assert (answer.edns, answer.payload) == (0, answers.UDP_BYTES_MAX)
+    response = await query_dns(port, "web.discoverd", "A", use_edns=0)
+    assert (response.edns, response.payload) == (0, answers.UDP_BYTES_MAX)
     assert (await query_dns(port, "web.discoverd", "A")).edns == -1
 
 
