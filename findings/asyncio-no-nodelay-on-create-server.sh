@@ -1,16 +1,18 @@
 #!/usr/bin/env bash
-# uvicorn on a socket of socket.create_server(): each answer on a kept connection takes 40 ms.
+# uvicorn on a socket from socket.create_server(): each response on a keep-alive connection takes 40 ms.
 #
-# asyncio turns Nagle's algorithm off only where a socket's `proto` is IPPROTO_TCP. socket.create_server() leaves it 0,
-# and accepted sockets inherit that. uvicorn writes head and body apart, so the body waits for the client's delayed ACK.
-# Seen with Python 3.11 and uvicorn 0.58.0: over 40 ms a request, and under 1 ms with TCP_NODELAY on the listener.
+# asyncio disables Nagle's algorithm only if a socket's `proto` is IPPROTO_TCP. socket.create_server() leaves it at 0,
+# and accepted sockets inherit that. uvicorn writes the headers and the body separately, so the body waits for the
+# client's delayed ACK.
+#
+# Observed with Python 3.11 and uvicorn 0.58.0: over 40 ms per request, or under 1 ms with TCP_NODELAY on the listener.
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-python3 -m venv "$folder"
-"$folder/bin/pip" install -q uvicorn==0.58.0
-"$folder/bin/python" - <<'PYTHON'
+workdir=$(mktemp -d)
+trap 'rm -rf "$workdir"' EXIT
+python3 -m venv "$workdir"
+"$workdir/bin/pip" install -q uvicorn==0.58.0
+"$workdir/bin/python" - <<'PYTHON'
 import http.client, socket, statistics, threading, timeit
 import uvicorn
 
@@ -24,10 +26,10 @@ def request_ms(nodelay):
     server = uvicorn.Server(uvicorn.Config(app, lifespan="off", log_level="error"))
     threading.Thread(target=server.run, args=([listener],), daemon=True).start()
     client = http.client.HTTPConnection(*listener.getsockname())
-    ask = lambda: (client.request("GET", "/"), client.getresponse().read())
-    return statistics.median(timeit.repeat(ask, number=1, repeat=21)) * 1000
+    request = lambda: (client.request("GET", "/"), client.getresponse().read())
+    return statistics.median(timeit.repeat(request, number=1, repeat=21)) * 1000
 
-plain, mended = request_ms(0), request_ms(1)
-print(f"as it comes: {plain:.1f} ms; with TCP_NODELAY: {mended:.1f} ms")
-assert plain > 35 > 10 > mended, "this has changed"
+default, fixed = request_ms(0), request_ms(1)
+print(f"default: {default:.1f} ms; with TCP_NODELAY: {fixed:.1f} ms")
+assert default > 35 > 10 > fixed, "the behaviour no longer reproduces"
 PYTHON

@@ -1,43 +1,43 @@
 #!/usr/bin/env bash
-# pyroute2 0.9: a dump that the kernel marks as interrupted comes back as if it were whole.
+# pyroute2 0.9: a dump that the kernel marks as interrupted is returned as if it were complete.
 #
-# While links come and go, Linux sets NLM_F_DUMP_INTR on the answers of a dump: parts may be missing, ask again.
-# pyroute2 has an exception for it, NetlinkDumpInterrupted. Release 0.8.1 raises it; 0.9.7 still has the class,
-# documented as "raised when", and IPRoute.poll still catches it, but nothing raises it any more. Who upgrades and
-# relies on the exception gets the list, with the flag in each message's header, and no error.
+# If links are added or removed during a dump, Linux sets NLM_F_DUMP_INTR on the reply. Entries may be missing, and the
+# caller should retry. pyroute2 0.8.1 raises NetlinkDumpInterrupted in this case. Release 0.9.7 still documents the
+# exception and catches it in IPRoute.poll, but never raises it. Code that relies on the exception gets the list without
+# an error, and the flag is only visible in the message headers.
 #
-# Needs root (a network namespace of its own) and python3 with venv. Source of the flag: the kernel's
+# Requires root (to create a network namespace) and python3 with venv. The flag is described in the kernel's
 # Documentation/userspace-api/netlink/intro.rst, "Dump consistency".
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-python3 -m venv "$folder/venv"
+workdir=$(mktemp -d)
+trap 'rm -rf "$workdir"' EXIT
+python3 -m venv "$workdir/venv"
 for release in 0.8.1 0.9.7; do
-    "$folder/venv/bin/pip" install -q --disable-pip-version-check --target "$folder/$release" "pyroute2==$release"
+    "$workdir/venv/bin/pip" install -q --disable-pip-version-check --target "$workdir/$release" "pyroute2==$release"
 done
 
-cat >"$folder/dumps.py" <<'END'
+cat >"$workdir/dumps.py" <<'END'
 import os, sys, threading
 from pyroute2 import IPRoute
 from pyroute2.netlink.exceptions import NetlinkDumpInterrupted
 
 INTERRUPTED = 0x10  # NLM_F_DUMP_INTR, linux/netlink.h
-is_over = threading.Event()
+stop = threading.Event()
 
 
-def come_and_go():
+def churn_links():
     with IPRoute() as route:
-        while not is_over.is_set():
+        while not stop.is_set():
             route.link("add", ifname="short", kind="bridge")
             route.link("del", index=route.link_lookup(ifname="short")[0])
 
 
 marked = raised = 0
 with IPRoute() as route:
-    for number in range(200):  # so many that the kernel answers in several parts
+    for number in range(200):  # enough links for a multipart reply
         route.link("add", ifname=f"long{number}", kind="bridge")
-    thread = threading.Thread(target=come_and_go)
+    thread = threading.Thread(target=churn_links)
     thread.start()
     for _ in range(40):
         try:
@@ -45,14 +45,14 @@ with IPRoute() as route:
             marked += any(link["header"]["flags"] & INTERRUPTED for link in links)
         except NetlinkDumpInterrupted:
             raised += 1
-    is_over.set()
+    stop.set()
     thread.join()
 print("raised" if raised else "silent", "marked" if marked else "unmarked")
 END
 
 for release in 0.8.1 0.9.7; do
-    seen=$(PYTHONPATH="$folder/$release" unshare --net "$folder/venv/bin/python" "$folder/dumps.py")
-    echo "pyroute2 $release: $seen"
-    declare "seen_${release//./_}=$seen"
+    output=$(PYTHONPATH="$workdir/$release" unshare --net "$workdir/venv/bin/python" "$workdir/dumps.py")
+    echo "pyroute2 $release: $output"
+    declare "output_${release//./_}=$output"
 done
-[[ "$seen_0_8_1" = raised* ]] && [ "$seen_0_9_7" = "silent marked" ] || { echo "this has changed" >&2; exit 1; }
+[[ "$output_0_8_1" = raised* ]] && [ "$output_0_9_7" = "silent marked" ] || { echo "the behaviour no longer reproduces" >&2; exit 1; }

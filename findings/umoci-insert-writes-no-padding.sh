@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# A layer that `umoci insert` writes ends with the last byte of its last file: no padding, no end of the archive.
+# `umoci insert` writes a layer that ends at the last byte of its last file, without padding or end-of-archive marker.
 #
-# umoci itself unpacks it, as Go's reader takes that for an end. Python's tarfile raises "unexpected end of data".
-# Seen with Debian 12's umoci 0.4.7 and Python 3.11: a file of 6 bytes makes a layer of 518.
+# umoci can unpack the layer, because Go's tar reader accepts it. Python's tarfile raises "unexpected end of data".
+# Observed with Debian 12's umoci 0.4.7 and Python 3.11: a 6-byte file produces a 518-byte layer.
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+workdir=$(mktemp -d)
+trap 'rm -rf "$workdir"' EXIT
+cd "$workdir"
 apt-get download -qq 'umoci=0.4.7+ds-3*' 2>/dev/null
 dpkg -x umoci_*.deb .
-PATH=$folder/usr/bin:$PATH
+PATH=$workdir/usr/bin:$PATH
 echo hello >file
 umoci init --layout image
 umoci new --image image:one
@@ -26,7 +26,7 @@ try:
     tarfile.open(layer).getnames()
 except tarfile.ReadError as error:
     print(f"{size} bytes; tarfile: {error}")
-    assert size == 518, "this has changed"
+    assert size == 518, "the behaviour no longer reproduces"
 else:
-    raise SystemExit("this has changed")
+    raise SystemExit("the behaviour no longer reproduces")
 PYTHON

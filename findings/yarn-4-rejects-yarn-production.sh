@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# YARN_PRODUCTION=true makes Yarn 1 skip development packages, but makes Yarn 4 reject every command.
+#
+# Yarn 1 reads the variable, and Heroku documents it as an app setting. Yarn 2 and later treat every YARN_* variable as
+# one of their own settings. Observed with Yarn 4.18.1: `install` and `run` fail with "Unrecognized or legacy
+# configuration settings found: production", and only `--version` works. After an upgrade of Yarn, an app that sets the
+# variable can neither be built nor started with `yarn start`.
+#
+# Workaround: unset the variable unless the app uses Yarn 1.
+#
+# Requires node and npm.
+set -euo pipefail
+
+workdir=$(mktemp -d)
+trap 'rm -rf "$workdir"' EXIT
+npm install --silent --no-audit --no-fund --prefix "$workdir/tools" "yarn@1.22.22" "@yarnpkg/cli-dist@4.18.1"
+mkdir "$workdir/app"
+cd "$workdir/app"
+echo '{"name": "app", "scripts": {"start": "echo started"}}' >package.json
+touch yarn.lock
+
+start() { # print the outcome of `yarn start`
+    YARN_PRODUCTION=true node "$workdir/tools/node_modules/$1" run start 2>&1 | grep -o "^started\|legacy configuration" || true
+}
+one=$(start yarn/bin/yarn.js)
+four=$(start @yarnpkg/cli-dist/bin/yarn.js)
+echo "Yarn 1: $one; Yarn 4: $four"
+[ "$one" = started ] && [ "$four" = "legacy configuration" ] || { echo "the behaviour no longer reproduces" >&2; exit 1; }
