@@ -1,7 +1,7 @@
-"""`true` inside a running job, from the request to its end: `Spawner.exec` beside `crun exec`.
+"""Measure the time to run `true` inside a running job: `Spawner.exec` against `crun exec`.
 
-The same isolated job on either side, the same rights for what enters it: all namespaces, the job's cgroups, the default
-capabilities, no_new_privs, the stock seccomp profile. Runs in a mount namespace of its own, as `job_start_spawner`.
+Both arms use the same isolation: all namespaces, the job's cgroups, the default capabilities, no_new_privs and the
+stock seccomp profile. Like `job_start_spawner`, this benchmark runs in a private mount namespace.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from pathlib import Path
 
 import msgspec
 
-from bench.job_start_spawner import PER_ROUND, Crun, Ours, mini_root
-from bench.measure import Row, each_ms, interleave, row
+from bench.job_start_spawner import RUNS_PER_ROUND, CrunArm, SpawnerArm, create_minimal_root
+from bench.measure import Row, interleave, mean_ms, row
 from hostd.runtime.spawner.messages import ExecRequest
 from netns import syscalls
 
 ARGS = ("sh", "-c", "echo on; read x")
 
 
-class Inside(Ours):
-    """Our arm: a job that waits for a line, and processes inside it."""
+class SpawnerExecArm(SpawnerArm):
+    """Execute processes through the spawner in a job that blocks on stdin."""
 
-    def begin(self) -> None:
+    def start_job(self) -> None:
         request = msgspec.structs.replace(self._prepare("inside"), args=ARGS, has_stdin=True)
         self._job = self._loop.run_until_complete(self._spawner.spawn(request))
         assert os.read(self._job.stdout_fd, 3) == b"on\n"
@@ -53,37 +53,37 @@ class Inside(Ours):
             await self._spawner.ack(request.id)
 
 
-class CrunInside(Crun):
-    """crun's arm: a detached container that sleeps, and `crun exec`."""
+class CrunExecArm(CrunArm):
+    """Run `crun exec` in a detached container that blocks on stdin."""
 
-    def begin(self) -> None:
+    def start_job(self) -> None:
         self._mount()
         path = self._bundle / "config.json"
         config = json.loads(path.read_text())
         config["process"]["args"] = ["/bin/sh", "-c", "read x"]
         path.write_text(json.dumps(config))
         self._name = f"hostd-bench-{os.getpid()}-inside"
-        self._stdin, self._held = os.pipe()
+        self._stdin, self._stdin_writer = os.pipe()
         command = ["crun", "--cgroup-manager=cgroupfs", "run", "-d", "--bundle", str(self._bundle), self._name]
         subprocess.run(command, check=True, stdin=self._stdin)
 
     def round(self) -> float:
-        return each_ms(lambda: self._call("exec", self._name, "/bin/true"), PER_ROUND)
+        return mean_ms(lambda: self._call("exec", self._name, "/bin/true"), RUNS_PER_ROUND)
 
     def close(self) -> None:
         subprocess.run(["crun", "delete", "-f", self._name], check=False)
         os.close(self._stdin)
-        os.close(self._held)
+        os.close(self._stdin_writer)
         syscalls.umount2(str(self._bundle / "merged"), syscalls.MNT_DETACH)
 
 
 def measure(rounds: int) -> list[Row]:
     """Return the row `exec`."""
     with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name:
-        folder = Path(name)
-        root = mini_root(folder)
-        with closing(Inside(folder, root)) as ours, closing(CrunInside(folder, root)) as crun:
-            ours.begin()
-            crun.begin()
-            found = interleave({"ours": ours.round, "crun": crun.round}, rounds)
-    return [row("exec", found["ours"], found["crun"], "crun exec", "ms", rounds * PER_ROUND)]
+        directory = Path(name)
+        root = create_minimal_root(directory)
+        with closing(SpawnerExecArm(directory, root)) as ours, closing(CrunExecArm(directory, root)) as crun:
+            ours.start_job()
+            crun.start_job()
+            samples = interleave({"ours": ours.round, "crun": crun.round}, rounds)
+    return [row("exec", samples["ours"], samples["crun"], "crun exec", "ms", rounds * RUNS_PER_ROUND)]

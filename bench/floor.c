@@ -1,17 +1,21 @@
-/* The floor under `job_start_spawner`: the same system calls as hostd's spawner and its child, in C.
+/* A lower bound for the job_start_spawner benchmark: the system calls of hostd's spawner and its child, made from C.
  *
- *   floor COUNT JOBS_DIR CGROUPS SECCOMP_BPF PLAN INIT|- PROGRAM KEEP_MASK
+ *   floor COUNT JOBS_DIR CGROUPS SECCOMP_BPF PLAN INIT|- PROGRAM CAPABILITY_MASK
  *
- * Runs PROGRAM COUNT times, one after another, each in a fresh root, cgroups and namespaces, and prints the
- * milliseconds per run. PLAN has one mount step a line, tab-separated, "-" for none, "@JOB@" for the job's directory:
+ * Runs PROGRAM COUNT times in sequence, each time with a new root, cgroups and namespaces, and prints the mean
+ * milliseconds per run.
+ *
+ * PLAN has one tab-separated mount step per line. "-" is an empty field, and "@JOB@" is the job's directory:
  *   mount source target fstype flags data | mkdir target mode | symlink to target | mknod target mode major minor
  *   file target mode | mask target | cover target | umount target
- * CGROUPS has one directory a line, and after it file and value of each limit of a job, all tab-separated.
- * Written for the benchmark only; follows hostd/runtime/spawner/child.py and root.py call by call.
+ * CGROUPS has one tab-separated line per hierarchy: its directory, then the file name and value of each limit.
+ *
+ * For benchmarking only. Mirrors the calls in hostd/runtime/spawner/child.py and root.py.
  */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <ftw.h>
 #include <grp.h>
 #include <linux/capability.h>
 #include <linux/filter.h>
@@ -43,15 +47,15 @@ static char *steps[STEPS][FIELDS];
 static int step_count;
 static char job[512], root_dir[600];
 static int root_fd = -1, empty_fd = -1;
-static const char *inside; /* the directory below the root that we are in: proc, sys and dev are ours once mounted */
+static const char *current_mount; /* the working directory, if it is the job's /proc, /sys or /dev */
 static struct sock_fprog filter;
 enum { GROUPS = 4, GROUP_FIELDS = 7 };
 static char *groups[GROUPS][GROUP_FIELDS]; /* directory, then file and value of up to three limits */
 static int group_count;
-/* chown dac_override fowner fsetid kill setgid setuid setpcap net_bind_service sys_chroot setfcap: the default set */
-static unsigned long long keep;
+/* Capabilities that the job retains, one bit each. */
+static unsigned long long capability_mask;
 
-static const char *filled(const char *text, char *buffer, size_t size) {
+static const char *expand_job_dir(const char *text, char *buffer, size_t size) {
     if (!text || !strcmp(text, "-")) return NULL;
     const char *at;
     size_t used = 0;
@@ -76,26 +80,28 @@ static int parent_of(const char *target, const char **name) {
     return open_in_root(*directory ? directory : "/", O_PATH | O_DIRECTORY);
 }
 
-static const char *go_where_ours(const char *target) {
+/* If `target` is under /proc, /sys or /dev, which we mounted ourselves, change to that mount and return the relative
+ * path. Otherwise return NULL. */
+static const char *enter_own_mount(const char *target) {
     static const char *tops[] = {"/proc", "/sys", "/dev"};
     for (int i = 0; i < 3; i++) {
         size_t length = strlen(tops[i]);
         if (strncmp(target, tops[i], length) || target[length] != '/') continue;
-        if (inside != tops[i]) {
+        if (current_mount != tops[i]) {
             int fd;
             MUST(fd = open_in_root(tops[i], O_PATH | O_DIRECTORY));
             MUST(fchdir(fd));
             close(fd);
-            inside = tops[i];
+            current_mount = tops[i];
         }
         return target + length + 1;
     }
     return NULL;
 }
 
-/* How to name what `target` means inside the root; `path` is room for it, and has to be closed if *fd >= 0. */
-static const char *at(const char *target, char *path, int *fd) {
-    const char *name = go_where_ours(target);
+/* Return a path that refers to `target` inside the root, using `path` as a buffer. The caller closes *fd if >= 0. */
+static const char *resolve(const char *target, char *path, int *fd) {
+    const char *name = enter_own_mount(target);
     *fd = -1;
     if (name) return name;
     MUST(*fd = open_in_root(target, O_PATH));
@@ -103,13 +109,13 @@ static const char *at(const char *target, char *path, int *fd) {
     return path;
 }
 
-static void add_steps(char **f) {
+static void apply_step(char **f) {
     char path[64], source[4096], data[4096];
     const char *name;
     int fd;
     if (!strcmp(f[0], "mount")) {
         unsigned long flags = strtoul(f[4], NULL, 10);
-        const char *from = filled(f[1], source, sizeof source), *options = filled(f[5], data, sizeof data);
+        const char *from = expand_job_dir(f[1], source, sizeof source), *options = expand_job_dir(f[5], data, sizeof data);
         const char *type = strcmp(f[3], "-") ? f[3] : NULL;
         if (root_fd < 0) {
             MUST(mount(from, root_dir, type, flags, options));
@@ -117,20 +123,20 @@ static void add_steps(char **f) {
             return;
         }
         int is_bind = (flags & MS_BIND) && !(flags & MS_REMOUNT);
-        const char *to = at(f[2], path, &fd);
+        const char *to = resolve(f[2], path, &fd);
         MUST(mount(is_bind && !from ? to : from, to, type, flags, options));
         if (fd >= 0) close(fd);
         unsigned long per_mount = flags & (MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC);
         if (is_bind && per_mount) {
-            to = at(f[2], path, &fd);
+            to = resolve(f[2], path, &fd);
             MUST(mount(NULL, to, NULL, MS_REMOUNT | MS_BIND | per_mount, NULL));
             if (fd >= 0) close(fd);
         }
     } else if (!strcmp(f[0], "umount")) {
-        MUST(umount2(at(f[1], path, &fd), MNT_DETACH));
+        MUST(umount2(resolve(f[1], path, &fd), MNT_DETACH));
         if (fd >= 0) close(fd);
     } else if (!strcmp(f[0], "cover")) {
-        const char *to = at(f[1], path, &fd);
+        const char *to = resolve(f[1], path, &fd);
         if (empty_fd >= 0) {
             sprintf(source, "/proc/self/fd/%d", empty_fd);
             MUST(mount(source, to, NULL, MS_BIND, NULL));
@@ -145,26 +151,26 @@ static void add_steps(char **f) {
             MUST(fd = open_in_root("/dev/null", O_PATH));
             sprintf(null, "/proc/self/fd/%d", fd);
         }
-        MUST(mount(null, at(f[1], path, &fd), NULL, MS_BIND, NULL));
+        MUST(mount(null, resolve(f[1], path, &fd), NULL, MS_BIND, NULL));
         if (fd >= 0) close(fd);
     } else if (!strcmp(f[0], "symlink")) {
         fd = AT_FDCWD;
-        if (!(name = go_where_ours(f[2])) || strchr(name, '/')) MUST(fd = parent_of(f[2], &name));
+        if (!(name = enter_own_mount(f[2])) || strchr(name, '/')) MUST(fd = parent_of(f[2], &name));
         symlinkat(f[1], fd, name);
         if (fd >= 0) close(fd);
     } else {
         if (!strcmp(f[0], "file") && (fd = open_in_root(f[1], O_PATH)) >= 0) { close(fd); return; }
         fd = AT_FDCWD;
-        if (!(name = go_where_ours(f[1])) || strchr(name, '/')) MUST(fd = parent_of(f[1], &name));
+        if (!(name = enter_own_mount(f[1])) || strchr(name, '/')) MUST(fd = parent_of(f[1], &name));
         if (!strcmp(f[0], "mkdir")) mkdirat(fd, name, strtoul(f[2], NULL, 10));
         else if (!strcmp(f[0], "mknod")) {
             mode_t mode = strtoul(f[2], NULL, 10);
             MUST(mknodat(fd, name, mode | ((mode & S_IFMT) ? 0 : S_IFCHR), makedev(atoi(f[3]), atoi(f[4]))));
         } else {
-            int made;
+            int created;
             unlinkat(fd, name, 0);
-            MUST(made = openat(fd, name, O_CREAT | O_EXCL | O_WRONLY | O_CLOEXEC, strtoul(f[2] ? f[2] : "420", NULL, 10)));
-            close(made);
+            MUST(created = openat(fd, name, O_CREAT | O_EXCL | O_WRONLY | O_CLOEXEC, strtoul(f[2] ? f[2] : "420", NULL, 10)));
+            close(created);
         }
         if (fd >= 0) close(fd);
     }
@@ -195,7 +201,7 @@ static void child(const char *id, const char *init, char *program) {
     close(probe);
     MUST(mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL));
     MUST(sethostname(id, strlen(id)));
-    for (int i = 0; i < step_count; i++) add_steps(steps[i]);
+    for (int i = 0; i < step_count; i++) apply_step(steps[i]);
     MUST(fchdir(root_fd));
     MUST(syscall(SYS_pivot_root, ".", "."));
     MUST(umount2(".", MNT_DETACH));
@@ -209,13 +215,13 @@ static void child(const char *id, const char *init, char *program) {
     MUST(setrlimit(RLIMIT_NOFILE, &files));
     umask(022);
     for (int number = 0; number <= 40; number++)
-        if (!(keep >> number & 1)) prctl(PR_CAPBSET_DROP, number, 0, 0, 0);
+        if (!(capability_mask >> number & 1)) prctl(PR_CAPBSET_DROP, number, 0, 0, 0);
     gid_t none = 0;
     MUST(setgroups(1, &none));
     MUST(setresgid(0, 0, 0));
     MUST(setresuid(0, 0, 0));
     struct __user_cap_header_struct header = {_LINUX_CAPABILITY_VERSION_3, 0};
-    struct __user_cap_data_struct caps[2] = {{keep, keep, 0}, {keep >> 32, keep >> 32, 0}};
+    struct __user_cap_data_struct caps[2] = {{capability_mask, capability_mask, 0}, {capability_mask >> 32, capability_mask >> 32, 0}};
     MUST(syscall(SYS_capset, &header, caps));
     MUST(prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0));
     MUST(syscall(SYS_close_range, 3, ~0U, 4 /* CLOEXEC */));
@@ -227,7 +233,12 @@ static void child(const char *id, const char *init, char *program) {
     MUST(-1);
 }
 
-static void once(int number, const char *jobs, const char *init, char *program) {
+static int remove_entry(const char *path, const struct stat *info, int kind, struct FTW *position) {
+    (void)info, (void)kind, (void)position;
+    return remove(path);
+}
+
+static void run_job(int number, const char *jobs, const char *init, char *program) {
     char id[64], path[1024];
     int out[2], err[2];
     snprintf(id, sizeof id, "c%d", number);
@@ -249,7 +260,7 @@ static void once(int number, const char *jobs, const char *init, char *program) 
     MUST(pipe2(out, O_CLOEXEC));
     MUST(pipe2(err, O_CLOEXEC));
     root_fd = empty_fd = -1;
-    inside = NULL;
+    current_mount = NULL;
     int pidfd = -1, status;
     struct clone_args how = {.flags = CLONE_NEWPID | CLONE_PIDFD, .exit_signal = SIGCHLD, .pidfd = (unsigned long)&pidfd};
     long pid = syscall(SYS_clone3, &how, sizeof how);
@@ -263,9 +274,9 @@ static void once(int number, const char *jobs, const char *init, char *program) 
     close(err[1]);
     MUST(waitpid(pid, &status, 0));
     if (status) {
-        char said[500] = "";
-        if (read(err[0], said, sizeof said - 1) < 0) said[0] = 0;
-        fprintf(stderr, "floor: the child ended with %x: %s\n", status, said);
+        char message[500] = "";
+        if (read(err[0], message, sizeof message - 1) < 0) message[0] = 0;
+        fprintf(stderr, "floor: child failed with wait status 0x%x: %s\n", status, message);
         exit(1);
     }
     close(out[0]);
@@ -275,48 +286,38 @@ static void once(int number, const char *jobs, const char *init, char *program) 
         snprintf(path, sizeof path, "%s/%s", groups[i][0], id);
         MUST(rmdir(path));
     }
-    char command[700];  /* the upper's few entries: what nftw would remove, without a shell */
-    snprintf(command, sizeof command, "%s", job);
-    extern int remove_tree(const char *);
-    remove_tree(command);
+    nftw(job, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
 }
-
-#include <ftw.h>
-static int remove_one(const char *path, const struct stat *info, int kind, struct FTW *where) {
-    (void)info, (void)kind, (void)where;
-    return remove(path);
-}
-int remove_tree(const char *path) { return nftw(path, remove_one, 16, FTW_DEPTH | FTW_PHYS); }
 
 static void read_text(const char *path, char *buffer, size_t size) {
     FILE *file = fopen(path, "r");
-    size_t got = file ? fread(buffer, 1, size - 1, file) : 0;
-    if (!got) { fprintf(stderr, "floor: %s: nothing to read\n", path); exit(1); }
+    size_t length = file ? fread(buffer, 1, size - 1, file) : 0;
+    if (!length) { fprintf(stderr, "floor: %s: missing or empty\n", path); exit(1); }
     fclose(file);
-    buffer[got] = 0;
+    buffer[length] = 0;
 }
 
 int main(int argc, char **argv) {
-    if (argc != 9) { fprintf(stderr, "usage: floor COUNT JOBS_DIR CGROUPS SECCOMP_BPF PLAN INIT|- PROGRAM KEEP_MASK\n"); return 64; }
-    static char plan[64 * 1024], wanted[4096], bpf[64 * 1024];
+    if (argc != 9) { fprintf(stderr, "usage: floor COUNT JOBS_DIR CGROUPS SECCOMP_BPF PLAN INIT|- PROGRAM CAPABILITY_MASK\n"); return 64; }
+    static char plan[64 * 1024], cgroup_text[4096], bpf[64 * 1024];
     read_text(argv[5], plan, sizeof plan);
     for (char *line = strtok(plan, "\n"); line; line = strtok(NULL, "\n"), step_count++) {
         for (int i = 0; i < FIELDS && line; i++) steps[step_count][i] = strsep(&line, "\t");
     }
-    read_text(argv[3], wanted, sizeof wanted);
-    for (char *line = strtok(wanted, "\n"); line; line = strtok(NULL, "\n"), group_count++) {
+    read_text(argv[3], cgroup_text, sizeof cgroup_text);
+    for (char *line = strtok(cgroup_text, "\n"); line; line = strtok(NULL, "\n"), group_count++) {
         for (int i = 0; i < GROUP_FIELDS && line; i++) groups[group_count][i] = strsep(&line, "\t");
     }
     FILE *file = fopen(argv[4], "r");
     filter.len = fread(bpf, 1, sizeof bpf, file) / sizeof(struct sock_filter);
     filter.filter = (struct sock_filter *)bpf;
     fclose(file);
-    keep = strtoull(argv[8], NULL, 10);
-    struct timespec begin, end;
+    capability_mask = strtoull(argv[8], NULL, 10);
+    struct timespec start, end;
     int count = atoi(argv[1]);
-    clock_gettime(CLOCK_MONOTONIC, &begin);
-    for (int i = 0; i < count; i++) once(i, argv[2], strcmp(argv[6], "-") ? argv[6] : NULL, argv[7]);
+    clock_gettime(CLOCK_MONOTONIC, &start);
+    for (int i = 0; i < count; i++) run_job(i, argv[2], strcmp(argv[6], "-") ? argv[6] : NULL, argv[7]);
     clock_gettime(CLOCK_MONOTONIC, &end);
-    printf("%.4f\n", ((end.tv_sec - begin.tv_sec) * 1e3 + (end.tv_nsec - begin.tv_nsec) / 1e6) / count);
+    printf("%.4f\n", ((end.tv_sec - start.tv_sec) * 1e3 + (end.tv_nsec - start.tv_nsec) / 1e6) / count);
     return 0;
 }

@@ -1,7 +1,7 @@
-"""What the whole platform uses when nothing happens: memory and CPU time of every process after `make up`, no app.
+"""Measure the memory and CPU usage of an idle node after `make up`, with no apps.
 
-Memory is PSS (a page that n processes share counts 1/n for each); CPU is the time that the processes spent within a
-minute, as a share of one core. There is no peer that does the same, so the peer is the limit that was set.
+Memory is the proportional set size (PSS) of all platform processes. CPU usage is their CPU time over one minute, as a
+percentage of one core. There is no comparable peer, so the results are compared with fixed budgets.
 """
 
 from __future__ import annotations
@@ -16,91 +16,98 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.measure import Row, pss_mib, row
-from bench.stopping import check_stop, commands_end_too
+from bench.support.interrupts import forward_interrupts, raise_if_interrupted
 from vagrant.lab.apps import set_up_user
 from vagrant.lab.sandbox import Sandbox, make_sandbox
 
 SETTLE_S = 30.0
-"""A new node unpacks its images ahead, for as long as fifteen seconds on a slow day."""
-WATCH_S = 60.0
+"""A new node unpacks its images in the background, which can take 15 seconds."""
+SAMPLE_S = 60.0
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
-class Process:
-    """One process of the platform; `name` is the part of the platform that it belongs to."""
+class PlatformProcess:
+    """A process and the name of the platform component that it belongs to."""
 
     pid: int
     name: str
 
     def cpu_s(self) -> float:
-        """Return what it and its ended children used so far."""
+        """Return the CPU time used so far by the process and its reaped children."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return sum(int(field) for field in fields[11:15]) * _TICK_S
 
 
-def below(pid: int) -> Iterator[int]:
-    """Yield the children of a process, and theirs."""
+def descendants(pid: int) -> Iterator[int]:
+    """Yield the pids of all descendants of a process."""
     for task in Path(f"/proc/{pid}/task").iterdir():
         for child in (task / "children").read_text().split():
             yield int(child)
-            yield from below(int(child))
+            yield from descendants(int(child))
 
 
-def processes(lab: Sandbox) -> list[Process]:
-    """Find them: hostd, the spawner, and everything that the spawner started."""
+def platform_processes(lab: Sandbox) -> list[PlatformProcess]:
+    """Return hostd, the spawner and all their descendants."""
     hostd, spawner = (int((lab.run_dir / f"{name}.pid").read_text()) for name in ("hostd", "spawner"))
-    found = [Process(hostd, "hostd"), *(Process(pid, "hostd") for pid in below(hostd)), Process(spawner, "spawner")]
+    processes = [
+        PlatformProcess(hostd, "hostd"),
+        *(PlatformProcess(pid, "hostd") for pid in descendants(hostd)),
+        PlatformProcess(spawner, "spawner"),
+    ]
     jobs = {job["pid"]: job["spec"]["labels"] for job in json.loads(lab.run("hostd", "ps", "--json").out)}
     for child in Path(f"/proc/{spawner}/task/{spawner}/children").read_text().split():
         job = jobs.get(int(child))
         name = "discovery" if job is None else job.get("app_name", "job")
-        for pid in (int(child), *below(int(child))):
+        for pid in (int(child), *descendants(int(child))):
             comm = Path(f"/proc/{pid}/comm").read_text().strip()
-            found.append(Process(pid, "haproxy" if comm == "haproxy" else name))
-    return found
+            processes.append(PlatformProcess(pid, "haproxy" if comm == "haproxy" else name))
+    return processes
 
 
-def wait(seconds: float) -> None:
+def interruptible_sleep(seconds: float) -> None:
     end = time.monotonic() + seconds
     while time.monotonic() < end:
-        check_stop()
+        raise_if_interrupted()
         time.sleep(min(1.0, max(0.0, end - time.monotonic())))
 
 
-def cpu_percent(found: Sequence[Process]) -> list[float]:
-    """Return how much of a core each process uses, over a minute."""
-    before_s, begin = [each.cpu_s() for each in found], time.monotonic()
-    wait(WATCH_S)
-    took_s = time.monotonic() - begin
-    return [(each.cpu_s() - used_s) / took_s * 100 for each, used_s in zip(found, before_s, strict=True)]
+def cpu_percent(processes: Sequence[PlatformProcess]) -> list[float]:
+    """Return the CPU usage of each process over `SAMPLE_S`, as a percentage of one core."""
+    before_s, started = [process.cpu_s() for process in processes], time.monotonic()
+    interruptible_sleep(SAMPLE_S)
+    elapsed_s = time.monotonic() - started
+    return [(process.cpu_s() - used_s) / elapsed_s * 100 for process, used_s in zip(processes, before_s, strict=True)]
 
 
 @contextmanager
-def platform() -> Iterator[Sandbox]:
-    """Bring up a whole node."""
-    with make_sandbox() as lab, commands_end_too():
+def running_platform() -> Iterator[Sandbox]:
+    """Start a complete node in a sandbox."""
+    with make_sandbox() as lab, forward_interrupts():
         set_up_user(lab)
-        up = lab.make("up")
-        if up.status:
-            raise RuntimeError(f"make up: {up.text[-4000:]}")
+        result = lab.make("up")
+        if result.status:
+            raise RuntimeError(f"make up failed: {result.text[-4000:]}")
         yield lab
 
 
 def measure(_: int) -> list[Row]:
-    """Return the rows `idle_pss` and `idle_cpu`; print the table by part."""
-    with platform() as lab:
-        wait(SETTLE_S)
-        found = processes(lab)
-        used = [(each.name, pss_mib(each.pid), cpu) for each, cpu in zip(found, cpu_percent(found), strict=True)]
-        if {each.pid for each in processes(lab)} != {each.pid for each in found}:
-            print("idle: some process ended or began meanwhile: the platform was not idle", file=sys.stderr)
-    print(f"{'idle: part':<16} {'processes':>9} {'PSS MiB':>8} {'% core':>7}")
-    for name in sorted({name for name, _, _ in used}):
-        parts = [(pss, cpu) for part, pss, cpu in used if part == name]
-        pss, cpu = map(sum, zip(*parts, strict=True))
-        print(f"{name:<16} {len(parts):>9} {pss:>8.1f} {cpu:>7.2f}")
+    """Print the usage per component, and return the rows `idle_pss` and `idle_cpu`."""
+    with running_platform() as lab:
+        interruptible_sleep(SETTLE_S)
+        processes = platform_processes(lab)
+        usage = [
+            (process.name, pss_mib(process.pid), cpu)
+            for process, cpu in zip(processes, cpu_percent(processes), strict=True)
+        ]
+        if {process.pid for process in platform_processes(lab)} != {process.pid for process in processes}:
+            print("idle: the platform was not idle: a process started or exited", file=sys.stderr)
+    print(f"{'idle: component':<16} {'processes':>9} {'PSS MiB':>8} {'% core':>7}")
+    for name in sorted({name for name, _, _ in usage}):
+        samples = [(pss, cpu) for component, pss, cpu in usage if component == name]
+        pss, cpu = map(sum, zip(*samples, strict=True))
+        print(f"{name:<16} {len(samples):>9} {pss:>8.1f} {cpu:>7.2f}")
     return [
-        row("idle_pss", [sum(pss for _, pss, _ in used)], [300.0], "the limit", "MiB"),
-        row("idle_cpu", [sum(cpu for _, _, cpu in used)], [2.0], "the limit", "% core"),
+        row("idle_pss", [sum(pss for _, pss, _ in usage)], [300.0], "budget", "MiB"),
+        row("idle_cpu", [sum(cpu for _, _, cpu in usage)], [2.0], "budget", "% core"),
     ]

@@ -1,8 +1,10 @@
-"""What 500 idle jobs cost beside themselves: hostd, the spawner, and each job's own init, on a node with discovery.
+"""Measure the overhead of 500 idle jobs on a node with discovery: hostd, the spawner and each job's init.
 
-Every job is `sleep` with a network of its own and all protections. Memory is PSS, CPU time is what hostd and spawner
-spent within a minute, as a share of one core. The peer is the limit that was set, and for `job_memory_*` what podman's
-conmon and docker's shim take for each of 20 idle containers. It also says what one look of `hostd stats` costs.
+Each job runs `sleep` with its own network namespace and full isolation. Memory is PSS. CPU usage is the CPU time of
+hostd and the spawner over one minute, as a percentage of one core. The CPU cost of `GET /stats` is also measured.
+
+The `job_memory_*` rows compare with podman's conmon and Docker's shim, averaged over 20 idle containers. The other rows
+compare with fixed budgets.
 """
 
 from __future__ import annotations
@@ -16,72 +18,77 @@ from pathlib import Path
 
 import msgspec
 
-from bench.idle import Process, cpu_percent, wait
-from bench.job_start import unpacked
+from bench.idle import PlatformProcess, cpu_percent, interruptible_sleep
+from bench.job_start import wait_for_base_root
 from bench.job_start_network import open_peers
 from bench.measure import Row, pss_mib, row
-from bench.stopping import check_stop
+from bench.support.interrupts import raise_if_interrupted
 from hostd.types import Job
-from vagrant.lab import node as nodes
+from vagrant.lab.node import LabNode, node
+from vagrant.lab.timeouts import wait_until
 
 JOBS = 500
 SETTLE_S = 15.0
-START_S = 300.0
+START_TIMEOUT_S = 300.0
 PEER_JOBS = 20
-LOOKS = 10
+STATS_REQUESTS = 10
 
 
 @contextlib.contextmanager
-def five_hundred() -> Iterator[tuple[nodes.LabNode, list[Job]]]:
-    """Bring up a node and its jobs."""
-    with nodes.node() as node:
-        node.subnet = "100.102.0.0/21"
-        node.up()
-        spec = node.spec("idle", "/bin/sleep", "86400")
+def node_with_idle_jobs() -> Iterator[tuple[LabNode, list[Job]]]:
+    """Start a node with `JOBS` running jobs."""
+    with node() as lab:
+        lab.subnet = "100.102.0.0/21"
+        lab.up()
+        spec = lab.spec("idle", "/bin/sleep", "86400")
         for number in range(JOBS):
-            check_stop()
-            node.start(msgspec.structs.replace(spec, id=f"idle-{number}"))
-        nodes.wait_until("all run", lambda: all(job.status == "running" for job in node.jobs(active="")), START_S)
-        yield node, node.jobs(active="")
+            raise_if_interrupted()
+            lab.start(msgspec.structs.replace(spec, id=f"idle-{number}"))
+        wait_until("all jobs run", lambda: all(job.status == "running" for job in lab.jobs(active="")), START_TIMEOUT_S)
+        yield lab, lab.jobs(active="")
 
 
-def look_ms(node: nodes.LabNode, hostd: Process) -> float:
+def stats_cpu_ms(lab: LabNode, hostd: PlatformProcess) -> float:
     """Return hostd's CPU time for one `GET /stats` over all jobs."""
-    began = hostd.cpu_s()
-    for _ in range(LOOKS):
-        node.client().request("GET", "/stats")
-    return (hostd.cpu_s() - began) / LOOKS * 1000
+    started = hostd.cpu_s()
+    for _ in range(STATS_REQUESTS):
+        lab.client().request("GET", "/stats")
+    return (hostd.cpu_s() - started) / STATS_REQUESTS * 1000
 
 
-def beside_peers(ours_mib: float, root: Path) -> list[Row]:
-    """Return the rows `job_memory_*`: ours beside the one process that a peer needs for each idle container."""
+def compare_job_memory(ours_mib: float, root: Path) -> list[Row]:
+    """Return the `job_memory_*` rows, which compare our overhead per job with each peer's helper process."""
     rows = []
     with (
         tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name,
         open_peers(Path(name), root) as peers,
     ):
-        for each, peer in peers.items():
+        for peer_name, peer in peers.items():
             for _ in range(PEER_JOBS):
-                check_stop()
+                raise_if_interrupted()
                 peer.run_idle()
-            helpers = peer.helper_pss_mib()
-            rows.append(row(f"job_memory_{each}", [ours_mib], [helpers], f"{each}'s {peer.helper}", "MiB/job"))
+            helper_mib = peer.helper_pss_mib()
+            rows.append(
+                row(f"job_memory_{peer_name}", [ours_mib], [helper_mib], f"{peer_name}'s {peer.helper}", "MiB/job")
+            )
     return rows
 
 
 def measure(_: int) -> list[Row]:
-    """Return the rows."""
-    with five_hundred() as (node, jobs):
-        hostd, spawner = Process(node.pid, "hostd"), Process(int((node.run_dir / "spawner.pid").read_text()), "spawner")
-        wait(SETTLE_S)
+    """Return the memory, CPU and `stats_500` rows."""
+    with node_with_idle_jobs() as (lab, jobs):
+        hostd = PlatformProcess(lab.pid, "hostd")
+        spawner = PlatformProcess(int((lab.run_dir / "spawner.pid").read_text()), "spawner")
+        interruptible_sleep(SETTLE_S)
         cpu = cpu_percent([hostd, spawner])
         pss = [pss_mib(hostd.pid), pss_mib(spawner.pid)]
-        print(f"idle_500: hostd and spawner have {pss} MiB and use {cpu} % of a core", file=sys.stderr)
-        each_pss = (sum(pss) + sum(pss_mib(job.pid) for job in jobs)) / len(jobs)  # a job's first process is our init
+        print(f"idle_500: hostd and the spawner use {pss} MiB and {cpu} % of a core", file=sys.stderr)
+        # `job.pid` is the job's init process.
+        per_job_mib = (sum(pss) + sum(pss_mib(job.pid) for job in jobs)) / len(jobs)
         return [
-            row("idle_500_pss", [sum(pss)], [100.0], "the limit", "MiB"),
-            row("idle_500_cpu", [sum(cpu)], [1.0], "the limit", "% core"),
-            row("idle_job_pss", [each_pss], [0.3], "the limit", "MiB/job"),
-            *beside_peers(each_pss, unpacked(node)),
-            row("stats_500", [look_ms(node, hostd)], [50.0], "the limit", "ms CPU"),
+            row("idle_500_pss", [sum(pss)], [100.0], "budget", "MiB"),
+            row("idle_500_cpu", [sum(cpu)], [1.0], "budget", "% core"),
+            row("idle_job_pss", [per_job_mib], [0.3], "budget", "MiB/job"),
+            *compare_job_memory(per_job_mib, wait_for_base_root(lab)),
+            row("stats_500", [stats_cpu_ms(lab, hostd)], [50.0], "budget", "ms CPU"),
         ]

@@ -1,9 +1,9 @@
-"""What a job prints, to the disk with a time for each line, and read back with the times: beside podman's conmon.
+"""Measure the throughput of writing and reading a timestamped job log, against podman's conmon.
 
-Both run the same shell script in a container without a network: it prints a file of numbered lines of 100 bytes again
-and again, and says on stderr when it began and when the last byte had been taken from it; the log has both. Ours goes
-through a real hostd, and what is in the log is compared with what was printed, byte for byte. Reading back is what a
-person types: `hostd log --time` and `podman logs --timestamps`, to `wc -l`.
+Both arms run the same shell script, which repeatedly prints a file of numbered 100-byte lines. The script writes its
+start and end times to stderr, from where they reach the log. Our arm uses a real hostd and verifies that the log
+matches the output byte for byte. Reading is timed with `hostd log --time` and `podman logs --timestamps`, piped to `wc
+-l`.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench import peers
 from bench.job_start_spawner import copy_programs
 from bench.measure import Row, interleave, row
+from bench.support import peers
 from hostd.logs.raw import decode
 from hostd.logs.segments import OUTPUT
 from hostd.types import Resources
@@ -29,29 +29,29 @@ COPIES = 20
 LINE_BYTES = 100
 PRINTED_BYTES = LINES * COPIES * LINE_BYTES
 PEER_READ_LINES = 400_000
-"""Of the peer's log only so much is read: it takes a minute for all."""
+"""Only this many lines of podman's log are read, because reading all of it takes a minute."""
 SCRIPT = (
     f"seq -f %099.0f 0 {LINES - 1} > /tmp/lines; date +%s.%N >&2; cat{' /tmp/lines' * COPIES}; date +%s.%N >&2; exit 0"
 )
 
 
-def rate(times: list[str]) -> float:
-    """Return MB/s from the two lines on stderr."""
-    begin, end = map(float, times)
-    return PRINTED_BYTES / (end - begin) / 1e6
+def write_mb_per_s(times: list[str]) -> float:
+    """Return the throughput, given the start and end times that the script printed."""
+    started, end = map(float, times)
+    return PRINTED_BYTES / (end - started) / 1e6
 
 
-def printed() -> bytes:
+def expected_lines() -> bytes:
     return b"".join(b"%099d\n" % number for number in range(LINES))
 
 
-class Ours:
-    """hostd's arm."""
+class HostdLogArm:
+    """Write and read logs through hostd. Both methods return MB/s."""
 
     def __init__(self, lab: LabNode) -> None:
         self._lab = lab
         self._number = 0
-        self._wanted = hashlib.sha256(printed() * COPIES).digest()
+        self._expected_digest = hashlib.sha256(expected_lines() * COPIES).digest()
 
     @property
     def _job_id(self) -> str:
@@ -65,33 +65,33 @@ class Ours:
         self._lab.start(spec)
         job = self._lab.wait_ended(self._job_id)
         assert job.status == "done", job
-        found, errors = hashlib.sha256(), b""
-        for piece in decode(self._lab.client().stream(f"/jobs/{self._job_id}/log/raw")):
-            if piece.kind == OUTPUT and piece.stream == 1:
-                found.update(piece.data)
-            elif piece.kind == OUTPUT and piece.stream == 2:
-                errors += piece.data
-        assert found.digest() == self._wanted, "the log is not what the job printed"
-        return rate(errors.decode().split())
+        digest, stderr = hashlib.sha256(), b""
+        for fragment in decode(self._lab.client().stream(f"/jobs/{self._job_id}/log/raw")):
+            if fragment.kind == OUTPUT and fragment.stream == 1:
+                digest.update(fragment.data)
+            elif fragment.kind == OUTPUT and fragment.stream == 2:
+                stderr += fragment.data
+        assert digest.digest() == self._expected_digest, "the log differs from the job's output"
+        return write_mb_per_s(stderr.decode().split())
 
     def read(self) -> float:
         """Read the last job's log."""
-        begin = time.perf_counter()
+        started = time.perf_counter()
         command = self._lab.inside(sys.executable, "-m", "hostd.cli", "log", "--time", self._job_id)
         count = _count_lines(command, self._lab.environment())
         assert count == LINES * COPIES, count
-        return PRINTED_BYTES / (time.perf_counter() - begin) / 1e6
+        return PRINTED_BYTES / (time.perf_counter() - started) / 1e6
 
 
-class Podman(peers.Podman):
-    """The peer: crun, conmon and its k8s-file log."""
+class PodmanLogArm(peers.Podman):
+    """Write and read logs through podman, with crun, conmon and the k8s-file log driver."""
 
-    def fill(self) -> None:
-        """Give it an image with the programs that the script wants."""
-        root = self._folder / "root"
+    def build_image(self) -> None:
+        """Import an image with the programs that the script needs."""
+        root = self._directory / "root"
         copy_programs(root, "/bin/sh", "/bin/cat", "/bin/date", "/usr/bin/seq")
         (root / "tmp").mkdir()
-        self.open(root)
+        self.import_image(root)
 
     def write(self) -> float:
         self.run("rm", "--force", "--ignore", "logs")
@@ -99,25 +99,25 @@ class Podman(peers.Podman):
                  "/bin/sh", "-c", SCRIPT)  # fmt: skip
         assert self.run("wait", "logs") == "0"
         path = self.run("inspect", "--format", "{{.HostConfig.LogConfig.Path}}", "logs")
-        errors = subprocess.run(["grep", " stderr F ", path], check=True, capture_output=True, text=True).stdout
-        return rate([line.split()[-1] for line in errors.splitlines()])
+        stderr = subprocess.run(["grep", " stderr F ", path], check=True, capture_output=True, text=True).stdout
+        return write_mb_per_s([line.split()[-1] for line in stderr.splitlines()])
 
     def read(self) -> float:
-        """Read the begin of the last container's log."""
-        begin = time.perf_counter()
+        """Read the first `PEER_READ_LINES` lines of the last container's log."""
+        started = time.perf_counter()
         count = _count_lines(["sh", "-c", 'n=$1; shift; "$@" 2>/dev/null | head -n $n', "sh", str(PEER_READ_LINES),
                               *self.command, "logs", "--timestamps", "logs"])  # fmt: skip
         assert count == PEER_READ_LINES, count
-        return PEER_READ_LINES * LINE_BYTES / (time.perf_counter() - begin) / 1e6
+        return PEER_READ_LINES * LINE_BYTES / (time.perf_counter() - started) / 1e6
 
 
 def _count_lines(command: list[str], environment: dict[str, str] | None = None) -> int:
-    reading = subprocess.Popen(command, stdout=subprocess.PIPE, env=environment)
-    counted = subprocess.run(["wc", "-l"], stdin=reading.stdout, check=True, capture_output=True, text=True)
-    assert reading.stdout is not None
-    reading.stdout.close()
-    assert reading.wait() == 0
-    return int(counted.stdout)
+    reader = subprocess.Popen(command, stdout=subprocess.PIPE, env=environment)
+    wc = subprocess.run(["wc", "-l"], stdin=reader.stdout, check=True, capture_output=True, text=True)
+    assert reader.stdout is not None
+    reader.stdout.close()
+    assert reader.wait() == 0
+    return int(wc.stdout)
 
 
 def measure(rounds: int) -> list[Row]:
@@ -125,14 +125,14 @@ def measure(rounds: int) -> list[Row]:
     with node() as lab, tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         lab.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(2**30)
         lab.up()
-        ours, peer = Ours(lab), Podman(Path(name) / "podman")
+        ours, peer = HostdLogArm(lab), PodmanLogArm(Path(name) / "podman")
         try:
-            peer.fill()
-            wrote = interleave({"ours": ours.write, "podman": peer.write}, rounds)
-            read = interleave({"ours": ours.read, "podman": peer.read}, rounds)
+            peer.build_image()
+            write_samples = interleave({"ours": ours.write, "podman": peer.write}, rounds)
+            read_samples = interleave({"ours": ours.read, "podman": peer.read}, rounds)
         finally:
             peer.close()
     return [
-        row("log_write", wrote["ours"], wrote["podman"], "podman (conmon)", "MB/s", rounds),
-        row("log_read", read["ours"], read["podman"], "podman logs", "MB/s", rounds),
+        row("log_write", write_samples["ours"], write_samples["podman"], "podman (conmon)", "MB/s", rounds),
+        row("log_read", read_samples["ours"], read_samples["podman"], "podman logs", "MB/s", rounds),
     ]

@@ -1,11 +1,13 @@
-"""Start to exit of `true` with full isolation through hostd's HTTP API, beside crun doing the same.
+"""Measure the time to run `true` with full isolation through hostd's HTTP API, against crun.
 
-Ours: `PUT /jobs/ID` on the unix socket of a real hostd, by the client that the controller uses, until the `ended`
-event, which comes when the job's process, cgroups, files and published ports are gone and its end is on disk (its
-network namespace, in which nothing is left, and its disk are let go of right behind). On top of what
-`job_start_spawner` compares, ours then has a network (a veth pair into the bridge, an address, a route, DNS), a log,
-an init, and four records in a database that survives a power cut; crun has an empty network namespace. Both run in the
-same root, the unpacked `base` image. hostd lives in a network namespace with a state directory and cgroups of its own.
+Our arm sends `PUT /jobs/ID` to the Unix socket of a real hostd, using the controller's client, and waits for the
+`ended` event. At that point the job's process, cgroups, files and published ports are gone, and its exit is recorded on
+disk. Its empty network namespace and its disk are released immediately afterwards.
+
+In addition to the work in `job_start_spawner`, our arm sets up a network (a veth pair on the bridge, an address, a
+route and DNS), a log and an init, and writes durable database records. crun only creates an empty network namespace.
+Both use the unpacked `base` image as their root. hostd runs with its own network namespace, state directory and
+cgroups.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, closing
 from pathlib import Path
 
-from bench.job_start_spawner import PER_ROUND, Crun
+from bench.job_start_spawner import RUNS_PER_ROUND, CrunArm
 from bench.measure import Row, interleave, row
 from hostd.client import HostClient
 from hostd.types import JobEvent, JobSpec, LayerRef, Resources
@@ -27,8 +29,8 @@ from vagrant.lab.timeouts import wait_until
 LIMITS = Resources(memory_bytes=256 * 2**20, cpu_millis=500, pids_max=100)
 
 
-class Ours:
-    """hostd's arm: one client with its connections open, one job after the other."""
+class HostdArm:
+    """Run jobs sequentially through hostd's API, using one client with persistent connections."""
 
     def __init__(self, lab: LabNode, resources: Resources = LIMITS) -> None:
         self._resources = resources
@@ -45,9 +47,9 @@ class Ours:
                 break
 
     def round(self) -> float:
-        begin = time.perf_counter()
-        self._loop.run_until_complete(self._run(PER_ROUND))
-        return (time.perf_counter() - begin) * 1000 / PER_ROUND
+        started = time.perf_counter()
+        self._loop.run_until_complete(self._run(RUNS_PER_ROUND))
+        return (time.perf_counter() - started) * 1000 / RUNS_PER_ROUND
 
     async def _run(self, count: int) -> None:
         for _ in range(count):
@@ -73,8 +75,8 @@ class Ours:
             await self._client.close()
 
 
-def unpacked(lab: LabNode) -> Path:
-    """Wait until hostd has unpacked all its images, which it does in the background, and return the base's root."""
+def wait_for_base_root(lab: LabNode) -> Path:
+    """Wait until hostd has unpacked its images in the background, and return the root of the `base` image."""
     layers = {layer.digest for name in ("base", "system") for layer in lab.image(name).layers}
     paths = {digest: lab.state_dir / "layers" / digest.removeprefix("sha256:") for digest in layers}
     wait_until("the images are unpacked", lambda: all(path.is_dir() for path in paths.values()), 120)
@@ -86,7 +88,7 @@ def measure(rounds: int) -> list[Row]:
     """Return the row `job_start`."""
     with node() as lab, tempfile.TemporaryDirectory(prefix="hostd-bench-") as name:
         lab.up()
-        with closing(Ours(lab)) as ours:
-            crun = Crun(Path(name), unpacked(lab))
-            found = interleave({"ours": ours.round, "crun": crun.round}, rounds)
-    return [row("job_start", found["ours"], found["crun"], "crun run", "ms", rounds * PER_ROUND)]
+        with closing(HostdArm(lab)) as ours:
+            crun = CrunArm(Path(name), wait_for_base_root(lab))
+            samples = interleave({"ours": ours.round, "crun": crun.round}, rounds)
+    return [row("job_start", samples["ours"], samples["crun"], "crun run", "ms", rounds * RUNS_PER_ROUND)]

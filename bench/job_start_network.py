@@ -1,9 +1,11 @@
-"""Start to exit of `true` with a network, through hostd's API, beside `docker run` and `podman run` of the same root.
+"""Measure the time to run `true` with a network through hostd's API, against `docker run` and `podman run`.
 
-Each makes a container with all namespaces, a veth pair into a bridge, an address, a route and NAT, its default
-capabilities and seccomp profile, 256 MiB, one CPU, 100 processes and a log, and removes it. What is timed is what one
-would do: for ours the request and the `ended` event at the API, for the peers their command line, whose daemon
-(docker's) runs already. A peer that does not start here is said to be missing, and has no row.
+Each arm creates and removes a container from the same root. The container has all namespaces, a veth pair on a bridge,
+an address, a route, NAT, a log, and the default capabilities and seccomp profile. It is limited to 256 MiB, one CPU and
+100 processes.
+
+Our arm is timed from the API request to the `ended` event. The peers are timed through their command lines, with
+dockerd already running. A peer that fails to start is reported and gets no row.
 """
 
 from __future__ import annotations
@@ -11,14 +13,14 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from bench.job_start import Ours, unpacked
-from bench.measure import Row, each_ms, interleave, row
-from bench.peers import Docker, NoPeer, Peer, Podman
+from bench.job_start import HostdArm, wait_for_base_root
+from bench.measure import Row, interleave, mean_ms, row
+from bench.support.peers import Docker, Peer, PeerUnavailable, Podman
 from hostd.types import Resources
 from vagrant.lab.node import node
 
@@ -28,29 +30,32 @@ PEERS: dict[str, type[Peer]] = {"docker": Docker, "podman": Podman}
 
 
 @contextlib.contextmanager
-def open_peers(folder: Path, root: Path) -> Iterator[dict[str, Peer]]:
-    """Bring up the peers that can be; say which cannot, and why."""
+def open_peers(directory: Path, root: Path) -> Iterator[dict[str, Peer]]:
+    """Start the peers that work on this machine, and print the reason for each one that does not."""
     with contextlib.ExitStack() as stack:
-        found: dict[str, Peer] = {}
-        for name, kind in PEERS.items():
+        peers: dict[str, Peer] = {}
+        for name, peer_class in PEERS.items():
             try:
-                peer = kind(folder / name)
+                peer = peer_class(directory / name)
                 stack.callback(peer.close)
-                peer.open(root)
+                peer.import_image(root)
                 peer.run_true()
-                found[name] = peer
-            except NoPeer as error:
-                print(f"{name}: not measured, it does not run here: {error}", flush=True)
-        yield found
+                peers[name] = peer
+            except PeerUnavailable as error:
+                print(f"{name}: skipped, cannot run on this machine: {error}", flush=True)
+        yield peers
 
 
 def measure(rounds: int) -> list[Row]:
     """Return the rows `job_start_docker` and `job_start_podman`."""
     with node() as lab, tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         lab.up()
-        with open_peers(Path(name), unpacked(lab)) as peers, closing(Ours(lab, LIMITS)) as ours:
-            arms = {each: partial(each_ms, peer.run_true, PEER_RUNS) for each, peer in peers.items()}
-            found = interleave({"ours": ours.round, **arms}, rounds)
+        with open_peers(Path(name), wait_for_base_root(lab)) as peers, closing(HostdArm(lab, LIMITS)) as ours:
+            arms: dict[str, Callable[[], float]] = {"ours": ours.round}
+            for peer_name, peer in peers.items():
+                arms[peer_name] = partial(mean_ms, peer.run_true, PEER_RUNS)
+            samples = interleave(arms, rounds)
     return [
-        row(f"job_start_{each}", found["ours"], found[each], f"{each} run", "ms", rounds * PEER_RUNS) for each in peers
+        row(f"job_start_{peer_name}", samples["ours"], samples[peer_name], f"{peer_name} run", "ms", rounds * PEER_RUNS)
+        for peer_name in peers
     ]

@@ -1,10 +1,15 @@
-"""Start to exit of `true` with full isolation, at the spawner, beside crun doing the same.
+"""Measure the time to run `true` with full isolation directly through the spawner, against crun.
 
-Both: namespaces mount, pid, net (only lo), uts, ipc, cgroup; a fresh overlay; proc, dev, pts, shm, mqueue, sys,
-masked and read-only paths; the default capabilities, no_new_privs, the stock seccomp profile; cgroup limits for
-memory, cpu and pids; making and removing the cgroups and the overlay's directories. Ours has an init on top,
-which crun has not. Runs in a mount namespace of its own, because crun refuses hybrid cgroups, and both on a file
-system made for it (`fresh_disk`).
+Both arms set up and tear down:
+
+- mount, PID, network (loopback only), UTS, IPC and cgroup namespaces
+- a new overlay and its directories
+- proc, dev, pts, shm, mqueue and sys, with masked and read-only paths
+- the default capabilities, no_new_privs and the stock seccomp profile
+- cgroups with memory, CPU and pids limits
+
+Only our arm also starts an init. The benchmark runs in a private mount namespace, because crun rejects hybrid cgroups,
+and on a dedicated file system (see `scratch_filesystem`).
 """
 
 from __future__ import annotations
@@ -22,8 +27,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.cgroups import Cgroups
-from bench.measure import Row, each_ms, interleave, row
+from bench.measure import Row, interleave, mean_ms, row
+from bench.support.cgroups import JobCgroups
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache
 from hostd.runtime.spawner import init
@@ -33,60 +38,60 @@ from netns import syscalls
 from rootfs.layers.removal import remove_tree
 from rootfs.mounts import MASKED, READ_ONLY, plan, probe
 
-PER_ROUND = 10
-TOGETHER = 4
+RUNS_PER_ROUND = 10
+CONCURRENCY = 4
 _DISK_BYTES = 1 << 30  # sparse
 
 
 def copy_programs(root: Path, *programs: str) -> None:
-    """Copy programs of this machine with their libraries."""
+    """Copy programs and their shared libraries from the host into `root`."""
     for program in programs:
-        listed = subprocess.run(["ldd", program], check=True, capture_output=True, text=True).stdout.split()
-        for path in [program, *(word for word in listed if word.startswith("/"))]:
+        ldd_output = subprocess.run(["ldd", program], check=True, capture_output=True, text=True).stdout.split()
+        for path in [program, *(word for word in ldd_output if word.startswith("/"))]:
             target = root / path[1:]
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(path, target)
 
 
-def mini_root(folder: Path) -> Path:
-    """Copy `true` and `sh` with their libraries."""
-    root = folder / "rootfs"
+def create_minimal_root(directory: Path) -> Path:
+    """Create a root file system with `true` and `sh`, and a host layer with the init. Return the root."""
+    root = directory / "rootfs"
     for name in ("proc", "sys", "dev", "etc", "tmp"):
         (root / name).mkdir(parents=True)
     copy_programs(root, "/bin/true", "/bin/sh")
-    (folder / "host" / ".hostd").mkdir(parents=True)
-    (folder / "host" / ".hostd" / "init").write_bytes(init.program())
-    (folder / "host" / ".hostd" / "init").chmod(0o755)
+    (directory / "host" / ".hostd").mkdir(parents=True)
+    (directory / "host" / ".hostd" / "init").write_bytes(init.program())
+    (directory / "host" / ".hostd" / "init").chmod(0o755)
     return root
 
 
-class Ours:
-    """The spawner's arm: what hostd does around it, and the spawner itself."""
+class SpawnerArm:
+    """Run jobs through the spawner, with the setup and cleanup that hostd would normally do."""
 
-    def __init__(self, folder: Path, root: Path) -> None:
-        self._folder, self._root = folder, root
+    def __init__(self, directory: Path, root: Path) -> None:
+        self._directory, self._root = directory, root
         self._loop = asyncio.new_event_loop()
-        self._spawner = self._loop.run_until_complete(Spawner.open(folder / "run"))
-        self._seccomp = str(SeccompCache(folder / "seccomp").path_for(DEFAULT_CAPABILITIES))
+        self._spawner = self._loop.run_until_complete(Spawner.open(directory / "run"))
+        self._seccomp = str(SeccompCache(directory / "seccomp").path_for(DEFAULT_CAPABILITIES))
         self._kernel = probe()
         self._number = 0
-        self._cgroups = Cgroups(f"hostd-bench-{os.getpid()}")
+        self._cgroups = JobCgroups(f"hostd-bench-{os.getpid()}")
 
     def round(self) -> float:
-        begin = time.perf_counter()
-        self._loop.run_until_complete(self._run(PER_ROUND))
-        return (time.perf_counter() - begin) * 1000 / PER_ROUND
+        started = time.perf_counter()
+        self._loop.run_until_complete(self._run(RUNS_PER_ROUND))
+        return (time.perf_counter() - started) * 1000 / RUNS_PER_ROUND
 
-    def rate_together(self) -> float:
-        """Return jobs per second with `TOGETHER` of them under way at any time."""
-        begin = time.perf_counter()
-        self._loop.run_until_complete(self._run_together())
-        return TOGETHER * PER_ROUND / (time.perf_counter() - begin)
+    def jobs_per_s(self) -> float:
+        """Return the throughput with `CONCURRENCY` jobs in flight."""
+        started = time.perf_counter()
+        self._loop.run_until_complete(self._run_concurrently())
+        return CONCURRENCY * RUNS_PER_ROUND / (time.perf_counter() - started)
 
-    async def _run_together(self) -> None:
+    async def _run_concurrently(self) -> None:
         async with asyncio.TaskGroup() as group:
-            for _ in range(TOGETHER):
-                group.create_task(self._run(PER_ROUND))
+            for _ in range(CONCURRENCY):
+                group.create_task(self._run(RUNS_PER_ROUND))
 
     async def _run(self, count: int) -> None:
         exits = self._spawner.exits()
@@ -100,11 +105,11 @@ class Ours:
                     assert exited.status == 0, exited
                     break
             await self._spawner.ack(job_id)
-            remove_tree(self._folder / job_id)
+            remove_tree(self._directory / job_id)
             self._cgroups.remove(job_id)
 
     def _prepare(self, job_id: str) -> SpawnRequest:
-        job = self._folder / job_id
+        job = self._directory / job_id
         for name in ("", "upper", "work", "root"):
             os.mkdir(f"{job}/{name}")
         return SpawnRequest(
@@ -114,7 +119,7 @@ class Ours:
             hostname=job_id,
             namespaces=(*JOB_NAMESPACES, "net"),
             mounts=plan(
-                lower=[self._root, self._folder / "host"],
+                lower=[self._root, self._directory / "host"],
                 upper=job / "upper",
                 work=job / "work",
                 kernel=self._kernel,
@@ -134,12 +139,12 @@ class Ours:
         self._cgroups.close()
 
 
-class Crun:
-    """crun's arm: a bundle, an overlay mounted for it, `crun run`."""
+class CrunArm:
+    """Run containers with `crun run`, mounting a new overlay for each."""
 
-    def __init__(self, folder: Path, root: Path, name: str = "bundle") -> None:
-        self._folder, self._root = folder, root
-        self._bundle = folder / name
+    def __init__(self, directory: Path, root: Path, name: str = "bundle") -> None:
+        self._directory, self._root = directory, root
+        self._bundle = directory / name
         self._bundle.mkdir()
         self._number = 0
         (self._bundle / "config.json").write_text(json.dumps(self._config()))
@@ -158,9 +163,9 @@ class Crun:
         }
         config["root"] = {"path": str(self._bundle / "merged"), "readonly": False}
         (self._bundle / "config.json").unlink()
-        config["mounts"] = [each for each in config["mounts"] if each["destination"] != "/sys/fs/cgroup"]
+        config["mounts"] = [mount for mount in config["mounts"] if mount["destination"] != "/sys/fs/cgroup"]
         config["linux"] |= {
-            "namespaces": [{"type": each} for each in ("mount", "pid", "network", "uts", "ipc", "cgroup")],
+            "namespaces": [{"type": kind} for kind in ("mount", "pid", "network", "uts", "ipc", "cgroup")],
             "resources": {"memory": {"limit": 268435456}, "cpu": {"shares": 512}, "pids": {"limit": 100}},
             "maskedPaths": [path for path in MASKED if Path(path).exists()],
             "readonlyPaths": list(READ_ONLY),
@@ -169,7 +174,7 @@ class Crun:
         return config
 
     def round(self) -> float:
-        return each_ms(self._run_true, PER_ROUND)
+        return mean_ms(self._run_true, RUNS_PER_ROUND)
 
     def _run_true(self) -> None:
         self._number += 1
@@ -177,48 +182,48 @@ class Crun:
         self._mount()
         self._call("--cgroup-manager=cgroupfs", "run", "--bundle", str(self._bundle), name)
         syscalls.umount2(str(self._bundle / "merged"), syscalls.MNT_DETACH)
-        for each in ("upper", "work", "merged"):
-            remove_tree(self._bundle / each)
+        for subdirectory in ("upper", "work", "merged"):
+            remove_tree(self._bundle / subdirectory)
 
     def _mount(self) -> None:
-        for each in ("upper", "work", "merged"):
-            (self._bundle / each).mkdir()
+        for subdirectory in ("upper", "work", "merged"):
+            (self._bundle / subdirectory).mkdir()
         options = f"lowerdir={self._root},upperdir={self._bundle}/upper,workdir={self._bundle}/work,volatile"
         syscalls.mount("overlay", str(self._bundle / "merged"), "overlay", syscalls.MS_NODEV, options)
 
-    def _call(self, *words: str) -> None:
-        _, status = os.waitpid(os.posix_spawn("/usr/bin/crun", ["crun", *words], {}), 0)
+    def _call(self, *args: str) -> None:
+        _, status = os.waitpid(os.posix_spawn("/usr/bin/crun", ["crun", *args], {}), 0)
         assert status == 0, status
 
 
-class CrunTogether:
-    """Some of crun's arms at once, each with a bundle of its own."""
+class ConcurrentCrunArm:
+    """Run `CONCURRENCY` instances of `CrunArm` in parallel, each with its own bundle."""
 
-    def __init__(self, folder: Path, root: Path) -> None:
-        self._arms = [Crun(folder, root, f"bundle{number}") for number in range(TOGETHER)]
+    def __init__(self, directory: Path, root: Path) -> None:
+        self._arms = [CrunArm(directory, root, f"bundle{number}") for number in range(CONCURRENCY)]
 
-    def rate(self) -> float:
-        begin = time.perf_counter()
-        with ThreadPoolExecutor(TOGETHER) as threads:  # they only wait for their crun
+    def jobs_per_s(self) -> float:
+        started = time.perf_counter()
+        with ThreadPoolExecutor(CONCURRENCY) as threads:  # the threads only wait for crun
             list(threads.map(lambda arm: arm.round(), self._arms))
-        return TOGETHER * PER_ROUND / (time.perf_counter() - begin)
+        return CONCURRENCY * RUNS_PER_ROUND / (time.perf_counter() - started)
 
 
 def _oci_seccomp(granted: set[str]) -> dict[str, Any]:
-    """Say containers-common's profile as an OCI config does, for x86_64."""
+    """Convert the containers-common seccomp profile to the OCI runtime format, for x86_64."""
     profile = json.loads(PROFILE_PATH.read_text())
     rules = []
     for rule in profile["syscalls"]:
-        wants, refuses = rule.get("includes") or {}, rule.get("excludes") or {}
-        if "amd64" not in wants.get("arches", ["amd64"]) or set(refuses.get("caps", [])) & granted:
+        includes, excludes = rule.get("includes") or {}, rule.get("excludes") or {}
+        if "amd64" not in includes.get("arches", ["amd64"]) or set(excludes.get("caps", [])) & granted:
             continue
-        if set(wants.get("caps", [])) <= granted:
-            one = {"names": rule["names"], "action": rule["action"]}
+        if set(includes.get("caps", [])) <= granted:
+            oci_rule = {"names": rule["names"], "action": rule["action"]}
             if rule.get("args"):
-                one["args"] = rule["args"]
+                oci_rule["args"] = rule["args"]
             if "errnoRet" in rule:
-                one["errnoRet"] = rule["errnoRet"]
-            rules.append(one)
+                oci_rule["errnoRet"] = rule["errnoRet"]
+            rules.append(oci_rule)
     return {
         "defaultAction": profile["defaultAction"],
         "defaultErrnoRet": profile["defaultErrnoRet"],
@@ -228,14 +233,14 @@ def _oci_seccomp(granted: set[str]) -> dict[str, Any]:
 
 
 @contextmanager
-def fresh_disk(folder: Path) -> Iterator[Path]:
-    """Give all arms one file system of their own, ext4 as mkfs makes it; wants a mount namespace of our own.
+def scratch_filesystem(directory: Path) -> Iterator[Path]:
+    """Mount a new ext4 file system with default options. Requires a private mount namespace.
 
-    The machine's may be an ext4 without a journal. There the kernel looks, for every file and directory it makes, at
-    all that anybody has removed in the last minutes again (`recently_deleted` in fs/ext4/ialloc.c), which was up to a
-    third of a job here and grew with what the rest of the machine did.
+    The host's file system may be ext4 without a journal. In that case every inode allocation scans the inodes that any
+    process deleted in the last few minutes (`recently_deleted` in fs/ext4/ialloc.c). This took up to a third of a job's
+    time and varied with other activity on the machine.
     """
-    image, disk = folder / "disk.ext4", folder / "disk"
+    image, disk = directory / "disk.ext4", directory / "disk"
     disk.mkdir()
     with image.open("wb") as file:
         file.truncate(_DISK_BYTES)
@@ -244,18 +249,20 @@ def fresh_disk(folder: Path) -> Iterator[Path]:
     try:
         yield disk
     finally:
-        subprocess.run(["umount", "--lazy", str(disk)], check=True)  # a last job's mounts may not be gone yet
+        subprocess.run(["umount", "--lazy", str(disk)], check=True)  # the last job's mounts may still exist
 
 
 def measure(rounds: int) -> list[Row]:
     """Return the rows `job_start_spawner` and `jobs_per_s_4`."""
-    with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name, fresh_disk(Path(name)) as folder:
-        root = mini_root(folder)
-        with closing(Ours(folder, root)) as ours:
-            found = interleave({"ours": ours.round, "crun": Crun(folder, root).round}, rounds)
-            many = interleave({"ours": ours.rate_together, "crun": CrunTogether(folder, root).rate}, rounds // 2)
-    runs = rounds * PER_ROUND
+    with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name, scratch_filesystem(Path(name)) as directory:
+        root = create_minimal_root(directory)
+        with closing(SpawnerArm(directory, root)) as ours:
+            samples = interleave({"ours": ours.round, "crun": CrunArm(directory, root).round}, rounds)
+            rates = interleave(
+                {"ours": ours.jobs_per_s, "crun": ConcurrentCrunArm(directory, root).jobs_per_s}, rounds // 2
+            )
+    runs = rounds * RUNS_PER_ROUND
     return [
-        row("job_start_spawner", found["ours"], found["crun"], "crun run", "ms", runs),
-        row(f"jobs_per_s_{TOGETHER}", many["ours"], many["crun"], "crun run", "jobs/s", rounds // 2),
+        row("job_start_spawner", samples["ours"], samples["crun"], "crun run", "ms", runs),
+        row(f"jobs_per_s_{CONCURRENCY}", rates["ours"], rates["crun"], "crun run", "jobs/s", rounds // 2),
     ]

@@ -1,4 +1,7 @@
-"""How every benchmark measures: ours and the peer in turn, in one run, and the ratio round by round."""
+"""Interleaved measurement of our implementation and a peer, and storage of the results.
+
+An arm is one side of a comparison: a callable that performs one round and returns its result.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from typing import TypeVar
 
 import msgspec
 
-from bench.stopping import check_stop
+from bench.support.interrupts import raise_if_interrupted
 
 T = TypeVar("T")
 RESULTS = Path(__file__).parent / "results.json"
@@ -21,7 +24,7 @@ RESULTS = Path(__file__).parent / "results.json"
 
 @dataclass(frozen=True)
 class Row:
-    """One line of the table. `ratio` is the median over rounds of ours/peer; `spread` its first and third quartile."""
+    """One result. `ratio` is the median of ours/peer over all rounds, and `spread` its first and third quartiles."""
 
     name: str
     ours: float
@@ -41,7 +44,7 @@ def quartiles(values: list[float]) -> tuple[float, float]:
 
 
 def row(name: str, ours: list[float], peer: list[float], peer_name: str, unit: str, runs: int = 0) -> Row:
-    """Make a row from paired rounds."""
+    """Build a row from samples that are paired by round. `runs` defaults to the number of rounds."""
     ratios = [a / b for a, b in zip(ours, peer, strict=True)]
     low, high = quartiles(ratios)
     return Row(
@@ -56,23 +59,23 @@ def row(name: str, ours: list[float], peer: list[float], peer_name: str, unit: s
     )
 
 
-def each_ms(act: Callable[[], object], count: int) -> float:
-    """Return how long an act takes, on average of so many in a row."""
-    begin = time.perf_counter()
+def mean_ms(operation: Callable[[], object], count: int) -> float:
+    """Return the mean duration of `count` consecutive calls."""
+    started = time.perf_counter()
     for _ in range(count):
-        act()
-    return (time.perf_counter() - begin) * 1000 / count
+        operation()
+    return (time.perf_counter() - started) * 1000 / count
 
 
 def interleave(arms: Mapping[str, Callable[[], T]], rounds: int) -> dict[str, list[T]]:
-    """Run the arms in turn, `rounds` times, every other round in reverse order; one warm-up each."""
+    """Warm up each arm once, then run all arms `rounds` times, reversing their order in every other round."""
     for arm in arms.values():
-        check_stop()
+        raise_if_interrupted()
         arm()
     values: dict[str, list[T]] = {name: [] for name in arms}
     for number in range(rounds):
         for name in list(arms) if number % 2 == 0 else reversed(list(arms)):
-            check_stop()
+            raise_if_interrupted()
             values[name].append(arms[name]())
         print(".", end="", file=sys.stderr, flush=True)
     print(file=sys.stderr)
@@ -80,15 +83,15 @@ def interleave(arms: Mapping[str, Callable[[], T]], rounds: int) -> dict[str, li
 
 
 def pss_mib(pid: int) -> float:
-    """Return the memory of a process; a page that n processes share counts 1/n."""
+    """Return the proportional set size of a process, in which a page shared by n processes counts as 1/n."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
 
 
-def show(rows: list[Row]) -> str:
-    """Write the table that `make bench` prints."""
-    head = f"{'name':<20} {'ours':>10} {'peer':>10} {'unit':<8} {'ratio':>7} {'quartiles':>15} {'runs':>5}  peer"
-    lines = [head, "-" * len(head)]
+def format_table(rows: list[Row]) -> str:
+    """Format rows as a plain-text table."""
+    header = f"{'name':<20} {'ours':>10} {'peer':>10} {'unit':<8} {'ratio':>7} {'quartiles':>15} {'runs':>5}  peer"
+    lines = [header, "-" * len(header)]
     for r in rows:
         spread = f"{r.spread[0]:.2f} .. {r.spread[1]:.2f}"
         numbers = f"{r.ours:>10.3f} {r.peer:>10.3f} {r.unit:<8} {r.ratio:>7.2f} {spread:>15} {r.runs:>5}"
@@ -102,7 +105,7 @@ def load() -> list[Row]:
 
 
 def save(rows: list[Row]) -> None:
-    """Replace the rows of these names in results.json."""
+    """Write rows to results.json, replacing existing rows with the same names."""
     names = {r.name for r in rows}
-    kept = [r for r in load() if r.name not in names]
-    RESULTS.write_text(json.dumps([asdict(r) for r in kept + rows], indent=1) + "\n")
+    unchanged = [r for r in load() if r.name not in names]
+    RESULTS.write_text(json.dumps([asdict(r) for r in unchanged + rows], indent=1) + "\n")

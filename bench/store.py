@@ -1,7 +1,7 @@
-"""Our store beside Debian's etcd: both sync every write to the same disk, both are asked over their JSON gateway.
+"""Compare our store with Debian's etcd. Both sync every write to the same disk and serve etcd's JSON API.
 
-Each side has `MEMBERS` members on loopback, with mutual TLS between them; clients ask the leader over plain HTTP with
-wrk, which shares the machine's cores with the servers. Values have 256 bytes, keys are 1,000 different ones.
+Each cluster has `MEMBERS` members on loopback, with mutual TLS between them. wrk sends requests to the leader over
+plain HTTP and shares the machine's cores with the servers. It uses 1,000 distinct keys with 256-byte values.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from typing import Any
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bench.measure import Row, interleave, pss_mib, row
-from bench.stopping import check_stop
-from bench.wrk import Load, free_ports, wrk
+from bench.support.interrupts import raise_if_interrupted
+from bench.support.wrk import WrkResult, free_ports, wrk
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.node.ca import Authority
@@ -38,7 +38,7 @@ CLIENTS = (1, 16, 64)
 WATCHERS = 1000
 KEYS = 100_000
 PEER = f"etcd 3.4, {MEMBERS} members"
-START_S = 60.0
+START_TIMEOUT_S = 60.0
 _BATCH = 100
 _SCRIPT = """
 wrk.method = "POST"
@@ -53,59 +53,59 @@ end
 """
 
 
-def ask(port: int, path: str, body: dict[str, Any]) -> dict[str, Any]:
-    """Ask a member. Raises `ServiceError`."""
-    caller = SyncHttpClient(f"http://127.0.0.1:{port}", timeout_s=START_S)
-    return caller.request("POST", path, into=dict[str, Any], body=body)
+def post(port: int, path: str, body: dict[str, Any]) -> dict[str, Any]:
+    """Send a JSON request to a member and return the response. Raise `ServiceError` on failure."""
+    client = SyncHttpClient(f"http://127.0.0.1:{port}", timeout_s=START_TIMEOUT_S)
+    return client.request("POST", path, into=dict[str, Any], body=body)
 
 
 @dataclass
-class Side:
+class StoreCluster:
     """The members of one store."""
 
     name: str
-    folder: Path
+    directory: Path
     client_ports: list[int] = field(default_factory=lambda: free_ports(MEMBERS))
     peer_ports: list[int] = field(default_factory=lambda: free_ports(MEMBERS))
     children: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
     def prepare(self) -> None:
-        """Make what the members need, once."""
+        """Create the certificates and directories that the members need before their first start."""
         raise NotImplementedError
 
     def command(self, number: int) -> list[str]:
         raise NotImplementedError
 
     def start(self) -> None:
-        if not self.folder.exists():
-            self.folder.mkdir()
+        if not self.directory.exists():
+            self.directory.mkdir()
             self.prepare()
         for number in range(MEMBERS):
-            with (self.folder / f"log{number}").open("ab") as log:
+            with (self.directory / f"log{number}").open("ab") as log:
                 self.children.append(subprocess.Popen(self.command(number), stdout=log, stderr=log))
 
     def wait_ready(self) -> int:
-        """Wait until the store answers with its newest state; return the port of who leads."""
-        deadline = time.monotonic() + START_S
+        """Wait until a linearizable read succeeds, and return the leader's client port."""
+        deadline = time.monotonic() + START_TIMEOUT_S
         while True:
             try:
                 port = self.leader()
-                ask(port, "/v3/kv/range", {"key": "AA=="})
+                post(port, "/v3/kv/range", {"key": "AA=="})
                 return port
             except ServiceError as error:
                 if time.monotonic() > deadline or any(child.poll() is not None for child in self.children):
-                    logs = [(self.folder / f"log{number}").read_text()[-1000:] for number in range(MEMBERS)]
-                    raise RuntimeError(f"{self.name} does not answer: {error}: {logs}") from error
+                    logs = [(self.directory / f"log{number}").read_text()[-1000:] for number in range(MEMBERS)]
+                    raise RuntimeError(f"{self.name} is not responding: {error}: {logs}") from error
                 time.sleep(0.002)
 
     def leader(self) -> int:
-        """Return the port of the member that leads. Raises `Unavailable`: nobody does."""
+        """Return the leader's client port. Raise `Unavailable` if there is no leader."""
         for port in self.client_ports:
             with contextlib.suppress(ServiceError):
-                status = ask(port, "/v3/maintenance/status", {})
+                status = post(port, "/v3/maintenance/status", {})
                 if status["leader"] == status["header"]["member_id"]:
                     return port
-        raise Unavailable("nobody leads")
+        raise Unavailable("the cluster has no leader")
 
     def kill(self) -> None:
         for child in self.children:
@@ -115,81 +115,85 @@ class Side:
         self.children.clear()
 
     def pss_mib(self) -> float:
-        """Return the memory of one member, on average."""
+        """Return the mean PSS of the members."""
         return statistics.mean(pss_mib(child.pid) for child in self.children)
 
 
-class Ours(Side):
+class DiscoveryCluster(StoreCluster):
     def prepare(self) -> None:
         authority = Authority.create()
-        (self.folder / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
+        (self.directory / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
         for number in range(MEMBERS):
-            (self.folder / str(number)).mkdir()
-            (self.folder / str(number) / "tls.pem").write_bytes(authority.issue_member(str(number)))
+            (self.directory / str(number)).mkdir()
+            (self.directory / str(number) / "tls.pem").write_bytes(authority.issue_member(str(number)))
 
     def command(self, number: int) -> list[str]:
         members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in enumerate(self.peer_ports))
-        command = [sys.executable, "-m", "bench.store_member", str(self.folder / str(number))]
+        command = [sys.executable, "-m", "bench.support.store_member", str(self.directory / str(number))]
         return [*command, str(self.client_ports[number]), str(number), members]
 
 
-class Etcd(Side):
+class EtcdCluster(StoreCluster):
     def prepare(self) -> None:
-        """Make one certificate for all, which is its own authority."""
+        """Create one self-signed certificate that all members share."""
         command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=bench"
-        names = ["-addext", "subjectAltName=IP:127.0.0.1", "-keyout", str(self.folder / "tls.key")]
-        done = [*command.split(), *names, "-out", str(self.folder / "tls.crt")]
-        subprocess.run(done, check=True, capture_output=True)
+        names = ["-addext", "subjectAltName=IP:127.0.0.1", "-keyout", str(self.directory / "tls.key")]
+        argv = [*command.split(), *names, "-out", str(self.directory / "tls.crt")]
+        subprocess.run(argv, check=True, capture_output=True)
 
     def command(self, number: int) -> list[str]:
         peers = [f"https://127.0.0.1:{port}" for port in self.peer_ports]
         client = f"http://127.0.0.1:{self.client_ports[number]}"
         return [
-            "etcd", "--name", str(number), "--data-dir", str(self.folder / f"data{number}"),
+            "etcd", "--name", str(number), "--data-dir", str(self.directory / f"data{number}"),
             "--listen-client-urls", client, "--advertise-client-urls", client,
             "--listen-peer-urls", peers[number], "--initial-advertise-peer-urls", peers[number],
             "--initial-cluster", ",".join(f"{name}={peer}" for name, peer in enumerate(peers)),
-            "--peer-client-cert-auth", "--peer-trusted-ca-file", str(self.folder / "tls.crt"),
-            "--peer-cert-file", str(self.folder / "tls.crt"), "--peer-key-file", str(self.folder / "tls.key"),
+            "--peer-client-cert-auth", "--peer-trusted-ca-file", str(self.directory / "tls.crt"),
+            "--peer-cert-file", str(self.directory / "tls.crt"), "--peer-key-file", str(self.directory / "tls.key"),
         ]  # fmt: skip
 
 
-def loads(sides: dict[str, Side], folder: Path, rounds: int) -> list[Row]:
-    """Measure writing and reading at each number of clients."""
-    put, get = folder / "put.lua", folder / "get.lua"
+def measure_throughput(clusters: dict[str, StoreCluster], directory: Path, rounds: int) -> list[Row]:
+    """Measure writes at each concurrency in `CLIENTS`, and reads with 16 clients."""
+    put, get = directory / "put.lua", directory / "get.lua"
     put.write_text(_SCRIPT.replace("PATH", "/v3/kv/put").replace("VALUE", ',"value":"\' .. value .. \'"'))
     get.write_text(_SCRIPT.replace("PATH", "/v3/kv/range").replace("VALUE", ""))
     rows = []
     for script, verb, count in (*((put, "put", count) for count in CLIENTS), (get, "read", 16)):
 
-        def load(side: Side, script: Path = script, count: int = count) -> Load:
-            return wrk(side.leader(), count, ("-s", str(script)))
+        def load(cluster: StoreCluster, script: Path = script, count: int = count) -> WrkResult:
+            return wrk(cluster.leader(), count, ("-s", str(script)))
 
-        found = interleave({name: partial(load, side) for name, side in sides.items()}, rounds)
-        for what, figure, unit in (("", "per_s", f"{verb}s/s"), ("_p50", "p50_ms", "ms"), ("_p99", "p99_ms", "ms")):
-            ours, theirs = ([getattr(load, figure) for load in found[name]] for name in ("ours", "etcd"))
-            rows.append(row(f"store_{verb}_{count}{what}", ours, theirs, PEER, unit))
+        samples = interleave({name: partial(load, cluster) for name, cluster in clusters.items()}, rounds)
+        for suffix, attribute, unit in (
+            ("", "requests_per_s", f"{verb}s/s"),
+            ("_p50", "p50_ms", "ms"),
+            ("_p99", "p99_ms", "ms"),
+        ):
+            ours, theirs = ([getattr(load, attribute) for load in samples[name]] for name in ("ours", "etcd"))
+            rows.append(row(f"store_{verb}_{count}{suffix}", ours, theirs, PEER, unit))
     return rows
 
 
 @contextlib.contextmanager
-def watching(port: int) -> Iterator[list[socket.socket]]:
-    """Have many watch one prefix, each on a connection of its own."""
+def open_watches(port: int) -> Iterator[list[socket.socket]]:
+    """Open `WATCHERS` connections that each watch the same prefix."""
     body = json.dumps({"create_request": {"key": b64("w/"), "range_end": b64("w0")}}).encode()
     request = b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
     sockets: list[socket.socket] = []
     try:
         for _ in range(WATCHERS):
-            sockets.append(socket.create_connection(("127.0.0.1", port), timeout=START_S))
+            sockets.append(socket.create_connection(("127.0.0.1", port), timeout=START_TIMEOUT_S))
             sockets[-1].sendall(request)
-        for found in sockets:
-            seen = b""
-            while b'"created"' not in seen:
-                seen += found.recv(4096)
+        for sock in sockets:
+            received = b""
+            while b'"created"' not in received:
+                received += sock.recv(4096)
         yield sockets
     finally:
-        for found in sockets:
-            found.close()
+        for sock in sockets:
+            sock.close()
 
 
 def b64(text: str) -> str:
@@ -197,73 +201,76 @@ def b64(text: str) -> str:
 
 
 def fan_out_ms(port: int, sockets: list[socket.socket]) -> float:
-    """Return how long a change takes, from its request until the last watcher has it."""
+    """Return the time from a put request until the last watcher has received the event."""
     poll = select.epoll()
-    by_fd = {found.fileno(): found for found in sockets}
+    by_fd = {sock.fileno(): sock for sock in sockets}
     for fd in by_fd:
         poll.register(fd, select.EPOLLIN)
     missing = set(by_fd)
-    begin = time.perf_counter()
-    ask(port, "/v3/kv/put", {"key": b64("w/a"), "value": b64("x" * 256)})
+    started = time.perf_counter()
+    post(port, "/v3/kv/put", {"key": b64("w/a"), "value": b64("x" * 256)})
     while missing:
-        for fd, _ in poll.poll(START_S):
+        for fd, _ in poll.poll(START_TIMEOUT_S):
             if b'"events"' in by_fd[fd].recv(65536):
                 missing.discard(fd)
-    taken_ms = (time.perf_counter() - begin) * 1000
+    elapsed_ms = (time.perf_counter() - started) * 1000
     poll.close()
-    return taken_ms
+    return elapsed_ms
 
 
-def fan_out(sides: dict[str, Side], rounds: int) -> Row:
+def measure_fan_out(clusters: dict[str, StoreCluster], rounds: int) -> Row:
     with contextlib.ExitStack() as stack:
         arms = {}
-        for name, side in sides.items():
-            port = side.leader()
-            arms[name] = partial(fan_out_ms, port, stack.enter_context(watching(port)))
-        found = interleave(arms, rounds)
-    return row("store_watch_1000", found["ours"], found["etcd"], PEER, "ms")
+        for name, cluster in clusters.items():
+            port = cluster.leader()
+            arms[name] = partial(fan_out_ms, port, stack.enter_context(open_watches(port)))
+        samples = interleave(arms, rounds)
+    return row("store_watch_1000", samples["ours"], samples["etcd"], PEER, "ms")
 
 
-def fill(port: int) -> None:
-    """Put `KEYS` keys of 256 bytes."""
+def populate(port: int) -> None:
+    """Write `KEYS` keys with 256-byte values."""
     value = b64("v" * 256)
     for start in range(0, KEYS, _BATCH):
-        check_stop()
+        raise_if_interrupted()
         puts = [{"request_put": {"key": b64(f"full/{n:06}"), "value": value}} for n in range(start, start + _BATCH)]
-        ask(port, "/v3/kv/txn", {"success": puts})
+        post(port, "/v3/kv/txn", {"success": puts})
 
 
-def restart_ms(side: Side) -> float:
-    """Return how long the store is away when all its members are killed and started again."""
-    side.kill()
-    begin = time.perf_counter()
-    side.start()
-    side.wait_ready()
-    return (time.perf_counter() - begin) * 1000
+def restart_ms(cluster: StoreCluster) -> float:
+    """Kill and restart all members, and return the time until the store serves reads again."""
+    cluster.kill()
+    started = time.perf_counter()
+    cluster.start()
+    cluster.wait_ready()
+    return (time.perf_counter() - started) * 1000
 
 
-def full(sides: dict[str, Side], rounds: int) -> list[Row]:
-    for side in sides.values():
-        fill(side.wait_ready())
-    found = interleave({name: partial(restart_ms, side) for name, side in sides.items()}, rounds)
+def measure_restart(clusters: dict[str, StoreCluster], rounds: int) -> list[Row]:
+    for cluster in clusters.values():
+        populate(cluster.wait_ready())
+    samples = interleave({name: partial(restart_ms, cluster) for name, cluster in clusters.items()}, rounds)
     return [
-        row("store_restart", found["ours"], found["etcd"], PEER, "ms"),
-        row("store_memory", [sides["ours"].pss_mib()], [sides["etcd"].pss_mib()], PEER, "MiB"),
+        row("store_restart", samples["ours"], samples["etcd"], PEER, "ms"),
+        row("store_memory", [clusters["ours"].pss_mib()], [clusters["etcd"].pss_mib()], PEER, "MiB"),
     ]
 
 
 def measure(rounds: int) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-store-", dir="/var/tmp") as name:
-        folder = Path(name)
-        sides: dict[str, Side] = {"ours": Ours("ours", folder / "ours"), "etcd": Etcd("etcd", folder / "etcd")}
+        directory = Path(name)
+        clusters: dict[str, StoreCluster] = {
+            "ours": DiscoveryCluster("ours", directory / "ours"),
+            "etcd": EtcdCluster("etcd", directory / "etcd"),
+        }
         try:
-            for side in sides.values():
-                side.start()
-            for side in sides.values():
-                side.wait_ready()
-            rows = loads(sides, folder, rounds)
-            rows.append(fan_out(sides, 2 * rounds))
-            return rows + full(sides, 3)
+            for cluster in clusters.values():
+                cluster.start()
+            for cluster in clusters.values():
+                cluster.wait_ready()
+            rows = measure_throughput(clusters, directory, rounds)
+            rows.append(measure_fan_out(clusters, 2 * rounds))
+            return rows + measure_restart(clusters, 3)
         finally:
-            for side in sides.values():
-                side.kill()
+            for cluster in clusters.values():
+                cluster.kill()

@@ -1,6 +1,7 @@
-"""One member of our store with its API on plain HTTP, as etcd's is in the same benchmark; run by `bench.store`.
+"""Run one store member that serves its API over plain HTTP, as etcd does in the store benchmark.
 
-`python -m bench.store_member FOLDER PORT NAME NAME=HOST:PORT,…`; members speak mutual TLS with each other.
+Usage: `python -m bench.support.store_member DIRECTORY PORT NAME NAME=HOST:PORT,...`. Members use mutual TLS with each
+other.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from discovery.raft.membership.config import RaftConfig
 from discovery.wire.http import server
 
 
-async def run(folder: Path, port: int, name: str, members: str) -> None:
+async def run(directory: Path, port: int, name: str, members: str) -> None:
     """Run until killed."""
-    daemon = Daemon.create(folder / "state", name, cluster(folder, name, members))
+    daemon = Daemon.create(directory / "state", name, raft_config(directory, name, members))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(daemon.member.run())
         tasks.create_task(daemon.leases.run())
@@ -28,10 +29,12 @@ async def run(folder: Path, port: int, name: str, members: str) -> None:
             await asyncio.Event().wait()
 
 
-def cluster(folder: Path, name: str, members: str) -> RaftConfig:
-    """Return what this member has to know of the others; their authority is in the folder above."""
-    addresses = dict(each.split("=") for each in members.split(","))
-    return RaftConfig(addresses[name], addresses, folder.parent / "ca.pem", folder / "tls.pem", folder / "tls.pem")
+def raft_config(directory: Path, name: str, members: str) -> RaftConfig:
+    """Return this member's Raft configuration. The CA certificate is in the parent of `directory`."""
+    addresses = dict(member.split("=") for member in members.split(","))
+    return RaftConfig(
+        addresses[name], addresses, directory.parent / "ca.pem", directory / "tls.pem", directory / "tls.pem"
+    )
 
 
 if __name__ == "__main__":

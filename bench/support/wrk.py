@@ -1,0 +1,42 @@
+"""Generate HTTP load on a loopback port with wrk(1)."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+DURATION_S = 3
+_UNITS_MS = {"us": 0.001, "ms": 1.0, "s": 1000.0}
+
+
+@dataclass(frozen=True)
+class WrkResult:
+    """The throughput and latency that wrk reported."""
+
+    requests_per_s: float
+    p50_ms: float
+    p99_ms: float
+
+
+def wrk(port: int, clients: int, options: Sequence[str] = ()) -> WrkResult:
+    """Run wrk with `clients` keep-alive connections. Raise `RuntimeError` if any request fails."""
+    command = ["wrk", "-t1", f"-c{clients}", f"-d{DURATION_S}s", "--latency", *options, f"http://127.0.0.1:{port}/"]
+    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DURATION_S + 30).stdout
+    requests_per_s = re.search(r"Requests/sec:\s+([\d.]+)", output)
+    if requests_per_s is None or "Non-2xx" in output or "Socket errors" in output:
+        raise RuntimeError(output)
+    percentiles = re.findall(r"(\d\d)%\s+([\d.]+)(us|ms|s)\b", output)
+    latencies_ms = {percentile: float(value) * _UNITS_MS[unit] for percentile, value, unit in percentiles}
+    return WrkResult(float(requests_per_s[1]), latencies_ms["50"], latencies_ms["99"])
+
+
+def free_ports(count: int) -> list[int]:
+    with ExitStack() as stack:
+        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for sock in sockets:
+            sock.bind(("127.0.0.1", 0))
+        return [int(sock.getsockname()[1]) for sock in sockets]
