@@ -103,7 +103,7 @@ class StoreCluster:
         for port in self.client_ports:
             with contextlib.suppress(ServiceError):
                 status = post(port, "/v3/maintenance/status", {})
-                if status["leader"] == status["header"]["member_id"]:
+                if status.get("leader") == status["header"]["member_id"]:  # the field is absent during an election
                     return port
         raise Unavailable("the cluster has no leader")
 
