@@ -10,13 +10,15 @@ import json
 import os
 import ssl
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import IO
 from urllib.parse import urlsplit
 
 from buildpack.builder.errors import BuildError
 
 TIMEOUT_S = 60.0
+ATTEMPTS = 5
+_DISCONNECTED = (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError)
 CHUNK_BYTES = 256 * 1024
 SERVER_NAME = "blobstore.discoverd"
 
@@ -32,7 +34,7 @@ class _TlsConnection(http.client.HTTPConnection):
 
 
 def upload(url: str, error_prefix: str, content: IO[bytes], size_bytes: int) -> None:
-    """Upload `content` to `url`. Raises `BuildError`, whose message starts with `error_prefix`."""
+    """Upload seekable `content` to `url`. Raises `BuildError`, whose message starts with `error_prefix`."""
     headers = {"Content-Length": str(size_bytes), "Content-Type": "application/octet-stream"}
     with open_url(url, error_prefix, "PUT", content, headers) as response:
         response.read()
@@ -48,12 +50,7 @@ def open_url(
     connection = connection_class(parts.hostname or "", parts.port or 80, timeout=TIMEOUT_S)
     connection.blocksize = CHUNK_BYTES
     try:
-        connection.connect()
-        try:
-            connection.request(method, f"{parts.path}?{parts.query}", content, headers)
-        except (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
-            pass  # a server that rejects an upload sends its response before it disconnects
-        response = connection.getresponse()
+        response = _request(connection, method, f"{parts.path}?{parts.query}", content, headers)
         if response.status >= 400:
             raise _response_error(error_prefix, response.status, response.read(64 * 1024))
         yield response
@@ -63,6 +60,35 @@ def open_url(
         ) from error
     finally:
         connection.close()
+
+
+def _request(
+    connection: http.client.HTTPConnection,
+    method: str,
+    target: str,
+    content: IO[bytes] | None,
+    headers: Mapping[str, str],
+) -> http.client.HTTPResponse:
+    """Send a request, and repeat it if the server disconnects without a response.
+
+    A build gets only spare CPU time. On a busy node it can miss the server's deadline for the TLS handshake or for the
+    first request. The one-time URL is still unused in that case.
+    """
+    offset = content.tell() if content else 0
+    attempts_left = ATTEMPTS
+    while True:
+        try:
+            connection.connect()
+            with suppress(*_DISCONNECTED):  # a server that rejects an upload sends its response before it disconnects
+                connection.request(method, target, content, headers)
+            return connection.getresponse()
+        except _DISCONNECTED:
+            attempts_left -= 1
+            if not attempts_left:
+                raise
+        connection.close()
+        if content:
+            content.seek(offset)
 
 
 def _response_error(error_prefix: str, status: int, raw: bytes) -> BuildError:
