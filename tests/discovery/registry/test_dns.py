@@ -363,8 +363,8 @@ async def test_bind_is_retried_until_the_address_is_free(
 ) -> None:
     monkeypatch.setattr(dns_server, "BIND_RETRY_S", 0.02)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
-        holder.bind((HOST, 0))
-        port = holder.getsockname()[1]
+        port = free_port()
+        holder.bind((HOST, port))
         binding = asyncio.ensure_future(dns_server._bind(HOST, port))
         await async_wait_until("the bind fails", lambda: "cannot bind DNS" in caplog.text, DEADLINE_S)
     async with asyncio.timeout(DEADLINE_S):
