@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -50,10 +51,27 @@ class CliCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse `args`, attaching the context to usage errors so that their hint can name this command."""
         try:
-            return super().parse_args(ctx, args)
+            return super().parse_args(ctx, self._split_short_options(ctx, args))
         except click.UsageError as error:
             error.ctx = error.ctx or ctx
             raise
+
+    def _split_short_options(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Rewrite this command's `-a=VALUE` options as `-a VALUE`, because click would make `=` part of the value."""
+        options = [param for param in self.params if isinstance(param, click.Option) and not param.is_flag]
+        names = {name for option in options for name in option.opts}
+        result: list[str] = []
+        remaining = iter(args)
+        for arg in remaining:
+            if arg == "--" or not (arg.startswith("-") or ctx.allow_interspersed_args):
+                return [*result, arg, *remaining]
+            if arg in names:
+                result += [arg, *islice(remaining, 1)]
+            elif arg[:2] in names and arg[2:3] == "=":
+                result += [arg[:2], arg[3:]]
+            else:
+                result.append(arg)
+        return result
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the epilog, the example and the exit statuses. Examples are never wrapped."""
@@ -208,6 +226,9 @@ def _describe_usage_error(error: click.ClickException) -> tuple[str, str]:
     if ctx is not None:
         usage = " ".join([ctx.command_path, *ctx.command.collect_usage_pieces(ctx)])
         hint = f"usage: {usage} (see --help)"
+        takes_command = any(param.name == "command" for param in ctx.command.params)
+        if isinstance(error, click.NoSuchOption) and takes_command and ctx.allow_interspersed_args:
+            hint = f"put -- before COMMAND if the option belongs to it; {hint}"
     return message[:1].lower() + message[1:], hint
 
 

@@ -20,6 +20,20 @@ def failing_program(error: BaseException) -> CliGroup:
     return program
 
 
+def job_program(calls: list[object]) -> CliGroup:
+    """Return a program whose `run` stops parsing options at the job's command, and whose `add` does not."""
+    program = CliGroup("tool")
+    for name in ("run", "add"):
+
+        @program.command(name, context_settings={"allow_interspersed_args": name == "add"})
+        @click.option("-e", "--env")
+        @click.argument("command", nargs=-1)
+        def start(env: str | None, command: tuple[str, ...]) -> None:
+            calls.append((env, command))
+
+    return program
+
+
 @pytest.mark.parametrize("args", [[], ["list"], ["ls"]])
 @pytest.mark.parametrize(
     ("error", "status", "stderr"),
@@ -52,3 +66,25 @@ def test_reference_has_a_section_per_command_and_the_exit_statuses_once() -> Non
     assert "## tool list\n" in page
     assert "Example:\n  tool list\n" in page
     assert page.count("Exit status:") == 1
+
+
+@pytest.mark.parametrize(
+    ("args", "expected"),
+    [
+        (["run", "-e=A=1", "ls"], ("A=1", ("ls",))),
+        (["run", "-e=", "ls"], ("", ("ls",))),
+        (["run", "-e", "-e=1", "ls"], ("-e=1", ("ls",))),
+        (["run", "ls", "-e=1"], (None, ("ls", "-e=1"))),
+        (["add", "ls", "-e=1"], ("1", ("ls",))),
+        (["add", "--", "ls", "-e=1"], (None, ("ls", "-e=1"))),
+    ],
+)
+def test_short_option_accepts_an_equals_sign_and_job_arguments_are_unchanged(args: list[str], expected: object) -> None:
+    calls: list[object] = []
+    assert run_cli(job_program(calls), args) == 0
+    assert calls == [expected]
+
+
+def test_unknown_option_after_a_job_command_suggests_the_separator(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_cli(job_program([]), ["add", "python", "-V"]) == 64
+    assert "put -- before COMMAND" in capsys.readouterr().err
