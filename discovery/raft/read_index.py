@@ -2,7 +2,8 @@
 
 `Core.request_read_index` defines the read index. At most one request is outstanding. A request cannot serve a read that
 started after it was sent, so such reads wait and share the next request. The outstanding request is repeated when the
-leader changes or reconnects.
+leader changes or reconnects, and when its response is overdue. A response travels on the connection that the leader
+dialled, so it can be lost while the connection that carried the request stays open.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from discovery.raft.transport.rpc import RpcClient
 from discovery.wire import clock
 
 _RETRY_DELAY_S = 0.05
+_RESPONSE_TIMEOUT_S, _RESPONSE_TIMEOUT_MAX_S = 1.0, 8.0
 
 PendingReads = dict["asyncio.Future[int]", float]
 """Pending reads and their monotonic deadlines."""
@@ -32,6 +34,7 @@ class ReadIndexQueue:
         self._queued: PendingReads = {}
         self._in_flight: PendingReads = {}
         self._sequence = 0
+        self._response_timeout_s = _RESPONSE_TIMEOUT_S
         self._timer = DeadlineTimer(self._expire_overdue)
 
     def index(self, deadline_s: float) -> asyncio.Future[int]:
@@ -73,11 +76,24 @@ class ReadIndexQueue:
         if self._core.is_leader:
             self._core.request_read_index(lambda index: self._complete(sequence, index))
             self._wake()
-        elif not self._rpc.send(self._core.leader_id, ReadIndex(), lambda result: self._on_response(sequence, result)):
+        else:
+            self._ask_leader(sequence)
+
+    def _ask_leader(self, sequence: int) -> None:
+        def on_response(result: RpcResult | None) -> None:
+            timeout.cancel()
+            self._response_timeout_s = _RESPONSE_TIMEOUT_S
+            self._complete(sequence, result.index if isinstance(result, OkReply) else None)
+
+        def on_timeout() -> None:
+            self._rpc.cancel(request_id)
+            # Back off, so that a leader that is merely slow still gets to respond.
+            self._response_timeout_s = min(2 * self._response_timeout_s, _RESPONSE_TIMEOUT_MAX_S)
             self._complete(sequence, None)
 
-    def _on_response(self, sequence: int, result: RpcResult | None) -> None:
-        self._complete(sequence, result.index if isinstance(result, OkReply) else None)
+        timeout = asyncio.get_running_loop().call_later(self._response_timeout_s, on_timeout)
+        if not (request_id := self._rpc.send(self._core.leader_id, ReadIndex(), on_response)):
+            on_response(None)
 
     def _complete(self, sequence: int, index: int | None) -> None:
         if sequence != self._sequence:
