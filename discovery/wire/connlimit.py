@@ -92,8 +92,10 @@ class ConnectionLimit:
         return top_source
 
     def _close_if_unused(self, transport: Any) -> None:
-        if self._connections[transport].awaits_first_request:
-            transport.abort()
+        # `transport.abort` raises `AttributeError` on a TLS transport that has been closed twice.
+        connection = self._connections[transport]
+        if connection.awaits_first_request and connection.is_open():
+            connection.shut_down()
 
 
 class _ConnectionState:

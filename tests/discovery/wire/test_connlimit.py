@@ -6,6 +6,7 @@ import asyncio
 import os
 import resource
 import socket
+import ssl
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
@@ -13,7 +14,9 @@ from pathlib import Path
 import pytest
 from starlette.responses import FileResponse, Response
 
+from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.http import server
+from discovery.wire.tls import certificates
 
 DEADLINE_S = 60.0
 REQUEST = b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -167,3 +170,29 @@ sockets = [socket.create_connection(("127.0.0.1", int(sys.argv[1])), timeout=10)
 print("connected", flush=True)
 sys.stdin.read()
 """
+
+
+async def test_first_request_timeout_ignores_a_closed_tls_connection(tmp_path: Path) -> None:
+    """A port check connects and disconnects. uvicorn then closes the transport a second time, which breaks `abort`."""
+    pem = tmp_path / "server.pem"
+    pem.write_bytes(certificates.create_self_signed("localhost", ["localhost"]).pem)
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_context.load_cert_chain(pem)
+    accepted: asyncio.Future[asyncio.StreamWriter] = asyncio.get_running_loop().create_future()
+    errors: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+
+    async with await asyncio.start_server(
+        lambda _, writer: accepted.set_result(writer), "127.0.0.1", 0, ssl=server_context
+    ) as listener:
+        port = listener.sockets[0].getsockname()[1]
+        _, client = await asyncio.open_connection("localhost", port, ssl=ssl.create_default_context(cafile=pem))
+        writer = await accepted
+        ConnectionLimit(10, 0.0).opened(writer.transport)
+        writer.transport.close()
+        writer.transport.close()
+        await asyncio.sleep(0.01)  # Timers run in order, so the limit's timer has run when this returns.
+        client.transport.abort()
+        with suppress(OSError):
+            await writer.wait_closed()
+    assert errors == []
