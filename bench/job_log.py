@@ -2,8 +2,8 @@
 
 Both arms run the same shell script, which repeatedly prints a file of numbered 100-byte lines. The script writes its
 start and end times to stderr, from where they reach the log. Our arm uses a real hostd and verifies that the log
-matches the output byte for byte. Reading is timed with `hostd log --time` and `podman logs --timestamps`, piped to `wc
--l`.
+matches the output byte for byte. Reading is timed with `hostd log --time` and `podman logs --timestamps`, piped to
+`wc -l`.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ SCRIPT = (
 
 def write_mb_per_s(times: list[str]) -> float:
     """Return the throughput, given the start and end times that the script printed."""
-    started, end = map(float, times)
-    return PRINTED_BYTES / (end - started) / 1e6
+    start_s, end_s = map(float, times)
+    return PRINTED_BYTES / (end_s - start_s) / 1e6
 
 
 def expected_lines() -> bytes:

@@ -25,7 +25,8 @@ from bench.support.interrupts import is_interrupted, on_signal
 
 ROOT = Path(__file__).parent.parent
 CLEANUP_TIMEOUT_S = 120.0
-_UNMOUNT = 'umount /sys/fs/cgroup/unified 2>/dev/null; exec "$@"'
+# crun creates directories under the mount point. The tmpfs keeps them off the host's /sys/fs/cgroup.
+_UNMOUNT = 'v2=/sys/fs/cgroup/unified; umount $v2 2>/dev/null && mount -t tmpfs bench $v2; exec "$@"'
 UNSHARE_MOUNTS = ("unshare", "-m", "--propagation", "private", "sh", "-c", _UNMOUNT, "sh")
 
 

@@ -98,11 +98,11 @@ class Site:
         wait_until("the site responds", lambda: fetch_page(lab, self._domain), 30)
         self._pushed = {"ours": 1, "bare": 1}
 
-    def _git(self, *words: str) -> None:
-        self._lab.run("git", *words, cwd=self._directory)
+    def _git(self, *args: str) -> None:
+        self._lab.run("git", *args, cwd=self._directory)
 
     def commit(self) -> None:
-        """Change one line of the fetch_page."""
+        """Change one line of the page."""
         self._number += 1
         (self._directory / "index.html").write_text(f"<!doctype html>\n<p>{self._text(self._number)}</p>\n")
         self._git("add", "-A")
