@@ -23,7 +23,7 @@ deps: ## Install the test dependencies
 	@$(PROVISION) venv $(VENV) test,legacy
 
 check: deps ## Check lint, types, imports and documents (part of make test)
-	@$(PYTEST) -q tests/test_gate.py tests/test_documents.py
+	@$(PYTEST) -q tests/test_gate.py tests/test_style.py tests/test_documents.py
 
 test-fast: deps ## Run the tests that do not need root
 	@$(PYTEST) -q -m "not needs_root and not e2e and not scenario"
