@@ -24,7 +24,7 @@ RESULTS = Path(__file__).parent / "results.json"
 
 @dataclass(frozen=True)
 class Row:
-    """One result. `ratio` is the median of ours/peer over all rounds, and `spread` its first and third quartiles."""
+    """One result. `ratio` is the median of hostd/peer over all rounds; `spread` has its outer quartiles."""
 
     name: str
     ours: float

@@ -48,10 +48,10 @@ class TlsApi:
         self.client_count = 0
 
     def context(self, **options: Any) -> ssl.SSLContext:
-        authority = options.pop("authority", self.authority)
+        authority: Authority = options.pop("authority", self.authority)
         bundle = self.directory / f"client{self.client_count}.pem"
         self.client_count += 1
-        bundle.write_bytes(authority.client("client", **options))
+        bundle.write_bytes(authority.issue_client("client", **options))
         return client_context(str(bundle), str(bundle), (self.directory / "ca.pem").read_text())
 
     def client(self, **options: Any) -> GatewayClient:
