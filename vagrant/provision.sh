@@ -340,6 +340,13 @@ report_failure() {
     printf '\nThe full log is in %s. Fix the cause and run make up again.\n' "$up_log"
 }
 
+# Print the cluster's domain. It differs from `domain` if CLUSTER_DOMAIN was set only for the first run.
+cluster_domain() {
+    local query='import json, sys; print(*[c["url"] for c in json.load(sys.stdin) if c["name"] == "default"])' url
+    url=$("$venv/bin/flynn" cluster --json | $python -c "$query") && [ -n "$url" ] || url=$domain
+    echo "${url#https://controller.}"
+}
+
 print_next_steps() {
     cat <<EOF
 
@@ -351,7 +358,7 @@ To deploy an app, run these commands in its directory (or in a copy of $source_d
     git init -b main && git add . && git commit -m Hello
     flynn create example
     git push flynn main
-    curl -H 'Host: example.$domain' http://127.0.0.1/
+    curl -H 'Host: example.$(cluster_domain)' http://127.0.0.1/
 
 Other commands:
 
@@ -434,6 +441,14 @@ down() {
     fi
 }
 
+# Delete files and directories. A mount point, such as a separate disk for the state, is only emptied.
+delete_paths() {
+    local path
+    for path; do
+        if [ ! -L "$path" ] && mountpoint -q "$path"; then find "$path" -mindepth 1 -delete; else rm -rf -- "$path"; fi
+    done
+}
+
 purge() {
     require_root purge
     take_lock purge
@@ -442,7 +457,7 @@ purge() {
     for name in "${commands[@]}"; do
         [ "$(readlink "$bin_dir/$name" 2>/dev/null)" != "$venv/bin/$name" ] || rm -f "$bin_dir/$name"
     done
-    rm -rf -- "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$prefix" "$up_log"
+    delete_paths "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$prefix" "$up_log"
     announce "Removed the data and the program. The Debian packages remain, as do the cluster's entries in ~/.flynnrc and ~/.ssh/known_hosts."
 }
 

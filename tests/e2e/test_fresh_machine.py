@@ -83,3 +83,25 @@ def test_readme_commands_work_on_debian_13() -> None:
         assert "Hello from Flynn on port" in result.out
         assert network_state(sandbox.name) == before
         assert not [path for path in cgroups() if sandbox.name in path.parts]
+
+
+def test_purge_empties_a_state_directory_that_is_a_mount_point(tmp_path: Path) -> None:
+    directories = {f"HOSTD_{name}": str(tmp_path / name) for name in ("PREFIX", "STATE_DIR", "RUN_DIR", "CACHE_DIR")}
+    environment = {"PATH": os.environ["PATH"], "HOSTD_NO_SYSTEMD": "1", "HOSTD_UP_LOG": str(tmp_path / "up.log")}
+    mount = 'mkdir "$HOSTD_STATE_DIR" && cd "$HOSTD_STATE_DIR" && mount -t tmpfs tmpfs "$PWD" && cd "$PWD"'
+    result = subprocess.run(
+        [
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            f'{mount} && mkdir volumes && "$0" purge >&2 && ls -A',
+            ROOT / "vagrant/provision.sh",
+        ],
+        env=environment | directories | {"HOSTD_BIN_DIR": str(tmp_path / "bin")},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (result.returncode, result.stdout) == (0, ""), result.stderr
