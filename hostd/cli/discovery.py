@@ -19,7 +19,7 @@ import msgspec
 from discovery.types import StoreMember, StoreStatus
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup
-from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, ServiceError, Unavailable
+from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, NotFound, ServiceError, Unavailable
 from hostd.cli.options import json_option
 from hostd.cli.output import format_mib, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, local_client
@@ -219,6 +219,8 @@ def restore_snapshot(target: DaemonTarget, file: str, discard_current: bool) -> 
     deleted. If the setting `store` names an external etcd, the keys are written there instead, and it must be empty.
     """
     config = target.local_config()
+    if not Path(file).exists():
+        raise NotFound(f"snapshot {file} does not exist", hint="`hostd discovery snapshot save` creates one")
     if config.store:
         summary = _run_tool("discovery.proxy.migrate", file, config.store, config.store_ca, config.store_cert)
         print(f"wrote {summary.keys} keys as of revision {summary.revision} to {config.store}")

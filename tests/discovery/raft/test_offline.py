@@ -18,6 +18,7 @@ from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli import main as cli
+from hostd.node import state_format
 from tests.discovery.conftest import DaemonProcess
 from tests.discovery.proxy.test_agent import running_agent
 from tests.support.waiting import async_wait_until
@@ -29,7 +30,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DaemonProc
     monkeypatch.setenv("HOSTD_STATE_DIR", str(tmp_path / "lib"))
     monkeypatch.setenv("HOSTD_RUN_DIR", str(tmp_path / "run"))
     (tmp_path / "run" / "discovery").mkdir(parents=True)
-    (tmp_path / "lib").mkdir()
+    state_format.initialize(tmp_path / "lib")
     process = DaemonProcess(tmp_path / "run" / "discovery")
     (tmp_path / "run" / "discovery" / "discovery.sock").symlink_to("d.sock")
     process.flags = ["--state-dir", str(tmp_path / "lib" / "discovery"), "--member-id", "host-1"]
