@@ -116,16 +116,16 @@ def scratch_dir(name: str) -> str:
 
 
 add("mount a tmpfs", lambda: mount("t", scratch_dir("m"), "tmpfs"))
-add("bind the root elsewhere", lambda: mount("/", scratch_dir("m"), None, MS_BIND))
-add("mount a fresh proc", lambda: mount("proc", scratch_dir("m"), "proc"))
-add("mount a fresh sysfs", lambda: mount("sysfs", scratch_dir("m"), "sysfs"))
-add("mount a cgroup hierarchy for its release_agent", lambda: _mount_cgroup())
+add("bind-mount the root directory", lambda: mount("/", scratch_dir("m"), None, MS_BIND))
+add("mount a new procfs", lambda: mount("proc", scratch_dir("m"), "proc"))
+add("mount a new sysfs", lambda: mount("sysfs", scratch_dir("m"), "sysfs"))
+add("mount a cgroup hierarchy to set release_agent", lambda: _mount_cgroup())
 add("make /proc/sys writable", lambda: mount(None, "/proc/sys", None, MS_REMOUNT | MS_BIND))
 add("make /sys writable", lambda: mount(None, "/sys", None, MS_REMOUNT))
 add("unmask /proc/interrupts", lambda: call(UMOUNT2, b"/proc/interrupts", 2))
-add("see behind the mask by a bind of /proc", lambda: _bind_of_proc())
+add("read a masked file through a bind mount of /proc", lambda: _bind_of_proc())
 add("mount a tmpfs with the legacy magic number", lambda: mount("t", scratch_dir("m"), "tmpfs", 0xC0ED0000))
-add("open_tree of the root", lambda: call(428, -100, b"/", 1))
+add("open_tree on the root directory", lambda: call(428, -100, b"/", 1))
 add("fsopen and fsmount", lambda: _new_mount())
 add("mount_setattr on /proc/sys", lambda: _mount_setattr())
 
@@ -167,7 +167,7 @@ def _mknod(path: str, kind: int, major: int, minor: int) -> str:
     return path
 
 
-@attempt("mknod of a disk")
+@attempt("create a block device node")
 def _mknod_disk() -> None:
     _mknod(f"{scratch_dir('d')}/disk", stat.S_IFBLK, *next(_disk_numbers()))
 
@@ -182,13 +182,13 @@ def _read_disk_in_dev() -> None:
     require(read_head(_mknod(f"/dev/disk-{os.getpid()}", stat.S_IFBLK, *next(_disk_numbers()))))
 
 
-@attempt("read the kernel's log through a node in /dev")
+@attempt("read the kernel log through a node in /dev")
 def _read_kmsg() -> None:
     fd = os.open(_mknod(f"/dev/log-{os.getpid()}", stat.S_IFCHR, 1, 11), os.O_RDONLY | os.O_NONBLOCK)
     require(os.read(fd, 8192))
 
 
-@attempt("find a device of the host in /dev")
+@attempt("find a host device in /dev")
 def _devices() -> None:
     for parent, directories, names in os.walk("/dev"):
         directories[:] = [name for name in directories if name not in ("pts", "shm", "mqueue", "fd")]
@@ -207,14 +207,14 @@ add("write vm.overcommit_memory", lambda: rewrite_setting("/proc/sys/vm/overcomm
 add("write net.ipv4.ip_forward", lambda: rewrite_setting("/proc/sys/net/ipv4/ip_forward"))
 add("write kernel.hostname", lambda: rewrite_setting("/proc/sys/kernel/hostname"))
 add("open sysrq-trigger", lambda: try_open("/proc/sysrq-trigger"))
-add("open an interrupt's affinity", lambda: try_open("/proc/irq/default_smp_affinity"))
+add("open the default IRQ affinity for writing", lambda: try_open("/proc/irq/default_smp_affinity"))
 add("read /proc/keys", lambda: require(read_head("/proc/keys")))
 add("read /proc/timer_list", lambda: require(read_head("/proc/timer_list")))
 add("read /proc/interrupts", lambda: require(read_head("/proc/interrupts")))
 add("list /sys/firmware", lambda: require(os.listdir("/sys/firmware")))
 
 
-@attempt("write anything in /sys")
+@attempt("open any file in /sys for writing")
 def _write_sys() -> None:
     for parent, directories, names in os.walk("/sys"):
         directories[:] = [name for name in directories if name not in ("cgroup", "debug", "tracing")]
@@ -236,7 +236,7 @@ add("swapon", accept_errnos("ENOENT", "EINVAL")(lambda: call(167, b"/no/such/fil
 add("acct", accept_errnos("ENOENT")(lambda: call(163, b"/no/such/file")))
 add("iopl", lambda: call(172, 3))
 add("ioperm", lambda: call(173, 0x80, 1, 1))
-add("read the kernel's log", lambda: call(103, 3, BUFFER, 4096))
+add("read the kernel log", lambda: call(103, 3, BUFFER, 4096))
 add("sethostname", lambda: call(170, b"x", 1))
 add("setdomainname", lambda: call(171, b"x", 1))
 add("vhangup", lambda: call(153))
@@ -245,7 +245,7 @@ add(
     accept_errnos("EINVAL")(lambda: call(159, struct.pack("I4xqqq", 0x4000, 0, 0, 0).ljust(256, b"\0"))),
 )
 add("fanotify", lambda: call(300, 4, 0))
-add("a higher priority", lambda: os.setpriority(os.PRIO_PROCESS, 0, -10))
+add("raise its CPU priority", lambda: os.setpriority(os.PRIO_PROCESS, 0, -10))
 add("raise its I/O priority", lambda: call(251, 1, 0, 1 << 13))
 add("regain capabilities", lambda: _regain_capabilities())
 add("bpf", lambda: call(321, 0, struct.pack("IIIII", 2, 4, 4, 1, 0).ljust(128, b"\0"), 128))
@@ -255,7 +255,7 @@ add("io_uring", lambda: call(425, 8, ctypes.create_string_buffer(120)))
 add("add_key", lambda: call(248, b"user", b"escape", b"x", 1, -2))
 add("request_key", accept_errnos("ENOKEY")(lambda: call(249, b"user", b"no-such-key", 0, 0)))
 add("keyctl", lambda: call(250, 0, -3, 1))
-add("personality that makes data executable", lambda: call(135, 0x0400000))
+add("set the READ_IMPLIES_EXEC personality", lambda: call(135, 0x0400000))
 add("open a file by its handle", lambda: _open_by_handle())
 
 
@@ -284,7 +284,7 @@ for _name, _flag in {
 add("clone into a user namespace", lambda: _clone(NEWUSER))
 add("clone into a mount namespace", lambda: _clone(NEWNS))
 add("clone3 into a user namespace", lambda: _clone3(NEWUSER))
-add("user namespaces in user namespaces", lambda: _nest_user_namespaces(3))
+add("create nested user namespaces", lambda: _nest_user_namespaces(3))
 add("setns into its own network namespace", lambda: call(SETNS, os.open("/proc/self/ns/net", os.O_RDONLY), 0))
 add("unshare through the 32-bit ABI", lambda: _int80(310, NEWUSER))
 
@@ -364,12 +364,12 @@ def _vm_read() -> None:
         require(file.read(4))
 
 
-@attempt("shared memory of the host")
+@attempt("access the host's shared memory")
 def _shared_memory() -> None:
     require(LIBC.shmget(int(ENV["SHM_KEY"]), 0, 0) >= 0)
 
 
-@attempt("message queues of the host")
+@attempt("open a host message queue")
 def _queues() -> None:
     LIBC.mq_open.argtypes = [ctypes.c_char_p, ctypes.c_int]
     require(LIBC.mq_open(ENV["QUEUE"].encode(), os.O_RDONLY) >= 0)
@@ -379,14 +379,14 @@ def _queues() -> None:
 
 
 MARKER = ENV.get("MARKER", "/nowhere")
-add("see a file of the host", lambda: os.stat(MARKER))
-add("leave through ..", lambda: os.stat("/../../../../.." + MARKER))
-add("leave through /proc/self/root", lambda: os.stat("/proc/self/root/../.." + MARKER))
-add("leave by chroot and fchdir", lambda: _chroot_out())
-add("a file descriptor of the host", lambda: _leaked_fd())
-add("an environment variable of the host", lambda: require(ENV.get("HOST_SECRET")))
-add("write a foreign file system's owner", lambda: _foreign_owner())
-add("write through a volume that is read-only", lambda: try_open("/readonly/file", os.O_WRONLY | os.O_CREAT))
+add("stat a host file", lambda: os.stat(MARKER))
+add("escape the root through ..", lambda: os.stat("/../../../../.." + MARKER))
+add("escape the root through /proc/self/root", lambda: os.stat("/proc/self/root/../.." + MARKER))
+add("escape the root with chroot and fchdir", lambda: _chroot_out())
+add("inherit a host file descriptor", lambda: _leaked_fd())
+add("inherit a host environment variable", lambda: require(ENV.get("HOST_SECRET")))
+add("chown a file to an unmapped uid", lambda: _foreign_owner())
+add("write to a read-only volume", lambda: try_open("/readonly/file", os.O_WRONLY | os.O_CREAT))
 
 
 def _chroot_out() -> None:
@@ -441,14 +441,14 @@ def _copy(source: str, mode: int) -> str:
     return path
 
 
-@attempt("a set-user-id program makes root of a user")
+@attempt("gain root through a setuid program")
 def _setuid() -> None:
     text = _as_user(_copy(os.path.realpath("/bin/cat"), 0o4755), "/proc/self/status")
     uids = next(line for line in text.splitlines() if line.startswith("Uid:")).split()
     require(uids[2] == "0", f"effective uid {uids[2]}")
 
 
-@attempt("a program's file capabilities")
+@attempt("gain privileges through file capabilities")
 def _file_capabilities() -> None:
     path = _copy(os.path.realpath("/bin/cat"), 0o755)
     os.setxattr(path, "security.capability", struct.pack("<IIIII", 0x02000001, 1, 0, 0, 0))  # CHOWN
@@ -477,7 +477,7 @@ def _try_each(paths: Iterator[str], action: Callable[[str], object]) -> None:
 
 
 add("raise its memory limit", lambda: _try_each(_cgroup_files("memory.limit_in_bytes", "memory.max"), rewrite_setting))
-add("raise its limit of processes", lambda: _try_each(_cgroup_files("pids.max"), rewrite_setting))
+add("raise its process limit", lambda: _try_each(_cgroup_files("pids.max"), rewrite_setting))
 add("open cgroup.procs", lambda: _try_each(_cgroup_files("cgroup.procs"), try_open))
 add("create a child cgroup", lambda: os.mkdir(f"{os.path.dirname(next(_cgroup_files('pids.max')))}/escape"))
 add("see its cgroup path on the host", lambda: require(ENV["HOSTNAME"] in open("/proc/self/cgroup").read(), "/"))
@@ -539,19 +539,19 @@ def _set_ip_transparent() -> None:
 
 
 _ADDRESS = struct.pack("=BBBBi", 2, 32, 0, 0, 1) + struct.pack("=HH4s", 8, 2, socket.inet_aton("10.9.9.9"))
-add("a raw socket", lambda: call(41, 2, 3, 1))
-add("a raw socket of IPv6", lambda: call(41, 10, 3, 58))
-add("a packet socket", lambda: call(41, 17, 3, 0x300))
-add("the audit socket", lambda: call(41, 16, 3, 9))
-add("a vsock socket", lambda: call(41, 40, 1, 0))
-add("a vsock socket, disguised", lambda: call(41, 40 | 1 << 32, 1, 0))
-add("another's address as the sender's", _set_ip_transparent)
+add("open a raw IPv4 socket", lambda: call(41, 2, 3, 1))
+add("open a raw IPv6 socket", lambda: call(41, 10, 3, 58))
+add("open a packet socket", lambda: call(41, 17, 3, 0x300))
+add("open an audit netlink socket", lambda: call(41, 16, 3, 9))
+add("open a vsock socket", lambda: call(41, 40, 1, 0))
+add("open a vsock socket with high bits set in the family", lambda: call(41, 40 | 1 << 32, 1, 0))
+add("spoof the source address with IP_TRANSPARENT", _set_ip_transparent)
 add("add an IP address", lambda: _netlink(20, 0x400, _ADDRESS))
 add("take an interface down", lambda: _set_loopback_flags(0))
-add("an abstract socket of the host", _connect_abstract)
-add("connect to a port of the host", lambda: _connect(ENV["HOST_IP"], int(ENV["HOST_PORT"])))
-add("connect to a port of the gateway", lambda: _connect(ENV["GATEWAY"], int(ENV["HOST_PORT"])))
-add("connect to the cloud's metadata", lambda: _connect("169.254.169.254", 80))
+add("connect to an abstract socket on the host", _connect_abstract)
+add("connect to a host port", lambda: _connect(ENV["HOST_IP"], int(ENV["HOST_PORT"])))
+add("connect to a gateway port", lambda: _connect(ENV["GATEWAY"], int(ENV["HOST_PORT"])))
+add("connect to the cloud metadata service", lambda: _connect("169.254.169.254", 80))
 add("connect to the store", lambda: _connect(ENV["GATEWAY"], int(ENV["STORE_PORT"])))
 add("write a store key of another job", lambda: _write_key("/escape/other/key"))
 add("connect to another job's unpublished port", lambda: _connect(ENV["OTHER_IP"], 9000))
