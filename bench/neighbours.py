@@ -34,13 +34,13 @@ def measure(rounds: int) -> list[Row]:
         neighbours.measure(node, service, 1.0, REQUESTS_PER_S)
         for number in range(rounds):
             raise_if_interrupted()
-            for name, took_ms in run_clients(node, service, ALONE_S).items():
-                alone_ms[name].append(p99(took_ms))
+            for name, latencies_ms in run_clients(node, service, ALONE_S).items():
+                alone_ms[name].append(p99(latencies_ms))
             specs = neighbours.hostile(node, CONTENDED_S + 60, prefix=f"n{number}-")
             for spec in specs:
                 node.start(spec)
-            for name, took_ms in run_clients(node, service, CONTENDED_S).items():
-                contended_ms[name].append(p99(took_ms))
+            for name, latencies_ms in run_clients(node, service, CONTENDED_S).items():
+                contended_ms[name].append(p99(latencies_ms))
             for spec in specs:
                 node.stop(spec.id)
             for name in alone_ms:

@@ -218,7 +218,7 @@ class HostClient:
         await self._http.request("PUT", _volume_path(name), query=self._fencing_query())
 
     async def rename_volume(self, name: str, new_name: str) -> None:
-        """Durably rename an unused volume; may be repeated. Raises `NotFound`, `VolumeInUse`."""
+        """Durably rename an unused volume. This is idempotent. Raises `NotFound`, `VolumeInUse`."""
         await self._http.request(
             "POST", _volume_path(name) + "/rename", query={"to": new_name, **(self._fencing_query() or {})}
         )
@@ -369,7 +369,7 @@ class NodeRecords:
 
 
 def next_generation(cluster: ClusterRecord) -> ClusterRecord:
-    """Return the record with a new generation. Its random part differs even if two survivors are both forced."""
+    """Return the record with a new generation. A random suffix keeps it unique if recovery is forced on two nodes."""
     number = int(cluster.generation.partition("-")[0] or 0) + 1
     return msgspec.structs.replace(cluster, generation=f"{number}-{secrets.token_hex(6)}")
 

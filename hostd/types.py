@@ -528,7 +528,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     `program` distinguishes builds of the same version. It is empty if hostd runs from a checkout.
 
     `uuid` is the node's random ID. `cluster_id` never changes. `generation` is an opaque string that changes when the
-    cluster is forced or restored. Both are empty until a new cluster's store has started.
+    cluster has a forced recovery or a restore. Both are empty until a new cluster's store has started.
     """
 
     host_id: str

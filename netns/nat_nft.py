@@ -149,8 +149,7 @@ class NftNat:
         """Add port mappings in one transaction.
 
         A port on the host network can be shared, so its mapping passes to the latest job. Mapping a port that is
-        already
-        translated to another address fails with EEXIST.
+        already translated to another address fails with EEXIST.
         """
         new = [m for m in mappings if m not in self._by_job.get(m.job_id, ())]
         if not new:

@@ -265,7 +265,7 @@ def umount2(target: str, flags: int) -> None:
 
 
 def fsmount(fstype: str, options: Iterable[tuple[str, str | None]], attributes: int) -> int:
-    """Create a detached mount and return its file descriptor. Unless attached, it ends with its last descriptor.
+    """Create a detached mount and return its file descriptor. Closing the last one unmounts it, unless it is attached.
 
     `options` are (key, value) pairs, with a value of None for a flag. Source: fsopen(2), fsconfig(2), fsmount(2).
     """

@@ -16,7 +16,7 @@ from buildpack.builder import output
 from buildpack.builder.errors import BuildError
 
 IMAGE = Path(".hostd/image")
-"""Where a buildpack writes `layer` and `config.json` (an `ImageDefaults`) if it builds a complete image."""
+"""The directory for `layer` and `config.json` (an `ImageDefaults`) from a buildpack that builds a complete image."""
 GIT_NO_PROMPT = {"GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"}
 NGINX_TEMP_PATHS = """\
 client_body_temp_path @RUN@/body;

@@ -1,7 +1,7 @@
 """Install Debian packages for one app: a language runtime that the stack lacks, or the entries of its `Aptfile`.
 
-Packages are installed in the build job. Those needed at run time are also copied to `SYSTEM`, and return to their
-original paths when the slug is unpacked. The installed files are cached for a week.
+Packages are installed in the build job. Those needed at run time are also copied to `SYSTEM`, so that they appear at
+their original paths when the slug is unpacked. The installed files are cached for a week.
 
 Source of the `Aptfile` format: Heroku's apt buildpack.
 """
@@ -58,7 +58,8 @@ def is_recent(cached: Path) -> bool:
 def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtime: bool = False) -> None:
     """Install packages in the build job, and also in the slug if `is_for_runtime`. Raises `BuildError`."""
     names = " ".join(packages)
-    record = ctx.app / ".hostd" / "packages"  # part of the cache key: an entry omits earlier packages' files
+    # Earlier packages are part of the cache key, because a cache entry omits the files that they installed.
+    record = ctx.app / ".hostd" / "packages"
     record.parent.mkdir(exist_ok=True)
     with record.open("a+") as file:
         file.write(f"{names}\n")

@@ -75,7 +75,7 @@ KEY_REQUESTS_MAX = 64
 CHUNK_BYTES = 64 * 1024
 SERVICES = ("git-receive-pack", "git-upload-pack", "git-lfs-transfer")
 NOTHING_TO_PUSH = b"0000"
-"""What a client sends if the server's refs are already up to date."""
+"""The flush packet that a client sends if the server's refs are already up to date."""
 OBJECTS_REFUSED = b""" !     git refused the push before the build started. See its output above.
  !     If the history contains a corrupt object, find it with `git fsck --strict` and repair it with `git rebase`.
 """

@@ -70,7 +70,7 @@ def _occurrences(schedule: NewSchedule, from_s: float, *, is_backward: bool = Fa
 
 def next_due(schedule: NewSchedule, after_s: float) -> float:
     """Return the first scheduled time after `after_s`. Both are Unix timestamps."""
-    return next(at for at in _occurrences(schedule, after_s) if at > after_s)  # see findings/cronsim-*
+    return next(due_s for due_s in _occurrences(schedule, after_s) if due_s > after_s)  # see findings/cronsim-*
 
 
 def corrected_due(schedule: Schedule, now_s: float) -> float:

@@ -21,7 +21,7 @@ from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, Unavailable
 
 STREAM_READ_TIMEOUT_S = 20.0
-"""When to give up on a frozen controller and reconnect. A working one sends a keepalive every 15 s."""
+"""The read timeout for reconnecting to a hung controller. A healthy one sends a keepalive every 15 s."""
 
 group = CliGroup("deployment", help="Inspect deployments and set their timeout.", default_command="list")
 

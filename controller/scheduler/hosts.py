@@ -46,7 +46,7 @@ _FAILURES_MAX = 1000
 
 
 class JobTimes(NamedTuple):
-    """When a job was created and last changed, on this controller's monotonic clock.
+    """The times of a job's creation and last change, on this controller's monotonic clock.
 
     `is_live` is false if the job is known only from a host's first snapshot. The times are then derived from the job's
     age on the host's clock, and are never in the future.

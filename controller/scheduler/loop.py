@@ -171,7 +171,7 @@ class Scheduler:
     def _due_apps(self, now: float) -> list[str]:
         """Return the apps to reconcile: changed apps, waiting apps if there is new capacity, and periodically all."""
         fleet, desired = self._fleet, self._desired
-        due = fleet.changed | desired.changed | {id for id, at in self._reconcile_at.items() if at <= now}
+        due = fleet.changed | desired.changed | {id for id, due_s in self._reconcile_at.items() if due_s <= now}
         if fleet.has_new_capacity:
             due |= self.waiting.keys() | self._global_apps
         if now >= self._resync_at:
@@ -214,7 +214,7 @@ class Scheduler:
                 await self._spread(app_id, counts.keys() - global_hosts.keys(), now)
         for stop in plan.stops:
             self._request_stop(stop)
-        if retry_times := [at for group, at in backing_off.items() if group in plan.missing]:
+        if retry_times := [retry_s for group, retry_s in backing_off.items() if group in plan.missing]:
             self._requeue(app_id, min(retry_times))
 
     async def _spread(self, app_id: str, groups: Collection[JobGroup], now: float) -> None:
@@ -251,7 +251,9 @@ class Scheduler:
                 self._moving.discard(last.id)  # its replacement did not come up and is now surplus
                 self._requeue(last.group.app_id, now)
             return
-        self._moved_at = {workload: at for workload, at in self._moved_at.items() if now - at < MOVE_COOLDOWN_S}
+        self._moved_at = {
+            workload: time_s for workload, time_s in self._moved_at.items() if now - time_s < MOVE_COOLDOWN_S
+        }
         if len(stable_hosts) > 1 and (job := await self._job_to_rebalance(stable_hosts, now)):
             log.info("moving %s from %s to a less loaded node", job.id, job.host_id)
             self._moving.add(job.id)
@@ -295,12 +297,12 @@ class Scheduler:
             del crashes[group]
         backing_off: dict[JobGroup, float] = {}
         for group, history in crashes.items():
-            at = backoff.next_start_s(history, counts[group])
+            next_start_s = backoff.next_start_s(history, counts[group])
             process = await self._process(group)
             if process is not None and process.restart == "always":
-                at = max(at, history.last_exit_s + SELF_RESTART_S)
-            if at > now:
-                backing_off[group] = at
+                next_start_s = max(next_start_s, history.last_exit_s + SELF_RESTART_S)
+            if next_start_s > now:
+                backing_off[group] = next_start_s
         return backing_off
 
     async def _process(self, group: JobGroup) -> ProcessType | None:

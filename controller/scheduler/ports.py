@@ -72,7 +72,7 @@ class PortReservations:
             for port in spec.ports:
                 if port.number and port.protocol == "tcp":
                     await self._reserve_fixed(app_id, port.number)
-            # One spare job: a host may not yet have freed the ports of a job that has just ended.
+            # Reserve ports for one extra job, because a host may not yet have freed those of a job that just ended.
             while len(blocks := self._blocks(app_id, type)) * BLOCK_PORTS < automatic * (jobs_on_host + 1):
                 await self._reserve_block(app_id, type)
         ranges = tuple((block.first, block.last) for block in blocks)

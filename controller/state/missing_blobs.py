@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 CHECK_INTERVAL_S = 30.0
 PROBLEMS_KEY = PROBLEMS + "blobs"
 REPOSITORIES = "/buildpack/repositories/"
-"""Where git-receive records each app's repository."""
+"""The key prefix under which git-receive records each app's repository."""
 BLOBSTORE_KEY = "/bootstrap/blobstore-key"
 _DIGESTS_SHOWN = 3
 _IF_DOWN = "If a node is down, start it. Otherwise "

@@ -284,7 +284,7 @@ def ssh_key(text: str, now_s: float) -> SshKey:
         raise Invalid("the SSH key's comment has control characters", hint="remove the comment at the end of the line")
     digest = hashlib.md5(blob, usedforsecurity=False).hexdigest()
     return SshKey(
-        fingerprint=":".join(digest[at : at + 2] for at in range(0, 32, 2)),
+        fingerprint=":".join(digest[i : i + 2] for i in range(0, 32, 2)),
         sha256="SHA256:" + base64.b64encode(hashlib.sha256(blob).digest()).decode().rstrip("="),
         public_key=f"{kind} {encoded}",
         comment=comment,

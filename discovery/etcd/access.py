@@ -54,7 +54,7 @@ class Role:
         return NO_ACCESS
 
     def check_operation(self, operation: RangeRequest | PutRequest | DeleteRequest | TxnRequest) -> None:
-        """Raise `Refused` unless this role may access every key that the operation touches."""
+        """Raise `RequestRefused` unless this role may access every key that the operation touches."""
         match operation:
             case RangeRequest():
                 self.check_range(operation.key, operation.range_end)
@@ -73,25 +73,25 @@ class Role:
                     self.check_operation(inner)
 
     def check_range(self, key: bytes, range_end: bytes) -> None:
-        """Raise `Refused` unless this role may read the whole range."""
+        """Raise `RequestRefused` unless this role may read the whole range."""
         _check(self.reads, key, range_end)
 
     def check_lease(self, keys: Iterable[bytes] = ()) -> None:
-        """Raise `Refused` unless this role may use leases and write `keys`, which a revocation would delete."""
+        """Raise `RequestRefused` unless this role may use leases and write `keys`, which a revocation would delete."""
         if not self.may_lease:
             raise permission_denied()
         for key in keys:
             _check(self.writes, key, b"")
 
     def check_lease_read(self, keys: Iterable[bytes]) -> None:
-        """Raise `Refused` unless this role may inspect a lease and read its `keys`."""
+        """Raise `RequestRefused` unless this role may inspect a lease and read its `keys`."""
         if not self.reads:
             raise permission_denied()
         for key in keys:
             _check(self.reads, key, b"")
 
     def check_operator(self) -> None:
-        """Raise `Refused` unless this role may perform store-wide operations."""
+        """Raise `RequestRefused` unless this role may perform store-wide operations."""
         if not self.may_operate:
             raise permission_denied()
 

@@ -313,7 +313,7 @@ class Gateway:
         raise RequestRefused(UNIMPLEMENTED, "cannot change a member's address; add a new member and remove this one")
 
     def _requested_member(self, raw: bytes, role: Role) -> Peer:
-        """Return the member that a request refers to. Raises `Refused`."""
+        """Return the member that a request refers to. Raises `RequestRefused`."""
         role.check_operator()
         id = requests.decode(raw, requests.MemberJson).ID
         for peer in self._member.status().members:

@@ -36,7 +36,7 @@ class JsonSplitter:
         self._buffer += raw
 
     def take(self) -> Iterator[bytes]:
-        """Yield the complete objects. Raises `Refused` for an oversized object or for data that is not an object."""
+        """Yield the complete objects. Raises `RequestRefused` if the data is too large or is not an object."""
         while (end := self._find_end()) is not None:
             message = bytes(self._buffer[:end])
             del self._buffer[:end]

@@ -221,7 +221,7 @@ def _decoder(message_type: type[T]) -> msgspec.json.Decoder[T]:
 
 
 def decode(raw: bytes | bytearray, message_type: type[T]) -> T:
-    """Decode a request. Raises `Refused` if it is not JSON or does not match the type."""
+    """Decode a request. Raises `RequestRefused` if it is not JSON or does not match the type."""
     try:
         decoder: msgspec.json.Decoder[T] = _decoder(message_type)
         return decoder.decode(raw or b"{}")

@@ -45,7 +45,7 @@ _POLL_INTERVAL_S, _IDLE_POLL_INTERVAL_S = 0.2, 1.0
 _RPC_TIMEOUT_S = 2.0
 _CAUGHT_UP_ENTRIES = 200
 _LOG_DELAY_S, _LOG_INTERVAL_S = 2.0, 60.0
-"""When to first log that this member is waiting for a lost cluster, and how often. Peers need a moment to connect."""
+"""The initial delay and the interval for logging the wait for a lost cluster. Peers need a moment to connect."""
 
 
 class LocalMember(Protocol):

@@ -141,7 +141,7 @@ class Core(Consensus):
 
     def membership_at(self, index: int) -> Membership | None:
         """Return the membership as of a log index."""
-        return next((config for at, config in reversed(self._memberships) if at <= index), None)
+        return next((config for start, config in reversed(self._memberships) if start <= index), None)
 
     def term_at(self, index: int) -> int:
         """Return the term of an entry. The entry must still be in the log."""
@@ -218,8 +218,10 @@ class Core(Consensus):
         """Apply committed entries until the time budget is spent, so that a backlog cannot delay heartbeats."""
         until_s = clock.monotonic_s() + _APPLY_BUDGET_S
         while self.applied < self.commit:
-            at = self.applied + 1 - self.wal.entries[0][1]
-            for command, index, _ in self.wal.entries[at : at + min(_APPLY_BATCH_ENTRIES, self.commit - self.applied)]:
+            offset = self.applied + 1 - self.wal.entries[0][1]
+            for command, index, _ in self.wal.entries[
+                offset : offset + min(_APPLY_BATCH_ENTRIES, self.commit - self.applied)
+            ]:
                 if command[0] == REGULAR:
                     self._apply(command[1:], index)
                 elif command[0] not in (NO_OP, MEMBERSHIP):
@@ -586,7 +588,7 @@ class Core(Consensus):
         log.info("replacing uncommitted entries from index %d with those of the leader", index)
         self.wal.truncate_from(index)
         if self._memberships and self._memberships[-1][0] >= index:
-            self._memberships = [(at, config) for at, config in self._memberships if at < index]
+            self._memberships = [(start, config) for start, config in self._memberships if start < index]
             self._activate_membership()
 
     def _on_append_reply(self, peer: Progress, message: AppendEntriesReply) -> None:

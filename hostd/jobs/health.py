@@ -36,7 +36,7 @@ MIN_PROBE_DELAY_S = 0.005
 _REFUSED_BACKOFF_FRACTION = 0.05
 """The delay after a refused connection, as a fraction of the time waited so far."""
 _FIRST_REPORT_S = 8.0
-"""When a failing port is first reported in the job's log. A deployment may give up before `start_timeout_s`."""
+"""The delay before a failing port is reported in the job's log. A deployment may give up before `start_timeout_s`."""
 _KILL_TIMEOUT_S = 5.0
 _READ_BYTES = 65536
 _OUTPUT_TAIL_BYTES = 500

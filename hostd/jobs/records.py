@@ -168,11 +168,11 @@ class JobRecords:
         queue: asyncio.Queue[JobEvent | None] = asyncio.Queue()
         self._subscribers.add(queue)
         try:
-            sequence, at = self._sequence, clock.now_s()
+            sequence, now_s = self._sequence, clock.now_s()
             jobs = [record.job for record in self._records.values() if has_labels(record.job, labels)]
             for job in jobs:
-                yield JobEvent(sequence=sequence, kind="snapshot", at=at, job=job)
-            yield JobEvent(sequence=sequence, kind="current", at=at)
+                yield JobEvent(sequence=sequence, kind="snapshot", at=now_s, job=job)
+            yield JobEvent(sequence=sequence, kind="current", at=now_s)
             while True:
                 event = await queue.get()
                 if event is None:

@@ -116,11 +116,11 @@ class JobStore:
             if not _is_corruption(error):
                 raise
             # Volumes are not recorded here, and hostd stops any running job that has no record.
-            aside = _set_aside(self.path)
+            damaged_path = _set_aside(self.path)
             log.error(
                 "%s is corrupt (%s): moved it to %s and started with no jobs. Volumes are kept. "
                 "If no other node runs the controller, run `hostd bootstrap`",
-                self.path, error, aside,
+                self.path, error, damaged_path,
             )  # fmt: skip
             database = _open_checked(self.path)
         self._database = database
@@ -304,11 +304,11 @@ def _open_checked(path: Path) -> sqlite3.Connection:
 
 def _set_aside(path: Path) -> Path:
     """Rename a database and its WAL, replacing any that were set aside earlier. Return the new path."""
-    aside = path.with_name(f"{path.name}.damaged")
+    damaged_path = path.with_name(f"{path.name}.damaged")
     with contextlib.suppress(FileNotFoundError):  # first, so that a new database never sees the old WAL
-        Path(f"{path}-wal").replace(f"{aside}-wal")
+        Path(f"{path}-wal").replace(f"{damaged_path}-wal")
     path.chmod(0o600)
-    return path.replace(aside)
+    return path.replace(damaged_path)
 
 
 def _complete(results: list[tuple[_Save, BaseException | None]]) -> None:

@@ -79,7 +79,7 @@ class LineAssembler:
 
     def _complete_lines(self, fragment: LogFragment, data: bytes) -> Iterator[Block]:
         """Yield the complete lines in `data`, and buffer the rest."""
-        stream, at, end = fragment.stream, fragment.at, fragment.end
+        stream, time_s, end = fragment.stream, fragment.at, fragment.end
         if stream in self._carried:
             if b"\n" not in data and self._carried_bytes[stream] + len(data) <= LINE_BYTES_MAX:
                 self._carry(stream, data)
@@ -87,11 +87,11 @@ class LineAssembler:
             data = b"".join([*self._carried.pop(stream), data])
         while (data.find(b"\n", 0, LINE_BYTES_MAX + 1)) < 0 and len(data) > LINE_BYTES_MAX:
             # Only the next byte shows that no newline follows, so the block's position includes that byte.
-            yield Block(stream, at, end - len(data) + LINE_BYTES_MAX + 1, data[:LINE_BYTES_MAX])
+            yield Block(stream, time_s, end - len(data) + LINE_BYTES_MAX + 1, data[:LINE_BYTES_MAX])
             data = data[LINE_BYTES_MAX:]
         complete_bytes = data.rfind(b"\n") + 1
         if complete_bytes:
-            yield Block(stream, at, end - len(data) + complete_bytes, data[:complete_bytes])
+            yield Block(stream, time_s, end - len(data) + complete_bytes, data[:complete_bytes])
         if complete_bytes < len(data):
             self._carry(stream, data[complete_bytes:])
 

@@ -1,9 +1,8 @@
 """Move bytes between a job's pipes or terminal, its log and attached clients.
 
 `Output` passes the job's output to its log and to subscribers. A slow subscriber applies backpressure to the job
-instead
-of losing bytes. At most 1 MiB is read from a pipe per event loop iteration, so that one job cannot starve the others.
-`Input` writes to the job's stdin. Both classes own their file descriptors.
+instead of losing bytes. At most 1 MiB is read from a pipe per event loop iteration, so that one job cannot starve the
+others. `Input` writes to the job's stdin. Both classes own their file descriptors.
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ Long fragments are sent by the kernel directly from the file. Each fragment is o
     trailer    the number of valid payload bytes (4)
 
 If rotation truncates the file while it is being sent, the trailer is less than the length and the rest of the payload
-is
-padding. A response starts with the beginning of each stream's unfinished line. A `CLOSED` frame is a keepalive.
+is padding. A response starts with the beginning of each stream's unfinished line. A `CLOSED` frame is a keepalive.
 """
 
 from __future__ import annotations

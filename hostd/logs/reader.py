@@ -1,9 +1,8 @@
 """Read a job's log as raw fragments or as lines.
 
 A position is the number of bytes logged before a given point, and a line's `sequence` is the position after it. A
-reader
-that resumes at the `sequence` of its last line neither misses nor repeats a line. This holds even if streams interleave
-within a line, because `unfinished_lines` looks up the part before the position.
+reader that resumes at the `sequence` of its last line neither misses nor repeats a line. This holds even if streams
+interleave within a line, because `unfinished_lines` looks up the part before the position.
 
 Lines are processed in blocks, so only callers that need `LogLine` objects pay a cost per line. Readers never block the
 writer. A reader that falls behind rotation gets a notice of the bytes it missed.
@@ -180,7 +179,7 @@ class LogReader:
             yield from lines
 
     def _lines(self, block: Block) -> Iterator[LogLine]:
-        stream, at, end, data = block
+        stream, time_s, end, data = block
         job_id, labels, position = self.job_id, self.labels, end - len(data)
         texts = data.split(b"\n")
         if not texts[-1]:
@@ -190,7 +189,7 @@ class LogReader:
             yield LogLine(
                 job_id=job_id,
                 sequence=position,
-                at=at,
+                at=time_s,
                 stream=stream,
                 text=text.decode("utf-8", "replace").rstrip("\r"),
                 labels=labels,

@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 SEGMENTS_MAX = 2
 SEGMENT_BYTES = 16 * 1024 * 1024
 CHUNK_BYTES = 1024 * 1024
-"""The most bytes moved per call. This blocks the event loop for about half a millisecond."""
+"""The maximum number of bytes moved per call. This blocks the event loop for about half a millisecond."""
 _STREAMS = (0, 1, 2)
 _SAME_CHUNK_US = 1000
 """Output within this interval of the last record, on the same stream, shares that record."""
@@ -81,8 +81,7 @@ class JobLog:
         """Move up to `CHUNK_BYTES` from a pipe into the log.
 
         Returns the number of bytes consumed, which is 0 at end of file, and with `return_data` the bytes themselves.
-        Bytes
-        that were discarded because of a full disk are included. Raises `BlockingIOError` if the pipe is empty.
+        Bytes that were discarded because of a full disk are included. Raises `BlockingIOError` if the pipe is empty.
         """
         if self.is_ended or not self._has_splice:
             return self._copy(stream, fd)
@@ -260,9 +259,8 @@ class JobLog:
         dropped = segments(self.directory)[:-SEGMENTS_MAX]
         for old in dropped:
             drop(self.directory, old)
-        is_due = (
-            now_s - self._flood_reported_at >= _FLOOD_REPORT_INTERVAL_S and 0 not in midline
-        )  # Do not interrupt a hostd message.
+        # Do not interrupt an unfinished message from hostd on stream 0.
+        is_due = now_s - self._flood_reported_at >= _FLOOD_REPORT_INTERVAL_S and 0 not in midline
         if dropped and elapsed_s < _FLOOD_S and is_due:
             self._flood_reported_at = now_s
             rate = self.segment_bytes / max(elapsed_s, 0.001) / 1e6

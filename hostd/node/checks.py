@@ -25,7 +25,7 @@ STORE_GRACE_S = 5.0
 _STORE_TIMEOUT_S = 2.0
 _PROBE_KEY = "/discoverd/probe"
 _DISK_RESERVE_BYTES = 2048 * MIB
-"""The blob store refuses uploads at the same point."""
+"""The blob store refuses uploads at the same threshold."""
 _INODES_HIGH_PERCENT = 90
 _INODES_RESERVE = 10_000
 _HYSTERESIS_PERCENT = 2
@@ -59,7 +59,7 @@ def disk_condition(config: Config, disk: os.statvfs_result, previous: Condition 
             conditions.append(
                 Condition("disk", f"{subject} is {used_percent:.0f} % full: {text} free.", hint, is_critical)
             )
-    return max(conditions, key=lambda each: each.blocks_placement, default=None)
+    return max(conditions, key=lambda condition: condition.blocks_placement, default=None)
 
 
 def memory_condition(
@@ -104,8 +104,8 @@ class NodeChecks:
         """Return the memory of the machine, or of a cgroup above all jobs if less is available there."""
         text = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
         machine = Memory(stat_value(text, "MemTotal") * 1024, stat_value(text, "MemAvailable") * 1024)
-        limits = [each for each in self._cgroups.shared_memory_limits() if each.size_bytes < machine.size_bytes]
-        return min([machine, *limits], key=lambda each: each.available_bytes)
+        limits = [memory for memory in self._cgroups.shared_memory_limits() if memory.size_bytes < machine.size_bytes]
+        return min([machine, *limits], key=lambda memory: memory.available_bytes)
 
     async def watch_resources(self) -> None:
         """Check disk and memory until cancelled."""
@@ -150,7 +150,7 @@ class NodeChecks:
         """Return why the store does not work, or an empty string."""
         try:
             await store.get(_PROBE_KEY)  # linearizable: it fails if this member has fallen behind
-            # A write costs an fsync on every member, so try one only when there is reason to doubt.
+            # A write costs an fsync on every member, so try one only if the disk is nearly full or read-only.
             if (disk := self._conditions.get("disk")) and disk.blocks_placement:
                 await store.delete(_PROBE_KEY)
         except ServiceError as error:

@@ -38,7 +38,7 @@ class Registry:
     """The registry interface. This base class serves hosts without discovery, where registration does nothing."""
 
     last_error = ""
-    """Why the latest attempt to renew the lease or to register an instance failed; empty if it succeeded."""
+    """The error from the latest attempt to renew the lease or to register an instance; empty if it succeeded."""
 
     def register_nowait(self, instance: Instance) -> None:
         """Request the registration of an instance without waiting for it."""

@@ -77,11 +77,11 @@ async def test_controller_key_is_sent_only_to_registered_instances(instances: Fa
 async def test_blob_store_key_is_not_sent_to_a_deregistered_instance(instances: FakeInstances) -> None:
     instances.registered = [old := await instances.serve()]
     store = BlobClient("http://blobstore.discoverd", KEY)
-    place = await store.pick_instance()
-    assert await store.list_blobs(place) == []
+    instance_url = await store.pick_instance()
+    assert await store.list_blobs(instance_url) == []
     instances.registered = [await instances.serve()]
     with pytest.raises(Unavailable, match="no longer"):
-        await store.list_blobs(place)
+        await store.list_blobs(instance_url)
     assert instances.request_counts[old[1]] == 2
 
 

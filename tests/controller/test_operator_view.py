@@ -80,7 +80,10 @@ async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_ret
 
 def test_log_lines_are_ordered_by_skew_corrected_time() -> None:
     def lines(job_id: str, *times: float) -> list[LogLine]:
-        return [LogLine(job_id=job_id, sequence=n, at=at, stream=1, text=f"{job_id}{n}") for n, at in enumerate(times)]
+        return [
+            LogLine(job_id=job_id, sequence=n, at=time_s, stream=1, text=f"{job_id}{n}")
+            for n, time_s in enumerate(times)
+        ]
 
     sources = [(1000.0, lines("a", 900, 990)), (1000.0, lines("b", 910, 99_000)), (5000.0, lines("c", 4950))]
     assert [line.text for line in logs.merge(sources)] == ["a0", "b0", "b1", "c0", "a1"]

@@ -109,7 +109,7 @@ async def fill(address: str, size: Size) -> list[int]:
     """Write keys and register instances; return the hosts' leases."""
     async with Store(address) as store, Services(address) as services:
         keys = range(size.keys)
-        batches = [[Put(f"/app/{n}", b"v" * 100) for n in keys[at : at + 100]] for at in range(0, size.keys, 100)]
+        batches = [[Put(f"/app/{n}", b"v" * 100) for n in keys[i : i + 100]] for i in range(0, size.keys, 100)]
         await run_concurrently(4, (store.txn([], batch) for batch in batches))
         leases = [await store.lease_grant(600) for _ in range(size.hosts)]
         registrations = (

@@ -124,9 +124,9 @@ class SampleApp:
         started_s = time.monotonic()
         error = self.push()
         assert not error, error
-        took_s = time.monotonic() - started_s
+        elapsed_s = time.monotonic() - started_s
         wait_until(f"{self.name} still serves", self.serves, 60)
-        return took_s
+        return elapsed_s
 
     def push_broken_versions(self, rounds: int) -> int:
         """Push a broken version `rounds` times, assert that no request fails, and return the number of requests."""

@@ -65,8 +65,8 @@ class DnsQueries:
 
     def mutate(self, data: bytes, rng: random.Random) -> bytes:
         if rng.random() < 0.2 and len(data) > 16:
-            at = rng.randrange(2, 12)
-            return data[:at] + rng.randbytes(1) + data[at + 1 :]
+            position = rng.randrange(2, 12)
+            return data[:position] + rng.randbytes(1) + data[position + 1 :]
         return mutation.mutate_bytes(data, rng)
 
     def run(self, data: bytes) -> str:
@@ -280,9 +280,9 @@ class StoredBytes:
             records = []
         if not records:
             return mutation.mutate_bytes(data, rng)
-        at = rng.randrange(len(records))
+        position = rng.randrange(len(records))
         payloads = [record.payload for record in records]
-        payloads[at] = mutation.mutate_bytes(payloads[at], rng)
+        payloads[position] = mutation.mutate_bytes(payloads[position], rng)
         return data[: frames.HEADER_BYTES] + b"".join(map(frames.encode, payloads))
 
     def run(self, data: bytes) -> str:

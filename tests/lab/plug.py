@@ -566,7 +566,7 @@ def run_round(workload: Workload, rng: random.Random, round: Round, times: Recov
         workload.next_command = ""
         times.recovery_s.append(time.monotonic() - started_s)
         times.first_response_s.append(
-            next((at - started_s for at in workload.response_times_s if at > started_s), RECOVERY_TIMEOUT_S)
+            next((time_s - started_s for time_s in workload.response_times_s if time_s > started_s), RECOVERY_TIMEOUT_S)
         )
         names = "".join(victim.name for victim in victims)
         print(

@@ -47,10 +47,10 @@ def test_node_loss_fails_only_requests_in_flight(lab: Lab, monitor: SingletonMon
             lambda: has_full_formation(others[0], without={victim.name}),
             FAILOVER_TIMEOUT_S,
         )
-        took_s = time.monotonic() - started_s
+        elapsed_s = time.monotonic() - started_s
     failed = [request for request in [*requests, *keep_alive_requests] if request.failure]
     total = len(requests) + len(keep_alive_requests)
-    print(f"{lost}: replaced after {took_s:.1f} s; {len(failed)} of {total} requests failed")
+    print(f"{lost}: replaced after {elapsed_s:.1f} s; {len(failed)} of {total} requests failed")
     assert all(request.at_s < cut_at_s for request in failed), failed
     victim.power_on()
     wait_until("the node runs a job again", lambda: job_nodes(others[0])[0] == ["a", "b", "c"], 90)

@@ -131,12 +131,12 @@ def test_broken_program_is_rolled_back_on_every_node(cluster: Sequence[Machine],
             assert old not in programs(first)
             started_s = time.monotonic()
             result = run(first, "hostd", "update")
-        took_s = time.monotonic() - started_s
+        elapsed_s = time.monotonic() - started_s
     assert result.status != 0
     assert "planted failure" in result.err
     assert ("hostd did not start" if path == HOSTD else "the store exited") in result.err
     assert_cluster_runs(cluster, old)
-    assert took_s < LIMIT_S
+    assert elapsed_s < LIMIT_S
 
 
 @pytest.mark.parametrize("path", [HOSTD, STORE])
@@ -147,11 +147,11 @@ def test_program_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str
     with app_undisturbed(cluster, may_move=path == STORE):  # without its store, the node's lease expires
         started_s = time.monotonic()
         result = run(first, "make", "up")
-        took_s = time.monotonic() - started_s
+        elapsed_s = time.monotonic() - started_s
     assert result.status != 0
     assert ("hostd did not start (timed out" if path == HOSTD else "the store is not healthy") in result.err
     assert_cluster_runs(cluster, old)
-    assert took_s < LIMIT_S
+    assert elapsed_s < LIMIT_S
 
 
 def test_update_replaces_every_part_and_no_request_fails(cluster: Sequence[Machine]) -> None:

@@ -61,7 +61,7 @@ class Lab:
         return by_name[name.lower()]
 
     def open(self) -> None:
-        """Create the bridge and its NAT connection to the outside."""
+        """Create the bridge and its NAT connection to the external network."""
         self.directory.mkdir(parents=True)
         sh("ip", "netns", "add", self.switch)
         number = allocate_uplink("type", "veth", "peer", "name", "outside", "netns", self.switch)

@@ -14,7 +14,7 @@ from buildpack.builder import conda, context, debian, output
 
 DEBIAN_VERSIONS = (21, 25)
 JAVA = Path(".hostd/java")
-"""Where a JDK from conda-forge is installed in the app."""
+"""The app subdirectory for a JDK from conda-forge."""
 _OLDEST_FOR_GRADLE_9 = 17
 _GRADLE_FILES = ("build.gradle", "build.gradle.kts", "settings.gradle", "settings.gradle.kts")
 _VERSION = re.compile(r"^\s*java\.runtime\.version\s*[=:]\s*(?:1\.)?(\d+)", re.MULTILINE)
@@ -50,7 +50,7 @@ def compile(ctx: context.BuildContext) -> None:
 
 
 def release(app: Path) -> Mapping[str, str]:
-    """Return a `web` process type if there is exactly one executable jar. Jars that bundle dependencies win."""
+    """Return a `web` process type if there is exactly one executable jar. Prefer jars that bundle dependencies."""
     candidates = [*app.glob("target/*.jar"), *app.glob("build/libs/*.jar"), *app.glob("app/build/libs/*.jar")]
     bundled = [jar for jar in candidates if jar.stem.endswith(("-all", "-with-dependencies"))]
     candidates = bundled or [jar for jar in candidates if not jar.name.startswith("original-")]

@@ -17,7 +17,7 @@ from buildpack.builder.errors import BuildError
 
 EXTENSIONS = ("bcmath", "curl", "gd", "intl", "mbstring", "mysql", "pgsql", "sqlite3", "xml", "zip")
 PHP = Path(".hostd/php/own")
-"""Where a PHP from conda-forge is installed in the app."""
+"""The app subdirectory for PHP from conda-forge."""
 _NEWER_SERIES_SCRIPT = """
 require "Composer/Semver/autoload.php";
 $fits = fn ($version) => Composer\\Semver\\Semver::satisfies($version, $argv[1]);

@@ -31,7 +31,7 @@ _VERSION_FIELDS = (
     ("Pipfile", "requires", "python_version"),
     ("pylock.toml", "requires-python"),
 )
-"""Where a project can specify its Python version, as (file, tables..., key)."""
+"""The settings that can specify a project's Python version, as (file, tables..., key)."""
 _FIRST_WITHOUT_SETUPTOOLS = Version("3.12")
 _APP_OBJECT = re.compile(r"^app\s*(:[^=\n]+)?=(?!=)", re.MULTILINE)
 _PROFILE = """\

@@ -108,7 +108,8 @@ class ClusterRestore:
         for record in records:
             if record.key.startswith(PREFIX) and not record.key.startswith((IMAGE_PREFIX, IN_PROGRESS_KEY, *replaced)):
                 await self._store.put(record.key, record.value)
-        for key in replaced:  # this cluster's own keys may be the backup's too, so the bootstrap generates new ones
+        # This cluster may have the same keys as the backup. Delete them so that bootstrap generates new ones.
+        for key in replaced:
             await self._store.delete(key)
         await bootstrap(
             self._clients.run_dir, "", StepPrinter(is_json=False), manifest=load_manifest(MANIFEST), has_cli=True
@@ -122,11 +123,12 @@ class ClusterRestore:
                 await self._store.put(record.key, await with_local_image(self._clients.host, record.value))
             elif not record.key.startswith((PREFIX, UNFINISHED_KEY, keyspace.VOLUMES, *_JOB_PREFIXES)):
                 await self._store.put(record.key, record.value)
-        for volume in volumes_of(records).values():  # an app whose volume the backup lacks must wait for it
+        # Mark each volume as missing, so that its app waits if the backup lacks the data.
+        for volume in volumes_of(records).values():
             await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(as_missing(volume)))
 
     async def upload_data(self, records: Sequence[BackupRecord], entries: Entries) -> None:
-        """Upload the volumes and blobs. Volumes that shared a node do so again, because a job may mount several."""
+        """Upload the volumes and blobs. Volumes from the same node stay together, because a job may mount several."""
         hosts = sorted(instance.id for instance in await self._clients.services.instances("hostd"))
         blobs = await self._clients.blobstore()
         placement: dict[str, str] = {}

@@ -299,7 +299,7 @@ class AppRestore:
     # Staging
 
     async def _place_volumes(self) -> dict[str, VolumeRecord]:
-        """Return new records for the volumes in the archive, by entry name. Volumes that shared a node do so again."""
+        """Return new records for the volumes in the archive, by entry name. Volumes from one node stay together."""
         up = {instance.id: instance for instance in await self._clients.services.instances("hostd")}
         nodes = [node for node in await NodeRecords(self._store).list() if node.id in up and not node.is_superseded]
         current = [volume for volume in (await self._records.volumes(self._app.id)).values() if volume.has_data]

@@ -186,7 +186,7 @@ class Bootstrapper:
             running = []
         if not [job for job in running if job.status != "stopping"]:
             app, release, artifact = await self._prepare_release(new, plan)
-            place = replace(translate.target_host_of(await self._host_instance()), host_ip=self.status.host_ip)
+            target_host = replace(translate.target_host_of(await self._host_instance()), host_ip=self.status.host_ip)
             for type, count in plan.scale.items():
                 for _ in range(count):
                     spec = translate.job_spec(
@@ -194,7 +194,7 @@ class Bootstrapper:
                         release=release,
                         type=type,
                         artifacts=[artifact],
-                        host=place,
+                        host=target_host,
                         id=translate.job_id(app.name, type, token_hex(5)),
                         origin=translate.ORIGIN_BOOTSTRAP,
                     )

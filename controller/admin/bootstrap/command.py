@@ -61,9 +61,9 @@ class StepPrinter:
             line = {"at": now, "action": step.action, "id": step.id, "state": state, "text": text}
             print(msgspec.json.encode(line).decode(), flush=True)
         elif state != "done":
-            at = datetime.datetime.fromtimestamp(now).astimezone()
+            local_time = datetime.datetime.fromtimestamp(now).astimezone()
             failed = "error: " if state == "error" else ""
-            print(f"{at:%H:%M:%S.%f} {step.action} {step.id} {failed}{text}".rstrip(), flush=True)
+            print(f"{local_time:%H:%M:%S.%f} {step.action} {step.id} {failed}{text}".rstrip(), flush=True)
 
 
 def router_ports(manifest: BootstrapManifest) -> list[int]:

@@ -23,7 +23,7 @@ Any other loss raises `CorruptFile` and stops the member. The evidence is as fol
 - Each record states how much of the file was durable when it was written. An invalid record below that offset is
 corruption. The `synced` record provides this proof for the latest group, unless a power failure loses it too.
 - A segment is renamed to `*.closed` once its successor exists. If the last segment is closed, its successor was lost.
-- A `follows` record reveals a lost snapshot or an earlier segment, even if no entry comes after it.
+- A `follows` record reveals the loss of a snapshot or of an earlier segment, even if no entry comes after it.
 - Entry indexes must be consecutive.
 
 The last segment is preallocated with zeros, so that a sync does not have to update the file size (measured: 0.17 ms

@@ -31,7 +31,7 @@ from discovery.wire.connlimit import ConnectionLimit
 KEEP_ALIVE_S = 75
 HEAD_BYTES_MAX = 16 * 1024
 PIPELINE_MAX = 64
-"""The most requests that may queue on a connection. One read can hold thousands, each costing kilobytes."""
+"""The maximum number of queued requests per connection. One read can hold thousands, each costing kilobytes."""
 WRITE_BUFFER_BYTES = 64 * 1024
 """asyncio's limit for plain TCP. With TLS it would buffer 512 KiB for each client that does not read."""
 PING_INTERVAL_S = 30.0

@@ -127,7 +127,7 @@ class NodeMembership:
 
     @staticmethod
     def _is_new_store(status: StoreStatus, roster: Roster) -> bool:
-        """Return whether the store was forced or restored since the roster's generation began."""
+        """Return whether the store had a forced recovery or a restore since the roster's generation began."""
         return status.store_id not in ("", roster.cluster.store_id)
 
     async def _sync(self, certificate: str, mesh_key: str) -> None:

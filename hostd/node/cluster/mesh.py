@@ -1,7 +1,7 @@
 """Connect the nodes through a WireGuard mesh, for clusters without a shared private network.
 
 A node's `host_ip` is then its mesh address, so all traffic between nodes uses the mesh. Private keys never leave their
-machines. Each node's record holds its public key and its outside endpoint. wg-quick(8) creates the device, with the
+machines. Each node's record holds its public key and its external endpoint. wg-quick(8) creates the device, with the
 kernel module or else with wireguard-go, and wg(8) configures the peers.
 """
 
@@ -23,7 +23,7 @@ from rootfs.files import write_durably
 _KEEPALIVE_S = 25
 """The interval of keepalive packets, which keep NAT mappings between nodes open; see wg(8)."""
 _OVERHEAD_BYTES = 80
-"""What wg-quick(8) subtracts from the MTU of the default route."""
+"""The encapsulation overhead, which wg-quick(8) subtracts from the MTU of the default route."""
 
 
 def is_up(config: Config) -> bool:
@@ -57,8 +57,8 @@ async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
 async def set_route_mtu(device: str, address: str, mtu: int) -> None:
     """Limit packets to one node to `mtu` bytes; 0 removes the limit. Raises `Unavailable`.
 
-    This covers running jobs too, whatever the MTU of their interface: this node answers a larger packet with ICMP
-    "fragmentation needed" (RFC 1191), which has only the bridge to cross.
+    This also applies to running jobs, whatever the MTU of their interface. This node responds to a larger packet with
+    ICMP "fragmentation needed" (RFC 1191), which reaches the job over the local bridge.
     """
     limit = ("mtu", str(mtu)) if mtu else ()
     await _run("ip", "route", "replace", str(IPv4Address(address)), "dev", device, *limit)
@@ -88,9 +88,8 @@ async def create(config: Config, nodes: Mapping[str, Node]) -> bool:
     await public_key(config)
     async with open_links() as links:
         network = free_subnet(await subnet.networks_in_use(links, ""), start=secrets.randbelow(2**14))
-    await _ensure_device(
-        config, IPv4Interface(f"{network[1]}/{network.prefixlen}")
-    )  # first, so a failure changes nothing
+    # Create the device before saving the address, so that a failure changes nothing.
+    await _ensure_device(config, IPv4Interface(f"{network[1]}/{network.prefixlen}"))
     save_address(config, network[1], network)
     return True
 

@@ -53,7 +53,7 @@ async def greet(config: Config, own: Node, peer: Node) -> GreetingReply | None:
     """Send this node's address to a peer and return its reply; `None` if that node does not respond."""
     tls = _context(config.node_pem, (peer.certificate,), is_server=False)
     greeting = Greeting(address=own.address, address_serial=own.address_serial)
-    # A mesh drops a removed node, which then reaches its peers only at their outside addresses.
+    # A mesh drops a removed node, which then reaches its peers only at their external addresses.
     for address in filter(None, (peer.address, peer.endpoint.partition(":")[0])):
         try:
             async with HttpClient(f"https://{address}:{config.peer_port}", tls=tls, timeout_s=_TIMEOUT_S) as client:

@@ -24,7 +24,7 @@ PIPE_BYTES = 256 * 1024  # hostd's read size, and the output that a job can buff
 USER_IDS = 65536
 
 Requester = tuple[SpawnerConnection, Any]
-"""Where to send a reply: the connection and the request number."""
+"""The destination of a reply: the connection and the request number."""
 
 
 class TrackedProcess:

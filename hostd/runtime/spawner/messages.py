@@ -148,7 +148,7 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AdoptionInfo(NamedTuple):
-    """What a new spawner needs to adopt a process, besides its PID. The caller keeps the fds in `streams`."""
+    """The state needed to adopt a process, besides its PID. The caller keeps the fds in `streams`."""
 
     netns: str = ""
     uid_base: int = 0

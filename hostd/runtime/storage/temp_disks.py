@@ -245,12 +245,12 @@ def _nonzero_extents(file: int) -> Iterator[Extent]:
             raise
         offset = os.lseek(file, begin, os.SEEK_HOLE)
         run = bytearray()
-        for at in range(begin, offset, BLOCK_BYTES):
-            block = os.pread(file, min(BLOCK_BYTES, offset - at), at)
+        for block_offset in range(begin, offset, BLOCK_BYTES):
+            block = os.pread(file, min(BLOCK_BYTES, offset - block_offset), block_offset)
             if block.count(0) != len(block):
                 run += block
             elif run:
-                yield at - len(run), bytes(run)
+                yield block_offset - len(run), bytes(run)
                 run.clear()
         if run:
             yield offset - len(run), bytes(run)

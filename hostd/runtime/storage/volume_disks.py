@@ -73,7 +73,7 @@ def size_of(path: Path) -> int:
     with path.open("rb") as file:
         file.seek(_SUPERBLOCK_BYTES)
         superblock = file.read(_SUPERBLOCK_BYTES)
-    low, high = (int.from_bytes(superblock[at : at + 4], "little") for at in (0x4, 0x150))
+    low, high = (int.from_bytes(superblock[offset : offset + 4], "little") for offset in (0x4, 0x150))
     return (high << 32 | low) * loopdev.BLOCK_BYTES
 
 

@@ -114,7 +114,7 @@ def test_unsupported_backup_format_is_refused(tmp_path: Path, fields: dict[str, 
 def test_corrupt_file_is_refused_unless_every_chunk_is_intact(backup: Path, tmp_path: Path) -> None:
     intact, broken, chunks = backup.read_bytes(), tmp_path / "broken", archive.verify(backup).chunks
     corrupt = [intact[:size] for size in range(len(intact))]
-    corrupt += [intact[:at] + bytes([intact[at] ^ 0x10]) + intact[at + 1 :] for at in range(len(intact))]
+    corrupt += [intact[:i] + bytes([intact[i] ^ 0x10]) + intact[i + 1 :] for i in range(len(intact))]
     refused = 0
     for content in corrupt:
         broken.write_bytes(content)

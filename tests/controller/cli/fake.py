@@ -392,7 +392,7 @@ class FakeController:
         raw = base64.b64decode(blob)
         digest = hashlib.md5(raw).hexdigest()
         key = types.SshKey(
-            fingerprint=":".join(digest[at : at + 2] for at in range(0, 32, 2)),
+            fingerprint=":".join(digest[i : i + 2] for i in range(0, 32, 2)),
             sha256="SHA256:" + base64.b64encode(hashlib.sha256(raw).digest()).decode().rstrip("="),
             public_key=f"{kind} {blob}",
             comment=comment[0] if comment else "",

@@ -28,14 +28,14 @@ def test_simultaneous_exits_are_not_a_crash_loop() -> None:
 @given(st.lists(st.tuples(st.floats(0, 1000), st.floats(0, 1e9)), max_size=50), st.integers(0, 20))
 def test_delay_never_exceeds_30_s(exits: list[tuple[float, float]], desired_count: int) -> None:
     history = CrashHistory()
-    for uptime_s, at in exits:
-        history = record_exit(history, uptime_s=uptime_s, at_s=at)
+    for uptime_s, time_s in exits:
+        history = record_exit(history, uptime_s=uptime_s, at_s=time_s)
     assert 0 <= next_start_s(history, desired_count) - history.last_exit_s <= 30
-    assert history.last_exit_s == max([0.0, *(at for _, at in exits)])
+    assert history.last_exit_s == max([0.0, *(time_s for _, time_s in exits)])
 
 
 def test_jobs_lost_with_their_machine_do_not_count() -> None:
     history = CrashHistory()
-    for at in range(20):
-        history = record_exit(history, uptime_s=1, at_s=at, is_lost=True)
+    for time_s in range(20):
+        history = record_exit(history, uptime_s=1, at_s=time_s, is_lost=True)
     assert next_start_s(history, 1) == 19

@@ -4,7 +4,7 @@ Run `make damage`, or `python -m tests.discovery.crash.damage --flips 1000 --see
 
 Two members keep running while the third, the victim, restarts from a corrupted copy of its files. It must converge with
 the others, either by itself or after `discovery.raft.rebuild`. If its disk fails while it is running, its responses
-must be truthful, and it must recover by itself once the disk is healthy.
+must be correct, and it must recover by itself once the disk is healthy.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ class FailingDisk(DiskIO):
             self._maybe_fail()
         return super().open(path, flags)
 
-    def write(self, fd: int, raw: bytes | memoryview, at: int) -> int:
+    def write(self, fd: int, raw: bytes | memoryview, offset: int) -> int:
         if self._remaining == 1 and len(raw) > 1:
-            super().write(fd, raw[: len(raw) // 2], at)  # A full disk performs a partial write.
+            super().write(fd, raw[: len(raw) // 2], offset)  # A full disk performs a partial write.
         self._maybe_fail()
-        return super().write(fd, raw, at)
+        return super().write(fd, raw, offset)
 
     def allocate(self, fd: int, size: int) -> None:
         self._maybe_fail()
@@ -156,7 +156,7 @@ class DamageRig:
                 await asyncio.sleep(0.005)
             await victim.wait_ready()
         snapshots = [member.state.snapshot() for member in (*others, victim)]
-        if any(image != snapshots[0] for image in snapshots):
+        if any(snapshot != snapshots[0] for snapshot in snapshots):
             raise ConsistencyError(f"members differ: {snapshots}")
 
     async def check_recovery(self, description: str, damage: Callable[[Path], None], disk: DiskIO = DISK) -> None:
@@ -171,8 +171,8 @@ class DamageRig:
             self.counts["new incarnation"] += 1
         else:
             rebuild.move_aside(self.directory, force=True)
-            for aside in self.cluster.directory.glob(f"{VICTIM}.damaged-*"):
-                shutil.rmtree(aside)
+            for damaged_dir in self.cluster.directory.glob(f"{VICTIM}.damaged-*"):
+                shutil.rmtree(damaged_dir)
             if not await self._try_start(DISK):
                 raise ConsistencyError(
                     f"{description}: the member does not start even after a rebuild: {self.cluster.errors}"
@@ -248,8 +248,8 @@ def tears(directory: Path) -> list[int]:
     return list(range(ends[-4], ends[-1]))
 
 
-def tear(at: int) -> Callable[[Path], None]:
-    return lambda directory: os.truncate(_last_segment(directory), at)
+def tear(length: int) -> Callable[[Path], None]:
+    return lambda directory: os.truncate(_last_segment(directory), length)
 
 
 def empty(name: str) -> Callable[[Path], None]:
@@ -283,8 +283,8 @@ async def run(work_dir: Path, seed: int, *, flips: int, tears_count: int, disk_e
     async with members(work_dir) as cluster:
         rig = DamageRig(cluster, rng)
         await rig.fill()
-        for at in _sample(tears(rig.directory), tears_count, rng):
-            await rig.check_recovery(f"torn at {at}", tear(at))
+        for position in _sample(tears(rig.directory), tears_count, rng):
+            await rig.check_recovery(f"torn at {position}", tear(position))
         for name in rig.files():
             if (rig._backup / name).exists():
                 await rig.check_recovery(f"empty {name}", empty(name))
@@ -298,8 +298,8 @@ async def run(work_dir: Path, seed: int, *, flips: int, tears_count: int, disk_e
             bit = rng.randrange(8 * min(size, (rig._backup / name).stat().st_size))
             await rig.check_recovery(f"bit {bit} of {name}", flip(name, bit))
         for error, is_permanent in ((errno.ENOSPC, True), (errno.ENOSPC, False), (errno.EIO, True), (errno.EIO, False)):
-            for at in _sample(list(range(1, 41)), disk_errors, rng):
-                rig.counts["disk errors"] += await rig.check_disk_error(at, error, is_permanent=is_permanent)
+            for position in _sample(list(range(1, 41)), disk_errors, rng):
+                rig.counts["disk errors"] += await rig.check_disk_error(position, error, is_permanent=is_permanent)
         cluster.start(VICTIM)
         await rig.assert_converged()
         return rig.counts

@@ -6,7 +6,7 @@ the state directory. A sync is recorded before it returns.
 In the driver's process, `DiskModel` replays the trace to determine what is durable: the contents of each file and the
 entries of the directory as of their last syncs. `cut` decides the rest at random. Each later write is kept, lost or
 torn at a sector boundary. Each later create, rename or unlink is kept or lost independently of the others. This is all
-that POSIX guarantees, and it is less than ext4 does.
+that POSIX guarantees, although ext4 guarantees more.
 
 If a process is killed without a power cut, the page cache survives. `DiskModel.reconcile` then accepts the directory as
 it is, but remembers which changes are still unsynced.
@@ -189,7 +189,7 @@ class DiskModel:
 
 def _difference(step: int, old: bytes, new: bytes) -> list[_Change]:
     """Return the changes that turn `old` into `new`, leaving their common prefix untouched."""
-    common_length = next((at for at in range(min(len(old), len(new))) if old[at] != new[at]), min(len(old), len(new)))
+    common_length = next((i for i in range(min(len(old), len(new))) if old[i] != new[i]), min(len(old), len(new)))
     changes = [_Change(step, common_length, new[common_length:])] if len(new) > common_length else []
     return changes if len(new) >= len(old) else [_Change(step, len(new), None), *changes]
 

@@ -162,9 +162,9 @@ class Register:
         calls = sorted(self._calls(rng, count, keys, clients), key=lambda call: call[0])
         fault_at = rng.randrange(count // 4, count // 2)
         history: list[Operation] = []
-        for number, (at, call) in enumerate(calls):
+        for number, (time_s, call) in enumerate(calls):
             due = self.fault and not self.is_fault_injected and number >= fault_at
-            history.append(self._respond(rng, at, call, self.fault if due else ""))
+            history.append(self._respond(rng, time_s, call, self.fault if due else ""))
         end = max(operation.end_s for operation in history)
         for key, state in sorted(self.values.items()):
             history.append(

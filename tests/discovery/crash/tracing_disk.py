@@ -57,11 +57,11 @@ class TracingDisk(DiskIO):
             self._trace.record(CLOSE, handle, 0)
         super().close(fd)
 
-    def write(self, fd: int, raw: bytes | memoryview, at: int) -> int:
+    def write(self, fd: int, raw: bytes | memoryview, offset: int) -> int:
         self._maybe_crash()
-        written = super().write(fd, raw, at)
+        written = super().write(fd, raw, offset)
         with self._lock:
-            self._trace.record(WRITE, self._handles[fd], at, bytes(raw[:written]))
+            self._trace.record(WRITE, self._handles[fd], offset, bytes(raw[:written]))
         return written
 
     def truncate(self, fd: int, size: int) -> None:

@@ -74,7 +74,7 @@ class Model:
                 if not self.compacted < revision <= self.revision:
                     raise ModelRefused
                 self.compacted = revision
-                self.history = {at: past for at, past in self.history.items() if at >= revision}
+                self.history = {number: state for number, state in self.history.items() if number >= revision}
                 events = [event for event in events if event[0].mod_revision >= revision]
                 result = None
         if len(events) > len(self.events):

@@ -146,8 +146,8 @@ async def test_disk_pressure_removes_least_recently_used_images_until_below_low_
 
 async def test_ended_jobs_and_their_logs_are_removed_by_age(harness: GcHarness) -> None:
     now = clock.now_s()
-    for name, at in (("old", now - 1e6), ("fresh", now - 60)):
-        harness.jobs.records.append(ended_record(name, at))
+    for name, time_s in (("old", now - 1e6), ("fresh", now - 60)):
+        harness.jobs.records.append(ended_record(name, time_s))
         harness.jobs.logs.write_message(name, "x" * 5000)
     harness.configure(ended_keep_count=0)
     removed = await harness.collector.gc()

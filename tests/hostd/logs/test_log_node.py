@@ -106,9 +106,9 @@ def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: 
     first_part = next(follower)  # The follower then stalls.
     directory, latencies_s, largest = small_node.state_dir / "logs" / "flood", list[float](), 0
     while is_active(small_node, "flood"):
-        at = time.monotonic()
+        started_s = time.monotonic()
         small_node.job("quiet")
-        latencies_s.append(time.monotonic() - at)
+        latencies_s.append(time.monotonic() - started_s)
         largest = max(largest, disk_bytes(directory))
     assert small_node.job("flood").status == "done"
     assert largest <= 2 * SEGMENT_BYTES + 2**20

@@ -96,7 +96,7 @@ def test_frames_can_arrive_in_parts_of_any_size(size: int) -> None:
         for number in range(20):
             log.append(1 + number % 2, b"line %d\n" % number * number, at=float(number))
         whole = b"".join(frames(log.directory)) + raw.KEEP_ALIVE
-        fragments = list(decode(whole[at : at + size] for at in range(0, len(whole), size)))
+        fragments = list(decode(whole[offset : offset + size] for offset in range(0, len(whole), size)))
         assert fragments[-1] == LogFragment(0, CLOSED, 0.0, 0, 0, b"")
         assert [(p.start, p.end, p.at) for p in fragments[:-1]] == [
             (p.end - len(p.data), p.end, p.at) for p in fragments[:-1]

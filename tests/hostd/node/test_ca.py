@@ -161,6 +161,6 @@ def test_certificates_issued_under_a_wrong_clock_are_valid(
 @pytest.mark.parametrize("days", WRONG_CLOCKS_DAYS)
 def test_node_with_a_wrong_clock_accepts_its_peers(tmp_path: Path, days: int) -> None:
     ensure_node(tmp_path, "a", ["192.0.2.1"])
-    at = str(int(clock.now_s()) + days * 86400)
-    verify = ["openssl", "verify", "-x509_strict", "-attime", at, "-CAfile", str(authority_file(tmp_path))]
+    timestamp = str(int(clock.now_s()) + days * 86400)
+    verify = ["openssl", "verify", "-x509_strict", "-attime", timestamp, "-CAfile", str(authority_file(tmp_path))]
     subprocess.run([*verify, server_file(tmp_path), member_file(tmp_path)], check=True)

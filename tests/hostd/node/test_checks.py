@@ -27,7 +27,7 @@ def node() -> Iterator[LabNode]:
 
 def condition(node: LabNode, kind: str) -> Condition | None:
     conditions = node.client().request("GET", "/conditions", into=list[Condition])
-    return next((each for each in conditions if each.kind == kind), None)
+    return next((condition for condition in conditions if condition.kind == kind), None)
 
 
 @needs_root
@@ -80,7 +80,7 @@ def test_failing_starts_set_a_condition_that_clears_without_new_jobs(node: LabNo
             assert node.wait_ended(f"good{number}").status == "failed"
         assert wait_until("the condition is set", lambda: condition(node, "starts"), 30).blocks_placement
         findings = json.loads(node.hostd("doctor", "--json").stdout)
-        assert ("starts", "testhost") in [(each["kind"], each["node"]) for each in findings]
+        assert ("starts", "testhost") in [(finding["kind"], finding["node"]) for finding in findings]
     finally:
         sh("chattr", "-i", str(node.state_dir / "jobs"))
     wait_until("the condition clears", lambda: not condition(node, "starts"), 30)

@@ -47,7 +47,7 @@ class Discovery:
 
     async def instance_ids(self, service: str = "web") -> set[str]:
         async with Services(self.address) as services:
-            return {each.id for each in await services.instances(service)}
+            return {instance.id for instance in await services.instances(service)}
 
 
 async def _responds(services: Services) -> bool:

@@ -19,7 +19,7 @@ from buildpack.builder import context, debian, output
 from buildpack.builder.errors import BuildError
 
 HOME = Path(".hostd/node")
-"""Where the app's Node and package manager are installed. Its `bin` is on the app's `PATH`."""
+"""The directory for the app's Node and package manager. Its `bin` is on the app's `PATH`."""
 _OLDEST_NODE_FOR_NPM = 18
 _SETTINGS = ("NODE_OPTIONS", "NPM_CONFIG_", "npm_config_", "YARN_")
 

@@ -1,4 +1,4 @@
-"""A client sends its key only to a server whose certificate names the service, and both follow a replaced CA."""
+"""A client sends its key only to a server whose certificate names the service. Both reload a replaced CA."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_key_is_not_sent_to_another_service_or_another_cluster(tmp_path: P
         assert await request(port, peer) == "controller"
 
 
-async def test_running_client_and_server_follow_a_replaced_ca(tmp_path: Path) -> None:
+async def test_running_client_and_server_reload_a_replaced_ca(tmp_path: Path) -> None:
     directory = node_tls(tmp_path / "tls")
     (tmp_path / "old.pem").write_bytes((directory / "ca.pem").read_bytes())
     peer = ServicePeer.from_environment("controller", job_environment(directory, "gitreceive"))
@@ -79,7 +79,7 @@ async def test_running_client_and_server_follow_a_replaced_ca(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("offset_days", [-400, 400])
-async def test_certificate_issued_under_a_wrong_clock_is_valid_once_it_is_corrected(
+async def test_certificate_issued_with_clock_skew_is_valid_after_the_clock_is_corrected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, offset_days: int
 ) -> None:
     Authority.ensure(tmp_path)

@@ -51,7 +51,7 @@ async def probing(port: int, **versions: str) -> AsyncIterator[dict[str, Conditi
 
 
 def nodes_with(conditions: dict[str, Conditions], kind: str) -> list[str]:
-    return [name for name, each in conditions.items() if each.has(kind)]
+    return [name for name, node_conditions in conditions.items() if node_conditions.has(kind)]
 
 
 @pytest.mark.parametrize(("skew_s", "text"), [(60, "60 s ahead of a, b"), (-100 * 86400, "100.0 days behind a, b")])
@@ -59,7 +59,7 @@ async def test_only_the_node_with_the_wrong_clock_reports_it(skews_s: dict[str, 
     skews_s["c"] = skew_s
     async with probing(free_port(), a="1", b="1", c="1") as conditions:
         await async_wait_until(
-            "c reports its clock", lambda: any(text in each.message for each in conditions["c"].current())
+            "c reports its clock", lambda: any(text in condition.message for condition in conditions["c"].current())
         )
         assert nodes_with(conditions, "clock") == ["c"]
         assert conditions["c"].current()[0].blocks_placement

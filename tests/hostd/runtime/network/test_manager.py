@@ -405,7 +405,7 @@ def attached_network(device: str, prefix: str) -> Iterator[int]:
 
 @pytest.fixture
 def private_netns(outside: topology.Outside) -> Iterator[int]:
-    """A network behind the node, with a machine at 10.7.0.2. The outside routes to it through the node."""
+    """A network behind the node, with a machine at 10.7.0.2. The external network routes to it through the node."""
     with namespaces.inside(outside.netns_fd):
         topology.ip("route", "add", "default", "via", topology.NODE)
     with attached_network("private0", "10.7.0") as netns_fd:
