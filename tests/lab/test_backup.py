@@ -86,7 +86,7 @@ def test_fresh_node_restores_the_lost_cluster(lab: Lab, saved_files: Path) -> No
     assert (home / ".flynnrc").read_text() != (saved_files / ".flynnrc").read_text()
     for trigger in (
         "run-app controller",
-        "^volume ",
+        "^Restored volume ",
     ):  # first while the platform is down, then while apps are partly restored
         fresh.run("bash", "-c", INTERRUPTED, "-", FILE, trigger)
     fresh.run("hostd", "restore", FILE)
