@@ -32,7 +32,7 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.attach import frames
-from discovery.wire.errors import ErrorBody, NotFound, Unavailable
+from discovery.wire.errors import ErrorBody, NotFound, ServiceError, Unavailable
 from discovery.wire.http.server import (
     SENT,
     Endpoint,
@@ -102,6 +102,7 @@ class FakeHost:
         self._ports = itertools.count(55000)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._services: Services | None = None
+        self._is_registered = False
         self.lease = 0
 
     # Job lifecycle
@@ -166,7 +167,12 @@ class FakeHost:
         elif behaviour != "slow":
             await asyncio.sleep(float(spec.args[1]) if behaviour == "late" else 0)
             if self.jobs[spec.id].status == "running":
-                await self._register(spec)
+                try:
+                    await self._register(spec)
+                except ServiceError:
+                    if self._is_registered:
+                        raise
+                    return  # The test took this host down while the job was starting.
                 self.emit("up", msgspec.structs.replace(self.jobs[spec.id], is_up=True))
             if behaviour == "brief":
                 await asyncio.sleep(float(spec.args[1]))
@@ -474,7 +480,9 @@ class FakeHost:
                 id=self.id, service="hostd", host="127.0.0.1", port=1113, meta={"url": f"unix://{self.socket}"}
             )
             await services.register(instance, lease=self.lease)
+            self._is_registered = True
             yield
+            self._is_registered = False
             await services.deregister("hostd", self.id)
 
     async def report(self, *conditions: Condition) -> None:
