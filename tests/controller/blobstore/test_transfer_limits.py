@@ -140,7 +140,8 @@ async def test_1024_stalled_readers_stay_within_the_memory_limit(server: Daemon,
             async with HttpClient(server.base_url, key="key", peer=server.peer) as http:
                 assert await http.request("GET", PATH, timeout_s=20) == CONTENT
         print(f"peak memory: {server.peak_bytes() // MIB} MiB")
-        assert server.peak_bytes() < 400 * MIB  # the job's limit is 1 GiB
+        # The job's limit is 1 GiB. asyncio's TLS read buffers alone take 256 MiB for these connections.
+        assert server.peak_bytes() < 600 * MIB
 
 
 @pytest.mark.timing
