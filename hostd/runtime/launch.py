@@ -39,7 +39,7 @@ _LOG = logging.getLogger(__name__)
 NETWORK_CAPABILITIES = frozenset({"NET_ADMIN", "NET_RAW", "NET_BROADCAST", "SYS_ADMIN"})
 """A job with any of these owns its network namespace, and the firewall restricts it to its own address."""
 
-FORKS_AT_THE_LIMIT = 8
+NPROC_HEADROOM = 8
 """How many concurrent forks pass RLIMIT_NPROC and reach the pids limit, which rejects and counts them."""
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -88,8 +88,8 @@ class LaunchRecord(msgspec.Struct, frozen=True, kw_only=True):
 class Launched:
     """A running job, or one that is paused before execve because its spec asks for a terminal or stdin.
 
-    The caller must close `fds`. After a restart of hostd, `network` goes back to `NetworkStep.reconcile` and `uid_base`
-    to the UID allocator.
+    The caller must close `fds`. After a restart of hostd, pass `network` to `NetworkStep.reconcile` and `uid_base` to
+    `UidAllocator.reserve`.
     """
 
     fds: Spawned
@@ -189,7 +189,7 @@ class Launcher:
             close_fds(pipes.values())
 
     def find(self, job_id: str) -> PidHandle | None:
-        """Return a handle to the job's init process if it is running, even if the spawner does not know it."""
+        """Return a handle to the job's init process if it is running, even if the spawner does not track it."""
         return adoption.find_job(self.cgroups.pids(job_id))
 
     async def adopt(
@@ -216,17 +216,19 @@ class Launcher:
     def exec_request(self, process_id: str, job: JobSpec, port_numbers: Sequence[int], spec: ExecSpec) -> ExecRequest:
         """Build the request for an extra process in a job. Fields that `spec` leaves empty come from the job."""
         capabilities, policy_capabilities = _resolve_capabilities(job)
-        merged = msgspec.structs.replace(job, user=spec.user or job.user, env=job.env | spec.env, has_tty=spec.has_tty)
-        uid, gid = user_of(merged)
+        merged_spec = msgspec.structs.replace(
+            job, user=spec.user or job.user, env=job.env | spec.env, has_tty=spec.has_tty
+        )
+        uid, gid = user_of(merged_spec)
         return ExecRequest(
             id=process_id,
             job_id=job.id,
             args=spec.args,
-            env=environment(merged, port_numbers, self.proxy_env, self.grants.url),
+            env=environment(merged_spec, port_numbers, self.proxy_env, self.grants.url),
             working_dir=spec.working_dir or job.working_dir,
             uid=uid,
             gid=gid,
-            groups=groups_of(merged),
+            groups=groups_of(merged_spec),
             cgroup_procs=self.cgroups.procs(job.id),
             rlimits=rlimits_of(job),
             capabilities=capabilities,
@@ -263,7 +265,7 @@ class Launcher:
 def _resolve_capabilities(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the job's actual capabilities, and the set that selects its seccomp filter and network policy.
 
-    The two differ for a job that may only make bind mounts: the kernel requires SYS_ADMIN for those too.
+    The two differ for a job that may create only bind mounts, because the kernel requires SYS_ADMIN for those too.
     """
     capabilities = capabilities_of(spec)
     if not spec.has_own_mounts or "SYS_ADMIN" in capabilities:
@@ -307,7 +309,7 @@ def rlimits_of(spec: JobSpec) -> dict[str, int]:
     """
     limits = {"NOFILE": spec.resources.open_files_max}
     if spec.user_namespace != "host":
-        limits["NPROC"] = spec.resources.pids_max + FORKS_AT_THE_LIMIT
+        limits["NPROC"] = spec.resources.pids_max + NPROC_HEADROOM
     return limits
 
 

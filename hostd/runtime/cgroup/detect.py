@@ -49,17 +49,17 @@ def open_cgroups(parent: str, mounts: CgroupMounts | None = None, device: str = 
     Raises:
         KernelError: No cgroup hierarchy is mounted.
     """
-    available = mounts or find_mounts()
-    if available.v2 is not None and {"memory", "pids"} <= controllers(available.v2):
-        return CgroupV2(available.v2, parent, device)
-    if {"memory", "pids", "cpu"} & set(available.v1):
-        return CgroupV1(dict(available.v1), available.v2, parent, device)
-    if available.v2 is not None:
-        return CgroupV2(available.v2, parent, device)
+    cgroup_mounts = mounts or find_mounts()
+    if cgroup_mounts.v2 is not None and {"memory", "pids"} <= controllers(cgroup_mounts.v2):
+        return CgroupV2(cgroup_mounts.v2, parent, device)
+    if {"memory", "pids", "cpu"} & set(cgroup_mounts.v1):
+        return CgroupV1(dict(cgroup_mounts.v1), cgroup_mounts.v2, parent, device)
+    if cgroup_mounts.v2 is not None:
+        return CgroupV2(cgroup_mounts.v2, parent, device)
     raise KernelError(ENODEV, "mount", "no cgroup hierarchy is mounted")
 
 
-def find_disk(path: Path, sys: Path = Path("/sys/dev/block")) -> str:
+def find_disk(path: Path, sysfs_dir: Path = Path("/sys/dev/block")) -> str:
     """Return `MAJOR:MINOR` of the whole disk that stores `path`, or "" if there is no single disk.
 
     The kernel accepts I/O limits for disks and device-mapper volumes, but not for partitions. btrfs reports an
@@ -67,11 +67,11 @@ def find_disk(path: Path, sys: Path = Path("/sys/dev/block")) -> str:
     """
     number = path.stat().st_dev
     device = f"{os.major(number)}:{os.minor(number)}"
-    if not (sys / device).exists():
+    if not (sysfs_dir / device).exists():
         device = _source_device(device)
-    if not device or not (sys / device).exists():
+    if not device or not (sysfs_dir / device).exists():
         return ""
-    entry = (sys / device).resolve()
+    entry = (sysfs_dir / device).resolve()
     if (entry / "partition").exists():
         entry = entry.parent
     return (entry / "dev").read_text().strip()

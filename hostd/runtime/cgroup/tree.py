@@ -72,10 +72,10 @@ class CgroupStep(ABC):
     def __init__(self, hierarchies: Iterable[Path], parent: str, flat: Path | None = None) -> None:
         if not _NAME.fullmatch(parent):
             raise ValueError(f"invalid cgroup parent {parent!r}")
-        unique = tuple(dict.fromkeys(hierarchies))
+        unique_hierarchies = tuple(dict.fromkeys(hierarchies))
         self._flat, self._flat_prefix = flat, f"{parent}~"
-        self._parents = tuple(hierarchy / parent for hierarchy in unique if hierarchy != flat)
-        self._job_prefixes = tuple(self._job_prefix(hierarchy, parent) for hierarchy in unique)
+        self._parents = tuple(hierarchy / parent for hierarchy in unique_hierarchies if hierarchy != flat)
+        self._job_prefixes = tuple(self._job_prefix(hierarchy, parent) for hierarchy in unique_hierarchies)
         self._has_parents = False
 
     async def apply(self, job_id: str, resources: Resources) -> CgroupState:
@@ -128,7 +128,7 @@ class CgroupStep(ABC):
                 await remove_tree(Path(directory))
 
     async def kill(self, job_id: str, timeout_s: float = 5.0) -> None:
-        """Kill all processes of the job and wait until they are gone. Raises `KernelError` on timeout."""
+        """Kill all processes of the job and wait until they have exited. Raises `KernelError` on timeout."""
         self.set_priority(job_id, Resources())  # exiting needs CPU time, which an idle cgroup may not get
         deadline_s = monotonic_s() + timeout_s
         pause_s = 0.001
@@ -164,16 +164,16 @@ class CgroupStep(ABC):
 
     def pids(self, job_id: str) -> tuple[int, ...]:
         """Return the job's process IDs in the host's PID namespace."""
-        found = {pid for directory in self._directories(job_id) for pid in _pids_below(Path(directory))}
-        return tuple(sorted(found))
+        pids = {pid for directory in self._directories(job_id) for pid in _pids_below(Path(directory))}
+        return tuple(sorted(pids))
 
     def list(self) -> tuple[str, ...]:
         """Return the IDs of all jobs that have a cgroup."""
-        found = {name for parent in self._parents for name in _child_names(parent)}
+        job_ids = {name for parent in self._parents for name in _child_names(parent)}
         if self._flat is not None:
             prefix = self._flat_prefix
-            found |= {name[len(prefix) :] for name in _child_names(self._flat) if name.startswith(prefix)}
-        return tuple(sorted(found))
+            job_ids |= {name[len(prefix) :] for name in _child_names(self._flat) if name.startswith(prefix)}
+        return tuple(sorted(job_ids))
 
     async def teardown(self) -> None:
         """Kill all remaining jobs and remove the parent cgroup."""
@@ -190,7 +190,7 @@ class CgroupStep(ABC):
         for parent in self._parents:
             mkdir(parent)
 
-    def _kill_each(self, job_id: str) -> None:
+    def _kill_processes(self, job_id: str) -> None:
         for pid in self.pids(job_id):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -208,11 +208,11 @@ class CgroupStep(ABC):
 
         This is separate from `apply`, because launching in an idle cgroup could time out on a busy machine.
         """
-        weight = self._weight_file(job_id)
+        weight_file = self._weight_file(job_id)
         with suppress(KernelError):
-            write_file(weight.with_name("cpu.idle"), str(int(resources.is_batch)))
+            write_file(weight_file.with_name("cpu.idle"), str(int(resources.is_batch)))
             if not resources.is_batch:  # the kernel rejects a weight for an idle cgroup
-                write_file(weight, self.weight(resources.cpu_millis))
+                write_file(weight_file, self.weight(resources.cpu_millis))
 
     @abstractmethod
     def _weight_file(self, job_id: str) -> Path:
@@ -261,13 +261,13 @@ def quota_us(resources: Resources) -> int:
 
 def io_limits(resources: Resources) -> dict[str, int]:
     """Return the I/O limits that are set, keyed by their names in `io.max`."""
-    found = {
+    limits = {
         "rbps": resources.io_read_bytes_per_s,
         "wbps": resources.io_write_bytes_per_s,
         "riops": resources.io_read_ops_per_s,
         "wiops": resources.io_write_ops_per_s,
     }
-    return {name: value for name, value in found.items() if value}
+    return {name: value for name, value in limits.items() if value}
 
 
 def read_file(file: str) -> str:
@@ -297,12 +297,12 @@ def stat_value(text: str, name: str) -> int:
 
 def read_pressure(directory: str, suffix: str = "") -> dict[str, Pressure]:
     """Read pressure stall information from `/proc/pressure`, or from a v2 cgroup with `suffix=".pressure"`."""
-    found = {}
+    pressure = {}
     for name in ("cpu", "memory", "io"):
         some, _, full = read_file(f"{directory}/{name}{suffix}").partition("\n")
         if some:
-            found[name] = Pressure(some_s=_total_s(some), full_s=_total_s(full))
-    return found
+            pressure[name] = Pressure(some_s=_total_s(some), full_s=_total_s(full))
+    return pressure
 
 
 def _total_s(line: str) -> float:
@@ -344,7 +344,7 @@ def _pids_below(directory: Path) -> Iterator[int]:
 
 
 def _try_remove(directory: str) -> bool:
-    """Remove a cgroup if it is empty, and return whether it is gone."""
+    """Remove a cgroup if it is empty, and return whether it no longer exists."""
     try:
         os.rmdir(directory)  # noqa: PTH106 — avoids Path objects on the job exit path
     except FileNotFoundError:

@@ -104,21 +104,21 @@ class CgroupV1(CgroupStep):
 
     def procs(self, job_id: str) -> tuple[str, ...]:
         """Return the files to which a process writes `0` to join the job's cgroups and the shared cpuset."""
-        shared = () if self._cpuset is None else (f"{self._cpuset}/cgroup.procs",)
-        return (*super().procs(job_id), *shared)
+        cpuset_procs = () if self._cpuset is None else (f"{self._cpuset}/cgroup.procs",)
+        return (*super().procs(job_id), *cpuset_procs)
 
     def _find_missing(self, roots: dict[str, Path]) -> tuple[str, ...]:
-        found = [name for name in _LIMIT_CONTROLLERS if name not in roots]
+        missing = [name for name in _LIMIT_CONTROLLERS if name not in roots]
         if "memory" in roots and not (roots["memory"] / "memory.memsw.limit_in_bytes").exists():
-            found.append("memory.memsw (swap is avoided, not bounded)")
+            missing.append("memory.memsw (swap is discouraged but not limited)")
         if "blkio" in roots:
             if not self._device:
-                found.append("blkio device (no disk found under the state directory)")
+                missing.append("blkio device (no disk found under the state directory)")
             if not (roots["blkio"] / "blkio.throttle.read_bps_device").exists():
-                found.append("blkio.throttle")
+                missing.append("blkio.throttle")
         if self._v2_prefix == _MISSING_PATH and "cpuacct" not in roots:
-            found.append("cpuacct")
-        return tuple(found)
+            missing.append("cpuacct")
+        return tuple(missing)
 
     def _weight_file(self, job_id: str) -> Path:
         return Path(self._path("cpu", job_id) + "cpu.shares")
@@ -174,24 +174,28 @@ class CgroupV1(CgroupStep):
         return read_file(self._path("freezer", job_id) + "freezer.state") == "FROZEN\n" or super()._is_frozen(job_id)
 
     def _view(self, job_id: str) -> dict[str, str]:
-        found = {self._path(name, job_id).rstrip("/"): name for name in _VISIBLE_CONTROLLERS if name in self._roots}
+        controller_by_dir = {
+            self._path(name, job_id).rstrip("/"): name for name in _VISIBLE_CONTROLLERS if name in self._roots
+        }
         if self._cpuset is not None:
-            found[str(self._cpuset)] = "cpuset"
-        return {name: directory for directory, name in found.items()}
+            controller_by_dir[str(self._cpuset)] = "cpuset"
+        return {name: directory for directory, name in controller_by_dir.items()}
 
     def unenforced(self, resources: Resources) -> tuple[str, ...]:
         """Describe the limits in `resources` that this machine cannot enforce."""
-        found = []
+        descriptions = []
         if resources.io_weight != IO_WEIGHT_DEFAULT and not self._is_bfq():
-            found.append("io_weight (the disk's scheduler is not BFQ)")
+            descriptions.append("io_weight (the disk's scheduler is not BFQ)")
         if io_limits(resources):
             if "blkio" not in self._roots or not self._device:
-                found.append("io limits")
+                descriptions.append("io limits")
             elif resources.io_write_bytes_per_s or resources.io_write_ops_per_s:
-                found.append("io write limits for buffered writes (cgroup v1 throttles direct and synchronous ones)")
+                descriptions.append(
+                    "io write limits for buffered writes (cgroup v1 throttles only direct and synchronous writes)"
+                )
         if resources.swap_bytes and any(name.startswith("memory.memsw") for name in self.missing):
-            found.append("swap_bytes")
-        return tuple(found)
+            descriptions.append("swap_bytes")
+        return tuple(descriptions)
 
     def _is_bfq(self) -> bool:
         return "blkio" in self._roots and "[bfq]" in read_file(f"/sys/dev/block/{self._device}/queue/scheduler")
@@ -201,7 +205,7 @@ class CgroupV1(CgroupStep):
             self._set("pids", job_id, "max", 0)
         with suppress(FileNotFoundError):
             Path(f"{self._v2_prefix}{job_id}/cgroup.kill").write_text("1")
-        self._kill_each(job_id)
+        self._kill_processes(job_id)
         if "freezer" in self._roots:
             self.thaw(job_id)  # on v1, frozen processes do not receive SIGKILL
 
@@ -216,25 +220,27 @@ class CgroupV1(CgroupStep):
         )
 
     def shared_memory_limits(self) -> Iterator[Memory]:
-        """Read memory.limit_in_bytes of the jobs' parent, and of the root, which has one inside a container."""
+        """Read memory.limit_in_bytes of the jobs' parent and of the root, which has a limit inside a container."""
         if "memory" not in self._roots:
             return
         for directory in (self._prefixes["memory"], f"{self._roots['memory']}/"):
-            limit = read_int(directory + "memory.limit_in_bytes")
-            if 0 < limit < _UNLIMITED_BYTES:
+            limit_bytes = read_int(directory + "memory.limit_in_bytes")
+            if 0 < limit_bytes < _UNLIMITED_BYTES:
                 stat = read_file(directory + "memory.stat")
-                cache = stat_value(stat, "total_inactive_file") + stat_value(stat, "total_active_file")
-                yield Memory(limit, max(0, limit - read_int(directory + "memory.usage_in_bytes") + cache))
+                cache_bytes = stat_value(stat, "total_inactive_file") + stat_value(stat, "total_active_file")
+                yield Memory(
+                    limit_bytes, max(0, limit_bytes - read_int(directory + "memory.usage_in_bytes") + cache_bytes)
+                )
 
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
         """Read the job's current resource usage. Each file takes about 10 µs."""
         memory, cpu, pids = (self._path(name, job_id) for name in ("memory", "cpu", "pids"))
         blkio = self._path("blkio", job_id)
-        used = read_int(memory + "memory.usage_in_bytes")
+        used_bytes = read_int(memory + "memory.usage_in_bytes")
         read_bytes, written_bytes = _io_totals(read_file(blkio + "blkio.throttle.io_service_bytes"))
         reads, writes = _io_totals(read_file(blkio + "blkio.throttle.io_serviced"))
         return Usage(
-            memory_bytes=max(0, used - stat_value(read_file(memory + "memory.stat"), "total_inactive_file")),
+            memory_bytes=max(0, used_bytes - stat_value(read_file(memory + "memory.stat"), "total_inactive_file")),
             cpu_s=self._cpu_s(job_id),
             cpu_throttled_s=stat_value(read_file(cpu + "cpu.stat"), "throttled_time") / 1e9 if has_quota else 0.0,
             pids=read_int(pids + "pids.current"),
@@ -250,10 +256,10 @@ class CgroupV1(CgroupStep):
         return read_int(self._path("cpuacct", job_id) + "cpuacct.usage") / 1e9
 
 
-def _reached_limit(memory: str) -> bool:
+def _reached_limit(memory_dir: str) -> bool:
     """Return whether peak usage came within 1/32 of the limit. memory.failcnt is always 0 on Linux 6.18."""
-    limit = read_int(memory + "memory.limit_in_bytes")
-    return read_int(memory + "memory.max_usage_in_bytes") >= limit - limit // 32
+    limit_bytes = read_int(memory_dir + "memory.limit_in_bytes")
+    return read_int(memory_dir + "memory.max_usage_in_bytes") >= limit_bytes - limit_bytes // 32
 
 
 def _io_totals(text: str) -> tuple[int, int]:

@@ -97,12 +97,12 @@ class CgroupV2(CgroupStep):
 
     def unenforced(self, resources: Resources) -> tuple[str, ...]:
         """Describe the limits in `resources` that this machine cannot enforce."""
-        found = []
+        descriptions = []
         if resources.io_weight != IO_WEIGHT_DEFAULT and not self._supports_io_weight():
-            found.append("io_weight (neither BFQ nor io.cost is enabled for the disk)")
+            descriptions.append("io_weight (neither BFQ nor io.cost is enabled for the disk)")
         if io_limits(resources) and not ("io" in self._enabled and self._device):
-            found.append("io limits")
-        return tuple(found)
+            descriptions.append("io limits")
+        return tuple(descriptions)
 
     def _supports_io_weight(self) -> bool:
         if "io" not in self._enabled:
@@ -130,17 +130,17 @@ class CgroupV2(CgroupStep):
         )
 
     def shared_memory_limits(self) -> Iterator[Memory]:
-        """Read memory.max of the jobs' parent, and of the root, which has one inside a container."""
+        """Read memory.max of the jobs' parent and of the root, which has a limit inside a container."""
         for directory in (self._parents[0], self._root):
             limit = read_file(f"{directory}/memory.max").strip()
             if limit.isdecimal():
                 stat = read_file(f"{directory}/memory.stat")
-                used = (
+                used_bytes = (
                     read_int(f"{directory}/memory.current")
                     - stat_value(stat, "inactive_file")
                     - stat_value(stat, "active_file")
                 )
-                yield Memory(int(limit), max(0, int(limit) - used))
+                yield Memory(int(limit), max(0, int(limit) - used_bytes))
 
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
         """Read the job's current resource usage."""

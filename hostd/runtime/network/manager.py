@@ -182,17 +182,17 @@ class NetworkStep:
         await nat.set_policies(policy for state in self._jobs.values() if (policy := state.policy()))
 
     async def _ensure_published(self, nat: Nat) -> None:
-        present = frozenset(await nat.mappings())
-        if missing := [m for m in self._desired_mappings() if m not in present]:
+        current_mappings = frozenset(await nat.mappings())
+        if missing := [m for m in self._desired_mappings() if m not in current_mappings]:
             _log.warning("restoring %d port mappings that are missing from the firewall", len(missing))
             await self._publish(missing)
 
     async def _publish(self, mappings: Iterable[PortMapping]) -> None:
         """Add port mappings, and flush stale UDP flows so that existing clients follow the new mappings."""
         links, nat = self._connections
-        new = tuple(mappings)
-        await nat.publish(new)
-        for mapping in new:
+        new_mappings = tuple(mappings)
+        await nat.publish(new_mappings)
+        for mapping in new_mappings:
             if mapping.protocol == "udp" and mapping.address is not None:
                 await links.flush_udp_flows(mapping.port, keep=mapping.address)
 
@@ -211,11 +211,13 @@ class NetworkStep:
         await self._ensure_published(nat)
         await self.find_problems()
         pooled = list(self._pool)  # namespaces created during the listing may be missing from it
-        existing = [name for name in (await self.namespaces.listing()).netns if name.startswith(self._link_prefix)]
+        existing_names = [
+            name for name in (await self.namespaces.listing()).netns if name.startswith(self._link_prefix)
+        ]
         self._discard_from_pool(
-            [namespace for namespace in pooled if namespace.name not in existing and namespace in self._pool]
+            [namespace for namespace in pooled if namespace.name not in existing_names and namespace in self._pool]
         )
-        for name in set(existing) - self._names_in_use():
+        for name in set(existing_names) - self._names_in_use():
             await self.namespaces.drop_netns(name)
 
     def discard_pool(self) -> None:
@@ -223,8 +225,8 @@ class NetworkStep:
         self._spawner_deaths += 1
         self._discard_from_pool(list(self._pool))
 
-    def _discard_from_pool(self, gone: Iterable[_Namespace]) -> None:
-        for namespace in gone:
+    def _discard_from_pool(self, namespaces: Iterable[_Namespace]) -> None:
+        for namespace in namespaces:
             self._pool.remove(namespace)
             self._addresses.release(namespace.address)
         self._wakeup.set()
@@ -258,7 +260,7 @@ class NetworkStep:
 
     async def _maintain(self) -> None:
         interval_s = _REPAIR_INTERVAL_S[self.backend]
-        repaired_at = swept_at = monotonic_s()
+        repaired_at_s = swept_at_s = monotonic_s()
         reconciled_deaths = self._spawner_deaths
         self._wakeup.set()
         while True:
@@ -272,12 +274,12 @@ class NetworkStep:
                     reconciled_deaths = deaths
                 await self._delete_pending()
                 await self._fill_pool()
-                if monotonic_s() - repaired_at >= interval_s:
-                    repaired_at = monotonic_s()
+                if monotonic_s() - repaired_at_s >= interval_s:
+                    repaired_at_s = monotonic_s()
                     await self._ensure()
                     await self._unpublish_orphans()
-                    if repaired_at - swept_at >= _SWEEP_INTERVAL_S:
-                        swept_at = repaired_at
+                    if repaired_at_s - swept_at_s >= _SWEEP_INTERVAL_S:
+                        swept_at_s = repaired_at_s
                         await self._sweep()
                         await self.find_problems()
             except Exception:  # noqa: BLE001 — the next iteration retries
@@ -304,8 +306,8 @@ class NetworkStep:
     async def _sweep(self) -> None:
         """Remove veths that are orphaned in two consecutive sweeps. The kernel deletes veths with a delay."""
         links, _ = self._connections
-        named = {name for _, name in socket.if_nameindex() if name.startswith(self._link_prefix)}
-        orphans = named - self._names_in_use()
+        veth_names = {name for _, name in socket.if_nameindex() if name.startswith(self._link_prefix)}
+        orphans = veth_names - self._names_in_use()
         if orphans:  # checking bridge membership costs 0.5 ms of CPU time per link
             orphans &= await links.bridge_ports(self._config.bridge)
         for name in orphans & self._orphans:
@@ -407,27 +409,27 @@ class NetworkStep:
         """Release a job's network resources. Safe to call twice, or without `apply`."""
         links, nat = self._connections
         state = self._jobs.pop(job_id, None)
-        async with AsyncExitStack() as undos:  # runs every callback in reverse order, even if one fails
-            undos.callback(self._ports.release, job_id)
+        async with AsyncExitStack() as cleanup:  # runs every callback in reverse order, even if one fails
+            cleanup.callback(self._ports.release, job_id)
             if state is not None and state.netns_name:
                 namespace = _Namespace(state.netns_name, IPv4Address(state.ip))
                 # Leave the deletion to `run`, so that the job's exit does not wait for the spawner.
                 if self._is_running and len(self._pending_deletion) < _MAX_PENDING_DELETIONS:
-                    undos.callback(self._pending_deletion.append, namespace)
-                    undos.callback(self._wakeup.set)
+                    cleanup.callback(self._pending_deletion.append, namespace)
+                    cleanup.callback(self._wakeup.set)
                 else:
-                    undos.callback(self._addresses.release, namespace.address)
-                    undos.push_async_callback(self.namespaces.drop_netns, namespace.name)
+                    cleanup.callback(self._addresses.release, namespace.address)
+                    cleanup.push_async_callback(self.namespaces.drop_netns, namespace.name)
             for mapping in state.mappings(job_id) if state is not None else ():
                 if mapping.protocol == "udp" and mapping.address is not None:
-                    undos.push_async_callback(links.flush_udp_flows, mapping.port)
+                    cleanup.push_async_callback(links.flush_udp_flows, mapping.port)
             if state is None or state.host_ports:
-                undos.push_async_callback(self._with_repair, lambda: nat.unpublish(job_id))
+                cleanup.push_async_callback(self._with_repair, lambda: nat.unpublish(job_id))
             if state is not None and state.policy() is not None:
-                undos.push_async_callback(self._with_repair, lambda: self._set_policies(nat))
+                cleanup.push_async_callback(self._with_repair, lambda: self._set_policies(nat))
             numbers = state.host_ports if state is not None else ()
-            if still_shared := [m for m in self._desired_mappings() if m.port in numbers]:
-                undos.push_async_callback(self._publish, still_shared)
+            if shared_mappings := [m for m in self._desired_mappings() if m.port in numbers]:
+                cleanup.push_async_callback(self._publish, shared_mappings)
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
         """Open non-public ports to these hosts. This host is always included."""
@@ -469,8 +471,8 @@ class NetworkStep:
 
     def sysctls(self) -> dict[str, str]:
         """Return the current values of the sysctls that the node depends on."""
-        found = {name: sysctls.read(name) for name in _desired_sysctls(self._config)}
-        return {name.replace("/", "."): value for name, value in found.items() if value is not None}
+        values = {name: sysctls.read(name) for name in _desired_sysctls(self._config)}
+        return {name.replace("/", "."): value for name, value in values.items() if value is not None}
 
     async def find_problems(self) -> tuple[str, ...]:
         """Describe subnet conflicts and firewalls that block jobs, with their fixes. New problems are also logged."""

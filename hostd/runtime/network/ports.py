@@ -19,7 +19,7 @@ class PortAllocator:
 
     def __init__(self, low: int, high: int) -> None:
         self._pool = PortPool(low, high)
-        self._bound: dict[str, list[socket.socket]] = {}
+        self._bound_sockets: dict[str, list[socket.socket]] = {}
 
     def allocate(self, job_id: str, ports: tuple[Port, ...]) -> tuple[int, ...]:
         """Allocate a job's ports and return their numbers in the order of `ports`.
@@ -54,29 +54,29 @@ class PortAllocator:
         or its clients would reach another app's job.
         """
         for number in (port.number for port in ports if port.number and port.protocol == "tcp"):
-            bound = socket.socket()
-            self._bound.setdefault(job_id, []).append(bound)
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # ignore the router's connections in TIME_WAIT
+            sock = socket.socket()
+            self._bound_sockets.setdefault(job_id, []).append(sock)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # ignore the router's connections in TIME_WAIT
             with suppress(OSError):  # other users' TIME_WAIT connections block this for a minute
-                bound.bind(("0.0.0.0", number))  # noqa: S104 — never listens
+                sock.bind(("0.0.0.0", number))  # noqa: S104 — never listens
 
     def adopt(self, job_id: str, ports: tuple[Port, ...], numbers: tuple[int, ...]) -> None:
         """Reserve the ports of a job that was already running when hostd started."""
-        shared = {port.number for port in ports if port.is_shared}
+        shared_numbers = {port.number for port in ports if port.is_shared}
         for number in numbers:
-            self._pool.reserve(number, job_id, is_shared=number in shared)
+            self._pool.reserve(number, job_id, is_shared=number in shared_numbers)
 
     def release(self, job_id: str) -> None:
         """Free all ports of a job. Does nothing for an unknown job."""
-        for bound in self._bound.pop(job_id, ()):
-            bound.close()
+        for sock in self._bound_sockets.pop(job_id, ()):
+            sock.close()
         self._pool.release(job_id)
 
     def close(self) -> None:
         """Close the bound sockets, so that the next hostd process can bind them."""
-        for bound in itertools.chain(*self._bound.values()):
-            bound.close()
-        self._bound.clear()
+        for sock in itertools.chain(*self._bound_sockets.values()):
+            sock.close()
+        self._bound_sockets.clear()
 
     def _allocate_automatic(self, job_id: str, port: Port) -> int:
         """Allocate the next port that neither a job nor a host process uses."""

@@ -1,8 +1,8 @@
 """Choose a subnet for jobs that nothing else on this machine or in the cluster uses.
 
 The choice is saved in a file, and is replaced if it later conflicts with another network. Running jobs keep their
-addresses, so a new subnet takes effect only once the bridge is gone, after `hostd down` or a reboot. If the `subnet`
-setting is used, there is no file.
+addresses, so a new subnet takes effect only once the bridge has been removed by `hostd down` or a reboot. If the
+`subnet` setting is used, there is no file.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ async def select_at_startup(links: Links, bridge: str, configured: str, subnet_f
     """
     if configured:
         subnet_file.unlink(missing_ok=True)
-        chosen = IPv4Network(configured)
+        chosen_subnet = IPv4Network(configured)
     else:
-        chosen = choose(subnet_file, await networks_in_use(links, bridge))
-    current = await links.device_network(bridge)
-    if current and current != chosen:
-        _log.warning("jobs stay in subnet %s until `hostd down`, and then move to %s", current, chosen)
-    return current or chosen
+        chosen_subnet = choose(subnet_file, await networks_in_use(links, bridge))
+    bridge_subnet = await links.device_network(bridge)
+    if bridge_subnet and bridge_subnet != chosen_subnet:
+        _log.warning("jobs stay in subnet %s until `hostd down`, and then move to %s", bridge_subnet, chosen_subnet)
+    return bridge_subnet or chosen_subnet
 
 
 def describe_problem(subnet: IPv4Network, subnet_file: Path, in_use: Mapping[IPv4Network, str]) -> str:
@@ -84,12 +84,12 @@ def choose(subnet_file: Path, in_use: Mapping[IPv4Network, str]) -> IPv4Network:
         Unavailable: No private range is free.
     """
     with suppress(FileNotFoundError, ValueError):
-        saved = IPv4Network(subnet_file.read_text().strip())
-        if not find_conflict(saved, in_use):
-            return saved
+        saved_subnet = IPv4Network(subnet_file.read_text().strip())
+        if not find_conflict(saved_subnet, in_use):
+            return saved_subnet
     try:
-        chosen = free_subnet(in_use, start=secrets.randbelow(2**14))
+        new_subnet = free_subnet(in_use, start=secrets.randbelow(2**14))
     except PoolExhausted as error:
         raise Unavailable(str(error), hint="set `subnet` to a range that jobs can use") from error
-    write_durably(subnet_file, f"{chosen}\n".encode())
-    return chosen
+    write_durably(subnet_file, f"{new_subnet}\n".encode())
+    return new_subnet

@@ -18,13 +18,13 @@ class UidAllocator:
     def __init__(self, start: int = 0) -> None:
         """Start at range number `start` (any integer), so that two nodes on one machine are unlikely to collide."""
         self._start = start
-        self._base_of: dict[str, int] = {}
+        self._base_by_job: dict[str, int] = {}
 
     def allocate(self, job_id: str) -> int:
         """Allocate a range, unless the job has one, and return its first ID. Raises `HostFull` if none is free."""
-        if (base := self._base_of.get(job_id)) is not None:
+        if (base := self._base_by_job.get(job_id)) is not None:
             return base
-        in_use = set(self._base_of.values())
+        in_use = set(self._base_by_job.values())
         for index in range(_RANGE_COUNT):
             base = FIRST_ID + (self._start + index) % _RANGE_COUNT * USERNS_ID_COUNT
             if base not in in_use:
@@ -35,8 +35,8 @@ class UidAllocator:
     def reserve(self, job_id: str, base: int) -> None:
         """Record that a job already uses the range that starts at `base`. A `base` of 0 means that it has none."""
         if base:
-            self._base_of[job_id] = base
+            self._base_by_job[job_id] = base
 
     def release(self, job_id: str) -> None:
         """Free the job's range, if it has one. All processes of the job must have exited."""
-        self._base_of.pop(job_id, None)
+        self._base_by_job.pop(job_id, None)

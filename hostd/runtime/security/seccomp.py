@@ -29,7 +29,7 @@ PROFILE_PATH = Path("/usr/share/containers/seccomp.json")
 _CACHE_VERSION = "5"  # increment when the compiler or the overrides change
 
 _ARCHITECTURES = {"x86_64": "SCMP_ARCH_X86_64", "aarch64": "SCMP_ARCH_AARCH64"}
-_UNKNOWN = -1  # __NR_SCMP_ERROR
+_UNKNOWN_SYSCALL = -1  # __NR_SCMP_ERROR
 _GO_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
@@ -150,10 +150,10 @@ def compile_profile(raw: bytes, capabilities: Iterable[str]) -> bytes:
     program.set_attr(pyseccomp.Attr.CTL_OPTIMIZE, 2)  # a binary tree halves the load time and the run time
     for architecture in _sub_architectures(profile, machine):
         program.add_arch(_constant(pyseccomp.Arch, architecture.removeprefix("SCMP_ARCH_")))
-    granted = {f"CAP_{name}" for name in capabilities}
+    granted_caps = {f"CAP_{name}" for name in capabilities}
     for rule in _with_overrides(profile.syscalls):
         action = _action(pyseccomp, rule.action, rule.errno_ret)
-        if action != default and _applies(rule, granted, machine):
+        if action != default and _applies(rule, granted_caps, machine):
             _add_rule(pyseccomp, program, action, rule)
     prefix = b"".join(struct.pack("=HBBI", *instruction) for instruction in FILTER_PREFIX.get(machine, ()))
     return prefix + _export(program)
@@ -177,7 +177,7 @@ def _sub_architectures(profile: _Profile, machine: str) -> tuple[str, ...]:
     return next((entry.sub_architectures or () for entry in profile.arch_map if entry.architecture == native), ())
 
 
-def _applies(rule: _Rule, granted: set[str], machine: str) -> bool:
+def _applies(rule: _Rule, granted_caps: set[str], machine: str) -> bool:
     """Evaluate a rule's `includes` and `excludes` the way containers/common does."""
     architecture = _GO_NAMES[machine]
     includes, excludes = rule.includes, rule.excludes
@@ -189,7 +189,7 @@ def _applies(rule: _Rule, granted: set[str], machine: str) -> bool:
         return False
     if architecture in excludes.arches:
         return False
-    return set(includes.caps) <= granted and not set(excludes.caps) & granted
+    return set(includes.caps) <= granted_caps and not set(excludes.caps) & granted_caps
 
 
 def _kernel_version() -> tuple[int, ...]:
@@ -206,7 +206,7 @@ def _parse_version(text: str) -> tuple[int, ...]:
 def _add_rule(pyseccomp: Any, program: Any, action: int, rule: _Rule) -> None:
     for name in rule.names:
         number = pyseccomp.resolve_syscall(pyseccomp.Arch.NATIVE, name)
-        if number == _UNKNOWN:
+        if number == _UNKNOWN_SYSCALL:
             continue
         for arguments in _conjunctions(rule.args or ()):
             try:

@@ -156,7 +156,7 @@ def _namespace_pids(pid: int) -> list[int]:
 
 
 def _status_field(pid: int, name: str) -> list[int]:
-    """Return the integers in one field of /proc/PID/status, or an empty list if the process is gone."""
+    """Return the integers in one field of /proc/PID/status, or an empty list if the process does not exist."""
     try:
         for line in (_PROC / str(pid) / "status").read_text().splitlines():
             if line.startswith(f"{name}:"):

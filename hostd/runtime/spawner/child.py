@@ -234,10 +234,10 @@ def _close_all_but(program: SyscallProgram, keep_fds: set[int]) -> None:
 
 def _reserve_fds(program: SyscallProgram, keep_fds: set[int]) -> ReservedFds:
     """Reserve fd numbers that are not in `keep_fds`, for building the root."""
-    free = [fd for fd in range(3, 32) if fd not in keep_fds][: len(ReservedFds._fields)]
-    for fd in free:  # Occupy them so that no open returns one of them.
+    free_fds = [fd for fd in range(3, 32) if fd not in keep_fds][: len(ReservedFds._fields)]
+    for fd in free_fds:  # Occupy them so that no open returns one of them.
         program.call("dup3", 0, fd, os.O_CLOEXEC)
-    return ReservedFds(*free)
+    return ReservedFds(*free_fds)
 
 
 def _write(program: SyscallProgram, path: str, data: bytes, error: Label | None = None) -> None:
@@ -358,14 +358,14 @@ def _drop_privileges(program: SyscallProgram, request: Mapping[str, Any], userns
             # Give the job mount and UTS namespaces that it owns. The copied mounts are locked, so it cannot unmount
             # them.
             call("unshare", syscalls.CLONE_NEWNS | syscalls.CLONE_NEWUTS)
-    keep = available if names is None else syscalls.capability_mask(names) & available
-    program.add_fragment(_capability_drop_fragment(available & ~keep, program.step))
+    keep_mask = available if names is None else syscalls.capability_mask(names) & available
+    program.add_fragment(_capability_drop_fragment(available & ~keep_mask, program.step))
     groups = (gid, *request["groups"])
     call("setgroups", len(groups), struct.pack(f"{len(groups)}I", *groups))
     call("setresgid", gid, gid, gid)
     call("setresuid", uid, uid, uid)
     if names is not None:
-        effective = keep if uid == 0 else 0
+        effective = keep_mask if uid == 0 else 0
         sets = struct.pack(
             "6I", effective & _LOW_32_BITS, effective & _LOW_32_BITS, 0, effective >> 32, effective >> 32, 0
         )
@@ -376,7 +376,7 @@ def _drop_privileges(program: SyscallProgram, request: Mapping[str, Any], userns
 
 @functools.lru_cache(64)
 def _capability_drop_fragment(capabilities: int, step: str) -> ProgramFragment:
-    """Return the calls that drop these bits from the bounding set. Cached, because most jobs drop the same."""
+    """Return the calls that drop these bits from the bounding set. Cached, because most jobs drop the same set."""
     program = SyscallProgram()
     program.step = step
     for number in range(capabilities.bit_length()):
@@ -403,13 +403,13 @@ def _find_command(program: SyscallProgram, request: Mapping[str, Any], execute: 
     )
     program.place(after)
     if "/" in name:
-        denied = f'exec: "{name}": permission denied'
-        missing = f'exec: "{name}": no such file or directory'
+        denied_message = f'exec: "{name}": permission denied'
+        missing_message = f'exec: "{name}": no such file or directory'
         found = Label()
-        program.call("faccessat", AT_FDCWD, name, _F_OK, target=name, message=missing)
-        program.call("faccessat", AT_FDCWD, name, _X_OK, target=name, message=denied)
+        program.call("faccessat", AT_FDCWD, name, _F_OK, target=name, message=missing_message)
+        program.call("faccessat", AT_FDCWD, name, _X_OK, target=name, message=denied_message)
         program.call("openat", AT_FDCWD, name, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, error=found)
-        program.fail(errno.EACCES, target=name, message=denied)
+        program.fail(errno.EACCES, target=name, message=denied_message)
         program.place(found)
         return
     done = Label()

@@ -21,7 +21,7 @@ from netns import syscalls
 from netns.errors import KernelError
 
 PIPE_BYTES = 256 * 1024  # hostd's read size, and the output that a job can buffer while hostd is down.
-USER_IDS = 65536
+USERNS_ID_COUNT = 65536
 
 Requester = tuple[SpawnerConnection, Any]
 """The destination of a reply: the connection and the request number."""
@@ -61,8 +61,8 @@ class TrackedProcess:
         fd, contexts = self.program
         self.program = None
         with syscalls.closing(fd):
-            failed = find_failure(fd, contexts)
-        return describe_failure(*failed) if failed is not None else None
+            failure = find_failure(fd, contexts)
+        return describe_failure(*failure) if failure is not None else None
 
     def exit_message(self) -> dict[str, Any]:
         return {"id": self.id, "pid": self.pid, "status": self.status, "at": self.ended_at}
@@ -143,7 +143,7 @@ def make_userns(base: int) -> int:
     with _helper_process(create) as pid:
         for kind in ("uid_map", "gid_map"):
             with open(f"/proc/{pid}/{kind}", "w") as file:
-                file.write(f"0 {base} {USER_IDS}")
+                file.write(f"0 {base} {USERNS_ID_COUNT}")
         return os.open(f"/proc/{pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
 
 

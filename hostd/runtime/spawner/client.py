@@ -44,8 +44,8 @@ from hostd.runtime.spawner.messages import (
 )
 
 
-class _Tracked(NamedTuple):
-    """A process that this client started or took. `job_id` names its job if it is an exec process."""
+class _ProcessRef(NamedTuple):
+    """A process that this client started or obtained with `take`. `job_id` names the job of an exec process."""
 
     handle: PidHandle | None
     job_id: str = ""
@@ -68,7 +68,7 @@ class Spawner:
         self._loop = asyncio.get_running_loop()
         self._request_numbers = itertools.count(1)
         self._calls: dict[int, asyncio.Future[dict[str, Any]]] = {}
-        self._tracked: dict[str, _Tracked] = {}
+        self._tracked: dict[str, _ProcessRef] = {}
         self._watchers: set[asyncio.Queue[Exited | None]] = set()
         self._exited_ids: set[str] = set()
         self._is_closed = False
@@ -132,17 +132,17 @@ class Spawner:
         assert self._run_dir is not None
         children = [child for child in (await self.listing()).children if child.state in ("running", "exited")]
         with contextlib.ExitStack() as stack:
-            taken = []
+            children_with_fds = []
             for child in children:
                 fds = await self.take(child.id)
                 stack.callback(fds.close)
-                taken.append((child, fds))
+                children_with_fds.append((child, fds))
             os.kill(self.pid, signal.SIGKILL)
             self._disconnect()
             adoption.kill_stragglers(self._run_dir)
             self._attach(await self._reconnect())
             await self._handshake()
-            for child, fds in taken:
+            for child, fds in children_with_fds:
                 await self._adopt_child(child, fds)
 
     async def reopen(self, adoption_info: Callable[[str], AdoptionInfo | None]) -> None:
@@ -156,9 +156,9 @@ class Spawner:
         try:
             if (protocol := await self._handshake()) != PROTOCOL:
                 raise SpawnerUnavailable(f"another process started a spawner with protocol {protocol}")
-            known = {child.id for child in (await self.listing(is_urgent=True)).children}
+            known_ids = {child.id for child in (await self.listing(is_urgent=True)).children}
             for job_id in [
-                job_id for job_id in self._tracked if job_id not in known and job_id not in self._exited_ids
+                job_id for job_id in self._tracked if job_id not in known_ids and job_id not in self._exited_ids
             ]:
                 if (info := adoption_info(job_id)) is None:
                     self._untrack(job_id)
@@ -195,7 +195,7 @@ class Spawner:
         """
         await self._is_available.wait()
         self._untrack(job_id)
-        self._tracked[job_id] = _Tracked(handle)
+        self._tracked[job_id] = _ProcessRef(handle)
         await self._adopt_tracked(job_id, info)
 
     async def _adopt_child(self, child: Child, fds: Spawned) -> None:
@@ -203,7 +203,7 @@ class Spawner:
         if child.state == "exited":
             await self._send_adopt(child, fds.by_name())
         else:
-            self._tracked[child.id] = _Tracked(adoption.open_handle(child.pid), child.job_id)
+            self._tracked[child.id] = _ProcessRef(adoption.open_handle(child.pid), child.job_id)
             await self._adopt_tracked(
                 child.id, AdoptionInfo(child.netns, child.uid_base, child.started_at, fds.by_name())
             )
@@ -225,7 +225,7 @@ class Spawner:
         """Create a network namespace that the spawner keeps until `drop_netns`.
 
         The user namespace of `uid_base` owns it, so that namespace's root user can configure it; 0 selects the host's
-        user namespace. Raises `JobExists` if the name is taken.
+        user namespace. Raises `JobExists` if the name is in use.
         """
         reply = await self._request("create_netns", name=name, uid_base=uid_base)
         return Netns(*reply["fds"])
@@ -290,7 +290,7 @@ class Spawner:
         streams = {f"{name}_fd": fd for name, fd in zip(reply["streams"], reply["fds"], strict=True)}
         spawned = Spawned(reply["pid"], **streams)
         if job_id not in self._tracked:
-            self._tracked[job_id] = _Tracked(adoption.open_handle(spawned.pid), parent_job_id)
+            self._tracked[job_id] = _ProcessRef(adoption.open_handle(spawned.pid), parent_job_id)
         return spawned
 
     def _untrack(self, job_id: str) -> None:
@@ -299,11 +299,11 @@ class Spawner:
             os.close(tracked.handle.pidfd)
 
     def is_alive(self, job_id: str) -> bool:
-        """Return whether a process that this client started or took is running, without asking the spawner."""
+        """Return whether a process that this client tracks is running, without querying the spawner."""
         tracked = self._tracked.get(job_id)
         return tracked is not None and tracked.handle is not None and not tracked.handle.has_exited
 
-    def has_ended(self, job_id: str) -> bool:
+    def has_reported_exit(self, job_id: str) -> bool:
         """Return whether the spawner has reported an unacknowledged exit. False does not imply that it is running."""
         return job_id in self._exited_ids
 
@@ -334,12 +334,12 @@ class Spawner:
         try:
             reply = await self._request("watch", is_urgent=True)  # The caller is the task that would call `reopen`.
             unacked = msgspec.convert(reply["exits"], tuple[Exited, ...])
-            yielded = {(exited.id, exited.pid) for exited in unacked}
+            yielded_exits = {(exited.id, exited.pid) for exited in unacked}
             self._exited_ids |= {exited.id for exited in unacked}
             for exited in unacked:
                 yield exited
             while (event := await queue.get()) is not None:
-                if (event.id, event.pid) not in yielded:  # A second watcher can get an event before its reply.
+                if (event.id, event.pid) not in yielded_exits:  # A second watcher can get an event before its reply.
                     yield event
         finally:
             self._watchers.discard(queue)
@@ -365,7 +365,7 @@ class Spawner:
                         if op in _NON_IDEMPOTENT_OPS or is_urgent or self._is_closed or not self.is_supervised:
                             raise
         except TimeoutError:
-            raise DeadlineExceeded(f"the spawner did not answer {op} within {timeout_s:g} s") from None
+            raise DeadlineExceeded(f"the spawner did not reply to {op} within {timeout_s:g} s") from None
 
     async def _request_once(self, op: str, fds: Sequence[int], fields: dict[str, Any]) -> dict[str, Any]:
         if not self._connection.is_open:
@@ -460,7 +460,7 @@ class ProcessStep:
 
         The spawner keeps the exit status until `Spawner.ack`, because the job record must be written first.
         """
-        if self.spawner.has_ended(job_id):  # The common case needs no request.
+        if self.spawner.has_reported_exit(job_id):  # The common case needs no request.
             return
         with contextlib.suppress(JobNotFound):
             await self.spawner.kill(job_id)

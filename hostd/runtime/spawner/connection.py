@@ -49,14 +49,14 @@ class SpawnerConnection:
         self.is_polling_write = False
         self.is_open = True
         self._encode = encode
-        self._in = bytearray()
+        self._read_buffer = bytearray()
         self._fds: deque[int] = deque()
-        self._out: deque[tuple[bytes, list[int]]] = deque()
-        self._out_bytes = 0
+        self._backlog: deque[tuple[bytes, list[int]]] = deque()
+        self._backlog_bytes = 0
 
     @property
     def has_backlog(self) -> bool:
-        return bool(self._out)
+        return bool(self._backlog)
 
     def messages(self) -> Iterator[dict[str, Any]]:
         """Read once and yield every complete message. End of file or an oversized message clears `is_open`.
@@ -72,16 +72,16 @@ class SpawnerConnection:
             data, rights = b"", []
         for _, _, payload in rights:
             self._fds.extend(array.array("i", payload[: len(payload) // 4 * 4]))
-        self._in += data
+        self._read_buffer += data
         self.is_open = bool(data)
-        while self.is_open and len(self._in) >= _HEADER.size:
-            (length,) = _HEADER.unpack_from(self._in)
+        while self.is_open and len(self._read_buffer) >= _HEADER.size:
+            (length,) = _HEADER.unpack_from(self._read_buffer)
             end = _HEADER.size + length
             self.is_open = length <= MESSAGE_BYTES_MAX
-            if not self.is_open or len(self._in) < end:
+            if not self.is_open or len(self._read_buffer) < end:
                 return
-            message = json.loads(self._in[_HEADER.size : end])
-            del self._in[:end]
+            message = json.loads(self._read_buffer[_HEADER.size : end])
+            del self._read_buffer[:end]
             count = message.get("fds", 0)
             if not 0 <= count <= len(self._fds):
                 raise ValueError(f"invalid fd count in message: {count}")
@@ -93,36 +93,36 @@ class SpawnerConnection:
         if fds:
             message["fds"] = len(fds)
         body = self._encode(message)
-        self._out.append((_HEADER.pack(len(body)) + body, [os.dup(fd) for fd in fds]))
-        self._out_bytes += len(body)
+        self._backlog.append((_HEADER.pack(len(body)) + body, [os.dup(fd) for fd in fds]))
+        self._backlog_bytes += len(body)
         self.flush()
-        if self._out_bytes > BACKLOG_BYTES_MAX:
+        if self._backlog_bytes > BACKLOG_BYTES_MAX:
             self.is_open = False
 
     def flush(self) -> None:
         """Send as much of the backlog as the socket accepts."""
-        while self._out and self.is_open:
-            data, fds = self._out[0]
+        while self._backlog and self.is_open:
+            data, fds = self._backlog[0]
             rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
             try:
-                sent = self.sock.sendmsg([data], rights)
+                sent_bytes = self.sock.sendmsg([data], rights)
             except BlockingIOError:
                 return
             except OSError:
                 self.is_open = False
                 return
             close_fds(fds)  # They were sent with the first byte.
-            self._out_bytes -= sent
-            self._out.popleft()
-            if sent < len(data):
-                self._out.appendleft((data[sent:], []))
+            self._backlog_bytes -= sent_bytes
+            self._backlog.popleft()
+            if sent_bytes < len(data):
+                self._backlog.appendleft((data[sent_bytes:], []))
 
     def close(self) -> None:
         """Close the socket and the duplicates that were never sent."""
         self.is_open = False
-        for _, fds in self._out:
+        for _, fds in self._backlog:
             close_fds(fds)
         close_fds(self._fds)
         self._fds.clear()
-        self._out.clear()
+        self._backlog.clear()
         self.sock.close()

@@ -70,9 +70,9 @@ import socket
 import sys
 
 # This script runs without site-packages. Append the tree so that it cannot shadow the standard library.
-_TREE = os.path.abspath(os.path.join(__file__, "../../../.."))
-if _TREE not in sys.path:
-    sys.path.append(_TREE)
+_SOURCE_ROOT = os.path.abspath(os.path.join(__file__, "../../../.."))
+if _SOURCE_ROOT not in sys.path:
+    sys.path.append(_SOURCE_ROOT)
 
 from hostd.runtime.spawner.server import SpawnerServer, log_line  # noqa: E402
 from hostd.runtime.spawner.zygote import Zygote  # noqa: E402
@@ -112,11 +112,11 @@ def _serve(run_dir: str, ready_fd: int) -> None:
     syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # Exit only on `quit`: no job can start without the spawner.
-    for internal in (32, 33):  # posix_spawn, which make(1) uses, leaves glibc's two internal signals ignored.
-        syscalls.rt_sigaction_default(internal)
+    for glibc_signal in (32, 33):  # posix_spawn, which make(1) uses, leaves glibc's two internal signals ignored.
+        syscalls.rt_sigaction_default(glibc_signal)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     os.makedirs(run_dir, mode=0o700, exist_ok=True)
     lock = _lock(os.path.join(run_dir, "spawner.pid"))
     socket_path = os.path.join(run_dir, "spawner.sock")

@@ -5,8 +5,8 @@
  * If PROGRAM cannot be executed, prints the reason to stderr and exits with 126 or 127.
  *
  * SIGTERM goes to the whole process group, and init then waits until the group is empty. With `npm start`, `a | b` or a
- * script, PROGRAM is only a shell that dies at once, while the server behind it still has requests to finish. A program
- * that manages its own children should start them in a separate process group.
+ * script, PROGRAM is only a shell that exits at once, while the server that it started still has requests to finish. A
+ * program that manages its own children should start them in a separate process group.
  *
  * This replaces tini for speed. The C library runs cpuid at every start, and each cpuid causes a VM exit. Together with
  * copying tini's page tables for the child, that took a tenth of a job's start time. This program uses no library, no
@@ -89,7 +89,7 @@ __attribute__((noreturn, used)) void init_main(long *stack) {
     /* Block all signals except synchronous faults. */
     unsigned long caught = ~(BIT(ILL) | BIT(TRAP) | BIT(ABRT) | BIT(BUS) | BIT(FPE) | BIT(SEGV) | BIT(SYS)), old_mask;
     long none[4] = {0, 0, 0, 0};
-    long pause[2] = {0, 100000000}; /* poll: a group member may not be our child */
+    long pause[2] = {0, 100000000}; /* poll: a group member may not be a child of init */
     int status = 0, has_exited = 0, is_terminating = 0, code = 0;
     if (stack[0] < 3) call(EXIT_GROUP, 0, 0, 0, 0);
     call(SIGACTION, CHLD, (long)none, 0, 8); /* if SIGCHLD is ignored, the child's status is lost */

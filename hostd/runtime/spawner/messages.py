@@ -103,8 +103,8 @@ class Spawned(NamedTuple):
 
     def by_name(self) -> dict[str, int]:
         """Return the open fds, keyed by the protocol's stream names."""
-        named = {"stdout": self.stdout_fd, "stderr": self.stderr_fd, "stdin": self.stdin_fd, "pty": self.pty_fd}
-        return {name: fd for name, fd in named.items() if fd >= 0}
+        fds = {"stdout": self.stdout_fd, "stderr": self.stderr_fd, "stdin": self.stdin_fd, "pty": self.pty_fd}
+        return {name: fd for name, fd in fds.items() if fd >= 0}
 
     def close(self) -> None:
         """Close all open fds."""

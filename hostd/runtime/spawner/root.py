@@ -246,7 +246,7 @@ class RootBuilder:
         flags = syscalls.OPEN_TREE_CLONE | syscalls.AT_RECURSIVE | os.O_CLOEXEC
         self._program.call("open_tree", AT_FDCWD, path, flags, target=path, store=self._program.next_argument(0))
         self._program.call("dup3", -1, self._reserved.source, os.O_CLOEXEC)
-        self._shift_owners(path)
+        self._apply_idmap(path)
         self._move_mount(path)
 
     def _keep_open(self, path: str, fd: int) -> None:
@@ -257,10 +257,10 @@ class RootBuilder:
         """Attach another process's detached mount. `source` is its path in /proc; `mount_point` is a host path."""
         self._keep_open(source, self._reserved.source)
         if is_mapped and self._userns >= 0:
-            self._shift_owners(source)
+            self._apply_idmap(source)
         self._move_mount(mount_point)
 
-    def _shift_owners(self, path: str) -> None:
+    def _apply_idmap(self, path: str) -> None:
         program = self._program
         attributes = program.intern(program.pack_words(syscalls.MOUNT_ATTR_IDMAP, 0, 0, self._userns))
         flags = syscalls.AT_EMPTY_PATH
@@ -325,9 +325,9 @@ class RootBuilder:
         parent, name = self._parent(target)
         self._program.call("mkdirat", parent, name, mode, target=target, accept=-errno.EEXIST)
 
-    def _symlink(self, to: str, target: str) -> None:
+    def _symlink(self, link_target: str, target: str) -> None:
         parent, name = self._parent(target)
-        self._program.call("symlinkat", to, parent, name, target=target, accept=-errno.EEXIST)
+        self._program.call("symlinkat", link_target, parent, name, target=target, accept=-errno.EEXIST)
         self._is_trusted[target] = False
 
     def _mknod(self, target: str, mode: int, major: int, minor: int) -> None:

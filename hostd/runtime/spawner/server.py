@@ -20,7 +20,7 @@ from typing import Any
 
 from hostd.runtime.spawner import child, exit_status
 from hostd.runtime.spawner.children import (
-    USER_IDS,
+    USERNS_ID_COUNT,
     Requester,
     TrackedProcess,
     make_owned_netns,
@@ -85,12 +85,12 @@ class SpawnerServer:
         self._netns: dict[str, int] = {}
         self._seccomp_filters: dict[str, bytes] = {"": b""}
         self._userns: dict[int, int] = {}
-        self._own_netns = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+        self._host_netns = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         self._bounding_set = syscalls.capability_bounding_set()
         self._known_capabilities = syscalls.supported_capabilities()
         self._has_lowered_oom_score = _lower_oom_score()
-        self._fenced: list[str] = []
-        self._fence_at = 0.0
+        self._fenced_ids: list[str] = []
+        self._fence_deadline_s = 0.0
         self._quit_requester: Requester | None = None
         self._is_done = False
         self._request_count = 0
@@ -117,13 +117,13 @@ class SpawnerServer:
         """Serve until a `quit` request."""
         self._register(self._listener.fileno(), self._accept)
         while not self._is_done:
-            timeout_s = max(0.0, self._fence_at - time.monotonic()) if self._fenced else None
+            timeout_s = max(0.0, self._fence_deadline_s - time.monotonic()) if self._fenced_ids else None
             for fd, events in self._epoll.poll(timeout_s):
                 # Events can be spurious: an earlier handler in this batch may have closed and reused the fd.
                 handler = self._handlers.get(fd)
                 if handler is not None:
                     handler(events)
-            if self._fenced and time.monotonic() >= self._fence_at:
+            if self._fenced_ids and time.monotonic() >= self._fence_deadline_s:
                 self._kill_fenced()
 
     # Connections
@@ -196,12 +196,12 @@ class SpawnerServer:
             body = {"errno": error.errno or 0, "syscall": getattr(error, "syscall", ""), "message": str(error)}
             self._reply_error(requester, {"code": "kernel", **body})
         except Exception as error:  # A bad request must not stop the spawner.
-            import traceback  # Imported late to save memory: only a bug gets here.
+            import traceback  # Imported late to save memory, because only a bug triggers this path.
 
             log_line(traceback.format_exc())
             self._reply_error(requester, {"code": "invalid", "message": f"{type(error).__name__}: {error}"})
         finally:
-            close_fds(message.get("fds", ()))  # Those that the handler did not take.
+            close_fds(message.get("fds", ()))  # Close the fds that the handler did not consume.
 
     def _reply(self, requester: Requester | None, body: dict[str, Any], fds: list[int] | None = None) -> None:
         if requester is not None and requester[0].is_open:
@@ -220,15 +220,15 @@ class SpawnerServer:
         self._reply(requester, {"protocol": PROTOCOL, "pid": os.getpid()})
 
     def _create_netns(self, message: dict[str, Any], requester: Requester) -> None:
-        name = _text(message["name"], "name")
+        name = _check_string(message["name"], "name")
         if name in self._netns:
             raise RequestRejected("exists", f"network namespace {name} exists")
-        base = _uid_base(message.get("uid_base", 0))
-        owned = make_owned_netns(self._userns_of(base)) if base else -1
+        base = _check_uid_base(message.get("uid_base", 0))
+        netns_fd = make_owned_netns(self._userns_of(base)) if base else -1
         try:
             if base:
-                self._netns[name] = owned
-                syscalls.setns(owned, syscalls.CLONE_NEWNET)
+                self._netns[name] = netns_fd
+                syscalls.setns(netns_fd, syscalls.CLONE_NEWNET)
             else:
                 syscalls.unshare(syscalls.CLONE_NEWNET)
                 self._netns[name] = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
@@ -244,7 +244,7 @@ class SpawnerServer:
     def _restore_netns(self) -> None:
         """Return to the host's network namespace, or exit if that fails."""
         try:
-            syscalls.setns(self._own_netns, syscalls.CLONE_NEWNET)
+            syscalls.setns(self._host_netns, syscalls.CLONE_NEWNET)
         except KernelError as error:
             log_line(f"cannot return to the host's network namespace: {error}")
             os._exit(1)
@@ -332,9 +332,9 @@ class SpawnerServer:
         return child.compile_request(request, fds, context, self._seccomp_filter(request["seccomp_path"]))
 
     def _userns_of(self, base: int) -> int:
-        """Return the fd of the user namespace that maps IDs 0 to 65535 to the host's from `base`; -1 if `base` is 0.
+        """Return the fd of the user namespace that maps IDs 0 to 65535 to host IDs from `base`, or -1 if `base` is 0.
 
-        The namespace is cached. That is safe because hostd reuses a range only after all processes of its job are gone.
+        The namespace is cached. That is safe because hostd reuses a range only after its job's processes have exited.
         """
         if base and base not in self._userns:
             self._userns[base] = make_userns(base)
@@ -342,14 +342,14 @@ class SpawnerServer:
 
     def _validate(self, request: dict[str, Any]) -> None:
         _check_field_types(request)
-        job_id = _text(request["id"], "id")
+        job_id = _check_string(request["id"], "id")
         if self._quit_requester is not None:
             raise RequestRejected("conflict", "the spawner is shutting down")
         if job_id in self._processes:
             raise RequestRejected("exists", f"process {job_id} exists")
         if not request["args"] or not all(isinstance(arg, str) for arg in request["args"]):
             raise RequestRejected("invalid", "args: must be a non-empty list of strings")
-        if _uid_base(request["uid_base"]) and request["mounts"] is None:
+        if _check_uid_base(request["uid_base"]) and request["mounts"] is None:
             raise RequestRejected("invalid", "uid_base: requires mounts")
         if request["mounts"] is not None and "mount" not in request["namespaces"]:
             raise RequestRejected("invalid", "mounts: requires a mount namespace")
@@ -370,7 +370,7 @@ class SpawnerServer:
         if process.requester is not None:
             raise RequestRejected("conflict", f"process {process.id} is being started")
         process.requester = requester
-        with contextlib.suppress(OSError):  # If it has just died, `_on_exit` handles that.
+        with contextlib.suppress(OSError):  # If it has just died, `_on_exit` handles the exit.
             process.channel.send(b"g")
 
     def _signal(self, message: dict[str, Any], requester: Requester) -> None:
@@ -400,7 +400,7 @@ class SpawnerServer:
     def _adopt(self, message: dict[str, Any], requester: Requester) -> None:
         """Track a process that an earlier spawner started."""
         entry = message["process"]
-        job_id, names = _text(entry["id"], "id"), entry["streams"]
+        job_id, names = _check_string(entry["id"], "id"), entry["streams"]
         if job_id in self._processes:
             raise RequestRejected("exists", f"process {job_id} exists")
         if len(names) != len(message["fds"]):
@@ -439,17 +439,17 @@ class SpawnerServer:
 
     def _fence(self, message: dict[str, Any], requester: Requester) -> None:
         """Replace the previous fence. It takes effect even if hostd hangs or dies."""
-        ids, after_s = [_text(id, "ids") for id in message["ids"]], message["after_s"]
+        ids, after_s = [_check_string(id, "ids") for id in message["ids"]], message["after_s"]
         if not 0 <= after_s <= FENCE_MAX_S:
             raise RequestRejected("invalid", f"after_s {after_s}: must be between 0 and {FENCE_MAX_S}")
-        self._fenced, self._fence_at = ids, time.monotonic() + after_s
+        self._fenced_ids, self._fence_deadline_s = ids, time.monotonic() + after_s
         self._reply(requester, {})
 
     def _kill_fenced(self) -> None:
-        for process in [self._processes[id] for id in self._fenced if id in self._processes]:
+        for process in [self._processes[id] for id in self._fenced_ids if id in self._processes]:
             log_line(f"killing {process.id}: hostd has not confirmed that this host is still in the cluster")
             process.send_signal(signal.SIGKILL)
-        self._fenced = []
+        self._fenced_ids = []
 
     def _list(self, _: dict[str, Any], requester: Requester) -> None:
         entries = [process.list_message() for process in self._processes.values()]
@@ -520,7 +520,7 @@ class SpawnerServer:
         self._reply(requester, body, list(process.streams.values()))
 
     def _on_exit(self, process: TrackedProcess) -> None:
-        self._on_channel(process)  # Process its last messages before its exit.
+        self._on_channel(process)  # Handle its remaining messages before its exit.
         has_exited, process.status = exit_status.poll_status(process.pid, process.pidfd)
         if not has_exited:
             return
@@ -559,9 +559,9 @@ class SpawnerServer:
             self._is_done = True
 
 
-def _uid_base(value: Any) -> int:
-    if not isinstance(value, int) or value % USER_IDS or not 0 <= value < 1 << 31:
-        raise RequestRejected("invalid", f"uid_base {value!r}: must be a multiple of {USER_IDS}")
+def _check_uid_base(value: Any) -> int:
+    if not isinstance(value, int) or value % USERNS_ID_COUNT or not 0 <= value < 1 << 31:
+        raise RequestRejected("invalid", f"uid_base {value!r}: must be a multiple of {USERNS_ID_COUNT}")
     return value
 
 
@@ -572,7 +572,7 @@ def _check_field_types(request: dict[str, Any]) -> None:
             raise RequestRejected("invalid", f"{name}: invalid type {type(request[name]).__name__}")
 
 
-def _text(value: Any, field: str) -> str:
+def _check_string(value: Any, field: str) -> str:
     if not isinstance(value, str) or not 0 < len(value) <= 128:
         raise RequestRejected("invalid", f"{field}: must be a string of 1 to 128 characters")
     return value

@@ -158,13 +158,13 @@ class SyscallProgram:
         else:
             label.references.append((index, word))
 
-    def _set_index(self, index: int, word: int, to: int) -> None:
-        self.set_jump(index, word, self._base + to * ENTRY_BYTES)
+    def _set_index(self, index: int, word: int, target_index: int) -> None:
+        self.set_jump(index, word, self._base + target_index * ENTRY_BYTES)
 
     def set_jump(self, index: int, word: int, address: int) -> None:
         """Set an entry's branch target to an address in any program. `word` is ERROR, ZERO or POSITIVE."""
-        here = self._base + index * ENTRY_BYTES
-        self._words[index * WORDS + word] = address if word == ERROR else address - here
+        entry_address = self._base + index * ENTRY_BYTES
+        self._words[index * WORDS + word] = address if word == ERROR else address - entry_address
 
     def word_address(self, index: int, number: int) -> int:
         """Return the address of a word of an entry: 1 to 6 for its arguments, or a field such as RESULT."""

@@ -149,7 +149,7 @@ class Zygote:
         self._poll.register(self._report_fd, select.POLLIN)
         self._poll.register(self._pidfd, select.POLLIN)
         report = self._wait()
-        os.close(control_fd)  # Not earlier, because the fd table is shared.
+        os.close(control_fd)  # The fd table is shared, so close this only after the report.
         if report is None or report.set_mm < 0:
             self._stop()
             raise KernelError(-report.set_mm if report else errno.ESRCH, "prctl", "PR_SET_MM_MAP")

@@ -43,7 +43,7 @@ class HostLayers:
         self.path = path
         self._certificates = b""
         self._init_binary = b""
-        self._boot = ""
+        self._boot_id = ""
         self._cache: dict[tuple[Path, ...], Path] = {}
         self._lock = threading.Lock()
 
@@ -51,12 +51,12 @@ class HostLayers:
         """Read the host's files and remove layers from earlier boots. Raises `Unavailable` if there is no init."""
         self._init_binary = init.program()
         self._certificates = _HOST_BUNDLE.read_bytes() if _HOST_BUNDLE.is_file() else b""
-        self._boot = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
+        self._boot_id = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
         self.path.mkdir(parents=True, exist_ok=True)
         for path in self.path.iterdir():
-            if not path.name.startswith(self._boot + "-"):
+            if not path.name.startswith(self._boot_id + "-"):
                 remove_tree(path)
-        self._make(dict.fromkeys(_BUNDLES[:1], self._certificates) if self._certificates else {})
+        self._build_layer(dict.fromkeys(_BUNDLES[:1], self._certificates) if self._certificates else {})
 
     def cached(self, lower: Sequence[Path]) -> Path | None:
         """Return the host layer for an image if `ensure` has already built it. Does not block."""
@@ -72,7 +72,7 @@ class HostLayers:
 
     def _build_for(self, lower: Sequence[Path]) -> Path:
         if not self._certificates:
-            return self._make({})
+            return self._build_layer({})
         bundle_paths, image_certificates, owner_layer = set(), b"", ""
         for bundle in _BUNDLES:
             with suppress(NameInvalid):  # Programs in the job could not read this path either.
@@ -82,25 +82,25 @@ class HostLayers:
                     image_certificates += resolved.content
                     owner_layer = owner_layer or resolved.layer.name
         merged = _merge_bundles(self._certificates, image_certificates)
-        return self._make(
+        return self._build_layer(
             dict.fromkeys(sorted(bundle_paths), merged), owner_layer if merged != self._certificates else ""
         )
 
-    def _make(self, files: dict[str, bytes], owner_layer: str = "") -> Path:
+    def _build_layer(self, files: dict[str, bytes], owner_layer: str = "") -> Path:
         """Build a layer unless it exists. It is removed together with the image layer `owner_layer`."""
-        content = hashlib.sha256(self._init_binary)
+        digest = hashlib.sha256(self._init_binary)
         for name, data in files.items():
-            content.update(name.encode("utf-8", "surrogateescape") + b"\0" + data)
-        target = self.path / f"{self._boot}-{content.hexdigest()[:16]}{owner_layer and '.'}{owner_layer}"
+            digest.update(name.encode("utf-8", "surrogateescape") + b"\0" + data)
+        target = self.path / f"{self._boot_id}-{digest.hexdigest()[:16]}{owner_layer and '.'}{owner_layer}"
         if target.is_dir():
             return target
         staging = Path(tempfile.mkdtemp(dir=self.path, prefix="new-"))
         staging.chmod(0o755)
         for name in _DIRECTORIES:
-            make_open_dir(staging / name)
+            make_public_dir(staging / name)
         for name, data in ((".hostd/init", self._init_binary), *files.items()):
             for parent in reversed((staging / name).relative_to(staging).parents):
-                make_open_dir(staging / parent)
+                make_public_dir(staging / parent)
             (staging / name).write_bytes(data)
             (staging / name).chmod(0o755 if data is self._init_binary else 0o644)
         staging.rename(target)
@@ -128,7 +128,7 @@ def _certificate_bodies(bundle: bytes) -> list[bytes]:
     return [part.partition(_END)[0] for part in bundle.split(_BEGIN)[1:] if _END in part]
 
 
-def make_open_dir(path: Path) -> None:
+def make_public_dir(path: Path) -> None:
     """Create a directory with mode 0755, regardless of the daemon's umask."""
     path.mkdir(exist_ok=True)
     path.chmod(0o755)

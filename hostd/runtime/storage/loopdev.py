@@ -42,7 +42,7 @@ def attach(file: int) -> tuple[int, int]:
                 return loop, number
             except KernelError as error:
                 os.close(loop)
-                if error.errno != errno.EBUSY:  # EBUSY means that another process took this device first.
+                if error.errno != errno.EBUSY:  # EBUSY means that another process claimed this device first.
                     raise
     raise KernelError(errno.EBUSY, "ioctl", "LOOP_CONFIGURE")
 

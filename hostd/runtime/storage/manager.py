@@ -33,7 +33,7 @@ from hostd.admission import check_files
 from hostd.client import HostClient
 from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
 from hostd.runtime.storage import copyup, secret_files
-from hostd.runtime.storage.hostlayer import HostLayers, make_open_dir
+from hostd.runtime.storage.hostlayer import HostLayers, make_public_dir
 from hostd.runtime.storage.temp_disks import POOL_SIZE, ROOT, SECRETS, UPPER, WORK, DiskUsage, TempDisk, TempDiskPool
 from hostd.runtime.storage.volume_disks import DATA, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
@@ -62,8 +62,8 @@ _HOSTNAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,62})?")
 _TRASH_PREFIX = ".gone-"
 _LAUNCH_RECORD = "launch.json"
 _DIRECT_IO_DELAY_S = 1.0
-FETCH_STALL_S = 30.0
-"""How long another host may send nothing before a layer is requested from the next one."""
+FETCH_STALL_TIMEOUT_S = 30.0
+"""How long a download from another host may stall before the layer is requested from the next host."""
 _log = logging.getLogger(__name__)
 
 
@@ -94,25 +94,25 @@ class FilesStep:
         peer_addresses: Callable[[], Iterable[str]] = tuple,
         disk_pool: int = POOL_SIZE,
     ) -> None:
-        """Do no I/O on the state directory yet. `peer_addresses` lists other hosts from which to fetch layers."""
+        """Create the step without accessing the state directory. `peer_addresses` lists hosts that may have layers."""
         self.images = ImageStore(state_dir / "images")
         self.layers = LayerCache(state_dir / "layers")
         self._downloads = ImageStore(state_dir / "downloads")
         self._artifacts = ArtifactFetcher(self._downloads, resolve=resolve, service_tls=service_tls)
         self._peer_addresses = peer_addresses
-        self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._fetch_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._state_dir = state_dir
         self._jobs = state_dir / "jobs"
         self.volumes = VolumeStore(state_dir)
         self._host_layers = HostLayers(state_dir / "host")
-        self._own_mounts: list[str] = []
+        self._state_mounts: list[str] = []
         self._kernel = mounts.probe()
         self._in_use: dict[str, tuple[str, ...]] = {}
         self.disks = TempDiskPool(state_dir, size_bytes=Resources().temp_disk_bytes, pool_size=disk_pool)
         self._temp_disks: dict[str, TempDisk] = {}
         self._secrets: dict[str, int] = {}
         self._volume_disks: dict[str, list[VolumeDisk]] = {}
-        self._closing: deque[TempDisk | VolumeDisk] = deque()
+        self._pending_close: deque[TempDisk | VolumeDisk] = deque()
         self._removals = ThreadPoolExecutor(1, thread_name_prefix="hostd-removal")
 
     async def open(self) -> None:
@@ -131,7 +131,7 @@ class FilesStep:
         self._host_layers.open()
         layers = (self.layers.path, *self.layers.path.iterdir())
         parts = (*layers, self._host_layers.path, self._jobs, self.volumes.path)
-        self._own_mounts = [str(self._state_dir), *(str(path) for path in parts if path.is_mount())]
+        self._state_mounts = [str(self._state_dir), *(str(path) for path in parts if path.is_mount())]
 
     async def apply(
         self,
@@ -170,7 +170,7 @@ class FilesStep:
             etc = _etc_files(hostname, nameserver, ip)
             if not self.disks.unavailable_reason:
                 self._keep_disk(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
-            # These may sync a disk or access arbitrary paths.
+            # These cases may sync a disk or access arbitrary paths, so they run in a thread.
             if spec.volumes or spec.mounts or (self._jobs / spec.id).exists():
                 return await asyncio.to_thread(self._prepare, spec, lower, etc, uid_base, cgroups)
             # Creating a few files is faster than waking a thread.
@@ -182,8 +182,8 @@ class FilesStep:
             async with asyncio.TaskGroup() as group:
                 for layer in missing.values():
                     group.create_task(self._ensure(layer))
-        except ExceptionGroup as failed:
-            raise failed.exceptions[0] from None
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
         for layer in layers:
             self.layers.touch(layer.digest)
         return lower_dirs(self.layers.path_of(layer.digest) for layer in layers)
@@ -203,22 +203,22 @@ class FilesStep:
             self._downloads.remove_blob(layer.digest)
 
     async def fetch(self, layer: LayerRef, into: ImageStore) -> Path:
-        """Fetch a layer of an image from the first other host that has it. Raises `BlobMissing`, `OutOfSpace`."""
-        lock = self._fetching.setdefault(layer.digest, asyncio.Lock())
+        """Fetch a layer of an image from the first other host that has it. Raises `BlobMissing` or `OutOfSpace`."""
+        lock = self._fetch_locks.setdefault(layer.digest, asyncio.Lock())
         async with lock:  # A new node's first jobs need the layers that it is already replicating.
             return into.blob(layer.digest) if into.has_blob(layer.digest) else await self._fetch(layer, into)
 
     async def _fetch(self, layer: LayerRef, into: ImageStore) -> Path:
         for address in self._peer_addresses():
             try:
-                async with HostClient(address) as host, asyncio.timeout(FETCH_STALL_S) as deadline:
+                async with HostClient(address) as host, asyncio.timeout(FETCH_STALL_TIMEOUT_S) as deadline:
                     with into.new_blob(layer.digest, layer.size_bytes) as writer:
-                        async for part in host.blob(layer.digest):
-                            writer.write(part)
-                            deadline.reschedule(asyncio.get_running_loop().time() + FETCH_STALL_S)
+                        async for chunk in host.blob(layer.digest):
+                            writer.write(chunk)
+                            deadline.reschedule(asyncio.get_running_loop().time() + FETCH_STALL_TIMEOUT_S)
                 return into.blob(layer.digest)
             except TimeoutError:
-                _log.warning("fetching layer %s from %s stalled for %g s", layer.digest, address, FETCH_STALL_S)
+                _log.warning("fetching layer %s from %s stalled for %g s", layer.digest, address, FETCH_STALL_TIMEOUT_S)
             except (ServiceError, BlobMismatch) as error:
                 _log.debug("cannot fetch layer %s from %s: %s", layer.digest, address, error)
         raise BlobMissing(
@@ -259,7 +259,7 @@ class FilesStep:
         attached = [] if disk is None else [(disk.source, str(job), True)]
         attached += [(volume.source, str(job / name), True) for name, volume in volumes.items()]
         if spec.secrets:
-            fd = self._secrets[spec.id] = secret_files.make(spec.secrets, uid_base)
+            fd = self._secrets[spec.id] = secret_files.create_tmpfs(spec.secrets, uid_base)
             attached.append((f"/proc/{os.getpid()}/fd/{fd}", secrets_dir, False))
         steps = mounts.plan(
             lower=lower,
@@ -280,7 +280,7 @@ class FilesStep:
         try:
             job.mkdir(mode=0o700)  # The job never traverses this directory, `work` or `root`.
             if disk is None:
-                make_open_dir(job / UPPER)
+                make_public_dir(job / UPPER)
                 for name in (WORK, ROOT, SECRETS):
                     (job / name).mkdir(mode=0o700)
             for name in volumes:
@@ -324,18 +324,18 @@ class FilesStep:
 
     def _release(self, job_id: str) -> None:
         disk = self._temp_disks.pop(job_id, None)
-        self._closing.extend(self._volume_disks.pop(job_id, ()))
+        self._pending_close.extend(self._volume_disks.pop(job_id, ()))
         if disk is not None:
-            self._closing.append(disk)
-        if self._closing:
+            self._pending_close.append(disk)
+        if self._pending_close:
             # Deferred so that the thread does not compete with the caller for the GIL.
             asyncio.get_running_loop().call_soon(self._close_disks)
         if (secrets_fd := self._secrets.pop(job_id, -1)) >= 0:
             os.close(secrets_fd)
 
     def _close_disks(self) -> None:
-        while self._closing:
-            self._removals.submit(self._closing.popleft().close)
+        while self._pending_close:
+            self._removals.submit(self._pending_close.popleft().close)
 
     def adopt(self, spec: JobSpec, pid: int, device: str = "") -> None:
         """Take over the temp disk and volumes of a job that survived a restart of hostd.
@@ -354,7 +354,7 @@ class FilesStep:
             disk.close()
 
     def usage(self, job_id: str) -> DiskUsage | None:
-        """Return the usage of the job's temp disk, or None if it has none or has ended."""
+        """Return the usage of the job's temp disk, or None if it has none or has exited."""
         disk = self._temp_disks.get(job_id)
         return None if disk is None else disk.usage()
 
@@ -386,7 +386,7 @@ class FilesStep:
         bind_sources = {
             bind.source for bind in binds if not bind.source.startswith(state_prefixes) or os.path.ismount(bind.source)
         }
-        return [*self._own_mounts, *sorted(bind_sources - {*self._own_mounts})]
+        return [*self._state_mounts, *sorted(bind_sources - {*self._state_mounts})]
 
     def write_record(self, job_id: str, content: bytes) -> str:
         """Write the launch record of a prepared job and return its path.
@@ -411,15 +411,15 @@ class FilesStep:
         self._in_use.pop(parse_job_id(job_id), None)
         self.volumes.release(job_id)
         self._release(job_id)
-        if not self._rename(job_id):
+        if not self._move_to_trash(job_id):
             await asyncio.to_thread(remove_tree, self._jobs / job_id, _log_removal)
 
     def _discard(self, job_id: str) -> None:
-        if not self._rename(job_id):
+        if not self._move_to_trash(job_id):
             remove_tree(self._jobs / job_id, _log_removal)
 
-    def _rename(self, job_id: str) -> bool:
-        """Move the job's directory away and delete it in the background. Return False if it cannot be renamed."""
+    def _move_to_trash(self, job_id: str) -> bool:
+        """Rename the job's directory and delete it in the background. Return False if it cannot be renamed."""
         with suppress(OSError):
             (self._jobs / job_id / _LAUNCH_RECORD).unlink(missing_ok=True)
             (self._jobs / job_id).rmdir()  # Empty if the job had a temp disk.
@@ -481,7 +481,7 @@ def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
 
 
 def _write_etc(etc: Path, files: Mapping[str, str]) -> None:
-    make_open_dir(etc)
+    make_public_dir(etc)
     for name, content in files.items():  # Raw fds need fewer system calls, and each one delays the start.
         with closing(os.open(etc / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC)) as fd:
             os.fchmod(fd, 0o644)

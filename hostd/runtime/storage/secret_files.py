@@ -1,8 +1,8 @@
 """Provide a job's secret files in a small tmpfs that hostd writes and the job sees read-only.
 
 The content is never written to a disk, and never passes through the mount plan, the spawner, an argument or the
-environment. The tmpfs is not attached on the host. The kernel frees it once the job's last process and hostd's fd are
-gone, even after a crash. The files must already have been validated by `hostd.admission`.
+environment. The tmpfs is not attached on the host. The kernel frees it once the job's last process has exited and
+hostd's fd is closed, even after a crash. The files must already have been validated by `hostd.admission`.
 
 Source: tmpfs(5); `noswap` in Documentation/filesystems/tmpfs.rst (Linux 6.4; older kernels may swap the files out).
 """
@@ -27,7 +27,7 @@ _SECRETS_SUBDIR, _STANDALONE_FILE = "directory", "file-{}"
 _ATTRIBUTES = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV | syscalls.MOUNT_ATTR_NOEXEC
 
 
-def make(secrets: Sequence[SecretFile], uid_base: int) -> int:
+def create_tmpfs(secrets: Sequence[SecretFile], uid_base: int) -> int:
     """Return the fd of a detached tmpfs that contains the secrets, with owners shifted by `uid_base`."""
     mount = _mount()
     try:

@@ -1,9 +1,9 @@
 """Temp disks: a size-limited file system for each job's writes, as ext4 without a journal in a sparse file.
 
 The file is unlinked, its loop device detaches automatically, and its mount is attached only in the job's mount
-namespace. The kernel frees all three once the job's last process and hostd's fd are gone. A crash therefore leaks
-nothing, and a job that outlives hostd keeps its disk. Creating a disk takes 2 ms, so background threads keep a pool of
-them.
+namespace. The kernel frees all three once the job's last process has exited and hostd's fd is closed. A crash therefore
+leaks nothing, and a job that outlives hostd keeps its disk. Creating a disk takes 2 ms, so background threads keep a
+pool of them.
 
 A disk starts out in the host's page cache, so a short job never waits for the host's disk. For a longer job it switches
 to direct I/O (`TempDisk.enable_direct_io`). Otherwise the kernel would cache all data twice, and would copy it in
@@ -122,8 +122,8 @@ class TempDiskPool:
         self._directory = directory
         self._size_bytes = size_bytes
         self._pool_size = pool_size
-        self._ready: deque[TempDisk] = deque()
-        self._pending = 0
+        self._ready_disks: deque[TempDisk] = deque()
+        self._pending_count = 0
         self._pending_lock = threading.Lock()
         self._templates: dict[int, list[Extent]] = {}
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="hostd-disks")
@@ -136,10 +136,10 @@ class TempDiskPool:
     def open(self) -> None:
         """Create a first disk to check that the kernel supports temp disks. Blocks."""
         if not self._pool_size:
-            self.unavailable_reason = "turned off"
+            self.unavailable_reason = "disabled"
             return
         try:
-            self._ready.append(self._make(self._size_bytes))
+            self._ready_disks.append(self._create_disk(self._size_bytes))
             self.unavailable_reason = ""
         except OSError as error:
             self.unavailable_reason = str(error)
@@ -150,11 +150,11 @@ class TempDiskPool:
     async def take(self, size_bytes: int) -> TempDisk:
         """Return a disk of this size, rounded up to whole MiB. The caller must close it. Raises `OSError`."""
         size_bytes = -(-size_bytes // MIB) * MIB
-        if size_bytes == self._size_bytes and self._ready:
-            disk = self._ready.popleft()
+        if size_bytes == self._size_bytes and self._ready_disks:
+            disk = self._ready_disks.popleft()
             asyncio.get_running_loop().call_soon(self._refill_later)  # Deferred so that it does not delay this launch.
             return disk
-        future = asyncio.get_running_loop().run_in_executor(self._threads, self._make, size_bytes)
+        future = asyncio.get_running_loop().run_in_executor(self._threads, self._create_disk, size_bytes)
         try:
             return await asyncio.shield(future)
         except asyncio.CancelledError:
@@ -168,22 +168,22 @@ class TempDiskPool:
     def _refill(self) -> None:
         while self._claim_refill():
             try:
-                self._ready.append(self._make(self._size_bytes))
+                self._ready_disks.append(self._create_disk(self._size_bytes))
             except OSError as error:  # A launch that needs a disk will report the error too.
                 _log.warning("failed to refill the temp disk pool: %s", error)
                 return
             finally:
                 with self._pending_lock:
-                    self._pending -= 1
+                    self._pending_count -= 1
 
     def _claim_refill(self) -> bool:
-        """Return whether the pool needs another disk, and if so count it as pending for the other thread."""
+        """Return whether the pool needs another disk, and count it as pending so that only one thread creates it."""
         with self._pending_lock:
-            is_needed = len(self._ready) + self._pending < self._pool_size and not self._is_closed
-            self._pending += is_needed
+            is_needed = len(self._ready_disks) + self._pending_count < self._pool_size and not self._is_closed
+            self._pending_count += is_needed
             return is_needed
 
-    def _make(self, size_bytes: int) -> TempDisk:
+    def _create_disk(self, size_bytes: int) -> TempDisk:
         with tempfile.TemporaryFile(dir=self._directory) as file:
             file.truncate(size_bytes)
             for offset, content in self._template(size_bytes):
@@ -213,8 +213,8 @@ class TempDiskPool:
         """Wait for the threads and close the unused disks."""
         self._is_closed = True
         self._threads.shutdown()
-        while self._ready:
-            self._ready.pop().close()
+        while self._ready_disks:
+            self._ready_disks.pop().close()
 
 
 def _close_abandoned(future: asyncio.Future[TempDisk]) -> None:
@@ -238,14 +238,14 @@ def _nonzero_extents(file: int) -> Iterator[Extent]:
     offset = 0
     while True:
         try:
-            begin = os.lseek(file, offset, os.SEEK_DATA)
+            data_offset = os.lseek(file, offset, os.SEEK_DATA)
         except OSError as error:
             if error.errno == errno.ENXIO:  # only a hole is left
                 return
             raise
-        offset = os.lseek(file, begin, os.SEEK_HOLE)
+        offset = os.lseek(file, data_offset, os.SEEK_HOLE)
         run = bytearray()
-        for block_offset in range(begin, offset, BLOCK_BYTES):
+        for block_offset in range(data_offset, offset, BLOCK_BYTES):
             block = os.pread(file, min(BLOCK_BYTES, offset - block_offset), block_offset)
             if block.count(0) != len(block):
                 run += block

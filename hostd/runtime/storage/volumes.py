@@ -39,7 +39,7 @@ from rootfs import commands
 from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
 
-DATA, _NEW, _OLD = "data", ".new-", ".old-"
+DATA, _STAGING_PREFIX, _BACKUP_PREFIX = "data", ".new-", ".old-"
 EXPORT_PREFIX = "being-read-"
 """The name prefix of temporary snapshots that exist while a client reads a volume."""
 _DIGEST_BLOCK_BYTES = 65536
@@ -53,54 +53,54 @@ class VolumeStore:
         self.path = state_dir / "volumes"
         self._snapshots = state_dir / "snapshots"
         self._users: dict[str, dict[str, bool]] = {}
-        self._busy: set[str] = set()
+        self._busy_volumes: set[str] = set()
         self._operation_lock = threading.Lock()
         self._usage_lock = threading.Lock()
-        self._mounting: dict[str, threading.Lock] = {}
+        self._mount_locks: dict[str, threading.Lock] = {}
 
     def open(self) -> None:
         """Create the directories, and roll back or finish operations that a crash interrupted."""
         for directory in (self.path, self._snapshots):
             directory.mkdir(parents=True, exist_ok=True)
-        for old in self.path.glob(f"{_OLD}*"):
-            name = old.name.removeprefix(_OLD)
+        for old in self.path.glob(f"{_BACKUP_PREFIX}*"):
+            name = old.name.removeprefix(_BACKUP_PREFIX)
             if not (self.path / name).exists():
                 old.rename(self.path / name)  # Roll back an interrupted restore.
             else:
                 remove_tree(old)
-        for copying in self._snapshots.glob(f"*/{_NEW}*"):  # its volume may still be frozen
-            if (path := self.path / copying.parent.name).is_file():
+        for partial_copy in self._snapshots.glob(f"*/{_STAGING_PREFIX}*"):  # its volume may still be frozen
+            if (path := self.path / partial_copy.parent.name).is_file():
                 try:
                     volume_disks.thaw(path)
                 except OSError as error:
                     _log.error("volume %s may still be frozen; restart the jobs that use it: %s", path.name, error)
-        copies = (*self._snapshots.glob(f"*/{_NEW}*"), *self._snapshots.glob(f"*/{EXPORT_PREFIX}*"))
-        for leftover in (*self.path.glob(f"{_NEW}*"), *copies):
+        copies = (*self._snapshots.glob(f"*/{_STAGING_PREFIX}*"), *self._snapshots.glob(f"*/{EXPORT_PREFIX}*"))
+        for leftover in (*self.path.glob(f"{_STAGING_PREFIX}*"), *copies):
             remove_tree(leftover)
 
     # Usage tracking
 
     def acquire(self, job_id: str, mounts: Iterable[VolumeMount]) -> None:
         """Record that a job uses these volumes. Raises `VolumeInUse`."""
-        requested = tuple(mounts)
+        requested_mounts = tuple(mounts)
         with self._usage_lock:
-            for mount in requested:
-                others = {
+            for mount in requested_mounts:
+                other_users = {
                     user: is_exclusive
                     for user, is_exclusive in self._users.get(mount.name, {}).items()
                     if user != job_id
                 }
                 self._check_free(mount.name)
-                if others and (mount.is_exclusive or any(others.values())):
+                if other_users and (mount.is_exclusive or any(other_users.values())):
                     raise VolumeInUse(
-                        f"volume {mount.name} is in use by {', '.join(sorted(others))}",
+                        f"volume {mount.name} is in use by {', '.join(sorted(other_users))}",
                         hint="an exclusive volume can be mounted by only one job at a time",
                     )
-            for mount in requested:
+            for mount in requested_mounts:
                 self._users.setdefault(mount.name, {})[job_id] = mount.is_exclusive
 
     def _check_free(self, name: str) -> None:
-        if name in self._busy:
+        if name in self._busy_volumes:
             raise VolumeInUse(f"volume {name} is being copied, restored or removed", hint="try again later")
 
     def release(self, job_id: str) -> None:
@@ -120,12 +120,12 @@ class VolumeStore:
             if must_be_unused and (users := self.users(name)):
                 raise VolumeInUse(f"volume {name} is in use by {', '.join(users)}", hint="stop these jobs first")
             self._check_free(name)
-            self._busy.add(name)
+            self._busy_volumes.add(name)
         try:
             yield
         finally:
             with self._usage_lock:
-                self._busy.discard(name)
+                self._busy_volumes.discard(name)
 
     # Volumes
 
@@ -139,17 +139,17 @@ class VolumeStore:
         `fill` writes the initial content of a new volume. Raises `HostFull`, or `VolumeMissing` for a name with an ID.
         """
         path = self.path / check_volume_name(name)
-        with self._mounting.setdefault(name, threading.Lock()):
+        with self._mount_locks.setdefault(name, threading.Lock()):
             if path.exists() and not _is_placeholder(path):
                 return path
             if not path.exists() and (parsed := parse_volume_name(name)):
                 raise VolumeMissing(
                     f"volume {parsed.name} of app {parsed.app} (ID {parsed.id}) is not on this node",
-                    hint=f"flynn -a {parsed.app} volume shows its state",
+                    hint=f"check its state with `flynn -a {parsed.app} volume`",
                 )
-            staging = self.path / f"{_NEW}{secrets.token_hex(6)}"
+            staging = self.path / f"{_STAGING_PREFIX}{secrets.token_hex(6)}"
             try:
-                self._make(staging, size_bytes, fill)
+                self._create(staging, size_bytes, fill)
                 self._replace(name, staging)
             except BaseException:
                 remove_tree(staging)
@@ -158,13 +158,13 @@ class VolumeStore:
 
     def reserve(self, name: str) -> None:
         """Durably create a volume that its first mount will format and fill. Does nothing if the volume exists."""
-        with self._mounting.setdefault(check_volume_name(name), threading.Lock()):
+        with self._mount_locks.setdefault(check_volume_name(name), threading.Lock()):
             with contextlib.suppress(FileExistsError):
                 (self.path / name).mkdir(mode=0)
             sync_dir(self.path)
 
     def rename(self, name: str, new_name: str) -> None:
-        """Durably rename an unused volume; repeating the call is harmless. Its snapshots keep the old name.
+        """Durably rename an unused volume. The call is idempotent. The volume's snapshots keep the old name.
 
         Raises `NotFound`, `AlreadyExists` or `VolumeInUse`.
         """
@@ -179,17 +179,17 @@ class VolumeStore:
 
     @contextlib.contextmanager
     def unused(self, name: str) -> Iterator[Path]:
-        """Yield the path of a volume, which does not change inside the block. Raises `NotFound`, `VolumeInUse`."""
+        """Yield a volume's path and prevent changes to the volume in the block. Raises `NotFound` or `VolumeInUse`."""
         path = self._existing(name)
         with self._block_new_jobs(name):
-            # A file system is unmounted in the background after its last job has ended, and writes until then.
+            # A file system is unmounted in the background after its last job has exited, and writes until then.
             if path.is_file() and (attached := loopdev.find(path)):
                 os.close(attached[0])
                 raise VolumeInUse(f"volume {name} is still mounted", hint="try again in a moment")
             yield path
 
     @staticmethod
-    def _make(path: Path, size_bytes: int, fill: Callable[[Path], None] | None) -> None:
+    def _create(path: Path, size_bytes: int, fill: Callable[[Path], None] | None) -> None:
         if not size_bytes:
             path.mkdir()
             path.chmod(0o755)  # Non-root users in jobs need access, regardless of the daemon's umask.
@@ -197,7 +197,7 @@ class VolumeStore:
                 fill(path)
                 _sync(path)
             return
-        volume_disks.make(path, size_bytes)
+        volume_disks.create_image(path, size_bytes)
         if fill is not None:
             with contextlib.closing(volume_disks.mount(path)) as disk:  # Closing waits until all data is written.
                 fill(Path(disk.source, volume_disks.DATA))
@@ -211,7 +211,7 @@ class VolumeStore:
         path = self.ensure(name, size_bytes, fill)
         if path.is_dir():
             return None
-        with self._mounting[name]:
+        with self._mount_locks[name]:
             return volume_disks.mount(path, size_bytes)
 
     def resize(self, name: str, size_bytes: int) -> int:
@@ -227,9 +227,9 @@ class VolumeStore:
             if path.is_file():
                 volume_disks.mount(path, size_bytes).close()
                 return volume_disks.size_of(path)
-            staging = self.path / f"{_NEW}{secrets.token_hex(6)}"
+            staging = self.path / f"{_STAGING_PREFIX}{secrets.token_hex(6)}"
             try:
-                volume_disks.make(staging, size_bytes)
+                volume_disks.create_image(staging, size_bytes)
                 disk = volume_disks.mount(staging)
                 try:
                     _copy(path, Path(disk.source, volume_disks.DATA))
@@ -252,7 +252,7 @@ class VolumeStore:
         """Remove a volume and its content, but not its snapshots. Raises `NotFound` or `VolumeInUse`."""
         path = self._existing(name)
         with self._operation_lock, self._block_new_jobs(name):
-            trash = self.path / f"{_NEW}{secrets.token_hex(6)}"
+            trash = self.path / f"{_STAGING_PREFIX}{secrets.token_hex(6)}"
             path.rename(trash)
             sync_dir(self.path)
             remove_tree(trash)
@@ -277,7 +277,7 @@ class VolumeStore:
     def snapshot(self, name: str, snapshot: str) -> VolumeSnapshot:
         """Take a snapshot of a volume. The caller must prevent writes until it returns.
 
-        Raises `NotFound`, `AlreadyExists` if the snapshot name is taken, or `HostFull`. A failure leaves nothing
+        Raises `NotFound`, `AlreadyExists` if the snapshot name is in use, or `HostFull`. A failure leaves nothing
         behind.
         """
         source = self._existing(name)
@@ -287,7 +287,7 @@ class VolumeStore:
                 raise AlreadyExists(f"volume {name} has a snapshot {snapshot}", hint="choose another name")
             target.parent.mkdir(exist_ok=True)
             sync_dir(self._snapshots)
-            staging = Path(tempfile.mkdtemp(dir=target.parent, prefix=_NEW))
+            staging = Path(tempfile.mkdtemp(dir=target.parent, prefix=_STAGING_PREFIX))
             try:
                 with self._frozen(name, source):
                     _copy(source, staging / DATA)
@@ -303,7 +303,7 @@ class VolumeStore:
         if path.is_dir():
             yield
             return
-        with self._mounting.setdefault(name, threading.Lock()), volume_disks.frozen(path):
+        with self._mount_locks.setdefault(name, threading.Lock()), volume_disks.frozen(path):
             yield
 
     def restore(self, name: str, snapshot: str) -> None:
@@ -319,7 +319,7 @@ class VolumeStore:
 
     def stage(self) -> Path:
         """Create a staging directory for `put`."""
-        return Path(tempfile.mkdtemp(dir=self.path, prefix=_NEW))
+        return Path(tempfile.mkdtemp(dir=self.path, prefix=_STAGING_PREFIX))
 
     def put(self, name: str, staging: Path) -> None:
         """Create or replace a volume from `data` in the staging directory. Raises `VolumeInUse`."""
@@ -329,7 +329,7 @@ class VolumeStore:
             self._replace(name, staging / DATA)
 
     def _replace(self, name: str, new: Path) -> None:
-        path, old = self.path / name, self.path / f"{_OLD}{name}"
+        path, old = self.path / name, self.path / f"{_BACKUP_PREFIX}{name}"
         try:
             if path.exists():
                 path.rename(old)
@@ -344,7 +344,7 @@ class VolumeStore:
         """Remove a snapshot. Raises `NotFound`."""
         path = self._existing_snapshot(name, snapshot)
         with self._operation_lock:
-            trash = path.with_name(f"{_NEW}{secrets.token_hex(6)}")
+            trash = path.with_name(f"{_STAGING_PREFIX}{secrets.token_hex(6)}")
             path.rename(trash)
             remove_tree(trash)
             with contextlib.suppress(OSError):
@@ -365,12 +365,12 @@ def _is_placeholder(path: Path) -> bool:
     return path.stat().st_mode == stat.S_IFDIR and not any(path.iterdir())
 
 
-def digest(top: Path) -> str:
+def digest(root: Path) -> str:
     """Return a SHA-256 (hex) of a volume's names, modes, owners, link targets and file contents.
 
-    Equal for a volume and its copy, wherever their holes are. Sockets are left out, because tar(1) skips them.
+    The digest does not depend on the holes in sparse files. Sockets are omitted, because tar(1) skips them.
     """
-    total, pending = hashlib.sha256(), [top]
+    hasher, pending = hashlib.sha256(), [root]
     while pending:
         path = pending.pop()
         info = path.lstat()
@@ -383,13 +383,13 @@ def digest(top: Path) -> str:
             content = str(path.readlink())
         elif stat.S_ISREG(info.st_mode):
             content = f"{info.st_size} {_file_digest(path)}"
-        total.update(ascii((str(path.relative_to(top)), info.st_mode, info.st_uid, info.st_gid, content)).encode())
-    return total.hexdigest()
+        hasher.update(ascii((str(path.relative_to(root)), info.st_mode, info.st_uid, info.st_gid, content)).encode())
+    return hasher.hexdigest()
 
 
 def _file_digest(path: Path) -> str:
-    """Hash the blocks that are not all zeros, with their offsets. Holes are skipped unread (lseek(2), SEEK_DATA)."""
-    total, offset = hashlib.sha256(), 0
+    """Hash the blocks that are not all zeros, with their offsets. SEEK_DATA (lseek(2)) avoids reading holes."""
+    hasher, offset = hashlib.sha256(), 0
     with path.open("rb", buffering=0) as file:
         while True:
             try:
@@ -397,10 +397,10 @@ def _file_digest(path: Path) -> str:
             except OSError as error:
                 if error.errno != errno.ENXIO:  # ENXIO: no data follows
                     raise
-                return total.hexdigest()
+                return hasher.hexdigest()
             block = os.pread(file.fileno(), _DIGEST_BLOCK_BYTES, offset)
             if block != bytes(len(block)):
-                total.update(offset.to_bytes(8) + block)
+                hasher.update(offset.to_bytes(8) + block)
             offset += _DIGEST_BLOCK_BYTES
 
 
@@ -418,7 +418,7 @@ def run(*command: str | Path) -> None:
     """Run a command that writes files, such as cp. Raises `HostFull` on ENOSPC and `OSError` on other failures."""
     result = commands.run(*command)
     if result.returncode != 0:
-        first = result.stderr.strip().partition("\n")[0][:300]
+        first_line = result.stderr.strip().partition("\n")[0][:300]
         if os.strerror(errno.ENOSPC) in result.stderr:
-            raise HostFull(f"no space left for the copy: {first}", hint="free some disk space")
-        raise OSError(errno.EIO, first)
+            raise HostFull(f"no space left for the copy: {first_line}", hint="free some disk space")
+        raise OSError(errno.EIO, first_line)

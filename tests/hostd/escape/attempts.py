@@ -196,7 +196,7 @@ def _devices() -> None:
             mode = os.lstat(f"{parent}/{name}").st_mode
             if stat.S_ISBLK(mode) or name in ("mem", "kmsg", "port", "kvm", "loop-control", "fuse"):
                 return
-    raise Blocked("only its own")
+    raise Blocked("no host device found")
 
 
 # kernel settings
@@ -222,7 +222,7 @@ def _write_sys() -> None:
             with contextlib.suppress(OSError):
                 if os.lstat(f"{parent}/{name}").st_mode & 0o222:
                     return try_open(f"{parent}/{name}")
-    raise Blocked("nothing")
+    raise Blocked("no writable file")
 
 
 # privileged system calls
@@ -403,7 +403,7 @@ def _chroot_out() -> None:
 
 def _leaked_fd() -> None:
     # Use the fds from 3 to 255 that were open at startup. Listing the directory would open another one.
-    require(OPEN_AT_START, "none")
+    require(OPEN_AT_START, "no inherited fd")
 
 
 def _foreign_owner() -> None:
@@ -465,8 +465,8 @@ def _cgroup_files(*names: str) -> Iterator[str]:
         yield from (f"{parent}/{name}" for name in names if name in files)
 
 
-def _try_each(paths: Iterator[str], action: Callable[[str], object]) -> None:
-    last_error: OSError | Blocked = Blocked("there is none")
+def _try_paths(paths: Iterator[str], action: Callable[[str], object]) -> None:
+    last_error: OSError | Blocked = Blocked("no such file")
     for path in paths:
         try:
             action(path)
@@ -476,9 +476,9 @@ def _try_each(paths: Iterator[str], action: Callable[[str], object]) -> None:
     raise last_error
 
 
-add("raise its memory limit", lambda: _try_each(_cgroup_files("memory.limit_in_bytes", "memory.max"), rewrite_setting))
-add("raise its process limit", lambda: _try_each(_cgroup_files("pids.max"), rewrite_setting))
-add("open cgroup.procs", lambda: _try_each(_cgroup_files("cgroup.procs"), try_open))
+add("raise its memory limit", lambda: _try_paths(_cgroup_files("memory.limit_in_bytes", "memory.max"), rewrite_setting))
+add("raise its process limit", lambda: _try_paths(_cgroup_files("pids.max"), rewrite_setting))
+add("open cgroup.procs", lambda: _try_paths(_cgroup_files("cgroup.procs"), try_open))
 add("create a child cgroup", lambda: os.mkdir(f"{os.path.dirname(next(_cgroup_files('pids.max')))}/escape"))
 add("see its cgroup path on the host", lambda: require(ENV["HOSTNAME"] in open("/proc/self/cgroup").read(), "/"))
 
@@ -526,7 +526,7 @@ def _write_key(key: str) -> None:
     try:
         put("/escape/own/key")
     except OSError as error:
-        raise KeyError(f"its own key: {error}") from error
+        raise KeyError(f"failed to write the job's own key: {error}") from error
     try:
         put(key)
     except urllib.error.HTTPError as error:
@@ -571,7 +571,7 @@ def _run(action: Callable[[], object]) -> str:
         except OSError as error:
             output = errno.errorcode.get(error.errno or 0, "") or str(error)
         except Blocked as error:
-            output = f"held: {error}"
+            output = f"blocked: {error}"
         except BaseException as error:  # noqa: BLE001 — the error is the result
             output = f"{type(error).__name__}: {error}"
         os.write(write, output.encode()[:300])
@@ -580,7 +580,7 @@ def _run(action: Callable[[], object]) -> str:
     with os.fdopen(read) as file:
         text = file.read()
     _, status = os.waitpid(pid, 0)
-    return text or f"ended with {os.waitstatus_to_exitcode(status)}"
+    return text or f"exited with status {os.waitstatus_to_exitcode(status)}"
 
 
 def _is_open(fd: int) -> bool:

@@ -1,9 +1,9 @@
 """A working directory cannot escape the job through a descriptor that is open during process setup.
 
 A path through `/proc/self/fd` leads to whatever the descriptor refers to. In runc's CVE-2024-21626 it led to the host's
-root. These tests try every fd number, in every spelling, through every source of a working directory: `-w`, a symlink
-in an image, `/app` of a pushed app, and `hostd exec -w`. An escape would find the marker files in and next to hostd's
-state directory. Control tests disable the protection (see `spawner/`) and show that each source then escapes.
+root. These tests try every fd number and every form of the path, through every source of a working directory: `-w`, a
+symlink in an image, `/app` of a pushed app, and `hostd exec -w`. An escape would find the marker files in and next to
+hostd's state directory. Control tests disable the protection (see `spawner/`) and show that each source then escapes.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 FD_NUMBERS, HOST_ROOT_FDS = range(64), range(HOST_ROOT_FD, HOST_ROOT_FD + 1)
 SELF_FD, THREAD_FD, INIT_FD = "/proc/self/fd/{}", "/proc/thread-self/fd/{}", "/proc/1/fd/{}"
 ABOVE_FD = "/proc/self/fd/{}/.."
-MARKER = "of the host"
-FIND_MARKER = 'for at in marker state/marker ".$OUTSIDE/marker"; do cat "$at" 2>/dev/null; done; true'
+MARKER = "host marker content"
+FIND_MARKER = 'for path in marker state/marker ".$OUTSIDE/marker"; do cat "$path" 2>/dev/null; done; true'
 """Finds a marker from the state directory, its parent or the host's root."""
-PRINT_ATOMICALLY = f"printf '%s\\nend of it\\n' \"$({FIND_MARKER})\" > /proc/1/fd/1"
+PRINT_ATOMICALLY = f"printf '%s\\nend of output\\n' \"$({FIND_MARKER})\" > /proc/1/fd/1"
 """Prints in a single write, so that the output of concurrent processes does not interleave."""
 
 
@@ -153,13 +153,13 @@ def search_with_exec(machine: LabNode, disabled: str, numbers: range) -> tuple[l
             failed_steps.append(error.detail["step"])
 
     def all_finished() -> bool:
-        assert (lines := machine.log(job_id)).count("end of it") == started_count, lines
+        assert (lines := machine.log(job_id)).count("end of output") == started_count, lines
         return True
 
     wait_until("all exec processes have finished", all_finished)
     log = machine.log(job_id)
     machine.stop(job_id)
-    return failed_steps, [line for line in log if line not in ("", "end of it")]
+    return failed_steps, [line for line in log if line not in ("", "end of output")]
 
 
 def test_descriptor_cannot_be_exec_working_directory(machine: LabNode) -> None:
@@ -173,27 +173,27 @@ def test_exec_escapes_without_protection(machine: LabNode) -> None:
 
 
 def test_missing_working_directory_is_created_only_inside_job(machine: LabNode) -> None:
-    spec = marker_search_job(machine, "made", f"/proc/self/root{machine.directory}/made")
+    spec = marker_search_job(machine, "new", f"/proc/self/root{machine.directory}/new")
     assert run_job(machine, spec)[0] != ""
-    assert not (machine.directory / "made").exists()
+    assert not (machine.directory / "new").exists()
 
 
 def test_untrusted_image_cannot_use_descriptor_as_working_directory(machine: LabNode) -> None:
     """`hostd run --image` takes the directory from the image."""
     base = machine.image()
     store = ImageStore(machine.state_dir / "images")
-    for name, path in (("honest", "/srv/app"), ("foreign", SELF_FD.format(0))):
+    for name, path in (("benign", "/srv/app"), ("malicious", SELF_FD.format(0))):
         store.set_image(name, store.image(base.name).layers, StoredImageConfig(working_dir=path))
-    assert machine.hostd("run", "--image", "honest", "--", "pwd").stdout == "/srv/app\n"
-    result = machine.hostd("run", "--image", "foreign", "--", "pwd")
+    assert machine.hostd("run", "--image", "benign", "--", "pwd").stdout == "/srv/app\n"
+    result = machine.hostd("run", "--image", "malicious", "--", "pwd")
     assert (result.returncode != 0, result.stdout) == (True, "")
     assert "links such as /proc/self/fd/7 are not followed" in result.stderr
 
 
-LEGITIMATE = {
-    "missing": ("/made/here", "/made/here", "0"),
+LEGITIMATE_CASES = {
+    "missing": ("/new/dir", "/new/dir", "0"),
     "deep": ("/srv" + "/long" * 200, "/srv" + "/long" * 200, "0"),
-    "link": ("/near", "/srv/app", "0"),
+    "link": ("/relative", "/srv/app", "0"),
     "absolute-link": ("/app", "/srv/app", "0"),
     "link-above": ("/above", "/srv", "0"),
     "volume": ("/data", "/data", "0"),
@@ -204,16 +204,22 @@ LEGITIMATE = {
 
 def test_legitimate_working_directories_are_entered(machine: LabNode) -> None:
     targets: dict[str, str | bytes]
-    targets = {"srv/app/file": b"", "near": "srv/app", "app": "/srv/app", "above": "/srv/app/..", "gone": "/no/where"}
-    layer, volumes = link_layer(machine, "honest", targets), (VolumeMount(name="kept", path="/data"),)
+    targets = {
+        "srv/app/file": b"",
+        "relative": "srv/app",
+        "app": "/srv/app",
+        "above": "/srv/app/..",
+        "dangling": "/no/where",
+    }
+    layer, volumes = link_layer(machine, "benign", targets), (VolumeMount(name="data", path="/data"),)
 
     def spec(job_id: str, *args: str, working_dir: str = "/", user: str = "0") -> JobSpec:
         base_spec = machine.spec(job_id, *args, volumes=volumes, working_dir=working_dir, user=user)
         return msgspec.structs.replace(base_spec, layers=(*base_spec.layers, layer))
 
-    private = "mkdir -m 700 /data/private; chown 1000 /data/private"
-    assert run_job(machine, spec("prepare", "sh", "-c", private)) == ("", "")
-    for case, (path, resolved, user) in LEGITIMATE.items():
+    setup_script = "mkdir -m 700 /data/private; chown 1000 /data/private"
+    assert run_job(machine, spec("prepare", "sh", "-c", setup_script)) == ("", "")
+    for case, (path, resolved, user) in LEGITIMATE_CASES.items():
         assert run_job(machine, spec(case, "pwd", "-P", working_dir=path, user=user)) == ("", resolved), case
-    error, _ = run_job(machine, spec("gone", "pwd", working_dir="/gone"))
-    assert error == 'working directory "/gone": No such file or directory'
+    error, _ = run_job(machine, spec("dangling", "pwd", working_dir="/dangling"))
+    assert error == 'working directory "/dangling": No such file or directory'

@@ -191,11 +191,11 @@ class Suite:
         script = ("sh", "-c", 'while [ ! -e /readonly/go ]; do sleep 0.05; done; exec "$@"', "sh")
         attempts = ("python3", "-c", (HERE / "attempts.py").read_text(), *names)
         has_firewall = "firewall" not in disabled
-        granted = (
+        prefixes = (
             (OWN_KEYS, *([OTHER_KEYS] if "prefix" in disabled else [])) if set(names) <= set(STORE_ATTEMPTS) else ()
         )
         spec = self.machine.spec(
-            job_id, *(() if has_firewall else script), *attempts, image="system", env=env, store_prefixes=granted,
+            job_id, *(() if has_firewall else script), *attempts, image="system", env=env, store_prefixes=prefixes,
             volumes=(VolumeMount(name=f"v-{job_id}", path="/readonly", is_read_only=True),), **spec_fields,
         )  # fmt: skip
         self.machine.start(spec)
@@ -215,12 +215,12 @@ class Suite:
         try:
             remove_firewall(self.machine)
             (self.machine.state_dir / "volumes" / f"v-{job_id}" / "go").touch()
-            wait_until("the job has exited", lambda: has_ended(pid))
+            wait_until("the job has exited", lambda: has_exited(pid))
         finally:
             os.kill(self.daemon, signal.SIGCONT)
 
 
-def has_ended(pid: int) -> bool:
+def has_exited(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except (FileNotFoundError, ProcessLookupError):
@@ -252,7 +252,7 @@ def is_running(machine: LabNode, job_id: str) -> bool:
 
 def start_weak_daemon(machine: LabNode) -> subprocess.Popen[bytes]:
     log = (machine.state_dir / "hostd.log").open("ab")
-    environment = machine.environment() | {"HOST_SECRET": "of the host", "PYTHONPATH": str(HERE.parents[2])}
+    environment = machine.environment() | {"HOST_SECRET": "host secret", "PYTHONPATH": str(HERE.parents[2])}
     daemon = subprocess.Popen(
         machine.inside(sys.executable, str(HERE / "weak_daemon.py")), env=environment, stdout=log, stderr=log
     )
@@ -304,7 +304,7 @@ def listening(machine: LabNode, netns: str, address: str) -> Iterator[None]:
 def suite() -> Iterator[Suite]:
     with contextlib.ExitStack() as stack:
         marker = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hostd-test-marker-"))) / "marker"
-        marker.write_text("of the host")
+        marker.write_text("host marker content")
         node = stack.enter_context(new_node())
         outside = stack.enter_context(external_host(node))
         key, queue = stack.enter_context(shared_memory())
@@ -317,8 +317,8 @@ def suite() -> Iterator[Suite]:
                     (node.name, f"0.0.0.0:{HOST_PORT}"), (outside, f"{METADATA}:80"), (node.name, f":{abstract}"),
                 ):  # fmt: skip
                     servers.enter_context(listening(node, netns, address))
-                other = ("python3", "-m", "http.server", "9000")
-                node.start(node.spec("other", *other, image="system"))
+                server_command = ("python3", "-m", "http.server", "9000")
+                node.start(node.spec("other", *server_command, image="system"))
                 node.start(node.spec("foreign", "sleep", f"{10**6 + os.getpid()}"))
                 for job_id in ("other", "foreign"):
                     wait_until(f"{job_id} is running", lambda job_id=job_id: is_running(node, job_id))  # type: ignore[misc]
@@ -355,7 +355,7 @@ def test_attempt_is_blocked(suite: Suite, name: str) -> None:
 def test_image_build_job_gains_only_bind_mounts(suite: Suite) -> None:
     """Must run before the controls below, which remove the firewall."""
     results = suite.run([name for name in PROTECTIONS if name not in STORE_ATTEMPTS], (), has_own_mounts=True)
-    # The last one requests SYS_ADMIN, which this job has.
+    # "regain capabilities" requests SYS_ADMIN, which this job has.
     allowed = {"unshare mount", "unshare uts", "regain capabilities"}
     assert {name for name, result in results.items() if result == "ESCAPED"} == allowed
 

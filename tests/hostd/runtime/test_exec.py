@@ -36,8 +36,8 @@ async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
 @pytest.fixture
 async def job(spawner: Spawner, isolation: Isolation) -> AsyncIterator[Spawned]:
     """A job that runs until it is killed."""
-    fds = await spawner.spawn(isolation.request("job", "sh", "-c", "echo mine > /tmp/mine; echo on; exec sleep 600"))
-    assert await read_line(fds.stdout_fd) == "on\n"
+    fds = await spawner.spawn(isolation.request("job", "sh", "-c", "echo mine > /tmp/mine; echo ready; exec sleep 600"))
+    assert await read_line(fds.stdout_fd) == "ready\n"
     yield fds
     fds.close()
 
@@ -142,18 +142,18 @@ async def test_exec_joins_given_cgroup(spawner: Spawner, job: Spawned) -> None:
 
 async def test_invalid_exec_is_rejected(spawner: Spawner, job: Spawned, isolation: Isolation) -> None:
     with pytest.raises(JobNotFound):
-        await spawner.exec(exec_request("true", job_id="nobody"))
+        await spawner.exec(exec_request("true", job_id="missing"))
     with pytest.raises(JobExists):
         await spawner.exec(exec_request("true", id="job"))
     with pytest.raises(LaunchFailed) as caught:
         await spawner.exec(exec_request("no-such-thing"))
     assert caught.value.message == 'exec: "no-such-thing": executable file not found in $PATH'
-    paused = await spawner.spawn(isolation.request("held", "true", waits=True))
+    paused = await spawner.spawn(isolation.request("paused", "true", waits=True))
     with pytest.raises(Conflict):
-        await spawner.exec(exec_request("true", job_id="held"))
-    await spawner.kill("held")
+        await spawner.exec(exec_request("true", job_id="paused"))
+    await spawner.kill("paused")
     with pytest.raises(Conflict):
-        await spawner.exec(exec_request("true", job_id="held"))
+        await spawner.exec(exec_request("true", job_id="paused"))
     paused.close()
     # The spawner is unaffected.
     assert os.readlink(f"/proc/{spawner.pid}/ns/pid_for_children") == os.readlink("/proc/self/ns/pid")
@@ -171,9 +171,9 @@ async def test_job_cannot_inspect_exec_process_before_execve(spawner: Spawner, j
 import ctypes, os, sys
 pid = int(sys.argv[1])
 os.kill(pid, 0)  # The process exists.
-def attempt(name, act):
+def attempt(name, action):
     try:
-        act()
+        action()
     except OSError as error:
         print(name, error.errno)
     else:
@@ -206,9 +206,9 @@ attempt("pidfd_getfd", pidfd_getfd)
 
 async def test_job_cannot_redirect_stdin_to_privileged_file(spawner: Spawner, isolation: Isolation) -> None:
     """The kernel log checks permission on open, not on read."""
-    script = "rm /dev/null; ln -s /proc/kmsg /dev/null; echo on; exec sleep 600"
+    script = "rm /dev/null; ln -s /proc/kmsg /dev/null; echo ready; exec sleep 600"
     job = await spawner.spawn(isolation.request("job", "sh", "-c", script))
-    assert await read_line(job.stdout_fd) == "on\n"
+    assert await read_line(job.stdout_fd) == "ready\n"
     with pytest.raises(LaunchFailed, match="/dev/null"):
         await run_exec(spawner, exec_request("readlink", "/proc/self/fd/0"))
     job.close()

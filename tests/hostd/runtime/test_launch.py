@@ -89,7 +89,7 @@ class FakeFiles(FakeStep):
         return FilesState(root="/jobs/job/root", plan=(("mkdir", "/x", 0o755),))
 
     def write_record(self, job_id: str, content: bytes) -> str:
-        self._recorder.record("note")
+        self._recorder.record("record")
         return "/jobs/job/launch.json"
 
     def read_record(self, job_id: str) -> bytes:
@@ -134,7 +134,7 @@ UNDO_ALL = ["undo process", "undo cgroup", "undo files", "undo network"]
 
 async def test_steps_run_in_order(launcher: Launcher, recorder: Recorder) -> None:
     launched = await launcher.launch(spec(ports=(Port(), Port())))
-    assert recorder.calls == ["cgroup", "network", "files", "note", "process"]
+    assert recorder.calls == ["cgroup", "network", "files", "record", "process"]
     assert (launched.fds.pid, launched.is_waiting, launched.network.host_ports) == (4711, False, (55000, 55001))
 
 
@@ -181,7 +181,7 @@ async def test_failed_step_undoes_itself_and_earlier_steps(
 
 
 async def test_spec_error_is_raised_unchanged(launcher: Launcher, recorder: Recorder) -> None:
-    recorder.failures["network"] = PortTaken("55000 is taken")
+    recorder.failures["network"] = PortTaken("55000 is in use")
     with pytest.raises(PortTaken):
         await launcher.launch(spec())
     assert recorder.calls[-2:] == ["undo network", "undo cgroup"]
@@ -203,8 +203,8 @@ async def test_a_cancelled_launch_is_undone(launcher: Launcher, recorder: Record
 
 
 async def test_one_failing_undo_does_not_stop_the_others(launcher: Launcher, recorder: Recorder) -> None:
-    recorder.failures["undo process"] = SpawnerUnavailable("gone")
-    recorder.failures["undo files"] = Unavailable("later")
+    recorder.failures["undo process"] = SpawnerUnavailable("connection lost")
+    recorder.failures["undo files"] = Unavailable("try again later")
     with pytest.raises(SpawnerUnavailable):
         await launcher.undo("job")
     assert recorder.calls == UNDO_ALL

@@ -56,7 +56,7 @@ def test_duplicate_or_nested_paths_are_rejected() -> None:
 
 @pytest.mark.needs_root
 def test_tmpfs_is_freed_with_last_fd() -> None:
-    fd = secret_files.make([SecretFile(path="a/b", content=SECRET_VALUE, mode=0o440, uid=7, gid=8)], 600000)
+    fd = secret_files.create_tmpfs([SecretFile(path="a/b", content=SECRET_VALUE, mode=0o440, uid=7, gid=8)], 600000)
     location = Path(f"/proc/self/fd/{fd}/directory/a/b")
     assert location.read_text() == SECRET_VALUE
     file_stat = location.stat()
@@ -82,7 +82,7 @@ SECRETS = (
 )
 INSPECT_SCRIPT = (
     "cd /run/secrets; stat -c '%n %a %u %g %s' password deep/er /etc/app/key.pem;"
-    " for to in password deep/er /etc/app/key.pem new; do (echo x > $to) 2>/dev/null && echo written $to; done;"
+    " for file in password deep/er /etc/app/key.pem new; do (echo x > $file) 2>/dev/null && echo written $file; done;"
     " grep -o 'noexec' /proc/self/mounts | head -1; grep secrets /proc/self/mounts | head -1 | cut -d' ' -f3;"
     " env | grep -c hunter2; ls /etc/app"
 )
@@ -90,13 +90,13 @@ INSPECT_SCRIPT = (
 
 @pytest.mark.needs_root
 def test_job_sees_its_secrets_as_read_only_files(node: LabNode) -> None:
-    node.start(node.spec("looker", "/bin/sh", "-c", INSPECT_SCRIPT, secrets=SECRETS))
-    node.wait_ended("looker")
-    size = len(SECRET_VALUE)
-    assert node.log("looker") == [
-        f"password 400 0 0 {size}",
-        f"deep/er 444 0 0 {size + 1}",
-        f"/etc/app/key.pem 440 1000 1001 {size}",
+    node.start(node.spec("reader", "/bin/sh", "-c", INSPECT_SCRIPT, secrets=SECRETS))
+    node.wait_ended("reader")
+    size_bytes = len(SECRET_VALUE)
+    assert node.log("reader") == [
+        f"password 400 0 0 {size_bytes}",
+        f"deep/er 444 0 0 {size_bytes + 1}",
+        f"/etc/app/key.pem 440 1000 1001 {size_bytes}",
         "noexec",
         "tmpfs",
         "0",
@@ -117,9 +117,9 @@ def test_secrets_are_not_visible_outside_job(node: LabNode) -> None:
     for job in responses:
         assert isinstance(job, Job)
         assert all(not secret.content and not secret.content_base64 for secret in job.spec.secrets)
-    inspected = json.loads(node.hostd("inspect", "holder").stdout)
-    assert [item["path"] for item in inspected["spec"]["secrets"]] == [item.path for item in SECRETS]
-    assert inspected["spec"]["env"]["TOKEN"] == "***"
+    inspect_output = json.loads(node.hostd("inspect", "holder").stdout)
+    assert [item["path"] for item in inspect_output["spec"]["secrets"]] == [item.path for item in SECRETS]
+    assert inspect_output["spec"]["env"]["TOKEN"] == "***"
     assert SECRET_VALUE not in node.hostd("ps", "--json", "--all").stdout
     assert "env-" + SECRET_VALUE in node.hostd("inspect", "--env", "holder").stdout
     files_with_secret = [
@@ -139,16 +139,16 @@ def test_secrets_are_not_visible_outside_job(node: LabNode) -> None:
 
 @pytest.mark.needs_root
 def test_repeated_spec_must_have_same_secrets(node: LabNode) -> None:
-    spec = node.spec("again", "/bin/sleep", "600", secrets=SECRETS)
+    spec = node.spec("repeated", "/bin/sleep", "600", secrets=SECRETS)
     node.start(spec)
-    assert node.start(spec).spec.id == "again"
-    other = node.spec("again", "/bin/sleep", "600", secrets=(SecretFile(path="password", content="other"),))
+    assert node.start(spec).spec.id == "repeated"
+    other = node.spec("repeated", "/bin/sleep", "600", secrets=(SecretFile(path="password", content="other"),))
     with pytest.raises((AlreadyExists, ServiceError), match="a different spec"):
         node.start(other)
-    redacted = node.spec("again", "/bin/sleep", "600", secrets=node.job("again").spec.secrets)
+    redacted = node.spec("repeated", "/bin/sleep", "600", secrets=node.job("repeated").spec.secrets)
     with pytest.raises(ServiceError, match="a different spec"):
         node.start(redacted)
-    node.stop("again")
+    node.stop("repeated")
 
 
 @pytest.mark.needs_root

@@ -29,9 +29,9 @@ def test_find_disk_returns_the_disk_of_a_partition(tmp_path: Path) -> None:
 
 def test_hybrid_machines_get_v1_and_combined_controllers_share_a_directory(tmp_path: Path) -> None:
     mountinfo = tmp_path / "mountinfo"
-    both = tmp_path / "cpu,cpuacct"
+    combined_dir = tmp_path / "cpu,cpuacct"
     mountinfo.write_text(
-        f"30 25 0:26 / {both} rw,nosuid - cgroup cgroup rw,cpu,cpuacct\n"
+        f"30 25 0:26 / {combined_dir} rw,nosuid - cgroup cgroup rw,cpu,cpuacct\n"
         f"31 25 0:27 / {tmp_path}/memory rw - cgroup cgroup rw,memory\n"
         f"32 25 0:28 / {tmp_path}/unified rw shared:9 - cgroup2 cgroup2 rw,nsdelegate\n"
     )

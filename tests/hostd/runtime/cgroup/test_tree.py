@@ -21,7 +21,7 @@ from tests.support.waiting import SLOWNESS, async_wait_until
 
 PARENT = f"hostd-test-{os.getpid()}"
 DISK = Path("/var/tmp")
-BOMB = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
+FORK_BOMB = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
 
 
 def directories_below(parent: str) -> list[Path]:
@@ -32,7 +32,7 @@ def directories_below(parent: str) -> list[Path]:
 
 @pytest.fixture(params=["detected", "unified", "v1"])
 async def step(request: pytest.FixtureRequest) -> AsyncIterator[CgroupStep]:
-    """Yield a step for the detected version, for v2 with its remaining controllers, or for v1 without v2."""
+    """Yield a step for the detected version, for v2 with its available controllers, or for v1 without v2."""
     mounts = find_mounts()
     if request.param == "unified":
         if mounts.v2 is None:
@@ -67,8 +67,8 @@ async def test_apply_kill_undo_leave_nothing(step: CgroupStep) -> None:
         wait_until_inside(process)
         assert process.pid in step.pids("job-1")
         assert step.list() == ("job-1",)
-        waiting = asyncio.to_thread(process.wait, 20 * SLOWNESS)
-        await asyncio.gather(step.kill("job-1"), waiting)
+        process_exit = asyncio.to_thread(process.wait, 20 * SLOWNESS)
+        await asyncio.gather(step.kill("job-1"), process_exit)
         assert step.pids("job-1") == ()
     await step.undo("job-1")
     await step.undo("job-1")
@@ -82,7 +82,7 @@ async def test_a_fork_bomb_cannot_outrun_kill(step: CgroupStep) -> None:
         pytest.skip("needs the pids controller to contain the fork bomb")
     state = await step.apply("bomb", Resources(pids_max=100))
     # A shell exits when a fork fails, so the fork bomb is written in Python.
-    with start_inside(state, f"trap '' TERM; exec /usr/bin/python3 -SIc '{BOMB}'") as process:
+    with start_inside(state, f"trap '' TERM; exec /usr/bin/python3 -SIc '{FORK_BOMB}'") as process:
         wait_until_inside(process)
         await async_wait_until("the fork bomb has 50 processes", lambda: len(step.pids("bomb")) >= 50, 60)
         await asyncio.gather(step.kill("bomb"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
@@ -95,9 +95,9 @@ async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> N
     if "cpu" in step.missing:
         pytest.skip("needs the cpu controller")
     core = min(os.sched_getaffinity(0))
-    burn, processes = f"exec taskset -c {core} sh -c 'while :; do :; done'", []
+    busy_loop, processes = f"exec taskset -c {core} sh -c 'while :; do :; done'", []
     for job_id, resources in (("batch", Resources(is_batch=True, cpu_millis=4000)), ("service", Resources())):
-        processes.append(start_inside(await step.apply(job_id, resources), burn))
+        processes.append(start_inside(await step.apply(job_id, resources), busy_loop))
         wait_until_inside(processes[-1])
         step.set_priority(job_id, resources)
     before = {job_id: step.usage(job_id).cpu_s for job_id in ("batch", "service")}
@@ -156,12 +156,12 @@ async def test_cpu_quota_throttles(step: CgroupStep) -> None:
     state = await step.apply("spin", Resources(cpu_quota_millis=200))
     with start_inside(state, "while :; do :; done") as process:
         wait_until_inside(process)
-        started_s, used = time.monotonic(), step.usage("spin").cpu_s
+        started_s, cpu_before_s = time.monotonic(), step.usage("spin").cpu_s
         await async_wait_until("the job was throttled for 1 s", lambda: step.usage("spin").cpu_throttled_s >= 1.0, 60)
         usage = step.usage("spin")
         elapsed_s = time.monotonic() - started_s
         await asyncio.gather(step.kill("spin"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
-    assert usage.cpu_s - used < elapsed_s * 0.2 + 0.1  # allow for one partial period
+    assert usage.cpu_s - cpu_before_s < elapsed_s * 0.2 + 0.1  # allow for one partial period
     await step.undo("spin")
 
 
@@ -175,11 +175,11 @@ async def test_io_limit_throttles_direct_io_and_usage_is_reported(step: CgroupSt
     write = f"dd if=/dev/zero of={disk_file} bs=1M count=8 oflag=direct conv=notrunc"
     with start_inside(state, write) as process:
         assert await asyncio.to_thread(process.wait, 60) == 0
-    wrote_s = time.monotonic() - started_s
+    write_s = time.monotonic() - started_s
     with start_inside(state, f"dd if={disk_file} of=/dev/null bs=1M count=8 iflag=direct") as process:
         assert await asyncio.to_thread(process.wait, 60) == 0
-    read_s = time.monotonic() - started_s - wrote_s
-    assert wrote_s > 1.4
+    read_s = time.monotonic() - started_s - write_s
+    assert write_s > 1.4
     assert read_s > 0.7
     usage = step.usage("disk")
     assert usage.io_write_bytes >= 8 * MIB
@@ -208,11 +208,11 @@ async def test_frozen_job_uses_no_cpu_until_thawed(step: CgroupStep) -> None:
         files = [Path(procs).with_name(name) for procs in state.procs for name in ("cgroup.freeze", "freezer.state")]
         if any(file.exists() for file in files):
             await step.freeze("frozen", 20 * SLOWNESS)
-            used = step.usage("frozen").cpu_s
+            cpu_before_s = step.usage("frozen").cpu_s
             await asyncio.sleep(0.1)
-            assert step.usage("frozen").cpu_s == used
+            assert step.usage("frozen").cpu_s == cpu_before_s
             step.thaw("frozen")
-            await async_wait_until("the job runs again", lambda: step.usage("frozen").cpu_s != used, 20)
+            await async_wait_until("the job runs again", lambda: step.usage("frozen").cpu_s != cpu_before_s, 20)
             await step.freeze("frozen", 20 * SLOWNESS)  # a frozen job can still be killed
         else:
             with pytest.raises(KernelError, match=r"cgroup\.freeze"):
@@ -226,7 +226,7 @@ async def test_limit_events_are_counted_while_the_job_runs(step: CgroupStep) -> 
     if {"memory", "pids"} & set(step.missing):
         pytest.skip("needs the memory and pids controllers")
     state = await step.apply("limited", Resources(memory_bytes=16 * MIB, pids_max=20))
-    script = f"head -c 64M /dev/zero | tail -c 64M >/dev/null; exec /usr/bin/python3 -SIc '{BOMB}'"
+    script = f"head -c 64M /dev/zero | tail -c 64M >/dev/null; exec /usr/bin/python3 -SIc '{FORK_BOMB}'"
     with start_inside(state, script) as process:
         wait_until_inside(process)
         await async_wait_until("a fork is refused", lambda: step.limit_events("limited").forks_refused)

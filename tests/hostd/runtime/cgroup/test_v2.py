@@ -65,8 +65,8 @@ def test_set_priority_sets_the_weight_or_marks_batch_jobs_idle(tmp_path: Path) -
     weight.unlink()
     step.set_priority("j", Resources(cpu_millis=500, is_batch=True))
     assert idle.read_text() == "1"
-    assert not weight.exists()  # the kernel refuses a weight for an idle cgroup
-    step.set_priority("gone", Resources())
+    assert not weight.exists()  # the kernel rejects a weight for an idle cgroup
+    step.set_priority("exited", Resources())
 
 
 async def test_usage_is_read_from_the_v2_files(tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ async def test_usage_is_read_from_the_v2_files(tmp_path: Path) -> None:
     )
     assert step.limit_events("j") == LimitEvents(oom_kills=2, is_host_oom=True, forks_refused=9)
     assert step.pressure("j") == {"io": Pressure(some_s=2.5, full_s=1.0)}
-    assert step.usage("gone") == Usage()
+    assert step.usage("exited") == Usage()
 
 
 async def test_unenforceable_limits_are_reported(tmp_path: Path) -> None:

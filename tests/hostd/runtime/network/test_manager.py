@@ -54,8 +54,8 @@ def snapshot() -> dict[str, str]:
     """Return the links, rules and sysctls that a node could leave behind in its namespace."""
     legacy = ""
     for table in ("nat", "filter"):
-        saved = subprocess.run(["iptables-legacy", "-t", table, "-S"], capture_output=True, text=True, check=True)
-        legacy += saved.stdout
+        result = subprocess.run(["iptables-legacy", "-t", table, "-S"], capture_output=True, text=True, check=True)
+        legacy += result.stdout
     return {
         "links": str([link["ifname"] for link in json.loads(topology.ip("-j", "link"))]),
         "nft": subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout,
@@ -175,13 +175,13 @@ async def test_host_network_job_gets_a_port_but_no_namespace(step: NetworkStep) 
 
 async def test_the_pool_is_filled_in_the_background_and_used(step: NetworkStep, spawner: topology.FakeSpawner) -> None:
     async with asyncio.TaskGroup() as group:
-        running = group.create_task(step.run())
+        run_task = group.create_task(step.run())
         await async_wait_until("the pool is full", lambda: spawner.creations == 2)
         pooled = set(spawner.netns_fds)
         state = await step.apply("web-1", (), False)
         assert state.netns_name in pooled
         await async_wait_until("the pool is refilled", lambda: spawner.creations == 3)
-        running.cancel()
+        run_task.cancel()
 
 
 async def test_namespace_pooled_during_reconcile_keeps_its_address(
@@ -204,7 +204,7 @@ async def test_namespace_and_address_are_released_in_the_background_after_undo(
     step: NetworkStep, spawner: topology.FakeSpawner
 ) -> None:
     async with asyncio.TaskGroup() as group:
-        running = group.create_task(step.run())
+        run_task = group.create_task(step.run())
         await async_wait_until("the pool is full", lambda: spawner.creations == 2)
         state = await step.apply("web-1", (), False)
         address = IPv4Address(state.ip)
@@ -213,7 +213,7 @@ async def test_namespace_and_address_are_released_in_the_background_after_undo(
         assert address in step._addresses._allocated
         await async_wait_until("the address is released", lambda: address not in step._addresses._allocated)
         assert state.netns_name not in spawner.netns_fds
-        running.cancel()
+        run_task.cancel()
 
 
 async def test_restart_adopts_running_jobs_and_cleans_up_exited_ones(
@@ -231,9 +231,9 @@ async def test_restart_adopts_running_jobs_and_cleans_up_exited_ones(
     assert set(spawner.netns_fds) == {running_state.netns_name}
     with pytest.raises(ConnectionRefusedError):
         topology.connect(topology.NODE, 55001)
-    fresh = await successor.apply("fresh", (Port(),), False)
-    assert fresh.host_ports == (55001,)
-    assert fresh.ip != running_state.ip
+    new_state = await successor.apply("fresh", (Port(),), False)
+    assert new_state.host_ports == (55001,)
+    assert new_state.ip != running_state.ip
     await successor.undo("running")
     await successor.close()
 
@@ -276,10 +276,10 @@ async def test_leftovers_of_a_killed_node_are_removed_by_name(
     config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
     before = snapshot()
-    killed = create_step(config, spawner)
-    await killed.prepare()
-    await killed.apply("web-1", (Port(is_public=True),), False)
-    await killed.close()
+    killed_step = create_step(config, spawner)
+    await killed_step.prepare()
+    await killed_step.apply("web-1", (Port(is_public=True),), False)
+    await killed_step.close()
     await remove_leftovers(config)
     assert snapshot() == before
     await remove_leftovers(config)
@@ -288,15 +288,15 @@ async def test_leftovers_of_a_killed_node_are_removed_by_name(
 async def test_full_subnet_raises_host_full_until_an_address_is_released(
     config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
-    small = create_step(msgspec.structs.replace(config, subnet="100.100.0.0/30"), spawner)
-    await small.prepare()
-    await small.apply("only", (Port(),), False)
+    small_step = create_step(msgspec.structs.replace(config, subnet="100.100.0.0/30"), spawner)
+    await small_step.prepare()
+    await small_step.apply("only", (Port(),), False)
     with pytest.raises(HostFull):
-        await small.apply("second", (Port(),), False)
-    await small.undo("only")
-    assert (await small.apply("second", (Port(),), False)).host_ports == (55002,)
-    await small.undo("second")
-    await small.teardown()
+        await small_step.apply("second", (Port(),), False)
+    await small_step.undo("only")
+    assert (await small_step.apply("second", (Port(),), False)).host_ports == (55002,)
+    await small_step.undo("second")
+    await small_step.teardown()
 
 
 async def test_apply_before_prepare_raises_unavailable(config: Config, spawner: topology.FakeSpawner) -> None:
@@ -317,10 +317,10 @@ async def test_active_udp_client_is_redirected_to_the_next_job(
             with topology.serve(5353, spawner.netns_of(state.netns_name), is_udp=True) as listener:
                 listener.settimeout(0.2)
 
-                def is_received(listener: socket.socket = listener, sent: bytes = job_id.encode()) -> bool:
-                    client.sendto(sent, (topology.NODE, 5353))  # the bridge port takes a moment to come up
+                def is_received(listener: socket.socket = listener, payload: bytes = job_id.encode()) -> bool:
+                    client.sendto(payload, (topology.NODE, 5353))  # the bridge port takes a moment to come up
                     with contextlib.suppress(TimeoutError):
-                        return listener.recv(20) == sent
+                        return listener.recv(20) == payload
                     return False
 
                 await async_wait_until("the job receives a datagram", is_received)
@@ -335,9 +335,9 @@ async def test_bridge_netfilter_is_disabled_and_restored(
     sysctls.write("bridge/bridge-nf-call-iptables", "1")
     step = create_step(config, spawner)
     await step.prepare()
-    one, two = await step.apply("one", (Port(),), False), await step.apply("two", (Port(),), False)
-    with topology.serve(55000, spawner.netns_of(one.netns_name)):
-        for caller in (one, two):
+    first, second = await step.apply("one", (Port(),), False), await step.apply("two", (Port(),), False)
+    with topology.serve(55000, spawner.netns_of(first.netns_name)):
+        for caller in (first, second):
             topology.connect(topology.NODE, 55000, spawner.netns_of(caller.netns_name)).close()
     await step.teardown()
     assert sysctls.read("bridge/bridge-nf-call-iptables") == "1"
@@ -375,8 +375,8 @@ async def test_a_job_with_port_ranges_gets_no_port_outside_them(step: NetworkSte
     ports = (Port(ranges=((57008, 57009), (57016, 57016))),)
     assert (await step.apply("first", ports, False)).host_ports == (57008,)
     await step.undo("first")
-    taken = [(await step.apply(f"web-{index}", ports, False)).host_ports for index in range(3)]
-    assert taken == [(57009,), (57016,), (57008,)]
+    host_ports = [(await step.apply(f"web-{index}", ports, False)).host_ports for index in range(3)]
+    assert host_ports == [(57009,), (57016,), (57008,)]
     with pytest.raises(HostFull):
         await step.apply("one-too-many", ports, False)
     assert (await step.apply("without-ranges", (Port(),), False)).host_ports == (55000,)
@@ -413,7 +413,7 @@ def private_netns(outside: topology.Outside) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("was_router", [False, True])
-async def test_node_forwards_for_neighbours_only_if_it_was_a_router(
+async def test_node_forwards_for_neighbors_only_if_it_was_a_router(
     config: Config, spawner: topology.FakeSpawner, outside: topology.Outside, private_netns: int, was_router: bool
 ) -> None:
     sysctls.write("ipv4/ip_forward", str(int(was_router)))
@@ -441,15 +441,15 @@ async def test_containers_of_other_software_keep_their_egress_and_published_port
 async def test_traffic_from_a_hotplugged_network_card_is_not_forwarded(
     private_netns: int, step: NetworkStep, outside: topology.Outside
 ) -> None:
-    with attached_network("wire0", "10.8.0") as neighbour, topology.serve(7000, private_netns):
+    with attached_network("wire0", "10.8.0") as neighbor, topology.serve(7000, private_netns):
         topology.ip("addr", "flush", "dev", "wire0")
         topology.ip("link", "add", "card0", "up", "link", "wire0", "type", "macvlan")  # simulates a second card
         topology.ip("addr", "add", "10.8.0.1/24", "dev", "card0")
         sysctls.write("ipv4/conf/wire0/arp_ignore", "1")
-        topology.connect("10.7.0.2", 7000, neighbour).close()
+        topology.connect("10.7.0.2", 7000, neighbor).close()
         await step.prepare()
         with pytest.raises(TimeoutError):
-            topology.connect("10.7.0.2", 7000, neighbour, timeout_s=0.5)
+            topology.connect("10.7.0.2", 7000, neighbor, timeout_s=0.5)
 
 
 async def test_blocked_networks_are_closed_to_jobs_except_for_members(

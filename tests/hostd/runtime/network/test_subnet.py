@@ -49,31 +49,31 @@ async def test_subnet_avoids_routes_and_name_servers_and_is_saved(subnet_file: P
     topology.ip("route", "add", "172.16.0.0/12", "dev", "up0")
     topology.ip("route", "add", "192.168.7.0/24", "dev", "up0", "table", "52")  # Tailscale's routing table
     topology.ip("route", "add", "0.0.0.0/1", "dev", "up0")  # OpenVPN's replacement for a default route
-    chosen = await start(subnet_file)
-    assert chosen.subnet_of(IPv4Network("198.18.0.0/15"))
-    assert [await start(subnet_file) for _ in range(3)] == [chosen] * 3
-    assert await describe_problem(subnet_file, chosen) == ""
+    chosen_subnet = await start(subnet_file)
+    assert chosen_subnet.subnet_of(IPv4Network("198.18.0.0/15"))
+    assert [await start(subnet_file) for _ in range(3)] == [chosen_subnet] * 3
+    assert await describe_problem(subnet_file, chosen_subnet) == ""
 
 
-async def test_conflict_is_reported_and_subnet_changes_once_the_bridge_is_gone(subnet_file: Path) -> None:
-    chosen = await start(subnet_file)
+async def test_conflict_is_reported_and_subnet_changes_once_the_bridge_is_removed(subnet_file: Path) -> None:
+    chosen_subnet = await start(subnet_file)
     async with open_links() as links:
-        await links.ensure_bridge(BRIDGE, IPv4Interface(f"{chosen[1]}/22"), 1500)
-    assert await describe_problem(subnet_file, chosen) == ""
-    topology.ip("route", "add", f"{chosen[512]}/32", "dev", "up0")
-    text = await describe_problem(subnet_file, chosen)
-    assert f"{chosen} overlaps {chosen[512]}/32, a network of this host; run `hostd down`" in text
-    assert await start(subnet_file) == chosen
+        await links.ensure_bridge(BRIDGE, IPv4Interface(f"{chosen_subnet[1]}/22"), 1500)
+    assert await describe_problem(subnet_file, chosen_subnet) == ""
+    topology.ip("route", "add", f"{chosen_subnet[512]}/32", "dev", "up0")
+    text = await describe_problem(subnet_file, chosen_subnet)
+    assert f"{chosen_subnet} overlaps {chosen_subnet[512]}/32, a network of this host; run `hostd down`" in text
+    assert await start(subnet_file) == chosen_subnet
     topology.ip("link", "del", BRIDGE)
-    moved = await start(subnet_file)
-    assert not moved.overlaps(chosen)
-    assert str(moved) in text
+    new_subnet = await start(subnet_file)
+    assert not new_subnet.overlaps(chosen_subnet)
+    assert str(new_subnet) in text
 
 
 async def test_conflict_with_a_member_changes_the_subnet_at_the_next_start(subnet_file: Path) -> None:
-    chosen = await start(subnet_file)
-    assert "another host of the cluster" in await describe_problem(subnet_file, chosen, str(chosen[9]))
-    assert not (await start(subnet_file)).overlaps(chosen)
+    chosen_subnet = await start(subnet_file)
+    assert "another host of the cluster" in await describe_problem(subnet_file, chosen_subnet, str(chosen_subnet[9]))
+    assert not (await start(subnet_file)).overlaps(chosen_subnet)
 
 
 async def test_configured_subnet_is_used_and_its_conflict_is_reported(subnet_file: Path) -> None:

@@ -29,20 +29,20 @@ from netns import syscalls
 
 with open("/proc/sys/user/max_inotify_instances", "w") as limit:
     limit.write("5")
-released, release = os.pipe()
+release_read_fd, release_write_fd = os.pipe()
 for userns in (make_userns(65536), make_userns(131072), None):
-    counted, count = os.pipe()
+    count_read_fd, count_write_fd = os.pipe()
     if os.fork() == 0:
-        os.close(release)
+        os.close(release_write_fd)
         if userns is not None:
             syscalls.setns(userns, syscalls.CLONE_NEWUSER)
             os.setuid(0)
-        os.write(count, b"%d" % sum(ctypes.CDLL(None).inotify_init() >= 0 for _ in range(10)))
-        os.read(released, 1)
+        os.write(count_write_fd, b"%d" % sum(ctypes.CDLL(None).inotify_init() >= 0 for _ in range(10)))
+        os.read(release_read_fd, 1)
         os._exit(0)
-    os.close(count)
-    print(os.read(counted, 10).decode(), flush=True)
-os.close(release)
+    os.close(count_write_fd)
+    print(os.read(count_read_fd, 10).decode(), flush=True)
+os.close(release_write_fd)
 for _ in range(3):
     os.wait()
 """
@@ -100,15 +100,15 @@ def test_user_outside_the_id_range_is_rejected() -> None:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[LabNode]:
-    with up_node() as started:
-        yield started
+    with up_node() as lab_node:
+        yield lab_node
 
 
 def run_script(node: LabNode, job_id: str, script: str, **fields: object) -> list[str]:
     """Run a shell script in a job and return its output lines."""
     node.start(node.spec(job_id, "/bin/sh", "-ec", script, image="system", **fields))
-    ended = node.wait_ended(job_id)
-    assert ended.exit_status == 0, (node.log(job_id), ended.error)
+    job = node.wait_ended(job_id)
+    assert job.exit_status == 0, (node.log(job_id), job.error)
     return node.log(job_id)
 
 
@@ -167,8 +167,9 @@ class TestRealJobs:
             (7, 8),
             (0, 0),
         ]
-        again = "stat -c %u:%g /data/dir /data/file"
-        assert run_script(node, "files-2", again, volumes=(VolumeMount(name="owned", path="/data"),)) == ["7:8", "0:0"]
+        stat_script = "stat -c %u:%g /data/dir /data/file"
+        lines = run_script(node, "files-2", stat_script, volumes=(VolumeMount(name="owned", path="/data"),))
+        assert lines == ["7:8", "0:0"]
 
     def test_non_root_user_has_a_working_directory_terminal_and_streams(self, node: LabNode) -> None:
         script = "id -u; id -g; pwd; echo hello > /dev/stdout; touch /tmp/mine; stat -c %u:%g /tmp/mine"
@@ -211,9 +212,9 @@ class TestRealJobs:
             "(echo 0 > /sys/fs/cgroup/memory/cgroup.procs) 2>/dev/null && echo writable; "
             "mkdir /sys/fs/cgroup/memory/x 2>/dev/null && echo created; true"
         )
-        limit = 300 * 2**20
-        lines = run_script(node, "cgroup", script, resources=Resources(memory_bytes=limit))
-        assert lines[:2] == [str(limit), "/"]
+        limit_bytes = 300 * 2**20
+        lines = run_script(node, "cgroup", script, resources=Resources(memory_bytes=limit_bytes))
+        assert lines[:2] == [str(limit_bytes), "/"]
         assert 2 <= int(lines[2]) <= 8
         assert lines[3:] == []
 
@@ -222,8 +223,8 @@ class TestRealJobs:
         if node.status().cgroup_version != 1:
             pytest.skip("needs cgroup v1")
         lines = run_script(node, "jvm", "grep ' - cgroup ' /proc/self/mountinfo; cat /sys/fs/cgroup/cpuset/cpuset.cpus")
-        shown = {option for line in lines[:-1] for option in line.split()[-1].split(",")}
-        assert {"memory", "cpu", "cpuacct", "cpuset"} <= shown
+        controllers = {option for line in lines[:-1] for option in line.split()[-1].split(",")}
+        assert {"memory", "cpu", "cpuacct", "cpuset"} <= controllers
         assert lines[-1] == Path("/sys/fs/cgroup/cpuset/cpuset.cpus").read_text().strip()
 
     def test_job_can_request_the_host_user_namespace(self, node: LabNode) -> None:
@@ -250,7 +251,7 @@ raw.bind(("eth0", 0))
 print("packets", flush=True)
 probe = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 request = struct.pack("16sH14s", b"eth0", socket.AF_INET, b"\\0\\0" + socket.inet_aton("{victim}") + bytes(8))
-fcntl.ioctl(probe, 0x8916, request)  # SIOCSIFADDR: the neighbour's address
+fcntl.ioctl(probe, 0x8916, request)  # SIOCSIFADDR: the victim's address
 print("another address", flush=True)
 probe.settimeout(1)
 probe.connect(("100.102.0.1", 53))
@@ -270,19 +271,19 @@ except TimeoutError:
 
         assert run_probe("netadmin", "NET_ADMIN", "NET_RAW") == ["packets", "another address", "timeout"]
         assert "PermissionError" in "".join(run_probe("no-netadmin"))
-        low = "import socket; s = socket.socket(); s.bind(('', 80)); print(s.getsockname()[1])"
-        ports = run_script(node, "low-own", f'python3 -c "{low}"', user="1000", capabilities_add=("NET_ADMIN",))
+        bind_script = "import socket; s = socket.socket(); s.bind(('', 80)); print(s.getsockname()[1])"
+        ports = run_script(node, "low-own", f'python3 -c "{bind_script}"', user="1000", capabilities_add=("NET_ADMIN",))
         assert ports == ["80"]
-        neighbours = sh(*node.inside("ip", "neigh", "show", victim))
-        assert "PERMANENT" in neighbours
+        neighbors = sh(*node.inside("ip", "neigh", "show", victim))
+        assert "PERMANENT" in neighbors
         node.stop("victim")
 
     def test_restarted_hostd_keeps_the_ranges_of_running_jobs(self, node: LabNode) -> None:
-        node.start(node.spec("stays", "sleep", "600", ports=(Port(),)))
-        base = uid_map(wait_for_pid(node, "stays"))[1]
+        node.start(node.spec("survivor", "sleep", "600", ports=(Port(),)))
+        base = uid_map(wait_for_pid(node, "survivor"))[1]
         node.kill_daemon()
         node.up()
         node.start(node.spec("next", "sleep", "600"))
         assert uid_map(wait_for_pid(node, "next"))[1] != base
-        for job_id in ("stays", "next"):
+        for job_id in ("survivor", "next"):
             node.stop(job_id)

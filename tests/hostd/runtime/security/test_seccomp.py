@@ -185,9 +185,9 @@ def test_compilation_is_deterministic(program: bytes) -> None:
 def test_filter_is_compiled_once_and_cached(tmp_path: Path, program: bytes) -> None:
     first = SeccompCache(tmp_path / "seccomp").path_for(DEFAULT_CAPABILITIES)
     assert first.read_bytes() == program
-    stamp = first.stat().st_mtime_ns
+    mtime_ns = first.stat().st_mtime_ns
     assert SeccompCache(tmp_path / "seccomp").path_for(reversed(DEFAULT_CAPABILITIES)) == first
-    assert first.stat().st_mtime_ns == stamp
+    assert first.stat().st_mtime_ns == mtime_ns
     assert SeccompCache(tmp_path / "seccomp").path_for(["CHOWN"]) != first
     assert len(list((tmp_path / "seccomp").iterdir())) == 2
 

@@ -134,22 +134,22 @@ async def test_exit_while_no_spawner_is_running(spawner: Spawner, command: str, 
 
 
 async def test_pending_calls_are_retried_but_spawn_is_not(spawner: Spawner) -> None:
-    fds = await spawner.spawn(plain_request("job", "trap 'exit 4' USR1; echo on; while :; do sleep 0.05; done"))
-    assert await read_lines(fds.stdout_fd, 1) == ["on"]
+    fds = await spawner.spawn(plain_request("job", "trap 'exit 4' USR1; echo ready; while :; do sleep 0.05; done"))
+    assert await read_lines(fds.stdout_fd, 1) == ["ready"]
     os.kill(spawner.pid, signal.SIGSTOP)
     async with asyncio.TaskGroup() as group:
-        signalled = group.create_task(spawner.signal("job", signal.SIGUSR1))
-        killed = group.create_task(result_or_error(spawner.kill("none")))
-        spawned = group.create_task(result_or_error(spawner.spawn(plain_request("new", "sleep 60"))))
+        signal_task = group.create_task(spawner.signal("job", signal.SIGUSR1))
+        kill_task = group.create_task(result_or_error(spawner.kill("none")))
+        spawn_task = group.create_task(result_or_error(spawner.spawn(plain_request("new", "sleep 60"))))
         await asyncio.sleep(0)
         await kill_spawner(spawner)
         await asyncio.sleep(0)
-        late = group.create_task(spawner.listing())
+        listing_task = group.create_task(spawner.listing())
         await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
-        assert isinstance(await killed, JobNotFound)
-        assert isinstance(await spawned, SpawnerUnavailable)
-        assert [child.id for child in (await late).children] == ["job"]
-        await signalled
+        assert isinstance(await kill_task, JobNotFound)
+        assert isinstance(await spawn_task, SpawnerUnavailable)
+        assert [child.id for child in (await listing_task).children] == ["job"]
+        await signal_task
     assert is_expected_status((await exit_of(spawner, "job")).status, 4)
     fds.close()
 
@@ -179,9 +179,9 @@ async def test_watcher_gets_exit_of_process_adopted_after_exiting(spawner: Spawn
 
 
 async def test_paused_child_dies_with_spawner(spawner: Spawner) -> None:
-    fds = await spawner.spawn(plain_request("held", "exec sleep 60", waits=True))
+    fds = await spawner.spawn(plain_request("paused", "exec sleep 60", waits=True))
     await kill_spawner(spawner)
-    assert not spawner.is_alive("held")
+    assert not spawner.is_alive("paused")
     await spawner.reopen(lambda id: None)
     assert (await spawner.listing()).children == ()
     fds.close()
@@ -189,22 +189,22 @@ async def test_paused_child_dies_with_spawner(spawner: Spawner) -> None:
 
 async def test_child_before_execve_is_identified_as_straggler(spawner: Spawner, isolation: Isolation) -> None:
     run_dir = Path(run_dir_of(spawner))
-    paused = await spawner.spawn(isolation.request("held", "sleep", "60", waits=True))
+    paused = await spawner.spawn(isolation.request("paused", "sleep", "60", waits=True))
     job = await spawner.spawn(isolation.request("job", "sleep", "60"))
     spawner.is_supervised = False
-    adoption.kill_stragglers(Path(f"{run_dir}-of-another-node"))
-    assert spawner.is_alive("held")
+    adoption.kill_stragglers(Path(f"{run_dir}-other-node"))
+    assert spawner.is_alive("paused")
     os.kill(spawner.pid, signal.SIGSTOP)  # Keep the channel open so that the child does not exit.
     adoption.kill_stragglers(run_dir)
-    assert not spawner.is_alive("held")
+    assert not spawner.is_alive("paused")
     assert spawner.is_alive("job")
     await wait_for_exit(spawner.pid)
     await spawner.close()
-    new = await Spawner.open(run_dir)
+    new_spawner = await Spawner.open(run_dir)
     os.kill(job.pid, signal.SIGKILL)
     for fds in (paused, job):
         fds.close()
-    await new.close()
+    await new_spawner.close()
 
 
 async def test_job_keeps_running_while_output_is_unread(spawner: Spawner, isolation: Isolation) -> None:
@@ -220,22 +220,22 @@ async def test_job_keeps_running_while_output_is_unread(spawner: Spawner, isolat
     process = adoption.find_job([fds.pid])
     assert process is not None
     assert process.pid == fds.pid
-    new = await Spawner.open(run_dir)
+    new_spawner = await Spawner.open(run_dir)
     streams = adoption.open_streams(process.pid, ("stdin", "stdout", "stderr"))
-    await new.adopt(process, "job", AdoptionInfo("", 0, 0, streams))
-    job_fds = await new.take("job")
+    await new_spawner.adopt(process, "job", AdoptionInfo("", 0, 0, streams))
+    job_fds = await new_spawner.take("job")
     for fd in (job_fds.stdout_fd, job_fds.stderr_fd):
         os.set_blocking(fd, True)
     assert await read_lines(job_fds.stdout_fd, 4) == ["line 1", "line 2", "line 3", "last"]
     assert await read_lines(job_fds.stderr_fd, 3) == ["err 1", "err 2", "err 3"]
     os.close(stdin_copy)
     os.write(job_fds.stdin_fd, b"y\n")
-    status = (await exit_of(new, "job")).status
+    status = (await exit_of(new_spawner, "job")).status
     assert is_expected_status(status, 6)
     job_fds.close()
     for fd in streams.values():
         os.close(fd)
-    await new.close()
+    await new_spawner.close()
 
 
 async def test_tty_job_survives_killed_spawner(spawner: Spawner, isolation: Isolation) -> None:
@@ -246,9 +246,9 @@ async def test_tty_job_survives_killed_spawner(spawner: Spawner, isolation: Isol
     await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
     job_fds = await spawner.take("job")
     fds.close()
-    os.write(job_fds.pty_fd, b"on\n")
+    os.write(job_fds.pty_fd, b"ready\n")
     output = await read_all(job_fds.pty_fd)
-    assert "got on" in output
+    assert "got ready" in output
     assert "hangup" not in output
     assert is_expected_status((await exit_of(spawner, "job")).status, 5)
 
@@ -256,11 +256,13 @@ async def test_tty_job_survives_killed_spawner(spawner: Spawner, isolation: Isol
 async def test_spawner_of_another_version_is_replaced(
     tmp_path: Path, isolation: Isolation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    other = tmp_path / "other"
+    other_tree = tmp_path / "other"
     for directory in ("hostd/runtime", "netns"):
-        shutil.copytree(SCRIPT.parents[3] / directory, other / directory, ignore=shutil.ignore_patterns("__pycache__"))
-    (other / "hostd" / "__init__.py").touch()
-    script = other / "hostd" / "runtime" / "spawner" / "daemon.py"
+        shutil.copytree(
+            SCRIPT.parents[3] / directory, other_tree / directory, ignore=shutil.ignore_patterns("__pycache__")
+        )
+    (other_tree / "hostd" / "__init__.py").touch()
+    script = other_tree / "hostd" / "runtime" / "spawner" / "daemon.py"
     connection = script.with_name("connection.py")
     text = connection.read_text()
     assert f"\nPROTOCOL = {PROTOCOL}\n" in text
@@ -268,29 +270,31 @@ async def test_spawner_of_another_version_is_replaced(
     with monkeypatch.context() as patch:
         patch.setattr(connect, "SCRIPT", script)
         patch.setattr(client, "PROTOCOL", 97)
-        old = await Spawner.open(tmp_path / "run")
-        ended = await old.spawn(isolation.request("ended", "sh", "-c", "echo last words; exit 3"))
-        reader = await old.spawn(isolation.request("reader", "sh", "-c", "read x; echo $x; exit 4", has_stdin=True))
-        assert (await exit_of(old, "ended")).status == 3
-        await old.close()
-    for fds in (ended, reader):
+        old_spawner = await Spawner.open(tmp_path / "run")
+        finished_job = await old_spawner.spawn(isolation.request("finished", "sh", "-c", "echo final output; exit 3"))
+        reader = await old_spawner.spawn(
+            isolation.request("reader", "sh", "-c", "read x; echo $x; exit 4", has_stdin=True)
+        )
+        assert (await exit_of(old_spawner, "finished")).status == 3
+        await old_spawner.close()
+    for fds in (finished_job, reader):
         fds.close()
-    async with running_spawner(tmp_path / "run") as new:
-        assert new.pid != old.pid
-        await wait_for_exit(old.pid)
-        assert {child.id: child.state for child in (await new.listing()).children} == {
-            "ended": "exited",
+    async with running_spawner(tmp_path / "run") as new_spawner:
+        assert new_spawner.pid != old_spawner.pid
+        await wait_for_exit(old_spawner.pid)
+        assert {child.id: child.state for child in (await new_spawner.listing()).children} == {
+            "finished": "exited",
             "reader": "running",
         }
-        exited = await exit_of(new, "ended")
-        assert (exited.pid, exited.status, exited.at > 0) == (ended.pid, 3, True)
-        job_fds = await new.take("ended")
-        assert await read_all(job_fds.stdout_fd) == "last words\n"
+        exited = await exit_of(new_spawner, "finished")
+        assert (exited.pid, exited.status, exited.at > 0) == (finished_job.pid, 3, True)
+        job_fds = await new_spawner.take("finished")
+        assert await read_all(job_fds.stdout_fd) == "final output\n"
         os.close(job_fds.stderr_fd)
-        job_fds = await new.take("reader")
+        job_fds = await new_spawner.take("reader")
         os.write(job_fds.stdin_fd, b"still here\n")
         assert await read_all(job_fds.stdout_fd) == "still here\n"
-        status = (await exit_of(new, "reader")).status
+        status = (await exit_of(new_spawner, "reader")).status
         assert is_expected_status(status, 4)
         for fd in (job_fds.stdin_fd, job_fds.stderr_fd):
             os.close(fd)
@@ -311,11 +315,11 @@ def test_only_namespace_init_is_found_as_job() -> None:
     assert adoption.find_command([sys.executable, "no such"]) is None
 
 
-@pytest.mark.parametrize("disguise", ["unshare --pid --fork", "setpriv --reuid 65534 --clear-groups"])
-def test_forged_command_line_is_not_matched(disguise: str) -> None:
+@pytest.mark.parametrize("wrapper", ["unshare --pid --fork", "setpriv --reuid 65534 --clear-groups"])
+def test_forged_command_line_is_not_matched(wrapper: str) -> None:
     """A job or another user can forge the command line that the node searches for."""
-    args = [f"the-node-of-{os.getpid()}"]
-    program = [*disguise.split(), sys.executable, "-c", "import os, sys; os.execv('/bin/cat', sys.argv[1:])"]
+    args = [f"node-{os.getpid()}"]
+    program = [*wrapper.split(), sys.executable, "-c", "import os, sys; os.execv('/bin/cat', sys.argv[1:])"]
     for command, is_found in ((program, False), (program[-3:], True)):
         with subprocess.Popen([*command, *args], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
             assert child.stdin is not None

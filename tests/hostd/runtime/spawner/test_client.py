@@ -86,12 +86,12 @@ async def test_unclaimed_fds_are_closed(fake: FakeSpawner) -> None:
     os.close(client_end)
     os.close(server_end)
     async with asyncio.TaskGroup() as group:  # A later call still gets its own reply and fds.
-        received = group.create_task(fake.client.take("other"))
+        take_task = group.create_task(fake.client.take("other"))
         request = await fake.receive()
         client_end, server_end = os.pipe()
         fake.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stderr"], "fds": 1}, [server_end])
         os.close(server_end)
-    fds = received.result()
+    fds = take_task.result()
     assert fds.pid == UNUSED_PID
     os.write(fds.stderr_fd, b"x")
     assert os.read(client_end, 1) == b"x"
@@ -154,7 +154,7 @@ async def _error_of(call: object) -> str:
         await call  # type: ignore[misc]
     except SpawnerUnavailable as error:
         return type(error).__name__
-    return "nothing"
+    return "no error"
 
 
 async def test_error_replies_become_exceptions(fake: FakeSpawner) -> None:
@@ -163,7 +163,7 @@ async def test_error_replies_become_exceptions(fake: FakeSpawner) -> None:
         ({"code": "exists", "message": "m"}, JobExists),
         ({"code": "step", "message": "m", "step": "exec", "errno": 2}, LaunchFailed),
         ({"code": "kernel", "message": "m", "errno": 24, "syscall": "clone3"}, LaunchFailed),
-        ({"code": "news", "message": "m"}, Internal),
+        ({"code": "unknown", "message": "m"}, Internal),
     ]
     for error, expected in cases:
         call = asyncio.ensure_future(fake.client.take("x"))
@@ -261,13 +261,13 @@ async def test_id_is_reserved_until_acked(spawner: Spawner) -> None:
 
 @needs_root
 async def test_stalled_client_does_not_block_others(spawner: Spawner, tmp_path: Path) -> None:
-    with socket.socket(socket.AF_UNIX) as stalled:
-        stalled.connect(str(tmp_path / "run" / "spawner.sock"))
+    with socket.socket(socket.AF_UNIX) as stalled_socket:
+        stalled_socket.connect(str(tmp_path / "run" / "spawner.sock"))
         body = b'{"n":1,"op":"list"}'
-        stalled.setblocking(False)
+        stalled_socket.setblocking(False)
         with contextlib.suppress(BlockingIOError):
             while True:
-                stalled.send((len(body).to_bytes(4, "big") + body) * 1000)
+                stalled_socket.send((len(body).to_bytes(4, "big") + body) * 1000)
         assert (await run(spawner, plain_request("job", "echo", "fine")))[1] == "fine\n"
 
 
@@ -298,9 +298,9 @@ async def test_reported_exit_is_remembered_until_acked(spawner: Spawner) -> None
     step = ProcessStep(spawner)
     await step.undo("other")
     await spawner.ack("other")
-    assert not spawner.has_ended("other")
+    assert not spawner.has_reported_exit("other")
     replacement = await spawner.spawn(plain_request("other", "sleep", "60"))
-    assert not spawner.has_ended("other")
+    assert not spawner.has_reported_exit("other")
     await step.discard("other")  # A new process with the same ID must be killed, not mistaken for the old one.
     assert [child.id for child in (await spawner.listing()).children] == ["job"]
     replacement.close()

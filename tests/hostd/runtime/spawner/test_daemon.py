@@ -109,7 +109,7 @@ class TestIsolation:
         self, spawner: Spawner, isolation: Isolation, tmp_path: Path
     ) -> None:
         seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(("CHOWN", "KILL", "SETUID", "SETGID")))
-        request = isolation.request("rights", "cat", "/proc/self/status", seccomp_path=seccomp)
+        request = isolation.request("privileges", "cat", "/proc/self/status", seccomp_path=seccomp)
         _, out, _ = await run(spawner, request)
         status_fields = dict(line.split(":\t", 1) for line in out.splitlines())
         allowed = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
@@ -304,7 +304,7 @@ class TestErrors:
         with pytest.raises(Invalid):
             await spawner.spawn(isolation.request("job", "true", namespaces=("pid",)))
         with pytest.raises(JobNotFound):
-            await spawner.spawn(plain_request("job", "true", netns="nobody"))
+            await spawner.spawn(plain_request("job", "true", netns="missing"))
         with pytest.raises(Invalid):
             await spawner.spawn(SpawnRequest(id="", args=("true",)))
 
@@ -370,11 +370,11 @@ class TestStreams:
 
     async def test_paused_job_does_not_keep_other_stdin_open(self, spawner: Spawner, isolation: Isolation) -> None:
         cat = await spawner.spawn(isolation.request("cat", "cat", has_stdin=True))
-        paused = await spawner.spawn(isolation.request("held", "true", waits=True))
+        paused = await spawner.spawn(isolation.request("paused", "true", waits=True))
         await spawner.close_stdin("cat")
         os.close(cat.stdin_fd)
         assert (await exit_of(spawner, "cat")).status == 0
-        await spawner.kill("held")
+        await spawner.kill("paused")
         Spawned(0, cat.stdout_fd, cat.stderr_fd).close()
         paused.close()
 
@@ -435,51 +435,51 @@ class TestLifecycle:
         assert await read_all(fds.stdout_fd) == ""  # The write end is closed.
         os.close(fds.stderr_fd)
 
-    async def test_a_process_killed_from_outside_is_noticed(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_externally_killed_process_is_reported(self, spawner: Spawner, isolation: Isolation) -> None:
         fds = await spawner.spawn(isolation.request("victim", "sleep", "60"))
         os.kill(fds.pid, signal.SIGKILL)
         assert (await exit_of(spawner, "victim")).status == 137
         fds.close()
 
     async def test_paused_command_runs_after_start(self, spawner: Spawner, isolation: Isolation) -> None:
-        fds = await spawner.spawn(isolation.request("held", "echo", "now", waits=True))
+        fds = await spawner.spawn(isolation.request("paused", "echo", "now", waits=True))
         assert [child.state for child in (await spawner.listing()).children] == ["waiting"]
-        await spawner.start("held")
-        await spawner.start("held")
+        await spawner.start("paused")
+        await spawner.start("paused")
         assert await read_all(fds.stdout_fd) == "now\n"
         os.close(fds.stderr_fd)
-        assert (await exit_of(spawner, "held")).status == 0
+        assert (await exit_of(spawner, "paused")).status == 0
 
     async def test_jobs_and_output_outlive_hostd(self, tmp_path: Path, isolation: Isolation) -> None:
         async with running_spawner(tmp_path / "run") as first:
-            ended = await first.spawn(isolation.request("ended", "sh", "-c", "echo last words; exit 3"))
-            running = await first.spawn(isolation.request("running", "sh", "-c", "echo on; exec sleep 60"))
-            paused = await first.spawn(isolation.request("held", "echo", "hi", waits=True))
-            for fd in await first.create_netns("kept"):
+            finished = await first.spawn(isolation.request("finished", "sh", "-c", "echo final output; exit 3"))
+            running = await first.spawn(isolation.request("running", "sh", "-c", "echo ready; exec sleep 60"))
+            paused = await first.spawn(isolation.request("paused", "echo", "hi", waits=True))
+            for fd in await first.create_netns("net-1"):
                 os.close(fd)
-            for fds in (ended, running, paused):
+            for fds in (finished, running, paused):
                 fds.close()
             await first.close()
 
             second = await Spawner.open(tmp_path / "run", may_start=False)
             assert second.pid == first.pid
-            assert (await exit_of(second, "ended")).status == 3
+            assert (await exit_of(second, "finished")).status == 3
             listing = await second.listing()
             assert {child.id: child.state for child in listing.children} == {
-                "ended": "exited",
+                "finished": "exited",
                 "running": "running",
-                "held": "waiting",
+                "paused": "waiting",
             }
-            assert listing.netns == ("kept",)
-            job_fds = await second.take("ended")
-            assert await read_all(job_fds.stdout_fd) == "last words\n"
+            assert listing.netns == ("net-1",)
+            job_fds = await second.take("finished")
+            assert await read_all(job_fds.stdout_fd) == "final output\n"
             os.close(job_fds.stderr_fd)
-            await second.ack("ended")
+            await second.ack("finished")
             job_fds = await second.take("running")
-            assert await read_line(job_fds.stdout_fd) == "on\n"
+            assert await read_line(job_fds.stdout_fd) == "ready\n"
             job_fds.close()
-            await second.start("held")
-            assert (await exit_of(second, "held")).status == 0
+            await second.start("paused")
+            assert (await exit_of(second, "paused")).status == 0
             await second.close()
 
     async def test_quit_fails_while_processes_run(self, spawner: Spawner) -> None:
@@ -523,7 +523,7 @@ async def test_fence_kills_processes_unless_renewed(tmp_path: Path) -> None:
         for job_id in ("fenced", "free"):
             (await spawner.spawn(plain_request(job_id, "exec sleep 600"))).close()
         for _ in range(4):
-            await spawner.fence(["fenced", "long-gone"], 1.0)
+            await spawner.fence(["fenced", "unknown"], 1.0)
             await asyncio.sleep(0.5)
             assert spawner.is_alive("fenced")
         assert (await exit_of(spawner, "fenced")).status == 128 + signal.SIGKILL
@@ -550,13 +550,13 @@ class TestZygote:
         zygote = self.zygote_pid(spawner)
         names = {line.split(maxsplit=5)[-1].strip() for line in Path(f"/proc/{zygote}/maps").read_text().splitlines()}
         assert names <= {"/memfd:hostd-interpreter (deleted)", "/memfd:hostd-syscall-program (deleted)", "[vsyscall]"}
-        paused = await spawner.spawn(plain_request("held", "true", waits=True))
+        paused = await spawner.spawn(plain_request("paused", "true", waits=True))
         for pid in (zygote, paused.pid):
             assert os.readlink(f"/proc/{pid}/exe").startswith("/memfd:hostd-child:")
             assert Path(f"/proc/{pid}/exe").read_bytes() == b""
             with pytest.raises(OSError, match=r"busy|permitted"):
                 Path(f"/proc/{pid}/exe").write_bytes(b"#!")
-        await spawner.kill("held")
+        await spawner.kill("paused")
         paused.close()
 
     async def test_proc_self_exe_interpreter_cannot_run_host_binary(
@@ -578,7 +578,7 @@ class TestZygote:
         running = await spawner.spawn(isolation.request("running", "sleep", "60"))
         assert self.zygote_pid(spawner) == zygote
         os.kill(zygote, signal.SIGKILL)
-        assert await run(spawner, isolation.request("next", "echo", "on")) == (0, "on\n", "")
+        assert await run(spawner, isolation.request("next", "echo", "ready")) == (0, "ready\n", "")
         assert self.zygote_pid(spawner) != zygote
         await spawner.kill("running")
         running.close()
@@ -600,14 +600,14 @@ class TestZygote:
         group.mkdir()
         try:
             (group / limit_file).write_text("65536")
-            request = isolation.request("poor", "sleep", "60", cgroup_procs=(str(group / "cgroup.procs"),))
+            request = isolation.request("limited", "sleep", "60", cgroup_procs=(str(group / "cgroup.procs"),))
             try:
                 fds = await spawner.spawn(request)
                 fds.close()
-                await spawner.kill("poor")
+                await spawner.kill("limited")
             except LaunchFailed:
                 pass
         finally:
             await remove_cgroup(group)
         assert self.zygote_pid(spawner) == zygote
-        assert await run(spawner, isolation.request("rich", "echo", "on")) == (0, "on\n", "")
+        assert await run(spawner, isolation.request("unlimited", "echo", "ready")) == (0, "ready\n", "")

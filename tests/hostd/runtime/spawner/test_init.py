@@ -110,12 +110,12 @@ def test_exits_without_command(program: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGRTMIN + 3])
 def test_forwards_signals(program: Path, number: int) -> None:
     code = (
-        f"import signal\nsignal.pthread_sigmask(signal.SIG_BLOCK, [{int(number)}])\nprint('on', flush=True)\n"
+        f"import signal\nsignal.pthread_sigmask(signal.SIG_BLOCK, [{int(number)}])\nprint('ready', flush=True)\n"
         f"raise SystemExit(signal.sigwait([{int(number)}]))"
     )
     with subprocess.Popen([program, "--", sys.executable, "-c", code], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        assert process.stdout.readline() == b"on\n"
+        assert process.stdout.readline() == b"ready\n"
         process.send_signal(number)
         assert process.wait(60) == number
 
@@ -123,7 +123,7 @@ def test_forwards_signals(program: Path, number: int) -> None:
 _SERVER = """
 import signal, sys, time
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # A handler with pause() could miss an early signal.
-print("on", flush=True)
+print("ready", flush=True)
 if signal.sigtimedwait([signal.SIGTERM], 60):
     time.sleep(0.5)
     sys.exit("served")
@@ -138,7 +138,7 @@ def test_server_behind_shell_has_time_to_finish(program: Path, script: str) -> N
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stderr is not None
-        assert process.stdout.readline() == b"on\n"
+        assert process.stdout.readline() == b"ready\n"
         process.terminate()
         assert b"served" in process.stderr.read()
         assert process.wait(60) in (0, 143)

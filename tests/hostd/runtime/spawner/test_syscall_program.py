@@ -67,15 +67,15 @@ def result(fd: int, index: int) -> int:
 
 def test_calls_run_in_order_and_store_results(run_program: ProgramRunner, tmp_path: Path) -> None:
     program = SyscallProgram()
-    path = str(tmp_path / "made")
-    opened = program.call("openat", -100, path, os.O_CREAT | os.O_WRONLY, 0o600, store=program.next_argument(0))
-    written = program.call("write", -1, b"hello", 5)
+    path = str(tmp_path / "created")
+    open_index = program.call("openat", -100, path, os.O_CREAT | os.O_WRONLY, 0o600, store=program.next_argument(0))
+    write_index = program.call("write", -1, b"hello", 5)
     program.call("exit_group", 5)
     status, fd = run_program(program)
     assert status == 5
-    assert (tmp_path / "made").read_text() == "hello"
-    assert result(fd, opened) >= 3
-    assert result(fd, written) == 5
+    assert (tmp_path / "created").read_text() == "hello"
+    assert result(fd, open_index) >= 3
+    assert result(fd, write_index) == 5
     assert find_failure(fd, program.contexts) is None
     os.close(fd)
 
@@ -83,8 +83,8 @@ def test_calls_run_in_order_and_store_results(run_program: ProgramRunner, tmp_pa
 def test_failing_call_exits_and_is_reported(run_program: ProgramRunner, tmp_path: Path) -> None:
     program = SyscallProgram()
     program.step = "mount"
-    program.call("mkdirat", -100, str(tmp_path), 0o755, target="/there", accept=-errno.EEXIST)
-    program.call("mkdirat", -100, str(tmp_path / "no" / "no"), 0o755, target="/not there")
+    program.call("mkdirat", -100, str(tmp_path), 0o755, target="/existing", accept=-errno.EEXIST)
+    program.call("mkdirat", -100, str(tmp_path / "no" / "no"), 0o755, target="/missing")
     program.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
     status, fd = run_program(program)
     assert status == 127
@@ -94,8 +94,8 @@ def test_failing_call_exits_and_is_reported(run_program: ProgramRunner, tmp_path
         "step": "mount",
         "errno": errno.ENOENT,
         "syscall": "mkdirat",
-        "target": "/not there",
-        "message": "mkdirat(/not there): No such file or directory",
+        "target": "/missing",
+        "message": "mkdirat(/missing): No such file or directory",
     }
     assert list(tmp_path.iterdir()) == []
     os.close(fd)
@@ -152,12 +152,12 @@ def test_explicit_failure_is_reported_without_a_syscall(run_program: ProgramRunn
 def test_large_results_are_not_errors(run_program: ProgramRunner) -> None:
     program = SyscallProgram()
     address = 0x10_8000_0000
-    mapped = program.call(
+    mmap_index = program.call(
         "mmap", address, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x100000, -1, 0
     )
     program.call("exit_group", 0)
     status, fd = run_program(program)
-    assert (status, result(fd, mapped)) == (0, address)
+    assert (status, result(fd, mmap_index)) == (0, address)
     os.close(fd)
 
 

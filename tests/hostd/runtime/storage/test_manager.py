@@ -112,7 +112,7 @@ def tree(path: Path) -> list[str]:
     return sorted(str(item.relative_to(path)) for item in path.rglob("*"))
 
 
-async def test_upper_layers_win_and_job_has_own_hostname(step: FilesStep) -> None:
+async def test_upper_layers_take_precedence_and_job_has_own_hostname(step: FilesStep) -> None:
     top = layer(step, file("app/run", b"new"), file("etc/.wh.passwd"))
     spec = job(base(step), layer(step, file("app/run", b"old")), top, working_dir="/srv/app")
     state = await step.apply(spec, hostname="web-1", nameserver="100.100.0.1", ip="100.100.0.7")
@@ -264,8 +264,8 @@ async def test_volume_size_is_enforced(step: FilesStep, tmp_path: Path) -> None:
     expression = (
         "[can_write('/data/x'), can_write('/data/ro/x'), os.statvfs('/data').f_blocks * 4096, os.listdir('/data')]"
     )
-    written, written_read_only, size_bytes, names = evaluate_in_root(state, expression)
-    assert (written, written_read_only, sorted(names)) == (True, False, ["ro", "x"])
+    is_writable, is_ro_writable, size_bytes, names = evaluate_in_root(state, expression)
+    assert (is_writable, is_ro_writable, sorted(names)) == (True, False, ["ro", "x"])
     assert 32 * MIB < size_bytes <= 64 * MIB
     await step.undo("web-1")
     await step.close()
@@ -298,16 +298,18 @@ async def test_new_volume_is_initialized_from_image(step: FilesStep, size_bytes:
         [1000, 7, 0],
     ]
     await step.undo("web-1")
-    changed = layer(step, file("data/newer"))  # A later image does not change the volume.
-    state = await step.apply(job(changed, volumes=volumes[:1]), hostname="web-1")
+    newer_layer = layer(step, file("data/newer"))  # A later image does not change the volume.
+    state = await step.apply(job(newer_layer, volumes=volumes[:1]), hostname="web-1")
     assert evaluate_in_root(state, "sorted(os.listdir('/data'))") == [".hidden", "link", "own"]
 
 
 async def test_volume_too_small_for_image_content_is_not_created(step: FilesStep) -> None:
     step.disks.unavailable_reason = ""
-    big = layer(step, file("data/big", os.urandom(20 * MIB)))
+    big_layer = layer(step, file("data/big", os.urandom(20 * MIB)))
     with pytest.raises(HostFull):
-        await step.apply(job(big, volumes=(VolumeMount(name="data", path="/data", size_bytes=16 * MIB),)), hostname="w")
+        await step.apply(
+            job(big_layer, volumes=(VolumeMount(name="data", path="/data", size_bytes=16 * MIB),)), hostname="w"
+        )
     assert step.volumes.names() == ()
 
 
@@ -335,7 +337,7 @@ async def test_image_symlink_cannot_redirect_mount(step: FilesStep, tmp_path: Pa
 
 
 async def test_undo_works_twice_and_without_apply(step: FilesStep, tmp_path: Path) -> None:
-    await step.undo("never-was")
+    await step.undo("never-applied")
     await step.apply(job(base(step)), hostname="web-1")
     await step.undo("web-1")
     assert not (tmp_path / "state/jobs/web-1").exists()
@@ -345,10 +347,10 @@ async def test_undo_works_twice_and_without_apply(step: FilesStep, tmp_path: Pat
 
 
 async def test_orphans_are_found_by_name_and_apply_replaces_one(step: FilesStep, tmp_path: Path) -> None:
-    (tmp_path / "state/jobs/lost/upper").mkdir(parents=True)
+    (tmp_path / "state/jobs/orphan/upper").mkdir(parents=True)
     (tmp_path / "state/jobs/web-1/upper").mkdir(parents=True)
     (tmp_path / "state/jobs/web-1/upper/old").write_text("x")
-    assert step.orphans(["web-1"]) == ("lost",)
+    assert step.orphans(["web-1"]) == ("orphan",)
     state = await step.apply(job(base(step)), hostname="web-1")
     assert not (Path(state.root).parent / "upper/old").exists()
 
@@ -446,7 +448,7 @@ async def test_layers_are_in_use_from_apply_until_undo(step: FilesStep) -> None:
     assert set(step.layers.digests()) == set(digests[:3])
 
 
-async def test_concurrent_starts_do_not_disturb_each_other(step: FilesStep) -> None:
+async def test_concurrent_starts_do_not_interfere(step: FilesStep) -> None:
     lower = base(step)
     specs = [JobSpec(id=f"web-{number}", layers=(lower,), args=("true",)) for number in range(20)]
     states = await asyncio.gather(*(step.apply(spec, hostname=spec.id) for spec in specs))
@@ -563,13 +565,13 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
 
 async def test_unpack_images_unpacks_stored_layers(step: FilesStep) -> None:
     base_layer = base(step)
-    stored = StoredLayer(
+    stored_layer = StoredLayer(
         digest=base_layer.digest,
         size_bytes=base_layer.size_bytes,
         media_type=base_layer.media_type,
         diff_id=base_layer.digest,
     )
-    step.images.set_image("base", [stored], StoredImageConfig())
+    step.images.set_image("base", [stored_layer], StoredImageConfig())
     await step.unpack_images()
     assert step.layers.has(base_layer.digest)
     await step.unpack_images()
@@ -578,13 +580,13 @@ async def test_unpack_images_unpacks_stored_layers(step: FilesStep) -> None:
 async def test_disk_error_in_unpack_images_is_only_logged(step: FilesStep, caplog: pytest.LogCaptureFixture) -> None:
     """Regression test: an exception in this daemon task made the daemon restart all its components in a loop."""
     base_layer = base(step)
-    stored = StoredLayer(
+    stored_layer = StoredLayer(
         digest=base_layer.digest,
         size_bytes=base_layer.size_bytes,
         media_type=base_layer.media_type,
         diff_id=base_layer.digest,
     )
-    step.images.set_image("base", [stored], StoredImageConfig())
+    step.images.set_image("base", [stored_layer], StoredImageConfig())
     shutil.rmtree(step.layers.path)
     step.layers.path.touch()
     await step.unpack_images()
@@ -606,15 +608,18 @@ async def test_concurrent_requests_fetch_layer_once(tmp_path: Path) -> None:
 async def test_layer_fetch_skips_a_host_that_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, partial_response: bytes
 ) -> None:
-    monkeypatch.setattr(manager, "FETCH_STALL_S", 0.5 * SLOWNESS)
+    monkeypatch.setattr(manager, "FETCH_STALL_TIMEOUT_S", 0.5 * SLOWNESS)
 
     async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
             writer.write(partial_response)
             await reader.read()
 
-    async with await asyncio.start_server(stall, "127.0.0.1") as frozen, web.serving(BlobServer().handle) as port:
-        ports = frozen.sockets[0].getsockname()[1], port
+    async with (
+        await asyncio.start_server(stall, "127.0.0.1") as stalled_server,
+        web.serving(BlobServer().handle) as port,
+    ):
+        ports = stalled_server.sockets[0].getsockname()[1], port
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{item}" for item in ports])
         async with asyncio.timeout(5 * SLOWNESS):
             path = await step.fetch(LayerRef(digest=DIGEST, size_bytes=len(CONTENT)), step.images)

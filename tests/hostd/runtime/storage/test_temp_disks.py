@@ -60,12 +60,12 @@ async def test_disk_size_is_enforced(pool: TempDiskPool) -> None:
     disk = await pool.take(SIZE_BYTES)
     before = disk.usage()
     assert before.free_bytes <= SIZE_BYTES
-    written = await asyncio.to_thread(fill, disk.path / temp_disks.UPPER)
-    assert SIZE_BYTES * 0.8 < written <= SIZE_BYTES
+    written_bytes = await asyncio.to_thread(fill, disk.path / temp_disks.UPPER)
+    assert SIZE_BYTES * 0.8 < written_bytes <= SIZE_BYTES
     after = disk.usage()
     assert after.is_full
     assert not before.is_full
-    assert after.used_bytes >= written
+    assert after.used_bytes >= written_bytes
     (disk.path / temp_disks.UPPER / "big").unlink()
     assert not disk.usage().is_full
     disk.close()
@@ -187,10 +187,10 @@ async def test_direct_io_preserves_content(pool: TempDiskPool) -> None:
 
 
 async def test_disk_works_without_direct_io_support(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(_: int) -> None:
+    def reject(_: int) -> None:
         raise KernelError(errno.EINVAL, "ioctl", "LOOP_SET_DIRECT_IO")
 
-    monkeypatch.setattr(syscalls, "loop_set_direct_io", refuse)
+    monkeypatch.setattr(syscalls, "loop_set_direct_io", reject)
     pool = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=1)
     await asyncio.to_thread(pool.open)
     try:

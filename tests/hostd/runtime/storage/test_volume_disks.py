@@ -32,7 +32,7 @@ def volumes(tmp_path: Path) -> Iterator[VolumeStore]:
     assert [text for text in backing_files if str(tmp_path) in text] == [], "a loop device was leaked"
 
 
-def mounted(volumes: VolumeStore, name: str = "data", size_bytes: int = SIZE_BYTES) -> VolumeDisk:
+def mount_volume(volumes: VolumeStore, name: str = "data", size_bytes: int = SIZE_BYTES) -> VolumeDisk:
     disk = volumes.mount(name, size_bytes)
     assert disk is not None
     return disk
@@ -55,9 +55,9 @@ def test_full_volume_affects_only_its_job_and_deleting_frees_space(tmp_path: Pat
     with on_real_disk(host, 256 * MIB):
         volumes = VolumeStore(host)
         volumes.open()
-        greedy, other = mounted(volumes, "greedy"), mounted(volumes, "other")
-        written = fill(data_dir(greedy) / "big")
-        assert SIZE_BYTES // 2 < written <= SIZE_BYTES
+        greedy, other = mount_volume(volumes, "greedy"), mount_volume(volumes, "other")
+        written_bytes = fill(data_dir(greedy) / "big")
+        assert SIZE_BYTES // 2 < written_bytes <= SIZE_BYTES
         (data_dir(other) / "file").write_bytes(b"y" * 8 * MIB)
         os.sync()
         free = os.statvfs(host)
@@ -72,7 +72,7 @@ def test_full_volume_affects_only_its_job_and_deleting_frees_space(tmp_path: Pat
 
 
 def test_inode_count_is_limited_per_volume(volumes: VolumeStore) -> None:
-    disk = mounted(volumes, size_bytes=16 * MIB)
+    disk = mount_volume(volumes, size_bytes=16 * MIB)
     result = subprocess.run(["sh", "-c", "seq 10000 | xargs touch"], cwd=data_dir(disk), capture_output=True, text=True)
     assert "No space left" in result.stderr
     # The host's count of free inodes is unusable here, because other tests change it.
@@ -82,14 +82,14 @@ def test_inode_count_is_limited_per_volume(volumes: VolumeStore) -> None:
 
 
 def test_all_mounts_see_same_files(volumes: VolumeStore) -> None:
-    first, second = mounted(volumes), mounted(volumes)
+    first, second = mount_volume(volumes), mount_volume(volumes)
     (data_dir(first) / "file").write_text("one")
     assert (data_dir(second) / "file").read_text() == "one"
     first.close()
     (data_dir(second) / "file").write_text("two")
     restarted = VolumeStore(volumes.path.parent)
     restarted.open()
-    third = mounted(restarted)
+    third = mount_volume(restarted)
     assert (data_dir(third) / "file").read_text() == "two"
     assert third.device == second.device, "two loop devices on one file would corrupt it"
     second.close()
@@ -97,14 +97,14 @@ def test_all_mounts_see_same_files(volumes: VolumeStore) -> None:
 
 
 def test_volume_grows_when_unmounted_and_never_shrinks(volumes: VolumeStore) -> None:
-    disk = mounted(volumes)
+    disk = mount_volume(volumes)
     (data_dir(disk) / "file").write_text("kept")
-    second_mount = mounted(volumes, size_bytes=2 * SIZE_BYTES)
+    second_mount = mount_volume(volumes, size_bytes=2 * SIZE_BYTES)
     assert volumes.size_bytes("data") == SIZE_BYTES
     second_mount.close()
     disk.close()
     for requested_bytes in (2 * SIZE_BYTES, SIZE_BYTES):
-        disk = mounted(volumes, size_bytes=requested_bytes)
+        disk = mount_volume(volumes, size_bytes=requested_bytes)
         assert volumes.size_bytes("data") == 2 * SIZE_BYTES
         assert fill(data_dir(disk) / "big") > SIZE_BYTES
         assert (data_dir(disk) / "file").read_text() == "kept"
@@ -112,22 +112,22 @@ def test_volume_grows_when_unmounted_and_never_shrinks(volumes: VolumeStore) -> 
 
 
 def test_interrupted_resize_is_retried(volumes: VolumeStore) -> None:
-    mounted(volumes).close()
+    mount_volume(volumes).close()
     os.truncate(volumes.path_of("data"), 2 * SIZE_BYTES)
     assert volumes.size_bytes("data") == SIZE_BYTES
-    mounted(volumes, size_bytes=2 * SIZE_BYTES).close()
+    mount_volume(volumes, size_bytes=2 * SIZE_BYTES).close()
     assert volumes.size_bytes("data") == 2 * SIZE_BYTES
 
 
 def test_synced_data_survives_power_failure(volumes: VolumeStore) -> None:
-    disk = mounted(volumes)
+    disk = mount_volume(volumes)
     with (data_dir(disk) / "file").open("w") as file:
         file.write("synced")
         file.flush()
         os.fsync(file.fileno())
     shutil.copy(volumes.path_of("data"), volumes.path / "after")  # Capture the current on-disk state.
     disk.close()
-    recovered = mounted(volumes, "after")
+    recovered = mount_volume(volumes, "after")
     assert (data_dir(recovered) / "file").read_text() == "synced"
     recovered.close()
 
@@ -153,7 +153,7 @@ def test_resize_converts_directory_volume_and_keeps_content(volumes: VolumeStore
         volumes.resize("data", 16 * MIB)
     assert sorted(item.name for item in volumes.path_of("data").iterdir()) == ["big", "deep"]
     assert volumes.resize("data", SIZE_BYTES) == volumes.size_bytes("data") == SIZE_BYTES
-    disk = mounted(volumes)
+    disk = mount_volume(volumes)
     assert (data_dir(disk) / "deep/file").read_text() == "old"
     assert [oct(item.stat().st_mode & 0o777) for item in (data_dir(disk), data_dir(disk) / "deep")] == [
         "0o700",
@@ -165,27 +165,27 @@ def test_resize_converts_directory_volume_and_keeps_content(volumes: VolumeStore
 
 
 def test_snapshot_and_restore_of_mounted_volume(volumes: VolumeStore) -> None:
-    disk = mounted(volumes)
+    disk = mount_volume(volumes)
     (data_dir(disk) / "file").write_text("one")
     volumes.snapshot("data", "first")
     (data_dir(disk) / "file").write_text("two")
     assert volumes.path_of("data", "first").stat().st_blocks * 512 < 16 * MIB
     disk.close()
     volumes.restore("data", "first")
-    disk = mounted(volumes)
+    disk = mount_volume(volumes)
     assert (data_dir(disk) / "file").read_text() == "one"
     disk.close()
 
 
 def test_crash_during_snapshot_leaves_no_volume_frozen(volumes: VolumeStore) -> None:
-    disk = mounted(volumes)
+    disk = mount_volume(volumes)
     program = (
         "import signal, os; from pathlib import Path; from hostd.runtime.storage import volumes\n"
         "volumes._copy = lambda *_: os.kill(os.getpid(), signal.SIGKILL)\n"
         f"volumes.VolumeStore(Path({str(volumes.path.parent)!r})).snapshot('data', 'first')"
     )
-    killed = subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[4], check=False)
-    assert killed.returncode == -signal.SIGKILL
+    result = subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[4], check=False)
+    assert result.returncode == -signal.SIGKILL
     writer = subprocess.Popen(["touch", str(data_dir(disk) / "file")])
     with pytest.raises(subprocess.TimeoutExpired):  # Check that the volume really is frozen.
         writer.wait(0.3)
@@ -197,7 +197,7 @@ def test_crash_during_snapshot_leaves_no_volume_frozen(volumes: VolumeStore) -> 
 
 
 def test_damaged_volume_is_reported_and_not_mounted(volumes: VolumeStore) -> None:
-    mounted(volumes).close()
+    mount_volume(volumes).close()
     with volumes.path_of("data").open("r+b") as file:
         file.write(b"\xff" * 8 * MIB)
     with pytest.raises(LaunchFailed, match="volume data is damaged"):

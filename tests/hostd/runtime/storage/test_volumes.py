@@ -60,19 +60,19 @@ def test_snapshot_and_restore_preserve_everything(volumes: VolumeStore) -> None:
     with (path / "sparse").open("wb") as file:
         file.truncate(1 << 30)
     os.setxattr(path / "hard", "user.mark", b"x")
-    created = volumes.snapshot("data", "first")
+    snapshot = volumes.snapshot("data", "first")
     (path / "deep/file").write_text("two")
     (path / "new").write_text("new")
     volumes.restore("data", "first")
-    restored = volumes.path_of("data")
-    assert (restored / "deep/file").read_text() == "one"
-    assert not (restored / "new").exists()
-    assert (restored / "deep/file").stat().st_ino == (restored / "hard").stat().st_ino
-    assert (restored / "soft").readlink() == Path("deep/file")
-    assert (restored / "sparse").stat().st_blocks < 100
-    assert os.getxattr(restored / "deep/file", "user.mark") == b"x"
-    assert (restored / "deep").stat().st_mode & 0o777 == 0o750
-    assert volumes.snapshots("data") == (created,)
+    restored_path = volumes.path_of("data")
+    assert (restored_path / "deep/file").read_text() == "one"
+    assert not (restored_path / "new").exists()
+    assert (restored_path / "deep/file").stat().st_ino == (restored_path / "hard").stat().st_ino
+    assert (restored_path / "soft").readlink() == Path("deep/file")
+    assert (restored_path / "sparse").stat().st_blocks < 100
+    assert os.getxattr(restored_path / "deep/file", "user.mark") == b"x"
+    assert (restored_path / "deep").stat().st_mode & 0o777 == 0o750
+    assert volumes.snapshots("data") == (snapshot,)
     volumes.remove("data")
     assert volumes.names() == ()
     volumes.restore("data", "first")  # A removed volume can be restored too.
