@@ -72,7 +72,7 @@ class ControllerSettings:
 def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
     """Read the settings from the environment. Raises `Invalid` if a variable is missing or malformed."""
     if missing := [name for name in ("CONTROLLER_KEY", "DISCOVERD", "PORT") if not environment.get(name)]:
-        raise Invalid(f"{missing[0]} is not set", hint="start the controller with hostd bootstrap")
+        raise Invalid(f"{missing[0]} is not set", hint="start the controller with `hostd bootstrap`")
     if not environment["PORT"].isdecimal():
         raise Invalid(f"PORT={environment['PORT']!r} is not a port number")
     volume_mib = environment.get("APP_VOLUME_MIB", str(VOLUME_BYTES // MIB))
@@ -97,7 +97,7 @@ def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
 
 
 class Controller:
-    """Creates and runs the components of one controller."""
+    """Create and run the components of one controller."""
 
     def __init__(self, settings: ControllerSettings, store: FencedStore, services: Services) -> None:
         self._settings = settings
@@ -151,7 +151,7 @@ class Controller:
 
     async def _lead(self) -> None:
         """Wait to be elected, then run the leader's tasks until leadership is lost."""
-        async with self.leadership.held() as term, asyncio.TaskGroup() as group:
+        async with self.leadership.lead() as term, asyncio.TaskGroup() as group:
             await self.hosts.fence()
             scheduler = Scheduler(self.store, self.desired, self.hosts, self.routes)
             deployer = Deployer(self.store, self.desired, self.hosts, scheduler)

@@ -367,7 +367,7 @@ class DeploymentEvent(Strict, frozen=True, kw_only=True):
 
     deployment_id: str
     status: DeploymentStatus
-    at: float
+    timestamp: float
     job_type: str = ""
     job_id: str = ""
     job_state: str = ""
@@ -432,7 +432,7 @@ class Event(Strict, frozen=True, kw_only=True):
     """
 
     id: int
-    at: float
+    timestamp: float
     kind: str
     app_id: str = ""
     object_id: str = ""

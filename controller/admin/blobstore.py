@@ -83,7 +83,7 @@ class BlobLocation:
                 try:
                     await move_to_disks(blobs, digest)
                 except Unavailable as error:
-                    hint = "run the command again, or pass --abandon-bucket to give up the remaining blobs"
+                    hint = "run the command again, or pass --abandon-bucket to discard the remaining blobs"
                     raise Unavailable(f"failed to copy {digest} from the bucket: {error.message}", hint=hint) from error
         await self._redeploy(None)
 
@@ -181,7 +181,9 @@ def use_bucket(run_dir: Path, url: str, region: str, ca_file: Path | None) -> No
 
 
 @blobstore_command.command("disks", example="hostd blobstore disks")
-@click.option("--abandon-bucket", is_flag=True, help="Copy nothing back. Blobs that are only in the bucket are lost.")
+@click.option(
+    "--abandon-bucket", is_flag=True, help="Do not copy blobs back. Blobs that are only in the bucket are lost."
+)
 @click.pass_obj
 def use_disks(run_dir: Path, abandon_bucket: bool) -> None:
     """Store blobs on the nodes' disks, with two copies of each (the default)."""

@@ -25,14 +25,15 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
     """
     if await clients.store.get(BLOBSTORE_KEY) is None:  # never bootstrapped
         return
-    records = await read_records(clients.store)  # before the listing: a blob is stored before a record names it
+    # Read the records before listing the blobs, because a blob is stored before a record refers to it.
+    records = await read_records(clients.store)
     blobs = await clients.blobstore()
-    leaving: list[str] = []
-    staying: list[str] = []
+    source_urls: list[str] = []
+    target_urls: list[str] = []
     for instance in await clients.services.instances(BLOBSTORE_SERVICE):
-        urls = leaving if instance.meta.get("host_id") == node_id else staying
+        urls = source_urls if instance.meta.get("host_id") == node_id else target_urls
         urls.append(f"https://{instance.host}:{instance.port}")
-    sources, targets = await asyncio.gather(_list_reachable(blobs, leaving), _list_reachable(blobs, staying))
+    sources, targets = await asyncio.gather(_list_reachable(blobs, source_urls), _list_reachable(blobs, target_urls))
 
     if not sources:
         if missing := find_missing(records, _digests(targets)):
@@ -50,7 +51,7 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
         await _copy(blobs, digest, list(sources), list(targets))
     # A blob that the source no longer lists was garbage collected. A failed listing of the source must raise.
     remaining = last_copies & {blob.digest for url in sources for blob in await blobs.list_blobs(url)}
-    if remaining := remaining - _digests(await _list_reachable(blobs, staying)):
+    if remaining := remaining - _digests(await _list_reachable(blobs, target_urls)):
         raise Unavailable(f"{len(remaining)} blobs are still only on node {node_id}")
 
 

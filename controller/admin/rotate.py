@@ -1,12 +1,12 @@
 """`hostd rotate`: replace the cluster's CA and every secret that the bootstrap generated, while apps keep serving.
 
-The CA is replaced first (`hostd.node.rotation`). Its key goes from node to node and never into the store. The other
-secrets do live in the store, so they are generated only after the old CA has lost its access to it. They are replaced
+The CA is replaced first (`hostd.node.rotation`). Its key is sent from node to node and is never written to the store.
+The other secrets are in the store, so they are generated only after the old CA has lost access to it. They are replaced
 in three deployments of the platform's apps, which accept every key of a comma-separated list and send the first:
 `old,new`, then `new,old`, then `new`.
 
 The cluster works in every intermediate state, and a rotation can begin in any of them. An interrupted rotation is
-therefore completed by a new one with new secrets. This also shuts out a node that was removed in between.
+therefore completed by a new one with new secrets. This also locks out a node that was removed in the meantime.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ RELOAD_DELAY_S = 3.0
 SETTLE_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 0.5
 _RESTART_VARIABLE = "CA_ROTATION"
-"""Set to a new value to restart an app's jobs. The first deployment of the keys removes it."""
+"""Changing this variable restarts an app's jobs. The first deployment of the keys removes it."""
 _RETRY_HINT = "the cluster keeps working; run `hostd rotate` again to finish"
 _NOT_REPLACED = """
 The previous cluster key, pin and SSH host key are no longer valid. Certificates from `hostd tls client` and open join
@@ -118,8 +118,8 @@ class Rotation:
         if any(node.raft_role == "external" for node in self._nodes):
             print_line(_EXTERNAL_STORE)
         message = "A key rotation is running or was interrupted, so old keys may still be valid."
-        unfinished = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
-        await self._write(Put(UNFINISHED_KEY, msgspec.json.encode([unfinished])))
+        condition = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
+        await self._write(Put(UNFINISHED_KEY, msgspec.json.encode([condition])))
         old_key = self._outputs["controller-key"]["value"]
         await self.replace_authority()
         await self.replace_keys()
@@ -151,7 +151,7 @@ class Rotation:
         await asyncio.sleep(RELOAD_DELAY_S)
 
     async def _restart_store_clients(self) -> None:
-        """Restart the apps that have a store certificate, because a job receives it and `ca.pem` only at its start."""
+        """Restart the apps that have a store certificate, because a job receives it and `ca.pem` only at startup."""
         plans = [plan for plan in _plans(self._manifest) if any(p.store_prefixes for p in plan.processes.values())]
         await self._deploy({plan.name: {_RESTART_VARIABLE: token_hex(4)} for plan in plans})
 
@@ -224,10 +224,10 @@ class Rotation:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _report(self) -> None:
-        platform = {(await self._bootstrapper.app(plan.name)).id for plan in _plans(self._manifest)}
+        platform_app_ids = {(await self._bootstrapper.app(plan.name)).id for plan in _plans(self._manifest)}
         for jobs in await self._on_nodes(lambda host: host.jobs(is_active=True)):
             for job in jobs:
-                if job.spec.store_prefixes and job.spec.labels.get("app") not in platform:
+                if job.spec.store_prefixes and job.spec.labels.get("app") not in platform_app_ids:
                     print_line(f"Warning: restart job {job.spec.id}; its certificate for the store is from the old CA.")
         print_line(
             f"Replaced the CA and all platform keys on {', '.join(node.id for node in self._nodes)}.{_NOT_REPLACED}"
@@ -273,7 +273,7 @@ async def _on_nodes(
             except Conflict as error:
                 raise Conflict(f"node {node.id}: {error.message}") from error
             except ServiceError as error:
-                hint = f"every node must be up: start {node.id}, or `hostd remove {node.id}` if it is gone"
+                hint = f"every node must be up: start {node.id}, or `hostd remove {node.id}` if it is lost"
                 raise Unavailable(f"node {node.id}: {error.message}", hint=hint) from error
     return results
 
@@ -303,11 +303,11 @@ async def _locked(store: Store) -> AsyncIterator[bytes]:
             with contextlib.suppress(ServiceError):  # the next phase notices a lost lock
                 await store.lease_keep_alive(lease)
 
-    renewing = asyncio.ensure_future(renew())  # a TaskGroup would wrap the caller's error in an ExceptionGroup
+    renew_task = asyncio.ensure_future(renew())  # a TaskGroup would wrap the caller's error in an ExceptionGroup
     try:
         yield owner
     finally:
-        renewing.cancel()
+        renew_task.cancel()
         with contextlib.suppress(ServiceError):
             await store.lease_revoke(lease)
 

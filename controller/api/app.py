@@ -66,7 +66,7 @@ ENDPOINTS = (*_meta_endpoints, *_RESOURCE_ENDPOINTS)
 
 
 def create_application(backend: ApiBackend, authenticator: Authenticator) -> Application:
-    """Create the ASGI application. Every route leads to `_dispatch`."""
+    """Create the ASGI application. Every route is handled by `_dispatch`."""
     http_routes = []
     for endpoint in ENDPOINTS:
         handler = partial(_dispatch, backend, authenticator, endpoint)

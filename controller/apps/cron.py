@@ -1,6 +1,6 @@
 """Run the scheduled commands of apps, and record the outcome of each run.
 
-A run starts once it is due, the previous run has ended, and a node can take it. A run that has not started when the
+A run starts once it is due, the previous run has ended, and a node is available. A run that has not started when the
 next one is due counts as missed. After an outage, therefore, only the most recent due run starts.
 
 A run is recorded with compare-and-swap before its job starts, so it never starts twice, even if the leader changes.
@@ -37,13 +37,13 @@ from hostd.types import ENDED
 log = logging.getLogger(__name__)
 POLL_INTERVAL_S = 1.0
 LOST_TIMEOUT_S = 60.0
-"""How long no node may report a run's job before it counts as lost. The node may only be restarting."""
+"""A run counts as lost if no node reports its job for this long. The delay allows for a node restart."""
 RECHECK_INTERVAL_S = 10.0
 """How often to check for due times that were computed while the clock was ahead."""
 CLOCK_JUMP_S, CLOCK_JUMP_PAUSE_S = 30.0, 15.0
 """Pause after a clock jump of this size, so that a leader with a wrong clock steps down before it starts a run."""
-NO_REPEAT_S = 3 * 3600.0
-"""As in cron(8): after a smaller correction, a schedule with a fixed time of day does not repeat a run."""
+NO_REPEAT_WINDOW_S = 3 * 3600.0
+"""As in cron(8), a schedule with a fixed time of day does not repeat a run after a clock change smaller than this."""
 SCHEDULES_MAX = 50
 COMMAND_BYTES_MAX = 4096
 RUNS_MAX = 10
@@ -76,7 +76,7 @@ def next_due(schedule: NewSchedule, after_s: float) -> float:
 def corrected_due(schedule: Schedule, now_s: float) -> float:
     """Return `due_at`, or an earlier time if a clock that was ahead skipped runs that are still in the future."""
     has_fixed_time = "*" not in "".join(_NICKNAMES.get(schedule.times, schedule.times).split()[:2])
-    no_repeat_until_s = now_s + (NO_REPEAT_S if has_fixed_time else CLOCK_JUMP_S)
+    no_repeat_until_s = now_s + (NO_REPEAT_WINDOW_S if has_fixed_time else CLOCK_JUMP_S)
     due_s = next_due(schedule, now_s)
     while due_s < no_repeat_until_s and _has_run(schedule, due_s):
         due_s = next_due(schedule, due_s)
@@ -124,7 +124,7 @@ def with_run(schedule: Schedule, run: ScheduleRun) -> Schedule:
 
 
 class Schedules:
-    """Stores the schedules of all apps."""
+    """Store the schedules of all apps."""
 
     def __init__(self, store: ControllerStore) -> None:
         self._store = store
@@ -137,7 +137,7 @@ class Schedules:
         schedule = build_schedule(new, app, clock.now_s())
         if len(await self.of_app(app)) >= SCHEDULES_MAX:
             raise Invalid(
-                f"{app.name} already has {SCHEDULES_MAX} schedules", hint="remove one with flynn cron remove NAME"
+                f"{app.name} already has {SCHEDULES_MAX} schedules", hint="remove one with `flynn cron remove NAME`"
             )
         key = keyspace.schedule(app.id, new.name)
         result = await self._store.raw.txn(
@@ -148,7 +148,7 @@ class Schedules:
             await self._store.app(app.id)  # Raises AppNotFound if the app was deleted.
             raise ScheduleExists(
                 f"{app.name} already has a schedule named {new.name}",
-                hint=f"remove it first with flynn cron remove {new.name}",
+                hint=f"remove it first with `flynn cron remove {new.name}`",
             )
         return schedule
 
@@ -157,23 +157,23 @@ class Schedules:
         key = keyspace.schedule(app.id, name)
         event = event_put("schedule_deleted", app.id, name)
         if not (await self._store.raw.txn([compare_exists(key)], [Delete(key), event])).succeeded:
-            raise ScheduleNotFound(f"{app.name} has no schedule {name[:60]!r}", hint="run flynn cron to list them")
+            raise ScheduleNotFound(f"{app.name} has no schedule {name[:60]!r}", hint="run `flynn cron` to list them")
 
 
 class Cron:
-    """Starts runs when they are due, and tracks them until they end."""
+    """Start runs when they are due, and track them until they end."""
 
     def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, jobs: AppJobs) -> None:
         self._store = store
         self._desired = desired
         self._hosts = hosts
         self._jobs = jobs
-        self._busy: set[str] = set()
+        self._busy_ids: set[str] = set()
         self._missing_since_s: dict[str, float] = {}
         self._running_since_s: dict[str, float] = {}
 
     async def run(self) -> None:
-        """Check all schedules every second until cancelled. Each gets its own task, so a slow node delays no other."""
+        """Check the schedules every second until cancelled. Each has its own task, so a slow node blocks no others."""
         offset_s, paused_until_s, next_recheck_s = clock.now_s() - clock.monotonic_s(), 0.0, 0.0
         async with asyncio.TaskGroup() as group:
             while True:
@@ -189,10 +189,10 @@ class Cron:
                 if is_recheck := now_s >= next_recheck_s:
                     next_recheck_s = now_s + RECHECK_INTERVAL_S
                 for id, schedule in self._desired.schedules.items():
-                    if id not in self._busy and (
+                    if id not in self._busy_ids and (
                         is_recheck or schedule.due_at <= clock.now_s() or _active_run(schedule)
                     ):
-                        self._busy.add(id)
+                        self._busy_ids.add(id)
                         group.create_task(self._reconcile(id, schedule), name="cron")
 
     async def _reconcile(self, id: str, schedule: Schedule) -> None:
@@ -209,7 +209,7 @@ class Cron:
         except Exception:
             log.exception("unexpected error while processing schedule %s", id)
         finally:
-            self._busy.discard(id)
+            self._busy_ids.discard(id)
 
     def _due_after(self, schedule: Schedule, run: ScheduleRun) -> float:
         """Return the next due time, which is the run's own time if a failed start can be retried on another node."""
@@ -245,22 +245,21 @@ class Cron:
 
     async def _skip_missed(self, schedule: Schedule) -> Schedule:
         """Advance to the most recent due time, and record all earlier ones as a single missed run."""
-        now_s, second_s = clock.now_s(), next_due(schedule, schedule.due_at)
-        if second_s > now_s:
+        now_s, second_due_s = clock.now_s(), next_due(schedule, schedule.due_at)
+        if second_due_s > now_s:
             return schedule
-        last_s = max(second_s, next(_occurrences(schedule, now_s, is_backward=True)))
+        last_due_s = max(second_due_s, next(_occurrences(schedule, now_s, is_backward=True)))
         reason = schedule.waiting or "the cluster was down"
-        if last_s > second_s:
+        if last_due_s > second_due_s:
             reason += "; later runs were also missed"
         return await self._record(
-            schedule, ScheduleRun(due_at=schedule.due_at, state="missed", reason=reason), due_at=last_s
+            schedule, ScheduleRun(due_at=schedule.due_at, state="missed", reason=reason), due_at=last_due_s
         )
 
     async def _start(self, schedule: Schedule) -> None:
         is_done = any(run.due_at == schedule.due_at and run.state == "done" for run in schedule.runs)
-        if (
-            is_done and clock.now_s() - schedule.due_at > CLOCK_JUMP_S
-        ):  # A clock that was behind made this run due again.
+        # A clock that was behind can make a completed run due again.
+        if is_done and clock.now_s() - schedule.due_at > CLOCK_JUMP_S:
             await self._compare_and_swap(schedule, replace(schedule, due_at=next_due(schedule, schedule.due_at)))
             return
         try:

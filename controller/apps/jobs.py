@@ -55,7 +55,7 @@ class AppJobs:
             return bool(self._hosts.all) and self._hosts.is_known(HOSTS_TIMEOUT_S)
 
         if not await self._hosts.notifier.until(is_known, HOSTS_TIMEOUT_S):
-            raise NoHosts("no host in the cluster is responding", hint="run hostd status on each node")
+            raise NoHosts("no host in the cluster is responding", hint="run `hostd status` on each node")
 
     async def _wait_for_connected_host(self) -> None:
         """Wait for a connected host. Reconnecting to a host that has just restarted takes a second or two."""
@@ -82,11 +82,14 @@ class AppJobs:
         """
         await self.wait_for_hosts()
         job = self._hosts.job(job_id) or await self._query_hosts(job_id)
-        if job is None and (down := self._hosts.down_nodes()):
-            message = f"{app.name} has no job {job_id[:80]!r} on the nodes that are up; node {', '.join(down)} is down"
-            raise AppJobNotFound(message, hint="a job and its log are stored on one node; run flynn ps -a to see which")
+        if job is None and (down_nodes := self._hosts.down_nodes()):
+            message = (
+                f"{app.name} has no job {job_id[:80]!r} on the nodes that are up; node {', '.join(down_nodes)} is down"
+            )
+            hint = "a job and its log are stored on one node; `flynn ps -a` shows which one"
+            raise AppJobNotFound(message, hint=hint)
         if job is None or job.spec.labels.get("app") != app.id:
-            raise AppJobNotFound(f"{app.name} has no job {job_id[:80]!r}", hint="run flynn ps to list the app's jobs")
+            raise AppJobNotFound(f"{app.name} has no job {job_id[:80]!r}", hint="run `flynn ps` to list the app's jobs")
         return job
 
     async def _query_hosts(self, job_id: str) -> Job | None:
@@ -117,7 +120,7 @@ class AppJobs:
         new = msgspec.structs.replace(new, volumes=self._store.qualify_volumes(app.id, volumes))
         artifact_ids = new.artifact_ids or (release.artifact_ids if release else ())
         if not artifact_ids:
-            raise NoRelease(f"{app.name} has no release to run", hint="run git push flynn main to create one")
+            raise NoRelease(f"{app.name} has no release to run", hint="run `git push flynn main` to create one")
         artifacts = await self._store.artifacts(artifact_ids)
         await self._wait_for_connected_host()
         names = [volume.name for volume in new.volumes if volume.name not in ownership.per_node_volumes(release)]
@@ -141,7 +144,7 @@ class AppJobs:
             host_id = place(constraints, self._hosts.fleet.by_load()) or host_id
         if host_id is None:
             raise NoHosts(
-                explain_unplaceable(constraints, self._hosts.fleet.by_load()), hint="run hostd status on each node"
+                explain_unplaceable(constraints, self._hosts.fleet.by_load()), hint="run `hostd status` on each node"
             )
         spec = translate.one_off_spec(
             app=app,
@@ -160,10 +163,10 @@ class AppJobs:
             try:
                 return await self._hosts.start(host_id, spec)
             except HostFull as error:
-                now = clock.now_s()
+                now_s = clock.now_s()
                 body = error.to_body()
                 self._hosts.record_rejection(
-                    Job(spec=spec, host_id=host_id, status="failed", created_at=now, ended_at=now, error=body)
+                    Job(spec=spec, host_id=host_id, status="failed", created_at=now_s, ended_at=now_s, error=body)
                 )
                 raise HostFull(f"node {host_id}: {error.message}", hint=error.hint) from error
             except Unavailable:
@@ -234,10 +237,10 @@ async def _relay(client: MessageSocket, host: MessageSocket) -> int | None:
         return int(message.get("code", _CLOSE_ABNORMAL))
 
     async with asyncio.TaskGroup() as group:
-        sending, receiving = group.create_task(to_client()), group.create_task(to_host())
-        await asyncio.wait({sending, receiving}, return_when=asyncio.FIRST_COMPLETED)
-        if sending.done():
-            receiving.cancel()
+        to_client_task, to_host_task = group.create_task(to_client()), group.create_task(to_host())
+        await asyncio.wait({to_client_task, to_host_task}, return_when=asyncio.FIRST_COMPLETED)
+        if to_client_task.done():
+            to_host_task.cancel()
             return None
-        sending.cancel()
-        return await receiving
+        to_client_task.cancel()
+        return await to_host_task

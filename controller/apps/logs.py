@@ -37,15 +37,16 @@ def merge(sources: Sequence[tuple[float, Sequence[LogLine]]]) -> list[LogLine]:
     written before its host's clock was changed. It is placed directly after the previous line of its job.
     """
     now_s = statistics.median_low([time_s for time_s, _ in sources] or [0.0])
-    keyed: list[tuple[float, LogLine]] = []
+    sortable_lines: list[tuple[float, LogLine]] = []
     for time_s, lines in sources:
         skew_s = time_s - now_s if abs(time_s - now_s) > _HOST_TIMEOUT_S else 0.0
         latest: dict[str, float] = {}
         for line in lines:
-            at = next((at for at in (line.at - skew_s, line.at) if at <= now_s + _FUTURE_TOLERANCE_S), 0.0)
-            latest[line.job_id] = max(at, latest.get(line.job_id, 0.0))
-            keyed.append((latest[line.job_id], line))
-    return [line for _, line in sorted(keyed, key=lambda pair: pair[0])]
+            candidates = (line.at - skew_s, line.at)
+            timestamp = next((value for value in candidates if value <= now_s + _FUTURE_TOLERANCE_S), 0.0)
+            latest[line.job_id] = max(timestamp, latest.get(line.job_id, 0.0))
+            sortable_lines.append((latest[line.job_id], line))
+    return [line for _, line in sorted(sortable_lines, key=lambda pair: pair[0])]
 
 
 async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | None) -> list[LogLine]:

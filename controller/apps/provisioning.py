@@ -14,7 +14,7 @@ from router.types import Route
 
 
 class AppProvisioner:
-    """Creates apps and routes. An app gets the default route `APP.DOMAIN`, unless `domain` is empty."""
+    """Create apps and routes. An app gets the default route `APP.DOMAIN`, unless `domain` is empty."""
 
     def __init__(self, store: ControllerStore, routes: Routes, domain: str) -> None:
         self._store = store

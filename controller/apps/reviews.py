@@ -58,7 +58,7 @@ def initial_release(app: App, template: Release, *, copy_env: bool) -> NewReleas
 
 
 class ReviewApps:
-    """Manages review apps. `create_app` creates an app together with its default route."""
+    """Manage review apps. `create_app` creates an app together with its default route."""
 
     def __init__(self, store: ControllerStore, create_app: Callable[[NewApp], Awaitable[App]]) -> None:
         self._store = store
@@ -75,13 +75,13 @@ class ReviewApps:
             AppProtected: The template is a system app.
         """
         if REVIEW_TEMPLATE not in parent.meta:
-            raise Conflict(f"review apps are not enabled for {parent.name}", hint="run flynn review enable")
+            raise Conflict(f"review apps are not enabled for {parent.name}", hint="run `flynn review enable`")
         reviews = await self.of_app(parent)
         app = next((review for review in reviews if review.meta.get(REVIEW_BRANCH) == branch), None)
         if app is not None and app.release_id:
             return app
         if app is None and len(reviews) >= REVIEW_APPS_MAX:
-            hint = "list them with flynn review, and delete one with flynn -a NAME delete"
+            hint = "list them with `flynn review`, and delete one with `flynn -a NAME delete`"
             raise Conflict(f"{parent.name} already has {REVIEW_APPS_MAX} review apps", hint=hint)
         template = await self._template_release(parent)
         app = app or await self._create_review(parent, branch)
@@ -100,7 +100,7 @@ class ReviewApps:
             app = await self._store.app(parent.meta[REVIEW_TEMPLATE] or parent.id)
         except AppNotFound as error:
             raise Conflict(
-                "the template for review apps was deleted", hint="choose another with flynn review enable --from APP"
+                "the template for review apps was deleted", hint="choose another with `flynn review enable --from APP`"
             ) from error
         validation.check_changeable(app)  # The variables of a system app contain the cluster's keys.
         return await self._store.release(app.id, app.release_id) if app.release_id else None

@@ -85,7 +85,7 @@ async def begin(store: ControllerStore, app: App, release: Release, new: NewDepl
     """
     deployments, id = DeploymentStore(store), new_id()
     for _ in range(PLAN_ATTEMPTS):
-        app, formations, preconditions = await deployments.base_of(app.id, release.id)
+        app, formations, preconditions = await deployments.read_for_planning(app.id, release.id)
         check_base(new, app)
         deployment = plan(app, release, formations, new, id=id, now_s=clock.now_s())
         if is_noop(deployment, new):
@@ -97,7 +97,7 @@ async def begin(store: ControllerStore, app: App, release: Release, new: NewDepl
 
 
 class Deployer:
-    """Executes recorded deployments. Different apps deploy concurrently, and each app has one deployment at a time."""
+    """Execute recorded deployments. Different apps deploy concurrently, and each app has one deployment at a time."""
 
     def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, scheduler: Scheduler) -> None:
         self._store = store
@@ -266,11 +266,11 @@ class Rollout:
             are_up = sum(map(_is_up, self._jobs(release_id, type))) >= needed
             return are_up and self._first_failure(release_id, type) is None
 
-        deadline = clock.monotonic_s() + self._start_timeouts_s.get(type, self._deployment.timeout_s)
+        deadline_s = clock.monotonic_s() + self._start_timeouts_s.get(type, self._deployment.timeout_s)
         while not is_healthy():
-            if (ended := self._first_failure(release_id, type)) is not None:
-                raise RolloutFailed(await self._describe_failure(ended))
-            if clock.monotonic_s() >= deadline:
+            if (failed_job := self._first_failure(release_id, type)) is not None:
+                raise RolloutFailed(await self._describe_failure(failed_job))
+            if clock.monotonic_s() >= deadline_s:
                 raise RolloutFailed(await self._describe_timeout(release_id, type))
             await self._report_waiting(release_id, type)
             await self._hosts.notifier.wait(self._hosts.notifier.version, POLL_INTERVAL_S)
@@ -281,7 +281,7 @@ class Rollout:
             self._stable_types.add(type)
 
     def _first_failure(self, release_id: str, type: str) -> Job | None:
-        """Return the first job whose unexpected end, since the rollout began, fails the deployment.
+        """Return the first job that has ended unexpectedly during the rollout and so fails the deployment.
 
         A job that failed to start, was lost with its node, or ended on an unhealthy node is retried elsewhere. It fails
         the deployment only once a second job has ended on the same node.
@@ -337,8 +337,8 @@ class Rollout:
         log.warning("deployment %s failed: %s", deployment.id, reason.splitlines()[0])
         event = self._deployments.event(deployment, "running", error=reason)
         await self._deployments.add_events(deployment, [event])
-        exclusive = [t for t in new.processes if _is_exclusive(t, (new, old))]
-        for type in exclusive:
+        exclusive_types = [t for t in new.processes if _is_exclusive(t, (new, old))]
+        for type in exclusive_types:
             await self._set_count(deployment.new_release_id, type, 0)
             await self._wait_ended(deployment.new_release_id, [type], ROLLBACK_TIMEOUT_S)
         if deployment.old_release_id:

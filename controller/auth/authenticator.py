@@ -35,7 +35,7 @@ def _key_principal(kind: PrincipalKind, key: str) -> Principal:
 
 
 class Authenticator:
-    """Maps the credentials of a request to a principal."""
+    """Map the credentials of a request to a principal."""
 
     def __init__(self, cluster_keys: Sequence[str], push_keys: Sequence[str] = ()) -> None:
         # A key that is in both lists gets the lesser privilege.
@@ -61,6 +61,6 @@ class Authenticator:
         if not password or not matches:
             raise Unauthorized(
                 "the controller key is missing or invalid",
-                hint="send the key as the HTTP Basic password; hostd bootstrap prints a flynn cluster add command",
+                hint="send the key as the HTTP Basic password; `hostd bootstrap` prints a `flynn cluster add` command",
             )
         return matches[0]

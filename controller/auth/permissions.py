@@ -124,7 +124,7 @@ _SYSTEM_APP_PERMISSIONS = frozenset(
         Permission.VOLUME_READ,
     }
 )
-"""The most that any principal may do with a system app. Its jobs are privileged, so changing it would grant root."""
+"""The only permissions allowed on a system app. Its jobs are privileged, so changing it would grant root access."""
 
 
 def check_permission(principal: Principal, permission: Permission, app: App | None) -> None:

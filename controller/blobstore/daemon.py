@@ -88,7 +88,7 @@ class _BlobResponse(FileResponse):
 
 
 class _ReadOnceResponse(_BlobResponse):
-    """Send a blob and delete it just before the last chunk, so a client that has all of it cannot request it again."""
+    """Send a blob and delete it just before the last chunk, so a client cannot download all of it twice."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         remaining_bytes = 0
@@ -155,23 +155,23 @@ class BlobStore:
 
     async def authorize(self, connection: HTTPConnection) -> str:
         """Check for a valid key, sent as a bearer token or a basic auth password. Raises `Unauthorized`."""
-        presented = _presented_key(connection.headers.get("Authorization", ""))
-        raw = presented.encode("utf-8", "surrogateescape")  # a header may contain arbitrary bytes
+        presented_key = _presented_key(connection.headers.get("Authorization", ""))
+        raw = presented_key.encode("utf-8", "surrogateescape")  # a header may contain arbitrary bytes
         if not any(hmac.compare_digest(raw, key.encode()) for key in self._keys):
             raise Unauthorized("the blob store key is missing or invalid")
         return "key"
 
-    async def _permit_temporary(self, request: RequestContext, name: str) -> Ticket | None:
-        """Spend and return the request's ticket; `None` if it has the key instead. Raises `Unauthorized`."""
+    async def _authorize_temp(self, request: RequestContext, name: str) -> Ticket | None:
+        """Redeem and return the request's ticket, or return `None` if it has the key. Raises `Unauthorized`."""
         if "ticket" in request.query:
-            return self._tickets.use(request.query["ticket"], request.method, name)
+            return self._tickets.redeem(request.query["ticket"], request.method, name)
         await self.authorize(request.raw)
         return None
 
-    async def _permit_read(self, request: RequestContext, hex_digest: str) -> Ticket | None:
-        """Return the request's ticket; `None` if it comes from a node or has the key. Raises `Unauthorized`."""
+    async def _authorize_read(self, request: RequestContext, hex_digest: str) -> Ticket | None:
+        """Return the request's ticket, or `None` if it comes from a node or has the key. Raises `Unauthorized`."""
         if "ticket" in request.query:
-            return self._tickets.permit_read(request.query["ticket"], f"sha256:{hex_digest}")
+            return self._tickets.authorize_read(request.query["ticket"], f"sha256:{hex_digest}")
         if identity.unit_of(identity.peer_certificate(request.transport) or {}) != identity.MEMBER:
             await self.authorize(request.raw)
         return None
@@ -223,14 +223,14 @@ class BlobStore:
 
     async def _read(self, request: RequestContext) -> Response:
         hex_digest = parse_hex(request.path["hex"])
-        async with self._transfer(request, await self._permit_read(request, hex_digest)) as progress:
+        async with self._transfer(request, await self._authorize_read(request, hex_digest)) as progress:
             return await _send(request, await self._blob_response(request, hex_digest), progress)
 
     async def _blob_response(self, request: RequestContext, hex_digest: str) -> Response:
         headers = {"Cache-Control": "private, max-age=31536000, immutable", "Accept-Ranges": "bytes"}
         if self._bucket and not self._disk.has(hex_digest):
-            resumed = re.fullmatch(r"bytes=([0-9]{1,15})-", request.raw.headers.get("Range", ""))
-            offset_bytes = int(resumed[1]) if resumed and request.method == "GET" else 0
+            range_match = re.fullmatch(r"bytes=([0-9]{1,15})-", request.raw.headers.get("Range", ""))
+            offset_bytes = int(range_match[1]) if range_match and request.method == "GET" else 0
             size_bytes, chunks = await self._bucket.read(hex_digest, offset_bytes)
             headers["Content-Length"] = str(size_bytes - offset_bytes)
             if request.method == "HEAD":
@@ -262,7 +262,7 @@ class BlobStore:
 
     async def _read_temp(self, request: RequestContext) -> Response:
         name = parse_name(request.path["name"])
-        ticket = await self._permit_temporary(request, name)
+        ticket = await self._authorize_temp(request, name)
         async with self._transfer(request, ticket) as progress:
             response_class = _ReadOnceResponse if ticket else _BlobResponse
             response = response_class(
@@ -272,7 +272,7 @@ class BlobStore:
 
     async def _store_temp(self, request: RequestContext) -> Blob:
         name = parse_name(request.path["name"])
-        async with self._receive_upload(request, await self._permit_temporary(request, name)) as upload:
+        async with self._receive_upload(request, await self._authorize_temp(request, name)) as upload:
             # Run on the event loop, so that no DELETE can come between the ticket's last check and the rename.
             return self._disk.store_temp(upload, name, expires_at=clock.now_s() + TEMP_TTL_S)
 

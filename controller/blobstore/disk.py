@@ -169,7 +169,7 @@ class BlobDisk:
         `size_bytes` is the expected size, or 0 if unknown. `bytes_max` is the size limit, or 0 for none.
         """
         if bytes_max and size_bytes > bytes_max:
-            raise BlobTooLarge(f"the blob has {size_bytes} bytes, which exceeds the limit of {bytes_max}")
+            raise BlobTooLarge(f"the blob is {size_bytes} bytes, which exceeds the limit of {bytes_max}")
         self.check_space(size_bytes)
         try:
             return Upload(self, bytes_max)
@@ -179,7 +179,7 @@ class BlobDisk:
             raise
 
     def commit(self, upload: Upload, expected_hex: str, *, stored_at: float | None = None) -> Blob:
-        """Store an upload permanently, dated now or at an earlier `stored_at`. Raises `DigestMismatch`."""
+        """Store an upload permanently, with the current time or an earlier `stored_at`. Raises `DigestMismatch`."""
         blob = upload.finish(is_durable=True)
         if blob.digest != f"sha256:{expected_hex}":
             raise DigestMismatch(f"expected sha256:{expected_hex}, got {blob.digest}")
@@ -267,7 +267,7 @@ class BlobDisk:
             path = self.find(hex_digest)
             if path.stat().st_mtime < stored_before:
                 path.unlink()
-            elif path.stat().st_mtime > (now_s := clock.now_s()):  # stored while the clock was ahead: let it age
+            elif path.stat().st_mtime > (now_s := clock.now_s()):  # stored while the clock was ahead
                 os.utime(path, (now_s, now_s))
 
     def list(self) -> list[Blob]:

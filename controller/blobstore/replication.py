@@ -26,7 +26,7 @@ REPLICATION_TIMEOUT_S = 60.0
 RETRY_DELAY_S = 0.5
 SYNC_TIMEOUT_S = 120.0
 REPAIR_DELAY_S = 120.0
-"""How long a blob must have a single copy before it is repaired. A node that only reboots is back by then."""
+"""How long a blob must have a single copy before it is repaired. This allows time for a node to reboot."""
 SCAN_INTERVAL_S = 60.0
 """How often this disk is compared with the others."""
 FAST_SCAN_INTERVAL_S = 5.0
@@ -41,7 +41,7 @@ class Replicator:
         self._disk = disk
         self._client = client
         self._never_copied: set[str] = set()
-        """Blobs stored while there was no other disk. No absent node has a copy, so `REPAIR_DELAY_S` is skipped."""
+        """Blobs stored while there was no other disk. No offline node has a copy, so `REPAIR_DELAY_S` is skipped."""
 
     async def replicate(self, digest: str) -> None:
         """Copy a permanent blob to another disk. Succeed without copying if there is no other disk.
@@ -112,20 +112,21 @@ class Replicator:
     async def run_repair(self) -> None:
         """Replicate blobs that only this disk has, until cancelled.
 
-        A blob that may have a copy on an absent node waits for `REPAIR_DELAY_S`. One that never had a copy does not.
+        If an offline node may have a copy of a blob, the repair waits for `REPAIR_DELAY_S`.
         """
         first_seen_s: dict[str, float] = {}
         while True:
             urls: list[str] = []
-            known = set(self._never_copied)  # a blob stored during this pass may be missing from the listing
+            # Take a snapshot, because a blob stored during this pass may be missing from the listing.
+            never_copied_before = set(self._never_copied)
             try:
                 urls, _ = await self._find_peers()
-                elsewhere = {blob.digest for url in urls for blob in await self._client.list_blobs(url)}
-                unreplicated = {blob.digest for blob in await asyncio.to_thread(self._disk.list)} - elsewhere
+                peer_digests = {blob.digest for url in urls for blob in await self._client.list_blobs(url)}
+                unreplicated = {blob.digest for blob in await asyncio.to_thread(self._disk.list)} - peer_digests
                 now_s = clock.monotonic_s()
                 first_seen_s = {digest: first_seen_s.get(digest, now_s) for digest in sorted(unreplicated)}
-                due = {digest for digest, at_s in first_seen_s.items() if now_s - at_s >= REPAIR_DELAY_S}
-                self._never_copied -= known - unreplicated
+                due = {digest for digest, seen_s in first_seen_s.items() if now_s - seen_s >= REPAIR_DELAY_S}
+                self._never_copied -= never_copied_before - unreplicated
                 for digest in sorted(due | (unreplicated & self._never_copied)) if urls else ():
                     with contextlib.suppress(BlobNotFound, BlobCorrupt):  # deleted or quarantined since the listing
                         await self._copy(digest, bytes_per_s=REPAIR_BYTES_PER_S)

@@ -111,7 +111,7 @@ class Bucket:
         return sorted((name, int(stored_at), size_bytes) for (_, name, stored_at), size_bytes in names)
 
     async def move_from_disk(self, disk: BlobDisk, hex_digest: str) -> None:
-        """Move a permanent blob from the disk to the bucket. Skip the upload if the bucket's version is as recent.
+        """Move a permanent blob from the disk to the bucket. Skip the upload if the bucket's version is not older.
 
         Raises:
             BlobNotFound: the blob is neither on the disk nor in the bucket.

@@ -49,8 +49,8 @@ class Tickets:
             if ticket.name == name:
                 ticket.expires_at_s = 0.0
 
-    def use(self, token: str, method: str, name: str) -> Ticket:
-        """Spend a single-use ticket for `method` on the temporary blob `name`. Raises `TicketRefused`."""
+    def redeem(self, token: str, method: str, name: str) -> Ticket:
+        """Redeem a single-use ticket for `method` on the temporary blob `name`. Raises `TicketRefused`."""
         ticket = self._find(token)
         if (ticket.terms.method, ticket.name) != (method, name) or ticket.terms.digests:
             raise TicketRefused(f"the ticket does not permit {method} of {name}")
@@ -59,7 +59,7 @@ class Tickets:
         ticket.is_used = True
         return ticket
 
-    def permit_read(self, token: str, digest: str) -> Ticket:
+    def authorize_read(self, token: str, digest: str) -> Ticket:
         """Return the ticket if it lists the stored blob `digest`. Raises `TicketRefused`."""
         ticket = self._find(token)
         if digest not in ticket.terms.digests:

@@ -16,18 +16,18 @@ from hostd.types import MIB
 log = logging.getLogger(__name__)
 
 BUDGET_WINDOW_S = 3 * 3600.0
-"""Longer than an unused blob is retained, so that the budget also limits blobs that await garbage collection."""
+"""Longer than the retention time of unused blobs, so that the budget also covers blobs awaiting garbage collection."""
 
 
 class TransferPool:
-    """Limit concurrent transfers to `transfers_max`, and disconnect any that makes no progress for `stall_s`.
+    """Limit concurrent transfers to `transfers_max`, and disconnect any that makes no progress for `stall_timeout_s`.
 
     Each transfer buffers a few chunks, so this limits the memory in use. Waiting clients buffer nothing.
     """
 
-    def __init__(self, transfers_max: int, stall_s: float) -> None:
+    def __init__(self, transfers_max: int, stall_timeout_s: float) -> None:
         self._slots = asyncio.Semaphore(transfers_max)
-        self._stall_s = stall_s
+        self._stall_timeout_s = stall_timeout_s
 
     @asynccontextmanager
     async def slot(self, transport: asyncio.Transport) -> AsyncIterator[Callable[[], None]]:
@@ -35,10 +35,12 @@ class TransferPool:
         loop = asyncio.get_running_loop()
         async with self._slots:
             try:
-                async with asyncio.timeout(self._stall_s) as deadline:
-                    yield lambda: deadline.reschedule(loop.time() + self._stall_s)
+                async with asyncio.timeout(self._stall_timeout_s) as deadline:
+                    yield lambda: deadline.reschedule(loop.time() + self._stall_timeout_s)
             except TimeoutError as error:
-                log.info("disconnecting %s: no progress in %g s", transport.get_extra_info("peername"), self._stall_s)
+                log.info(
+                    "disconnecting %s: no progress in %g s", transport.get_extra_info("peername"), self._stall_timeout_s
+                )
                 _reset(transport)
                 raise ConnectionAbortedError("the transfer stalled") from error
 

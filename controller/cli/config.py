@@ -99,16 +99,16 @@ def load() -> ClientConfig:
 def save(config: ClientConfig) -> None:
     """Write the configuration atomically, with mode 0600. Raises `Invalid` if the file cannot be written."""
     file = path().resolve()
-    temporary = file.with_name(f".{file.name}.{os.getpid()}")
+    temp_path = file.with_name(f".{file.name}.{os.getpid()}")
     try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        with os.fdopen(descriptor, "w") as stream:
+        fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        with os.fdopen(fd, "w") as stream:
             stream.write(_toml(config))
             stream.flush()
-            os.fsync(descriptor)
-        temporary.replace(file)
+            os.fsync(fd)
+        temp_path.replace(file)
     except OSError as error:
-        temporary.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
         raise Invalid(f"cannot write {file}: {error.strerror}") from error
 
 

@@ -21,7 +21,7 @@ from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, Unavailable
 
 STREAM_READ_TIMEOUT_S = 20.0
-"""The read timeout for reconnecting to a hung controller. A healthy one sends a keepalive every 15 s."""
+"""A stream that is silent for this long is reopened. A healthy controller sends a keepalive every 15 s."""
 
 group = CliGroup("deployment", help="Inspect deployments and set their timeout.", default_command="list")
 
@@ -93,7 +93,7 @@ def _watch(session: Session, deployment: Deployment) -> str | None:
 
 
 def _print_event(spinner: output.Spinner, event: DeploymentEvent) -> None:
-    prefix = f"{output.time_of_day(event.at)} ==>"
+    prefix = f"{output.time_of_day(event.timestamp)} ==>"
     if event.job_id:
         reason = f": {event.error}" if event.error else ""
         spinner.print_line(f"{prefix} {event.job_type} {event.job_id} {event.job_state}{reason}")

@@ -46,7 +46,7 @@ def parse_assignments(assignments: Iterable[str]) -> dict[str, str]:
     for assignment in assignments:
         key, separator, value = assignment.partition("=")
         if not separator:
-            raise Invalid(f"{assignment!r} is not KEY=VALUE", hint="for example: COLOUR=blue")
+            raise Invalid(f"{assignment!r} is not KEY=VALUE", hint="for example: COLOR=blue")
         if "\0" in value:
             raise Invalid(f"the value of {key} contains a NUL character")
         if key == "PORT" and value and not is_port(value):
@@ -80,7 +80,7 @@ def list_variables(session: Session, process_type: str, is_json: bool) -> None:
         print(f"{key}={value}")
 
 
-@group.command("get", example="flynn env get COLOUR")
+@group.command("get", example="flynn env get COLOR")
 @click.argument("key", shell_complete=completion.env_keys)
 @_type_option
 @json_option
@@ -97,7 +97,7 @@ def get(session: Session, key: str, process_type: str, is_json: bool) -> None:
         print(env[key])
 
 
-@group.command("set", example="flynn env set COLOUR=blue SIZE=2")
+@group.command("set", example="flynn env set COLOR=blue SIZE=2")
 @click.argument(
     "assignments", metavar="KEY=VALUE...", nargs=-1, required=True, shell_complete=completion.env_assignments
 )
@@ -113,7 +113,7 @@ def set_variables(session: Session, assignments: tuple[str, ...], process_type: 
     _replace_env(session, current, process_type, _env(current, process_type) | changes)
 
 
-@group.command("unset", example="flynn env unset COLOUR")
+@group.command("unset", example="flynn env unset COLOR")
 @click.argument("keys", metavar="KEY...", nargs=-1, required=True, shell_complete=completion.env_keys)
 @_type_option
 @with_app

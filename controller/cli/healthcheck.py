@@ -1,4 +1,4 @@
-"""`flynn healthcheck`: configure when the jobs of a process type count as healthy."""
+"""`flynn healthcheck`: configure the health check of each process type."""
 
 from __future__ import annotations
 

@@ -153,6 +153,6 @@ def _attach(session: Session, job_id: str, *, has_tty: bool) -> int:
         error.hint = error.hint or f"the job may still be running; check `flynn ps`, or run `flynn kill {job_id}`"
         raise
     except ServiceError:
-        with suppress(ServiceError):  # The job may already be gone.
+        with suppress(ServiceError):  # The job may have already ended.
             session.client.request("DELETE", session.app_path("jobs", job_id))
         raise

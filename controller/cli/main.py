@@ -1,4 +1,4 @@
-"""The entry point of the `flynn` command, with which developers deploy and manage apps."""
+"""The entry point of the `flynn` command, which deploys and manages apps."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def version(is_json: bool) -> None:
 @click.argument("command", nargs=-1)
 @click.pass_context
 def show_help(ctx: click.Context, command: tuple[str, ...]) -> None:
-    """Show the help of a command."""
+    """Show help for a command."""
     ctx, remaining = ctx.find_root(), list(command)
     while remaining and isinstance(ctx.command, click.Group):
         name, subcommand, remaining = ctx.command.resolve_command(ctx, remaining)

@@ -22,7 +22,7 @@ from discovery.wire.cli import CliCommand, CommandFailed
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 
 FINISHED_STATES = ("down", "crashed", "failed")
-MAX_FAILURES = 5
+FAILURES_MAX = 5
 MIN_POLL_INTERVAL_S = 0.1
 MAX_POLL_INTERVAL_S = 0.5
 MODES = ("global", "singleton")
@@ -185,7 +185,7 @@ class _ScaleWatcher:
             print(f"scale completed in {clock.monotonic_s() - started_s:.2f} s")
 
     def _report(self, spinner: output.Spinner, text: str) -> None:
-        # The time is that of the observation, because jobs do not record when they became healthy.
+        # Print the current time, because jobs do not record when they became healthy.
         if not self.is_quiet:
             spinner.print_line(f"{output.time_of_day(clock.now_s())} ==> {text}")
 
@@ -217,7 +217,7 @@ class _ScaleWatcher:
 
     def _check_limits(self, elapsed_s: float, timeout_s: float) -> None:
         for name, count in self.failures.items():
-            if count >= MAX_FAILURES:
+            if count >= FAILURES_MAX:
                 raise CommandFailed(
                     f"{name} failed {count} times; the scheduler keeps restarting it with increasing delays",
                     f"see `flynn log -t {name} -n 50`",

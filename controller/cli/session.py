@@ -207,10 +207,10 @@ class SyncControllerClient(SyncHttpClient):
         return self.connect_to_router()
 
     def connect_to_router(self) -> socket.socket:
-        """Connect to the first node that completes the TLS handshake, and leave its address in `connect_to`.
+        """Connect to the first node that completes the TLS handshake, and store its address in `connect_to`.
 
         Nothing has been sent at this point, so trying another node never repeats a request.
-        Raises `Unauthorized` or `Unavailable` if no node does.
+        Raises `Unauthorized` or `Unavailable` if every node fails.
         """
         last_used = (self.connect_to,) if self.has_connected else ()
         addresses = list(dict.fromkeys((*last_used, *self._addresses, self._configured_address)))

@@ -62,10 +62,10 @@ Match originalhost {address[1]} user git exec "test %p = {address[2]}"
 def _write(path: Path, text: str) -> None:
     if path.exists() and path.read_text() == text:
         return
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temp_path = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        temporary.touch(mode=0o600)
-        temporary.write_text(text)
-        temporary.replace(path)
+        temp_path.touch(mode=0o600)
+        temp_path.write_text(text)
+        temp_path.replace(path)
     finally:
-        temporary.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)

@@ -23,16 +23,16 @@ class CrashHistory:
 
 def delay_s(restarts: int) -> float:
     """Return the delay before restart number `restarts`, counted from 1."""
-    for limit, delay in _DELAY_STEPS:
+    for limit, step_delay_s in _DELAY_STEPS:
         if restarts < limit:
-            return delay
+            return step_delay_s
     return _MAX_DELAY_S
 
 
-def record_exit(history: CrashHistory, *, uptime_s: float, at_s: float, is_lost: bool = False) -> CrashHistory:
+def record_exit(history: CrashHistory, *, uptime_s: float, exit_time_s: float, is_lost: bool = False) -> CrashHistory:
     """Return the history after one more exit. A job that was lost with its machine does not count as a crash."""
     count = history.count if is_lost else 1 if uptime_s >= RESET_AFTER_S else history.count + 1
-    return CrashHistory(count, max(at_s, history.last_exit_s))
+    return CrashHistory(count, max(exit_time_s, history.last_exit_s))
 
 
 def next_start_s(history: CrashHistory, desired_count: int) -> float:

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 from controller.types import JobState
 
 ACTIVE_STATES: frozenset[str] = frozenset({"pending", "starting", "up"})
-"""States that count towards the desired number of jobs. A stopping job counts only if it is a singleton."""
+"""States that count toward the desired number of jobs. A stopping job counts only if it is a singleton."""
 
 
 class JobGroup(NamedTuple):
@@ -138,14 +138,16 @@ def _diff_replicated(
     group: JobGroup, jobs: list[ObservedJob], count: int, evicted: Collection[str]
 ) -> tuple[list[StartAction], Surplus]:
     """Compare job counts across all hosts. A singleton must end before its replacement starts."""
-    staying = [job for job in jobs if job.id not in evicted]
-    moving = [job for job in jobs if job.id in evicted]
+    retained_jobs = [job for job in jobs if job.id not in evicted]
+    evicted_jobs = [job for job in jobs if job.id in evicted]
     is_singleton = any(job.is_singleton for job in jobs)
-    shortfall = count - len(jobs if is_singleton else staying)
-    needed = 0 if is_singleton else count - sum(job.state == "up" for job in staying)
-    surplus = sum(job.state in ACTIVE_STATES for job in staying) - count
-    stops: Surplus = [(job, "surplus" if count else "unwanted") for job in _in_stop_order(staying)[: max(0, surplus)]]
-    stops += [(job, "moved") for job in _in_stop_order(moving)[: max(0, len(moving) - max(0, needed))]]
+    shortfall = count - len(jobs if is_singleton else retained_jobs)
+    needed = 0 if is_singleton else count - sum(job.state == "up" for job in retained_jobs)
+    surplus = sum(job.state in ACTIVE_STATES for job in retained_jobs) - count
+    stops: Surplus = [
+        (job, "surplus" if count else "unwanted") for job in _in_stop_order(retained_jobs)[: max(0, surplus)]
+    ]
+    stops += [(job, "moved") for job in _in_stop_order(evicted_jobs)[: max(0, len(evicted_jobs) - max(0, needed))]]
     return ([StartAction(group, shortfall)] if shortfall > 0 else []), stops
 
 

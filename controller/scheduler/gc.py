@@ -108,7 +108,7 @@ class GarbageCollector:
         slugs = {artifact.id for artifact in await self._store.all_artifacts() if artifact.kind == "slug"}
         for app in list(self._desired.apps.values()):
             releases = await self._store.history(app.id)
-            # Rejected pushes must not displace the release that a rollback would go to.
+            # Rejected pushes must not displace the release that a rollback would restore.
             previous = [
                 release_history.rollback_target(releases, release)
                 for release in releases

@@ -40,7 +40,7 @@ SINGLETON_GRACE_S = 4.0
 FAILURE_PENALTY_S, FAILURE_PENALTY_MAX_S = 45.0, 600.0
 """How long a failed start or an OOM kill counts against a host, for that app and process type only.
 
-The time doubles with each further failure, so a single one, such as during a reboot, does not keep a node empty.
+The time doubles with each further failure, so an isolated one, such as during a reboot, does not keep a node idle.
 """
 _FAILURES_MAX = 1000
 
@@ -157,14 +157,14 @@ class HostTracker:
         A registered host that never responds delays this for at most `timeout_s`. A host that joined after the first
         listing does not delay it.
         """
-        now = clock.monotonic_s()
+        now_s = clock.monotonic_s()
         return self._is_listed and all(
-            host.was_current or not host.is_preexisting or now - host.first_seen_s >= timeout_s
+            host.was_current or not host.is_preexisting or now_s - host.first_seen_s >= timeout_s
             for host in self.all.values()
         )
 
     def node_state(self, host_id: str) -> NodeState:
-        """Return whether a node is reachable (`up`), an unreachable member (`down`) or no member (`removed`)."""
+        """Return whether a node is reachable (`up`), an unreachable member (`down`) or not a member (`removed`)."""
         if host_id in self.all and self.all[host_id].is_current:
             return "up"
         node = self._node_records.get(host_id)
@@ -202,12 +202,12 @@ class HostTracker:
         """Count a workload's recent failed starts and OOM kills by host ID."""
         now_s = clock.monotonic_s()
         recent = sorted(
-            (at_s, host_id)
-            for at_s, failed_workload, host_id in self._failures
-            if failed_workload == workload and now_s - at_s < FAILURE_PENALTY_MAX_S
+            (failure_time_s, host_id)
+            for failure_time_s, failed_workload, host_id in self._failures
+            if failed_workload == workload and now_s - failure_time_s < FAILURE_PENALTY_MAX_S
         )
         counts = Counter(host_id for _, host_id in recent)
-        for host_id, last_s in {host_id: at_s for at_s, host_id in recent}.items():
+        for host_id, last_s in {host_id: failure_time_s for failure_time_s, host_id in recent}.items():
             if now_s - last_s >= FAILURE_PENALTY_S * 2 ** (counts[host_id] - 1):
                 del counts[host_id]
         return counts
@@ -225,7 +225,7 @@ class HostTracker:
         return job_id in self._stop_requested
 
     def drop_unconfirmed_jobs(self) -> None:
-        """Remove the jobs from the fleet that were requested but that no host has confirmed."""
+        """Remove the fleet's jobs that were requested but that no host has confirmed."""
         for job in list(self.fleet.jobs.values()):
             if job.id not in self.all[job.host_id].jobs:
                 self.fleet.remove(job.id)
@@ -238,7 +238,7 @@ class HostTracker:
         An unreachable host still rejects earlier leaders (see `hostd.fencing`).
         """
 
-        async def fence_one(host: TrackedHost) -> None:
+        async def fence_host(host: TrackedHost) -> None:
             try:
                 jobs = await host.client.fence(timeout_s=FENCE_TIMEOUT_S)
             except ServiceError as error:
@@ -249,7 +249,7 @@ class HostTracker:
                     self._record_job(host, job)
 
         self._last_loss_s = clock.monotonic_s()  # the list of hosts may be stale too, so singletons wait
-        await asyncio.gather(*(fence_one(host) for host in self.all.values() if host.is_current))
+        await asyncio.gather(*(fence_host(host) for host in self.all.values() if host.is_current))
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
         """Start a job on a host and record it immediately. Propagates hostd's errors."""
@@ -266,8 +266,8 @@ class HostTracker:
         """Stop a job. Raises `AppJobNotFound` and propagates hostd's errors."""
         host = self.host_of(job_id)
         job = await host.client.stop(job_id)
-        known = host.jobs.get(job_id)
-        if known is not None and known.status not in ENDED and known.status != "stopping":
+        tracked_job = host.jobs.get(job_id)
+        if tracked_job is not None and tracked_job.status not in ENDED and tracked_job.status != "stopping":
             self._record_job(host, job)
 
     def record_rejection(self, job: Job) -> None:
@@ -307,9 +307,8 @@ class HostTracker:
 
     def _update_host_info(self, host: TrackedHost) -> None:
         before, info = self.fleet.hosts.get(host.id), host.info(self._node_records.get(host.id))
-        if (
-            before is not None and before.info.is_unhealthy and not info.is_unhealthy
-        ):  # the cause of its failures has ended
+        # Clear the failures of a host that has recovered, because their cause has been fixed.
+        if before is not None and before.info.is_unhealthy and not info.is_unhealthy:
             self._failures = deque(
                 (failure for failure in self._failures if failure[2] != host.id), maxlen=_FAILURES_MAX
             )
@@ -319,27 +318,27 @@ class HostTracker:
     async def _host_changed(
         self, kind: str, instance: Instance, tasks: dict[str, asyncio.Task[None]], group: asyncio.TaskGroup
     ) -> None:
-        known = self.all.get(instance.id)
+        existing_host = self.all.get(instance.id)
         url = f"unix://{self._socket_dir}/{instance.id}.sock" if self._socket_dir else instance.meta.get("url", "")
-        if kind != "down" and known is not None and known.client.address == url:
-            known.instance, known.target = instance, target_host_of(instance)
-            self._update_host_info(known)
+        if kind != "down" and existing_host is not None and existing_host.client.address == url:
+            existing_host.instance, existing_host.target = instance, target_host_of(instance)
+            self._update_host_info(existing_host)
             return
-        if known is not None:
+        if existing_host is not None:
             log.info("host %s left", instance.id)
             self._last_loss_s = clock.monotonic_s()
             tasks[instance.id].cancel()
             await asyncio.gather(tasks.pop(instance.id), return_exceptions=True)
             del self.all[instance.id]
-            self._last_jobs[instance.id] = list(known.jobs.values())
+            self._last_jobs[instance.id] = list(existing_host.jobs.values())
             self.fleet.remove_host(instance.id)
-            await known.client.close()
+            await existing_host.client.close()
         if kind != "down" and url:
             log.info("host %s registered at %s", instance.id, url)
             host = TrackedHost(
                 instance,
                 HostClient(url, fencing_token=fencing_token),
-                is_preexisting=not self._is_listed or known is not None,
+                is_preexisting=not self._is_listed or existing_host is not None,
             )
             self.all[instance.id] = host
             self._update_host_info(host)
@@ -362,7 +361,7 @@ class HostTracker:
                         self._remove_job(host, event.job.spec.id)
                     elif event.job is not None:
                         missing.discard(event.job.spec.id)
-                        self._record_job(host, event.job, is_live=host.was_current, host_now=event.at)
+                        self._record_job(host, event.job, is_live=host.was_current, host_now_s=event.at)
                 reason = "closed by the host"
             except ServiceError as error:
                 reason = error.message
@@ -380,7 +379,7 @@ class HostTracker:
         self._stop_requested.discard(job_id)
         self.notifier.notify()
 
-    def _record_job(self, host: TrackedHost, job: Job, *, is_live: bool = True, host_now: float = 0.0) -> None:
+    def _record_job(self, host: TrackedHost, job: Job, *, is_live: bool = True, host_now_s: float = 0.0) -> None:
         if self.all.get(host.id) is not host:
             return  # the host left the cluster while a request to it was in flight
         before = host.jobs.get(job.spec.id)
@@ -388,8 +387,8 @@ class HostTracker:
             return  # unchanged, or a response that is older than the event stream
         host.jobs[job.spec.id] = job
         now_s = clock.monotonic_s()
-        created_s = host.times[job.spec.id].created_s if before else now_s - max(0.0, host_now - job.created_at)
-        age_s = 0.0 if is_live else max(0.0, host_now - (job.ended_at or job.started_at or job.created_at))
+        created_s = host.times[job.spec.id].created_s if before else now_s - max(0.0, host_now_s - job.created_at)
+        age_s = 0.0 if is_live else max(0.0, host_now_s - (job.ended_at or job.started_at or job.created_at))
         host.times[job.spec.id] = JobTimes(created_s, now_s - age_s, is_live)
         if job.status in ENDED:
             self.fleet.remove(job.spec.id)

@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 RESYNC_INTERVAL_S = 10.0
 SWEEP_INTERVAL_S = 60.0
 UNKNOWN_HOST_TIMEOUT_S = 30.0
-SELF_RESTART_S = 15.0
+SELF_RESTART_TIMEOUT_S = 15.0
 """How long hostd has to restart a job with `restart="always"` before the scheduler replaces it."""
 START_ATTEMPTS_MAX = 4
 STOP_TIMEOUT_S = 10.0
@@ -93,15 +93,15 @@ class Scheduler:
         self._starting: dict[str, asyncio.Task[None]] = {}
         self._stopping: set[str] = set()
         self._moving: set[str] = set()
-        self._rebalanced: tuple[str, float] = ("", 0.0)
+        self._last_rebalance: tuple[str, float] = ("", 0.0)
         """The ID of the job that was last chosen for rebalancing, and the monotonic time of that choice."""
-        self._rebalance_at = 0.0
-        self._moved_at: dict[Workload, float] = {}
+        self._next_rebalance_s = 0.0
+        self._last_move_s: dict[Workload, float] = {}
         self._usable_hosts = AgeTracker()
         self._orphan_routes = AgeTracker()
-        self._reconcile_at: dict[str, float] = {}
+        self._next_reconcile_s: dict[str, float] = {}
         """By app ID, the monotonic time at which to reconcile the app even if nothing changes."""
-        self._resync_at = 0.0
+        self._next_resync_s = 0.0
         self._tags_if_global: dict[JobGroup, Mapping[str, str] | None] = {}
         self._global_apps: set[str] = set()
         self._tcp_services: frozenset[str] | None = None
@@ -135,10 +135,10 @@ class Scheduler:
                 delay_s = await self.reconcile()
             except ServiceError as error:
                 log.warning("reconciliation was interrupted: %s", error.message)
-                self._resync_at, delay_s = 0.0, RETRY_DELAY_S
+                self._next_resync_s, delay_s = 0.0, RETRY_DELAY_S
             except Exception:
                 log.exception("reconciliation failed")
-                self._resync_at, delay_s = 0.0, RESYNC_INTERVAL_S
+                self._next_resync_s, delay_s = 0.0, RESYNC_INTERVAL_S
             await self._hosts.notifier.wait(version, delay_s)
 
     async def _relay_desired_changes(self) -> None:
@@ -153,12 +153,12 @@ class Scheduler:
         """Reconcile the apps that are due. Return the seconds until the next timer expires."""
         if not self._desired.is_current or not self._hosts.is_known(UNKNOWN_HOST_TIMEOUT_S):
             return RETRY_DELAY_S
-        now = clock.monotonic_s()
+        now_s = clock.monotonic_s()
         self._tcp_services = None
-        if now >= self._rebalance_at:
-            await self._rebalance(now)
-        for app_id in self._due_apps(now):
-            await self._reconcile_app(app_id, now)
+        if now_s >= self._next_rebalance_s:
+            await self._rebalance(now_s)
+        for app_id in self._due_apps(now_s):
+            await self._reconcile_app(app_id, now_s)
         waiting = {
             app_id: {group.type: reason for group, reason in reasons.items()}
             for app_id, reasons in self.waiting.items()
@@ -166,16 +166,19 @@ class Scheduler:
         if waiting != self._published_waiting:
             await self._store.set_waiting(waiting)
             self._published_waiting = waiting
-        return max(0.05, min([self._resync_at, self._rebalance_at, *self._reconcile_at.values()]) - clock.monotonic_s())
+        return max(
+            0.05,
+            min([self._next_resync_s, self._next_rebalance_s, *self._next_reconcile_s.values()]) - clock.monotonic_s(),
+        )
 
-    def _due_apps(self, now: float) -> list[str]:
+    def _due_apps(self, now_s: float) -> list[str]:
         """Return the apps to reconcile: changed apps, waiting apps if there is new capacity, and periodically all."""
         fleet, desired = self._fleet, self._desired
-        due = fleet.changed | desired.changed | {id for id, due_s in self._reconcile_at.items() if due_s <= now}
+        due = fleet.changed | desired.changed | {id for id, due_s in self._next_reconcile_s.items() if due_s <= now_s}
         if fleet.has_new_capacity:
             due |= self.waiting.keys() | self._global_apps
-        if now >= self._resync_at:
-            self._resync_at = now + RESYNC_INTERVAL_S
+        if now_s >= self._next_resync_s:
+            self._next_resync_s = now_s + RESYNC_INTERVAL_S
             self._moving &= fleet.jobs.keys()
             due |= desired.apps.keys() | desired.deleted_apps.keys() | fleet.apps()
         fleet.changed.clear()
@@ -183,11 +186,11 @@ class Scheduler:
         fleet.has_new_capacity = False
         return sorted(due)
 
-    async def _reconcile_app(self, app_id: str, now: float) -> None:
+    async def _reconcile_app(self, app_id: str, now_s: float) -> None:
         """Start and stop the jobs of one app to match its desired state."""
-        self._reconcile_at.pop(app_id, None)
+        self._next_reconcile_s.pop(app_id, None)
         counts = self._desired.counts(app_id)
-        backing_off = await self._groups_backing_off(app_id, counts, now)
+        backing_off = await self._groups_backing_off(app_id, counts, now_s)
         global_hosts = await self._global_hosts(counts)
 
         def make_plan() -> ReconcilePlan:
@@ -211,13 +214,13 @@ class Scheduler:
         else:
             self.waiting.pop(app_id, None)
             if not plan.missing and not plan.stops:
-                await self._spread(app_id, counts.keys() - global_hosts.keys(), now)
+                await self._spread(app_id, counts.keys() - global_hosts.keys(), now_s)
         for stop in plan.stops:
             self._request_stop(stop)
         if retry_times := [retry_s for group, retry_s in backing_off.items() if group in plan.missing]:
             self._requeue(app_id, min(retry_times))
 
-    async def _spread(self, app_id: str, groups: Collection[JobGroup], now: float) -> None:
+    async def _spread(self, app_id: str, groups: Collection[JobGroup], now_s: float) -> None:
         """Move one job of each group if a host has far fewer of them, for example after recovering from an outage."""
         if len({group.release_id for group in groups}) != 1:
             return  # a deployment is in progress
@@ -226,7 +229,7 @@ class Scheduler:
             jobs_of[job.group].append(job)
         for group in groups:
             jobs = jobs_of[group]
-            is_steady = all(job.state == "up" and now - job.created_at > STABLE_AFTER_S for job in jobs)
+            is_steady = all(job.state == "up" and now_s - job.created_at > STABLE_AFTER_S for job in jobs)
             if not is_steady or any(job.is_singleton or job.claim.is_pinned for job in jobs):
                 continue
             process = await self._process(group)
@@ -234,10 +237,10 @@ class Scheduler:
             if constraints and (candidate := job_to_spread(jobs, constraints, self._fleet.by_load())):
                 log.info("moving %s from %s to a node with fewer jobs of its type", candidate.id, candidate.host_id)
                 self._moving.add(candidate.id)
-                self._requeue(app_id, now)
+                self._requeue(app_id, now_s)
 
-    async def _rebalance(self, now: float) -> None:
-        """Move one job at a time, of any app, to a much less loaded host. It stops once its replacement is up."""
+    async def _rebalance(self, now_s: float) -> None:
+        """Move one job of any app to a much less loaded host. The job stops once its replacement is up."""
         fleet = self._fleet
         usable = [
             host.id
@@ -245,24 +248,24 @@ class Scheduler:
             if host.info.is_reachable and not host.info.is_unhealthy and not host.info.is_draining
         ]
         stable_hosts = self._usable_hosts.older_than(STABLE_AFTER_S, usable)  # excludes flapping nodes
-        self._rebalance_at = now + REBALANCE_INTERVAL_S
-        if (last := fleet.jobs.get(self._rebalanced[0])) and last.id in self._moving:
-            if now - self._rebalanced[1] > MOVE_TIMEOUT_S:
+        self._next_rebalance_s = now_s + REBALANCE_INTERVAL_S
+        if (last := fleet.jobs.get(self._last_rebalance[0])) and last.id in self._moving:
+            if now_s - self._last_rebalance[1] > MOVE_TIMEOUT_S:
                 self._moving.discard(last.id)  # its replacement did not come up and is now surplus
-                self._requeue(last.group.app_id, now)
+                self._requeue(last.group.app_id, now_s)
             return
-        self._moved_at = {
-            workload: time_s for workload, time_s in self._moved_at.items() if now - time_s < MOVE_COOLDOWN_S
+        self._last_move_s = {
+            workload: time_s for workload, time_s in self._last_move_s.items() if now_s - time_s < MOVE_COOLDOWN_S
         }
-        if len(stable_hosts) > 1 and (job := await self._job_to_rebalance(stable_hosts, now)):
+        if len(stable_hosts) > 1 and (job := await self._job_to_rebalance(stable_hosts, now_s)):
             log.info("moving %s from %s to a less loaded node", job.id, job.host_id)
             self._moving.add(job.id)
-            self._rebalanced, self._moved_at[workload_of(job.group)] = (job.id, now), now
-            self._requeue(job.group.app_id, now)
+            self._last_rebalance, self._last_move_s[workload_of(job.group)] = (job.id, now_s), now_s
+            self._requeue(job.group.app_id, now_s)
         else:
-            self._rebalance_at = now + RESYNC_INTERVAL_S
+            self._next_rebalance_s = now_s + RESYNC_INTERVAL_S
 
-    async def _job_to_rebalance(self, stable_hosts: Collection[str], now: float) -> ObservedJob | None:
+    async def _job_to_rebalance(self, stable_hosts: Collection[str], now_s: float) -> ObservedJob | None:
         fleet, load = self._fleet, Counter[str]()
         jobs = [job for job in fleet.jobs.values() if job.group.type and job.state != "stopping"]
         for job in jobs:
@@ -270,11 +273,11 @@ class Scheduler:
         per_cpu = {id: load[id] / fleet.hosts[id].info.cpus for id in stable_hosts}
         lowest = min(per_cpu.values())
         busy_apps = {deployment.app_id for deployment in self._desired.active_deployments()}
-        busy_apps |= {job.group.app_id for job in jobs if job.state != "up" or now - job.created_at < STABLE_AFTER_S}
+        busy_apps |= {job.group.app_id for job in jobs if job.state != "up" or now_s - job.created_at < STABLE_AFTER_S}
         for job in sorted(jobs, key=lambda job: (-per_cpu.get(job.host_id, 0), job.id)):
             if per_cpu.get(job.host_id, 0) <= lowest:
                 break
-            is_fixed = job.is_singleton or job.claim.is_pinned or workload_of(job.group) in self._moved_at
+            is_fixed = job.is_singleton or job.claim.is_pinned or workload_of(job.group) in self._last_move_s
             process = None if is_fixed or job.group.app_id in busy_apps else await self._process(job.group)
             if process is None or process.is_global or job.id not in fleet.jobs:
                 continue
@@ -285,13 +288,13 @@ class Scheduler:
                 return job
         return None
 
-    def _requeue(self, app_id: str, at: float) -> None:
-        self._reconcile_at[app_id] = min(at, self._reconcile_at.get(app_id, at))
+    def _requeue(self, app_id: str, due_s: float) -> None:
+        self._next_reconcile_s[app_id] = min(due_s, self._next_reconcile_s.get(app_id, due_s))
 
     async def _groups_backing_off(
-        self, app_id: str, counts: Mapping[JobGroup, int], now: float
+        self, app_id: str, counts: Mapping[JobGroup, int], now_s: float
     ) -> dict[JobGroup, float]:
-        """Return the groups of an app that must not start a job yet, with the time when they may."""
+        """Return the groups of an app that must not start a job yet, each with its earliest start time."""
         crashes = self._crashes.get(app_id, {})
         for group in [group for group in crashes if group not in counts]:
             del crashes[group]
@@ -300,8 +303,8 @@ class Scheduler:
             next_start_s = backoff.next_start_s(history, counts[group])
             process = await self._process(group)
             if process is not None and process.restart == "always":
-                next_start_s = max(next_start_s, history.last_exit_s + SELF_RESTART_S)
-            if next_start_s > now:
+                next_start_s = max(next_start_s, history.last_exit_s + SELF_RESTART_TIMEOUT_S)
+            if next_start_s > now_s:
                 backing_off[group] = next_start_s
         return backing_off
 
@@ -420,7 +423,7 @@ class Scheduler:
                 self._new_volume_hosts.pop(name, None)
 
     async def _with_ports(self, app: App, host_id: str, spec: JobSpec) -> JobSpec:
-        """Confine an app's job to the ports reserved for it. The platform's services prove their identity instead."""
+        """Confine an app's job to its reserved ports. System apps are exempt, because they prove their identity."""
         if not spec.ports or validation.is_system(app):
             return spec
         host = self._fleet.hosts.get(host_id)
@@ -430,10 +433,10 @@ class Scheduler:
 
     def _record_rejection(self, host_id: str, spec: JobSpec, error: ServiceError) -> None:
         log.error("%s was rejected by its host: %s", spec.id, error.message)
-        now = clock.now_s()
+        now_s = clock.now_s()
         self._fleet.remove(spec.id)
         self._hosts.record_rejection(
-            Job(spec=spec, host_id=host_id, status="failed", created_at=now, ended_at=now, error=error.to_body())
+            Job(spec=spec, host_id=host_id, status="failed", created_at=now_s, ended_at=now_s, error=error.to_body())
         )
 
     def _request_stop(self, stop: StopAction) -> None:
@@ -489,7 +492,7 @@ class Scheduler:
         crashes[group] = backoff.record_exit(
             crashes.get(group, CrashHistory()),
             uptime_s=uptime_s,
-            at_s=self._hosts.times(job).changed_s,
+            exit_time_s=self._hosts.times(job).changed_s,
             is_lost=job.end_reason == "lost",
         )
 

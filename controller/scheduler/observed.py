@@ -106,9 +106,9 @@ class Fleet:
 
     # Queries
 
-    def by_load(self, only: str = "") -> Iterator[HostLoad]:
-        """Yield the hosts by ascending load. If `only` is set, yield only the host with that ID."""
-        return (self.hosts[id] for _, id in self._order if only in ("", id))
+    def by_load(self, only_id: str = "") -> Iterator[HostLoad]:
+        """Yield the hosts by ascending load. If `only_id` is set, yield only the host with that ID."""
+        return (self.hosts[id] for _, id in self._order if only_id in ("", id))
 
     def jobs_of(self, app_id: str) -> list[ObservedJob]:
         return [self.jobs[id] for id in self._job_ids_by_app.get(app_id, ())]

@@ -46,8 +46,8 @@ def rejection_reason(constraints: Constraints, host: HostLoad) -> str:
     for name, value in constraints.tags.items():
         if info.tags.get(name) != value:
             return f"has no tag {name}={value}"
-    if claim.ports and (taken := claim.ports & host.ports.keys()):
-        return f"port {min(taken)} is in use"
+    if claim.ports and (busy_ports := claim.ports & host.ports.keys()):
+        return f"port {min(busy_ports)} is in use"
     if claim.memory_bytes and 0 < info.memory_bytes < host.memory_bytes + claim.memory_bytes:
         return f"has less than {claim.memory_bytes // MIB} MiB of memory available"
     return ""
@@ -56,15 +56,15 @@ def rejection_reason(constraints: Constraints, host: HostLoad) -> str:
 def place(constraints: Constraints, hosts: Iterable[HostLoad]) -> str | None:
     """Return the ID of the best eligible host, or `None`. `hosts` must be sorted by ascending load."""
     best: HostLoad | None = None
-    lowest = (False, 0, 0)
+    lowest_cost = (False, 0, 0)
     for host in hosts:
         cost = (
             host.info.is_unhealthy,
             constraints.failures.get(host.id, 0),
             host.jobs_by_workload.get(constraints.workload, 0),
         )
-        if (best is None or cost < lowest) and not rejection_reason(constraints, host):
-            best, lowest = host, cost
+        if (best is None or cost < lowest_cost) and not rejection_reason(constraints, host):
+            best, lowest_cost = host, cost
             if not any(cost):
                 break
     return best.id if best is not None else None
@@ -78,9 +78,9 @@ def is_last_resort(constraints: Constraints, host: HostLoad) -> bool:
 def improves_balance(job: ObservedJob, source: HostLoad, target: HostLoad, cpu_millis: Mapping[str, int]) -> bool:
     """Return whether moving a job improves the balance of two hosts. `cpu_millis` is the steady load by host ID.
 
-    After the move, the source must still be ahead by one such job, because a deployment alone can leave a gap of two. A
-    move never worsens the spread of the job's own workload. Each move lowers the sum of squared load per CPU, so moves
-    cannot cycle.
+    After the move, the source's load must still exceed the target's by one such job, because a deployment alone can
+    cause a difference of two. A move never worsens the spread of the job's own workload. Each move lowers the sum of
+    squared load per CPU, so moves cannot cycle.
     """
     workload, weight = workload_of(job.group), job.claim.cpu_millis
     if target.jobs_by_workload.get(workload, 0) >= source.jobs_by_workload.get(workload, 0):
@@ -96,9 +96,9 @@ def job_to_spread(
     counts = Counter(job.host_id for job in jobs)
     if max(counts.values(), default=0) < 2:
         return None
-    most, host_id = max((count, host_id) for host_id, count in counts.items())
+    highest_count, host_id = max((count, host_id) for host_id, count in counts.items())
     target_id = place(constraints, (host for host in hosts if not is_last_resort(constraints, host)))
-    if target_id is None or counts[target_id] > most - 2:
+    if target_id is None or counts[target_id] > highest_count - 2:
         return None
     return max((job for job in jobs if job.host_id == host_id), key=lambda job: (job.created_at, job.id))
 

@@ -1,7 +1,7 @@
 """Publish the apps that are not running as desired, for `hostd doctor`. Runs in the leading controller.
 
 A rollout or a change of scale is not a problem. A process type is reported if its jobs cannot be placed, keep failing,
-or stay below the desired count for longer than they may take to start. All durations are on the monotonic clock.
+or stay below the desired count for longer than their start timeout. All durations are on the monotonic clock.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class AppProblems:
         self._waiting = waiting
         self._ended: set[str] | None = None
         self._failures: defaultdict[JobGroup, list[tuple[float, Job]]] = defaultdict(list)
-        self._short_since_s: dict[JobGroup, float] = {}
+        self._degraded_since_s: dict[JobGroup, float] = {}
 
     async def run(self) -> None:
         """Publish every change until cancelled."""
@@ -67,38 +67,40 @@ class AppProblems:
 
     async def _find(self, now_s: float) -> list[Condition]:
         self._count_failures(now_s)
-        problems, short_since_s = [], {}
+        problems, degraded_since_s = [], {}
         deploying = {deployment.app_id for deployment in self._desired.active_deployments()}
         for app in list(self._desired.apps.values()):
             for group, count in self._desired.counts(app.id).items():
                 jobs = [job for job in self._hosts.fleet.jobs_of(app.id) if job.group == group]
-                up = sum(job.state == "up" for job in jobs)
+                up_count = sum(job.state == "up" for job in jobs)
                 waiting = self._waiting().get(app.id, {}).get(group, "")
-                desired = max(count, len(jobs))  # a global process has count 1, and a job on each node
-                is_short = up < desired or bool(waiting)
-                if is_short:
-                    short_since_s[group] = self._short_since_s.get(group, now_s)
-                short_s = now_s - short_since_s.get(group, now_s)
+                desired_count = max(count, len(jobs))  # a global process has count 1, and a job on each node
+                is_degraded = up_count < desired_count or bool(waiting)
+                if is_degraded:
+                    degraded_since_s[group] = self._degraded_since_s.get(group, now_s)
+                degraded_s = now_s - degraded_since_s.get(group, now_s)
                 failures = self._failures.get(group, [])
-                if len(failures) >= FAILURES_MIN and (is_short or now_s - failures[-1][0] < FAILURE_HOLD_S):
+                if len(failures) >= FAILURES_MIN and (is_degraded or now_s - failures[-1][0] < FAILURE_HOLD_S):
                     kind, reason = "app-failing", f"keeps failing, most recently {_describe(failures[-1][1])}"
-                elif waiting and short_s >= WAITING_GRACE_S:
+                elif waiting and degraded_s >= WAITING_GRACE_S:
                     kind, reason = "app-waiting", f"is waiting: {waiting}"
                 elif (
-                    app.id not in deploying and short_s > START_GRACE_S and short_s > await self._start_timeout_s(group)
+                    app.id not in deploying
+                    and degraded_s > START_GRACE_S
+                    and degraded_s > await self._start_timeout_s(group)
                 ):
-                    kind, reason = "app-degraded", f"has only {up} of {desired} jobs up"
+                    kind, reason = "app-degraded", f"has only {up_count} of {desired_count} jobs up"
                 else:
                     continue
                 hint = f"See `flynn -a {app.name} ps -a` and `flynn -a {app.name} log -t {group.type}`."
                 problems.append(
                     Condition(kind, f"Process {group.type} of app {app.name} {reason}.", hint, app=app.name)
                 )
-        self._short_since_s = short_since_s
+        self._degraded_since_s = degraded_since_s
         return problems + self._missing_volumes({problem.app for problem in problems if problem.kind == "app-waiting"})
 
     def _missing_volumes(self, waiting_apps: Collection[str]) -> list[Condition]:
-        """Report missing volumes that no job waits for, as when one was deleted under a running job."""
+        """Report missing volumes that no job waits for, such as one that was deleted while a job was using it."""
         problems = []
         for volume in self._desired.volumes.values():
             if volume.state != "missing" or volume.app_id not in self._desired.apps or volume.app_name in waiting_apps:
@@ -114,7 +116,7 @@ class AppProblems:
         return max((port.check.start_timeout_s for port in process.ports), default=0.0) if process else 0.0
 
     def _count_failures(self, now_s: float) -> None:
-        """Record the unrequested exits since the last call. Exits before the first call have no known age."""
+        """Record the unrequested exits since the last call. The first call ignores exits of unknown age."""
         ended = {job.spec.id: job for job in self._hosts.jobs() if job.status in ENDED}
         for id in ended.keys() - self._ended if self._ended is not None else ():
             job = ended[id]

@@ -6,7 +6,7 @@ A move has four steps. Each is idempotent, so a new leader continues where the o
    then on no job can mount it, not even one whose start request was already in flight.
 2. Copy: the target host pulls it, compares digests, syncs it, and only then names it `NAME+MOVE_ID`.
 3. Switch: one store write sets the record's ID to `MOVE_ID` and its host to the target. This is the commit point.
-4. The sealed original is deleted.
+4. Clean up: the sealed original is deleted.
 
 A move that fails before step 3 is aborted, and the original is renamed back as soon as its host is reachable.
 A replaced copy is deleted only while a host confirms that it has the current one, because it may be the last one left.
@@ -136,8 +136,8 @@ class VolumeManager:
     async def _unseal(self, volume: VolumeRecord, host: TrackedHost, sealed: VolumeName) -> None:
         """Rename the original back if its move was aborted.
 
-        A volume is sealed only after its move was recorded, and move IDs are not reused. So if a record read after
-        the sealed name was seen has the same ID and not that move, the move can never commit.
+        A volume is sealed only after its move was recorded, and move IDs are not reused. The record is read after the
+        sealed name was listed. If it still has the same ID but no longer has that move, the move can never commit.
         """
         current = (await self._store.volumes(volume.app_id)).get(f"{volume.app_id}.{volume.name}")
         if current and current.id == sealed.id and not (current.move and current.move.id == sealed.move_id):
@@ -198,19 +198,19 @@ class VolumeManager:
 
         The hosts' registrations are polled because a host that loses power does not close its connections.
         """
-        copying = asyncio.ensure_future(self._copy(volume, move, sealed))
+        copy_task = asyncio.ensure_future(self._copy(volume, move, sealed))
         try:
-            while not (await asyncio.wait({copying}, timeout=POLL_INTERVAL_S))[0]:
-                if lost := {volume.host_id, move.host_id} - self._hosts.all.keys():
-                    return f"node {min(lost)} went down"
-            copying.result()
+            while not (await asyncio.wait({copy_task}, timeout=POLL_INTERVAL_S))[0]:
+                if lost_hosts := {volume.host_id, move.host_id} - self._hosts.all.keys():
+                    return f"node {min(lost_hosts)} went down"
+            copy_task.result()
         except DeadlineExceeded as error:  # its message names a local socket
             log.warning("failed to copy volume %s: %s", volume.name_on_host, error.message)
             return f"node {volume.host_id} or node {move.host_id} stopped responding during the copy"
         except ServiceError as error:
             return error.message
         finally:
-            copying.cancel()
+            copy_task.cancel()
         return ""
 
     async def _copy(self, volume: VolumeRecord, move: VolumeMove, sealed: str) -> None:

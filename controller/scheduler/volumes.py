@@ -41,7 +41,7 @@ def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
     subject = f"volume {volume.name} of app {app}"
     remedies = (
         f"restore the app from a backup with `hostd restore --app {app} --overwrite FILE`, "
-        f"or start empty with `flynn -a {app} volume reset {volume.name}`"
+        f"or start with an empty volume using `flynn -a {app} volume reset {volume.name}`"
     )
     if volume.move:
         return f"{subject} is being moved from node {node} to {volume.move.host_id}"
@@ -81,10 +81,10 @@ class AppVolumes:
         for volume in records:
             if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
                 return problem
-        placed = [record for record in records if record.has_data]
-        if len({record.host_id for record in placed}) > 1:
-            where = ", ".join(f"{record.name} on {record.host_id}" for record in placed)
-            return f"its volumes are on different nodes ({where}). Move them to one node with `flynn volume move`"
+        with_data = [record for record in records if record.has_data]
+        if len({record.host_id for record in with_data}) > 1:
+            locations = ", ".join(f"{record.name} on {record.host_id}" for record in with_data)
+            return f"its volumes are on different nodes ({locations}). Move them to one node with `flynn volume move`"
         return ""
 
     async def of_app(self, app: App) -> list[AppVolume]:
@@ -120,8 +120,10 @@ class AppVolumes:
         host = self._hosts.all.get(host_id)
         if host is None:
             raise NotFound(f"host {host_id} is no longer registered", retry=True)
-        on_host = {name: (await self._ensure(app, name, host_id, host.client)).name_on_host for name in sorted(names)}
-        mounts = tuple(replace(mount, name=on_host.get(mount.name, mount.name)) for mount in spec.volumes)
+        names_on_host = {
+            name: (await self._ensure(app, name, host_id, host.client)).name_on_host for name in sorted(names)
+        }
+        mounts = tuple(replace(mount, name=names_on_host.get(mount.name, mount.name)) for mount in spec.volumes)
         return replace(spec, volumes=mounts)
 
     async def _ensure(self, app: App, full_name: str, host_id: str, client: HostClient) -> VolumeRecord:
@@ -129,7 +131,7 @@ class AppVolumes:
         for _ in range(CAS_ATTEMPTS_MAX):
             volume = (await self._store.volumes(app.id)).get(full_name)
             if volume is None:
-                await self._store.app_at(app.id)
+                await self._store.app_with_revision(app.id)
                 new = VolumeRecord(app_id=app.id, app_name=app.name, name=name, id=new_volume_id(), host_id=host_id)
                 await self._store.swap_volumes((None, new))
             elif volume.state == "new" and volume.host_id == host_id:
@@ -141,8 +143,8 @@ class AppVolumes:
                 await self._store.swap_volumes((volume, _empty_replacement(volume, host_id, deletes_old=True)))
             else:
                 observed = replace(volume, state="missing") if volume.host_id == host_id else volume
-                elsewhere = f"volume {name} of app {app.name} is on node {volume.host_id}"
-                raise VolumeUnavailable(self.problem([observed]) or elsewhere)
+                wrong_node_message = f"volume {name} of app {app.name} is on node {volume.host_id}"
+                raise VolumeUnavailable(self.problem([observed]) or wrong_node_message)
         raise Conflict(f"volume {name} of app {app.name} is being modified concurrently", retry=True)
 
     # Checks before a release is created or deployed
@@ -171,9 +173,9 @@ class AppVolumes:
                     hint="give each process type its own volume with `flynn volume add NAME:PATH --type TYPE`",
                 )
 
-    async def check_deployable(self, app: App, release: Release, started: Mapping[str, int]) -> None:
+    async def check_deployable(self, app: App, release: Release, initial_counts: Mapping[str, int]) -> None:
         """Raise `VolumeUnavailable` if a process that must run needs a lost volume, because waiting would not help."""
-        counts = (await self._store.formation(app.id, app.release_id)).processes | dict(started)
+        counts = (await self._store.formation(app.id, app.release_id)).processes | dict(initial_counts)
         volumes = await self._store.volumes(app.id)
         for type, process in release.processes.items():
             for volume in (volumes[mount.name] for mount in process.volumes if mount.name in volumes):
@@ -194,8 +196,8 @@ class AppVolumes:
         for _ in range(CAS_ATTEMPTS_MAX):
             volume = _find_volume(await self._store.volumes(app.id), app, name)
             if volume.move:
-                cancel = f"run `flynn volume move {name} {volume.host_id}` to cancel the move"
-                raise Conflict(f"volume {name} is being moved to node {volume.move.host_id}", hint=cancel)
+                hint = f"run `flynn volume move {name} {volume.host_id}` to cancel the move"
+                raise Conflict(f"volume {name} is being moved to node {volume.move.host_id}", hint=hint)
             is_reachable = volume.state != "missing" and self._hosts.node_state(volume.host_id) == "up"
             replacement = _empty_replacement(volume, "", deletes_old=is_reachable or not volume.has_data)
             if await self._store.swap_volumes((volume, replacement)):

@@ -47,19 +47,19 @@ class DeploymentStore:
             )
         return record[0]
 
-    async def base_of(self, app_id: str, new_release_id: str) -> tuple[App, list[Formation], list[Compare]]:
+    async def read_for_planning(self, app_id: str, new_release_id: str) -> tuple[App, list[Formation], list[Compare]]:
         """Return the app and formations to plan a deployment from, and guards that hold while they are unchanged."""
-        app, revision = await self._store.app_at(app_id)
+        app, revision = await self._store.app_with_revision(app_id)
         formations: list[Formation] = []
-        unchanged = [compare_missing(keyspace.deploying(app_id)), compare_revision(keyspace.app(app_id), revision)]
+        guards = [compare_missing(keyspace.deploying(app_id)), compare_revision(keyspace.app(app_id), revision)]
         for release_id in sorted({app.release_id, new_release_id} - {""}):
-            formation, revision = await self._store.formation_at(app_id, release_id)
-            unchanged.append(compare_revision(keyspace.formation(app_id, release_id), revision))
+            formation, revision = await self._store.formation_with_revision(app_id, release_id)
+            guards.append(compare_revision(keyspace.formation(app_id, release_id), revision))
             formations.append(formation)
-        return app, formations, unchanged
+        return app, formations, guards
 
-    async def begin(self, app: App, deployment: Deployment, unchanged: Sequence[Compare]) -> bool:
-        """Record a deployment. Return `False` if the `unchanged` guards fail.
+    async def begin(self, app: App, deployment: Deployment, guards: Sequence[Compare]) -> bool:
+        """Record a deployment. Return `False` if the `guards` fail.
 
         An unfinished deployment locks the app. One that had no jobs to replace is already finished, and switches the
         app to the new release immediately.
@@ -76,16 +76,16 @@ class DeploymentStore:
             event_put("deployment", app.id, deployment.id, deployment),
             *deployment_deletes([old for old in await self.of_app(app.id) if old.finished_at][RETAINED_PER_APP_MAX:]),
         ]
-        result = await self._store.raw.txn(unchanged, writes)
+        result = await self._store.raw.txn(guards, writes)
         if not result.succeeded:
             await self._store.raise_guard_failure(app.id, "")
         return result.succeeded
 
     def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:
         """Build the write that records a deployment event. `details` are additional fields of the event."""
-        now = clock.now_s()
-        event = DeploymentEvent(deployment_id=deployment.id, status=status, at=now, **details)
-        name = f"{int(now * 1e6):017d}-{secrets.token_hex(2)}"
+        now_s = clock.now_s()
+        event = DeploymentEvent(deployment_id=deployment.id, status=status, timestamp=now_s, **details)
+        name = f"{int(now_s * 1e6):017d}-{secrets.token_hex(2)}"
         return Put(keyspace.deployment_events(deployment.id) + name, encode(event))
 
     async def add_events(self, deployment: Deployment, events: Sequence[Put]) -> None:
@@ -95,10 +95,10 @@ class DeploymentStore:
     async def finish(self, deployment: Deployment, *, release_id: str = "", error: str = "") -> None:
         """Record the result, unlock the app and remove empty formations. Make `release_id` current if it is set."""
         status: DeploymentStatus = "failed" if error else "complete"
-        ended = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
+        finished = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
         lock = keyspace.deploying(deployment.app_id)
         for _ in range(CAS_ATTEMPTS_MAX):
-            app, revision = await self._store.app_at(deployment.app_id)
+            app, revision = await self._store.app_with_revision(deployment.app_id)
             after = msgspec.structs.replace(app, release_id=release_id or app.release_id, updated_at=clock.now_s())
             current_release_id = release_id or deployment.old_release_id
             empty_formations = [
@@ -110,12 +110,12 @@ class DeploymentStore:
                 [compare_revision(keyspace.app(app.id), revision), compare_value(lock, deployment.id.encode())],
                 [
                     Put(keyspace.app(app.id), encode(after)),
-                    Put(keyspace.deployment(ended.id), encode(ended)),
+                    Put(keyspace.deployment(finished.id), encode(finished)),
                     Delete(lock),
                     outcome_put(app.id, deployment.new_release_id, error),
                     *(Delete(keyspace.formation(app.id, formation.release_id)) for formation in empty_formations),
-                    self.event(ended, status=status, error=error),
-                    event_put("deployment", app.id, ended.id, ended),
+                    self.event(finished, status=status, error=error),
+                    event_put("deployment", app.id, finished.id, finished),
                 ],
             )
             if result.succeeded:
@@ -123,7 +123,7 @@ class DeploymentStore:
             await self._store.raise_guard_failure(app.id, deployment.id)
         raise Conflict("the app is being modified concurrently", retry=True)
 
-    async def steps(self, deployment_id: str) -> AsyncIterator[DeploymentEvent]:
+    async def watch_events(self, deployment_id: str) -> AsyncIterator[DeploymentEvent]:
         """Yield a deployment's events from the beginning until it completes or fails."""
         await self.get(deployment_id)
         async for change in self._store.raw.watch(keyspace.deployment_events(deployment_id)):

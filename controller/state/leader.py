@@ -3,10 +3,10 @@
 The leader holds `keyspace.LEADER`, bound to a lease. A leader that stops releases the key. If it was killed, another
 controller takes the key as soon as the host reports that the leader's job has ended, or when the lease expires.
 
-The lease ID is the fencing token of the term. Every task started inside `Leadership.held` inherits the term through a
-context variable, so no code path of the leader can forget it. Three checks use it: `fencing_token` checks the lease on
+The lease ID is the fencing token of the term. Every task started inside `Leadership.lead` inherits the term through a
+context variable, so no code path of the leader can omit it. Three checks use it: `fencing_token` checks the lease on
 the monotonic clock, `FencedStore` guards each write with the leader key, and hosts check each command
-(`hostd.fencing`). The first is only a shortcut, because the clock of a paused virtual machine may stand still.
+(`hostd.fencing`). The first is only an optimization, because the clock of a paused virtual machine may not advance.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from hostd.errors import StaleLeader
 
 log = logging.getLogger(__name__)
 TTL_S = 10
-VALID_S = 8.0
-"""How long the leader acts after it sent a successful renewal. The rest of `TTL_S` allows for clock drift."""
+TERM_VALIDITY_S = 8.0
+"""How long the term stays valid after a successful renewal was sent. The rest of `TTL_S` allows for clock drift."""
 RENEW_INTERVAL_S = 3.0
 RETRY_DELAY_S = 0.4
-DEFER_S = 5.0
-"""How long a controller on an unhealthy node leaves the leader key to the others."""
-LAST_RESORT_S = 60.0
-"""How long it leads without stepping down again if none of them took the key."""
+DEFER_DELAY_S = 5.0
+"""How long a controller on an unhealthy node waits for another controller to take the leader key."""
+LAST_RESORT_TERM_S = 60.0
+"""How long such a controller leads before it steps down again, if no other controller took the key."""
 
 
 @dataclass
@@ -79,7 +79,7 @@ def fencing_token() -> int:
 
 
 class FencedStore(Store):
-    """A store client whose writes from the leader's tasks apply only during its term, and raise `StaleLeader` after."""
+    """A store client that applies the leader's writes only during its term, and raises `StaleLeader` afterward."""
 
     async def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> TransactionResult:
         term = _term.get()
@@ -110,8 +110,8 @@ async def _holds_key(store: Store, term: Term) -> bool:
 class Leadership:
     """The candidacy of one controller.
 
-    `holder` is its job ID, so that the others can see it end. `reason_to_defer` returns why another controller should
-    lead instead, or an empty string.
+    `holder` is its job ID, so that other controllers can detect its exit. `reason_to_defer` returns why another
+    controller should lead instead, or an empty string.
     """
 
     def __init__(
@@ -123,8 +123,8 @@ class Leadership:
         self._reason_to_defer = reason_to_defer
 
     @contextlib.asynccontextmanager
-    async def held(self) -> AsyncIterator[Term]:
-        """Wait until elected and yield the term. Tasks started in the block are fenced. Leaving releases the key."""
+    async def lead(self) -> AsyncIterator[Term]:
+        """Wait until elected and yield the term. Tasks started inside are fenced. The key is released on exit."""
         term = await self._campaign()
         log.info("%s is now the leader", self._holder)
         try:
@@ -145,13 +145,13 @@ class Leadership:
             await self._release(term)
 
     async def _campaign(self) -> Term:
-        """Campaign until elected. Winning takes a write, so a controller that cannot write never wins."""
+        """Campaign until elected. Winning requires a write, so a controller that cannot write never wins."""
         vacant_since_s, last_error = math.inf, ""
         while True:
             try:
                 is_vacant = await self._vacate()
                 vacant_since_s = min(vacant_since_s, clock.monotonic_s()) if is_vacant else math.inf
-                has_waited = clock.monotonic_s() - vacant_since_s >= DEFER_S
+                has_waited = clock.monotonic_s() - vacant_since_s >= DEFER_DELAY_S
                 if is_vacant and (has_waited or not self._reason_to_defer()) and (term := await self._claim()):
                     return term
                 last_error = ""
@@ -162,7 +162,7 @@ class Leadership:
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def _vacate(self) -> bool:
-        """Return whether the key is free, after removing one left by an ended job or by our earlier term."""
+        """Return whether the key is free, after removing one left by an ended job or by this controller's last term."""
         entry = await self._store.get(keyspace.LEADER)
         if entry is None:
             return True
@@ -183,7 +183,7 @@ class Leadership:
         except TransactionFailed:
             await self._store.lease_revoke(lease)
             return None
-        return Term(lease, sent_s + VALID_S)
+        return Term(lease, sent_s + TERM_VALIDITY_S)
 
     async def _renew(self, term: Term) -> None:
         """Extend the term while it holds the key. After a failed write, renewal also requires a successful write."""
@@ -199,7 +199,7 @@ class Leadership:
                 await self._store.lease_keep_alive(term.lease)
                 if not await _holds_key(self._store, term):
                     return term.end("it no longer holds the leader key")
-                term.valid_until_s, delay_s = sent_s + VALID_S, RENEW_INTERVAL_S
+                term.valid_until_s, delay_s = sent_s + TERM_VALIDITY_S, RENEW_INTERVAL_S
             except LeaseNotFound:
                 return term.end("the lease has expired")
             except ServiceError as error:
@@ -208,7 +208,7 @@ class Leadership:
 
     async def _supervise(self, term: Term) -> None:
         """End the term when it expires, even if a renewal hangs, or when a healthier controller can take over."""
-        keep_until_s = clock.monotonic_s() + (LAST_RESORT_S if self._reason_to_defer() else 0.0)
+        keep_until_s = clock.monotonic_s() + (LAST_RESORT_TERM_S if self._reason_to_defer() else 0.0)
         while term.is_valid():
             if clock.monotonic_s() >= keep_until_s and (reason := self._reason_to_defer()):
                 term.end(reason)

@@ -26,8 +26,8 @@ PROBLEMS_KEY = PROBLEMS + "blobs"
 REPOSITORIES = "/buildpack/repositories/"
 """The key prefix under which git-receive records each app's repository."""
 BLOBSTORE_KEY = "/bootstrap/blobstore-key"
-_DIGESTS_SHOWN = 3
-_IF_DOWN = "If a node is down, start it. Otherwise "
+_LISTED_DIGESTS_MAX = 3
+_HINT_PREFIX = "If a node is down, start it. Otherwise "
 _HINTS = {
     "slug": "commit and run `git push -o rebuild flynn main` to build it again",
     "git repository": "run `git push flynn main` from a complete clone",
@@ -44,8 +44,8 @@ class _Repository(msgspec.Struct):
     files: list[str] = []
 
 
-def find_missing(records: Mapping[str, bytes], stored: Collection[str]) -> list[Condition]:
-    """Return one condition for each app and kind of blob that is not among the digests `stored`.
+def find_missing(records: Mapping[str, bytes], stored_digests: Collection[str]) -> list[Condition]:
+    """Return one condition for each app and kind of blob that is not in `stored_digests`.
 
     `records` are keys of the store with their values: at least the apps, their current releases, the artifacts and
     the repositories.
@@ -55,11 +55,11 @@ def find_missing(records: Mapping[str, bytes], stored: Collection[str]) -> list[
         msgspec.json.decode(value, type=App) for key, value in records.items() if key.startswith(keyspace.APPS)
     ):
         for kind, needed in needed_blobs(app, records).items():
-            if missing := sorted(digest for digest in set(needed) if digest not in stored):
-                more = f" and {len(missing) - _DIGESTS_SHOWN} more" if len(missing) > _DIGESTS_SHOWN else ""
-                digests = ", ".join(missing[:_DIGESTS_SHOWN]) + more
+            if missing := sorted(digest for digest in set(needed) if digest not in stored_digests):
+                more = f" and {len(missing) - _LISTED_DIGESTS_MAX} more" if len(missing) > _LISTED_DIGESTS_MAX else ""
+                digests = ", ".join(missing[:_LISTED_DIGESTS_MAX]) + more
                 message = f"no reachable blob store has the {kind} of app {app.name} ({digests})"
-                problems.append(Condition("blob", message, f"{_IF_DOWN}{_HINTS[kind]}.", app=app.name))
+                problems.append(Condition("blob", message, f"{_HINT_PREFIX}{_HINTS[kind]}.", app=app.name))
     return problems
 
 

@@ -64,10 +64,10 @@ def is_own_service(app: App, name: str) -> bool:
     return name == service_name(app.name, "web") or name.startswith(f"{app.name}--")
 
 
-def check_services(names: Iterable[str], app: App, bare: Collection[str]) -> None:
-    """Raise `Invalid` for a service name that neither belongs to the app nor is among its existing `bare` names."""
+def check_services(names: Iterable[str], app: App, bare_names: Collection[str]) -> None:
+    """Raise `Invalid` for a service name that neither belongs to the app nor is in `bare_names`."""
     for name in sorted(names):
-        if not is_own_service(app, name) and name not in bare:
+        if not is_own_service(app, name) and name not in bare_names:
             raise Invalid(
                 f"service {name[:80]!r} does not belong to app {app.name}",
                 hint=f"use {service_name(app.name, 'web')} or {service_name(app.name, 'NAME')}",

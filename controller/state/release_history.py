@@ -31,7 +31,7 @@ def rollback_processes(old: Release, current: Release) -> dict[str, ProcessType]
     Global types are excluded from that sharing, because their volumes are separate on each node.
     """
     first, *others = [process.volumes for process in current.processes.values() if not process.is_global] or [()]
-    shared = tuple(mount for mount in first if all(mount in mounts for mounts in others))
+    shared_mounts = tuple(mount for mount in first if all(mount in mounts for mounts in others))
     process_types = {}
     for type, process in old.processes.items():
         if current_process := current.processes.get(type):
@@ -41,13 +41,15 @@ def rollback_processes(old: Release, current: Release) -> dict[str, ProcessType]
         elif process.is_global:
             process_types[type] = process
         else:
-            own = tuple(mount for mount in process.volumes if all(mount.path != other.path for other in shared))
-            process_types[type] = replace(process, volumes=shared + own)
+            own_mounts = tuple(
+                mount for mount in process.volumes if all(mount.path != other.path for other in shared_mounts)
+            )
+            process_types[type] = replace(process, volumes=shared_mounts + own_mounts)
     return process_types
 
 
 def changed_variables(before: Release, after: Release) -> list[str]:
-    """Return `set NAME`, `unset NAME` or `change NAME` for each variable that differs. Values are secret."""
+    """Return `set NAME`, `unset NAME` or `change NAME` for each variable that differs. Values are omitted."""
     scopes = [("", before.env, after.env)]
     for type in sorted(before.processes.keys() & after.processes.keys()):
         scopes.append((f" ({type})", before.processes[type].env, after.processes[type].env))

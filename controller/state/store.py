@@ -57,11 +57,16 @@ def new_id() -> str:
 
 def event_put(kind: str, app_id: str = "", object_id: str = "", data: Any = None) -> Put:
     """Build the write that records an event. The event's ID is the store revision, which is filled in on read."""
-    now = clock.now_s()
+    now_s = clock.now_s()
     event = Event(
-        id=0, at=now, kind=kind, app_id=app_id, object_id=object_id, data=msgspec.to_builtins(data) if data else {}
+        id=0,
+        timestamp=now_s,
+        kind=kind,
+        app_id=app_id,
+        object_id=object_id,
+        data=msgspec.to_builtins(data) if data else {},
     )
-    return Put(f"{keyspace.EVENTS}{int(now * 1e6):017d}-{secrets.token_hex(4)}", encode(event))
+    return Put(f"{keyspace.EVENTS}{int(now_s * 1e6):017d}-{secrets.token_hex(4)}", encode(event))
 
 
 def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
@@ -137,7 +142,7 @@ class ControllerStore:
             )
         return stored[0]
 
-    async def app_at(self, app_id: str) -> tuple[App, int]:
+    async def app_with_revision(self, app_id: str) -> tuple[App, int]:
         """Return an app by ID, with the revision of its record. Raises `AppNotFound` if it has been deleted."""
         stored = await self.get(keyspace.app(app_id), App)
         if stored is None:
@@ -174,7 +179,7 @@ class ControllerStore:
         key = keyspace.app(app_id)
         guards = [compare_missing(keyspace.deploying(app_id))] if is_between_deployments else []
         for _ in range(CAS_ATTEMPTS_MAX):
-            before, revision = await self.app_at(app_id)
+            before, revision = await self.app_with_revision(app_id)
             after = msgspec.structs.replace(change(before), updated_at=clock.now_s())
             writes = [Put(key, encode(after)), event_put("app", app_id, app_id, after)]
             if (await self.raw.txn([compare_revision(key, revision), *guards], writes)).succeeded:
@@ -213,14 +218,14 @@ class ControllerStore:
 
     async def reset_repository(self, app: App) -> None:
         """Record the app's git repository as empty. Raises `Conflict` during a push."""
-        # Not a deletion: git-receive would record a node's remaining copy again.
+        # Write an empty record. If it were deleted, git-receive would record a node's remaining copy again.
         empty = Put(REPOSITORY_KEY_PREFIX + app.id, encode({"bundles": [], "head": "refs/heads/main"}))
         writes = [empty, event_put("repository_deleted", app.id, app.id)]
         if not (await self.raw.txn([compare_missing(PUSH_KEY_PREFIX + app.id)], writes)).succeeded:
             raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has finished")
 
     async def purge_deleted_app(self, app_id: str) -> None:
-        """Remove a deleted app's tombstone and volume records, once its jobs and volumes are gone."""
+        """Remove a deleted app's tombstone and volume records, after its jobs and volumes have been removed."""
         await self.raw.txn([], [Delete(keyspace.deleted(app_id)), Delete(keyspace.volumes(app_id), is_prefix=True)])
 
     # Artifacts and releases
@@ -330,7 +335,7 @@ class ControllerStore:
                 return numbered
             if (existing := await self.get(key, Release)) is not None:
                 return existing[0]
-            await self.app_at(release.app_id)
+            await self.app_with_revision(release.app_id)
             for id in release.artifact_ids:
                 if await self.raw.get(keyspace.artifact(id)) is None:
                     raise ArtifactNotFound(
@@ -344,7 +349,7 @@ class ControllerStore:
         The release is kept if it is scaled up, if a deployment is in progress, or if `app` is out of date.
         """
         current = await self.get(keyspace.app(app.id), App)
-        formation, revision = await self.formation_at(app.id, release_id)
+        formation, revision = await self.formation_with_revision(app.id, release_id)
         if current is None or current[0] != app or formation.processes:
             return False
         result = await self.raw.txn(
@@ -370,9 +375,9 @@ class ControllerStore:
 
     async def formation(self, app_id: str, release_id: str) -> Formation:
         """Return the formation of a release. It is empty if the release was never scaled."""
-        return (await self.formation_at(app_id, release_id))[0]
+        return (await self.formation_with_revision(app_id, release_id))[0]
 
-    async def formation_at(self, app_id: str, release_id: str) -> tuple[Formation, int]:
+    async def formation_with_revision(self, app_id: str, release_id: str) -> tuple[Formation, int]:
         """Return a formation and the revision of its record, which is 0 if there is no record."""
         stored = await self.get(keyspace.formation(app_id, release_id), Formation)
         return stored or (Formation(app_id=app_id, release_id=release_id), 0)
@@ -392,7 +397,7 @@ class ControllerStore:
         key, lock = keyspace.formation(app_id, release_id), keyspace.deploying(app_id)
         guard = compare_value(lock, deployment_id.encode()) if deployment_id else compare_missing(lock)
         for _ in range(CAS_ATTEMPTS_MAX):
-            before, revision = await self.formation_at(app_id, release_id)
+            before, revision = await self.formation_with_revision(app_id, release_id)
             after = {name: count for name, count in change(dict(before.processes)).items() if count > 0}
             if revision and before.processes == after:
                 return before
@@ -411,7 +416,7 @@ class ControllerStore:
         await self.raw.put(keyspace.WAITING, encode(waiting))
 
     async def waiting(self, app_id: str) -> dict[str, str]:
-        """Return why an app's jobs wait, by process type."""
+        """Return why an app's jobs are waiting, by process type."""
         stored = await self.get(keyspace.WAITING, dict[str, dict[str, str]])
         return stored[0].get(app_id, {}) if stored else {}
 
@@ -425,7 +430,7 @@ class ControllerStore:
                 hint="check it with `flynn deployment`, and try again when it has finished",
                 deployment_id=holder,
             )
-        await self.app_at(app_id)
+        await self.app_with_revision(app_id)
 
     # SSH keys
 
@@ -513,15 +518,15 @@ class ControllerStore:
     async def events(self, *, app_id: str = "", since: int | None = None) -> AsyncIterator[Event]:
         """Yield the retained events after `since` (none if `None`), a `current` marker, and then every new event."""
 
-        past = await self.raw.range(keyspace.EVENTS)
+        stored = await self.raw.range(keyspace.EVENTS)
         if since is not None:
-            for item in sorted(past.items, key=lambda item: item.mod_revision):
+            for item in sorted(stored.items, key=lambda item: item.mod_revision):
                 event = event_from(item.value, item.mod_revision)
                 if event.id > since and app_id in ("", event.app_id):
                     yield event
-        async for change in self.raw.watch(keyspace.EVENTS, from_revision=past.revision + 1):
+        async for change in self.raw.watch(keyspace.EVENTS, from_revision=stored.revision + 1):
             if change.is_current:
-                yield Event(id=past.revision, at=clock.now_s(), kind="current")
+                yield Event(id=stored.revision, timestamp=clock.now_s(), kind="current")
             elif change.value is not None:
                 event = event_from(change.value, change.revision)
                 if app_id in ("", event.app_id):

@@ -38,7 +38,7 @@ from discovery.wire.errors import Invalid
 from router.types import Route
 
 COUNT_MAX = 500
-ENV_BYTES_MAX = 128 * 1024  # the kernel's limit of one argument or variable is 128 KiB
+ENV_BYTES_MAX = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
 PROCESS_TYPES_MAX = 64
 META_MAX = 64
 SYSTEM = "system"
@@ -232,10 +232,10 @@ def counts(scale: Scale, release: Release, owner: App, before: Mapping[str, int]
         if not 0 <= count <= COUNT_MAX:
             raise Invalid(f"invalid count {name[:40]}={count}", hint=f"use 0 to {COUNT_MAX}")
         if name not in release.processes:
-            known = ", ".join(sorted(release.processes)) or "none"
+            available_types = ", ".join(sorted(release.processes)) or "none"
             raise UnknownProcessType(
                 f"release v{release.number} has no process type {name[:40]!r}",
-                hint=f"available types: {known} (see the Procfile)",
+                hint=f"available types: {available_types} (see the Procfile)",
             )
         if count > count_max(release.processes[name]):
             scope = "on each node" if release.processes[name].is_global else "in the cluster"

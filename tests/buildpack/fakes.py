@@ -167,10 +167,15 @@ class FakeController:
     async def _deployment_events(self, call: RequestContext) -> Response:
         async def events() -> AsyncIterator[DeploymentEvent]:
             yield DeploymentEvent(
-                deployment_id="deployment", status="running", at=1, job_type="web", job_id="web-1", job_state="up"
+                deployment_id="deployment",
+                status="running",
+                timestamp=1,
+                job_type="web",
+                job_id="web-1",
+                job_state="up",
             )
             status: Any = "failed" if self.deployment_error else "complete"
-            yield DeploymentEvent(deployment_id="deployment", status=status, at=2, error=self.deployment_error)
+            yield DeploymentEvent(deployment_id="deployment", status=status, timestamp=2, error=self.deployment_error)
 
         return await send_events(call, events())
 

@@ -31,7 +31,7 @@ def real_node() -> Iterator[LabNode]:
 def bootstrap(real_node: LabNode, directory: Path, version: str = "1") -> str:
     """Bootstrap the controller and one test app, and return the command's output."""
     steps = json.loads(MANIFEST.read_text())["steps"]
-    steps = steps[: [step["id"] for step in steps].index("controller-inception") + 1]
+    steps = steps[: [step["id"] for step in steps].index("controller-records") + 1]
     command = 'cd /tmp && echo $VERSION >index.html && exec python3 -m http.server "$PORT"'
     web = {"args": ["/bin/sh", "-c", command], "stop_grace_s": 1}
     app = {"name": "probe", "image": "system", "env": {"VERSION": version}, "processes": {"web": web}}

@@ -528,7 +528,7 @@ def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
             ("base: sha256:", signal.SIGKILL),
             ("system sha256:", signal.SIGINT),
             ("run-app controller", signal.SIGKILL),
-            ("add-app controller-inception", signal.SIGINT),
+            ("add-app controller-records", signal.SIGINT),
             ("deploy-app router", signal.SIGKILL),
             ("gen-tls-cert controller-cert pin", signal.SIGKILL),
         ):

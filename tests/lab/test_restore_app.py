@@ -111,7 +111,7 @@ def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, sa
     refused = node.try_run(*RESTORE)
     assert (refused.status, "--overwrite" in refused.text) == (75, True), refused.text
     unknown = node.try_run("hostd", "restore", "--app", "controller", FILE)
-    assert (unknown.status, "it has: hello, other" in unknown.text) == (66, True), unknown.text
+    assert (unknown.status, "it contains: hello, other" in unknown.text) == (66, True), unknown.text
 
     node.run("bash", "-c", KILLED, "-", "Copying volume", *RESTORE, "--overwrite")
     assert node.run("curl", "-s", "-H", "Host: new.hello.test", "http://127.0.0.1") == "Again\n"

@@ -112,8 +112,8 @@ def _read_members(path: Path, identity: Path | None) -> Iterator[Iterator[tuple[
     try:
         with (
             decrypting(path, identity) as file,
-            zstandard.ZstdDecompressor().stream_reader(file, closefd=False) as plain,
-            tarfile.open(fileobj=plain, mode="r|") as tar,
+            zstandard.ZstdDecompressor().stream_reader(file, closefd=False) as decompressed,
+            tarfile.open(fileobj=decompressed, mode="r|") as tar,
         ):
             yield members(tar)
     except (tarfile.TarError, zstandard.ZstdError, EOFError) as error:
@@ -144,15 +144,15 @@ def _check_format(path: Path, number: int) -> None:
 def verify(path: Path, identity: Path | None = None) -> BackupIndex:
     """Verify every chunk of a backup and return its index. Raises `Invalid` if it is corrupt or unsupported."""
     chunks: list[ArchiveChunk] = []
-    last = b""
+    content = b""
     with _read_members(path, identity) as members:
-        for name, last in members:
-            chunks.append(ArchiveChunk(name, len(last), hashlib.sha256(last).hexdigest()))
+        for name, content in members:
+            chunks.append(ArchiveChunk(name, len(content), hashlib.sha256(content).hexdigest()))
     if not chunks or chunks.pop().name != _INDEX:
         raise Invalid(f"{path} is incomplete: its index is missing", hint=_HINT)
     try:
-        _check_format(path, msgspec.json.decode(last, type=_FormatHeader).format)
-        index = msgspec.json.decode(last, type=BackupIndex)
+        _check_format(path, msgspec.json.decode(content, type=_FormatHeader).format)
+        index = msgspec.json.decode(content, type=BackupIndex)
     except msgspec.MsgspecError as error:
         raise Invalid(f"{path} has an invalid index: {error}", hint="use the version of hostd that wrote it") from error
     if index.chunks != chunks:

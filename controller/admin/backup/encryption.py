@@ -16,7 +16,7 @@ _HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE")
 
 def _age() -> str:
     if (program := shutil.which("age")) is None:
-        raise Unavailable("the program age is not installed", hint="apt-get install age")
+        raise Unavailable("`age` is not installed", hint="apt-get install age")
     return program
 
 
@@ -38,7 +38,7 @@ def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
     if not recipients:
         yield target
         return
-    if not all(recipient.startswith(("age1", "ssh-")) for recipient in recipients):  # never pass on a private key
+    if not all(recipient.startswith(("age1", "ssh-")) for recipient in recipients):  # never pass a private key to age
         raise Invalid("--encrypt-to takes a public key", hint="age1... from age-keygen, or an SSH public key")
     command = [_age(), "--encrypt", *(f"--recipient={recipient}" for recipient in recipients)]
     if (probe := subprocess.run(command, input=b"", capture_output=True)).returncode:
@@ -76,7 +76,7 @@ def decrypting(path: Path, identity: Path | None) -> Iterator[IO[bytes]]:
                 yield age.stdout
             except Exception:
                 if age.stdout.read(1) or not age.wait():
-                    raise  # age did not cause it
+                    raise  # the error is unrelated to age
             while age.stdout.read(1024 * 1024):  # age detects truncation only at the end
                 pass
             if age.wait():

@@ -65,7 +65,7 @@ class ClusterRestore:
     async def remove_apps(self, backup_id: str, records: Sequence[BackupRecord], *, may_remove: bool) -> None:
         """Delete the existing apps, and mark the restore as in progress.
 
-        Raises `Conflict` if there are apps, unless `may_remove` is set or an earlier restore of this backup left them.
+        Raises `Conflict` if apps exist, unless `may_remove` is set or an earlier restore of this backup created them.
         """
         marker = await self._store.get(IN_PROGRESS_KEY)
         apps = [app for app in await self._records.apps() if not is_system(app)]
@@ -87,32 +87,40 @@ class ClusterRestore:
         await self._store.put(IN_PROGRESS_KEY, backup_id.encode())
 
     async def _preserve_original_volumes(self, records: Sequence[BackupRecord]) -> None:
-        """Drop the records that still have the backup's volume IDs, so that deleting their apps leaves the data.
+        """Drop the records that still have the backup's volume IDs, so that deleting their apps keeps the data.
 
         A machine of the old cluster may have joined with these volumes, and they are newer than the backup.
         """
-        for saved in volumes_of(records).values():
-            current = (await self._records.volumes(saved.app_id)).get(f"{saved.app_id}.{saved.name}")
-            if current and current.id == saved.id:
-                await self._store.delete(keyspace.volume(saved.app_id, saved.name))
+        for saved_volume in volumes_of(records).values():
+            current = (await self._records.volumes(saved_volume.app_id)).get(
+                f"{saved_volume.app_id}.{saved_volume.name}"
+            )
+            if current and current.id == saved_volume.id:
+                await self._store.delete(keyspace.volume(saved_volume.app_id, saved_volume.name))
 
     async def restart_platform(self, records: Sequence[BackupRecord], *, has_new_keys: bool = False) -> None:
-        """Start the platform with the old cluster's domain, and with its keys and certificate or with new ones."""
+        """Restart the platform with the old cluster's domain and, unless `has_new_keys`, its keys and certificate."""
         steps = load_manifest(MANIFEST).steps if has_new_keys else ()
-        replaced = {PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
+        replaced_keys = {PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
         bootstrapper = await Bootstrapper.open(self._clients)
         controller = await bootstrapper.app("controller")
         await bootstrapper.stop_all(controller.id)  # a controller accepts only the keys it started with
         await NodeRecords(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # its route holds the current certificate
         for record in records:
-            if record.key.startswith(PREFIX) and not record.key.startswith((IMAGE_PREFIX, IN_PROGRESS_KEY, *replaced)):
+            if record.key.startswith(PREFIX) and not record.key.startswith(
+                (IMAGE_PREFIX, IN_PROGRESS_KEY, *replaced_keys)
+            ):
                 await self._store.put(record.key, record.value)
         # This cluster may have the same keys as the backup. Delete them so that bootstrap generates new ones.
-        for key in replaced:
+        for key in replaced_keys:
             await self._store.delete(key)
         await bootstrap(
-            self._clients.run_dir, "", StepPrinter(is_json=False), manifest=load_manifest(MANIFEST), has_cli=True
+            self._clients.run_dir,
+            "",
+            StepPrinter(is_json=False),
+            manifest=load_manifest(MANIFEST),
+            should_configure_cli=True,
         )
 
     async def write_records(self, records: Sequence[BackupRecord]) -> None:
@@ -152,10 +160,10 @@ class ClusterRestore:
 
 
 async def upload_volume(
-    clients: RootClients, saved: VolumeRecord, host_id: str, chunks: Iterator[bytes]
+    clients: RootClients, saved_volume: VolumeRecord, host_id: str, chunks: Iterator[bytes]
 ) -> VolumeRecord:
     """Store a volume of a backup on a host under a new ID, and return its record, which the caller writes."""
-    volume = msgspec.structs.replace(as_missing(saved), id=new_volume_id(), host_id=host_id, state="ready")
+    volume = msgspec.structs.replace(as_missing(saved_volume), id=new_volume_id(), host_id=host_id, state="ready")
     async with clients.node(host_id) as host:
         await host.import_volume(volume.name_on_host, as_body(chunks))
     return volume

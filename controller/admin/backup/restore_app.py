@@ -8,8 +8,8 @@
 
 A journal in the store makes this repeatable. Before the commit it names the staged volumes, which the next run
 deletes. A run first rewrites the journal by compare-and-swap, and the commit requires the revision that the run wrote.
-So a staged volume is either deleted or committed, never both, even if two runs overlap. After the commit, the journal
-makes the next run repeat only step 4.
+A staged volume is therefore either deleted or committed, never both, even if two runs overlap. After the commit, the
+next run repeats only step 4.
 """
 
 from __future__ import annotations
@@ -88,7 +88,9 @@ class SavedApp:
         self.values = {record.key: record.value for record in records}
         apps = {app.name: app for app in self._decode_prefix(keyspace.APPS, App)}
         if name not in apps:
-            raise NotFound(f"the backup has no app {name[:60]!r}", hint=f"it has: {', '.join(sorted(apps)) or 'none'}")
+            raise NotFound(
+                f"the backup has no app {name[:60]!r}", hint=f"it contains: {', '.join(sorted(apps)) or 'none'}"
+            )
         self.app = app = apps[name]
         self.backup_id = index.id
         self.entries = {chunk.name.rpartition("/")[0] for chunk in index.chunks}
@@ -125,7 +127,7 @@ class SavedApp:
         return Formation(app_id=app.id, release_id=app.release_id, processes=counts, updated_at=clock.now_s())
 
     def routes(self, domain: str) -> list[Route]:
-        """Return the routes, with the default domain moved below `domain`, the domain of the target cluster."""
+        """Return the routes, with the default domain moved under `domain`, the domain of the target cluster."""
         old, new = (f"{self.app.name}.{suffix}" for suffix in (_domain(self.values[_CLUSTER_KEY]), domain))
         routes = [route for route in self._decode_prefix(router.ROUTES_PREFIX, Route) if route.owner == self.app.id]
         moved = (
@@ -154,30 +156,30 @@ class AppRestore:
         """The revision at which this run last wrote or adopted the journal."""
 
     async def run(self, entries: Entries, blobs: BlobClient) -> list[str]:
-        """Restore the app from the remaining entries of the archive. Return what the backup lacked, for the operator.
+        """Restore the app from the archive's remaining entries. Return a message for each item that the backup lacked.
 
         Raises:
             Conflict: the app exists or is busy, or another app has its name, a route or a port. Nothing has changed.
             Unavailable: a node, the store or the blob store failed. The call can be repeated.
         """
-        available = {f"sha256:{entry[6:]}" for entry in self._saved.entries if entry.startswith("blobs/")}
-        available |= (await blobs.locate_all()).keys()
+        available_digests = {f"sha256:{entry[6:]}" for entry in self._saved.entries if entry.startswith("blobs/")}
+        available_digests |= (await blobs.locate_all()).keys()
         if await self._adopt_journal():
             print_line(f"Resuming the interrupted restore of {self._app.name}; its data is already in place")
         else:
-            await self._check(available)
+            await self._check(available_digests)
             volumes = await self._place_volumes()
             await self._wait_for_deletion()
             await self._discard_staged()
             try:
                 await self._stage(entries, volumes, blobs)
-                await self._commit(volumes.values(), available)
+                await self._commit(volumes.values(), available_digests)
             except Exception:
                 with suppress(ServiceError):  # if this fails, the next run discards them
                     await self._discard_staged()
                 raise
         await self._finish()
-        return await self._describe_missing(available)
+        return await self._describe_missing(available_digests)
 
     # Journal
 
@@ -215,7 +217,7 @@ class AppRestore:
 
     # Checks
 
-    async def _check(self, available: Collection[str]) -> list[Compare]:
+    async def _check(self, available_digests: Collection[str]) -> list[Compare]:
         """Raise `Conflict` if the app cannot be restored now, or return the guards for the commit transaction."""
         app = self._app
         current, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
@@ -244,16 +246,18 @@ class AppRestore:
                 raise Conflict(f"a {activity} to {app.name} is in progress", hint="try again when it has finished")
         if any(volume.move for volume in (await self._records.volumes(app.id)).values()):
             raise Conflict(f"a volume of {app.name} is being moved", hint="try again when the move has finished")
-        if self._lacks("slug", available) and current.release_id != app.release_id:
+        if self._lacks("slug", available_digests) and current.release_id != app.release_id:
             raise Conflict(f"the backup lacks the slug of {app.name}, so it could not start", hint="use another backup")
         return [compare_revision(keyspace.app(app.id), revision), *map(compare_missing, locks.values())]
 
     async def _check_routes(self, names: dict[str, str]) -> None:
         existing = await self._router.list()
-        own = {router.route_key(route) for route in existing if route.owner == self._app.id}
-        others = [route for route in existing if route.owner != self._app.id]
-        for route in (route for route in self._routes if router.route_key(route) not in own):
-            if other := router.find_conflict(router.validate_route(route), others, is_default=self._is_default(route)):
+        own_keys = {router.route_key(route) for route in existing if route.owner == self._app.id}
+        other_routes = [route for route in existing if route.owner != self._app.id]
+        for route in (route for route in self._routes if router.route_key(route) not in own_keys):
+            if other := router.find_conflict(
+                router.validate_route(route), other_routes, is_default=self._is_default(route)
+            ):
                 holder = names.get(other.owner, "")
                 raise Conflict(
                     f"{self._app.name} needs {router.route_name(route)}, "
@@ -280,11 +284,13 @@ class AppRestore:
     def _is_default(self, route: Route) -> bool:
         return route.domain == f"{self._app.name}.{self._domain}"
 
-    def _lacks(self, kind: str, available: Collection[str]) -> bool:
-        return any(digest not in available for digest in needed_blobs(self._app, self._saved.values).get(kind, ()))
+    def _lacks(self, kind: str, available_digests: Collection[str]) -> bool:
+        return any(
+            digest not in available_digests for digest in needed_blobs(self._app, self._saved.values).get(kind, ())
+        )
 
     async def _wait_for_deletion(self) -> None:
-        """Wait until the controller has cleaned up after the deleted app, or it would remove the restored one too."""
+        """Wait until the controller has cleaned up the deleted app. Otherwise it would also remove the restored one."""
         key, deadline_s = keyspace.deleted(self._app.id), clock.monotonic_s() + DELETION_TIMEOUT_S
         if await self._store.get(key):
             print_line(f"Waiting until the deletion of {self._app.name} has finished")
@@ -300,20 +306,26 @@ class AppRestore:
 
     async def _place_volumes(self) -> dict[str, VolumeRecord]:
         """Return new records for the volumes in the archive, by entry name. Volumes from one node stay together."""
-        up = {instance.id: instance for instance in await self._clients.services.instances("hostd")}
-        nodes = [node for node in await NodeRecords(self._store).list() if node.id in up and not node.is_superseded]
+        registered_hosts = {instance.id: instance for instance in await self._clients.services.instances("hostd")}
+        nodes = [
+            node
+            for node in await NodeRecords(self._store).list()
+            if node.id in registered_hosts and not node.is_superseded
+        ]
         current = [volume for volume in (await self._records.volumes(self._app.id)).values() if volume.has_data]
-        saved = {entry: volume for entry, volume in self._saved.volumes.items() if entry in self._saved.entries}
-        placed = {}
-        for origin in {volume.host_id for volume in saved.values()}:
+        saved_volumes = {entry: volume for entry, volume in self._saved.volumes.items() if entry in self._saved.entries}
+        new_records = {}
+        for origin in {volume.host_id for volume in saved_volumes.values()}:
             names = {volume.name for volume in self._saved.volumes.values() if volume.host_id == origin}
             mounts = {f"{self._app.id}.{name}" for name in names}
-            users = [process for process in self._saved.processes if mounts & {mount.name for mount in process.volumes}]
-            tags = {tag for process in users for tag in process.tags.items()}
+            processes = [
+                process for process in self._saved.processes if mounts & {mount.name for mount in process.volumes}
+            ]
+            tags = {tag for process in processes for tag in process.tags.items()}
             current_hosts = {volume.host_id for volume in current if volume.name in names}
-            ranked = sorted(
+            candidates = sorted(
                 (
-                    any(condition.blocks_placement for condition in serious_conditions(up[node.id].meta)),
+                    any(condition.blocks_placement for condition in serious_conditions(registered_hosts[node.id].meta)),
                     node.id not in current_hosts,
                     node.id != origin,
                     node.id,
@@ -321,17 +333,17 @@ class AppRestore:
                 for node in nodes
                 if not node.is_draining and tags <= node.tags.items()
             )
-            if not ranked:
-                needs = "".join(f", with the tag {name}={value}" for name, value in sorted(tags))
+            if not candidates:
+                tag_text = "".join(f", with the tag {name}={value}" for name, value in sorted(tags))
                 raise Conflict(
-                    f"volume {min(names)} of {self._app.name} needs a node that is up and not drained{needs}",
+                    f"volume {min(names)} of {self._app.name} needs a node that is up and not drained{tag_text}",
                     hint="see `hostd nodes`, `hostd undrain` and `hostd tag`",
                 )
-            host_id = ranked[0][-1]
-            for entry, volume in saved.items():
+            host_id = candidates[0][-1]
+            for entry, volume in saved_volumes.items():
                 if volume.host_id == origin:
-                    placed[entry] = replace(as_missing(volume), id=new_volume_id(), host_id=host_id, state="ready")
-        return placed
+                    new_records[entry] = replace(as_missing(volume), id=new_volume_id(), host_id=host_id, state="ready")
+        return new_records
 
     async def _stage(self, entries: Entries, volumes: dict[str, VolumeRecord], blobs: BlobClient) -> None:
         staged = {volume.name_on_host: volume.host_id for volume in volumes.values()}
@@ -349,7 +361,7 @@ class AppRestore:
             pending.discard(entry)
         if pending:
             raise Invalid("the backup file changed while it was being read", hint=_RETRY_HINT)
-        for key in saved.artifacts:  # other apps may use an artifact that exists, so it is left as it is
+        for key in saved.artifacts:  # other apps may use an existing artifact, so it is not overwritten
             value = saved.values[key]
             value = await with_local_image(self._clients.host, value) if key in saved.images else value
             await self._store.txn([compare_missing(key)], [Put(key, value)])
@@ -358,15 +370,15 @@ class AppRestore:
 
     # Commit
 
-    async def _commit(self, volumes: Collection[VolumeRecord], available: Collection[str]) -> None:
+    async def _commit(self, volumes: Collection[VolumeRecord], available_digests: Collection[str]) -> None:
         app, saved = self._app, self._saved
-        needed = [keyspace.release(app.id, app.release_id)] if saved.release else []
-        needed += [keyspace.artifact(id) for id in (saved.release.artifact_ids if saved.release else ())]
+        required_keys = [keyspace.release(app.id, app.release_id)] if saved.release else []
+        required_keys += [keyspace.artifact(id) for id in (saved.release.artifact_ids if saved.release else ())]
         for _ in range(CAS_ATTEMPTS_MAX):
-            guards = await self._check(available)  # again, because staging can take hours
+            guards = await self._check(available_digests)  # check again, because staging can take hours
             await self._write_journal(self._journal.staged)
             guards += [compare_revision(self._journal_key, self._revision), compare_missing(keyspace.deleted(app.id))]
-            guards += map(compare_exists, needed)
+            guards += map(compare_exists, required_keys)
             counter = await self._store.get(keyspace.release_number(app.id))
             guards.append(compare_revision(keyspace.release_number(app.id), counter.mod_revision if counter else 0))
             number = max([int(counter.value) if counter else 0, *(release.number for release in saved.releases)])
@@ -380,7 +392,7 @@ class AppRestore:
                 event_put("app", app.id, app.id, app),
             ]
             repository = REPOSITORY_KEY_PREFIX + app.id
-            is_complete = repository in saved.values and not self._lacks("git repository", available)
+            is_complete = repository in saved.values and not self._lacks("git repository", available_digests)
             if is_complete or (repository in saved.values and not await self._store.get(repository)):
                 writes.append(Put(repository, saved.values[repository]))
             for before, after in await self._volume_changes(volumes):
@@ -396,14 +408,15 @@ class AppRestore:
     async def _volume_changes(self, staged: Iterable[VolumeRecord]) -> list[tuple[VolumeRecord | None, VolumeRecord]]:
         """Return (current, new) pairs of volume records. A volume of which the backup has no copy is left unchanged."""
         current = {volume.name: volume for volume in (await self._records.volumes(self._app.id)).values()}
-        up = {instance.id for instance in await self._clients.services.instances("hostd")}
+        registered_host_ids = {instance.id for instance in await self._clients.services.instances("hostd")}
         new = {volume.name: as_missing(volume) for volume in self._saved.volumes.values() if volume.name not in current}
         uploaded = {volume.name_on_host: volume for volume in staged}
         leftovers = {name: host_id for name, host_id in self._journal.staged.items() if name not in uploaded}
         for volume in uploaded.values():
             obsolete = dict(leftovers)
             old = current.get(volume.name)
-            if old and old.host_id in up and old.state != "missing":  # any other copy may be newer than the backup
+            # Delete the old copy only if it is reachable. Any other copy may be newer than the backup.
+            if old and old.host_id in registered_host_ids and old.state != "missing":
                 obsolete |= old.obsolete | {old.name_on_host: old.host_id}
             new[volume.name] = replace(volume, obsolete=obsolete)
         return [(current.get(name), volume) for name, volume in new.items()]
@@ -414,22 +427,22 @@ class AppRestore:
         app, saved, now_s = self._app, self._saved, clock.now_s()
         await self._stop_jobs()
         await self._set_routes()
-        unchanged = [compare_revision(key, self._revision) for key in (self._journal_key, keyspace.app(app.id))]
-        unchanged.append(compare_missing(keyspace.deploying(app.id)))
+        guards = [compare_revision(key, self._revision) for key in (self._journal_key, keyspace.app(app.id))]
+        guards.append(compare_missing(keyspace.deploying(app.id)))
         history = saved.history()
         for prefix in (keyspace.releases(app.id), keyspace.outcomes(app.id)):
             for item in (await self._store.range(prefix)).items:
                 if item.key not in history:
-                    await self._store.txn(unchanged, [Delete(item.key)])
+                    await self._store.txn(guards, [Delete(item.key)])
         writes: list[Operation] = [Delete(self._journal_key)]
         if app.release_id:
             writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved.formation())))
         for schedule in saved.schedules:
             restored = replace(schedule, due_at=next_due(schedule, now_s), waiting="", runs=())
             writes.append(Put(keyspace.schedule(app.id, schedule.name), encode(restored)))
-        if not (await self._store.txn(unchanged, writes)).succeeded:
+        if not (await self._store.txn(guards, writes)).succeeded:
             raise Conflict(
-                f"{app.name} was changed before its restore had finished", hint=f"{_RETRY_HINT} with --overwrite"
+                f"{app.name} was modified before its restore finished", hint=f"{_RETRY_HINT} with --overwrite"
             )
 
     async def _stop_jobs(self) -> None:
@@ -457,9 +470,9 @@ class AppRestore:
         for route in desired.values():
             await self._router.add(route, is_default=self._is_default(route))
 
-    async def _describe_missing(self, available: Collection[str]) -> list[str]:
+    async def _describe_missing(self, available_digests: Collection[str]) -> list[str]:
         app, saved = self._app, self._saved
-        conditions = find_missing(saved.values, available)
+        conditions = find_missing(saved.values, available_digests)
         missing = [f"{condition.message}. {condition.hint}" for condition in conditions if condition.app == app.name]
         current = await self._records.volumes(app.id)
         for volume in (volume for entry, volume in saved.volumes.items() if entry not in saved.entries):

@@ -123,14 +123,14 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
         await archive.add("store", _encode_lines(records))
         await _save_volumes(clients, records, archive)
         blobs = await clients.blobstore()
-        saved = set()
+        saved_digests = set()
         for digest, urls in (await blobs.locate_all()).items():
             with contextlib.suppress(NotFound):  # garbage collected since the listing
                 async with blobs.stream(digest, urls) as content:
                     await archive.add(f"blobs/{digest.removeprefix('sha256:')}", content)
-                saved.add(digest)
-        for lost in find_missing({record.key: record.value for record in records}, saved):
-            archive.add_missing(f"{lost.message}. {lost.hint}")
+                saved_digests.add(digest)
+        for condition in find_missing({record.key: record.value for record in records}, saved_digests):
+            archive.add_missing(f"{condition.message}. {condition.hint}")
     return archive.finish()
 
 

@@ -150,7 +150,7 @@ class Bootstrapper:
     # Desired state
 
     async def _image_artifact(self, name: str) -> Artifact:
-        """Return the artifact for an image. Its ID is random, so a client cannot claim it for other layers."""
+        """Return the artifact for an image. Its ID is random, so a client cannot register other layers under it."""
         image = await self._host.image(name)
         content = content_id(image.layers, image.config)
         output = await self.get_or_create(f"artifact-{content}", lambda: {"id": token_hex(16)})
@@ -235,16 +235,16 @@ class Bootstrapper:
         A controller that keeps crashing cannot deploy its own replacement, so the caller must stop it.
         """
         layers = (await self._host.image(plan.image)).layers
-        previously_up: set[str] = set()
+        previous_up_ids: set[str] = set()
         deadline_s = clock.monotonic_s() + STABILITY_TIMEOUT_S
         while clock.monotonic_s() < deadline_s:
             jobs = await self._host.jobs({"app": app_id}, is_active=True)
             if any(job.spec.layers == layers for job in jobs):
                 return True
-            up = {job.spec.id for job in jobs if job.is_up and job.status == "running"}
-            if up & previously_up:
+            up_ids = {job.spec.id for job in jobs if job.is_up and job.status == "running"}
+            if up_ids & previous_up_ids:
                 return True
-            previously_up = up
+            previous_up_ids = up_ids
             await asyncio.sleep(MIN_UPTIME_S)
         return False
 
@@ -253,9 +253,9 @@ class Bootstrapper:
         with contextlib.suppress(AppNotFound, DeploymentInProgress):
             app = await self._records.app(app_id)
             await self._records.set_formation(app.id, app.release_id, lambda _: {})
-        nodes = Path(translate.target_host_of(await self._host_instance()).run_dir) / "api" / "nodes"
-        others = [path for path in nodes.glob("*.sock") if path.stem != self.status.host_id]
-        for path in others:
+        nodes_dir = Path(translate.target_host_of(await self._host_instance()).run_dir) / "api" / "nodes"
+        other_sockets = [path for path in nodes_dir.glob("*.sock") if path.stem != self.status.host_id]
+        for path in other_sockets:
             async with HostClient(f"unix://{path}") as host:
                 try:
                     await _stop_jobs(host, app_id)
@@ -349,9 +349,9 @@ class Bootstrapper:
         """Redeploy a system app with `variables` set and the variable `unset` removed. Wait until its jobs are up."""
         app = await self._records.app((await self.app(name)).id)
         current = await self._records.release(app.id, app.release_id)
-        count = (await self._records.formation(app.id, current.id)).processes
+        counts = (await self._records.formation(app.id, current.id)).processes
         env = {key: value for key, value in (current.env | variables).items() if key != unset}
-        plan = AppPlan(name=name, image="", env=env, processes=current.processes, scale=count)
+        plan = AppPlan(name=name, image="", env=env, processes=current.processes, scale=counts)
         desired = self._release(app, plan, current.artifact_ids[0])
         if desired.id != current.id:
             await self._deploy(app, await self._records.create_release(desired))
@@ -376,24 +376,28 @@ class Bootstrapper:
     async def _scale(self, app_id: str, release_id: str, plan: AppPlan) -> None:
         """Scale up to the plan's counts, keeping any higher count that an operator has set."""
 
-        def scaled(current: dict[str, int]) -> dict[str, int]:
+        def scale_up(current: dict[str, int]) -> dict[str, int]:
             return current | {type: max(count, current.get(type, 0)) for type, count in plan.scale.items()}
 
-        await self._records.set_formation(app_id, release_id, scaled)
+        await self._records.set_formation(app_id, release_id, scale_up)
 
     async def _wait_for_formation(self, app_id: str, release_id: str, plan: AppPlan) -> None:
         deadline_s = clock.monotonic_s() + START_TIMEOUT_S
         while True:
             jobs = await self._call_controller(lambda client: client.jobs(app_id, include_ended=True))
             jobs = [job for job in jobs if job.release_id == release_id]
-            up = [job for job in jobs if job.state == "up"]
-            if all(sum(job.type == type for job in up) >= count for type, count in plan.scale.items()):
+            up_jobs = [job for job in jobs if job.state == "up"]
+            if all(sum(job.type == type for job in up_jobs) >= count for type, count in plan.scale.items()):
                 return
-            ended = [job for job in jobs if job.state in ("crashed", "failed")]
+            failed_jobs = [job for job in jobs if job.state in ("crashed", "failed")]
             if clock.monotonic_s() > deadline_s:
                 raise StepFailed(
                     f"{plan.name} was not up within {START_TIMEOUT_S:g} s"
-                    + (f"; {await self._describe_failure(await self._host.job(ended[-1].id))}" if ended else ""),
+                    + (
+                        f"; {await self._describe_failure(await self._host.job(failed_jobs[-1].id))}"
+                        if failed_jobs
+                        else ""
+                    ),
                     hint=_INSPECT_HINT,
                 )
             await asyncio.sleep(POLL_INTERVAL_S)

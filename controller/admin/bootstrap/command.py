@@ -53,17 +53,17 @@ class StepPrinter:
         self._hides_key = hides_key
 
     def print_step(self, step: AnyStep, state: str, text: str = "") -> None:
-        """Print one event of a step. `state` is "start", "info", "error" or "done"; only JSON output shows "done"."""
+        """Print one event of a step. `state` is "start", "info", "error" or "done" (printed only as JSON)."""
         if self._hides_key and state == "info" and isinstance(step, GenRandom | Log):
             return
-        now = clock.now_s()
+        now_s = clock.now_s()
         if self._is_json:
-            line = {"at": now, "action": step.action, "id": step.id, "state": state, "text": text}
+            line = {"timestamp": now_s, "action": step.action, "id": step.id, "state": state, "text": text}
             print(msgspec.json.encode(line).decode(), flush=True)
         elif state != "done":
-            local_time = datetime.datetime.fromtimestamp(now).astimezone()
-            failed = "error: " if state == "error" else ""
-            print(f"{local_time:%H:%M:%S.%f} {step.action} {step.id} {failed}{text}".rstrip(), flush=True)
+            local_time = datetime.datetime.fromtimestamp(now_s).astimezone()
+            prefix = "error: " if state == "error" else ""
+            print(f"{local_time:%H:%M:%S.%f} {step.action} {step.id} {prefix}{text}".rstrip(), flush=True)
 
 
 def router_ports(manifest: BootstrapManifest) -> list[int]:
@@ -75,7 +75,7 @@ def router_ports(manifest: BootstrapManifest) -> list[int]:
 
 
 async def ensure_domain(bootstrapper: Bootstrapper, domain: str, default: str = DEFAULT_DOMAIN) -> str:
-    """Store the domain on the first run, and return it. Raises `DomainMismatch` if a later run passes another."""
+    """Store the domain on the first run, and return it. Raises `DomainMismatch` if a later run passes another one."""
     stored = (await bootstrapper.get_or_create("cluster", lambda: {"domain": domain or default}))["domain"]
     if domain and domain != stored:
         raise DomainMismatch(
@@ -86,7 +86,7 @@ async def ensure_domain(bootstrapper: Bootstrapper, domain: str, default: str = 
 
 
 async def cluster_outputs(bootstrapper: Bootstrapper) -> dict[str, str]:
-    """Return the values of the manifest's `{{cluster.*}}`. Raises `StepFailed` if no domain was chosen yet."""
+    """Return the values of the manifest's `{{cluster.*}}`. Raises `StepFailed` if no domain is stored yet."""
     status = bootstrapper.status
     return {
         "domain": (await bootstrapper.stored_output("cluster"))["domain"],
@@ -140,25 +140,25 @@ async def bootstrap(
     printer: StepPrinter,
     *,
     manifest: BootstrapManifest,
-    has_cli: bool = False,
-    has_steps: bool = True,
+    should_configure_cli: bool = False,
+    should_run_steps: bool = True,
     default_domain: str = DEFAULT_DOMAIN,
 ) -> None:
     """Start the platform on the host whose sockets are in `run_dir`. A failed step is printed, then raised.
 
-    `has_cli` also adds the cluster to the current user's `flynn` configuration. With `has_steps` false, the steps are
-    skipped, and the cluster must already be bootstrapped.
+    `should_configure_cli` also adds the cluster to the current user's `flynn` configuration. If `should_run_steps` is
+    false, the steps are skipped, and the cluster must already be bootstrapped.
     """
     async with rootcommand.connect(run_dir, store_timeout_s=HOST_TIMEOUT_S) as clients:
         bootstrapper = await Bootstrapper.open(clients)
         await ensure_domain(bootstrapper, domain, default_domain)
         bootstrapper.outputs["cluster"] = await cluster_outputs(bootstrapper)
-        if has_steps:
+        if should_run_steps:
             await run_steps(bootstrapper, manifest, printer)
         else:
             for name in ("controller-key", "controller-cert"):
                 bootstrapper.outputs[name] = await bootstrapper.stored_output(name)
-        if has_cli:
+        if should_configure_cli:
             configure_cli(bootstrapper, run_dir / "api" / "hostd.sock")
 
 
@@ -211,7 +211,9 @@ def parse_domain(text: str) -> str:
     help="Read the steps from this JSON file instead of the built-in one.",
 )
 @click.option("--check", is_flag=True, help="Only check that the ports are free. hostd need not be running.")
-@click.option("--configure-cli", "has_cli", is_flag=True, help="Also add the cluster to your flynn configuration.")
+@click.option(
+    "--configure-cli", "should_configure_cli", is_flag=True, help="Also add the cluster to your flynn configuration."
+)
 @click.option("--no-steps", is_flag=True, help="Skip the steps, because the platform is already running.")
 @click.option("--hide-key", "hides_key", is_flag=True, help="Omit the cluster key and the `flynn cluster add` command.")
 @click.option("--json", "is_json", is_flag=True, help="Print one JSON object per line.")
@@ -221,7 +223,7 @@ def bootstrap_command(
     default_domain: str,
     manifest_file: Path,
     check: bool,
-    has_cli: bool,
+    should_configure_cli: bool,
     no_steps: bool,
     hides_key: bool,
     is_json: bool,
@@ -241,8 +243,8 @@ def bootstrap_command(
                 domain,
                 StepPrinter(is_json=is_json, hides_key=hides_key),
                 manifest=manifest,
-                has_cli=has_cli,
-                has_steps=not no_steps,
+                should_configure_cli=should_configure_cli,
+                should_run_steps=not no_steps,
                 default_domain=parse_domain(default_domain),
             )
         )

@@ -113,14 +113,14 @@ def parse_manifest(raw: bytes) -> BootstrapManifest:
         manifest = msgspec.json.decode(raw, type=BootstrapManifest)
     except msgspec.MsgspecError as error:
         raise Invalid(f"invalid manifest: {error}") from error
-    known = {"cluster"}
+    known_ids = {"cluster"}
     for step in manifest.steps:
-        if step.id in known:
+        if step.id in known_ids:
             raise Invalid(f"the manifest has more than one step with the ID {step.id}")
         for name, _ in _REFERENCE.findall(msgspec.json.encode(step).decode()):
-            if name not in known:
+            if name not in known_ids:
                 raise Invalid(f"step {step.id} refers to {name}, which is not an earlier step")
-        known.add(step.id)
+        known_ids.add(step.id)
     return manifest
 
 

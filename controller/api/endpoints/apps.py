@@ -68,7 +68,7 @@ async def delete_app(request: ApiRequest[None]) -> AppDeleted:
     if volumes and not request.http.query_flag("volumes"):
         raise AppHasVolumes(
             f"{app.name} has volumes with data: {', '.join(volume.name for volume in volumes)}",
-            hint="run flynn delete --with-volumes to delete the app and its data",
+            hint="run `flynn delete --with-volumes` to delete the app and its data",
         )
     # Delete the review apps first, so that an interruption does not orphan them.
     for review in await backend.reviews.of_app(app):

@@ -43,7 +43,7 @@ async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
         # A rollback copies settings from the current release, so it is valid only while that release is current.
         new = replace(new, release_id=release.id, base_id=app.release_id)
     if not release.artifact_ids:
-        raise Invalid(f"release v{release.number} has nothing to run", hint="run git push flynn main to deploy code")
+        raise Invalid(f"release v{release.number} has nothing to run", hint="run `git push flynn main` to deploy code")
     validation.counts(Scale(processes=new.processes), release, app, {})
     await backend.volumes.check_deployable(app, release, new.processes)
     return await rollout.begin(backend.store, app, release, new)
@@ -58,4 +58,4 @@ async def get_deployment(request: ApiRequest[None]) -> Deployment:
 @endpoints.add("GET", "/deployments/{deployment}/events", Permission.DEPLOYMENT_WATCH, event_type=DeploymentEvent)
 async def watch_deployment(request: ApiRequest[None]) -> Response:
     """Stream the events of a deployment until it finishes."""
-    return await send_events(request.http, request.backend.deployments.steps(request.http.path["deployment"]))
+    return await send_events(request.http, request.backend.deployments.watch_events(request.http.path["deployment"]))

@@ -74,7 +74,7 @@ async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
 async def current_release(store: ControllerStore, app: App) -> Release:
     """Return the app's current release. Raises `NoRelease` if it has none."""
     if not app.release_id:
-        raise NoRelease(f"{app.name} has no release yet", hint="run git push flynn main to create one")
+        raise NoRelease(f"{app.name} has no release yet", hint="run `git push flynn main` to create one")
     return await store.release(app.id, app.release_id)
 
 
@@ -99,7 +99,8 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
     for entry in await store.history(app.id):
         if entry.id == release.id and entry.outcome == "failed":
             raise Conflict(
-                f"v{entry.number} never served: {entry.error}", hint="run flynn release to pick one that did"
+                f"v{entry.number} never served traffic: {entry.error}",
+                hint="run `flynn release` to find a release that was deployed successfully",
             )
     copy = replace(
         release,

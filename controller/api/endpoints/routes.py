@@ -74,7 +74,7 @@ async def remove_route(request: ApiRequest[None]) -> None:
 async def _find_route(backend: ApiBackend, app: App, route_id: str) -> Route:
     route = await backend.routes.get(route_id)
     if route.owner != app.id:
-        raise RouteNotFound(f"{app.name} has no route {route.id}", hint="run flynn route to list its routes")
+        raise RouteNotFound(f"{app.name} has no route {route.id}", hint="run `flynn route` to list its routes")
     return route
 
 

@@ -78,9 +78,9 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
         "gen-random controller-key",
         "run-app controller",
         "wait controller-wait",
-        "add-app controller-inception",
+        "add-app controller-records",
         "gen-ssh-key gitreceive-key",
-        "deploy-app shelf",
+        "deploy-app blobstore",
         "deploy-app router",
         "deploy-app gitreceive",
         "gen-tls-cert controller-cert",
@@ -229,13 +229,13 @@ async def test_failed_step_is_reported_and_the_next_run_resumes(
         msgspec.json.encode(manifest).replace(b'"controller.blobstore.daemon"', b'"x"'), type=BootstrapManifest
     )
     text = msgspec.json.encode(broken).replace(b'["python3","-m","x"]', b'["fail"]')
-    blobstore_index = [step.id for step in manifest.steps].index("shelf")
+    blobstore_index = [step.id for step in manifest.steps].index("blobstore")
     await run(discovery, BootstrapManifest(steps=manifest.steps[:blobstore_index]))  # needs the normal timeout
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("controller.admin.bootstrap.actions.START_TIMEOUT_S", 2.0)
         with pytest.raises(StepFailed, match="blobstore was not up"):
             await run(discovery, parse_manifest(text))
-    assert re.search(r"deploy-app shelf error: blobstore was not up.*no layer", capsys.readouterr().out)
+    assert re.search(r"deploy-app blobstore error: blobstore was not up.*no layer", capsys.readouterr().out)
     await run(discovery, manifest)
     assert set(running_jobs(bare_host)) == {"controller", "blobstore", "router", "gitreceive"}
 

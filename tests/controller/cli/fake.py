@@ -321,17 +321,17 @@ class FakeController:
                 yield types.DeploymentEvent(
                     deployment_id=deployment.id,
                     status="running",
-                    at=1700000000.0 + index,
+                    timestamp=1700000000.0 + index,
                     job_type="web",
                     job_id="job0099",
                     job_state=state,
                 )
             if deployment.error:
                 yield types.DeploymentEvent(
-                    deployment_id=deployment.id, status="running", at=1700000001.5, error=deployment.error
+                    deployment_id=deployment.id, status="running", timestamp=1700000001.5, error=deployment.error
                 )
             yield types.DeploymentEvent(
-                deployment_id=deployment.id, status=deployment.status, at=1700000002.0, error=deployment.error
+                deployment_id=deployment.id, status=deployment.status, timestamp=1700000002.0, error=deployment.error
             )
 
         return await server.send_events(call, events())

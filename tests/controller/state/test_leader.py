@@ -27,7 +27,7 @@ SPEC = JobSpec(id="job", layers=(), args=("serve",))
 @asynccontextmanager
 async def leading(store: Store, holder: str = "old", reason_to_defer: str = "") -> AsyncIterator[Term]:
     leadership = Leadership(store, holder, has_ended=lambda _: False, reason_to_defer=lambda: reason_to_defer)
-    async with leadership.held() as term:
+    async with leadership.lead() as term:
         yield term
 
 
@@ -113,7 +113,7 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
     discovery: DiscoveryDaemon, raw: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader, "RENEW_INTERVAL_S", 0.1)
-    monkeypatch.setattr(leader, "VALID_S", 2.0)
+    monkeypatch.setattr(leader, "TERM_VALIDITY_S", 2.0)
 
     async def campaign() -> None:
         async with leading(store):
@@ -136,7 +136,7 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
 async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
     discovery: DiscoveryDaemon, host: FakeHost, raw: Store, condition: Condition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leader, "DEFER_S", 2.0)
+    monkeypatch.setattr(leader, "DEFER_DELAY_S", 2.0)
     other = FakeHost("two", discovery.directory / "two", discovery.address)
     for fake in (host, other):
         labels = {"app": "controller", "type": "web", "origin": "bootstrap"}
