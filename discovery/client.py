@@ -4,7 +4,7 @@
 the same socket. `resolve` needs only the job's `/etc/resolv.conf`.
 
 Reads and lease renewals are retried while the member restarts. Writes are never retried, because a write whose response
-was lost may have been applied. Watches reconnect automatically and bring the consumer up to date.
+was lost may have been applied. Watches reconnect automatically and deliver the changes that the consumer missed.
 """
 
 from __future__ import annotations
@@ -295,7 +295,7 @@ class Services(_BaseClient):
         unavailable. After reconnecting, it yields the difference from the current state as changes.
         """
         path = _path(service, "instances") if service else "/instances"
-        known: dict[tuple[str, str], Instance] = {}
+        known_instances: dict[tuple[str, str], Instance] = {}
         is_current = False
         delay_s = RETRY_FIRST_S
         while True:
@@ -304,14 +304,14 @@ class Services(_BaseClient):
                 async for event in self._http.events(path, InstanceEvent, {"follow": "true"}):
                     delay_s = RETRY_FIRST_S
                     if event.kind == "current" and snapshot is not None:
-                        for change in _diff_instances(known, snapshot):
+                        for change in _diff_instances(known_instances, snapshot):
                             yield change
-                        known, snapshot = snapshot, None
+                        known_instances, snapshot = snapshot, None
                         if not is_current:
                             is_current = True
                             yield event
                     elif event.instance is not None:
-                        _apply_instance_event(known if snapshot is None else snapshot, event)
+                        _apply_instance_event(known_instances if snapshot is None else snapshot, event)
                         if snapshot is None:
                             yield event
             except Invalid:
@@ -445,17 +445,19 @@ def _track_revision(revisions: dict[str, int], event: WatchEvent) -> None:
 
 
 def _diff_snapshot(revisions: dict[str, int], snapshot: Range) -> list[WatchEvent]:
-    """Return the events that lead from `revisions` to the snapshot, and update `revisions` in place."""
-    present = {item.key: item for item in snapshot.items}
-    deleted = [WatchEvent(key=key, value=None, revision=snapshot.revision) for key in revisions if key not in present]
-    changed = [
+    """Return the events that turn `revisions` into the snapshot, and update `revisions` in place."""
+    items_by_key = {item.key: item for item in snapshot.items}
+    deletions = [
+        WatchEvent(key=key, value=None, revision=snapshot.revision) for key in revisions if key not in items_by_key
+    ]
+    updates = [
         WatchEvent(key=item.key, value=item.value, revision=item.mod_revision)
         for item in snapshot.items
         if revisions.get(item.key) != item.mod_revision
     ]
     revisions.clear()
-    revisions.update({key: item.mod_revision for key, item in present.items()})
-    return deleted + changed
+    revisions.update({key: item.mod_revision for key, item in items_by_key.items()})
+    return deletions + updates
 
 
 def _path(*parts: str) -> str:
@@ -472,12 +474,12 @@ def _apply_instance_event(instances: dict[tuple[str, str], Instance], event: Ins
 
 
 def _diff_instances(
-    known: dict[tuple[str, str], Instance], snapshot: dict[tuple[str, str], Instance]
+    known_instances: dict[tuple[str, str], Instance], snapshot: dict[tuple[str, str], Instance]
 ) -> list[InstanceEvent]:
-    removed = [InstanceEvent(kind="down", instance=old) for key, old in known.items() if key not in snapshot]
-    changed = [
-        InstanceEvent(kind="update" if key in known else "up", instance=instance)
+    removals = [InstanceEvent(kind="down", instance=old) for key, old in known_instances.items() if key not in snapshot]
+    updates = [
+        InstanceEvent(kind="update" if key in known_instances else "up", instance=instance)
         for key, instance in snapshot.items()
-        if known.get(key) != instance
+        if known_instances.get(key) != instance
     ]
-    return removed + changed
+    return removals + updates

@@ -184,15 +184,19 @@ def _raft_config(settings: dict[str, Any]) -> RaftConfig | None:
         raise Invalid("a cluster member requires tls_ca and tls_cert")
     address = settings["raft_address"]
     member_id = settings["member_id"] or address
-    initial = {}
+    initial_members = {}
     for entry in filter(None, settings["initial_members"].split(",")):
         id, _, peer_address = entry.strip().partition("=")
         _parse_address(peer_address)
-        initial[id] = peer_address
+        initial_members[id] = peer_address
     _parse_address(address)
-    if initial.setdefault(member_id, address) != address:
-        raise Invalid(f"initial_members lists {member_id} at {initial[member_id]}, but raft_address is {address}")
-    return RaftConfig(address, initial, Path(ca), Path(certificate), Path(key or certificate), settings["node_uuid"])
+    if initial_members.setdefault(member_id, address) != address:
+        raise Invalid(
+            f"initial_members lists {member_id} at {initial_members[member_id]}, but raft_address is {address}"
+        )
+    return RaftConfig(
+        address, initial_members, Path(ca), Path(certificate), Path(key or certificate), settings["node_uuid"]
+    )
 
 
 def _listener_config(settings: dict[str, Any]) -> tls_listener.TlsListenerConfig | None:
@@ -226,24 +230,24 @@ async def run(settings: dict[str, Any]) -> None:
     socket.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
         async with asyncio.TaskGroup() as tasks:
-            running = [tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())]
+            background_tasks = [tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())]
             # After the timeout, API errors explain why the member is not ready.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if cluster is None else _READY_TIMEOUT_S):
                     await daemon.member.wait_ready()
-            running.append(tasks.create_task(run_compactor(daemon.member)))
+            background_tasks.append(tasks.create_task(run_compactor(daemon.member)))
             if settings["dns_address"]:
-                running.append(tasks.create_task(_serve_dns(daemon.catalog, settings, daemon.is_ready)))
+                background_tasks.append(tasks.create_task(_serve_dns(daemon.catalog, settings, daemon.is_ready)))
             async with AsyncExitStack() as stack:
                 await stack.enter_async_context(server.listen_unix(daemon.application(), socket))
                 if listener_config := _listener_config(settings):
                     listener = tls_listener.serve_forever(listener_config, daemon.application, daemon.member)
-                    running.append(tasks.create_task(listener))
+                    background_tasks.append(tasks.create_task(listener))
                 gc.freeze()
                 log.info("ready on %s", socket)
                 await stop.wait()
                 await daemon.member.transfer_leadership()
-            for task in running:
+            for task in background_tasks:
                 task.cancel()
     finally:
         daemon.member.close()
@@ -260,18 +264,18 @@ async def _run_agent(settings: dict[str, Any], stop: asyncio.Event) -> None:
     socket = Path(settings["socket"])
     socket.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     async with asyncio.TaskGroup() as tasks:
-        running = [tasks.create_task(agent.run())]
+        background_tasks = [tasks.create_task(agent.run())]
         if tls is not None:
-            running.append(tasks.create_task(_reload_certificate(tls, settings)))
+            background_tasks.append(tasks.create_task(_reload_certificate(tls, settings)))
         if settings["dns_address"]:
-            running.append(tasks.create_task(_serve_dns(agent.catalog, settings, agent.mirror.is_ready)))
+            background_tasks.append(tasks.create_task(_serve_dns(agent.catalog, settings, agent.mirror.is_ready)))
         async with server.listen_unix(agent.application(), socket):
             if listener_config := _listener_config(settings):
                 listener = tls_listener.serve_forever(listener_config, agent.application, agent.mirror)
-                running.append(tasks.create_task(listener))
+                background_tasks.append(tasks.create_task(listener))
             log.info("running as an agent of %s on %s", ", ".join(addresses), socket)
             await stop.wait()
-        for task in running:
+        for task in background_tasks:
             task.cancel()
 
 
@@ -315,8 +319,8 @@ def _command(**flags: str | None) -> int:
     try:
         settings = config.load(SETTINGS, prefix="DISCOVERY", flags=flags)
         asyncio.run(run(settings))
-    except Exception as raised:  # noqa: BLE001  # report any error and exit with a status
-        return _report_fatal(_first_leaf(raised))
+    except Exception as error:  # noqa: BLE001  # report any error and exit with a status
+        return _report_fatal(_first_leaf(error))
     return 0
 
 

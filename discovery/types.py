@@ -63,7 +63,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class LeaderChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The instance to make leader of a service whose leader type is `manual`."""
+    """The instance to set as the leader of a service whose leader type is `manual`."""
 
     id: str
 
@@ -133,7 +133,8 @@ class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     An agent has no log. `follows` is the member that it mirrors, and `is_connected` is whether its watch is open.
 
-    `store_id` is the random ID of the Raft cluster. Forcing or restoring the store changes it. An agent has none.
+    `store_id` is the random ID of the Raft cluster. It changes when a snapshot is restored or a new cluster is forced.
+    An agent has none.
     """
 
     member_id: str

@@ -2,7 +2,7 @@
 
 The role is the organizational unit of the certificate's subject (see `discovery.wire.tls.identity`):
 
-    controller  May do everything.
+    controller  Has full access.
     host        May read everything, write under `/discoverd/` and use leases.
     read-only   May read everything.
     job         May read and write under its prefixes. Without a prefix it can only query status and members.
@@ -11,7 +11,7 @@ A job's prefixes are percent-encoded `hostd:prefix:` URIs among the subject alte
 has a `hostd:grant:HOST/JOB` URI is valid only while the store holds that grant with the certificate's serial number.
 hostd revokes the grant when the job ends.
 
-A certificate with a missing or unknown role has no permissions. Only root can reach the unix socket, so its clients get
+A certificate with a missing or unknown role has no permissions. Only root can reach the Unix socket, so its clients get
 the `controller` role.
 """
 

@@ -100,10 +100,10 @@ class EtcdApi:
         self._streams.add(stream)
         try:
             async with asyncio.TaskGroup() as tasks:
-                reading = tasks.create_task(stream.read(chunks, splitter))
+                reader_task = tasks.create_task(stream.read(chunks, splitter))
                 async for line in stream.lines():
                     await ctx.write(line)
-                reading.cancel()
+                reader_task.cancel()
         finally:
             self._streams.discard(stream)
             stream.close()

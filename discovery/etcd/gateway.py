@@ -53,7 +53,7 @@ from discovery.wire.errors import AlreadyExists, Conflict, DeadlineExceeded, Inv
 log = logging.getLogger(__name__)
 
 ETCD_VERSION, ETCD_CLUSTER_VERSION = "3.4.23", "3.4.0"
-"""The etcd release that the gateway is compatible with. Clients select their API variant by it."""
+"""The etcd release that the gateway is compatible with. Clients use it to select their API variant."""
 LEASE_TTL_S_MIN = 2
 PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 
@@ -80,7 +80,7 @@ class Gateway:
         self._member = member
         self._leases = cast(Leases, leases)  # An agent has no leases, and no handler that uses them.
         self.member_id = numeric_id(member.member_id)
-        self._head = (0, b"")
+        self._cached_header_prefix = (0, b"")
         handlers: dict[str, Handler] = {
             "/kv/range": self._range,
             "/kv/put": self._put,
@@ -139,14 +139,14 @@ class Gateway:
     def _header_of(self, revision: int | None) -> bytes:
         if revision is None:
             revision = self._member.state.revision
-        cluster, head = self._head
+        cluster, head = self._cached_header_prefix
         if cluster != self._member.cluster_id or not head:  # The cluster ID is only known after the member has joined.
             cluster = self._member.cluster_id
             head = b'{"cluster_id":"%d","member_id":"%d",' % (
                 cluster or numeric_id(_STANDALONE_CLUSTER_NAME),
                 self.member_id,
             )
-            self._head = cluster, head
+            self._cached_header_prefix = cluster, head
         revision_field = b'"revision":"%d",' % revision if revision else b""
         return head + revision_field + b'"raft_term":"%d"}' % self._member.term
 
@@ -221,8 +221,8 @@ class Gateway:
         return b"".join(replies)
 
     async def _renew(self, id: int) -> bytes:
-        remaining = await self._leases.keep_alive(id)
-        reply = self.header() | ({"ID": str(id)} if id else {}) | ({"TTL": str(remaining)} if remaining > 0 else {})
+        ttl_s = await self._leases.keep_alive(id)
+        reply = self.header() | ({"ID": str(id)} if id else {}) | ({"TTL": str(ttl_s)} if ttl_s > 0 else {})
         return msgspec.json.encode({"result": reply}) + b"\n"
 
     async def _lease_time_to_live(self, raw: bytes, role: Role) -> bytes:
@@ -230,8 +230,8 @@ class Gateway:
         keys = self._member.state.lease_keys(request.ID)
         role.check_lease_read(keys if request.keys else ())
         reply: Json = {"ID": str(request.ID)} if request.ID else {}
-        if remaining := (await self._leases.remaining_s([request.ID]))[0]:
-            reply["TTL"] = str(remaining)
+        if remaining_s := (await self._leases.remaining_s([request.ID]))[0]:
+            reply["TTL"] = str(remaining_s)
         lease = self._member.state.lease(request.ID)
         if lease is not None:
             reply["grantedTTL"] = str(lease.ttl_s)
@@ -252,14 +252,14 @@ class Gateway:
 
     async def _status(self, raw: bytes, _: Role) -> bytes:
         requests.decode(raw, requests.EmptyJson)
-        status, size = self._member.status(), str(self._member.disk_bytes())
+        status, size_bytes = self._member.status(), str(self._member.disk_bytes())
         reply: Json = {
             "version": ETCD_VERSION,
-            "dbSize": size,
+            "dbSize": size_bytes,
             "raftIndex": str(status.index),
             "raftTerm": str(status.term),
             "raftAppliedIndex": str(status.applied),
-            "dbSizeInUse": size,
+            "dbSizeInUse": size_bytes,
         }
         if status.leader_id:
             reply["leader"] = str(numeric_id(status.leader_id))
@@ -291,21 +291,21 @@ class Gateway:
         if not matches or matches[0] is None or not all(matches):
             raise RequestRefused(INVALID_ARGUMENT, "given member URLs are invalid")
         name = matches[0][1]
-        await self._change(MembershipChange("add", name, name))
+        await self._change_membership(MembershipChange("add", name, name))
         if request.isLearner:
-            await self._change(MembershipChange("demote", name))
-        added = next((peer for peer in self._member.status().members if peer.id == name), Peer(name, name))
-        return self._encode_reply({"member": self._encode_member(added)} | self._encode_members(), 0)
+            await self._change_membership(MembershipChange("demote", name))
+        new_peer = next((peer for peer in self._member.status().members if peer.id == name), Peer(name, name))
+        return self._encode_reply({"member": self._encode_member(new_peer)} | self._encode_members(), 0)
 
     async def _member_remove(self, raw: bytes, role: Role) -> bytes:
-        await self._change(MembershipChange("remove", self._requested_member(raw, role).id))
+        await self._change_membership(MembershipChange("remove", self._requested_member(raw, role).id))
         return self._encode_reply(self._encode_members(), 0)
 
     async def _member_promote(self, raw: bytes, role: Role) -> bytes:
         peer = self._requested_member(raw, role)
         if peer.is_voter:
             raise RequestRefused(FAILED_PRECONDITION, "can only promote a learner member")
-        await self._change(MembershipChange("promote", peer.id))
+        await self._change_membership(MembershipChange("promote", peer.id))
         return self._encode_reply(self._encode_members(), 0)
 
     async def _member_update(self, raw: bytes, role: Role) -> bytes:
@@ -321,7 +321,7 @@ class Gateway:
                 return peer
         raise RequestRefused(NOT_FOUND, "member not found")
 
-    async def _change(self, change: MembershipChange) -> None:
+    async def _change_membership(self, change: MembershipChange) -> None:
         try:
             await self._member.change_membership(change)
         except AlreadyExists as error:
@@ -332,7 +332,7 @@ class Gateway:
             raise RequestRefused(FAILED_PRECONDITION, error.message) from error
 
     async def _alarm(self, raw: bytes, role: Role) -> bytes:
-        """Report no alarms. The store detects a full disk, and recovers from it, without them."""
+        """Report no alarms. The store does not need them to detect or recover from a full disk."""
         if requests.decode(raw, requests.AlarmJson).action in (1, "ACTIVATE"):
             role.check_operator()
             return await self._unsupported(raw, role)
@@ -342,8 +342,8 @@ class Gateway:
         """Return a checksum of the whole state, which is equal on members that have applied the same entries."""
         role.check_range(b"\x00", b"\x00")
         requests.decode(raw, requests.CompactJson)
-        revision, image = self._member.state.revision, self._member.state.snapshot()
-        return self._encode_reply({"hash": await asyncio.to_thread(_checksum, image)}, revision)
+        revision, snapshot = self._member.state.revision, self._member.state.snapshot()
+        return self._encode_reply({"hash": await asyncio.to_thread(_checksum, snapshot)}, revision)
 
     async def _defragment(self, _: bytes, role: Role) -> bytes:
         role.check_operator()
@@ -365,9 +365,9 @@ def _rejecting_handler(code: int, message: str) -> Handler:
     return refuse
 
 
-def _checksum(image: StateSnapshot) -> int:
+def _checksum(snapshot: StateSnapshot) -> int:
     crc = 0
-    for chunk in codec.encode_state(image):
+    for chunk in codec.encode_state(snapshot):
         crc = zlib.crc32(chunk, crc)
     return crc
 

@@ -51,7 +51,7 @@ class JsonSplitter:
             del self._buffer[: len(self._buffer) - len(self._buffer.lstrip(_WHITESPACE))]
             if self._buffer and self._buffer[:1] != b"{":
                 raise RequestRefused(
-                    INVALID_ARGUMENT, f"request does not parse: it begins with {bytes(self._buffer[:1])!r}"
+                    INVALID_ARGUMENT, f"cannot parse the request: it begins with {bytes(self._buffer[:1])!r}"
                 )
         while match := (_STRING_TOKENS if self._in_string else _STRUCTURE_TOKENS).search(self._buffer, self._position):
             self._position = match.end()

@@ -134,12 +134,12 @@ class TxnOpJson(msgspec.Struct, forbid_unknown_fields=True):
     def to_operation(self) -> RangeRequest | PutRequest | DeleteRequest | TxnRequest:
         """Convert the one request that is set to a store operation."""
         steps = (self.request_range, self.request_put, self.request_delete_range, self.request_txn)
-        present = [step for step in steps if step is not None]
-        if not present:
+        set_steps = [step for step in steps if step is not None]
+        if not set_steps:
             raise RequestRefused(INVALID_ARGUMENT, "key not found")
-        if len(present) > 1:
+        if len(set_steps) > 1:
             raise RequestRefused(INVALID_ARGUMENT, "a txn operation must have exactly one request")
-        return present[0].to_operation()
+        return set_steps[0].to_operation()
 
 
 class TxnJson(msgspec.Struct, forbid_unknown_fields=True):
@@ -229,7 +229,7 @@ def decode(raw: bytes | bytearray, message_type: type[T]) -> T:
         try:
             return msgspec.convert(_normalize(msgspec.json.decode(raw), message_type), message_type, strict=False)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            raise RequestRefused(INVALID_ARGUMENT, f"request does not parse: {error}") from error
+            raise RequestRefused(INVALID_ARGUMENT, f"cannot parse the request: {error}") from error
 
 
 def _normalize(value: Any, message_type: type[msgspec.Struct] | None) -> Any:
@@ -238,11 +238,11 @@ def _normalize(value: Any, message_type: type[msgspec.Struct] | None) -> Any:
         return [_normalize(item, message_type) for item in value]
     if not isinstance(value, dict) or message_type is None:
         return value
-    known = _fields(message_type)
+    fields = _fields(message_type)
     return {
-        known[key][0]: _normalize(item, known[key][1])
+        fields[key][0]: _normalize(item, fields[key][1])
         for key, item in value.items()
-        if key in known and item is not None
+        if key in fields and item is not None
     }
 
 
@@ -252,8 +252,9 @@ def _fields(message_type: type[msgspec.Struct]) -> dict[str, tuple[str, type[msg
     fields: dict[str, tuple[str, type[msgspec.Struct] | None]] = {}
     for field in msgspec.structs.fields(message_type):
         inner = next((part for part in (field.type, *get_args(field.type)) if _is_message(part)), None)
-        first, *others = field.name.split("_")
-        fields[field.name] = fields[first + "".join(word.capitalize() for word in others)] = (field.name, inner)
+        first_word, *other_words = field.name.split("_")
+        camel_case_name = first_word + "".join(word.capitalize() for word in other_words)
+        fields[field.name] = fields[camel_case_name] = (field.name, inner)
     return fields
 
 

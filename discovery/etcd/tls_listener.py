@@ -1,6 +1,6 @@
 """Serve discovery's API over TCP with mutual TLS.
 
-The endpoints are those of the unix socket, restricted by the client's role (see `access`). Renewed certificates are
+The endpoints are those of the Unix socket, restricted by the client's role (see `access`). Renewed certificates are
 reloaded. Each member publishes its URL in the store, because etcd clients discover members through
 `/v3/cluster/member/list`.
 """
@@ -73,7 +73,7 @@ async def serve_forever(config: TlsListenerConfig, make_app: Callable[[], Applic
 
 
 async def publish_client_url(member: Replica, url: str) -> None:
-    """Write this member's client URL to the store, unless it is already there."""
+    """Write this member's client URL to the store, unless it is already stored."""
     key = CLIENT_URLS_PREFIX + member.member_id.encode()
     await member.wait_ready()
     while client_urls(member, member.member_id) != [url]:

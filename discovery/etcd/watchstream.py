@@ -54,7 +54,7 @@ class EventLineCache:
         key = bytes(head["header"]), id, has_previous
         if (line := self._cache.get(key)) is None:
             encoded = {"events": [requests.encode_event(event, has_previous=has_previous)]}
-            line = self._cache[key] = _encode_line(head | _id(id) | encoded)
+            line = self._cache[key] = _encode_line(head | _watch_id_field(id) | encoded)
         return line
 
 
@@ -75,7 +75,7 @@ class WatchStream:
         self._header = header
         self._line_cache = line_cache
         self._messages: deque[requests.WatchJson] = deque()
-        self._active: dict[int, _ActiveWatch] = {}
+        self._active_watches: dict[int, _ActiveWatch] = {}
         self._next_id = 0
         self._wakeup = asyncio.Event()
         self._is_closed = False
@@ -84,7 +84,7 @@ class WatchStream:
         """Wait for the first message, which decides whether the request is accepted as a stream.
 
         Raises:
-            Refused: The message is missing or invalid.
+            RequestRefused: The message is missing or invalid.
         """
         while not self._messages:
             chunk = await anext(chunks, b"")
@@ -105,26 +105,26 @@ class WatchStream:
     def close(self) -> None:
         """End the stream and remove its watches."""
         self._is_closed = True
-        for active in self._active.values():
+        for active in self._active_watches.values():
             self._watches.remove(active.watch)
-        self._active.clear()
+        self._active_watches.clear()
         self._wakeup.set()
 
     async def lines(self) -> AsyncIterator[bytes]:
         """Yield batches of encoded lines until the stream is closed."""
         while not self._is_closed:
             self._wakeup.clear()
-            if any(active.watch.is_closed for active in self._active.values()):
+            if any(active.watch.is_closed for active in self._active_watches.values()):
                 return  # The daemon is stopping. The client will reconnect.
-            if self._active and self._role.effective(self._state.value) is not self._role:
+            if self._active_watches and self._role.effective(self._state.value) is not self._role:
                 return  # The grant was revoked, so the client's next watch will be denied.
             if lines := [line if isinstance(line, bytes) else _encode_line(line) for line in self._pending_replies()]:
                 yield b"".join(lines)
-            if (due := self._progress_due()) is None:
+            if (due_s := self._progress_due_s()) is None:
                 await self._wakeup.wait()
                 continue
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(due):
+                async with asyncio.timeout_at(due_s):
                     await self._wakeup.wait()
 
     def _add(self, splitter: JsonSplitter) -> None:
@@ -141,7 +141,7 @@ class WatchStream:
                 yield from self._cancel(message.cancel_request.watch_id)
             elif message.progress_request is not None:
                 yield from self._changes()
-                yield self._header(None) | _id(_NO_ID)
+                yield self._header(None) | _watch_id_field(_NO_ID)
         yield from self._changes()
         yield from self._progress()
 
@@ -149,43 +149,45 @@ class WatchStream:
         key, end = request.key or b"\x00", request.range_end
         try:
             self._role.effective(self._state.value).check_range(key, end)
-        except RequestRefused as refused:
-            yield self._rejection(refused.message)
+        except RequestRefused as refusal:
+            yield self._rejection(refusal.message)
             return
         if end not in (b"", b"\x00") and end <= key:
             yield self._rejection("mvcc: watcher range is empty")
-        elif request.watch_id in self._active and request.watch_id:
+        elif request.watch_id in self._active_watches and request.watch_id:
             yield self._rejection("mvcc: duplicate watch ID provided on the WatchStream")
-        elif len(self._active) >= WATCHES_MAX:
+        elif len(self._active_watches) >= WATCHES_MAX:
             yield self._rejection("too many watches on one stream")
         else:
             id = request.watch_id or self._free_id()
             start = request.start_revision if request.start_revision > 0 else self._state.revision + 1
-            self._active[id] = _ActiveWatch(request, self._watches.add(key, end, start, self._wakeup))
-            yield self._header(None) | _id(id) | {"created": True}
+            self._active_watches[id] = _ActiveWatch(request, self._watches.add(key, end, start, self._wakeup))
+            yield self._header(None) | _watch_id_field(id) | {"created": True}
 
     def _rejection(self, reason: str) -> Json:
-        return self._header(None) | _id(_NO_ID) | {"created": True, "canceled": True, "cancel_reason": reason}
+        return (
+            self._header(None) | _watch_id_field(_NO_ID) | {"created": True, "canceled": True, "cancel_reason": reason}
+        )
 
     def _free_id(self) -> int:
-        while self._next_id in self._active:
+        while self._next_id in self._active_watches:
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
 
     def _cancel(self, id: int) -> Iterator[Json]:
-        if active := self._active.pop(id, None):
+        if active := self._active_watches.pop(id, None):
             self._watches.remove(active.watch)
-            yield self._header(None) | _id(id) | {"canceled": True}
+            yield self._header(None) | _watch_id_field(id) | {"canceled": True}
 
     def _changes(self) -> Iterator[Json | bytes]:
-        for id, active in list(self._active.items()):
+        for id, active in list(self._active_watches.items()):
             try:
                 events = active.watch.next_batch()
             except RequestRefused:
-                self._watches.remove(self._active.pop(id).watch)
-                compacted = {"canceled": True, "compact_revision": str(self._state.compacted)}
-                yield self._header(0) | _id(id) | compacted
+                self._watches.remove(self._active_watches.pop(id).watch)
+                cancellation = {"canceled": True, "compact_revision": str(self._state.compacted)}
+                yield self._header(0) | _watch_id_field(id) | cancellation
                 continue
             if active.request.filters:
                 events = [event for event in events if active.request.accepts(event)]
@@ -199,21 +201,23 @@ class WatchStream:
         if len(events) == 1:
             yield self._line_cache.line(events[0], id, self._header, has_previous=request.prev_kv)
             return
-        head = self._header(None) | _id(id)
+        head = self._header(None) | _watch_id_field(id)
         groups = list(_fragments(events)) if request.fragment else [events]
         for number, group in enumerate(groups, 1):
             encoded = [requests.encode_event(event, has_previous=request.prev_kv) for event in group]
             yield head | ({"fragment": True} if number < len(groups) else {}) | {"events": encoded}
 
     def _progress(self) -> Iterator[Json]:
-        now = clock.monotonic_s()
-        for id, active in self._active.items():
-            if active.request.progress_notify and now >= active.last_sent_s + PROGRESS_INTERVAL_S:
-                active.last_sent_s = now
-                yield self._header(None) | _id(id)
+        now_s = clock.monotonic_s()
+        for id, active in self._active_watches.items():
+            if active.request.progress_notify and now_s >= active.last_sent_s + PROGRESS_INTERVAL_S:
+                active.last_sent_s = now_s
+                yield self._header(None) | _watch_id_field(id)
 
-    def _progress_due(self) -> float | None:
-        sent_times_s = [active.last_sent_s for active in self._active.values() if active.request.progress_notify]
+    def _progress_due_s(self) -> float | None:
+        sent_times_s = [
+            active.last_sent_s for active in self._active_watches.values() if active.request.progress_notify
+        ]
         if not sent_times_s:
             return None
         wait_s = min(sent_times_s) + PROGRESS_INTERVAL_S - clock.monotonic_s()
@@ -224,19 +228,19 @@ def _encode_line(line: Json) -> bytes:
     return msgspec.json.encode({"result": line}) + b"\n"
 
 
-def _id(id: int) -> Json:
+def _watch_id_field(id: int) -> Json:
     return {"watch_id": str(id)} if id else {}
 
 
 def _fragments(events: list[KeyEvent]) -> Iterator[list[KeyEvent]]:
     """Split events into groups of about `FRAGMENT_BYTES`."""
     part: list[KeyEvent] = []
-    size = 0
+    size_bytes = 0
     for event in events:
         event_bytes = len(event.record.key) + len(event.record.value) + 100
-        if part and size + event_bytes > FRAGMENT_BYTES:
+        if part and size_bytes + event_bytes > FRAGMENT_BYTES:
             yield part
-            part, size = [], 0
+            part, size_bytes = [], 0
         part.append(event)
-        size += event_bytes
+        size_bytes += event_bytes
     yield part

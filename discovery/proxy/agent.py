@@ -118,11 +118,12 @@ class Agent:
 
     async def _snapshot(self) -> tuple[StateSnapshot, int, int]:
         """Return a snapshot without leases or leased keys, which only the members manage."""
-        everything = RangeRequest(key=b"\0", range_end=b"\0")
+        all_keys = RangeRequest(key=b"\0", range_end=b"\0")
         await self.mirror.catch_up()
         state = self.mirror.state
-        unleased = [record for record in state.read(everything).records if not record.lease]
-        return StateSnapshot(state.revision, state.revision + 1, [], unleased, []), state.revision, self.mirror.term
+        unleased_records = [record for record in state.read(all_keys).records if not record.lease]
+        snapshot = StateSnapshot(state.revision, state.revision + 1, [], unleased_records, [])
+        return snapshot, state.revision, self.mirror.term
 
     def _metrics(self) -> list[Metric]:
         mirror = self.mirror

@@ -34,21 +34,23 @@ async def import_snapshot(file: Path, upstream: Upstream) -> dict[str, int]:
     path, body = encode.request(RangeRequest(key=b"\0", range_end=b"\0", limit=1))
     if replies.decode(await upstream.request(path, body, is_write=False), replies.Reply).kvs:
         raise Conflict("the configured etcd cluster is not empty", hint="empty it with `etcdctl del --prefix ''`")
-    unleased = [record for record in state.read(RangeRequest(key=b"\0", range_end=b"\0")).records if not record.lease]
-    for records in _batches(unleased):
+    unleased_records = [
+        record for record in state.read(RangeRequest(key=b"\0", range_end=b"\0")).records if not record.lease
+    ]
+    for records in _batches(unleased_records):
         puts = tuple(PutRequest(key=record.key, value=record.value) for record in records)
         await upstream.request(*encode.request(TxnRequest(success=puts)), is_write=True)
-    return {"revision": state.revision, "keys": len(unleased)}
+    return {"revision": state.revision, "keys": len(unleased_records)}
 
 
 def _batches(records: list[KeyVersion]) -> Iterator[list[KeyVersion]]:
     batch: list[KeyVersion] = []
-    size = 0
+    size_bytes = 0
     for record in records:
-        size += len(record.key) + len(record.value)
-        if batch and (len(batch) == _KEYS_MAX or size > _BYTES_MAX):
+        size_bytes += len(record.key) + len(record.value)
+        if batch and (len(batch) == _KEYS_MAX or size_bytes > _BYTES_MAX):
             yield batch
-            batch, size = [], len(record.key) + len(record.value)
+            batch, size_bytes = [], len(record.key) + len(record.value)
         batch.append(record)
     if batch:
         yield batch
@@ -62,8 +64,8 @@ async def _run(file: str, urls: str, ca: str, certificate: str) -> int:
         finally:
             await upstream.close()
         return 0
-    except RequestRefused as refused:
-        return offline.fail(Invalid(refused.message))
+    except RequestRefused as refusal:
+        return offline.fail(Invalid(refusal.message))
     except OSError as error:
         return offline.fail(Invalid(f"cannot load store_ca or store_cert: {error}"))
     except ServiceError as error:

@@ -75,7 +75,7 @@ class Mirror:
         self.is_connected = False
         """Whether a watch on a member is currently open."""
         self._ready = asyncio.Event()
-        self._advanced = asyncio.Event()
+        self._revision_advanced = asyncio.Event()
         self.on_applied = Listeners[list[KeyEvent]]()
         """Notified of the changes of every revision."""
         self.on_reset = Listeners[int]()
@@ -152,7 +152,7 @@ class Mirror:
         try:
             async with asyncio.timeout(timeout_s):
                 while self.state.revision < revision:
-                    await self._advanced.wait()
+                    await self._revision_advanced.wait()
         except TimeoutError:
             return False
         return True
@@ -202,7 +202,7 @@ class Mirror:
         failure: Exception = Unavailable("the member closed the watch")
         try:
             async with asyncio.timeout(None) as scope, asyncio.TaskGroup() as tasks:
-                probing = tasks.create_task(self._monitor(scope))
+                monitor_task = tasks.create_task(self._monitor(scope))
                 try:
                     async with self._upstream.stream("/v3/watch", body) as chunks:
                         async for reply in replies.iter_watch_replies(chunks):
@@ -210,9 +210,9 @@ class Mirror:
                 except (ResyncNeeded, ServiceError) as error:
                     failure = error
                 finally:
-                    probing.cancel()
+                    monitor_task.cancel()
         except TimeoutError:
-            failure = probing.result()
+            failure = monitor_task.result()
         raise failure
 
     def _on_watch_reply(self, reply: WatchReply) -> None:
@@ -244,8 +244,8 @@ class Mirror:
 
     def _notify(self, events: list[KeyEvent]) -> None:
         self.on_applied.notify(events)
-        advanced, self._advanced = self._advanced, asyncio.Event()
-        advanced.set()
+        previous_event, self._revision_advanced = self._revision_advanced, asyncio.Event()
+        previous_event.set()
 
     async def _monitor(self, scope: asyncio.Timeout) -> Exception:
         """Probe until the member fails or its watch lags, then expire `scope` and return the reason."""
@@ -306,10 +306,10 @@ class Mirror:
             try:
                 body["serializable"] = is_serializable or header is not None
                 raw = await self._upstream.request_current(path, body, PAGE_TIMEOUT_S)
-            except RequestRefused as refused:
-                if refused.code != OUT_OF_RANGE:
+            except RequestRefused as refusal:
+                if refusal.code != OUT_OF_RANGE:
                     raise
-                raise Unavailable(f"the snapshot took too long: {refused.message}") from refused
+                raise Unavailable(f"the snapshot took too long: {refusal.message}") from refusal
             reply = replies.decode(raw, Reply)
             header = header or reply.header
             records += [encode.key_version(kv) for kv in reply.kvs]

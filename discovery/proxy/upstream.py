@@ -43,17 +43,17 @@ class Upstream:
     def __init__(self, addresses: Sequence[str], tls: ssl.SSLContext | None = None) -> None:
         self._clients = [HttpClient(address, tls=tls, timeout_s=ATTEMPT_TIMEOUT_S) for address in addresses]
         self._uses_tls = tls is not None
-        self._current = random.SystemRandom().randrange(len(addresses))
+        self._current_index = random.SystemRandom().randrange(len(addresses))
 
     @property
     def address(self) -> str:
         """Return the address of the current member, which is tried first."""
-        return self._clients[self._current].address
+        return self._clients[self._current_index].address
 
     def fail_over(self, address: str) -> None:
         """Switch from the member at `address` to the next one, unless another request already did."""
         if address == self.address:
-            self._current = (self._current + 1) % len(self._clients)
+            self._current_index = (self._current_index + 1) % len(self._clients)
 
     async def close(self) -> None:
         """Close all connections."""
@@ -119,11 +119,11 @@ class Upstream:
     @asynccontextmanager
     async def stream(self, path: str, body: Any) -> AsyncIterator[AsyncIterator[bytes]]:
         """Open a streaming request to the current member. Raise `ServiceError` on failure."""
-        async with self._clients[self._current].stream("POST", path, body=body) as chunks:
+        async with self._clients[self._current_index].stream("POST", path, body=body) as chunks:
             yield chunks
 
     async def _send(self, path: str, payload: bytes, timeout_s: float) -> bytes:
-        client = self._clients[self._current]
+        client = self._clients[self._current_index]
         status, raw = await client.exchange("POST", path, data=payload, timeout_s=max(timeout_s, 0.001))
         if status < 400:
             return raw

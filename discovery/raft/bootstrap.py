@@ -45,7 +45,7 @@ _POLL_INTERVAL_S, _IDLE_POLL_INTERVAL_S = 0.2, 1.0
 _RPC_TIMEOUT_S = 2.0
 _CAUGHT_UP_ENTRIES = 200
 _LOG_DELAY_S, _LOG_INTERVAL_S = 2.0, 60.0
-"""The initial delay and the interval for logging the wait for a lost cluster. Peers need a moment to connect."""
+"""The initial delay and the interval of the log message about a lost cluster. Peers need a moment to connect."""
 
 
 class LocalMember(Protocol):
@@ -74,7 +74,7 @@ class MembershipManager:
         self._change_lock = asyncio.Lock()
         self._wakeup = asyncio.Event()
         self._is_stepping_down = False
-        self._log_at_s = 0.0
+        self._next_log_s = 0.0
 
     async def run(self) -> None:
         """Join the cluster, then adjust the voters whenever this member is the leader. Runs until cancelled.
@@ -97,12 +97,12 @@ class MembershipManager:
         """Take the next step that is due. Return whether the membership is idle and can be polled less often."""
         member, core = self._member, self._member.core
         current = core.membership
-        me = current.find(member.member_id) if current else None
-        if current is None or me is None or me.incarnation != member.identity.incarnation:
+        local_peer = current.find(member.member_id) if current else None
+        if current is None or local_peer is None or local_peer.incarnation != member.identity.incarnation:
             await self._try_to_join()
             return False
         self._record_cluster(current)
-        if me.address != self._cluster.address or (self._cluster.uuid and not me.uuid):
+        if local_peer.address != self._cluster.address or (self._cluster.uuid and not local_peer.uuid):
             await self._announce_address()
             return False
         has_space = member.proposals.has_space()
@@ -120,21 +120,21 @@ class MembershipManager:
     async def _try_to_join(self) -> None:
         member = self._member
         current = member.core.membership
-        others = {peer.id for peer in current.peers} if current else set(self._cluster.initial)
-        others.discard(member.member_id)
-        results = await asyncio.gather(*(member.rpc.call(id, Probe(), _RPC_TIMEOUT_S) for id in others))
-        probes = {id: result for id, result in zip(others, results, strict=True) if isinstance(result, ProbeReply)}
-        in_cluster = {id: probe.cluster_id for id, probe in probes.items() if probe.cluster_id}
-        if in_cluster:
+        other_ids = {peer.id for peer in current.peers} if current else set(self._cluster.initial)
+        other_ids.discard(member.member_id)
+        results = await asyncio.gather(*(member.rpc.call(id, Probe(), _RPC_TIMEOUT_S) for id in other_ids))
+        probes = {id: result for id, result in zip(other_ids, results, strict=True) if isinstance(result, ProbeReply)}
+        cluster_ids = {id: probe.cluster_id for id, probe in probes.items() if probe.cluster_id}
+        if cluster_ids:
             member.not_ready_reason = ""
-        for id, cluster_id in in_cluster.items():
+        for id, cluster_id in cluster_ids.items():
             if await self._join(id, cluster_id):
                 break
         lost_log_ids = [id for id, probe in probes.items() if probe.lost_cluster_id]
         lost_log_ids += [member.member_id] if member.identity.lost_cluster_id else []
-        if lost_log_ids and not in_cluster:
-            self._log_lost(lost_log_ids, others - probes.keys())
-        elif current is None and len(probes) == len(others) and not in_cluster:
+        if lost_log_ids and not cluster_ids:
+            self._log_lost_cluster(lost_log_ids, other_ids - probes.keys())
+        elif current is None and len(probes) == len(other_ids) and not cluster_ids:
             self._bootstrap_if_first(probes)
 
     def _update_identity(self, **changes: int) -> None:
@@ -151,19 +151,25 @@ class MembershipManager:
         """
         core = self._member.core
         self._member.not_ready_reason = ""
-        lost = 0 if core.is_voter else self._member.identity.lost_cluster_id
-        self._update_identity(cluster_id=current.cluster_id, lost_cluster_id=lost, is_sole_voter=core.is_sole_voter)
+        lost_cluster_id = 0 if core.is_voter else self._member.identity.lost_cluster_id
+        self._update_identity(
+            cluster_id=current.cluster_id, lost_cluster_id=lost_cluster_id, is_sole_voter=core.is_sole_voter
+        )
 
-    def _log_lost(self, lost_log_ids: list[str], unreachable: set[str]) -> None:
+    def _log_lost_cluster(self, lost_log_ids: list[str], unreachable_ids: set[str]) -> None:
         """Log periodically that this member is waiting for a cluster whose log was lost."""
         reason = f"{' and '.join(sorted(lost_log_ids))} lost the store's log, and "
-        reason += f"{' and '.join(sorted(unreachable))} cannot be reached" if unreachable else "no other member has it"
-        now = clock.monotonic_s()
+        reason += (
+            f"{' and '.join(sorted(unreachable_ids))} cannot be reached"
+            if unreachable_ids
+            else "no other member has it"
+        )
+        now_s = clock.monotonic_s()
         if reason != self._member.not_ready_reason:
             self._member.not_ready_reason = reason
-            self._log_at_s = now + _LOG_DELAY_S
-        if now >= self._log_at_s:
-            self._log_at_s = now + _LOG_INTERVAL_S
+            self._next_log_s = now_s + _LOG_DELAY_S
+        if now_s >= self._next_log_s:
+            self._next_log_s = now_s + _LOG_INTERVAL_S
             log.error(
                 "%s: waiting for a member that has the log. If none is left, run `hostd discovery snapshot restore"
                 " FILE` to restore a snapshot, or run `python -m discovery.raft.rebuild` on every member to start with"
@@ -173,26 +179,27 @@ class MembershipManager:
 
     def _bootstrap_if_first(self, probes: dict[str, ProbeReply]) -> None:
         member = self._member
-        with_data = [id for id, probe in probes.items() if probe.has_data]
+        ids_with_data = [id for id, probe in probes.items() if probe.has_data]
         if member.core.last_index > 1:
-            with_data.append(member.member_id)
-        if len(with_data) > 1:
-            raise Conflict(f"{' and '.join(sorted(with_data))} each have data of their own and cannot form one cluster")
-        if member.member_id != (with_data or [min(self._cluster.initial)])[0]:
+            ids_with_data.append(member.member_id)
+        if len(ids_with_data) > 1:
+            raise Conflict(
+                f"{' and '.join(sorted(ids_with_data))} each have data of their own and cannot form one cluster"
+            )
+        if member.member_id != (ids_with_data or [min(self._cluster.initial)])[0]:
             return
         peers = [Peer(id, address) for id, address in sorted(self._cluster.initial.items())]
         local_peer = Peer(
             member.member_id, self._cluster.address, member.identity.incarnation, True, True, self._cluster.uuid
         )
-        initial = Membership(secrets.randbits(62) + 1, tuple(peers)).with_peer(local_peer)
-        log.info("bootstrapping a cluster of %s", ", ".join(peer.id for peer in initial.peers))
+        initial_membership = Membership(secrets.randbits(62) + 1, tuple(peers)).with_peer(local_peer)
+        log.info("bootstrapping a cluster of %s", ", ".join(peer.id for peer in initial_membership.peers))
 
         def bootstrap() -> None:
             if member.core.membership is None:
-                self._update_identity(
-                    cluster_id=initial.cluster_id
-                )  # Persist it before the log does (see `_record_cluster`).
-                member.core.bootstrap(initial)
+                # Persist the cluster ID before the log records it (see `_record_cluster`).
+                self._update_identity(cluster_id=initial_membership.cluster_id)
+                member.core.bootstrap(initial_membership)
 
         member.between_turns(bootstrap)
 
@@ -287,7 +294,7 @@ class MembershipManager:
             peer = msgspec.structs.replace(peer, address=request.address, uuid=uuid)
             if peer.incarnation == request.incarnation:
                 return current.with_peer(peer)
-            return current.with_peer(peer).joined(id, request.address, request.incarnation)
+            return current.with_peer(peer).with_incarnation(id, request.address, request.incarnation)
 
         await self._propose(transform, _RPC_TIMEOUT_S)
 
@@ -297,13 +304,13 @@ class MembershipManager:
         def transform(current: Membership) -> Membership:
             match change.verb:
                 case "add":
-                    return current.added(id, change.address, change.uuid)
+                    return current.with_new_member(id, change.address, change.uuid)
                 case "remove":
-                    return current.removed(id)
+                    return current.without_member(id)
                 case "promote":
                     return current.with_promotable(id)
                 case "demote":
-                    return current.demoted(id)
+                    return current.with_demotion(id)
             raise Invalid(f"unknown membership change {change.verb!r}")
 
         if change.verb == "join":
@@ -382,8 +389,8 @@ class MembershipManager:
         try:
             current = core.membership
             if core.is_leader and core.is_sole_voter and current is not None:
-                ready = core.ready_peers(_CAUGHT_UP_ENTRIES)
-                if successors := [peer for peer in current.peers if peer.id in ready]:
+                ready_ids = core.ready_peers(_CAUGHT_UP_ENTRIES)
+                if successors := [peer for peer in current.peers if peer.id in ready_ids]:
                     await self._toggle_voter(current, max(successors, key=lambda peer: peer.is_promotable))
             await self._member.transfer_leadership()
         finally:

@@ -93,7 +93,7 @@ class Core(Consensus):
         self._leader_commit = math.inf
         self._incarnations: dict[str, int] = {}
         self._progress: dict[str, Progress] = {}
-        self._connected: list[Progress] = []
+        self._connected_peers: list[Progress] = []
         self._heartbeat_due_s = self._commit_due_s = 0.0
         self._term_start_index = 0
         self._round = 0
@@ -137,7 +137,7 @@ class Core(Consensus):
     @property
     def needs_snapshot(self) -> set[str]:
         """Return the followers that need entries which have been compacted away."""
-        return {peer.id for peer in self._connected if peer.needs_snapshot}
+        return {peer.id for peer in self._connected_peers if peer.needs_snapshot}
 
     def membership_at(self, index: int) -> Membership | None:
         """Return the membership as of a log index."""
@@ -160,18 +160,18 @@ class Core(Consensus):
     def ready_peers(self, max_lag_entries: int) -> set[str]:
         """Return the responsive peers that lag at most `max_lag_entries` behind the commit index."""
         min_match = max(1, self.commit - max_lag_entries)
-        return {peer.id for peer in self._connected if self._is_responsive(peer) and peer.match >= min_match}
+        return {peer.id for peer in self._connected_peers if self._is_responsive(peer) and peer.match >= min_match}
 
     def lost_peers(self) -> set[str]:
         """Return the peers that have not responded to this leader for `Timing.lost_s`."""
-        since_s = clock.monotonic_s() - self._timing.lost_s
-        return {id for id, peer in self._progress.items() if peer.last_contact_s < since_s}
+        cutoff_s = clock.monotonic_s() - self._timing.lost_s
+        return {id for id, peer in self._progress.items() if peer.last_contact_s < cutoff_s}
 
     def has_quorum(self, proposed: Membership) -> bool:
         """Return whether a majority of the voters in `proposed` have recently responded to this leader."""
         voters = [peer.id for peer in proposed.voters()]
-        responsive = {peer.id for peer in self._progress.values() if self._is_responsive(peer)} | {self.member_id}
-        return len(responsive & set(voters)) > len(voters) / 2
+        responsive_ids = {peer.id for peer in self._progress.values() if self._is_responsive(peer)} | {self.member_id}
+        return len(responsive_ids & set(voters)) > len(voters) / 2
 
     def _is_responsive(self, peer: Progress) -> bool:
         return peer.last_contact_s > clock.monotonic_s() - self._timing.election_s
@@ -198,17 +198,17 @@ class Core(Consensus):
             for command in proposals:
                 self._append_entry(command, self.last_index + 1, self.term)
         self._advance_reads()
-        now = clock.monotonic_s()
+        now_s = clock.monotonic_s()
         if self.commit > commit and self._progress:
-            self._commit_due_s = self._commit_due_s or now + _COMMIT_DELAY_S
-        is_heartbeat_due = now >= self._heartbeat_due_s
-        is_commit_due = bool(self._commit_due_s) and (self.is_commit_urgent or now >= self._commit_due_s)
+            self._commit_due_s = self._commit_due_s or now_s + _COMMIT_DELAY_S
+        is_heartbeat_due = now_s >= self._heartbeat_due_s
+        is_commit_due = bool(self._commit_due_s) and (self.is_commit_urgent or now_s >= self._commit_due_s)
         is_commit_sent = True
-        for peer in self._connected:
+        for peer in self._connected_peers:
             self._replicate(peer, force=is_heartbeat_due or (is_commit_due and peer.sent_commit < self.commit))
             is_commit_sent &= peer.sent_commit == self.commit
         if is_heartbeat_due:
-            self._heartbeat_due_s = now + self._timing.heartbeat_s
+            self._heartbeat_due_s = now_s + self._timing.heartbeat_s
         if is_commit_due:
             self.is_commit_urgent = False
         if is_commit_due or is_commit_sent:
@@ -216,7 +216,7 @@ class Core(Consensus):
 
     def _apply_committed(self) -> None:
         """Apply committed entries until the time budget is spent, so that a backlog cannot delay heartbeats."""
-        until_s = clock.monotonic_s() + _APPLY_BUDGET_S
+        deadline_s = clock.monotonic_s() + _APPLY_BUDGET_S
         while self.applied < self.commit:
             offset = self.applied + 1 - self.wal.entries[0][1]
             for command, index, _ in self.wal.entries[
@@ -227,7 +227,7 @@ class Core(Consensus):
                 elif command[0] not in (NO_OP, MEMBERSHIP):
                     log.error("log entry of kind %d ignored", command[0])
                 self.applied = index
-            if clock.monotonic_s() >= until_s:
+            if clock.monotonic_s() >= deadline_s:
                 return
 
     # Elections
@@ -246,8 +246,8 @@ class Core(Consensus):
         A non-leader must call `tick` only if this returns true. pysyncobj reads the clock again, and would skip the
         pre-vote if the timer expired between the two reads.
         """
-        now = clock.monotonic_s()
-        if self.election_due_s >= now:
+        now_s = clock.monotonic_s()
+        if self.election_due_s >= now_s:
             return False
         if self.is_sole_voter:
             self.leader_change_reason = "sole voter"
@@ -257,15 +257,15 @@ class Core(Consensus):
             return True
         self._reset_election_timer()
         if self.is_voter:
-            self._start_pre_vote(now)
+            self._start_pre_vote(now_s)
         return False
 
-    def _start_pre_vote(self, now: float) -> None:
+    def _start_pre_vote(self, now_s: float) -> None:
         if self.leader_id:
-            log.info("no contact with leader %s for %.2f s", self.leader_id, now - self._leader_contact_s)
+            log.info("no contact with leader %s for %.2f s", self.leader_id, now_s - self._leader_contact_s)
             self.become_follower("")
         self.leader_change_reason = (
-            f"no leader contact for {now - self._leader_contact_s:.2f} s"
+            f"no leader contact for {now_s - self._leader_contact_s:.2f} s"
             if self._leader_contact_s
             else "first election"
         )
@@ -311,15 +311,15 @@ class Core(Consensus):
 
     def transfer_leadership(self) -> str:
         """Send `TimeoutNow` to a voter that has the whole log (thesis §3.10). Return its ID, or "" if there is none."""
-        ready = [
+        ready_ids = [
             peer.id
             for peer in self.voters
             if peer.is_connected and peer.match == self.last_index and self._is_responsive(peer)
         ]
-        if not self.is_leader or not ready:
+        if not self.is_leader or not ready_ids:
             return ""
-        self.post(min(ready), TimeoutNow(self.term))
-        return min(ready)
+        self.post(min(ready_ids), TimeoutNow(self.term))
+        return min(ready_ids)
 
     # Membership
 
@@ -356,12 +356,14 @@ class Core(Consensus):
             return
         if not self._memberships[-1][0] > self.commit >= self._term_start_index:
             return
-        former = self._memberships[-2][1]
-        (second,) = self.voters
-        has_timed_out = second.last_contact_s < clock.monotonic_s() - self._timing.election_s / 2
-        if has_timed_out and [peer.id for peer in former.voters()] == [self.member_id]:
-            log.info("%s did not acknowledge its promotion; this member is the sole voter again", second.id)
-            self._append_entry(bytes((MEMBERSHIP,)) + membership.encode(former), self.last_index + 1, self.term)
+        previous_membership = self._memberships[-2][1]
+        (new_voter,) = self.voters
+        has_timed_out = new_voter.last_contact_s < clock.monotonic_s() - self._timing.election_s / 2
+        if has_timed_out and [peer.id for peer in previous_membership.voters()] == [self.member_id]:
+            log.info("%s did not acknowledge its promotion; this member is the sole voter again", new_voter.id)
+            self._append_entry(
+                bytes((MEMBERSHIP,)) + membership.encode(previous_membership), self.last_index + 1, self.term
+            )
 
     def _append_entry(self, command: bytes, index: int, term: int) -> None:
         """Append an entry to the log. A membership entry takes effect immediately."""
@@ -374,14 +376,16 @@ class Core(Consensus):
         """Switch to the latest membership in the log, discarding the progress of replaced incarnations."""
         current = self.membership = self._memberships[-1][1] if self._memberships else None
         peers = {peer.id: peer for peer in current.peers} if current else {}
-        me = peers.pop(self.member_id, None)
+        local_peer = peers.pop(self.member_id, None)
         is_standalone = current is None and self.incarnation == 0
-        self.is_voter = is_standalone or (me is not None and me.is_voter and me.incarnation == self.incarnation)
-        before, self._progress = self._progress, {}
+        self.is_voter = is_standalone or (
+            local_peer is not None and local_peer.is_voter and local_peer.incarnation == self.incarnation
+        )
+        old_progress, self._progress = self._progress, {}
         for id, peer in peers.items():
-            known = before.get(id)
-            if known is not None and known.incarnation == peer.incarnation:
-                self._progress[id] = known
+            progress = old_progress.get(id)
+            if progress is not None and progress.incarnation == peer.incarnation:
+                self._progress[id] = progress
             elif peer.incarnation:
                 self._progress[id] = Progress(id, peer.incarnation, self.last_index + 1, clock.monotonic_s())
         self.voters = {peer for id, peer in self._progress.items() if peers[id].is_voter}
@@ -404,7 +408,7 @@ class Core(Consensus):
             was_connected, peer.is_connected = peer.is_connected, self._incarnations.get(id) == peer.incarnation
             if peer.is_connected and not was_connected:
                 self._restart_replication(peer)
-        self._connected = [peer for peer in self._progress.values() if peer.is_connected]
+        self._connected_peers = [peer for peer in self._progress.values() if peer.is_connected]
 
     def _restart_replication(self, peer: Progress) -> None:
         peer.needs_snapshot = False
@@ -423,12 +427,14 @@ class Core(Consensus):
                 self.post(peer.id, AppendEntries(self.term, 0, 0, 0, []))
             return
         while (
-            not peer.is_probing and peer.next <= last and sum(size for _, size in peer.in_flight) < _IN_FLIGHT_BYTES_MAX
+            not peer.is_probing
+            and peer.next <= last
+            and sum(size_bytes for _, size_bytes in peer.in_flight) < _IN_FLIGHT_BYTES_MAX
         ):
-            entries, size = self.wal.batch_from(peer.next, messages.APPEND_BYTES_MAX)
+            entries, size_bytes = self.wal.batch_from(peer.next, messages.APPEND_BYTES_MAX)
             self._send_entries(peer, entries)
             peer.next += len(entries)
-            peer.in_flight.append((peer.next - 1, size))
+            peer.in_flight.append((peer.next - 1, size_bytes))
             force = False
         if force:
             self._send_entries(peer, [])
@@ -485,8 +491,8 @@ class Core(Consensus):
         Unlike pysyncobj, grant the vote again if the same candidate retries, because the first reply may have been
         lost.
         """
-        known = self.membership.find(id) if self.membership else None
-        if known is not None and known.incarnation != incarnation:
+        candidate = self.membership.find(id) if self.membership else None
+        if candidate is not None and candidate.incarnation != incarnation:
             return
         last_entry = (self.term_at(self.last_index), self.last_index)
         is_up_to_date = (message.last_term, message.last_index) >= last_entry
@@ -498,10 +504,10 @@ class Core(Consensus):
             self.post(id, VoteReply(message.term if is_granted else self.term, is_granted, True))
             return
         self.observe_term(message.term, id)
-        voted = self.wal.vote
-        is_granted = message.term == self.term and not self.is_leader and is_up_to_date and voted in (None, id)
+        voted_for = self.wal.vote
+        is_granted = message.term == self.term and not self.is_leader and is_up_to_date and voted_for in (None, id)
         if is_granted:
-            if voted is None:
+            if voted_for is None:
                 self.set_term(self.term, id)
             self._reset_election_timer()
         self.post(id, VoteReply(self.term, is_granted))
@@ -530,9 +536,9 @@ class Core(Consensus):
             self.outbox.append((id, AppendEntriesReply(self.term, False, 0, message.round)))
             return
         self._accept_leader(id, message)
-        matched = self._merge_entries(message)
-        self.commit = max(self.commit, min(message.commit, matched))
-        self.outbox.append((id, AppendEntriesReply(self.term, matched >= 0, abs(matched), message.round)))
+        match_index = self._merge_entries(message)
+        self.commit = max(self.commit, min(message.commit, match_index))
+        self.outbox.append((id, AppendEntriesReply(self.term, match_index >= 0, abs(match_index), message.round)))
 
     def _accept_leader(self, id: str, message: AppendEntries) -> None:
         """Accept the sender as the leader of its term."""
@@ -566,8 +572,8 @@ class Core(Consensus):
                 return min(previous + len(message.entries), head)
             previous = head
         elif self.term_at(previous) != message.prev_term:
-            first, conflicting = previous, self.term_at(previous)
-            while first > head + 1 and self.term_at(first - 1) == conflicting:
+            first, conflict_term = previous, self.term_at(previous)
+            while first > head + 1 and self.term_at(first - 1) == conflict_term:
                 first -= 1
             return -max(first, self.commit + 1)
         index = previous
@@ -608,7 +614,7 @@ class Core(Consensus):
             return
         if message.index <= peer.match:
             log.error("%s has lost entry %d from its disk after acknowledging it", peer.id, message.index)
-            # Lower the match index, or the leader would retry the same entry forever. The commit index stays.
+            # Lower the match index, or the leader would retry the same entry forever. Keep the commit index.
             peer.match = max(0, message.index - 1)
         peer.probe(max(peer.match + 1, min(message.index, self.last_index + 1)))
         self._replicate(peer, force=True)

@@ -90,8 +90,8 @@ class StateMachine:
         self.dedup.add(command.id, index)
         try:
             outcome = self.state.apply(command.operation)
-        except RequestRefused as refused:
-            return command.id, refused
+        except RequestRefused as refusal:
+            return command.id, refusal
         except Exception:
             log.exception("failed to apply a committed command: %r", payload[:200])
             hint = "see the discovery daemon's log"

@@ -36,11 +36,11 @@ class Leases:
     def __init__(self, member: Member) -> None:
         self._member = member
         self._deadlines: dict[int, float] = {}
-        self._revoking: set[int] = set()
+        self._revoking_ids: set[int] = set()
         self._changed = asyncio.Event()
         self._term = 0
-        member.on_leader(self._leader_changed)
-        member.on_grant(self._granted)
+        member.on_leader(self._on_leader_changed)
+        member.on_grant(self._on_grant)
         member.set_lease_handler(RenewLeases, self._renew_all)
         member.set_lease_handler(GetLeaseTtls, self._all_remaining_s)
 
@@ -59,11 +59,11 @@ class Leases:
         return await self._revoke(id, 0)
 
     async def _revoke(self, id: int, term: int) -> Outcome:
-        self._revoking.add(id)  # Refuse keepalives from now on, because they could not be honoured.
+        self._revoking_ids.add(id)  # Refuse keepalives from now on, because they could not be honoured.
         try:
             outcome = await self._member.propose(LeaseRevoke(id=id), leader_term=term)
         finally:
-            self._revoking.discard(id)
+            self._revoking_ids.discard(id)
         self._deadlines.pop(id, None)
         return outcome
 
@@ -103,7 +103,7 @@ class Leases:
 
     def _renew(self, id: int) -> int:
         lease = self._member.state.lease(id)
-        if lease is None or id in self._revoking:
+        if lease is None or id in self._revoking_ids:
             return 0
         self._deadlines[id] = clock.monotonic_s() + lease.ttl_s
         return lease.ttl_s
@@ -112,23 +112,23 @@ class Leases:
         lease = self._member.state.lease(id)
         if lease is None:
             return -1
-        deadline = self._deadlines.get(id)
-        return lease.ttl_s if deadline is None else max(0, int(deadline - clock.monotonic_s()))
+        deadline_s = self._deadlines.get(id)
+        return lease.ttl_s if deadline_s is None else max(0, int(deadline_s - clock.monotonic_s()))
 
-    def _granted(self, grant: LeaseGrant) -> None:
+    def _on_grant(self, grant: LeaseGrant) -> None:
         if self._member.is_leader:
             self._deadlines[grant.id] = clock.monotonic_s() + grant.ttl_s
             self._changed.set()
 
-    def _leader_changed(self, status: MemberStatus) -> None:
+    def _on_leader_changed(self, status: MemberStatus) -> None:
         """Reset every lease to its full TTL when this member becomes the leader."""
         if not status.is_leader:
             self._term = 0
             self._deadlines.clear()
         elif status.term != self._term:
             self._term = status.term
-            now = clock.monotonic_s()
-            self._deadlines = {lease.id: now + lease.ttl_s for lease in self._member.state.leases()}
+            now_s = clock.monotonic_s()
+            self._deadlines = {lease.id: now_s + lease.ttl_s for lease in self._member.state.leases()}
         self._changed.set()
 
     async def run(self) -> None:
@@ -143,15 +143,15 @@ class Leases:
 
     async def _revoke_expired(self) -> float | None:
         """Revoke the expired leases. Return the seconds until the next check, or `None` if there are no leases."""
-        now = clock.monotonic_s()
-        for id in [id for id, deadline in self._deadlines.items() if deadline <= now]:
-            if self._deadlines.get(id, math.inf) > now:
+        now_s = clock.monotonic_s()
+        for id in [id for id, deadline_s in self._deadlines.items() if deadline_s <= now_s]:
+            if self._deadlines.get(id, math.inf) > now_s:
                 continue  # It was renewed while another lease was being revoked.
             try:
                 await self._revoke(id, self._member.term)
                 log.info("lease %d expired", id)
-            except RequestRefused as refused:
-                if refused.code != NOT_FOUND:
+            except RequestRefused as refusal:
+                if refusal.code != NOT_FOUND:
                     raise
                 self._deadlines.pop(id, None)
             except ServiceError as error:

@@ -175,10 +175,10 @@ class Member:
         if self._cluster is not None and (was_in_cluster or identity is not None):
             return
         if index or was_in_cluster or wal.ever_existed(directory, disk):
-            remains = f"only {snapshot.path_of(directory, index)} remains" if index else "there is no snapshot"
+            snapshot_detail = f"only {snapshot.path_of(directory, index)} remains" if index else "there is no snapshot"
             raise CorruptFile(
-                f"the log in {directory} is missing and {remains}. To restore a snapshot, run `hostd discovery snapshot"
-                " restore FILE --discard-current`. To start with an empty store, run"
+                f"the log in {directory} is missing and {snapshot_detail}. To restore a snapshot, run"
+                " `hostd discovery snapshot restore FILE --discard-current`. To start with an empty store, run"
                 " `python -m discovery.raft.rebuild --force`."
             )
 
@@ -307,12 +307,12 @@ class Member:
         self._check_usable()
         if self._is_state_current():
             return
-        confirmed: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-        self.core.request_read_index(lambda index: None if confirmed.done() else confirmed.set_result(index))
+        confirmation: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
+        self.core.request_read_index(lambda index: None if confirmation.done() else confirmation.set_result(index))
         self.wake()
         try:
             async with asyncio.timeout(timeout_s):
-                index = await confirmed
+                index = await confirmation
                 if index is None:
                     raise NotLeader("this member is no longer the leader", hint="try again")
                 await self.wait_applied(index)
@@ -394,9 +394,9 @@ class Member:
             )
             raise group.exceptions[0] from None
         finally:
-            self._stopped()
+            self._on_stopped()
 
-    def _stopped(self) -> None:
+    def _on_stopped(self) -> None:
         self._failure = self._failure or "this member has stopped"
         self._ready.clear()
         self.snapshotter.retain_transfers(set())
@@ -418,8 +418,8 @@ class Member:
     async def _turn(self, tasks: asyncio.TaskGroup) -> None:
         self._wakeup.clear()
         with self._batch:  # Send before the sync, so that the followers sync in parallel with the leader.
-            waiting, self._turn_callbacks = self._turn_callbacks, []
-            for callback in waiting:
+            callbacks, self._turn_callbacks = self._turn_callbacks, []
+            for callback in callbacks:
                 callback()
             inbox, self._inbox = self._inbox, []
             for id, hello, message in inbox:
@@ -458,12 +458,12 @@ class Member:
         """React to a new leader or membership, and wake the tasks that wait for an applied index."""
         core = self.core
         if core.proposals and not core.is_leader:
-            core.proposals.clear()  # `_leader_changed` resubmits them.
+            core.proposals.clear()  # `_on_leader_changed` resubmits them.
         if not self._ready.is_set() and core.leader_id and core.is_caught_up:
             self._ready.set()
             self.on_leader.notify(self.status())
         if (core.term, core.leader_id) != self._last_leader:
-            self._leader_changed()
+            self._on_leader_changed()
         if core.membership is not self._last_membership:
             self._last_membership = core.membership
             self._update_peers()
@@ -480,15 +480,19 @@ class Member:
 
     def _refuse_former_members(self) -> None:
         """Disconnect removed nodes. Wait until the removal is applied, because until then they can still be elected."""
-        applied = self.core.membership_at(self.core.applied)
-        if applied is not self._applied_membership and applied is not None and self._transport is not None:
-            self._applied_membership = applied
-            self._transport.refuse({peer.uuid for peer in applied.former})
+        applied_membership = self.core.membership_at(self.core.applied)
+        if (
+            applied_membership is not self._applied_membership
+            and applied_membership is not None
+            and self._transport is not None
+        ):
+            self._applied_membership = applied_membership
+            self._transport.refuse({peer.uuid for peer in applied_membership.former})
 
-    def _leader_changed(self) -> None:
-        core, before = self.core, self._last_leader[1]
+    def _on_leader_changed(self) -> None:
+        core, previous_leader_id = self.core, self._last_leader[1]
         self._last_leader = (core.term, core.leader_id)
-        if core.leader_id != before:
+        if core.leader_id != previous_leader_id:
             self.leader_changes += 1
             leader = "this member" if core.is_leader else core.leader_id
             summary = f"{leader} is the leader" if leader else "no leader"

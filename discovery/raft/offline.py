@@ -46,7 +46,7 @@ from discovery.store.state import State
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, ServiceError, Unauthorized
 
 REVISION_BUMP = 1_000_000_000
-"""Number of revisions that a recovered store skips. It exceeds the number that can have been lost."""
+"""Number of revisions that a recovered store skips. It exceeds the number of revisions that could have been lost."""
 
 
 def sibling_path(directory: Path, suffix: str) -> Path:
@@ -101,9 +101,9 @@ def summarize(state: State) -> dict[str, int]:
 def _stage(
     directory: Path, state: State, index: int, term: int, command_ids: list[tuple[int, int]], address: str
 ) -> None:
-    draft, staged = sibling_path(directory, ".draft"), sibling_path(directory, ".next")
-    for old in (draft, staged):
-        shutil.rmtree(old, ignore_errors=True)
+    draft, staged_dir = sibling_path(directory, ".draft"), sibling_path(directory, ".next")
+    for stale_dir in (draft, staged_dir):
+        shutil.rmtree(stale_dir, ignore_errors=True)
     draft.mkdir(mode=0o700, parents=True)
     encoded_membership = b""
     if (directory / "identity").exists():
@@ -114,25 +114,25 @@ def _stage(
         term,
         codec.encode_snapshot(codec.SnapshotMeta(encoded_membership, command_ids), _bumped_snapshot(state)),
     )
-    draft.rename(staged)
-    DISK.sync_directory(staged.parent)
+    draft.rename(staged_dir)
+    DISK.sync_directory(staged_dir.parent)
 
 
 def _bumped_snapshot(state: State) -> StateSnapshot:
     """Return the current keys and leases at a much later revision, without history, so that all clients resync."""
-    live = state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
+    live_records = state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
     revision = state.revision + REVISION_BUMP
-    return StateSnapshot(revision, revision, state.leases(), live, [])
+    return StateSnapshot(revision, revision, state.leases(), live_records, [])
 
 
 def _bootstrap_cluster(directory: Path, draft: Path, address: str) -> bytes:
     """Write a new incarnation to `draft`, and return the encoded membership of a new single-member cluster."""
-    old = membership.read_identity(directory)
+    old_identity = membership.read_identity(directory)
     cluster_id = secrets.randbits(62) + 1
-    fresh = Identity(old.member_id, secrets.randbits(62) + 1, cluster_id)
-    membership.save_identity(draft, fresh)
-    me = Peer(old.member_id, address, fresh.incarnation, True, True)
-    return membership.encode(Membership(cluster_id, (me,)))
+    new_identity = Identity(old_identity.member_id, secrets.randbits(62) + 1, cluster_id)
+    membership.save_identity(draft, new_identity)
+    local_peer = Peer(old_identity.member_id, address, new_identity.incarnation, True, True)
+    return membership.encode(Membership(cluster_id, (local_peer,)))
 
 
 def load(directory: Path) -> tuple[StateMachine, int, int]:
@@ -170,8 +170,8 @@ def force(directory: Path) -> dict[str, int]:
     with locked(directory):
         _check_has_log(directory)
         store, index, term = load(directory)
-        me = store.membership.find(membership.read_identity(directory).member_id) if store.membership else None
-        _stage(directory, store.state, index, term, store.dedup.entries(), me.address if me else "")
+        local_peer = store.membership.find(membership.read_identity(directory).member_id) if store.membership else None
+        _stage(directory, store.state, index, term, store.dedup.entries(), local_peer.address if local_peer else "")
     return summarize(store.state)
 
 
@@ -207,12 +207,12 @@ def apply_pending(directory: Path) -> str:
     messages = []
     if old_store := adopt_staged(directory):
         messages.append(f"switched to the staged store; the old one is in {old_store}")
-    requested = sibling_path(directory, ".force")
-    if requested.exists():
+    force_marker = sibling_path(directory, ".force")
+    if force_marker.exists():
         force(directory)
         old_store = adopt_staged(directory)
         messages.append(f"forced a new cluster with only this member; the old store is in {old_store}")
-        requested.unlink()
+        force_marker.unlink()
         DISK.sync_directory(directory.parent)
     return "; ".join(messages)
 
@@ -229,21 +229,21 @@ def adopt_staged(directory: Path) -> Path | None:
     Raises:
         Conflict: a daemon is using the current store.
     """
-    staged, old_store = sibling_path(directory, ".next"), None
-    if not staged.exists():
+    staged_dir, old_store = sibling_path(directory, ".next"), None
+    if not staged_dir.exists():
         return None
     with sibling_path(directory, ".swap").open("w") as lock_file:
         fcntl.flock(lock_file, fcntl.LOCK_EX)
-        if not staged.exists():
+        if not staged_dir.exists():
             return None
-        WriteAheadLog(staged).close()  # Create an empty WAL, or the store would appear to have lost its log.
+        WriteAheadLog(staged_dir).close()  # Create an empty WAL, or the store would appear to have lost its log.
         if directory.exists():
             with locked(directory, hint="restart the daemon to switch to the new store"):
                 old_store = next(
                     path for n in range(1, 10_000) if not (path := sibling_path(directory, f".before-{n}")).exists()
                 )
                 directory.rename(old_store)
-        staged.rename(directory)
+        staged_dir.rename(directory)
         DISK.sync_directory(directory.parent)
     return old_store
 
@@ -252,18 +252,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m discovery.raft.offline", description=__doc__.partition("\n")[0])
     commands = parser.add_subparsers(dest="command", required=True)
-    verify = commands.add_parser("verify", help="verify a snapshot file and print a summary")
-    restore = commands.add_parser("restore", help="stage a snapshot file as the next store")
-    for command in (verify, restore):
+    verify_parser = commands.add_parser("verify", help="verify a snapshot file and print a summary")
+    restore_parser = commands.add_parser("restore", help="stage a snapshot file as the next store")
+    for command in (verify_parser, restore_parser):
         command.add_argument("file", type=Path)
-    restore.add_argument("--state-dir", type=Path, required=True)
-    restore.add_argument("--discard-current", action="store_true")
-    restore.add_argument("--address", default="")
-    adopt = commands.add_parser("adopt", help="switch to the staged store while the daemon is stopped")
-    adopt.add_argument("--state-dir", type=Path, required=True)
-    forced = commands.add_parser("force", help="turn a member into a new single-member cluster")
-    forced.add_argument("--state-dir", type=Path, required=True)
-    forced.add_argument("--when-it-starts", action="store_true", help="defer this until the daemon's next start")
+    restore_parser.add_argument("--state-dir", type=Path, required=True)
+    restore_parser.add_argument("--discard-current", action="store_true")
+    restore_parser.add_argument("--address", default="")
+    adopt_parser = commands.add_parser("adopt", help="switch to the staged store while the daemon is stopped")
+    adopt_parser.add_argument("--state-dir", type=Path, required=True)
+    force_parser = commands.add_parser("force", help="turn a member into a new single-member cluster")
+    force_parser.add_argument("--state-dir", type=Path, required=True)
+    force_parser.add_argument("--on-next-start", action="store_true", help="defer this until the daemon's next start")
     options = parser.parse_args(arguments)
     os.umask(0o077)
     try:
@@ -276,7 +276,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             )
         elif options.command == "adopt":
             output = {"old_store": str(adopt_staged(options.state_dir) or "")}
-        elif options.when_it_starts:
+        elif options.on_next_start:
             request_force(options.state_dir)
         else:
             output = force(options.state_dir)

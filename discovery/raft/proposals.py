@@ -75,7 +75,7 @@ class Proposals:
         self._pending: dict[int, _Proposal] = {}
         self._timer = DeadlineTimer(self._expire_overdue)
         self._random = random.Random()  # noqa: S311 — IDs must be unique, not secret
-        machine.on_reset(self._reset)
+        machine.on_reset(self._on_reset)
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -119,24 +119,24 @@ class Proposals:
             core.proposals.append(proposal.payload)
             self._wake()
         elif request_id := self._rpc.send(
-            core.leader_id, Propose(proposal.payload), lambda result: self._refused(proposal, result)
+            core.leader_id, Propose(proposal.payload), lambda result: self._on_refusal(proposal, result)
         ):
             proposal.unresolved_sends += 1
             proposal.request_ids.append(request_id)
 
-    def _refused(self, proposal: _Proposal, result: RpcResult | None) -> None:
+    def _on_refusal(self, proposal: _Proposal, result: RpcResult | None) -> None:
         if isinstance(result, ErrorReply) and not proposal.future.done():
             proposal.unresolved_sends -= result.is_certain
             proposal.refusal = result
             asyncio.get_running_loop().call_later(_RETRY_DELAY_S, self._submit, proposal)
 
     def _expire_overdue(self) -> None:
-        now = clock.monotonic_s()
+        now_s = clock.monotonic_s()
         for proposal in self._pending.values():
-            if proposal.deadline_s <= now:
+            if proposal.deadline_s <= now_s:
                 self._expire(proposal)
             else:
-                self._timer.set(max(proposal.deadline_s, now + MIN_SCAN_INTERVAL_S))
+                self._timer.set(max(proposal.deadline_s, now_s + MIN_SCAN_INTERVAL_S))
 
     def _expire(self, proposal: _Proposal) -> None:
         """Fail a timed-out proposal with an error that states whether it may have been applied."""
@@ -162,7 +162,7 @@ class Proposals:
         if proposal := self._pending.get(id):
             proposal.complete(outcome)
 
-    def _reset(self, _: int) -> None:
+    def _on_reset(self, _: int) -> None:
         for id, proposal in self._pending.items():
             if self._machine.dedup.is_duplicate(id):
                 proposal.complete(result_lost_error())
@@ -189,9 +189,9 @@ class Proposals:
 
     def has_space(self) -> bool:
         """Return whether the disk has enough free space for writes. The result is cached for one second."""
-        now = clock.monotonic_s()
-        if now >= self._disk_checked_s + 1.0:
-            self._disk_checked_s = now
+        now_s = clock.monotonic_s()
+        if now_s >= self._disk_checked_s + 1.0:
+            self._disk_checked_s = now_s
             self._has_space = self._disk.free_bytes(self._directory) > DISK_RESERVE_BYTES
             self._core.is_low_on_disk = not self._has_space
             if self._has_space:

@@ -53,16 +53,16 @@ class ReadIndexQueue:
 
     def fail(self, error: Exception) -> None:
         """Fail all pending reads with `error`."""
-        waiting, self._queued, self._in_flight = self._in_flight | self._queued, {}, {}
-        for future in waiting:
+        pending_reads, self._queued, self._in_flight = self._in_flight | self._queued, {}, {}
+        for future in pending_reads:
             if not future.done():
                 future.set_exception(error)
 
     def _expire_overdue(self) -> None:
-        now = clock.monotonic_s()
+        now_s = clock.monotonic_s()
         for future, deadline_s in (self._in_flight | self._queued).items():
-            if deadline_s > now:
-                self._timer.set(max(deadline_s, now + MIN_SCAN_INTERVAL_S))
+            if deadline_s > now_s:
+                self._timer.set(max(deadline_s, now_s + MIN_SCAN_INTERVAL_S))
             elif not future.done():
                 future.set_exception(TimeoutError())
 
@@ -77,9 +77,9 @@ class ReadIndexQueue:
             self._core.request_read_index(lambda index: self._complete(sequence, index))
             self._wake()
         else:
-            self._ask_leader(sequence)
+            self._request_from_leader(sequence)
 
-    def _ask_leader(self, sequence: int) -> None:
+    def _request_from_leader(self, sequence: int) -> None:
         def on_response(result: RpcResult | None) -> None:
             timeout.cancel()
             self._response_timeout_s = _RESPONSE_TIMEOUT_S
@@ -87,7 +87,7 @@ class ReadIndexQueue:
 
         def on_timeout() -> None:
             self._rpc.cancel(request_id)
-            # Back off, so that a leader that is merely slow still gets to respond.
+            # Back off, so that a leader that is merely slow has time to respond.
             self._response_timeout_s = min(2 * self._response_timeout_s, _RESPONSE_TIMEOUT_MAX_S)
             self._complete(sequence, None)
 

@@ -1,4 +1,4 @@
-"""The interface and event callbacks of the local copy of the store, which is a Raft member or a proxy's mirror."""
+"""The interface and event callbacks of the local copy of the store, which is a Raft member or an agent's mirror."""
 
 from __future__ import annotations
 

@@ -119,9 +119,9 @@ class Snapshotter:
         if self.position[0] >= index:
             return
         self.position = (index, term)
-        pinned = self._sender.lowest_index()
-        behind = 0 if pinned is None else index - pinned
-        self._wal.compact(index, keep=max(self.limits.keep_entries, behind))
+        pinned_index = self._sender.lowest_index()
+        lag_entries = 0 if pinned_index is None else index - pinned_index
+        self._wal.compact(index, keep=max(self.limits.keep_entries, lag_entries))
         log.info("snapshot at log index %d, revision %d", index, state_snapshot.revision)
 
     def _retry_later(self, error: OSError) -> None:
@@ -179,7 +179,7 @@ class Snapshotter:
         first, last = self._wal.entries[0][1], self._wal.entries[-1][1]
         return first <= index <= last and self._core.term_at(index) == term
 
-    async def _install(self, id: str, size: int) -> None:
+    async def _install(self, id: str, size_bytes: int) -> None:
         try:
             machine = await self._run_in_worker(self._read)
             if self.save_task is not None:
@@ -189,12 +189,12 @@ class Snapshotter:
             self._receiver.discard()
             self._install_task = None
             return
-        self._between_turns(lambda: self._finish(id, size, machine))
+        self._between_turns(lambda: self._finish(id, size_bytes, machine))
 
     def _read(self) -> StateMachine:
         return StateMachine(self._receiver.finish())
 
-    def _finish(self, id: str, size: int, machine: StateMachine) -> None:
+    def _finish(self, id: str, size_bytes: int, machine: StateMachine) -> None:
         """Switch to the received snapshot, unless the log has caught up in the meantime."""
         self._install_task = None
         if self._is_covered(*machine.position):
@@ -211,4 +211,4 @@ class Snapshotter:
             id,
             self._machine.state.revision,
         )
-        self._core.post(id, SnapshotChunkReply(self._core.term, machine.position[0], size))
+        self._core.post(id, SnapshotChunkReply(self._core.term, machine.position[0], size_bytes))

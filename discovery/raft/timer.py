@@ -15,21 +15,21 @@ MIN_SCAN_INTERVAL_S = 0.01
 
 
 class DeadlineTimer:
-    """Calls `callback` at the earliest deadline set. It must set later deadlines again, as they are dropped."""
+    """Calls `callback` at the earliest deadline. Later deadlines are dropped, so the callback must set them again."""
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
         self._timer: asyncio.TimerHandle | None = None
-        self._at_s = 0.0
+        self._deadline_s = 0.0
 
-    def set(self, at_s: float) -> None:
-        """Fire no later than the monotonic time `at_s`."""
+    def set(self, deadline_s: float) -> None:
+        """Fire no later than the monotonic time `deadline_s`."""
         if self._timer is not None:
-            if self._at_s <= at_s:
+            if self._deadline_s <= deadline_s:
                 return
             self._timer.cancel()
-        self._at_s = at_s
-        self._timer = asyncio.get_running_loop().call_later(at_s - clock.monotonic_s(), self._fire)
+        self._deadline_s = deadline_s
+        self._timer = asyncio.get_running_loop().call_later(deadline_s - clock.monotonic_s(), self._fire)
 
     def _fire(self) -> None:
         self._timer = None

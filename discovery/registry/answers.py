@@ -186,26 +186,26 @@ class ZoneResponder:
         self, response: dns.message.Message, query_type: RdataType, instances: Sequence[Instance], free_bytes: int
     ) -> None:
         name = response.question[0].name
-        shuffled = self._random.sample(instances, len(instances))
+        shuffled_instances = self._random.sample(instances, len(instances))
         for rdtype in _RECORD_TYPES if query_type == RdataType.ANY else (query_type,):
             if rdtype not in _RECORD_TYPES:
                 continue
             if rdtype == RdataType.SRV:
                 records: list[dns.rdata.Rdata] = [
-                    _srv(instance) for instance in _fitting_instances(shuffled, free_bytes)
+                    _srv(instance) for instance in _fitting_instances(shuffled_instances, free_bytes)
                 ]
-                is_truncated = len(records) < len(shuffled)
+                is_truncated = len(records) < len(shuffled_instances)
             else:
-                records, is_truncated = _addresses(shuffled, rdtype, free_bytes)
+                records, is_truncated = _addresses(shuffled_instances, rdtype, free_bytes)
             if is_truncated:
                 response.flags |= dns.flags.TC
             if records:
                 response.answer.append(dns.rrset.from_rdata_list(name, 0, records))
         if query_type == RdataType.SRV and not response.flags & dns.flags.TC:
-            self._add_addresses(response, shuffled, free_bytes)
+            self._add_addresses(response, shuffled_instances, free_bytes)
 
     def _add_addresses(self, response: dns.message.Message, instances: Sequence[Instance], free_bytes: int) -> None:
-        """Add the addresses of the SRV targets to the additional section, as far as they fit."""
+        """Add the addresses of the SRV targets to the additional section, as many as fit."""
         free_bytes -= sum(_RECORD_BYTES + 6 + _name_bytes(instance) for instance in instances)
         for instance in instances:
             free_bytes -= _RECORD_BYTES + 4
@@ -236,7 +236,7 @@ def is_in_zone(query: dns.message.Message) -> bool:
 def _question_name_end(raw: bytes) -> int:
     """Return the offset of the end of the question name, without parsing the rest of the query.
 
-    Return 0 unless this is a standard query with one uncompressed question in the zone. Such a query is not cached.
+    Return 0 unless this is a standard query with one uncompressed question in the zone. No other query is cached.
     """
     if raw[2] & 0xF8 or raw[4:10] != b"\0\1\0\0\0\0":
         return 0
@@ -328,16 +328,18 @@ def _addresses(instances: Iterable[Instance], rdtype: RdataType, free_bytes: int
     return [_address(host) for host in hosts[:count_max]], len(hosts) > count_max
 
 
-def _encode_truncated(response: dns.message.Message, limit: int) -> bytes:
-    """Encode a response in at most `limit` bytes. Drop additional records first, then answers (setting TC)."""
+def _encode_truncated(response: dns.message.Message, limit_bytes: int) -> bytes:
+    """Encode a response in at most `limit_bytes`. Drop additional records first, then answers (setting TC)."""
     while True:
         try:
-            return response.to_wire(max_size=limit)
+            return response.to_wire(max_size=limit_bytes)
         except dns.exception.TooBig:
             if response.additional:
                 del response.additional[len(response.additional) // 2 :]
                 continue
             response.flags |= dns.flags.TC
             last = response.answer[-1]
-            remaining = list(last)[: len(last) // 2]
-            response.answer[-1:] = [dns.rrset.from_rdata_list(last.name, 0, remaining)] if remaining else []
+            remaining_records = list(last)[: len(last) // 2]
+            response.answer[-1:] = (
+                [dns.rrset.from_rdata_list(last.name, 0, remaining_records)] if remaining_records else []
+            )

@@ -149,7 +149,7 @@ class DnsServer:
 
 
 def _send(udp: socket.socket, response: bytes, peer: tuple[str, int]) -> None:
-    """Send a response, or drop it if the socket cannot take it. The client will retry."""
+    """Send a response, or drop it if the socket does not accept it. The client will retry."""
     with contextlib.suppress(OSError):
         udp.sendto(response, peer)
 

@@ -2,7 +2,7 @@
 
 Servers are tried in the order of `/etc/resolv.conf`, each for `FORWARD_TIMEOUT_S`. A server that does not respond is
 tried last for `DEMOTION_S`, so a dead first server does not delay every query. After SERVFAIL or REFUSED the next
-server is tried, and the error is returned only if no server does better.
+server is tried, and the error is returned only if no server succeeds.
 
 To resist spoofing, each UDP query uses a new source port and a random ID, and responses to a different question are
 ignored.
@@ -27,15 +27,15 @@ _SERVFAIL, _REFUSED = 2, 5
 
 
 class Resolvers:
-    """The host's name servers, excluding `own_address`. The file is reloaded when it changes."""
+    """The host's name servers, excluding `local_address`. The file is reloaded when it changes."""
 
-    def __init__(self, file: Path, own_address: str, *, port: int = 53) -> None:
+    def __init__(self, file: Path, local_address: str, *, port: int = 53) -> None:
         self._file = file
-        self._own_address = own_address
+        self._local_address = local_address
         self._port = port
         self._mtime = 0.0
         self._servers: list[str] = []
-        self._demoted_until: dict[str, float] = {}
+        self._demoted_until_s: dict[str, float] = {}
 
     def servers(self) -> list[str]:
         """Return the server addresses in file order, with recently unresponsive servers last."""
@@ -44,11 +44,11 @@ class Resolvers:
             if mtime != self._mtime:
                 self._servers = self._read()
                 self._mtime = mtime
-                self._demoted_until.clear()
+                self._demoted_until_s.clear()
         except OSError:
             pass  # The file may be missing temporarily. Keep the known servers.
-        now = clock.monotonic_s()
-        return sorted(self._servers, key=lambda server: self._demoted_until.get(server, 0.0) > now)
+        now_s = clock.monotonic_s()
+        return sorted(self._servers, key=lambda server: self._demoted_until_s.get(server, 0.0) > now_s)
 
     async def forward(self, raw: bytes, *, is_udp: bool) -> bytes | None:
         """Forward a query and return the best response, or `None` if no server responded."""
@@ -59,7 +59,7 @@ class Resolvers:
                 async with asyncio.timeout(FORWARD_TIMEOUT_S):
                     response = await send_query(raw, server, self._port)
             except (OSError, TimeoutError, asyncio.IncompleteReadError):
-                self._demoted_until[server] = clock.monotonic_s() + DEMOTION_S
+                self._demoted_until_s[server] = clock.monotonic_s() + DEMOTION_S
                 continue
             if len(response) >= 12 and response[3] & 0x0F not in (_SERVFAIL, _REFUSED):
                 return response
@@ -70,7 +70,7 @@ class Resolvers:
         servers = []
         for line in self._file.read_text(errors="replace").splitlines():
             fields = line.split()
-            if len(fields) >= 2 and fields[0] == "nameserver" and fields[1] != self._own_address:
+            if len(fields) >= 2 and fields[0] == "nameserver" and fields[1] != self._local_address:
                 with contextlib.suppress(ValueError):
                     ipaddress.ip_address(fields[1].partition("%")[0])
                     servers.append(fields[1])
@@ -109,14 +109,14 @@ def _is_response(query: bytes, data: bytes) -> bool:
 
 async def _query_udp(raw: bytes, server: str, port: int) -> bytes:
     loop = asyncio.get_running_loop()
-    question = random.SystemRandom().randbytes(2) + raw[2:]
+    query = random.SystemRandom().randbytes(2) + raw[2:]
     family = socket.AF_INET6 if ":" in server else socket.AF_INET
-    transport, reply = await loop.create_datagram_endpoint(
-        lambda: _ResponseProtocol(question), remote_addr=(server, port), family=family
+    transport, protocol = await loop.create_datagram_endpoint(
+        lambda: _ResponseProtocol(query), remote_addr=(server, port), family=family
     )
     try:
-        transport.sendto(question)
-        return raw[:2] + (await reply.response)[2:]
+        transport.sendto(query)
+        return raw[:2] + (await protocol.response)[2:]
     finally:
         transport.close()
 

@@ -93,15 +93,15 @@ def decode_instance(record: KeyVersion) -> Instance | None:
     return msgspec.structs.replace(instance, created_index=record.create_revision)
 
 
-def to_service_error(refused: RequestRefused) -> ServiceError:
+def to_service_error(refusal: RequestRefused) -> ServiceError:
     """Convert a store refusal into the corresponding `ServiceError`."""
-    if refused.code == NOT_FOUND:
+    if refusal.code == NOT_FOUND:
         return LeaseNotFound("the lease has expired or was revoked", hint="create a new lease and register again")
-    if refused.code == OUT_OF_RANGE:
+    if refusal.code == OUT_OF_RANGE:
         return Unavailable("the watch fell too far behind", hint="connect again")
-    if refused.code == UNAVAILABLE:
-        return Unavailable(refused.message, hint="connect again")
-    return Invalid(refused.message)
+    if refusal.code == UNAVAILABLE:
+        return Unavailable(refusal.message, hint="connect again")
+    return Invalid(refusal.message)
 
 
 class Catalog:
@@ -111,7 +111,7 @@ class Catalog:
         self._services: dict[str, Service] = {}
         self._instances: dict[str, dict[str, Instance]] = {}
         self._manual_leaders: dict[str, str] = {}
-        self._ordered: dict[str, tuple[Instance, ...]] = {}
+        self._sorted_instances: dict[str, tuple[Instance, ...]] = {}
         self.on_changed = Listeners[str]()
         """Notified with the name of each service that changes."""
         self._state = state
@@ -120,10 +120,10 @@ class Catalog:
     def on_reset(self, _: int) -> None:
         """Rebuild the index from the store."""
         previous_names = {*self._services, *self._instances, *self._manual_leaders}
-        for table in (self._services, self._instances, self._manual_leaders, self._ordered):
+        for table in (self._services, self._instances, self._manual_leaders, self._sorted_instances):
             table.clear()
-        everything = self._state.read(RangeRequest(key=_PREFIX, range_end=prefix_end(_PREFIX)))
-        self.on_applied([KeyEvent(record, None) for record in everything.records])
+        result = self._state.read(RangeRequest(key=_PREFIX, range_end=prefix_end(_PREFIX)))
+        self.on_applied([KeyEvent(record, None) for record in result.records])
         for service in previous_names:
             self.on_changed.notify(service)
 
@@ -154,12 +154,12 @@ class Catalog:
 
     def instances(self, service: str) -> tuple[Instance, ...]:
         """Return the instances of a service, oldest first."""
-        ordered = self._ordered.get(service)
-        if ordered is None and service in self._instances:
-            unordered = self._instances[service].values()
-            ordered = tuple(sorted(unordered, key=lambda instance: (instance.created_index, instance.id)))
-            self._ordered[service] = ordered
-        return ordered or ()
+        sorted_instances = self._sorted_instances.get(service)
+        if sorted_instances is None and service in self._instances:
+            instances = self._instances[service].values()
+            sorted_instances = tuple(sorted(instances, key=lambda instance: (instance.created_index, instance.id)))
+            self._sorted_instances[service] = sorted_instances
+        return sorted_instances or ()
 
     def instance(self, service: str, id: str) -> Instance | None:
         """Return an instance, if it exists."""
@@ -175,14 +175,14 @@ class Catalog:
 
     def _apply_instance(self, record: KeyVersion) -> None:
         service, _, id = record.key.removeprefix(INSTANCES).decode("utf-8", "replace").partition("/")
-        self._ordered.pop(service, None)
+        self._sorted_instances.pop(service, None)
         instance = decode_instance(record) if record.version else None
         if instance is not None:
             self._instances.setdefault(service, {})[id] = instance
         else:
-            others = self._instances.get(service, {})
-            others.pop(id, None)
-            if not others:
+            instances = self._instances.get(service, {})
+            instances.pop(id, None)
+            if not instances:
                 self._instances.pop(service, None)
         self.on_changed.notify(service)
 
@@ -191,10 +191,10 @@ class Catalog:
         self._services.pop(name, None)
         if record.version:
             try:
-                stored = msgspec.json.decode(record.value, type=Service)
+                stored_service = msgspec.json.decode(record.value, type=Service)
             except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-                stored = Service()
-            self._services[name] = Service(name=name, leader_type=stored.leader_type)
+                stored_service = Service()
+            self._services[name] = Service(name=name, leader_type=stored_service.leader_type)
         self.on_changed.notify(name)
 
     def _apply_leader(self, record: KeyVersion) -> None:
@@ -228,10 +228,10 @@ class ServiceRegistry:
         key = SERVICES + service.name.encode()
         put = PutRequest(key=key, value=msgspec.json.encode(service))
         await self._propose(TxnRequest(compare=(_is_missing(key),), success=(put,)))
-        stored = self.get(service.name)
-        if stored.leader_type != service.leader_type:
-            raise Conflict(f"service {service.name} exists with leader type {stored.leader_type}")
-        return stored
+        stored_service = self.get(service.name)
+        if stored_service.leader_type != service.leader_type:
+            raise Conflict(f"service {service.name} exists with leader type {stored_service.leader_type}")
+        return stored_service
 
     async def remove(self, name: str) -> None:
         """Remove a service with its instances, metadata and leader. Raises `ServiceNotFound`."""
@@ -306,8 +306,8 @@ class ServiceRegistry:
                     for change in map(_instance_event, events):
                         if change.instance is not None:
                             yield change
-            except RequestRefused as refused:
-                raise to_service_error(refused) from refused
+            except RequestRefused as refusal:
+                raise to_service_error(refusal) from refusal
 
     async def follow_leader(self, service: str) -> AsyncIterator[InstanceEvent]:
         """Yield the leader of a service, `current`, then each new leader (`None` if there is none).
@@ -316,26 +316,26 @@ class ServiceRegistry:
             Unavailable: The daemon is not ready, or is stopping.
         """
         self._member.check_ready()
-        woken, start = asyncio.Event(), self._member.state.revision + 1
+        wakeup, start = asyncio.Event(), self._member.state.revision + 1
         prefix, name = INSTANCES + service.encode() + b"/", service.encode()
-        watches = [self._watches.add(key, b"", start, woken) for key in (SERVICES + name, LEADERS + name)]
-        watches.append(self._watches.add(prefix, prefix_end(prefix), start, woken))
+        watches = [self._watches.add(key, b"", start, wakeup) for key in (SERVICES + name, LEADERS + name)]
+        watches.append(self._watches.add(prefix, prefix_end(prefix), start, wakeup))
         try:
             leader = self._catalog.leader(service)
             if leader is not None:
                 yield InstanceEvent(kind="leader", instance=leader)
             yield InstanceEvent(kind="current")
             while True:
-                await woken.wait()
-                woken.clear()
+                await wakeup.wait()
+                wakeup.clear()
                 if any(watch.is_closed for watch in watches):
                     raise Unavailable("server stopped", hint="connect again")
                 for watch in watches:
                     # Compacted changes do not matter, because the catalog has the latest state.
                     with contextlib.suppress(RequestRefused):
                         watch.next_batch()
-                if (current := self._catalog.leader(service)) != leader:
-                    leader = current
+                if (new_leader := self._catalog.leader(service)) != leader:
+                    leader = new_leader
                     yield InstanceEvent(kind="leader", instance=leader)
         finally:
             for watch in watches:
@@ -348,8 +348,8 @@ class ServiceRegistry:
     async def _propose(self, txn: TxnRequest) -> Outcome:
         try:
             return await self._member.propose(txn)
-        except RequestRefused as refused:
-            raise to_service_error(refused) from refused
+        except RequestRefused as refusal:
+            raise to_service_error(refusal) from refusal
 
 
 def _is_missing(key: bytes) -> CompareClause:

@@ -135,7 +135,7 @@ class State:
         """Return the compaction revision that fits the history within these limits, or 0 if it already fits."""
         retained_bytes = 0
         for count, event in enumerate(reversed(self._events)):
-            retained_bytes += _size(event.record)
+            retained_bytes += _size_bytes(event.record)
             if count >= events_max or retained_bytes > bytes_max:
                 return event.record.mod_revision
         return 0
@@ -193,7 +193,7 @@ class State:
             previous = versions[-1] if versions and versions[-1].version else None
             versions.append(record)
             state._events.append(KeyEvent(record, previous))
-            state.history_bytes += _size(record)
+            state.history_bytes += _size_bytes(record)
         state._all_keys = sorted(state._versions)
         state._live_keys = [key for key in state._all_keys if state._versions[key][-1].version]
         for key in state._live_keys:
@@ -213,8 +213,9 @@ class State:
         Raises:
             ValueError: a deleted key does not exist here, so this state has diverged from that store.
         """
-        deleted = [record.key for record in records if record.version == 0]
-        for key, count in Counter(deleted).items():  # Validate first, so that watches never see a partial revision.
+        deleted_keys = [record.key for record in records if record.version == 0]
+        # Validate first, so that watches never see a partial revision.
+        for key, count in Counter(deleted_keys).items():
             if count > 1 or self._current(key) is None:
                 raise ValueError(f"key {key[:80]!r} was deleted but does not exist")
         events: list[KeyEvent] = []
@@ -231,7 +232,7 @@ class State:
     # Read helpers
 
     def _read(self, request: RangeRequest, *, has_changed: bool) -> RangeResult:
-        """Read a range. After a transaction has written (`has_changed`), `self.revision` refers to the past."""
+        """Read a range. Once a transaction has written (`has_changed`), `self.revision` is a historical revision."""
         self._check_revision(request.revision)
         is_current = request.revision == 0 or (request.revision == self.revision and not has_changed)
         if is_current and request.sort_order == "NONE" and request.sort_target == "KEY" and not _has_bounds(request):
@@ -275,19 +276,19 @@ class State:
     # Transactions: choose the branch, validate it, run it
 
     def _choose_branch(self, txn: TxnRequest) -> _Branch:
-        succeeded = all(self._holds(clause) for clause in txn.compare)
+        succeeded = all(self._evaluate_clause(clause) for clause in txn.compare)
         steps = txn.success if succeeded else txn.failure
         return _Branch(
             succeeded, [self._choose_branch(step) if isinstance(step, TxnRequest) else step for step in steps]
         )
 
-    def _holds(self, clause: CompareClause) -> bool:
+    def _evaluate_clause(self, clause: CompareClause) -> bool:
         low, high = _span(self._live_keys, clause.key, clause.range_end)
         records = [self._versions[key][-1] for key in self._live_keys[low:high]]
         if not records:
             # A missing key compares as all zeros, but fails every comparison of its value.
-            return clause.target != "VALUE" and _compares(KeyVersion(clause.key, b"", 0, 0, 0), clause)
-        return all(_compares(record, clause) for record in records)
+            return clause.target != "VALUE" and _satisfies_clause(KeyVersion(clause.key, b"", 0, 0, 0), clause)
+        return all(_satisfies_clause(record, clause) for record in records)
 
     def _check_branch(self, branch: _Branch) -> None:
         for step in branch.steps:
@@ -370,7 +371,7 @@ class State:
             insort(self._all_keys, record.key)
         event = KeyEvent(record, previous)
         self._events.append(event)
-        self.history_bytes += _size(record)
+        self.history_bytes += _size_bytes(record)
         return event
 
     def _grant(self, grant: LeaseGrant) -> LeaseResult:
@@ -398,18 +399,18 @@ class State:
         if revision > self.revision:
             raise RequestRefused(OUT_OF_RANGE, "mvcc: required revision is a future revision")
         first = bisect_left(self._events, revision, key=_EVENT_REVISION)
-        dropped, self._events = self._events[:first], self._events[first:]
-        self.history_bytes -= sum(_size(event.record) for event in dropped)
+        dropped_events, self._events = self._events[:first], self._events[first:]
+        self.history_bytes -= sum(_size_bytes(event.record) for event in dropped_events)
         self.compacted = revision
         has_removed_keys = False
-        for key in {event.record.key for event in dropped}:
+        for key in {event.record.key for event in dropped_events}:
             versions = self._versions[key]
             position = bisect_left(versions, revision, key=_REVISION)
-            retained = versions[max(position - 1, 0) :]
-            if position and not retained[0].version:
-                del retained[0]
-            if retained:
-                self._versions[key] = retained
+            retained_versions = versions[max(position - 1, 0) :]
+            if position and not retained_versions[0].version:
+                del retained_versions[0]
+            if retained_versions:
+                self._versions[key] = retained_versions
             else:
                 del self._versions[key]
                 has_removed_keys = True
@@ -425,7 +426,7 @@ def _span(keys: list[bytes], start: bytes, end: bytes) -> tuple[int, int]:
     return low, max(low, high)
 
 
-def _size(record: KeyVersion) -> int:
+def _size_bytes(record: KeyVersion) -> int:
     return len(record.key) + len(record.value) + 100
 
 
@@ -444,7 +445,7 @@ def _has_bounds(request: RangeRequest) -> bool:
     )
 
 
-def _is_within(record: KeyVersion, request: RangeRequest) -> bool:
+def _is_within_bounds(record: KeyVersion, request: RangeRequest) -> bool:
     return (
         record.mod_revision >= request.min_mod_revision
         and record.create_revision >= request.min_create_revision
@@ -459,16 +460,16 @@ def _select(records: list[KeyVersion], request: RangeRequest) -> RangeResult:
     if request.count_only:
         return RangeResult([], count)
     if _has_bounds(request):
-        records = [record for record in records if _is_within(record, request)]
+        records = [record for record in records if _is_within_bounds(record, request)]
     if request.sort_target != "KEY":
         records.sort(key=attrgetter(COMPARE_FIELDS[request.sort_target]))
     if request.sort_order == "DESCEND":
         records.reverse()
-    limited = records[: request.limit] if request.limit > 0 else records
-    return RangeResult([_project(record, request) for record in limited], count, len(limited) < len(records))
+    page = records[: request.limit] if request.limit > 0 else records
+    return RangeResult([_project(record, request) for record in page], count, len(page) < len(records))
 
 
-def _compares(record: KeyVersion, clause: CompareClause) -> bool:
+def _satisfies_clause(record: KeyVersion, clause: CompareClause) -> bool:
     actual = getattr(record, COMPARE_FIELDS[clause.target])
     expected = clause.value if isinstance(clause.value, type(actual)) else type(actual)()
     order: int = (actual > expected) - (actual < expected)
@@ -503,7 +504,7 @@ def _check_transaction(txn: TxnRequest, depth: int = 1) -> None:
 def _check_no_overlap(steps: Iterable[TxnOp]) -> None:
     puts, deletes = list(_puts(steps)), list(_deletes(steps))
     has_duplicates = len(set(puts)) < len(puts)
-    if has_duplicates or any(in_range(key, deleted.key, deleted.range_end) for key in puts for deleted in deletes):
+    if has_duplicates or any(in_range(key, deletion.key, deletion.range_end) for key in puts for deletion in deletes):
         raise RequestRefused(INVALID_ARGUMENT, "duplicate key given in txn request")
 
 

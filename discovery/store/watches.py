@@ -49,14 +49,14 @@ class Watch:
             return []
         first, self._pending_revision = max(self._pending_revision, self._start), None
         batch: list[KeyEvent] = []
-        size = 0
+        size_bytes = 0
         for event in self._state.events_from(first):
-            if size > BATCH_BYTES and event.record.mod_revision != batch[-1].record.mod_revision:
+            if size_bytes > BATCH_BYTES and event.record.mod_revision != batch[-1].record.mod_revision:
                 self.notify(event.record.mod_revision)
                 break
             if in_range(event.record.key, self.key, self.range_end):
                 batch.append(event)
-                size += len(event.record.key) + len(event.record.value) + 100
+                size_bytes += len(event.record.key) + len(event.record.value) + 100
         return batch
 
     def close(self) -> None:

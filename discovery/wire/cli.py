@@ -219,7 +219,7 @@ def _prepare_streams() -> None:
 
 
 def _describe_usage_error(error: click.ClickException) -> tuple[str, str]:
-    """Return click's message in the style of our own (one line, lower case, no full stop) and a hint."""
+    """Return click's message in this project's style (one line, lowercase, no final period), and a hint."""
     message = " ".join(error.format_message().split()).removesuffix(".")
     ctx = error.ctx if isinstance(error, click.UsageError) else None
     hint = ""

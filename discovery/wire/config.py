@@ -88,8 +88,10 @@ def _read_file(file: Path, settings: Mapping[str, Setting]) -> dict[str, Any]:
         content = tomllib.loads(file.read_text())
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise Invalid(f"{file} is not valid TOML: {error}") from error
-    if unknown := sorted(content.keys() - settings.keys()):
-        raise Invalid(f"{file}: unknown setting {unknown[0]!r}", hint="known settings: " + ", ".join(sorted(settings)))
+    if unknown_keys := sorted(content.keys() - settings.keys()):
+        raise Invalid(
+            f"{file}: unknown setting {unknown_keys[0]!r}", hint="known settings: " + ", ".join(sorted(settings))
+        )
     return content
 
 

@@ -2,7 +2,7 @@
 
 A connection is busy while a request is being handled, and idle otherwise. Above the limit, the source address with the
 most idle connections loses the one that has been idle longest. HTTP and DNS allow a server to close an idle connection
-at any time (RFC 9112 section 9.5, RFC 7766 section 6.2.3). A flood of idle connections therefore only evicts its own.
+at any time (RFC 9112 section 9.5, RFC 7766 section 6.2.3). A flood of idle connections therefore evicts only itself.
 
 If all other connections are busy, the address with the most busy connections loses the one that has been busy longest.
 Otherwise, clients that never read their responses could lock out all others.
@@ -68,7 +68,7 @@ class ConnectionLimit:
         connection = self._connections.get(transport) or self._connections.setdefault(
             transport, _ConnectionState(transport)
         )
-        connection.is_busy, connection.since = is_busy, next(self._sequence)
+        connection.is_busy, connection.sequence_number = is_busy, next(self._sequence)
         return connection
 
     def _evict_one(self) -> str:
@@ -78,7 +78,7 @@ class ConnectionLimit:
         """
         connections = sorted(
             (connection for connection in self._connections.values() if connection.is_open()),
-            key=lambda connection: connection.since,
+            key=lambda connection: connection.sequence_number,
         )
         idle, busy = (
             [connection for connection in connections if not connection.is_busy],
@@ -105,7 +105,7 @@ class _ConnectionState:
         peer = transport.get_extra_info("peername")
         self.source = str(peer[0]) if peer else ""
         self.is_busy = self.awaits_first_request = False
-        self.since = 0
+        self.sequence_number = 0
         self._socket = transport.get_extra_info("socket")
         self._is_shut_down = False
 

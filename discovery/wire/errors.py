@@ -1,6 +1,6 @@
 """The base class of all errors that cross a package or network boundary, and the standard error families.
 
-An error has a code, a message, a hint, a retry flag and details. Its class fixes the HTTP status and a command's exit
+An error has a code, a message, a hint, a retry flag and details. Its class sets the HTTP status and a command's exit
 status, which `detail["exit_code"]` can override. The server encodes an error as JSON and the client raises the same
 class, so callers never match on text. Packages define subclasses such as `JobNotFound` in their `errors.py`. A subclass
 that the receiver has not imported is decoded as its family.
@@ -148,7 +148,7 @@ class _EtcdError(msgspec.Struct):
 def error_from_response(status: int, raw: bytes, address: str) -> ServiceError:
     """Convert an error response to its error class. `address` names the server in the message.
 
-    A body that is not an `ErrorBody` gives `Unavailable` (5xx), `NotFound` (404) or `Internal`.
+    A body that is not an `ErrorBody` results in `Unavailable` (5xx), `NotFound` (404) or `Internal`.
     """
     try:
         return ServiceError.from_body(msgspec.json.decode(raw, type=ErrorBody))

@@ -135,8 +135,8 @@ class _AttachSocket(WebSocketProtocol):
         with suppress(*_WOULD_BLOCK):
             while self.outgoing:
                 # Always pass the whole buffer. TLS requires a retried write to be at least as long as the first.
-                sent = self.sock.send(self.outgoing)
-                del self.outgoing[:sent]
+                sent_bytes = self.sock.send(self.outgoing)
+                del self.outgoing[:sent_bytes]
 
     def receive(self) -> Iterator[frames.Frame]:
         """Yield the frames that have arrived. Raises `OSError` or `Invalid`."""
@@ -178,7 +178,7 @@ class _DetachScanner:
     def __init__(self, keys: bytes) -> None:
         self.is_detached = False
         self._keys = keys
-        self._held = b""
+        self._partial_match = b""
 
     def filter(self, data: bytes) -> bytes:
         """Return the part of `data` to forward to the job."""
@@ -186,11 +186,11 @@ class _DetachScanner:
             return data
         forwarded = bytearray()
         for byte in data:
-            self._held += bytes((byte,))
-            while not self._keys.startswith(self._held):
-                forwarded.append(self._held[0])
-                self._held = self._held[1:]
-            if self._held == self._keys:
+            self._partial_match += bytes((byte,))
+            while not self._keys.startswith(self._partial_match):
+                forwarded.append(self._partial_match[0])
+                self._partial_match = self._partial_match[1:]
+            if self._partial_match == self._keys:
                 self.is_detached = True
                 break
         return bytes(forwarded)
@@ -213,7 +213,7 @@ class _Session:
         self.raw_fd: int | None = None
         self.interrupts = 0
         self.hung_up_at_s: float | None = None
-        self.is_pinged = False
+        self.has_sent_ping = False
 
     def run(self) -> int:
         """Relay data until the job's exit status arrives, and return it."""
@@ -259,15 +259,15 @@ class _Session:
         return {descriptor for descriptor, _ in poll.poll(1000 if self.hung_up_at_s is not None else 5000)}
 
     def _check_timeouts(self) -> int | None:
-        now = clock.monotonic_s()
-        if self.hung_up_at_s is not None and now - self.hung_up_at_s > HANGUP_GRACE_S:
+        now_s = clock.monotonic_s()
+        if self.hung_up_at_s is not None and now_s - self.hung_up_at_s > HANGUP_GRACE_S:
             return BROKEN_PIPE_STATUS
-        idle_s = now - self.websocket.last_received_s
+        idle_s = now_s - self.websocket.last_received_s
         if idle_s > READ_TIMEOUT_S:
             raise OSError(f"no data from the server for {idle_s:.0f} s")
-        if idle_s > PING_AFTER_S and not self.is_pinged:
+        if idle_s > PING_AFTER_S and not self.has_sent_ping:
             self.websocket.ping()
-        self.is_pinged = idle_s > PING_AFTER_S
+        self.has_sent_ping = idle_s > PING_AFTER_S
         return None
 
     def _read_stdin(self, stdin: int) -> None:
@@ -349,30 +349,30 @@ def _write_all(descriptor: int, payload: bytes) -> None:
 
 @contextmanager
 def _raw_mode(descriptor: int) -> Iterator[None]:
-    previous = termios.tcgetattr(descriptor)
+    previous_attributes = termios.tcgetattr(descriptor)
     tty.setraw(descriptor, termios.TCSADRAIN)  # Not TCSAFLUSH, which would discard type-ahead.
     try:
         yield
     finally:
         # The terminal may be closed. TCSANOW avoids blocking on a terminal that accepts no output.
         with suppress(termios.error):
-            termios.tcsetattr(descriptor, termios.TCSANOW, previous)
+            termios.tcsetattr(descriptor, termios.TCSANOW, previous_attributes)
 
 
 @contextmanager
 def _signal_pipe() -> Iterator[int]:
     """Yield a descriptor from which each watched signal can be read as one byte, its number."""
     reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    previous: dict[int, Any] = {number: signal.getsignal(number) for number in _WATCHED_SIGNALS}
+    previous_handlers: dict[int, Any] = {number: signal.getsignal(number) for number in _WATCHED_SIGNALS}
     wakeup = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
     try:
         for number in _WATCHED_SIGNALS:
-            if previous[number] is not signal.SIG_IGN:  # Respect nohup and similar wrappers.
+            if previous_handlers[number] is not signal.SIG_IGN:  # Respect nohup and similar wrappers.
                 signal.signal(number, lambda *_: None)
         yield reader
     finally:
-        for watched, handler in previous.items():
-            signal.signal(watched, handler if handler is not None else signal.SIG_DFL)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler if handler is not None else signal.SIG_DFL)
         signal.set_wakeup_fd(wakeup)
         os.close(reader)
         os.close(writer)

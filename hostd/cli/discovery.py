@@ -144,7 +144,7 @@ def force_new_cluster(target: DaemonTarget, accept_data_loss: bool, ignore_leade
             hint="run this on the member with the highest revision, and pass --accept-data-loss",
         )
     if pid:
-        _run_offline("force", "--state-dir", str(config.discovery_state_dir), "--when-it-starts")
+        _run_offline("force", "--state-dir", str(config.discovery_state_dir), "--on-next-start")
         _restart_discovery(config, pid)
         _wait_for_new_generation(config, old_roster.cluster.generation)
     else:

@@ -88,11 +88,11 @@ class DaemonProcess:
             self.wait_ready()
 
     def wait_ready(self) -> None:
-        wait_until("the daemon responds or exits", self._has_settled, DEADLINE_S)
+        wait_until("the daemon responds or exits", self._is_up_or_exited, DEADLINE_S)
         assert self.child is not None
         assert self.child.poll() is None, self.log
 
-    def _has_settled(self) -> bool:
+    def _is_up_or_exited(self) -> bool:
         assert self.child is not None
         try:
             SyncHttpClient(self.address, timeout_s=2.0).request("GET", "/ping")

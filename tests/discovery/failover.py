@@ -62,10 +62,10 @@ async def measure(runs: int, limit_s: float) -> list[float]:
             cluster.start()
             await cluster.put("first", b"x")
             await cluster.all_voting()
-            times: list[float] = []
-            while len(times) < runs and time.monotonic() < end_s:
-                times.append(await _run_once(cluster, len(times)))
-            return sorted(times)
+            durations_s: list[float] = []
+            while len(durations_s) < runs and time.monotonic() < end_s:
+                durations_s.append(await _run_once(cluster, len(durations_s)))
+            return sorted(durations_s)
         finally:
             for process in cluster.processes.values():
                 if process.child is not None and process.child.poll() is None:
@@ -78,10 +78,13 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=50)
     parser.add_argument("--limit-s", type=float, default=600.0, help="stop after this long and report the runs so far")
     args = parser.parse_args()
-    times = asyncio.run(measure(args.runs, args.limit_s))
-    median, p99 = statistics.median(times), times[min(len(times) - 1, int(len(times) * 0.99))]
-    print(f"{len(times)} failovers: median {median:.2f} s, p99 {p99:.2f} s, worst {times[-1]:.2f} s")
-    return 0 if median < 1.0 and p99 < 3.0 else 1
+    durations_s = asyncio.run(measure(args.runs, args.limit_s))
+    median_s, p99_s = (
+        statistics.median(durations_s),
+        durations_s[min(len(durations_s) - 1, int(len(durations_s) * 0.99))],
+    )
+    print(f"{len(durations_s)} failovers: median {median_s:.2f} s, p99 {p99_s:.2f} s, worst {durations_s[-1]:.2f} s")
+    return 0 if median_s < 1.0 and p99_s < 3.0 else 1
 
 
 if __name__ == "__main__":

@@ -52,7 +52,7 @@ class Members:
     timing: Timing = TIMING
     authority: Authority = field(default_factory=Authority.create)
     live: dict[str, Member] = field(default_factory=dict)
-    running: dict[str, asyncio.Task[None]] = field(default_factory=dict)
+    member_tasks: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     errors: dict[str, Exception] = field(default_factory=dict)
     """The exceptions with which members exited."""
     uuids: dict[str, str] = field(default_factory=dict)
@@ -67,7 +67,7 @@ class Members:
         """Start a member at its current address in `addresses`."""
         member = Member(self.directory / id, id, cluster=self.cluster(id), disk=disk, timing=self.timing)
         self.live[id] = member
-        self.running[id] = self.tasks.create_task(self._run(id, member))
+        self.member_tasks[id] = self.tasks.create_task(self._run(id, member))
         return member
 
     async def _run(self, id: str, member: Member) -> None:
@@ -78,7 +78,7 @@ class Members:
 
     async def stop(self, id: str) -> None:
         """Stop a member abruptly, without transferring leadership."""
-        task = self.running.pop(id)
+        task = self.member_tasks.pop(id)
         task.cancel()
         await asyncio.wait([task])
         self.live.pop(id).close()
@@ -87,18 +87,18 @@ class Members:
         """Drop all Raft messages between these members and the others, in both directions."""
         for id, member in self.live.items():
             assert member._transport is not None
-            real = type(member._transport).send.__get__(member._transport)
+            real_send = type(member._transport).send.__get__(member._transport)
 
-            def send(to: str, message: Message, id: str = id, real: Callable[..., bool] = real) -> bool:
-                return (id in ids) != (to in ids) or real(to, message)
+            def send(to: str, message: Message, id: str = id, real_send: Callable[..., bool] = real_send) -> bool:
+                return (id in ids) != (to in ids) or real_send(to, message)
 
             member._transport.send = send  # type: ignore[method-assign,assignment]
 
-    async def leader(self, *, not_among: tuple[str, ...] = ()) -> Member:
+    async def leader(self, *, exclude: tuple[str, ...] = ()) -> Member:
         """Wait for a leader."""
 
         def find_leader() -> Member | None:
-            return next((member for id, member in self.live.items() if member.is_leader and id not in not_among), None)
+            return next((member for id, member in self.live.items() if member.is_leader and id not in exclude), None)
 
         leader: Member = await async_wait_until("a leader is elected", find_leader, DEADLINE_S)
         return leader

@@ -38,7 +38,7 @@ class Size:
         return Size(*(max(1, int(number * fraction)) for number in counts))
 
 
-FULL = Size(100_000, 1_000, 10_000, 1_000)
+FULL_SIZE = Size(100_000, 1_000, 10_000, 1_000)
 
 
 @dataclass(frozen=True)
@@ -47,18 +47,18 @@ class Measurements:
 
     size: Size
     fill_s: float
-    writes_per_s_at_rest: float
-    bytes_per_s_at_rest: float
+    idle_writes_per_s: float
+    idle_bytes_per_s: float
     renewals_per_s: float
     renewal_p50_ms: float
     renewal_p99_ms: float
-    cpu_percent_at_rest: float
+    idle_cpu_percent: float
     rss_mib: float
     disk_mib: float
     restart_s: float
     restart_cpu_s: float
-    agent_copy_s: float
-    change_to_agent_ms: float
+    agent_sync_s: float
+    agent_lag_ms: float
 
 
 @contextmanager
@@ -106,7 +106,7 @@ async def run_concurrently(count: int, jobs: Iterable[object]) -> None:
 
 
 async def fill(address: str, size: Size) -> list[int]:
-    """Write keys and register instances; return the hosts' leases."""
+    """Write keys and register instances, and return the hosts' leases."""
     async with Store(address) as store, Services(address) as services:
         keys = range(size.keys)
         batches = [[Put(f"/app/{n}", b"v" * 100) for n in keys[i : i + 100]] for i in range(0, size.keys, 100)]
@@ -129,9 +129,9 @@ def _instance(number: int, size: Size) -> Instance:
     )
 
 
-async def renew(store: Store, lease: int, delay_s: float, until_s: float, latencies_s: list[float]) -> None:
+async def renew(store: Store, lease: int, delay_s: float, deadline_s: float, latencies_s: list[float]) -> None:
     await asyncio.sleep(delay_s)
-    while time.monotonic() < until_s:
+    while time.monotonic() < deadline_s:
         start_s = time.monotonic()
         await store.lease_keep_alive(lease)
         latencies_s.append(time.monotonic() - start_s)
@@ -139,13 +139,13 @@ async def renew(store: Store, lease: int, delay_s: float, until_s: float, latenc
 
 
 async def measure_idle(
-    process: DaemonProcess, leases: list[int], seconds: float
+    process: DaemonProcess, leases: list[int], duration_s: float
 ) -> tuple[float, float, float, list[float]]:
-    """Only renew leases. Return log entries, bytes and CPU seconds per second, and the renewal latencies."""
+    """Renew leases on an otherwise idle store. Return entries, bytes and CPU time per second, and the latencies."""
     latencies_s: list[float] = []
     async with Store(process.address) as store:
         await asyncio.sleep(1.0)  # Let background work, such as a snapshot, finish.
-        entries, size, cpu_time_s, start_s = (
+        entries, size_bytes, cpu_time_s, start_s = (
             status(process).applied_index,
             disk_bytes(process),
             cpu_s(process),
@@ -154,10 +154,10 @@ async def measure_idle(
         async with asyncio.TaskGroup() as tasks:
             for number, lease in enumerate(leases):
                 delay_s = RENEW_INTERVAL_S * number / len(leases)
-                tasks.create_task(renew(store, lease, delay_s, start_s + seconds, latencies_s))
+                tasks.create_task(renew(store, lease, delay_s, start_s + duration_s, latencies_s))
         elapsed_s = time.monotonic() - start_s
-        entries, size = status(process).applied_index - entries, disk_bytes(process) - size
-        return entries / elapsed_s, size / elapsed_s, (cpu_s(process) - cpu_time_s) / elapsed_s, latencies_s
+        entries, size_bytes = status(process).applied_index - entries, disk_bytes(process) - size_bytes
+        return entries / elapsed_s, size_bytes / elapsed_s, (cpu_s(process) - cpu_time_s) / elapsed_s, latencies_s
 
 
 async def measure_agent(process: DaemonProcess) -> tuple[float, float]:
@@ -168,7 +168,7 @@ async def measure_agent(process: DaemonProcess) -> tuple[float, float]:
         task = tasks.create_task(agent.run())
         while not agent.mirror.is_connected:
             await asyncio.sleep(0.005)
-        copied_s, latencies_s = time.monotonic() - start_s, []
+        sync_s, latencies_s = time.monotonic() - start_s, []
         async with Store(process.address) as store:
             for number in range(20):
                 start_s = time.monotonic()
@@ -177,17 +177,17 @@ async def measure_agent(process: DaemonProcess) -> tuple[float, float]:
                 latencies_s.append(time.monotonic() - start_s)
         assert agent.mirror.state.key_count == status(process).keys
         task.cancel()
-    return copied_s, sorted(latencies_s)[len(latencies_s) // 2]
+    return sync_s, sorted(latencies_s)[len(latencies_s) // 2]
 
 
-async def measure(size: Size, directory: Path, rest_s: float) -> Measurements:
+async def measure(size: Size, directory: Path, idle_s: float) -> Measurements:
     with daemon(directory) as process:
         start_s = time.monotonic()
         leases = await fill(process.address, size)
         fill_s = time.monotonic() - start_s
-        entries, bytes_per_s, cpu_time_s, latencies_s = await measure_idle(process, leases, rest_s)
+        entries, bytes_per_s, cpu_time_s, latencies_s = await measure_idle(process, leases, idle_s)
         rss, disk = rss_mib(process), disk_bytes(process) / 2**20
-        copied_s, change_s = await measure_agent(process)
+        sync_s, agent_lag_s = await measure_agent(process)
         before = status(process)
         process.kill()
         start_s = time.monotonic()
@@ -200,18 +200,18 @@ async def measure(size: Size, directory: Path, rest_s: float) -> Measurements:
     return Measurements(
         size=size,
         fill_s=fill_s,
-        writes_per_s_at_rest=entries,
-        bytes_per_s_at_rest=bytes_per_s,
-        renewals_per_s=len(latencies_s) / rest_s,
+        idle_writes_per_s=entries,
+        idle_bytes_per_s=bytes_per_s,
+        renewals_per_s=len(latencies_s) / idle_s,
         renewal_p50_ms=latencies_s[len(latencies_s) // 2] * 1000,
         renewal_p99_ms=latencies_s[len(latencies_s) * 99 // 100] * 1000,
-        cpu_percent_at_rest=cpu_time_s * 100,
+        idle_cpu_percent=cpu_time_s * 100,
         rss_mib=rss,
         disk_mib=disk,
         restart_s=restart_s,
         restart_cpu_s=restart_cpu_s,
-        agent_copy_s=copied_s,
-        change_to_agent_ms=change_s * 1000,
+        agent_sync_s=sync_s,
+        agent_lag_ms=agent_lag_s * 1000,
     )
 
 
@@ -225,14 +225,19 @@ def format_measurements(measurements: Measurements) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.discovery.scale", description=__doc__)
-    parser.add_argument("--rest", type=float, default=20.0, metavar="SECONDS", help="duration of the idle phase")
-    parser.add_argument("--parts", type=float, nargs="*", default=[0.01, 0.1, 1.0], help="fractions of the full size")
+    parser.add_argument("--idle-s", type=float, default=20.0, help="duration of the idle phase")
+    parser.add_argument(
+        "--fractions", type=float, nargs="*", default=[0.01, 0.1, 1.0], help="fractions of the full size"
+    )
     args = parser.parse_args()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, max(soft, 8192)), hard))
-    for fraction in args.parts:
+    for fraction in args.fractions:
         with tempfile.TemporaryDirectory(prefix="hostd-scale-") as name:
-            print(format_measurements(asyncio.run(measure(FULL.scaled(fraction), Path(name), args.rest))), flush=True)
+            print(
+                format_measurements(asyncio.run(measure(FULL_SIZE.scaled(fraction), Path(name), args.idle_s))),
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

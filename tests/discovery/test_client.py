@@ -18,17 +18,17 @@ from tests.discovery.client import Get, Services, Store
 from tests.discovery.conftest import DEADLINE_S, running_daemon
 
 
-async def collect(events: AsyncIterator[WatchEvent], received: list[WatchEvent], woken: asyncio.Event) -> None:
+async def collect(events: AsyncIterator[WatchEvent], received: list[WatchEvent], wakeup: asyncio.Event) -> None:
     async for event in events:
         received.append(event)
-        woken.set()
+        wakeup.set()
 
 
-async def wait_for_key(received: list[WatchEvent], woken: asyncio.Event, key: str) -> None:
+async def wait_for_key(received: list[WatchEvent], wakeup: asyncio.Event, key: str) -> None:
     async with asyncio.timeout(DEADLINE_S):
         while not any(event.key == key for event in received):
-            woken.clear()
-            await woken.wait()
+            wakeup.clear()
+            await wakeup.wait()
 
 
 async def test_put_get_range_and_delete(address: str) -> None:
@@ -40,8 +40,8 @@ async def test_put_get_range_and_delete(address: str) -> None:
         assert (item.value, item.mod_revision, item.version) == (b"\x00", revision, 1)
         await store.put("a/1", b"x")
         await store.put("b", b"y")
-        listed = await store.range("a")
-        assert ([item.key for item in listed.items], listed.revision) == (["a", "a/1"], revision + 2)
+        key_range = await store.range("a")
+        assert ([item.key for item in key_range.items], key_range.revision) == (["a", "a/1"], revision + 2)
         assert len((await store.range("")).items) == 3
         assert await store.delete("a") is True
         assert await store.delete("a") is False
@@ -102,7 +102,7 @@ async def test_contended_counter_loses_no_increments(address: str) -> None:
         assert item.value == b"20"
 
 
-async def test_leases(address: str) -> None:
+async def test_revoked_lease_deletes_its_keys_and_cannot_be_used(address: str) -> None:
     async with Store(address) as store:
         lease = await store.lease_grant(30)
         assert await store.lease_keep_alive(lease) == 30
@@ -123,20 +123,20 @@ async def test_oversized_value_error_names_the_key(address: str) -> None:
 
 async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> None:
     events: list[WatchEvent] = []
-    woken = asyncio.Event()
+    wakeup = asyncio.Event()
     async with Store(address) as store, asyncio.TaskGroup() as tasks:
         await store.put("w/a", b"1")
-        watching = tasks.create_task(collect(store.watch("w/"), events, woken))
+        watch_task = tasks.create_task(collect(store.watch("w/"), events, wakeup))
         async with asyncio.timeout(DEADLINE_S):
             while not any(event.is_current for event in events):
-                woken.clear()
-                await woken.wait()
+                wakeup.clear()
+                await wakeup.wait()
         await store.put("w/a", b"2")
         await store.delete("w/a")
         await store.put("other", b"")
         await store.put("w/end", b"")
-        await wait_for_key(events, woken, "w/end")
-        watching.cancel()
+        await wait_for_key(events, wakeup, "w/end")
+        watch_task.cancel()
     assert [(event.key, event.value) for event in events] == [
         ("w/a", b"1"),
         ("", None),
@@ -167,28 +167,28 @@ async def test_watch_from_a_revision_has_no_snapshot(address: str, daemon: Daemo
 @pytest.mark.parametrize("is_compacted", [False, True])
 async def test_watch_survives_a_daemon_restart_without_a_gap(tmp_path: Path, is_compacted: bool) -> None:
     """If the missed history was compacted, the watch yields the difference instead."""
-    socket, events, woken = tmp_path / "d.sock", list[WatchEvent](), asyncio.Event()
+    socket, events, wakeup = tmp_path / "d.sock", list[WatchEvent](), asyncio.Event()
     async with Store(f"unix://{socket}") as store, asyncio.TaskGroup() as tasks:
-        watching = tasks.create_task(collect(store.watch("w/"), events, woken))
+        watch_task = tasks.create_task(collect(store.watch("w/"), events, wakeup))
         async with running_daemon(tmp_path / "state", socket):
-            for key in ("w/gone", "w/kept", "w/changed"):
+            for key in ("w/deleted", "w/unchanged", "w/changed"):
                 await store.put(key, b"1")
-            await wait_for_key(events, woken, "w/changed")
+            await wait_for_key(events, wakeup, "w/changed")
         async with running_daemon(tmp_path / "state") as daemon:
-            await daemon.member.propose(DeleteRequest(key=b"w/gone"))
+            await daemon.member.propose(DeleteRequest(key=b"w/deleted"))
             await daemon.member.propose(PutRequest(key=b"w/changed", value=b"2"))
             await daemon.member.propose(PutRequest(key=b"w/new", value=b"3"))
             if is_compacted:
                 await daemon.member.propose(Compact(revision=daemon.member.state.revision))
         del events[:]
         async with running_daemon(tmp_path / "state", socket):
-            await wait_for_key(events, woken, "w/new")
+            await wait_for_key(events, wakeup, "w/new")
             await store.put("w/last", b"")
-            await wait_for_key(events, woken, "w/last")
-        watching.cancel()
+            await wait_for_key(events, wakeup, "w/last")
+        watch_task.cancel()
     assert sorted((event.key, event.value) for event in events) == [
         ("w/changed", b"2"),
-        ("w/gone", None),
+        ("w/deleted", None),
         ("w/last", b""),
         ("w/new", b"3"),
     ]
@@ -207,7 +207,7 @@ async def test_service_watch_survives_a_daemon_restart(tmp_path: Path) -> None:
 
     address = f"unix://{socket}"
     async with Services(address) as services, asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
-        watching = tasks.create_task(follow(services))
+        watch_task = tasks.create_task(follow(services))
         async with running_daemon(tmp_path / "state", socket):
             for id in ("a", "b"):
                 await services.register(instance(id))
@@ -218,7 +218,7 @@ async def test_service_watch_survives_a_daemon_restart(tmp_path: Path) -> None:
             await daemon.services.register(instance("c"), 0)
         async with running_daemon(tmp_path / "state", socket):
             assert sorted([await events.get() for _ in range(3)]) == [("down", "a"), ("up", "c"), ("update", "b")]
-        watching.cancel()
+        watch_task.cancel()
 
 
 async def test_reads_are_retried_but_writes_are_not(tmp_path: Path) -> None:
@@ -226,9 +226,9 @@ async def test_reads_are_retried_but_writes_are_not(tmp_path: Path) -> None:
     async with Store(f"unix://{socket}", timeout_s=DEADLINE_S) as store:
         with pytest.raises(Unavailable):
             await store.put("a", b"1")
-        reading = asyncio.ensure_future(store.get("a"))
+        read_task = asyncio.ensure_future(store.get("a"))
         async with running_daemon(tmp_path / "state", socket):
-            assert await reading is None
+            assert await read_task is None
     async with Store(f"unix://{socket}", timeout_s=0.3) as store:
         with pytest.raises(Unavailable):
             await store.get("a")

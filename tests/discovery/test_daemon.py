@@ -1,4 +1,4 @@
-"""The daemon as a process: it keeps every acknowledged write, whenever it is killed."""
+"""Tests of the daemon as a process. It must keep every acknowledged write, no matter when it is killed."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def test_sigkill_under_load_keeps_acknowledged_writes(process: DaemonProce
         async with Store(process.address) as store:
             stored = {item.key: item.value.rstrip(b"x") for item in (await store.range("w/")).items}
         for key, value in writers.acknowledged.items():
-            # The write in flight may or may not have been applied, but no older value may return.
+            # The write in flight may or may not have been applied, but an older value must not reappear.
             assert stored[key] in (value, writers.attempted[key]), key
     assert "CRITICAL" not in process.log
 
@@ -158,13 +158,13 @@ def test_sigterm_stops_the_daemon_promptly_despite_open_watches(process: DaemonP
         except ServiceError:
             pass
 
-    follower = threading.Thread(target=follow)
-    follower.start()
+    watch_thread = threading.Thread(target=follow)
+    watch_thread.start()
     assert received.wait(DEADLINE_S)
     assert process.child is not None
     process.child.send_signal(signal.SIGTERM)
     assert process.child.wait(1.5) == 0
-    follower.join(DEADLINE_S)
+    watch_thread.join(DEADLINE_S)
     assert not (process.directory / "d.sock").exists()
 
 
@@ -178,7 +178,7 @@ def test_state_and_socket_are_accessible_only_to_the_owner(process: DaemonProces
 
 def test_second_daemon_reports_that_the_state_is_in_use(process: DaemonProcess, tmp_path: Path) -> None:
     process.start()
-    other = subprocess.run(
+    second_daemon = subprocess.run(
         [sys.executable, "-m", "discovery.daemon",
          "--state-dir", str(tmp_path / "state"), "--socket", str(tmp_path / "o")],
         capture_output=True,
@@ -186,8 +186,8 @@ def test_second_daemon_reports_that_the_state_is_in_use(process: DaemonProcess, 
         timeout=DEADLINE_S,
         cwd=Path(__file__).parents[2],
     )  # fmt: skip
-    assert other.returncode == 75
-    assert "in use" in other.stderr
+    assert second_daemon.returncode == 75
+    assert "in use" in second_daemon.stderr
 
 
 @pytest.mark.timing

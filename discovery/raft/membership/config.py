@@ -101,10 +101,10 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
 
     def with_peer(self, peer: Peer) -> Membership:
         """Return the membership with one member added or replaced."""
-        others = [other for other in self.peers if other.id != peer.id]
-        return msgspec.structs.replace(self, peers=tuple(sorted([*others, peer], key=lambda member: member.id)))
+        other_peers = [other for other in self.peers if other.id != peer.id]
+        return msgspec.structs.replace(self, peers=tuple(sorted([*other_peers, peer], key=lambda member: member.id)))
 
-    def added(self, id: str, address: str, uuid: str = "") -> Membership:
+    def with_new_member(self, id: str, address: str, uuid: str = "") -> Membership:
         """Return the membership with a new member that has not joined yet.
 
         Without a `uuid`, any node may become this member, including one that was removed under this ID.
@@ -117,23 +117,23 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             raise AlreadyExists(f"a member with ID {id} or address {address} already exists")
         if len(self.peers) >= MEMBERS_MAX:
             raise Invalid(
-                f"the store cannot have more than {MEMBERS_MAX} members", hint="additional hosts run as proxies"
+                f"the store cannot have more than {MEMBERS_MAX} members", hint="additional hosts run as agents"
             )
         former = tuple(peer for peer in self.former if (peer.uuid != uuid if uuid else peer.id != id))
         return msgspec.structs.replace(self, former=former).with_peer(Peer(id, address, uuid=uuid))
 
-    def removed(self, id: str) -> Membership:
+    def without_member(self, id: str) -> Membership:
         """Return the membership without one member.
 
         Raises:
             NotFound: `id` is not a member.
             Conflict: it is the sole voter.
         """
-        removed = self._get_unless_sole_voter(id)
-        former = (*self.former, removed)[-FORMER_MEMBERS_MAX:] if removed.uuid else self.former
-        return Membership(self.cluster_id, tuple(peer for peer in self.peers if peer != removed), former)
+        removed_peer = self._get_unless_sole_voter(id)
+        former = (*self.former, removed_peer)[-FORMER_MEMBERS_MAX:] if removed_peer.uuid else self.former
+        return Membership(self.cluster_id, tuple(peer for peer in self.peers if peer != removed_peer), former)
 
-    def joined(self, id: str, address: str, incarnation: int) -> Membership:
+    def with_incarnation(self, id: str, address: str, incarnation: int) -> Membership:
         """Return the membership after a member has joined with a new incarnation. It always joins as a learner.
 
         Raises:
@@ -147,7 +147,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
         """Return the membership with a member marked as eligible for promotion. Raises `NotFound`."""
         return self.with_peer(msgspec.structs.replace(self._get(id), is_promotable=True))
 
-    def demoted(self, id: str) -> Membership:
+    def with_demotion(self, id: str) -> Membership:
         """Return the membership with a member demoted to a learner that is not promoted automatically.
 
         Raises:
@@ -240,17 +240,19 @@ def load_identity(directory: Path, member_id: str, disk: DiskIO = DISK, *, has_l
         identity = Identity(member_id, secrets.randbits(62) + 1)
         save_identity(directory, identity, disk)
         return identity
-    stored = read_identity(directory, disk)
-    if stored.member_id != member_id:
-        raise Conflict(f"{directory} belongs to member {stored.member_id!r}, not to {member_id!r}")
+    stored_identity = read_identity(directory, disk)
+    if stored_identity.member_id != member_id:
+        raise Conflict(f"{directory} belongs to member {stored_identity.member_id!r}, not to {member_id!r}")
     if has_log:
-        return stored
-    lost = stored.cluster_id or stored.lost_cluster_id
-    if lost:
+        return stored_identity
+    lost_cluster_id = stored_identity.cluster_id or stored_identity.lost_cluster_id
+    if lost_cluster_id:
         log.warning("%s: the log is missing; rejoining the cluster as a learner", directory)
-    renewed = msgspec.structs.replace(stored, incarnation=secrets.randbits(62) + 1, lost_cluster_id=lost)
-    save_identity(directory, renewed, disk)
-    return renewed
+    new_identity = msgspec.structs.replace(
+        stored_identity, incarnation=secrets.randbits(62) + 1, lost_cluster_id=lost_cluster_id
+    )
+    save_identity(directory, new_identity, disk)
+    return new_identity
 
 
 def read_identity(directory: Path, disk: DiskIO = DISK) -> Identity:

@@ -35,9 +35,9 @@ def next_change(current: Membership, leader_id: str, ready: Collection[str], los
     placeholder = [peer for peer in voters if peer not in live_voters][:1]
     candidates = sorted(live_voters + learners, key=rank) + placeholder
     count = min(VOTERS_MAX, len(candidates))
-    chosen = candidates[: count - (count + 1) % 2]
+    target_voters = candidates[: count - (count + 1) % 2]
     # Demote first, because a lost voter raises the quorum size without contributing to it.
-    surplus = [peer for peer in voters if peer not in chosen]
-    if surplus:
-        return max(surplus, key=lambda peer: (peer.id in lost, rank(peer)))
-    return next((peer for peer in chosen if not peer.is_voter), None)
+    surplus_voters = [peer for peer in voters if peer not in target_voters]
+    if surplus_voters:
+        return max(surplus_voters, key=lambda peer: (peer.id in lost, rank(peer)))
+    return next((peer for peer in target_voters if not peer.is_voter), None)

@@ -80,8 +80,8 @@ class DiskIO:
         """Write all of `raw` at an offset, and return the end offset."""
         view = memoryview(raw)
         while view:
-            written = self.write(fd, view, offset)
-            view, offset = view[written:], offset + written
+            written_bytes = self.write(fd, view, offset)
+            view, offset = view[written_bytes:], offset + written_bytes
         return offset
 
 

@@ -24,7 +24,7 @@ RECORD_BYTES_MAX = 64 * 1024 * 1024
 
 _MARKER = b"\xd5HR\x1e"
 _HEAD = struct.Struct(">4sIIQ")
-_COVERED = struct.Struct(">IQ")
+_CHECKSUMMED_FIELDS = struct.Struct(">IQ")
 
 
 class CorruptFile(Exception):
@@ -62,7 +62,7 @@ def check_header(raw: bytes, kind: bytes, name: str) -> None:
 
 def encode(payload: bytes, durable: int = 0) -> bytes:
     """Encode one record."""
-    crc = zlib.crc32(payload, zlib.crc32(_COVERED.pack(len(payload), durable)))
+    crc = zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(len(payload), durable)))
     return _HEAD.pack(_MARKER, len(payload), crc, durable) + payload
 
 
@@ -75,7 +75,7 @@ def decode_at(raw: bytes, offset: int) -> FileRecord | None:
     if marker != _MARKER or length > RECORD_BYTES_MAX or end > len(raw):
         return None
     payload = raw[offset + _HEAD.size : end]
-    if zlib.crc32(payload, zlib.crc32(_COVERED.pack(length, durable))) != crc:
+    if zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(length, durable))) != crc:
         return None
     return FileRecord(payload, durable, end)
 

@@ -56,12 +56,12 @@ def save(directory: Path, index: int, term: int, chunks: Iterable[bytes], disk: 
     try:
         fd = disk.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
-            end = synced = 0
+            end = synced_bytes = 0
             for part in encode_file(index, term, chunks):
                 end = disk.write_all(fd, part, end)
-                if end - synced >= SYNC_BYTES:
+                if end - synced_bytes >= SYNC_BYTES:
                     disk.fdatasync(fd)
-                    synced = end
+                    synced_bytes = end
             disk.fsync(fd)
         finally:
             disk.close(fd)

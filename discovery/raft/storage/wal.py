@@ -64,7 +64,7 @@ RESERVE = "reserve"
 _RESERVE_BYTES = 1024 * 1024
 _PREALLOCATE_BYTES = 1024 * 1024
 _FAST_SYNC_S = 0.001
-_CLOSED = ".closed"
+_CLOSED_SUFFIX = ".closed"
 NO_OP_COMMAND = b"\x01"
 """The command of the first entry in memory, which only provides the index and term that the log starts from."""
 
@@ -141,9 +141,9 @@ class WriteAheadLog:
         self._segments: list[_Segment] = []
         self._pending: list[bytes] = []
         self._fd = -1
-        self._size = 0
-        self._durable = 0
-        self._allocated = 0
+        self._size_bytes = 0
+        self._durable_bytes = 0
+        self._allocated_bytes = 0
         self.bytes_since_snapshot = 0
         self.sync_histogram = Histogram(
             "discovery_log_sync_seconds",
@@ -168,11 +168,11 @@ class WriteAheadLog:
             self.entries.insert(0, (NO_OP_COMMAND, snapshot_index, snapshot_term))
         self.term = max(recovered.term, snapshot_term)
         self.vote = recovered.vote if self.term == recovered.term else None
-        if self._segments and self._segments[-1].path.suffix == _CLOSED:
+        if self._segments and self._segments[-1].path.suffix == _CLOSED_SUFFIX:
             raise CorruptFile(f"{self._segments[-1].path} is closed, but the segment after it is missing")
         if self._segments:
-            self._open_last()
-            self._close_older()
+            self._open_last_segment()
+            self._close_older_segments()
         else:
             self._create_segment()
         if recovered.conflicts_with_snapshot:
@@ -239,14 +239,14 @@ class WriteAheadLog:
                 await asyncio.get_running_loop().run_in_executor(self._writer, self._write, raw, offset)
             finally:
                 self._is_syncing = False
-        self._durable = max(self._durable, offset + len(raw))
+        self._durable_bytes = max(self._durable_bytes, offset + len(raw))
 
     def sync_now(self) -> None:
         """Like `sync`, but block the event loop. For rare writes that must be durable immediately."""
         assert not self._is_syncing, "a sync is in progress in the worker thread"
         raw, offset = self._take_pending()
         self._write(raw, offset)
-        self._durable = max(self._durable, offset + len(raw))
+        self._durable_bytes = max(self._durable_bytes, offset + len(raw))
 
     def rotate(self) -> None:
         """Start a new segment, so that the current one can be deleted once a snapshot covers it.
@@ -256,27 +256,28 @@ class WriteAheadLog:
         """
         assert not self._is_syncing, "a sync is in progress in the worker thread"
         assert not self.is_dirty, "cannot rotate with unsynced records"
-        old, size, allocated = self._fd, self._size, self._allocated
+        old_fd, size_bytes, allocated_bytes = self._fd, self._size_bytes, self._allocated_bytes
         # Only the last segment may end in zeros.
-        self._disk.truncate(old, size)
-        self._disk.fsync(old)
-        self._allocated, self._fd = size, -1
+        self._disk.truncate(old_fd, size_bytes)
+        self._disk.fsync(old_fd)
+        self._allocated_bytes, self._fd = size_bytes, -1
         try:
             self._create_segment()
         except OSError:
-            self._fd, self._size, self._durable, self._allocated = old, size, size, min(size, allocated)
+            self._fd, self._size_bytes, self._durable_bytes = old_fd, size_bytes, size_bytes
+            self._allocated_bytes = min(size_bytes, allocated_bytes)
             raise
-        self._disk.close(old)
-        self._close_older()
+        self._disk.close(old_fd)
+        self._close_older_segments()
 
-    def _close_older(self) -> None:
+    def _close_older_segments(self) -> None:
         """Rename every segment except the last to `*.closed`."""
-        unclosed = [segment for segment in self._segments[:-1] if segment.path.suffix != _CLOSED]
-        for segment in unclosed:
-            path = segment.path.with_name(segment.path.name + _CLOSED)
+        unclosed_segments = [segment for segment in self._segments[:-1] if segment.path.suffix != _CLOSED_SUFFIX]
+        for segment in unclosed_segments:
+            path = segment.path.with_name(segment.path.name + _CLOSED_SUFFIX)
             self._disk.rename(segment.path, path)
             segment.path = path
-        if unclosed:
+        if unclosed_segments:
             self._disk.sync_directory(self._directory)
 
     def compact(self, index: int, *, keep: int = 0) -> None:
@@ -333,18 +334,17 @@ class WriteAheadLog:
             log.warning("%s: the disk is full; releasing the reserve file", self._directory)
             self._disk.unlink(self._reserve)
             self._disk.truncate(self._fd, offset)  # The partial write was never acknowledged.
-            self._allocated = offset
+            self._allocated_bytes = offset
             self._write_durably(raw, offset, is_disk_full=True)
 
     def _write_durably(self, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
         end = offset + len(raw)
-        written = self._disk.write_all(
-            self._fd, raw + bytes(_SYNCED_BYTES), offset
-        )  # Leave space for the `synced` record.
-        if written > self._allocated:
-            self._allocated = written
+        # Leave space for the `synced` record.
+        write_end = self._disk.write_all(self._fd, raw + bytes(_SYNCED_BYTES), offset)
+        if write_end > self._allocated_bytes:
+            self._allocated_bytes = write_end
             if not is_disk_full:
-                self._preallocate(written)
+                self._preallocate(write_end)
         start_s = clock.monotonic_s()
         self._disk.fdatasync(self._fd)
         duration_s = clock.monotonic_s() - start_s
@@ -354,24 +354,24 @@ class WriteAheadLog:
 
     def _preallocate(self, end: int) -> None:
         try:
-            self._allocated = self._disk.write_all(self._fd, bytes(_PREALLOCATE_BYTES), end)
+            self._allocated_bytes = self._disk.write_all(self._fd, bytes(_PREALLOCATE_BYTES), end)
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
             self._disk.truncate(self._fd, end)  # The records fit, and preallocation is optional.
 
     def _append_record(self, payload: bytes) -> None:
-        raw = frames.encode(payload, self._durable)
+        raw = frames.encode(payload, self._durable_bytes)
         self._pending.append(raw)
-        self._size += len(raw)
+        self._size_bytes += len(raw)
         self.bytes_since_snapshot += len(raw)
         if self.entries:
             self._segments[-1].last_index = self.entries[-1][1]
 
     def _take_pending(self) -> tuple[bytes, int]:
         raw, self._pending = b"".join(self._pending), []
-        offset = self._size - len(raw)
-        self._size += _SYNCED_BYTES
+        offset = self._size_bytes - len(raw)
+        self._size_bytes += _SYNCED_BYTES
         return raw, offset
 
     def _term_record(self) -> bytes:
@@ -384,7 +384,7 @@ class WriteAheadLog:
         raw = frames.header(_KIND) + frames.encode(self._term_record())
         raw += frames.encode(_NUMBER.pack(_FOLLOWS, last_index))
         self._fd = self._disk.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
-        self._allocated = 0
+        self._allocated_bytes = 0
         try:
             self._write(raw, 0)
             self._disk.sync_directory(self._directory)
@@ -393,16 +393,16 @@ class WriteAheadLog:
             self._fd = -1
             self._disk.unlink(path)
             raise
-        self._size, self._durable = len(raw) + _SYNCED_BYTES, len(raw)
+        self._size_bytes, self._durable_bytes = len(raw) + _SYNCED_BYTES, len(raw)
         self._segments.append(_Segment(path, last_index))
 
-    def _open_last(self) -> None:
+    def _open_last_segment(self) -> None:
         """Open the last segment for writing. Sync it first, because recovered data may only be in the page cache."""
         path = self._segments[-1].path
         self._fd = self._disk.open(path, os.O_RDWR)
         self._disk.fsync(self._fd)
         self._disk.sync_directory(self._directory)
-        self._allocated = self._disk.size(path)
+        self._allocated_bytes = self._disk.size(path)
 
     # Reading
 
@@ -416,7 +416,7 @@ class WriteAheadLog:
                 self._disk.unlink(path)
                 continue
             self._read_segment(path, raw, recovered, may_be_torn=is_last)
-            self.bytes_since_snapshot += self._size
+            self.bytes_since_snapshot += self._size_bytes
 
     def _read_segment(self, path: Path, raw: bytes, recovered: _RecoveredState, *, may_be_torn: bool) -> None:
         if may_be_torn and not self._segments and frames.is_unfinished(raw):
@@ -433,7 +433,7 @@ class WriteAheadLog:
             log.warning("%s: truncating a torn tail of up to %d unacknowledged bytes", path, len(raw) - end)
             self._truncate_file(path, end)
         self._segments.append(segment)
-        self._size = self._durable = end
+        self._size_bytes = self._durable_bytes = end
 
     def _truncate_file(self, path: Path, end: int) -> None:
         fd = self._disk.open(path, os.O_RDWR)

@@ -133,7 +133,7 @@ class WriteBatch:
     """
 
     def __init__(self) -> None:
-        self._waiting: list[_Connection] = []
+        self._pending_connections: list[_Connection] = []
         self._is_open = False
 
     def __enter__(self) -> None:
@@ -144,13 +144,13 @@ class WriteBatch:
         self._flush()
 
     def add(self, connection: _Connection) -> None:
-        if not self._waiting and not self._is_open:
+        if not self._pending_connections and not self._is_open:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._waiting.append(connection)
+        self._pending_connections.append(connection)
 
     def _flush(self) -> None:
-        while self._waiting:
-            self._waiting.pop(0).flush()
+        while self._pending_connections:
+            self._pending_connections.pop(0).flush()
 
 
 class _Connection(asyncio.Protocol):
@@ -176,7 +176,7 @@ class _Connection(asyncio.Protocol):
             transport.abort()
             return
         self.uuid = identity.node_uuid_of(identity.peer_certificate(transport) or {})
-        if self.uuid in self.peers.refused:
+        if self.uuid in self.peers.refused_uuids:
             self.peers.warn(f"refused {_peer_address(transport)}: this node was removed as member {self.id}")
             transport.abort()
             return
@@ -260,15 +260,15 @@ class PeerTransport:
         self.handler = handler
         self.batch = WriteBatch()
         self._address = split_address(address)
-        self._server = credentials.reloading(is_server=True)
-        self._client = credentials.reloading(is_server=False)
-        self.refused: set[str] = set()
-        self._recorded: dict[str, str] = {}
-        self._moved: dict[str, str] = {}
+        self._server_context = credentials.reloading(is_server=True)
+        self._client_context = credentials.reloading(is_server=False)
+        self.refused_uuids: set[str] = set()
+        self._member_addresses: dict[str, str] = {}
+        self._moved_addresses: dict[str, str] = {}
         self._targets: dict[str, str] = {}
-        self._unlisted: dict[str, str] = {}
+        self._unlisted_addresses: dict[str, str] = {}
         self._last_warning_s = 0.0
-        self._dialling: dict[str, asyncio.Task[None]] = {}
+        self._dial_tasks: dict[str, asyncio.Task[None]] = {}
         self._outgoing: dict[str, _Connection] = {}
         self._incoming: dict[str, _Connection] = {}
         self._tasks: asyncio.TaskGroup | None = None
@@ -290,16 +290,22 @@ class PeerTransport:
 
         Unlisted members of this cluster that have connected to this member also stay connected.
         """
-        self._unlisted = {id: address for id, address in self._unlisted.items() if id not in addresses}
-        self._moved = {id: address for id, address in self._moved.items() if addresses.get(id) == self._recorded[id]}
-        self._recorded = addresses
+        self._unlisted_addresses = {
+            id: address for id, address in self._unlisted_addresses.items() if id not in addresses
+        }
+        self._moved_addresses = {
+            id: address
+            for id, address in self._moved_addresses.items()
+            if addresses.get(id) == self._member_addresses[id]
+        }
+        self._member_addresses = addresses
         for connection in self._incoming.values():
-            if connection.hello is not None and connection.hello.address and connection.uuid not in self.refused:
+            if connection.hello is not None and connection.hello.address and connection.uuid not in self.refused_uuids:
                 self._use_announced_address(connection.id, connection.hello)
-        addresses = self._unlisted | addresses | self._moved
+        addresses = self._unlisted_addresses | addresses | self._moved_addresses
         for id in [id for id, address in self._targets.items() if addresses.get(id) != address]:
             self._targets.pop(id)
-            if task := self._dialling.pop(id, None):
+            if task := self._dial_tasks.pop(id, None):
                 task.cancel()
         for id, address in addresses.items():
             if id not in self._targets:
@@ -308,30 +314,30 @@ class PeerTransport:
     def _use_announced_address(self, id: str, hello: Hello) -> None:
         """Dial back a connected member of this cluster that the membership omits or lists at another address."""
         cluster_id = self.handler.local_hello().cluster_id
-        if id not in self._recorded:
-            has_capacity = id in self._unlisted or len(self._unlisted) < UNLISTED_PEERS_MAX
+        if id not in self._member_addresses:
+            has_capacity = id in self._unlisted_addresses or len(self._unlisted_addresses) < UNLISTED_PEERS_MAX
             if hello.cluster_id == cluster_id != 0 and has_capacity:
-                self._unlisted[id] = hello.address
-        elif hello.address == self._recorded[id]:
-            self._moved.pop(id, None)
+                self._unlisted_addresses[id] = hello.address
+        elif hello.address == self._member_addresses[id]:
+            self._moved_addresses.pop(id, None)
         elif hello.cluster_id in (0, cluster_id):
             if hello.address != self._targets.get(id):
                 log.info("%s is now at %s", id, hello.address)
-            self._moved[id] = hello.address
+            self._moved_addresses[id] = hello.address
 
     def refuse(self, uuids: set[str]) -> None:
         """Close all connections to the nodes with these IDs, and refuse new ones."""
-        self.refused = uuids
+        self.refused_uuids = uuids
         for connection in [*self._outgoing.values(), *self._incoming.values()]:
             if connection.uuid in uuids:
-                self._unlisted.pop(connection.id, None)
+                self._unlisted_addresses.pop(connection.id, None)
                 connection.close()
-        self.set_peers(self._recorded)
+        self.set_peers(self._member_addresses)
 
     def _start(self, id: str, address: str) -> None:
         self._targets[id] = address
         if self._tasks is not None:
-            self._dialling[id] = self._tasks.create_task(self._dial(id, address))
+            self._dial_tasks[id] = self._tasks.create_task(self._dial(id, address))
 
     async def run(self) -> None:
         """Accept and maintain connections until cancelled.
@@ -342,17 +348,17 @@ class PeerTransport:
         host, port = self._address
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
-            listening = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+            listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         except OSError as error:  # `Member` would treat an `OSError` as a disk failure.
             hint = "free that port, or set raft_address to an address of this host"
             raise Unavailable(f"cannot listen for other members: {error.strerror}", hint=hint) from error
-        with listening:
-            listening.setblocking(False)
+        with listener:
+            listener.setblocking(False)
             try:
                 async with asyncio.TaskGroup() as self._tasks:
                     for id, address in self._targets.items():
                         self._start(id, address)
-                    self._tasks.create_task(self._acceptor(listening).serve())
+                    self._tasks.create_task(self._acceptor(listener).serve())
                     await self._sweep()
             finally:
                 self._tasks = None
@@ -382,7 +388,7 @@ class PeerTransport:
         if self._outgoing.get(id) is connection:
             self.handler.peer_connected(id, hello)
         elif connection.expected_id is None:
-            self.set_peers(self._recorded)
+            self.set_peers(self._member_addresses)
 
     def on_closed(self, connection: _Connection) -> None:
         if self._incoming.get(connection.id) is connection:
@@ -394,15 +400,15 @@ class PeerTransport:
 
     # Tasks
 
-    def _acceptor(self, listening: socket.socket) -> Acceptor:
+    def _acceptor(self, listener: socket.socket) -> Acceptor:
         protocol_factory = partial(_Connection, self, None)
         return Acceptor(
-            listening,
-            self._server,
+            listener,
+            self._server_context,
             protocol_factory,
             HANDSHAKES_MAX,
             configure_socket=_set_socket_options,
-            on_connected=self._server.track,
+            on_connected=self._server_context.track,
         )
 
     async def _dial(self, id: str, address: str) -> None:
@@ -427,9 +433,11 @@ class PeerTransport:
         sock = await self._open_socket(address)
         try:
             async with asyncio.timeout(acceptor.HANDSHAKE_TIMEOUT_S):
-                await loop.create_connection(lambda: connection, sock=sock, ssl=self._client(), server_hostname="")
+                await loop.create_connection(
+                    lambda: connection, sock=sock, ssl=self._client_context(), server_hostname=""
+                )
             if not connection.closed.done():
-                self._client.track(connection.transport)
+                self._client_context.track(connection.transport)
                 self._outgoing[id] = connection
                 if connection.hello is not None:
                     self.on_hello(connection)
@@ -461,20 +469,20 @@ class PeerTransport:
         """Close connections that have timed out or whose CA is no longer trusted, and ping idle ones."""
         while True:
             await asyncio.sleep(1.0)
-            now = clock.monotonic_s()
+            now_s = clock.monotonic_s()
             for connection in list(self._incoming.values()):
                 limit_s = IDLE_TIMEOUT_S if connection.hello is not None else acceptor.HANDSHAKE_TIMEOUT_S
-                if now - connection.last_received_s > limit_s:
+                if now_s - connection.last_received_s > limit_s:
                     log.info(
                         "disconnecting %s after %.0f s without a message",
                         connection.id,
-                        now - connection.last_received_s,
+                        now_s - connection.last_received_s,
                     )
                     connection.close()
             for connection in list(self._outgoing.values()):
-                if connection.hello is None and now - connection.start_s > acceptor.HANDSHAKE_TIMEOUT_S:
+                if connection.hello is None and now_s - connection.start_s > acceptor.HANDSHAKE_TIMEOUT_S:
                     connection.close()
-                elif now - connection.last_sent_s > PING_INTERVAL_S:
+                elif now_s - connection.last_sent_s > PING_INTERVAL_S:
                     connection.send(Ping())
-            self._server.close_distrusted()
-            self._client.close_distrusted()
+            self._server_context.close_distrusted()
+            self._client_context.close_distrusted()

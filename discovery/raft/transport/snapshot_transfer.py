@@ -26,9 +26,9 @@ class _Transfer:
     fd: int
     index: int
     term: int
-    size: int
+    size_bytes: int
     offset: int = 0
-    sent_s: float = 0.0
+    last_sent_s: float = 0.0
 
 
 class SnapshotSender:
@@ -53,29 +53,29 @@ class SnapshotSender:
         if transfer is None:
             path = snapshot.path_of(self._directory, position[0])
             try:
-                size = self._disk.size(path)
-                transfer = _Transfer(self._disk.open(path, os.O_RDONLY), *position, size)
+                size_bytes = self._disk.size(path)
+                transfer = _Transfer(self._disk.open(path, os.O_RDONLY), *position, size_bytes)
             except FileNotFoundError:
                 return None  # A newer snapshot has just replaced it.
             self._transfers[id] = transfer
-            log.info("%s is too far behind; sending the snapshot at index %d (%d bytes)", id, position[0], size)
-        now = clock.monotonic_s()
-        if now < transfer.sent_s + _RESEND_DELAY_S:
+            log.info("%s is too far behind; sending the snapshot at index %d (%d bytes)", id, position[0], size_bytes)
+        now_s = clock.monotonic_s()
+        if now_s < transfer.last_sent_s + _RESEND_DELAY_S:
             return None
-        transfer.sent_s = now
-        data = self._disk.read(transfer.fd, min(CHUNK_BYTES, transfer.size - transfer.offset), transfer.offset)
-        return SnapshotChunk(term, transfer.index, transfer.term, transfer.offset, transfer.size, data)
+        transfer.last_sent_s = now_s
+        data = self._disk.read(transfer.fd, min(CHUNK_BYTES, transfer.size_bytes - transfer.offset), transfer.offset)
+        return SnapshotChunk(term, transfer.index, transfer.term, transfer.offset, transfer.size_bytes, data)
 
     def acknowledge(self, id: str, reply: SnapshotChunkReply) -> bool:
         """Record a follower's progress, and return whether it has the whole snapshot."""
         transfer = self._transfers.get(id)
-        if transfer is None or transfer.index != reply.index or not 0 <= reply.offset <= transfer.size:
+        if transfer is None or transfer.index != reply.index or not 0 <= reply.offset <= transfer.size_bytes:
             return False
-        if reply.offset == transfer.size:
+        if reply.offset == transfer.size_bytes:
             self.cancel(id)
             return True
         if reply.offset != transfer.offset:
-            transfer.offset, transfer.sent_s = reply.offset, 0.0
+            transfer.offset, transfer.last_sent_s = reply.offset, 0.0
         return False
 
     def cancel(self, id: str) -> None:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 LINE_BYTES_MAX = 8 * 1024 * 1024
 IDLE_TIMEOUT_S = 15.0
-"""How long an idle connection may be reused. This is shorter than our servers' keep-alive timeout."""
+"""How long an idle connection may be reused. This is shorter than the servers' keep-alive timeout."""
 _READ_BYTES = 256 * 1024
 _IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE"})
 _CONNECTION_ERRORS = (OSError, httptools.HttpParserError)
@@ -212,7 +212,7 @@ class HttpClient:
     ) -> Any:
         """Send a request and decode the response as `into`, or return raw bytes if `into` is `None`.
 
-        `body` is encoded as JSON. `data` is sent as it is.
+        `body` is encoded as JSON. `data` is sent unchanged.
 
         Raises:
             ServiceError: The error that the server raised.

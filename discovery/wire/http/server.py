@@ -442,9 +442,9 @@ async def send_stream(
             if not done:
                 await ctx.write(keep_alive)
                 continue
-            finished, next_part = next_part, None
+            finished_future, next_part = next_part, None
             try:
-                part = finished.result()
+                part = finished_future.result()
             except StopAsyncIteration:
                 break
             if isinstance(part, bytes):
@@ -475,8 +475,8 @@ async def _send_file(ctx: RequestContext, part: FilePart) -> None:
     if transport.is_closing():
         raise ConnectionResetError(ctx.target)
     transport.write(b"%x\r\n%b" % (len(part.head) + part.size + part.trailer_bytes, part.head))
-    sent = await asyncio.get_running_loop().sendfile(transport, part.file, part.offset, part.size)
-    transport.write(part.trailer(sent) + b"\r\n")
+    sent_bytes = await asyncio.get_running_loop().sendfile(transport, part.file, part.offset, part.size)
+    transport.write(part.trailer(sent_bytes) + b"\r\n")
 
 
 @asynccontextmanager
@@ -521,7 +521,7 @@ async def iter_frames(websocket: MessageSocket) -> AsyncIterator[frames.Frame]:
 
 @asynccontextmanager
 async def listen_unix(app: Application, path: Path, mode: int = 0o600) -> AsyncIterator[None]:
-    """Serve on a unix socket. A stale socket file is replaced, and the file is removed on exit."""
+    """Serve on a Unix socket. A stale socket file is replaced, and the file is removed on exit."""
     loop = asyncio.get_running_loop()
     async with protocol_factory(app, ConnectionLimit(CONNECTIONS_MAX, FIRST_REQUEST_TIMEOUT_S)) as factory:
         path.unlink(missing_ok=True)

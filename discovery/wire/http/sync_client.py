@@ -74,19 +74,21 @@ class SyncHttpClient:
             if parts.scheme == "unix":
                 return _connect_unix(parts.path, self.timeout_s)
             port = parts.port or (443 if parts.scheme == "https" else 80)
-            plain = socket.create_connection((self.connect_to or parts.hostname or "", port), self.connect_timeout_s)
+            tcp_socket = socket.create_connection(
+                (self.connect_to or parts.hostname or "", port), self.connect_timeout_s
+            )
         except OSError as error:
             raise Unavailable(
                 f"{self.address} cannot be reached: {error}", hint="check that the cluster is running"
             ) from error
-        enable_keepalive(plain)
-        limit_retransmission(plain)
+        enable_keepalive(tcp_socket)
+        limit_retransmission(tcp_socket)
         if context is None:
-            return plain
+            return tcp_socket
         try:
-            secure = context.wrap_socket(plain, server_hostname=parts.hostname)
+            tls_socket = context.wrap_socket(tcp_socket, server_hostname=parts.hostname)
         except (ssl.SSLError, OSError) as error:
-            plain.close()
+            tcp_socket.close()
             if not self.tls and isinstance(
                 error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionError | TimeoutError
             ):
@@ -95,14 +97,14 @@ class SyncHttpClient:
                 f"{self.address}: TLS: {error}",
                 hint=_TLS_HINT if self.tls else "add the cluster with its pin: flynn cluster add -p PIN …",
             ) from error
-        certificate = secure.getpeercert(binary_form=True) or b""
+        certificate = tls_socket.getpeercert(binary_form=True) or b""
         if self.pin and not hmac.compare_digest(certificate_pin(certificate), self.pin):
-            secure.close()
+            tls_socket.close()
             raise Unauthorized(
                 f"{self.address}: the certificate does not match the pin",
                 hint="after `hostd rotate`, a restore or a rebuild, run the `flynn cluster add` line that it printed",
             )
-        return secure
+        return tls_socket
 
     def _context(self) -> ssl.SSLContext:
         if not self.pin:

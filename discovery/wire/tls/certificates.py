@@ -110,7 +110,7 @@ def issue(
 def create_self_signed(
     common_name: str, hosts: Iterable[str] = (), purposes: Iterable[x509.ObjectIdentifier] = (SERVER_AUTH,)
 ) -> CertifiedKey:
-    """Create a key and a self-signed certificate for peers to pin. `common_name` is cut to 64 characters."""
+    """Create a key and a self-signed certificate for peers to pin. `common_name` is truncated to 64 characters."""
     key, subject = _create_key(), subject_name(common_name[:_COMMON_NAME_LENGTH_MAX])
     # There is no key usage extension. The key signs its own certificate, but only a CA may assert keyCertSign.
     builder = _as_end_entity(_builder(subject, subject, key), purposes, [host_alt_name(host) for host in hosts])

@@ -66,7 +66,7 @@ class ReloadingContext:
         self._files = files
         self._version = self._read_version()
         self._context = build()
-        self._dropped: set[object] = set()
+        self._distrusted_subjects: set[object] = set()
         """The subjects of the CAs that are no longer trusted."""
         self._connections: WeakKeyDictionary[Any, tuple[object, socket.socket]] = WeakKeyDictionary()
 
@@ -80,7 +80,7 @@ class ReloadingContext:
                 if not isinstance(error, ssl.SSLError | FileNotFoundError | ValueError):
                     return self._context  # Possibly transient, such as EMFILE. Retry on the next call.
             else:
-                self._dropped = (self._dropped | _subjects(self._context)) - _subjects(context)
+                self._distrusted_subjects = (self._distrusted_subjects | _subjects(self._context)) - _subjects(context)
                 self._context = context
             self._version = version
         return self._context
@@ -91,13 +91,13 @@ class ReloadingContext:
             self._connections[transport] = certificate["issuer"], transport.get_extra_info("socket")
 
     def close_distrusted(self) -> None:
-        """Close the tracked connections whose peer was certified by a CA that has left the trust file."""
+        """Close the tracked connections whose peer's CA was removed from the trust file."""
         self()
         for transport, (issuer, sock) in list(self._connections.items()):
-            if issuer in self._dropped:
+            if issuer in self._distrusted_subjects:
                 del self._connections[transport]
-                with contextlib.suppress(OSError):  # already closed
-                    sock.shutdown(socket.SHUT_RDWR)  # `abort` would leave a running `sendfile` blocked
+                with contextlib.suppress(OSError):  # Already closed.
+                    sock.shutdown(socket.SHUT_RDWR)  # `abort` would leave a running `sendfile` blocked.
 
     def _read_version(self) -> list[tuple[int, int, int]]:
         version = []
@@ -118,7 +118,7 @@ def reloading_server_context(ca: Path, certificate: Path) -> ReloadingContext:
 
 
 def explain_verify_error(error: ssl.SSLCertVerificationError) -> str:
-    """Return why a peer's certificate was refused, with the likely cause."""
+    """Describe a failed verification of a peer's certificate, with the likely cause."""
     if error.verify_code in (_NOT_YET_VALID, _EXPIRED):
         return f"{error.verify_message}; check this node's clock, which reads {time.ctime(clock.now_s())}"
     return f"{error.verify_message}; the peer may belong to another cluster, or one side missed `hostd rotate`"

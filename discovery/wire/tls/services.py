@@ -3,8 +3,8 @@
 Every port is `HOST_IP:PORT`, and ports are reused, so an address does not identify the listener. A client therefore
 connects to an address and verifies the name `SERVICE.discoverd` against the cluster's CA before it sends a key.
 
-hostd keeps one directory per service on each node, and only that service's jobs mount it (the grant `tls`, named by
-`TLS_DIR`). hostd replaces the files when the CA changes. They are re-read for the next connection.
+hostd keeps one directory per service on each node. Only that service's jobs mount it, through the `tls` grant, and
+`TLS_DIR` holds its path. hostd replaces the files when the CA changes. They are reloaded for the next connection.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class TlsFiles:
         context.hostname_checks_common_name = False
         if is_server:
             context.verify_mode = ssl.CERT_OPTIONAL
-            context.num_tickets = 0  # a resumed session would skip the check against a replaced CA
+            context.num_tickets = 0  # A resumed session would skip the check against a replaced CA.
         context.load_verify_locations(self.ca_file)
         if self._certificate_file:
             context.load_cert_chain(self._certificate_file)
@@ -73,7 +73,7 @@ class TlsFiles:
 
 @dataclass(frozen=True)
 class ServicePeer:
-    """The service that a client expects at the other end, and the files with which it verifies that."""
+    """The service that a client expects at the other end, and the files used to verify its certificate."""
 
     service: str
     files: TlsFiles

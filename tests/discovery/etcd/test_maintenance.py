@@ -40,7 +40,7 @@ class DaemonCluster(Members):
     def start(self, id: str, *, disk: DiskIO = DISK) -> Member:
         daemon = self.daemons[id] = Daemon.create(self.directory / id, id, self.cluster(id), TIMING)
         self.live[id] = daemon.member
-        self.running[id] = self.tasks.create_task(self._serve(id, daemon))
+        self.member_tasks[id] = self.tasks.create_task(self._serve(id, daemon))
         return daemon.member
 
     async def _serve(self, id: str, daemon: Daemon) -> None:

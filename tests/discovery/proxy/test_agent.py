@@ -33,10 +33,10 @@ from hostd.node.ca import Authority
 from tests.discovery.client import Get, Services, Store
 from tests.discovery.conftest import DEADLINE_S, DaemonProcess, running_daemon
 from tests.discovery.registry.test_dns import free_port
-from tests.discovery.store.test_state_model import DELETES, PUTS, TRANSACTIONS, near
+from tests.discovery.store.test_state_model import DELETES, PUTS, TRANSACTIONS, with_relative_revisions
 from tests.support.waiting import async_wait_until
 
-EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0")
+ALL_KEYS = RangeRequest(key=b"\0", range_end=b"\0")
 
 
 @pytest.fixture(autouse=True)
@@ -73,7 +73,7 @@ def agent_address(agent: Agent, tmp_path: Path) -> str:
 
 async def assert_mirrored(agent: Agent, state: State) -> None:
     await async_wait_until("the mirror catches up", lambda: agent.mirror.state.revision == state.revision)
-    assert agent.mirror.state.read(EVERYTHING) == state.read(EVERYTHING)
+    assert agent.mirror.state.read(ALL_KEYS) == state.read(ALL_KEYS)
 
 
 async def test_agent_serves_the_same_api_as_a_member(agent_address: str, agent: Agent, daemon: Daemon) -> None:
@@ -103,7 +103,7 @@ async def test_agent_serves_the_same_api_as_a_member(agent_address: str, agent: 
             await services.remove("web")
         assert await services.all() == [Service(name="db", leader_type="manual")]
     await assert_mirrored(agent, daemon.member.state)
-    assert daemon.member.state.read(EVERYTHING).count == 3
+    assert daemon.member.state.read(ALL_KEYS).count == 3
 
 
 async def test_new_agent_copies_the_store_in_pages(daemon: Daemon, address: str, tmp_path: Path) -> None:
@@ -137,8 +137,8 @@ async def test_disconnected_agent_serves_only_local_reads(process: DaemonProcess
         async with Store(local_address, timeout_s=1.0) as store, Services(local_address, timeout_s=1.0) as services:
             assert [instance.host for instance in await services.instances("web")] == ["10.0.0.1"]
             assert (await query_dns(port, "web.discoverd")).answer[0][0].to_text() == "10.0.0.1"
-            local = await store._http.request("POST", "/v3/kv/range", body={"key": "YQ==", "serializable": True})
-            assert b'"MQ=="' in local
+            local_reply = await store._http.request("POST", "/v3/kv/range", body={"key": "YQ==", "serializable": True})
+            assert b'"MQ=="' in local_reply
             with pytest.raises(Unavailable):
                 await store.get("a")
             with pytest.raises(Unavailable):
@@ -213,14 +213,14 @@ async def test_watch_through_an_agent_survives_member_restarts(process: DaemonPr
         task.cancel()
 
 
-async def test_changes_compacted_while_disconnected_arrive_as_a_difference(
+async def test_changes_compacted_while_disconnected_are_delivered_as_a_diff(
     process: DaemonProcess, tmp_path: Path
 ) -> None:
     process.start()
     received: list[tuple[str, str]] = []
     caught_up = asyncio.Event()
     async with Services(process.address) as services:
-        for id in ("stays", "goes", "changes"):
+        for id in ("unchanged", "removed", "modified"):
             await services.register(Instance(id=id, service="web", host="10.0.0.1", port=1))
     async with (
         running_agent(tmp_path / "a.sock", f"unix://{tmp_path / 'link'}") as agent,
@@ -238,22 +238,22 @@ async def test_changes_compacted_while_disconnected_arrive_as_a_difference(
         task = tasks.create_task(watch())
         async with asyncio.timeout(DEADLINE_S):
             await caught_up.wait()
-        assert sorted(received[:3]) == [("up", "changes"), ("up", "goes"), ("up", "stays")]
+        assert sorted(received[:3]) == [("up", "modified"), ("up", "removed"), ("up", "unchanged")]
         del received[:]
         (tmp_path / "link").unlink()
         process.kill()  # Breaks the agent's connections. It cannot reconnect until the link is restored.
         process.start()
         async with Services(process.address) as services, Store(process.address) as store:
-            await services.deregister("web", "goes")
-            await services.register(Instance(id="changes", service="web", host="10.0.0.1", port=2))
-            await services.register(Instance(id="comes", service="web", host="10.0.0.1", port=1))
+            await services.deregister("web", "removed")
+            await services.register(Instance(id="modified", service="web", host="10.0.0.1", port=2))
+            await services.register(Instance(id="added", service="web", host="10.0.0.1", port=1))
             revision = await store.put("x", b"1")
             await store._http.request("POST", "/v3/kv/compaction", body={"revision": revision})
         (tmp_path / "link").symlink_to(tmp_path / "d.sock")
         await async_wait_until("the watch delivers three events", lambda: len(received) >= 3)
-        assert sorted(received) == [("down", "goes"), ("up", "comes"), ("update", "changes")]
+        assert sorted(received) == [("down", "removed"), ("up", "added"), ("update", "modified")]
         assert agent.mirror.resyncs == 2
-        assert [instance.id for instance in agent.catalog.instances("web")] == ["stays", "changes", "comes"]
+        assert [instance.id for instance in agent.catalog.instances("web")] == ["unchanged", "modified", "added"]
         task.cancel()
 
 
@@ -276,10 +276,10 @@ async def test_replaced_store_triggers_a_new_snapshot(tmp_path: Path) -> None:
 
 
 async def test_agent_fails_over_to_a_reachable_member(daemon: Daemon, address: str, tmp_path: Path) -> None:
-    dead = [f"unix://{tmp_path / 'dead-1'}", f"unix://{tmp_path / 'dead-2'}"]
-    second = tmp_path / "second.sock"
-    async with running_agent(tmp_path / "a.sock", *dead, f"unix://{second}", *dead) as agent:
-        async with server.listen_unix(daemon.application(), second):
+    dead_addresses = [f"unix://{tmp_path / 'dead-1'}", f"unix://{tmp_path / 'dead-2'}"]
+    second_socket = tmp_path / "second.sock"
+    async with running_agent(tmp_path / "a.sock", *dead_addresses, f"unix://{second_socket}", *dead_addresses) as agent:
+        async with server.listen_unix(daemon.application(), second_socket):
             await wait_connected(agent)
             async with Store(f"unix://{tmp_path / 'a.sock'}") as store:
                 await store.put("a", b"1")
@@ -316,7 +316,7 @@ def test_results_round_trip_through_json(bodies: list[Operation]) -> None:
     """A mirror that applies the resulting events must also equal the store."""
     state, replica = State(), State()
     for body in bodies:
-        operation = near(body, state.revision)
+        operation = with_relative_revisions(body, state.revision)
         assert isinstance(operation, TxnOp)
         path, json = encode.request(operation)
         kinds: dict[str, Any] = {"put": requests.PutJson, "deleterange": requests.DeleteJson, "txn": requests.TxnJson}
@@ -331,7 +331,7 @@ def test_results_round_trip_through_json(bodies: list[Operation]) -> None:
         assert _without_previous(msgspec.to_builtins(actual)) == expected
         if outcome.events:
             assert replica.apply_mirrored([event.record for event in outcome.events]) == outcome.events
-    assert replica.read(EVERYTHING) == state.read(EVERYTHING)
+    assert replica.read(ALL_KEYS) == state.read(ALL_KEYS)
     assert replica.events_from(1) == state.events_from(1)
     if state.revision > 2:
         state.apply(Compact(revision=state.revision))
@@ -348,18 +348,18 @@ def _without_previous(value: object) -> object:
 
 async def test_write_with_unknown_outcome_is_not_retried(tmp_path: Path) -> None:
     """The first member serves a read, receives the write and dies. The write must not be sent to the second."""
-    contacted: list[str] = []
+    contacted_members: list[str] = []
 
     async def crash_on_write(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if not contacted:
+        if not contacted_members:
             return await respond(reader, writer, "first")
         await reader.readuntil(b"\r\n\r\n")
-        contacted.append("first")
+        contacted_members.append("first")
         writer.close()
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str = "second") -> None:
         await reader.readuntil(b"\r\n\r\n")
-        contacted.append(name)
+        contacted_members.append(name)
         body = b'{"header":{"revision":"7"},"kvs":[]}'
         writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
         writer.close()
@@ -372,9 +372,9 @@ async def test_write_with_unknown_outcome_is_not_retried(tmp_path: Path) -> None
     replica = mirror.Mirror(upstream, "agent")
     with pytest.raises(DeadlineExceeded):
         await replica.propose(PutRequest(key=b"a"))
-    assert contacted == ["first", "first"]
+    assert contacted_members == ["first", "first"]
     assert (await replica.read(RangeRequest(key=b"a"))).count == 0
-    assert contacted == ["first", "first", "first", "second"], "a read may be retried"
+    assert contacted_members == ["first", "first", "first", "second"], "a read may be retried"
     await upstream.close()
     first.close()
     second.close()
@@ -384,10 +384,10 @@ async def test_probe_overtaken_by_the_watch_causes_no_resync(
     agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The reply to a probe may be older than changes that the watch has delivered in the meantime."""
-    real = agent.upstream.request_current
+    real_request = agent.upstream.request_current
 
     async def delayed_request(path: str, body: Any) -> bytes:
-        raw = await real(path, body)
+        raw = await real_request(path, body)
         async with Store(agent.upstream.address) as store:
             revision = await store.put("a", b"1")
         assert await agent.mirror.wait_revision(revision, DEADLINE_S)
@@ -396,7 +396,7 @@ async def test_probe_overtaken_by_the_watch_causes_no_resync(
     before = agent.mirror.state.revision
     monkeypatch.setattr(agent.upstream, "request_current", delayed_request)
     assert await agent.mirror._probe() >= before
-    monkeypatch.setattr(agent.upstream, "request_current", real)
+    monkeypatch.setattr(agent.upstream, "request_current", real_request)
     await assert_mirrored(agent, daemon.member.state)
     assert (agent.mirror.resyncs, agent.mirror.failures) == (1, 0)
 
@@ -426,14 +426,14 @@ async def test_agent_authenticates_with_its_certificate_and_has_the_host_role(tm
                     assert await services.instances("web") == [instance]
                     assert await store.lease_keep_alive(lease) == 30
                     with pytest.raises(ServiceError, match="permission denied"):
-                        await store.put("/of/others", b"1")
+                        await store.put("/forbidden/key", b"1")
                 await assert_mirrored(agent, daemon.member.state)
             task.cancel()
 
 
 def test_concurrent_failovers_skip_only_the_dead_member() -> None:
     upstream = Upstream(["unix:///one", "unix:///other"])
-    dead = upstream.address
+    dead_address = upstream.address
     for _ in range(2):
-        upstream.fail_over(dead)
-        assert upstream.address != dead
+        upstream.fail_over(dead_address)
+        assert upstream.address != dead_address

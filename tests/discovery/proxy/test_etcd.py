@@ -1,4 +1,4 @@
-"""An agent that mirrors a real etcd cluster behaves the same, even when the etcd leader dies."""
+"""An agent that mirrors a real etcd cluster serves the same API, even when the etcd leader fails."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.discovery.conftest import DEADLINE_S, running_daemon
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
 from tests.support.waiting import async_wait_until
 
-CHANGES = 60
+WRITE_COUNT = 60
 
 
 @pytest.fixture(scope="module")
@@ -55,15 +55,15 @@ async def test_each_write_is_applied_once_across_a_leader_failure(etcd: EtcdClus
                     if event.value is not None:
                         received.append(int(event.value))
 
-        watching = tasks.create_task(watch())
+        watch_task = tasks.create_task(watch())
         await asyncio.wait_for(started.wait(), 20)  # For earlier writes, a watch yields only the latest value.
         async with Store(local_address) as store, Services(local_address) as services:
             lease = await store.lease_grant(30)
             instance = await services.register(Instance(id="i", service="web", host="10.0.0.1", port=1), lease=lease)
             revision = await store.create("n", b"0")
-            for number in range(1, CHANGES):
-                if number == CHANGES // 2:
-                    etcd.kill(dead := await asyncio.to_thread(etcd.leader))
+            for number in range(1, WRITE_COUNT):
+                if number == WRITE_COUNT // 2:
+                    etcd.kill(killed_member := await asyncio.to_thread(etcd.leader))
                 revision = await store.replace("n", b"%d" % number, mod_revision=revision)  # Fails if applied twice.
             assert await store.lease_keep_alive(lease) == 30
             assert await services.instances("web") == [instance]
@@ -73,11 +73,11 @@ async def test_each_write_is_applied_once_across_a_leader_failure(etcd: EtcdClus
             assert await services.instances("web") == []
             with pytest.raises(LeaseNotFound):
                 await store.lease_keep_alive(lease)
-        await async_wait_until("the watch delivers the last write", lambda: CHANGES - 1 in received, DEADLINE_S)
-        assert received == list(range(CHANGES))
-        watching.cancel()
+        await async_wait_until("the watch delivers the last write", lambda: WRITE_COUNT - 1 in received, DEADLINE_S)
+        assert received == list(range(WRITE_COUNT))
+        watch_task.cancel()
         agent_task.cancel()
-    etcd.start(dead)
+    etcd.start(killed_member)
 
 
 async def test_snapshot_migrates_the_store_to_etcd_and_back(
@@ -90,24 +90,24 @@ async def test_snapshot_migrates_the_store_to_etcd_and_back(
         for key, value in expected.items():
             await store.put(key, value)
         await store.put("leased", b"", lease=await store.lease_grant(30))
-    await save(address, exported := tmp_path / "to-etcd")
-    assert (await import_snapshot(exported, upstream))["keys"] == len(expected)
+    await save_snapshot(address, store_snapshot := tmp_path / "to-etcd")
+    assert (await import_snapshot(store_snapshot, upstream))["keys"] == len(expected)
     with pytest.raises(Conflict):
-        await import_snapshot(exported, upstream)
+        await import_snapshot(store_snapshot, upstream)
     agent = Agent.create(etcd.urls, "one", client_tls(etcd))
     async with asyncio.TaskGroup() as tasks, server.listen_unix(agent.application(), tmp_path / "a.sock"):
         agent_task = tasks.create_task(agent.run())
         await agent.mirror.wait_ready()
         async with Store(f"unix://{tmp_path / 'a.sock'}") as store:
             await store.put("leased", b"", lease=await store.lease_grant(30))
-        await save(f"unix://{tmp_path / 'a.sock'}", reexported := tmp_path / "from-etcd")
+        await save_snapshot(f"unix://{tmp_path / 'a.sock'}", etcd_snapshot := tmp_path / "from-etcd")
         agent_task.cancel()
-    live = offline.read_snapshot(reexported).state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
-    assert {record.key.decode(): record.value for record in live} == expected
+    live_records = offline.read_snapshot(etcd_snapshot).state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
+    assert {record.key.decode(): record.value for record in live_records} == expected
     await upstream.close()
 
 
-async def save(address: str, file: Path) -> None:
+async def save_snapshot(address: str, file: Path) -> None:
     async with HttpClient(address) as client:
         file.write_bytes(await client.request("GET", "/snapshot"))
 

@@ -425,11 +425,11 @@ def test_membership_changes_do_not_overlap(node: CoreNode) -> None:
     assert is_settled(node)
     current = node.core.membership
     assert isinstance(current, Membership)
-    node.core.propose_membership(current.added("d", "d:1"))
+    node.core.propose_membership(current.with_new_member("d", "d:1"))
     node.step()
     assert not is_settled(node)
     with pytest.raises(AssertionError, match="previous membership change"):
-        node.core.propose_membership(current.added("e", "e:1"))
+        node.core.propose_membership(current.with_new_member("e", "e:1"))
     node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
     node.step()
     assert is_settled(node)
@@ -441,9 +441,9 @@ def test_truncated_membership_change_is_undone(node: CoreNode) -> None:
     node.step()
     current = node.core.membership
     assert current is not None
-    node.core.propose_membership(current.removed("c"))
+    node.core.propose_membership(current.without_member("c"))
     node.step()
-    assert node.core.membership == current.removed("c")
+    assert node.core.membership == current.without_member("c")
     node.append("b", 9, (2, 1), b"other")
     assert node.core.membership == current
 
@@ -492,8 +492,8 @@ def start_promotion(directory: Path, clock: FakeClock) -> CoreNode:
     member.step()
     current = member.core.membership
     assert current is not None
-    added = current.added("b", "b:1")
-    joined = added.joined("b", "b:1", 1)
+    added = current.with_new_member("b", "b:1")
+    joined = added.with_incarnation("b", "b:1", 1)
     for proposed in (added, joined, joined.with_vote("b", is_voter=True)):
         member.step()
         assert is_settled(member)

@@ -55,7 +55,7 @@ async def test_expiry_decided_by_a_deposed_leader_is_dropped(tmp_path: Path) -> 
         cluster.partition(old.member_id)
         leases[old.member_id]._deadlines[lease.id] = 0.0
         leases[old.member_id]._changed.set()
-        new = await cluster.leader(not_among=(old.member_id,))
+        new = await cluster.leader(exclude=(old.member_id,))
         await cluster.wait_for_step_down(old)
         assert await leases[new.member_id].keep_alive(lease.id) == 5
         cluster.partition()

@@ -62,7 +62,7 @@ async def test_port_in_use_is_not_reported_as_a_disk_error(tmp_path: Path) -> No
         port = int(cluster.addresses["a"].rpartition(":")[2])
         with socket.create_server(("127.0.0.1", port)):
             cluster.start("a")
-            await asyncio.wait_for(cluster.running["a"], DEADLINE_S)
+            await asyncio.wait_for(cluster.member_tasks["a"], DEADLINE_S)
         failure = cluster.errors.pop("a")
         assert isinstance(failure, ExceptionGroup)
         (error,) = failure.exceptions
@@ -286,7 +286,7 @@ async def test_leader_with_a_full_disk_transfers_leadership(tmp_path: Path) -> N
         full = FullDisk()
         leader.proposals._disk = full
         leader.proposals._disk_checked_s = 0.0
-        other = await cluster.leader(not_among=(id,))
+        other = await cluster.leader(exclude=(id,))
         await other.propose(put("b"))
         assert await read_value(leader, "b") == b"v"
         await leader.propose(put("c"))  # As a follower it forwards writes, so its node can still renew its lease.
@@ -306,7 +306,7 @@ async def test_partitioned_leader_stops_serving_and_rejoins_without_an_election(
         await old.propose(put("a", b"1"))
         cluster.partition(old.member_id)
         reading = asyncio.ensure_future(old.read(RangeRequest(key=b"a"), timeout_s=DEADLINE_S))
-        new = await cluster.leader(not_among=(old.member_id,))
+        new = await cluster.leader(exclude=(old.member_id,))
         await new.propose(put("a", b"2"))
         await cluster.wait_for_step_down(old)
         assert not reading.done(), "the old leader must not return stale data"
@@ -410,7 +410,7 @@ async def test_leader_with_a_failed_disk_is_replaced(tmp_path: Path) -> None:
             await current.propose(put("b"))
         with pytest.raises(Unavailable, match="disk error"):
             await current.propose(put("c"))
-        other = await cluster.leader(not_among=(id,))
+        other = await cluster.leader(exclude=(id,))
         assert await read_value(other, "a") == b"v"
         await other.propose(put("d"))
         failure = cluster.errors[id]

@@ -50,15 +50,15 @@ def free_port() -> int:
 
 
 @asynccontextmanager
-async def serving(catalog: Catalog, resolv_conf: Path, forward_port: int = 53) -> AsyncIterator[int]:
+async def running_dns_server(catalog: Catalog, resolv_conf: Path, forward_port: int = 53) -> AsyncIterator[int]:
     port, ready = free_port(), asyncio.Event()
     server = DnsServer(catalog, Resolvers(resolv_conf, HOST, port=forward_port))
     async with asyncio.TaskGroup() as tasks:
-        running = tasks.create_task(server.run(HOST, port, ready))
+        server_task = tasks.create_task(server.run(HOST, port, ready))
         async with asyncio.timeout(DEADLINE_S):
             await ready.wait()
         yield port
-        running.cancel()
+        server_task.cancel()
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ async def port(daemon: Daemon, tmp_path: Path) -> AsyncIterator[int]:
         await services.register(Instance(id=id, service="web", host=host, port=number), 0)
     await services.register(Instance(id="six", service="v6", host="fd00::1", port=6), 0)
     await services.create(Service(name="empty"))
-    async with serving(daemon.catalog, tmp_path / "resolv.conf") as port:
+    async with running_dns_server(daemon.catalog, tmp_path / "resolv.conf") as port:
         yield port
 
 
@@ -81,14 +81,14 @@ async def query_dns(
     return await send(query, HOST, timeout=DEADLINE_S, port=port)
 
 
-def texts(message: dns.message.Message) -> list[str]:
+def answer_texts(message: dns.message.Message) -> list[str]:
     return sorted(record.to_text() for rrset in message.answer for record in rrset)
 
 
 async def test_service_lists_each_host_once(port: int) -> None:
     for is_tcp in (False, True):
         response = await query_dns(port, "web.discoverd", is_tcp=is_tcp)
-        assert texts(response) == ["10.0.0.1", "10.0.0.2"]
+        assert answer_texts(response) == ["10.0.0.1", "10.0.0.2"]
         assert response.flags & dns.flags.AA
         assert response.answer[0].ttl == 0
 
@@ -97,26 +97,26 @@ async def test_srv_targets_resolve(port: int) -> None:
     for name in ("web.discoverd", "_web._tcp.discoverd"):
         response = await query_dns(port, name, "SRV")
         expected = [f"1 1 {p} {id}.web._i.discoverd." for id, p in (("h1-1", 1), ("h1-2", 2), ("h2-1", 1))]
-        assert texts(response) == sorted(expected)
+        assert answer_texts(response) == sorted(expected)
         assert len(response.additional) == 3
-    assert texts(await query_dns(port, "h2-1.web._i.discoverd")) == ["10.0.0.2"]
-    assert texts(await query_dns(port, "_web._udp.discoverd", "SRV")) == []
+    assert answer_texts(await query_dns(port, "h2-1.web._i.discoverd")) == ["10.0.0.2"]
+    assert answer_texts(await query_dns(port, "_web._udp.discoverd", "SRV")) == []
 
 
 async def test_leader_is_the_oldest_instance(port: int, daemon: Daemon) -> None:
-    assert texts(await query_dns(port, "leader.web.discoverd", "SRV")) == ["1 1 1 h1-1.web._i.discoverd."]
+    assert answer_texts(await query_dns(port, "leader.web.discoverd", "SRV")) == ["1 1 1 h1-1.web._i.discoverd."]
     await daemon.services.deregister("web", "h1-1")
-    assert texts(await query_dns(port, "leader.web.discoverd", "SRV")) == ["1 1 2 h1-2.web._i.discoverd."]
+    assert answer_texts(await query_dns(port, "leader.web.discoverd", "SRV")) == ["1 1 2 h1-2.web._i.discoverd."]
 
 
 async def test_address_families_any_queries_and_case_preservation(port: int) -> None:
-    assert texts(await query_dns(port, "v6.discoverd", "AAAA")) == ["fd00::1"]
+    assert answer_texts(await query_dns(port, "v6.discoverd", "AAAA")) == ["fd00::1"]
     no_data = await query_dns(port, "v6.discoverd", "A")
     assert (no_data.rcode(), no_data.answer) == (dns.rcode.NOERROR, [])
     assert no_data.authority[0].rdtype == dns.rdatatype.SOA
-    assert len(texts(await query_dns(port, "web.discoverd", "ANY"))) == 5
+    assert len(answer_texts(await query_dns(port, "web.discoverd", "ANY"))) == 5
     response = await query_dns(port, "WeB.DiscoverD")
-    assert texts(response) == ["10.0.0.1", "10.0.0.2"]
+    assert answer_texts(response) == ["10.0.0.1", "10.0.0.2"]
     assert response.question[0].name.to_text() == "WeB.DiscoverD."
 
 
@@ -134,14 +134,14 @@ async def test_empty_service_and_zone_apex_exist(port: int) -> None:
         response = await query_dns(port, name)
         assert (response.rcode(), response.answer) == (dns.rcode.NOERROR, [])
         assert response.authority[0].rdtype == dns.rdatatype.SOA
-    assert len(texts(await query_dns(port, "discoverd", "SOA"))) == 1
+    assert len(answer_texts(await query_dns(port, "discoverd", "SOA"))) == 1
 
 
 async def test_idle_connections_do_not_lock_out_other_clients(port: int) -> None:
-    silent = [await asyncio.open_connection(HOST, port) for _ in range(3 * dns_server.TCP_CONNECTIONS_MAX)]
+    idle_connections = [await asyncio.open_connection(HOST, port) for _ in range(3 * dns_server.TCP_CONNECTIONS_MAX)]
     for _ in range(20):
-        assert texts(await query_dns(port, "web.discoverd", is_tcp=True))
-    for _, writer in silent:
+        assert answer_texts(await query_dns(port, "web.discoverd", is_tcp=True))
+    for _, writer in idle_connections:
         writer.close()
 
 
@@ -150,7 +150,7 @@ async def test_open_connections_do_not_block_shutdown(
 ) -> None:
     monkeypatch.setattr(dns_server, "TCP_IDLE_S", 10 * DEADLINE_S)
     async with asyncio.timeout(DEADLINE_S):
-        async with serving(daemon.catalog, tmp_path / "resolv.conf") as port:
+        async with running_dns_server(daemon.catalog, tmp_path / "resolv.conf") as port:
             reader, writer = await asyncio.open_connection(HOST, port)
             query = dns.message.make_query("web.discoverd", "A").to_wire()
             writer.write(len(query).to_bytes(2) + query)
@@ -163,15 +163,15 @@ async def test_large_response_is_truncated_over_udp_and_complete_over_tcp(port: 
     for number in range(200):
         instance = Instance(id=f"i{number}", service="big", host=f"10.1.0.{number}", port=1)
         await daemon.services.register(instance, 0)
-    small = await query_dns(port, "big.discoverd")
-    assert small.flags & dns.flags.TC
-    assert 1 <= len(texts(small)) <= 30
-    assert len(small.to_wire()) <= 512
-    larger = await query_dns(port, "big.discoverd", use_edns=0, payload=4096)
-    assert len(larger.to_wire()) <= answers.UDP_BYTES_MAX
-    assert len(texts(larger)) > len(texts(small))
+    plain_response = await query_dns(port, "big.discoverd")
+    assert plain_response.flags & dns.flags.TC
+    assert 1 <= len(answer_texts(plain_response)) <= 30
+    assert len(plain_response.to_wire()) <= 512
+    edns_response = await query_dns(port, "big.discoverd", use_edns=0, payload=4096)
+    assert len(edns_response.to_wire()) <= answers.UDP_BYTES_MAX
+    assert len(answer_texts(edns_response)) > len(answer_texts(plain_response))
     for kind in ("A", "SRV"):
-        assert len(texts(await query_dns(port, "big.discoverd", kind, is_tcp=True))) == 200
+        assert len(answer_texts(await query_dns(port, "big.discoverd", kind, is_tcp=True))) == 200
 
 
 async def test_empty_non_terminals_return_noerror(port: int) -> None:
@@ -182,7 +182,7 @@ async def test_empty_non_terminals_return_noerror(port: int) -> None:
         assert response.authority[0].rdtype == dns.rdatatype.SOA
 
 
-async def test_unsupported_queries_get_the_right_error(port: int) -> None:
+async def test_unsupported_queries_return_refused_or_badvers(port: int) -> None:
     assert (await query_dns(port, "web.discoverd", "AXFR")).rcode() == dns.rcode.REFUSED
     assert (await query_dns(port, "web.discoverd", "A", rdclass=3)).rcode() == dns.rcode.REFUSED
     assert (await query_dns(port, "web.discoverd", "A", use_edns=1)).rcode() == dns.rcode.BADVERS
@@ -191,24 +191,25 @@ async def test_unsupported_queries_get_the_right_error(port: int) -> None:
     assert (await query_dns(port, "web.discoverd", "A")).edns == -1
 
 
-def by_kind(message: dns.message.Message) -> list[dns.rrset.RRset]:
+def answers_by_type(message: dns.message.Message) -> list[dns.rrset.RRset]:
     return sorted(message.answer, key=lambda rrset: rrset.rdtype)
 
 
 async def test_cached_responses_match_fresh_ones(daemon: Daemon, port: int) -> None:
-    """They may differ only in record order, ID and case."""
+    """Cached and fresh responses may differ only in record order, ID and case."""
     names = "web v6 empty nosuch other leader.web _web._tcp h1-1.web._i x.web._i _i a.b.c".split()
-    fresh = answers.ZoneResponder(daemon.catalog)
-    cached = answers.ZoneResponder(daemon.catalog)
+    fresh_responder = answers.ZoneResponder(daemon.catalog)
+    caching_responder = answers.ZoneResponder(daemon.catalog)
     for name in names:
         for kind in ("A", "AAAA", "SRV", "ANY", "TXT", "SOA", "HTTPS"):
             for options in ({}, {"use_edns": 0, "payload": 1400}, {"use_edns": 0, "want_dnssec": True}):
                 for spelling in (name, name.upper(), name.capitalize()):
                     query = dns.message.make_query(f"{spelling}.Discoverd", kind, **options)  # type: ignore[arg-type]
                     raw = query.to_wire()
-                    expected = dns.message.from_wire(fresh.answer(raw, query, is_udp=True))
+                    expected = dns.message.from_wire(fresh_responder.answer(raw, query, is_udp=True))
                     actual = dns.message.from_wire(
-                        cached.cached_answer(raw, is_udp=True) or cached.answer(raw, query, is_udp=True)
+                        caching_responder.cached_answer(raw, is_udp=True)
+                        or caching_responder.answer(raw, query, is_udp=True)
                     )
                     assert query.is_response(actual)
                     assert (actual.rcode(), actual.flags, actual.edns) == (
@@ -218,13 +219,13 @@ async def test_cached_responses_match_fresh_ones(daemon: Daemon, port: int) -> N
                     )
                     assert actual.question[0].name.labels == query.question[0].name.labels
                     assert actual.authority == expected.authority
-                    assert by_kind(actual) == by_kind(expected)
+                    assert answers_by_type(actual) == answers_by_type(expected)
                     assert sorted(map(str, actual.additional)) == sorted(map(str, expected.additional))
 
 
 async def test_cache_is_invalidated_by_every_change(port: int, daemon: Daemon) -> None:
     async def collect_records(name: str, kind: str = "A") -> set[str]:
-        return {text for _ in range(8) for text in texts(await query_dns(port, name, kind))}
+        return {text for _ in range(8) for text in answer_texts(await query_dns(port, name, kind))}
 
     assert await collect_records("web.discoverd") == {"10.0.0.1", "10.0.0.2"}
     assert await collect_records("leader.web.discoverd") == {"10.0.0.1"}
@@ -244,27 +245,34 @@ async def test_truncated_responses_eventually_include_every_instance(daemon: Dae
     seen: set[str] = set()
     async with asyncio.timeout(DEADLINE_S):
         while len(seen) < 60:
-            seen.update(texts(await query_dns(port, "big.discoverd")))
+            seen.update(answer_texts(await query_dns(port, "big.discoverd")))
 
 
 async def test_cache_size_is_bounded(port: int, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(answers, "CACHE_ENTRIES_MAX", 10)
-    cached = answers.ZoneResponder(daemon.catalog)
+    caching_responder = answers.ZoneResponder(daemon.catalog)
     for number in range(100):
         query = dns.message.make_query("web.discoverd", dns.rdatatype.RdataType(number + 1), use_edns=0)
-        cached.answer(query.to_wire(), query, is_udp=True)
+        caching_responder.answer(query.to_wire(), query, is_udp=True)
         query = dns.message.make_query("x" * (number % 60 + 1) + ".y.discoverd", "A", use_edns=0, payload=600 + number)
-        cached.answer(query.to_wire(), query, is_udp=True)
-    assert max(len(cached._cache), len(cached._negative_cache), sum(map(len, cached._keys_by_service.values()))) <= 10
+        caching_responder.answer(query.to_wire(), query, is_udp=True)
+    assert (
+        max(
+            len(caching_responder._cache),
+            len(caching_responder._negative_cache),
+            sum(map(len, caching_responder._keys_by_service.values())),
+        )
+        <= 10
+    )
 
 
-async def test_garbage_never_stops_the_server(port: int) -> None:
+async def test_malformed_queries_do_not_stop_the_server(port: int) -> None:
     rng = random.Random(5)
-    valid = dns.message.make_query("web.discoverd", "A").to_wire()
+    valid_query = dns.message.make_query("web.discoverd", "A").to_wire()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _ in range(500):
             sock.sendto(rng.randbytes(rng.randrange(600)), (HOST, port))
-            raw = bytearray(valid)
+            raw = bytearray(valid_query)
             raw[rng.randrange(len(raw))] = rng.randrange(256)
             sock.sendto(raw, (HOST, port))
             await asyncio.sleep(0)  # The server shares this loop. Let it read, or the kernel drops datagrams.
@@ -272,7 +280,7 @@ async def test_garbage_never_stops_the_server(port: int) -> None:
         _, writer = await asyncio.open_connection(HOST, port)
         writer.write(length)
         writer.close()
-    assert len(texts(await query_dns(port, "web.discoverd"))) == 2
+    assert len(answer_texts(await query_dns(port, "web.discoverd"))) == 2
 
 
 @dataclass
@@ -312,9 +320,9 @@ async def test_other_names_are_forwarded_to_resolvers_in_order(tmp_path: Path) -
     conf = tmp_path / "resolv.conf"
     # The server itself (which would loop), a closed port, an invalid entry, and a working resolver.
     conf.write_text(f"nameserver {HOST}\nnameserver 127.0.0.2\nnameserver nonsense\nnameserver 127.0.0.3\n")
-    async with serving(Catalog(State()), conf, forward_port) as port:
+    async with running_dns_server(Catalog(State()), conf, forward_port) as port:
         for is_tcp in (False, True):
-            assert texts(await query_dns(port, "example.test", is_tcp=is_tcp)) == ["192.0.2.7"]
+            assert answer_texts(await query_dns(port, "example.test", is_tcp=is_tcp)) == ["192.0.2.7"]
         assert (await query_dns(port, "nosuch.discoverd")).rcode() == dns.rcode.NXDOMAIN
         assert upstream.queries == ["example.test."] * 2
         conf.write_text("nameserver 127.0.0.2\n")
@@ -331,21 +339,23 @@ async def test_failing_resolver_is_skipped_and_silent_resolver_is_demoted(
 ) -> None:
     monkeypatch.setattr(resolvers, "FORWARD_TIMEOUT_S", 0.3)
     forward_port = free_port()
-    failing, good = FakeResolver("192.0.2.1", code=dns.rcode.SERVFAIL), FakeResolver("192.0.2.7")
+    failing_resolver, working_resolver = FakeResolver("192.0.2.1", code=dns.rcode.SERVFAIL), FakeResolver("192.0.2.7")
     loop = asyncio.get_running_loop()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
-        silent.bind(("127.0.0.2", forward_port))
-        first, _ = await loop.create_datagram_endpoint(lambda: failing, local_addr=("127.0.0.3", forward_port))
-        second, _ = await loop.create_datagram_endpoint(lambda: good, local_addr=("127.0.0.4", forward_port))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent_socket:
+        silent_socket.bind(("127.0.0.2", forward_port))
+        first, _ = await loop.create_datagram_endpoint(lambda: failing_resolver, local_addr=("127.0.0.3", forward_port))
+        second, _ = await loop.create_datagram_endpoint(
+            lambda: working_resolver, local_addr=("127.0.0.4", forward_port)
+        )
         conf = tmp_path / "resolv.conf"
         conf.write_text("".join(f"nameserver 127.0.0.{n}\n" for n in (2, 3, 4)))
-        async with serving(Catalog(State()), conf, forward_port) as port:
-            assert texts(await query_dns(port, "example.test")) == ["192.0.2.7"]
-            silent.setblocking(False)
-            assert silent.recv(600)
-            assert texts(await query_dns(port, "example.test")) == ["192.0.2.7"]
+        async with running_dns_server(Catalog(State()), conf, forward_port) as port:
+            assert answer_texts(await query_dns(port, "example.test")) == ["192.0.2.7"]
+            silent_socket.setblocking(False)
+            assert silent_socket.recv(600)
+            assert answer_texts(await query_dns(port, "example.test")) == ["192.0.2.7"]
             with pytest.raises(BlockingIOError):
-                silent.recv(600)
+                silent_socket.recv(600)
             second.close()
             assert (await query_dns(port, "example.test")).rcode() == dns.rcode.SERVFAIL
         first.close()
@@ -365,10 +375,10 @@ async def test_bind_is_retried_until_the_address_is_free(
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
         port = free_port()
         holder.bind((HOST, port))
-        binding = asyncio.ensure_future(dns_server._bind(HOST, port))
+        bind_task = asyncio.ensure_future(dns_server._bind(HOST, port))
         await async_wait_until("the bind fails", lambda: "cannot bind DNS" in caplog.text, DEADLINE_S)
     async with asyncio.timeout(DEADLINE_S):
-        for sock in await binding:
+        for sock in await bind_task:
             sock.close()
 
 

@@ -38,8 +38,8 @@ async def test_identical_registration_writes_nothing(address: str, daemon: Daemo
         index = daemon.member.index
         await services.register(instance("a"), lease=lease)
         assert daemon.member.index == index
-        other = await store.lease_grant(30)
-        await services.register(instance("a"), lease=other)
+        other_lease = await store.lease_grant(30)
+        await services.register(instance("a"), lease=other_lease)
         assert daemon.member.state.lease_keys(lease) == []
 
 
@@ -91,7 +91,7 @@ async def test_oldest_instance_is_the_leader(address: str) -> None:
             await services.set_leader("web", "b")
 
 
-async def test_manual_leader(address: str) -> None:
+async def test_manual_leader_is_set_explicitly(address: str) -> None:
     async with Services(address) as services:
         await services.create("db", leader_type="manual")
         await services.create("db", leader_type="manual")
@@ -110,7 +110,7 @@ async def test_manual_leader(address: str) -> None:
         assert await services.leader("db") is None
 
 
-async def test_metadata_by_compare_and_swap(address: str) -> None:
+async def test_metadata_is_written_by_compare_and_swap(address: str) -> None:
     async with Services(address) as services:
         with pytest.raises(ServiceNotFound):
             await services.meta("db")
@@ -156,7 +156,7 @@ async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> 
     assert received == [("up", "a"), ("current", ""), ("up", "b"), ("update", "a"), ("down", "b")]
 
 
-async def test_watch_of_all_services(address: str) -> None:
+async def test_watch_without_a_name_covers_all_services(address: str) -> None:
     received = []
     async with Services(address) as services:
         await services.register(instance("a", service="one"))

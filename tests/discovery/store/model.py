@@ -91,7 +91,7 @@ class Model:
         records = [source[key] for key in sorted(source) if in_range(key, request.key, request.range_end)]
         if request.count_only:
             return RangeResult([], len(records))
-        selected = [record for record in records if within(record, request)]
+        matches = [record for record in records if is_within_bounds(record, request)]
         order = {
             "KEY": lambda record: record.key,
             "VERSION": lambda record: record.version,
@@ -99,11 +99,11 @@ class Model:
             "MOD": lambda record: record.mod_revision,
             "VALUE": lambda record: record.value,
         }[request.sort_target]
-        selected = sorted(selected, key=order)
+        matches = sorted(matches, key=order)
         if request.sort_order == "DESCEND":
-            selected = selected[::-1]
-        limited = selected[: request.limit] if request.limit > 0 else selected
-        return RangeResult([project(record, request) for record in limited], len(records), len(limited) < len(selected))
+            matches = matches[::-1]
+        page = matches[: request.limit] if request.limit > 0 else matches
+        return RangeResult([project(record, request) for record in page], len(records), len(page) < len(matches))
 
     def _step(
         self,
@@ -117,12 +117,12 @@ class Model:
             case DeleteRequest():
                 if not step.key:
                     raise ModelRefused
-                deletion = sorted(key for key in keys if in_range(key, step.key, step.range_end))
-                return DeleteResult([self._remove(key, keys, events) for key in deletion], step.prev_kv)
+                deleted_keys = sorted(key for key in keys if in_range(key, step.key, step.range_end))
+                return DeleteResult([self._remove(key, keys, events) for key in deleted_keys], step.prev_kv)
             case RangeRequest():
                 return self.read(step, keys)
             case TxnRequest():
-                succeeded = all(self._holds(clause) for clause in step.compare)
+                succeeded = all(self._evaluate_clause(clause) for clause in step.compare)
                 branch = step.success if succeeded else step.failure
                 return TxnResult(succeeded, [self._step(child, keys, events) for child in branch])
 
@@ -151,15 +151,15 @@ class Model:
         events.append((KeyVersion(key, b"", 0, self.revision + 1, 0), previous))
         return previous
 
-    def _holds(self, clause: CompareClause) -> bool:
+    def _evaluate_clause(self, clause: CompareClause) -> bool:
         """Evaluate a condition against the state before the transaction, even in a nested transaction."""
         records = [record for key, record in self.keys.items() if in_range(key, clause.key, clause.range_end)]
         if not records:
-            return clause.target != "VALUE" and compares(KeyVersion(clause.key, b"", 0, 0, 0), clause)
-        return all(compares(record, clause) for record in records)
+            return clause.target != "VALUE" and satisfies_clause(KeyVersion(clause.key, b"", 0, 0, 0), clause)
+        return all(satisfies_clause(record, clause) for record in records)
 
 
-def within(record: KeyVersion, request: RangeRequest) -> bool:
+def is_within_bounds(record: KeyVersion, request: RangeRequest) -> bool:
     bounds = (
         (record.mod_revision, request.min_mod_revision, request.max_mod_revision),
         (record.create_revision, request.min_create_revision, request.max_create_revision),
@@ -173,7 +173,7 @@ def project(record: KeyVersion, request: RangeRequest) -> KeyVersion:
     return KeyVersion(record.key, b"", record.create_revision, record.mod_revision, record.version, record.lease)
 
 
-def compares(record: KeyVersion, clause: CompareClause) -> bool:
+def satisfies_clause(record: KeyVersion, clause: CompareClause) -> bool:
     actual: object = {
         "VERSION": record.version,
         "CREATE": record.create_revision,
@@ -194,11 +194,11 @@ def validate_txn(txn: TxnRequest) -> None:
     if any(not clause.key for clause in txn.compare):
         raise ModelRefused
     for steps in (txn.success, txn.failure):
-        written = [key for step in steps for key in puts(step)]
-        deleted = [deletion for step in steps for deletion in deletes(step)]
-        if len(set(written)) < len(written):
+        written_keys = [key for step in steps for key in puts(step)]
+        deletions = [deletion for step in steps for deletion in deletes(step)]
+        if len(set(written_keys)) < len(written_keys):
             raise ModelRefused
-        if any(in_range(key, deletion.key, deletion.range_end) for key in written for deletion in deleted):
+        if any(in_range(key, deletion.key, deletion.range_end) for key in written_keys for deletion in deletions):
             raise ModelRefused
         for step in steps:
             if isinstance(step, TxnRequest):

@@ -99,21 +99,23 @@ def model_apply(model: Model, action: tuple[object, ...]) -> bool:
             if lease and lease not in model.leases:
                 return False
             contents[key] = value
-            for bound in model.leases.values():
-                bound.discard(key)
+            for lease_keys in model.leases.values():
+                lease_keys.discard(key)
             if lease:
                 model.leases[lease].add(key)
             model.change(contents, True)
         case ("delete" | "delete_prefix" as kind, bytes(key)):
-            deleted = {
-                known for known in contents if known == key or (kind == "delete_prefix" and known.startswith(key))
+            deleted_keys = {
+                stored_key
+                for stored_key in contents
+                if stored_key == key or (kind == "delete_prefix" and stored_key.startswith(key))
             }
-            drop(model, contents, deleted)
+            delete_keys(model, contents, deleted_keys)
         case ("swap", bytes(key), bytes(old), bytes(new)):
             if contents.get(key) == old:
                 contents[key] = new
-                for bound in model.leases.values():
-                    bound.discard(key)
+                for lease_keys in model.leases.values():
+                    lease_keys.discard(key)
                 model.change(contents, True)
         case ("grant", int(id)):
             if id in model.leases:
@@ -122,7 +124,7 @@ def model_apply(model: Model, action: tuple[object, ...]) -> bool:
         case ("revoke", int(id)):
             if id not in model.leases:
                 return False
-            drop(model, contents, model.leases.pop(id))
+            delete_keys(model, contents, model.leases.pop(id))
         case ("compact", int(revision)):
             if not model.compacted < revision <= model.revision:
                 return False
@@ -130,23 +132,23 @@ def model_apply(model: Model, action: tuple[object, ...]) -> bool:
     return True
 
 
-def drop(model: Model, contents: dict[bytes, bytes], deleted: set[bytes]) -> None:
-    for key in set(deleted):
+def delete_keys(model: Model, contents: dict[bytes, bytes], deleted_keys: set[bytes]) -> None:
+    for key in set(deleted_keys):
         contents.pop(key)
-        for bound in model.leases.values():
-            bound.discard(key)
-    model.change(contents, bool(deleted))
+        for lease_keys in model.leases.values():
+            lease_keys.discard(key)
+    model.change(contents, bool(deleted_keys))
 
 
 def assert_matches_model(state: State, model: Model) -> None:
-    everything = RangeRequest(key=b"\x00", range_end=b"\x00")
-    assert {r.key: r.value for r in state.read(everything).records} == model.current
+    all_keys = RangeRequest(key=b"\x00", range_end=b"\x00")
+    assert {r.key: r.value for r in state.read(all_keys).records} == model.current
     assert state.revision == model.revision
     for revision in range(max(model.compacted, 1), model.revision + 1):
-        past = state.read(RangeRequest(key=b"\x00", range_end=b"\x00", revision=revision))
-        assert {r.key: r.value for r in past.records} == model.history[revision], revision
-    for id, bound in model.leases.items():
-        assert set(state.lease_keys(id)) == bound
+        past_result = state.read(RangeRequest(key=b"\x00", range_end=b"\x00", revision=revision))
+        assert {r.key: r.value for r in past_result.records} == model.history[revision], revision
+    for id, lease_keys in model.leases.items():
+        assert set(state.lease_keys(id)) == lease_keys
 
 
 def assert_events_replay(state: State, model: Model) -> None:
@@ -242,7 +244,7 @@ def test_missing_key_compares_as_zero_but_has_no_value() -> None:
         assert result.succeeded is holds, clause
 
 
-def test_compares_over_a_range_must_hold_for_every_key() -> None:
+def test_range_comparison_must_hold_for_every_key() -> None:
     state = State()
     state.apply(put(b"a/1", b"x"))
     state.apply(put(b"a/2", b"y"))
@@ -252,20 +254,20 @@ def test_compares_over_a_range_must_hold_for_every_key() -> None:
     assert not result.succeeded
 
 
-def test_limit_counts_sort_and_bounds() -> None:
+def test_range_read_applies_limit_count_sort_and_bounds() -> None:
     state = State()
     for key in (b"k3", b"k1", b"k2"):
         state.apply(put(key, key[::-1]))
     state.apply(put(b"k1", b"zz"))
     span = RangeRequest(key=b"k", range_end=b"l")
-    limited = state.read(RangeRequest(key=b"k", range_end=b"l", limit=2))
-    assert (keys_of(limited), limited.count, limited.more) == ([b"k1", b"k2"], 3, True)
+    limited_result = state.read(RangeRequest(key=b"k", range_end=b"l", limit=2))
+    assert (keys_of(limited_result), limited_result.count, limited_result.more) == ([b"k1", b"k2"], 3, True)
     by_mod = replace(span, sort_target="MOD", sort_order="DESCEND", limit=1)
     assert keys_of(state.read(by_mod)) == [b"k1"]
     assert keys_of(state.read(replace(span, sort_target="VALUE"))) == [b"k2", b"k3", b"k1"]
     assert keys_of(state.read(replace(span, min_create_revision=3, max_mod_revision=4))) == [b"k2"]
-    counted = state.read(replace(span, count_only=True))
-    assert (counted.records, counted.count) == ([], 3)
+    count_result = state.read(replace(span, count_only=True))
+    assert (count_result.records, count_result.count) == ([], 3)
     assert state.read(replace(span, keys_only=True)).records[0].value == b""
 
 
@@ -352,7 +354,7 @@ def test_read_at_an_explicit_revision_does_not_see_writes_of_its_transaction() -
     reads = (RangeRequest(key=b"a", revision=state.revision), RangeRequest(key=b"a"))
     outcome = state.apply(TxnRequest(success=(put(b"a", b"new"), *reads)))
     assert isinstance(outcome.result, TxnResult)
-    at_revision, latest = outcome.result.responses[1:]
-    assert isinstance(at_revision, RangeResult)
-    assert isinstance(latest, RangeResult)
-    assert [at_revision.records[0].value, latest.records[0].value] == [b"old", b"new"]
+    historical_read, latest_read = outcome.result.responses[1:]
+    assert isinstance(historical_read, RangeResult)
+    assert isinstance(latest_read, RangeResult)
+    assert [historical_read.records[0].value, latest_read.records[0].value] == [b"old", b"new"]

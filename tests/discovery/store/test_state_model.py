@@ -36,10 +36,10 @@ from discovery.store.watches import Watch, WatchRegistry
 from tests.discovery.store.model import Model, ModelRefused, in_range
 
 KEYS = st.sampled_from([b"a", b"a/1", b"a/2", b"a/3", b"b", b"b/1", b"c", b"\xff", b"\xff\xff"])
-ENDS = st.sampled_from([b"", b"", b"\0", b"a0", b"a/3", b"b", b"c", b"\xff", b"\xff\xff\xff"])
+RANGE_ENDS = st.sampled_from([b"", b"", b"\0", b"a0", b"a/3", b"b", b"c", b"\xff", b"\xff\xff\xff"])
 VALUES = st.sampled_from([b"", b"1", b"2", b"v" * 100])
 LEASES = st.sampled_from([0, 0, 0, 1, 2, 3])
-SMALL = st.integers(0, 40)
+SMALL_INTEGERS = st.integers(0, 40)
 FLAG = st.booleans()
 
 PUTS = st.builds(
@@ -51,21 +51,21 @@ PUTS = st.builds(
     ignore_value=st.sampled_from([False] * 5 + [True]),
     ignore_lease=st.sampled_from([False] * 5 + [True]),
 )
-DELETES = st.builds(DeleteRequest, key=KEYS, range_end=ENDS, prev_kv=FLAG)
+DELETES = st.builds(DeleteRequest, key=KEYS, range_end=RANGE_ENDS, prev_kv=FLAG)
 RANGES = st.builds(
     RangeRequest,
     key=KEYS,
-    range_end=ENDS,
+    range_end=RANGE_ENDS,
     limit=st.sampled_from([0, 0, 0, 1, 2]),
     revision=st.sampled_from([0, 0, 0, 1, 2, 2, 3, 6]),
     sort_order=st.sampled_from(["NONE", "ASCEND", "DESCEND"]),
     sort_target=st.sampled_from(["KEY", "VERSION", "CREATE", "MOD", "VALUE"]),
     keys_only=FLAG,
     count_only=st.sampled_from([False] * 4 + [True]),
-    min_mod_revision=st.just(0) | SMALL,
-    max_mod_revision=st.just(0) | SMALL,
-    min_create_revision=st.just(0) | SMALL,
-    max_create_revision=st.just(0) | SMALL,
+    min_mod_revision=st.just(0) | SMALL_INTEGERS,
+    max_mod_revision=st.just(0) | SMALL_INTEGERS,
+    min_create_revision=st.just(0) | SMALL_INTEGERS,
+    max_create_revision=st.just(0) | SMALL_INTEGERS,
 )
 RESULTS = st.sampled_from(["EQUAL", "NOT_EQUAL", "GREATER", "LESS"])
 CLAUSES = st.builds(
@@ -73,9 +73,9 @@ CLAUSES = st.builds(
     key=KEYS,
     target=st.sampled_from(["VERSION", "CREATE", "MOD", "LEASE"]),
     result=RESULTS,
-    value=SMALL,
-    range_end=ENDS,
-) | st.builds(CompareClause, key=KEYS, target=st.just("VALUE"), result=RESULTS, value=VALUES, range_end=ENDS)
+    value=SMALL_INTEGERS,
+    range_end=RANGE_ENDS,
+) | st.builds(CompareClause, key=KEYS, target=st.just("VALUE"), result=RESULTS, value=VALUES, range_end=RANGE_ENDS)
 
 
 def transactions(steps: st.SearchStrategy[object]) -> st.SearchStrategy[TxnRequest]:
@@ -83,18 +83,21 @@ def transactions(steps: st.SearchStrategy[object]) -> st.SearchStrategy[TxnReque
     return st.builds(TxnRequest, compare=st.lists(CLAUSES, max_size=3).map(tuple), success=branch, failure=branch)
 
 
-def near(step: Any, now: int) -> Any:
-    """Make read revisions relative to `now`: 1 becomes the next revision, 2 the current one, and so on backwards."""
+def with_relative_revisions(step: Any, current_revision: int) -> Any:
+    """Make read revisions relative to `current_revision`: 1 is the next revision, 2 the current, 3 the previous."""
     if isinstance(step, RangeRequest) and step.revision:
-        return msgspec.structs.replace(step, revision=max(1, now + 2 - step.revision))
+        return msgspec.structs.replace(step, revision=max(1, current_revision + 2 - step.revision))
     if isinstance(step, TxnRequest):
-        success, failure = (tuple(near(child, now) for child in branch) for branch in (step.success, step.failure))
+        success, failure = (
+            tuple(with_relative_revisions(child, current_revision) for child in branch)
+            for branch in (step.success, step.failure)
+        )
         return msgspec.structs.replace(step, success=success, failure=failure)
     return step
 
 
-FLAT = PUTS | DELETES | RANGES
-TRANSACTIONS = transactions(FLAT | transactions(FLAT))
+FLAT_OPERATIONS = PUTS | DELETES | RANGES
+TRANSACTIONS = transactions(FLAT_OPERATIONS | transactions(FLAT_OPERATIONS))
 
 
 class Watcher:
@@ -108,11 +111,11 @@ class StoreMachine(RuleBasedStateMachine):
     """Applies each command to the store and to the model, and compares their results and states."""
 
     @initialize()
-    def begin(self) -> None:
+    def create_store(self) -> None:
         self.model = Model()
         self.state = State()
         self.watches = WatchRegistry(self.state)
-        self.open = ExitStack()
+        self.exit_stack = ExitStack()
         self.watchers: list[Watcher] = []
 
     def apply(self, operation: Operation) -> None:
@@ -142,7 +145,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(txn=TRANSACTIONS)
     def transact(self, txn: TxnRequest) -> None:
-        self.apply(near(txn, self.state.revision))
+        self.apply(with_relative_revisions(txn, self.state.revision))
 
     @rule(id=st.integers(-1, 3), ttl_s=st.sampled_from([-1, 0, 1, 60, 9_000_000_000, 9_000_000_001]))
     def grant(self, id: int, ttl_s: int) -> None:
@@ -158,7 +161,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(request=RANGES)
     def read(self, request: RangeRequest) -> None:
-        self.compare_read(near(request, self.state.revision))
+        self.compare_read(with_relative_revisions(request, self.state.revision))
 
     def compare_read(self, request: RangeRequest) -> None:
         try:
@@ -173,15 +176,15 @@ class StoreMachine(RuleBasedStateMachine):
     def read_past_revision(self, back: int) -> None:
         self.compare_read(RangeRequest(key=b"\0", range_end=b"\0", revision=max(1, self.state.revision - back)))
 
-    @rule(key=KEYS, range_end=ENDS, back=st.integers(-2, 8))
+    @rule(key=KEYS, range_end=RANGE_ENDS, back=st.integers(-2, 8))
     def watch(self, key: bytes, range_end: bytes, back: int) -> None:
         start = max(1, self.state.revision + 1 - back)
-        watch = self.open.enter_context(self.watches.open(key, range_end, start))
+        watch = self.exit_stack.enter_context(self.watches.open(key, range_end, start))
         self.watchers.append(Watcher(watch, key, range_end, start))
 
     @precondition(lambda self: self.watchers)
     @rule(choice=st.integers(0, 100))
-    def take(self, choice: int) -> None:
+    def read_watch(self, choice: int) -> None:
         watcher = self.watchers[choice % len(self.watchers)]
         expected = [
             KeyEvent(*event)
@@ -200,21 +203,21 @@ class StoreMachine(RuleBasedStateMachine):
     @rule()
     def restart(self) -> None:
         """Restore the state from a snapshot, and resume each watch where it stopped."""
-        self.open.close()
+        self.exit_stack.close()
         chunks = list(codec.encode_state(self.state.snapshot()))
         self.state = State.from_snapshot(codec.decode_state(chunks))
-        self.watches, self.open = WatchRegistry(self.state), ExitStack()
+        self.watches, self.exit_stack = WatchRegistry(self.state), ExitStack()
         for watcher in self.watchers:
-            opened = self.watches.open(watcher.key, watcher.range_end, watcher.next_revision)
-            watcher.watch = self.open.enter_context(opened)
+            watch_context = self.watches.open(watcher.key, watcher.range_end, watcher.next_revision)
+            watcher.watch = self.exit_stack.enter_context(watch_context)
 
     @invariant()
-    def equal(self) -> None:
+    def state_matches_model(self) -> None:
         if not hasattr(self, "model"):
             return
         assert (self.state.revision, self.state.compacted) == (self.model.revision, self.model.compacted)
-        everything = self.state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
-        assert everything == [self.model.keys[key] for key in sorted(self.model.keys)]
+        all_records = self.state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
+        assert all_records == [self.model.keys[key] for key in sorted(self.model.keys)]
         assert {lease.id: lease.ttl_s for lease in self.state.leases()} == self.model.leases
         for id in self.model.leases:
             assert self.state.lease_keys(id) == sorted(k for k, r in self.model.keys.items() if r.lease == id)
@@ -223,11 +226,11 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.state.events_from(first) == [KeyEvent(*event) for event in self.model.events]
 
     def teardown(self) -> None:
-        if hasattr(self, "open"):
-            self.open.close()
+        if hasattr(self, "exit_stack"):
+            self.exit_stack.close()
 
 
-def machine(examples: int, steps: int) -> type[unittest.TestCase]:
+def make_test_case(examples: int, steps: int) -> type[unittest.TestCase]:
     case: type[unittest.TestCase] = StoreMachine.TestCase
     case.settings = settings(  # type: ignore[attr-defined]
         max_examples=examples,
@@ -240,7 +243,7 @@ def machine(examples: int, steps: int) -> type[unittest.TestCase]:
     return case
 
 
-TestStore = machine(60, 40)
+TestStore = make_test_case(60, 40)
 
 
 def main() -> None:
@@ -249,7 +252,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=80)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
-    case = machine(options.examples, options.steps)
+    case = make_test_case(options.examples, options.steps)
     case.settings = settings(case.settings, derandomize=False, database=None)  # type: ignore[attr-defined]
     seed(options.seed)(case.runTest)  # type: ignore[attr-defined]
     result = unittest.TextTestRunner().run(unittest.defaultTestLoader.loadTestsFromTestCase(case))

@@ -7,20 +7,20 @@ from discovery.store.state import State
 from discovery.store.watches import WatchRegistry
 
 
-def apply(state: State, watches: WatchRegistry, *keys: bytes, size: int = 1) -> None:
-    steps = tuple(PutRequest(key=key, value=bytes(size)) for key in keys)
+def put_keys(state: State, watches: WatchRegistry, *keys: bytes, size_bytes: int = 1) -> None:
+    steps = tuple(PutRequest(key=key, value=bytes(size_bytes)) for key in keys)
     watches.on_applied(state.apply(TxnRequest(success=steps)).events)
 
 
 def test_watch_receives_each_event_for_its_keys_once() -> None:
     state = State()
     watches = WatchRegistry(state)
-    with watches.open(b"a", b"", 2) as one, watches.open(b"a", b"b", 2) as many:
-        apply(state, watches, b"a")
-        apply(state, watches, b"a/1", b"z")
-        assert [event.record.key for event in one.next_batch()] == [b"a"]
-        assert [event.record.key for event in many.next_batch()] == [b"a", b"a/1"]
-        assert one.next_batch() == many.next_batch() == []
+    with watches.open(b"a", b"", 2) as key_watch, watches.open(b"a", b"b", 2) as range_watch:
+        put_keys(state, watches, b"a")
+        put_keys(state, watches, b"a/1", b"z")
+        assert [event.record.key for event in key_watch.next_batch()] == [b"a"]
+        assert [event.record.key for event in range_watch.next_batch()] == [b"a", b"a/1"]
+        assert key_watch.next_batch() == range_watch.next_batch() == []
     assert not watches._by_key
     assert not watches._ranges
 
@@ -30,7 +30,7 @@ def test_large_backlog_is_batched_without_splitting_revisions() -> None:
     watches = WatchRegistry(state)
     with watches.open(b"a", b"b", 2) as watch:
         for _ in range(6):
-            apply(state, watches, b"a1", b"a2", size=400_000)
+            put_keys(state, watches, b"a1", b"a2", size_bytes=400_000)
         batches = []
         while batch := watch.next_batch():
             batches.append([event.record.mod_revision for event in batch])
@@ -42,11 +42,11 @@ def test_large_backlog_is_batched_without_splitting_revisions() -> None:
 def test_compaction_fails_a_lagging_watch_but_not_an_idle_one() -> None:
     state = State()
     watches = WatchRegistry(state)
-    with watches.open(b"idle", b"", 2) as idle, watches.open(b"a", b"", 2) as lagging:
+    with watches.open(b"idle", b"", 2) as idle_watch, watches.open(b"a", b"", 2) as lagging_watch:
         for _ in range(5):
-            apply(state, watches, b"a")
+            put_keys(state, watches, b"a")
         state.apply(Compact(revision=5))
-        apply(state, watches, b"idle")
-        assert len(idle.next_batch()) == 1
+        put_keys(state, watches, b"idle")
+        assert len(idle_watch.next_batch()) == 1
         with pytest.raises(RequestRefused, match="compacted"):
-            lagging.next_batch()
+            lagging_watch.next_batch()
