@@ -1,8 +1,8 @@
 """Measure DNS throughput and latency of the discovery daemon against unbound serving the same names.
 
 The client sends random A and SRV queries over UDP on loopback, for 1,000 services with 10 instances each. Throughput is
-measured with `IN_FLIGHT` outstanding queries. Latency is measured at a fixed rate of `QUERIES_PER_S`, and a lost query
-counts as `LOST_QUERY_S`.
+measured with `QUERIES_IN_FLIGHT` outstanding queries. Latency is measured at a fixed rate of `QUERIES_PER_S`, and a
+lost query counts as `LOST_QUERY_S`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from discovery.types import Instance, Put
 SERVICES, INSTANCES = 1000, 10
 DURATION_S = 2.0
 START_TIMEOUT_S = 30.0
-IN_FLIGHT = 64
+QUERIES_IN_FLIGHT = 64
 QUERIES_PER_S = 5000
 LOST_QUERY_S = 1.0
 _A, _SRV, _OPT = 1, 33, 41
@@ -87,20 +87,20 @@ def check_response(response: bytes) -> None:
 
 
 def queries_per_s(port: int, queries: list[bytes]) -> float:
-    """Return the throughput with `IN_FLIGHT` outstanding queries."""
+    """Return the throughput with `QUERIES_IN_FLIGHT` outstanding queries."""
     with connect(port) as sock:
         sock.settimeout(5.0)
-        sent = 0
-        for sent in range(IN_FLIGHT):
-            sock.send(sent.to_bytes(2) + queries[sent])
-        started, count = time.monotonic(), 0
-        while (now := time.monotonic()) - started < DURATION_S:
+        sent_count = 0
+        for sent_count in range(QUERIES_IN_FLIGHT):
+            sock.send(sent_count.to_bytes(2) + queries[sent_count])
+        started_s, count = time.monotonic(), 0
+        while (now_s := time.monotonic()) - started_s < DURATION_S:
             for _ in range(100):
                 check_response(sock.recv(4096))
-                sent += 1
-                sock.send((sent & 0xFFFF).to_bytes(2) + queries[sent % len(queries)])
+                sent_count += 1
+                sock.send((sent_count & 0xFFFF).to_bytes(2) + queries[sent_count % len(queries)])
                 count += 1
-        return count / (now - started)
+        return count / (now_s - started_s)
 
 
 def p99_ms(port: int, queries: list[bytes]) -> float:
@@ -114,21 +114,23 @@ def p99_ms(port: int, queries: list[bytes]) -> float:
     with connect(port) as sock:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-        started, sent, received = time.monotonic(), 0, 0
-        while received < total and time.monotonic() - started < DURATION_S + LOST_QUERY_S:
-            while sent < total and started + sent / QUERIES_PER_S <= time.monotonic():
-                sent_ns[sent] = time.clock_gettime_ns(time.CLOCK_REALTIME)
-                sock.send(sent.to_bytes(2) + queries[sent % len(queries)])
-                sent += 1
-            wake_at = started + sent / QUERIES_PER_S if sent < total else started + DURATION_S + LOST_QUERY_S
-            if not select.select([sock], [], [], max(0.0, wake_at - time.monotonic()))[0]:
+        started_s, sent_count, received_count = time.monotonic(), 0, 0
+        while received_count < total and time.monotonic() - started_s < DURATION_S + LOST_QUERY_S:
+            while sent_count < total and started_s + sent_count / QUERIES_PER_S <= time.monotonic():
+                sent_ns[sent_count] = time.clock_gettime_ns(time.CLOCK_REALTIME)
+                sock.send(sent_count.to_bytes(2) + queries[sent_count % len(queries)])
+                sent_count += 1
+            wake_s = (
+                started_s + sent_count / QUERIES_PER_S if sent_count < total else started_s + DURATION_S + LOST_QUERY_S
+            )
+            if not select.select([sock], [], [], max(0.0, wake_s - time.monotonic()))[0]:
                 continue
             response, ancillary, _, _ = sock.recvmsg(4096, 64)
             check_response(response)
             number = int.from_bytes(response[:2])
             seconds, nanoseconds = struct.unpack("qq", ancillary[0][2])
             latencies_s[number] = (seconds * 10**9 + nanoseconds - sent_ns[number]) / 1e9
-            received += 1
+            received_count += 1
     return sorted(latencies_s)[int(total * 0.99)] * 1000
 
 
@@ -155,7 +157,7 @@ def run_server(*command: str) -> Iterator[None]:
 
 
 @contextmanager
-def ours(directory: Path, port: int) -> Iterator[None]:
+def discovery_server(directory: Path, port: int) -> Iterator[None]:
     flags = [f"--state-dir={directory}/state", f"--socket={directory}/d.sock", f"--dns-address=127.0.0.1:{port}"]
     with run_server(sys.executable, "-m", "discovery.daemon", *flags):
         asyncio.run(register_instances(f"unix://{directory}/d.sock"))
@@ -164,7 +166,7 @@ def ours(directory: Path, port: int) -> Iterator[None]:
 
 
 @contextmanager
-def unbound(directory: Path, port: int) -> Iterator[None]:
+def unbound_server(directory: Path, port: int) -> Iterator[None]:
     lines = [
         "server:",
         "do-daemonize: no",
@@ -198,7 +200,7 @@ def measure(rounds: int) -> list[Row]:
 
     with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         directory, (port, peer_port) = Path(name), free_ports(2)
-        with ours(directory, port), unbound(directory, peer_port):
+        with discovery_server(directory, port), unbound_server(directory, peer_port):
             samples = interleave(
                 {"ours": partial(measure_server, port), "peer": partial(measure_server, peer_port)}, rounds
             )

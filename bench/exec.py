@@ -46,9 +46,9 @@ class SpawnerExecArm(SpawnerArm):
             self._number += 1
             request = msgspec.structs.replace(self._template, id=f"inside.exec-{self._number}")
             (await self._spawner.exec(request)).close()
-            async for exited in exits:
-                if exited.id == request.id:
-                    assert exited.status == 0, exited
+            async for exit_event in exits:
+                if exit_event.id == request.id:
+                    assert exit_event.status == 0, exit_event
                     break
             await self._spawner.ack(request.id)
 
@@ -82,8 +82,8 @@ def measure(rounds: int) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name:
         directory = Path(name)
         root = create_minimal_root(directory)
-        with closing(SpawnerExecArm(directory, root)) as ours, closing(CrunExecArm(directory, root)) as crun:
-            ours.start_job()
+        with closing(SpawnerExecArm(directory, root)) as spawner, closing(CrunExecArm(directory, root)) as crun:
+            spawner.start_job()
             crun.start_job()
-            samples = interleave({"ours": ours.round, "crun": crun.round}, rounds)
+            samples = interleave({"ours": spawner.round, "crun": crun.round}, rounds)
     return [row("exec", samples["ours"], samples["crun"], "crun exec", "ms", rounds * RUNS_PER_ROUND)]

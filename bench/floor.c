@@ -40,30 +40,30 @@
 #include <time.h>
 #include <unistd.h>
 
-#define MUST(call) do { if ((long)(call) < 0) { fprintf(stderr, "floor:%d: %s: %s\n", __LINE__, #call, strerror(errno)); _exit(127); } } while (0)
-enum { STEPS = 200, FIELDS = 6 };
+#define CHECK(call) do { if ((long)(call) < 0) { fprintf(stderr, "floor:%d: %s: %s\n", __LINE__, #call, strerror(errno)); _exit(127); } } while (0)
+enum { STEPS_MAX = 200, STEP_FIELDS = 6 };
 
-static char *steps[STEPS][FIELDS];
+static char *steps[STEPS_MAX][STEP_FIELDS];
 static int step_count;
 static char job[512], root_dir[600];
 static int root_fd = -1, empty_fd = -1;
 static const char *current_mount; /* the working directory, if it is the job's /proc, /sys or /dev */
 static struct sock_fprog filter;
-enum { GROUPS = 4, GROUP_FIELDS = 7 };
-static char *groups[GROUPS][GROUP_FIELDS]; /* directory, then file and value of up to three limits */
+enum { GROUPS_MAX = 4, GROUP_FIELDS = 7 };
+static char *groups[GROUPS_MAX][GROUP_FIELDS]; /* directory, then file and value of up to three limits */
 static int group_count;
 /* Capabilities that the job retains, one bit each. */
 static unsigned long long capability_mask;
 
 static const char *expand_job_dir(const char *text, char *buffer, size_t size) {
     if (!text || !strcmp(text, "-")) return NULL;
-    const char *at;
-    size_t used = 0;
-    while ((at = strstr(text, "@JOB@"))) {
-        used += snprintf(buffer + used, size - used, "%.*s%s", (int)(at - text), text, job);
-        text = at + 5;
+    const char *placeholder;
+    size_t length = 0;
+    while ((placeholder = strstr(text, "@JOB@"))) {
+        length += snprintf(buffer + length, size - length, "%.*s%s", (int)(placeholder - text), text, job);
+        text = placeholder + 5;
     }
-    snprintf(buffer + used, size - used, "%s", text);
+    snprintf(buffer + length, size - length, "%s", text);
     return buffer;
 }
 
@@ -82,17 +82,17 @@ static int parent_of(const char *target, const char **name) {
 
 /* If `target` is under /proc, /sys or /dev, which we mounted ourselves, change to that mount and return the relative
  * path. Otherwise return NULL. */
-static const char *enter_own_mount(const char *target) {
-    static const char *tops[] = {"/proc", "/sys", "/dev"};
+static const char *enter_kernel_mount(const char *target) {
+    static const char *mount_points[] = {"/proc", "/sys", "/dev"};
     for (int i = 0; i < 3; i++) {
-        size_t length = strlen(tops[i]);
-        if (strncmp(target, tops[i], length) || target[length] != '/') continue;
-        if (current_mount != tops[i]) {
+        size_t length = strlen(mount_points[i]);
+        if (strncmp(target, mount_points[i], length) || target[length] != '/') continue;
+        if (current_mount != mount_points[i]) {
             int fd;
-            MUST(fd = open_in_root(tops[i], O_PATH | O_DIRECTORY));
-            MUST(fchdir(fd));
+            CHECK(fd = open_in_root(mount_points[i], O_PATH | O_DIRECTORY));
+            CHECK(fchdir(fd));
             close(fd);
-            current_mount = tops[i];
+            current_mount = mount_points[i];
         }
         return target + length + 1;
     }
@@ -101,76 +101,76 @@ static const char *enter_own_mount(const char *target) {
 
 /* Return a path that refers to `target` inside the root, using `path` as a buffer. The caller closes *fd if >= 0. */
 static const char *resolve(const char *target, char *path, int *fd) {
-    const char *name = enter_own_mount(target);
+    const char *name = enter_kernel_mount(target);
     *fd = -1;
     if (name) return name;
-    MUST(*fd = open_in_root(target, O_PATH));
+    CHECK(*fd = open_in_root(target, O_PATH));
     sprintf(path, "/proc/self/fd/%d", *fd);
     return path;
 }
 
-static void apply_step(char **f) {
+static void apply_step(char **field) {
     char path[64], source[4096], data[4096];
     const char *name;
     int fd;
-    if (!strcmp(f[0], "mount")) {
-        unsigned long flags = strtoul(f[4], NULL, 10);
-        const char *from = expand_job_dir(f[1], source, sizeof source), *options = expand_job_dir(f[5], data, sizeof data);
-        const char *type = strcmp(f[3], "-") ? f[3] : NULL;
+    if (!strcmp(field[0], "mount")) {
+        unsigned long flags = strtoul(field[4], NULL, 10);
+        const char *from = expand_job_dir(field[1], source, sizeof source), *options = expand_job_dir(field[5], data, sizeof data);
+        const char *type = strcmp(field[3], "-") ? field[3] : NULL;
         if (root_fd < 0) {
-            MUST(mount(from, root_dir, type, flags, options));
-            MUST(root_fd = open(root_dir, O_PATH | O_DIRECTORY | O_CLOEXEC));
+            CHECK(mount(from, root_dir, type, flags, options));
+            CHECK(root_fd = open(root_dir, O_PATH | O_DIRECTORY | O_CLOEXEC));
             return;
         }
         int is_bind = (flags & MS_BIND) && !(flags & MS_REMOUNT);
-        const char *to = resolve(f[2], path, &fd);
-        MUST(mount(is_bind && !from ? to : from, to, type, flags, options));
+        const char *to = resolve(field[2], path, &fd);
+        CHECK(mount(is_bind && !from ? to : from, to, type, flags, options));
         if (fd >= 0) close(fd);
         unsigned long per_mount = flags & (MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC);
         if (is_bind && per_mount) {
-            to = resolve(f[2], path, &fd);
-            MUST(mount(NULL, to, NULL, MS_REMOUNT | MS_BIND | per_mount, NULL));
+            to = resolve(field[2], path, &fd);
+            CHECK(mount(NULL, to, NULL, MS_REMOUNT | MS_BIND | per_mount, NULL));
             if (fd >= 0) close(fd);
         }
-    } else if (!strcmp(f[0], "umount")) {
-        MUST(umount2(resolve(f[1], path, &fd), MNT_DETACH));
+    } else if (!strcmp(field[0], "umount")) {
+        CHECK(umount2(resolve(field[1], path, &fd), MNT_DETACH));
         if (fd >= 0) close(fd);
-    } else if (!strcmp(f[0], "cover")) {
-        const char *to = resolve(f[1], path, &fd);
+    } else if (!strcmp(field[0], "cover")) {
+        const char *to = resolve(field[1], path, &fd);
         if (empty_fd >= 0) {
             sprintf(source, "/proc/self/fd/%d", empty_fd);
-            MUST(mount(source, to, NULL, MS_BIND, NULL));
+            CHECK(mount(source, to, NULL, MS_BIND, NULL));
         } else {
-            MUST(mount("tmpfs", to, "tmpfs", MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC, "size=0,nr_inodes=1"));
-            MUST(empty_fd = open_in_root(f[1], O_PATH | O_DIRECTORY));
+            CHECK(mount("tmpfs", to, "tmpfs", MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC, "size=0,nr_inodes=1"));
+            CHECK(empty_fd = open_in_root(field[1], O_PATH | O_DIRECTORY));
         }
         if (fd >= 0) close(fd);
-    } else if (!strcmp(f[0], "mask")) {
+    } else if (!strcmp(field[0], "mask")) {
         static char null[64];
         if (!*null) {
-            MUST(fd = open_in_root("/dev/null", O_PATH));
+            CHECK(fd = open_in_root("/dev/null", O_PATH));
             sprintf(null, "/proc/self/fd/%d", fd);
         }
-        MUST(mount(null, resolve(f[1], path, &fd), NULL, MS_BIND, NULL));
+        CHECK(mount(null, resolve(field[1], path, &fd), NULL, MS_BIND, NULL));
         if (fd >= 0) close(fd);
-    } else if (!strcmp(f[0], "symlink")) {
+    } else if (!strcmp(field[0], "symlink")) {
         fd = AT_FDCWD;
-        if (!(name = enter_own_mount(f[2])) || strchr(name, '/')) MUST(fd = parent_of(f[2], &name));
-        symlinkat(f[1], fd, name);
+        if (!(name = enter_kernel_mount(field[2])) || strchr(name, '/')) CHECK(fd = parent_of(field[2], &name));
+        symlinkat(field[1], fd, name);
         if (fd >= 0) close(fd);
     } else {
-        if (!strcmp(f[0], "file") && (fd = open_in_root(f[1], O_PATH)) >= 0) { close(fd); return; }
+        if (!strcmp(field[0], "file") && (fd = open_in_root(field[1], O_PATH)) >= 0) { close(fd); return; }
         fd = AT_FDCWD;
-        if (!(name = enter_own_mount(f[1])) || strchr(name, '/')) MUST(fd = parent_of(f[1], &name));
-        if (!strcmp(f[0], "mkdir")) mkdirat(fd, name, strtoul(f[2], NULL, 10));
-        else if (!strcmp(f[0], "mknod")) {
-            mode_t mode = strtoul(f[2], NULL, 10);
-            MUST(mknodat(fd, name, mode | ((mode & S_IFMT) ? 0 : S_IFCHR), makedev(atoi(f[3]), atoi(f[4]))));
+        if (!(name = enter_kernel_mount(field[1])) || strchr(name, '/')) CHECK(fd = parent_of(field[1], &name));
+        if (!strcmp(field[0], "mkdir")) mkdirat(fd, name, strtoul(field[2], NULL, 10));
+        else if (!strcmp(field[0], "mknod")) {
+            mode_t mode = strtoul(field[2], NULL, 10);
+            CHECK(mknodat(fd, name, mode | ((mode & S_IFMT) ? 0 : S_IFCHR), makedev(atoi(field[3]), atoi(field[4]))));
         } else {
-            int created;
+            int file_fd;
             unlinkat(fd, name, 0);
-            MUST(created = openat(fd, name, O_CREAT | O_EXCL | O_WRONLY | O_CLOEXEC, strtoul(f[2] ? f[2] : "420", NULL, 10)));
-            close(created);
+            CHECK(file_fd = openat(fd, name, O_CREAT | O_EXCL | O_WRONLY | O_CLOEXEC, strtoul(field[2] ? field[2] : "420", NULL, 10)));
+            close(file_fd);
         }
         if (fd >= 0) close(fd);
     }
@@ -178,59 +178,59 @@ static void apply_step(char **f) {
 
 static void write_file(const char *path, const char *text) {
     int fd;
-    MUST(fd = open(path, O_WRONLY | O_CLOEXEC));
-    MUST(write(fd, text, strlen(text)));
+    CHECK(fd = open(path, O_WRONLY | O_CLOEXEC));
+    CHECK(write(fd, text, strlen(text)));
     close(fd);
 }
 
 static void child(const char *id, const char *init, char *program) {
     char path[1024];
-    MUST(setsid());
+    CHECK(setsid());
     umask(0);
     for (int i = 0; i < group_count; i++) {
         snprintf(path, sizeof path, "%s/%s/tasks", groups[i][0], id);
         if (access(path, F_OK)) snprintf(path, sizeof path, "%s/%s/cgroup.procs", groups[i][0], id); /* v2 */
         write_file(path, "0");
     }
-    MUST(unshare(CLONE_NEWNS | CLONE_NEWNET | CLONE_NEWUTS | CLONE_NEWIPC | CLONE_NEWCGROUP));
+    CHECK(unshare(CLONE_NEWNS | CLONE_NEWNET | CLONE_NEWUTS | CLONE_NEWIPC | CLONE_NEWCGROUP));
     write_file("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
     write_file("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
     int probe = socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
     struct ifreq lo = {.ifr_name = "lo", .ifr_flags = IFF_UP};
-    MUST(ioctl(probe, SIOCSIFFLAGS, &lo));
+    CHECK(ioctl(probe, SIOCSIFFLAGS, &lo));
     close(probe);
-    MUST(mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL));
-    MUST(sethostname(id, strlen(id)));
+    CHECK(mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL));
+    CHECK(sethostname(id, strlen(id)));
     for (int i = 0; i < step_count; i++) apply_step(steps[i]);
-    MUST(fchdir(root_fd));
-    MUST(syscall(SYS_pivot_root, ".", "."));
-    MUST(umount2(".", MNT_DETACH));
-    MUST(chdir("/"));
+    CHECK(fchdir(root_fd));
+    CHECK(syscall(SYS_pivot_root, ".", "."));
+    CHECK(umount2(".", MNT_DETACH));
+    CHECK(chdir("/"));
     int null = open("/dev/null", O_RDWR);
     dup2(null, 0);
     struct rlimit files;
     getrlimit(RLIMIT_NOFILE, &files);
     if (files.rlim_max > 10000) files.rlim_max = 10000;
     files.rlim_cur = files.rlim_max;
-    MUST(setrlimit(RLIMIT_NOFILE, &files));
+    CHECK(setrlimit(RLIMIT_NOFILE, &files));
     umask(022);
     for (int number = 0; number <= 40; number++)
         if (!(capability_mask >> number & 1)) prctl(PR_CAPBSET_DROP, number, 0, 0, 0);
-    gid_t none = 0;
-    MUST(setgroups(1, &none));
-    MUST(setresgid(0, 0, 0));
-    MUST(setresuid(0, 0, 0));
+    gid_t root_gid = 0;
+    CHECK(setgroups(1, &root_gid));
+    CHECK(setresgid(0, 0, 0));
+    CHECK(setresuid(0, 0, 0));
     struct __user_cap_header_struct header = {_LINUX_CAPABILITY_VERSION_3, 0};
     struct __user_cap_data_struct caps[2] = {{capability_mask, capability_mask, 0}, {capability_mask >> 32, capability_mask >> 32, 0}};
-    MUST(syscall(SYS_capset, &header, caps));
-    MUST(prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0));
-    MUST(syscall(SYS_close_range, 3, ~0U, 4 /* CLOEXEC */));
-    MUST(syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &filter));
+    CHECK(syscall(SYS_capset, &header, caps));
+    CHECK(prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0));
+    CHECK(syscall(SYS_close_range, 3, ~0U, 4 /* CLOEXEC */));
+    CHECK(syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &filter));
     char *env[] = {"PATH=/bin", NULL};
-    char *with_init[] = {(char *)init, "--", program, NULL}, *bare[] = {program, NULL};
-    if (init) execve(init, with_init, env);
-    else execve(program, bare, env);
-    MUST(-1);
+    char *init_argv[] = {(char *)init, "--", program, NULL}, *program_argv[] = {program, NULL};
+    if (init) execve(init, init_argv, env);
+    else execve(program, program_argv, env);
+    CHECK(-1);
 }
 
 static int remove_entry(const char *path, const struct stat *info, int kind, struct FTW *position) {
@@ -247,24 +247,24 @@ static void run_job(int number, const char *jobs, const char *init, char *progra
     const char *parts[] = {"", "/upper", "/work", "/root"};
     for (int i = 0; i < 4; i++) {
         snprintf(path, sizeof path, "%s%s", job, parts[i]);
-        MUST(mkdir(path, 0755));
+        CHECK(mkdir(path, 0755));
     }
     for (int i = 0; i < group_count; i++) {
         snprintf(path, sizeof path, "%s/%s", groups[i][0], id);
-        MUST(mkdir(path, 0755));
+        CHECK(mkdir(path, 0755));
         for (int f = 1; f + 1 < GROUP_FIELDS && groups[i][f + 1]; f += 2) {
             snprintf(path, sizeof path, "%s/%s/%s", groups[i][0], id, groups[i][f]);
             write_file(path, groups[i][f + 1]);
         }
     }
-    MUST(pipe2(out, O_CLOEXEC));
-    MUST(pipe2(err, O_CLOEXEC));
+    CHECK(pipe2(out, O_CLOEXEC));
+    CHECK(pipe2(err, O_CLOEXEC));
     root_fd = empty_fd = -1;
     current_mount = NULL;
     int pidfd = -1, status;
-    struct clone_args how = {.flags = CLONE_NEWPID | CLONE_PIDFD, .exit_signal = SIGCHLD, .pidfd = (unsigned long)&pidfd};
-    long pid = syscall(SYS_clone3, &how, sizeof how);
-    MUST(pid);
+    struct clone_args args = {.flags = CLONE_NEWPID | CLONE_PIDFD, .exit_signal = SIGCHLD, .pidfd = (unsigned long)&pidfd};
+    long pid = syscall(SYS_clone3, &args, sizeof args);
+    CHECK(pid);
     if (pid == 0) {
         dup2(out[1], 1);
         dup2(err[1], 2);
@@ -272,7 +272,7 @@ static void run_job(int number, const char *jobs, const char *init, char *progra
     }
     close(out[1]);
     close(err[1]);
-    MUST(waitpid(pid, &status, 0));
+    CHECK(waitpid(pid, &status, 0));
     if (status) {
         char message[500] = "";
         if (read(err[0], message, sizeof message - 1) < 0) message[0] = 0;
@@ -284,7 +284,7 @@ static void run_job(int number, const char *jobs, const char *init, char *progra
     close(pidfd);
     for (int i = 0; i < group_count; i++) {
         snprintf(path, sizeof path, "%s/%s", groups[i][0], id);
-        MUST(rmdir(path));
+        CHECK(rmdir(path));
     }
     nftw(job, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
 }
@@ -302,7 +302,7 @@ int main(int argc, char **argv) {
     static char plan[64 * 1024], cgroup_text[4096], bpf[64 * 1024];
     read_text(argv[5], plan, sizeof plan);
     for (char *line = strtok(plan, "\n"); line; line = strtok(NULL, "\n"), step_count++) {
-        for (int i = 0; i < FIELDS && line; i++) steps[step_count][i] = strsep(&line, "\t");
+        for (int i = 0; i < STEP_FIELDS && line; i++) steps[step_count][i] = strsep(&line, "\t");
     }
     read_text(argv[3], cgroup_text, sizeof cgroup_text);
     for (char *line = strtok(cgroup_text, "\n"); line; line = strtok(NULL, "\n"), group_count++) {

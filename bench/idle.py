@@ -65,18 +65,18 @@ def platform_processes(lab: Sandbox) -> list[PlatformProcess]:
     return processes
 
 
-def interruptible_sleep(seconds: float) -> None:
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
+def interruptible_sleep(duration_s: float) -> None:
+    deadline_s = time.monotonic() + duration_s
+    while time.monotonic() < deadline_s:
         raise_if_interrupted()
-        time.sleep(min(1.0, max(0.0, end - time.monotonic())))
+        time.sleep(min(1.0, max(0.0, deadline_s - time.monotonic())))
 
 
 def cpu_percent(processes: Sequence[PlatformProcess]) -> list[float]:
     """Return the CPU usage of each process over `SAMPLE_S`, as a percentage of one core."""
-    before_s, started = [process.cpu_s() for process in processes], time.monotonic()
+    before_s, started_s = [process.cpu_s() for process in processes], time.monotonic()
     interruptible_sleep(SAMPLE_S)
-    elapsed_s = time.monotonic() - started
+    elapsed_s = time.monotonic() - started_s
     return [(process.cpu_s() - used_s) / elapsed_s * 100 for process, used_s in zip(processes, before_s, strict=True)]
 
 

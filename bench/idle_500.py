@@ -44,19 +44,21 @@ def node_with_idle_jobs() -> Iterator[tuple[LabNode, list[Job]]]:
         for number in range(JOBS):
             raise_if_interrupted()
             lab.start(msgspec.structs.replace(spec, id=f"idle-{number}"))
-        wait_until("all jobs run", lambda: all(job.status == "running" for job in lab.jobs(active="")), START_TIMEOUT_S)
+        wait_until(
+            "all jobs are running", lambda: all(job.status == "running" for job in lab.jobs(active="")), START_TIMEOUT_S
+        )
         yield lab, lab.jobs(active="")
 
 
 def stats_cpu_ms(lab: LabNode, hostd: PlatformProcess) -> float:
     """Return hostd's CPU time for one `GET /stats` over all jobs."""
-    started = hostd.cpu_s()
+    before_s = hostd.cpu_s()
     for _ in range(STATS_REQUESTS):
         lab.client().request("GET", "/stats")
-    return (hostd.cpu_s() - started) / STATS_REQUESTS * 1000
+    return (hostd.cpu_s() - before_s) / STATS_REQUESTS * 1000
 
 
-def compare_job_memory(ours_mib: float, root: Path) -> list[Row]:
+def compare_job_memory(hostd_mib: float, root: Path) -> list[Row]:
     """Return the `job_memory_*` rows, which compare our overhead per job with each peer's helper process."""
     rows = []
     with (
@@ -69,7 +71,7 @@ def compare_job_memory(ours_mib: float, root: Path) -> list[Row]:
                 peer.run_idle()
             helper_mib = peer.helper_pss_mib()
             rows.append(
-                row(f"job_memory_{peer_name}", [ours_mib], [helper_mib], f"{peer_name}'s {peer.helper}", "MiB/job")
+                row(f"job_memory_{peer_name}", [hostd_mib], [helper_mib], f"{peer_name}'s {peer.helper}", "MiB/job")
             )
     return rows
 

@@ -76,11 +76,11 @@ class HostdLogArm:
 
     def read(self) -> float:
         """Read the last job's log."""
-        started = time.perf_counter()
+        started_s = time.perf_counter()
         command = self._lab.inside(sys.executable, "-m", "hostd.cli", "log", "--time", self._job_id)
         count = _count_lines(command, self._lab.environment())
         assert count == LINES * COPIES, count
-        return PRINTED_BYTES / (time.perf_counter() - started) / 1e6
+        return PRINTED_BYTES / (time.perf_counter() - started_s) / 1e6
 
 
 class PodmanLogArm(peers.Podman):
@@ -104,11 +104,11 @@ class PodmanLogArm(peers.Podman):
 
     def read(self) -> float:
         """Read the first `PEER_READ_LINES` lines of the last container's log."""
-        started = time.perf_counter()
+        started_s = time.perf_counter()
         count = _count_lines(["sh", "-c", 'n=$1; shift; "$@" 2>/dev/null | head -n $n', "sh", str(PEER_READ_LINES),
                               *self.command, "logs", "--timestamps", "logs"])  # fmt: skip
         assert count == PEER_READ_LINES, count
-        return PEER_READ_LINES * LINE_BYTES / (time.perf_counter() - started) / 1e6
+        return PEER_READ_LINES * LINE_BYTES / (time.perf_counter() - started_s) / 1e6
 
 
 def _count_lines(command: list[str], environment: dict[str, str] | None = None) -> int:
@@ -125,11 +125,11 @@ def measure(rounds: int) -> list[Row]:
     with node() as lab, tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         lab.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(2**30)
         lab.up()
-        ours, peer = HostdLogArm(lab), PodmanLogArm(Path(name) / "podman")
+        hostd, peer = HostdLogArm(lab), PodmanLogArm(Path(name) / "podman")
         try:
             peer.build_image()
-            write_samples = interleave({"ours": ours.write, "podman": peer.write}, rounds)
-            read_samples = interleave({"ours": ours.read, "podman": peer.read}, rounds)
+            write_samples = interleave({"ours": hostd.write, "podman": peer.write}, rounds)
+            read_samples = interleave({"ours": hostd.read, "podman": peer.read}, rounds)
         finally:
             peer.close()
     return [

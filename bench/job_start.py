@@ -1,8 +1,8 @@
 """Measure the time to run `true` with full isolation through hostd's HTTP API, against crun.
 
 Our arm sends `PUT /jobs/ID` to the Unix socket of a real hostd, using the controller's client, and waits for the
-`ended` event. At that point the job's process, cgroups, files and published ports are gone, and its exit is recorded on
-disk. Its empty network namespace and its disk are released immediately afterwards.
+`ended` event. At that point the job's process, cgroups, files and published ports have been removed, and its exit is
+recorded on disk. Its empty network namespace and its disk are released immediately afterwards.
 
 In addition to the work in `job_start_spawner`, our arm sets up a network (a veth pair on the bridge, an address, a
 route and DNS), a log and an init, and writes durable database records. crun only creates an empty network namespace.
@@ -47,9 +47,9 @@ class HostdArm:
                 break
 
     def round(self) -> float:
-        started = time.perf_counter()
+        started_s = time.perf_counter()
         self._loop.run_until_complete(self._run(RUNS_PER_ROUND))
-        return (time.perf_counter() - started) * 1000 / RUNS_PER_ROUND
+        return (time.perf_counter() - started_s) * 1000 / RUNS_PER_ROUND
 
     async def _run(self, count: int) -> None:
         for _ in range(count):
@@ -88,7 +88,7 @@ def measure(rounds: int) -> list[Row]:
     """Return the row `job_start`."""
     with node() as lab, tempfile.TemporaryDirectory(prefix="hostd-bench-") as name:
         lab.up()
-        with closing(HostdArm(lab)) as ours:
+        with closing(HostdArm(lab)) as hostd:
             crun = CrunArm(Path(name), wait_for_base_root(lab))
-            samples = interleave({"ours": ours.round, "crun": crun.round}, rounds)
+            samples = interleave({"ours": hostd.round, "crun": crun.round}, rounds)
     return [row("job_start", samples["ours"], samples["crun"], "crun run", "ms", rounds * RUNS_PER_ROUND)]

@@ -72,8 +72,8 @@ def measure(rounds: int) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name:
         directory = Path(name)
         root = create_minimal_root(directory)
-        with closing(SpawnerArm(directory, root)) as ours, closing(FloorArm(directory, root)) as floor:
-            samples = interleave({"ours": ours.round, "floor": floor.round}, rounds)
+        with closing(SpawnerArm(directory, root)) as spawner, closing(FloorArm(directory, root)) as floor:
+            samples = interleave({"ours": spawner.round, "floor": floor.round}, rounds)
     return [
         row("job_start_floor", samples["ours"], samples["floor"], "equivalent C program", "ms", rounds * RUNS_PER_ROUND)
     ]

@@ -50,8 +50,8 @@ def measure(rounds: int) -> list[Row]:
     """Return the rows `job_start_docker` and `job_start_podman`."""
     with node() as lab, tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         lab.up()
-        with open_peers(Path(name), wait_for_base_root(lab)) as peers, closing(HostdArm(lab, LIMITS)) as ours:
-            arms: dict[str, Callable[[], float]] = {"ours": ours.round}
+        with open_peers(Path(name), wait_for_base_root(lab)) as peers, closing(HostdArm(lab, LIMITS)) as hostd:
+            arms: dict[str, Callable[[], float]] = {"ours": hostd.round}
             for peer_name, peer in peers.items():
                 arms[peer_name] = partial(mean_ms, peer.run_true, PEER_RUNS)
             samples = interleave(arms, rounds)

@@ -36,7 +36,7 @@ from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import JOB_NAMESPACES, SpawnRequest
 from netns import syscalls
 from rootfs.layers.removal import remove_tree
-from rootfs.mounts import MASKED, READ_ONLY, plan, probe
+from rootfs.mounts import MASKED_PATHS, READ_ONLY_PATHS, plan, probe
 
 RUNS_PER_ROUND = 10
 CONCURRENCY = 4
@@ -78,15 +78,15 @@ class SpawnerArm:
         self._cgroups = JobCgroups(f"hostd-bench-{os.getpid()}")
 
     def round(self) -> float:
-        started = time.perf_counter()
+        started_s = time.perf_counter()
         self._loop.run_until_complete(self._run(RUNS_PER_ROUND))
-        return (time.perf_counter() - started) * 1000 / RUNS_PER_ROUND
+        return (time.perf_counter() - started_s) * 1000 / RUNS_PER_ROUND
 
     def jobs_per_s(self) -> float:
         """Return the throughput with `CONCURRENCY` jobs in flight."""
-        started = time.perf_counter()
+        started_s = time.perf_counter()
         self._loop.run_until_complete(self._run_concurrently())
-        return CONCURRENCY * RUNS_PER_ROUND / (time.perf_counter() - started)
+        return CONCURRENCY * RUNS_PER_ROUND / (time.perf_counter() - started_s)
 
     async def _run_concurrently(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -100,9 +100,9 @@ class SpawnerArm:
             job_id = f"b{self._number}"
             request = self._prepare(job_id)
             (await self._spawner.spawn(request)).close()
-            async for exited in exits:
-                if exited.id == job_id:
-                    assert exited.status == 0, exited
+            async for exit_event in exits:
+                if exit_event.id == job_id:
+                    assert exit_event.status == 0, exit_event
                     break
             await self._spawner.ack(job_id)
             remove_tree(self._directory / job_id)
@@ -167,8 +167,8 @@ class CrunArm:
         config["linux"] |= {
             "namespaces": [{"type": kind} for kind in ("mount", "pid", "network", "uts", "ipc", "cgroup")],
             "resources": {"memory": {"limit": 268435456}, "cpu": {"shares": 512}, "pids": {"limit": 100}},
-            "maskedPaths": [path for path in MASKED if Path(path).exists()],
-            "readonlyPaths": list(READ_ONLY),
+            "maskedPaths": [path for path in MASKED_PATHS if Path(path).exists()],
+            "readonlyPaths": list(READ_ONLY_PATHS),
             "seccomp": _oci_seccomp(set(capabilities)),
         }
         return config
@@ -203,21 +203,21 @@ class ConcurrentCrunArm:
         self._arms = [CrunArm(directory, root, f"bundle{number}") for number in range(CONCURRENCY)]
 
     def jobs_per_s(self) -> float:
-        started = time.perf_counter()
+        started_s = time.perf_counter()
         with ThreadPoolExecutor(CONCURRENCY) as threads:  # the threads only wait for crun
             list(threads.map(lambda arm: arm.round(), self._arms))
-        return CONCURRENCY * RUNS_PER_ROUND / (time.perf_counter() - started)
+        return CONCURRENCY * RUNS_PER_ROUND / (time.perf_counter() - started_s)
 
 
-def _oci_seccomp(granted: set[str]) -> dict[str, Any]:
+def _oci_seccomp(capabilities: set[str]) -> dict[str, Any]:
     """Convert the containers-common seccomp profile to the OCI runtime format, for x86_64."""
     profile = json.loads(PROFILE_PATH.read_text())
     rules = []
     for rule in profile["syscalls"]:
         includes, excludes = rule.get("includes") or {}, rule.get("excludes") or {}
-        if "amd64" not in includes.get("arches", ["amd64"]) or set(excludes.get("caps", [])) & granted:
+        if "amd64" not in includes.get("arches", ["amd64"]) or set(excludes.get("caps", [])) & capabilities:
             continue
-        if set(includes.get("caps", [])) <= granted:
+        if set(includes.get("caps", [])) <= capabilities:
             oci_rule = {"names": rule["names"], "action": rule["action"]}
             if rule.get("args"):
                 oci_rule["args"] = rule["args"]
@@ -256,10 +256,10 @@ def measure(rounds: int) -> list[Row]:
     """Return the rows `job_start_spawner` and `jobs_per_s_4`."""
     with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name, scratch_filesystem(Path(name)) as directory:
         root = create_minimal_root(directory)
-        with closing(SpawnerArm(directory, root)) as ours:
-            samples = interleave({"ours": ours.round, "crun": CrunArm(directory, root).round}, rounds)
+        with closing(SpawnerArm(directory, root)) as spawner:
+            samples = interleave({"ours": spawner.round, "crun": CrunArm(directory, root).round}, rounds)
             rates = interleave(
-                {"ours": ours.jobs_per_s, "crun": ConcurrentCrunArm(directory, root).jobs_per_s}, rounds // 2
+                {"ours": spawner.jobs_per_s, "crun": ConcurrentCrunArm(directory, root).jobs_per_s}, rounds // 2
             )
     runs = rounds * RUNS_PER_ROUND
     return [

@@ -26,8 +26,8 @@ from bench.support.interrupts import is_interrupted, on_signal
 ROOT = Path(__file__).parent.parent
 CLEANUP_TIMEOUT_S = 120.0
 # crun creates directories under the mount point. The tmpfs keeps them off the host's /sys/fs/cgroup.
-_UNMOUNT = 'v2=/sys/fs/cgroup/unified; umount $v2 2>/dev/null && mount -t tmpfs bench $v2; exec "$@"'
-UNSHARE_MOUNTS = ("unshare", "-m", "--propagation", "private", "sh", "-c", _UNMOUNT, "sh")
+_UNMOUNT_SCRIPT = 'v2=/sys/fs/cgroup/unified; umount $v2 2>/dev/null && mount -t tmpfs bench $v2; exec "$@"'
+UNSHARE_MOUNTS = ("unshare", "-m", "--propagation", "private", "sh", "-c", _UNMOUNT_SCRIPT, "sh")
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,7 @@ def run_in_subprocess(name: str, directory: Path) -> list[Row]:
     except KeyboardInterrupt:
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.SIG_IGN)  # a second signal must not abort the cleanup
-        print(f"\nbench: cleaning up after {name}, this may take a moment", file=sys.stderr)
+        print(f"\nbench: cleaning up after {name} (this may take a moment)", file=sys.stderr)
         process.send_signal(signal.SIGINT)
         process.wait(CLEANUP_TIMEOUT_S)
         check_no_leaks(process.pid)
@@ -140,7 +140,9 @@ def parse_args(argv: list[str]) -> argparse.Namespace:
     choices = " ".join(
         name if spec.rows == (name,) else f"{name} ({' '.join(spec.rows)})" for name, spec in BENCHMARKS.items()
     )
-    parser = argparse.ArgumentParser(prog="bench/run", description="Run the benchmarks and compare with their peers.")
+    parser = argparse.ArgumentParser(
+        prog="bench/run", description="Run the benchmarks and compare hostd with its peers."
+    )
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"benchmarks or rows to run (default: all): {choices}")
     parser.add_argument("--benchmark", choices=BENCHMARKS, help=argparse.SUPPRESS)
     parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)
@@ -159,30 +161,30 @@ def main() -> int:
         return run_benchmark(args.benchmark, args.result)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
-    selected = [
+    selected_benchmarks = [
         benchmark
         for benchmark, spec in BENCHMARKS.items()
         if not args.names or {benchmark, *spec.rows} & set(args.names)
     ]
     rows: list[Row] = []
-    failed = False
+    has_failed = False
     with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name:
-        for benchmark in selected:
+        for benchmark in selected_benchmarks:
             try:
                 print(f"bench: {benchmark} …", file=sys.stderr, flush=True)
-                started = time.monotonic()
+                started_s = time.monotonic()
                 rows += run_in_subprocess(benchmark, Path(name))
-                print(f"bench: {benchmark} took {time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
+                print(f"bench: {benchmark} took {time.monotonic() - started_s:.0f} s", file=sys.stderr, flush=True)
             except KeyboardInterrupt:
                 return 130
             except (RuntimeError, subprocess.TimeoutExpired) as error:
                 print(f"bench: {error}", file=sys.stderr)
-                failed = True
+                has_failed = True
     save(rows)
     print(format_table(rows))
     print(f"\nSaved the results to {RESULTS.relative_to(ROOT)}. See bench/README.md for what they mean.")
     print("Run `bench/run --report` to update docs/benchmarks.md.")
-    return 1 if failed else 0
+    return 1 if has_failed else 0
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ RESULTS = Path(__file__).parent / "results.json"
 
 @dataclass(frozen=True)
 class Row:
-    """One result. `ratio` is the median of hostd/peer over all rounds; `spread` has its outer quartiles."""
+    """One result. `ratio` is the median of hostd/peer over all rounds; `spread` has its first and third quartiles."""
 
     name: str
     ours: float
@@ -43,28 +43,30 @@ def quartiles(values: list[float]) -> tuple[float, float]:
     return low, high
 
 
-def row(name: str, ours: list[float], peer: list[float], peer_name: str, unit: str, runs: int = 0) -> Row:
+def row(
+    name: str, our_samples: list[float], peer_samples: list[float], peer_name: str, unit: str, runs: int = 0
+) -> Row:
     """Build a row from samples that are paired by round. `runs` defaults to the number of rounds."""
-    ratios = [a / b for a, b in zip(ours, peer, strict=True)]
+    ratios = [a / b for a, b in zip(our_samples, peer_samples, strict=True)]
     low, high = quartiles(ratios)
     return Row(
         name=name,
-        ours=round(statistics.median(ours), 4),
-        peer=round(statistics.median(peer), 4),
+        ours=round(statistics.median(our_samples), 4),
+        peer=round(statistics.median(peer_samples), 4),
         peer_name=peer_name,
         ratio=round(statistics.median(ratios), 3),
         unit=unit,
-        runs=runs or len(ours),
+        runs=runs or len(our_samples),
         spread=(round(low, 3), round(high, 3)),
     )
 
 
 def mean_ms(operation: Callable[[], object], count: int) -> float:
     """Return the mean duration of `count` consecutive calls."""
-    started = time.perf_counter()
+    started_s = time.perf_counter()
     for _ in range(count):
         operation()
-    return (time.perf_counter() - started) * 1000 / count
+    return (time.perf_counter() - started_s) * 1000 / count
 
 
 def interleave(arms: Mapping[str, Callable[[], T]], rounds: int) -> dict[str, list[T]]:
@@ -107,5 +109,5 @@ def load() -> list[Row]:
 def save(rows: list[Row]) -> None:
     """Write rows to results.json, replacing existing rows with the same names."""
     names = {r.name for r in rows}
-    unchanged = [r for r in load() if r.name not in names]
-    RESULTS.write_text(json.dumps([asdict(r) for r in unchanged + rows], indent=1) + "\n")
+    unchanged_rows = [r for r in load() if r.name not in names]
+    RESULTS.write_text(json.dumps([asdict(r) for r in unchanged_rows + rows], indent=1) + "\n")

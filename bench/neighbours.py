@@ -51,17 +51,17 @@ def measure(rounds: int) -> list[Row]:
     return [row(name, contended_ms[name], alone_ms[name], "alone", "ms p99") for name in alone_ms]
 
 
-def run_clients(node: LabNode, service: Job, seconds: float) -> dict[str, tuple[float, ...]]:
+def run_clients(node: LabNode, service: Job, duration_s: float) -> dict[str, tuple[float, ...]]:
     """Run all clients concurrently and return each client's request latencies in milliseconds."""
     with ThreadPoolExecutor(len(CLIENTS)) as threads:
         futures = {
-            name: threads.submit(client, node, service, seconds, REQUESTS_PER_S) for name, client in CLIENTS.items()
+            name: threads.submit(client, node, service, duration_s, REQUESTS_PER_S) for name, client in CLIENTS.items()
         }
     results = {name: future.result() for name, future in futures.items()}
-    if failed := sum(result.failed for result in results.values()):
-        raise RuntimeError(f"{failed} requests failed")
+    if failure_count := sum(result.failed for result in results.values()):
+        raise RuntimeError(f"{failure_count} requests failed")
     return {name: result.took_ms for name, result in results.items()}
 
 
-def p99(took_ms: tuple[float, ...]) -> float:
-    return neighbours.Latencies(took_ms, 0).percentile(99)
+def p99(latencies_ms: tuple[float, ...]) -> float:
+    return neighbours.Latencies(latencies_ms, 0).percentile(99)

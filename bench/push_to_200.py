@@ -56,9 +56,9 @@ def plain_sshd(lab: Sandbox) -> Iterator[str]:
         f"AuthorizedKeysFile {lab.home}/.ssh/id_ed25519.pub\nStrictModes no\nPermitRootLogin prohibit-password\n"
         f"PasswordAuthentication no\nUseDNS no\nUsePAM {'yes' if is_locked else 'no'}\n"
     )
-    privilege_separation = Path("/run/sshd")  # sshd requires it; normally its service creates it
-    is_created = not privilege_separation.exists()
-    privilege_separation.mkdir(mode=0o755, exist_ok=True)
+    privsep_dir = Path("/run/sshd")  # sshd requires it; normally its service creates it
+    is_new_dir = not privsep_dir.exists()
+    privsep_dir.mkdir(mode=0o755, exist_ok=True)
     process: subprocess.Popen[str] | None = None
     try:
         with (directory / "log").open("w") as log:
@@ -70,22 +70,22 @@ def plain_sshd(lab: Sandbox) -> Iterator[str]:
         if process is not None:
             process.kill()
             process.wait()
-        if is_created:
+        if is_new_dir:
             with suppress(OSError):  # another sshd may be using it by now
-                privilege_separation.rmdir()
+                privsep_dir.rmdir()
 
 
 class Site:
     """The app's repository and its two remotes: the platform and a bare repository."""
 
-    def __init__(self, lab: Sandbox, bare: str) -> None:
-        self._lab, self._bare = lab, bare
+    def __init__(self, lab: Sandbox, bare_url: str) -> None:
+        self._lab, self._bare_url = lab, bare_url
         self._directory = lab.directory / APP
         self._directory.mkdir()
         self._git("init", "-q", "-b", "main")
         (self._directory / "style.css").write_text("body { margin: 2em }\n")
         self._number = 0
-        self._pushed = {"ours": 0, "bare": 0}
+        self._last_commit_by_arm = {"ours": 0, "bare": 0}
         lab.run("flynn", "key-add")
         lab.run("flynn", "create", APP, cwd=self._directory)
         remote = lab.run("git", "remote", "-v", cwd=self._directory).out
@@ -93,10 +93,10 @@ class Site:
         assert "flynn" in remote, remote
         self.commit()
         self.push("flynn")
-        self.push(self._bare)
+        self.push(self._bare_url)
         lab.run("flynn", "scale", "web=1", cwd=self._directory)
         wait_until("the site responds", lambda: fetch_page(lab, self._domain), 30)
-        self._pushed = {"ours": 1, "bare": 1}
+        self._last_commit_by_arm = {"ours": 1, "bare": 1}
 
     def _git(self, *args: str) -> None:
         self._lab.run("git", *args, cwd=self._directory)
@@ -112,7 +112,7 @@ class Site:
         return f"this is round {number}."
 
     @contextmanager
-    def pushing(self, remote: str) -> Iterator[subprocess.Popen[str]]:
+    def running_push(self, remote: str) -> Iterator[subprocess.Popen[str]]:
         """Start `git push`. On exit, wait for it and assert that it succeeded."""
         path = self._lab.directory / "push.log"
         with path.open("w") as log:
@@ -128,38 +128,38 @@ class Site:
         assert status == 0, f"git push {remote}: {status}\n{path.read_text()}"
 
     def push(self, remote: str) -> None:
-        with self.pushing(remote):
+        with self.running_push(remote):
             pass
 
     def _next_commit(self, arm: str) -> int:
         """Return the number of the arm's next commit, creating the commit if the other arm has not done so yet."""
-        self._pushed[arm] += 1
-        if self._number < self._pushed[arm]:
+        self._last_commit_by_arm[arm] += 1
+        if self._number < self._last_commit_by_arm[arm]:
             self.commit()
-        return self._pushed[arm]
+        return self._last_commit_by_arm[arm]
 
-    def ours(self) -> float:
+    def platform_push_ms(self) -> float:
         text = self._text(self._next_commit("ours"))
-        started = time.monotonic()
-        with self.pushing("flynn") as process:
+        started_s = time.monotonic()
+        with self.running_push("flynn") as process:
             while text not in fetch_page(self._lab, self._domain):
-                if process.poll() or time.monotonic() - started > PUSH_TIMEOUT_S:
+                if process.poll() or time.monotonic() - started_s > PUSH_TIMEOUT_S:
                     break
                 time.sleep(POLL_INTERVAL_S)
             else:
-                return (time.monotonic() - started) * 1000
+                return (time.monotonic() - started_s) * 1000
         raise AssertionError(f"{text!r} was not served within {PUSH_TIMEOUT_S:g} s of the push")
 
-    def bare(self) -> float:
+    def bare_push_ms(self) -> float:
         self._next_commit("bare")
-        started = time.monotonic()
-        self.push(self._bare)
-        return (time.monotonic() - started) * 1000
+        started_s = time.monotonic()
+        self.push(self._bare_url)
+        return (time.monotonic() - started_s) * 1000
 
 
 def measure(rounds: int) -> list[Row]:
     """Return the row `push_to_200`."""
-    with running_platform() as lab, plain_sshd(lab) as bare:
-        site = Site(lab, bare)
-        samples = interleave({"ours": site.ours, "bare": site.bare}, rounds)
+    with running_platform() as lab, plain_sshd(lab) as bare_url:
+        site = Site(lab, bare_url)
+        samples = interleave({"ours": site.platform_push_ms, "bare": site.bare_push_ms}, rounds)
     return [row("push_to_200", samples["ours"], samples["bare"], "git push over OpenSSH", "ms")]

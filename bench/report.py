@@ -102,8 +102,8 @@ def format_ratio(value: float) -> str:
 def group_by_section(rows: list[Row]) -> list[tuple[str, list[tuple[Row, RowSpec]]]]:
     """Group rows in the order of `SECTIONS`. Raise `ValueError` if a row is not listed there."""
     by_name = {row.name: row for row in rows}
-    known = {name for section in SECTIONS.values() for name in section}
-    if unknown := by_name.keys() - known:
+    known_names = {name for section in SECTIONS.values() for name in section}
+    if unknown := by_name.keys() - known_names:
         raise ValueError(f"row {min(unknown)} has no description; add it to SECTIONS in bench/report.py")
     sections = []
     for title, section in SECTIONS.items():
@@ -117,15 +117,21 @@ def table(rows: list[Row]) -> str:
     lines = ["| row | ours | peer | ratio | target |", "|---|---|---|---|---|"]
     for _, section in group_by_section(rows):
         for row, spec in section:
-            ours, peer = (f"{format_number(value)} {row.unit}" for value in (row.ours, row.peer))
+            our_value, peer_value = (f"{format_number(value)} {row.unit}" for value in (row.ours, row.peer))
             ratio = format_ratio(row.ratio) + (" (higher is better)" if spec.is_higher_better else "")
-            cells = (f"`{row.name}`: {spec.text}", ours, f"{peer}, {row.peer_name}", ratio, spec.target_text(row))
+            cells = (
+                f"`{row.name}`: {spec.text}",
+                our_value,
+                f"{peer_value}, {row.peer_name}",
+                ratio,
+                spec.target_text(row),
+            )
             lines.append(f"| {' | '.join(cells)} |")
-    picture = f"![Ratio to the peer and target for each row, on a logarithmic axis]({PLOT.name})"
-    return "\n".join([*lines, "", picture, ""])
+    image_link = f"![Ratio to the peer and target for each row, on a logarithmic axis]({PLOT.name})"
+    return "\n".join([*lines, "", image_link, ""])
 
 
-def picture(rows: list[Row]) -> str:
+def plot_svg(rows: list[Row]) -> str:
     """Return the plot as SVG. Throughput ratios are inverted, so that further left is always better."""
     sections = []
     for title, section in group_by_section(rows):
@@ -152,7 +158,7 @@ def page(rows: list[Row]) -> str:
 def main() -> None:
     rows = load()
     PAGE.write_text(page(rows))
-    PLOT.write_text(picture(rows))
+    PLOT.write_text(plot_svg(rows))
     print(f"Wrote {len(rows)} rows to {PAGE.relative_to(ROOT)} and {PLOT.relative_to(ROOT)}")
 
 

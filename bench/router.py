@@ -43,27 +43,27 @@ def start_haproxy(directory: Path, name: str, config: str, port: int) -> subproc
 async def _measure(rounds: int) -> list[Row]:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        ours_port, tls_port, plain_port, *backends = free_ports(5)
-        static = f"http-request return status 200 content-type text/plain string {'x' * 1024}"
-        backend_config = "".join(f"frontend b{p}\n bind 127.0.0.1:{p}\n {static}\n" for p in backends)
+        router_port, tls_port, plain_port, *backends = free_ports(5)
+        static_response = f"http-request return status 200 content-type text/plain string {'x' * 1024}"
+        backend_config = "".join(f"frontend b{p}\n bind 127.0.0.1:{p}\n {static_response}\n" for p in backends)
         servers = "".join(f" server s{p} 127.0.0.1:{p}\n" for p in backends)
-        plain = f"frontend f\n bind 127.0.0.1:{plain_port}\n default_backend b\n"
-        plain += f"backend b\n balance roundrobin\n http-reuse safe\n{servers}"
-        ours = Haproxy(
-            HaproxySettings(directory=directory, http_port=ours_port, https_port=tls_port, bind_address="127.0.0.1")
+        plain_config = f"frontend f\n bind 127.0.0.1:{plain_port}\n default_backend b\n"
+        plain_config += f"backend b\n balance roundrobin\n http-reuse safe\n{servers}"
+        router = Haproxy(
+            HaproxySettings(directory=directory, http_port=router_port, https_port=tls_port, bind_address="127.0.0.1")
         )
         processes = []
         try:
             processes.append(start_haproxy(directory, "backend", backend_config, backends[0]))
-            processes.append(start_haproxy(directory, "plain", plain, plain_port))
+            processes.append(start_haproxy(directory, "plain", plain_config, plain_port))
             routes = [Route(id=str(n), kind="http", service="web", domain=f"app{n}.test") for n in range(ROUTES)]
             instances = [Instance(id=str(p), service="web", host="127.0.0.1", port=p) for p in backends]
-            await ours.apply(build_table(routes, {"web": instances}))
+            await router.apply(build_table(routes, {"web": instances}))
             run_wrk = partial(wrk, clients=CONNECTIONS, options=("-H", "Host: app50.test"))
-            arms = {"ours": partial(run_wrk, ours_port), "peer": partial(run_wrk, plain_port)}
+            arms = {"ours": partial(run_wrk, router_port), "peer": partial(run_wrk, plain_port)}
             samples = await asyncio.to_thread(interleave, arms, rounds)
         finally:
-            await ours.stop()
+            await router.stop()
             for process in processes:
                 process.kill()
                 process.wait()

@@ -171,8 +171,10 @@ def measure_throughput(clusters: dict[str, StoreCluster], directory: Path, round
             ("_p50", "p50_ms", "ms"),
             ("_p99", "p99_ms", "ms"),
         ):
-            ours, theirs = ([getattr(load, attribute) for load in samples[name]] for name in ("ours", "etcd"))
-            rows.append(row(f"store_{verb}_{count}{suffix}", ours, theirs, PEER, unit))
+            our_samples, etcd_samples = (
+                [getattr(load, attribute) for load in samples[name]] for name in ("ours", "etcd")
+            )
+            rows.append(row(f"store_{verb}_{count}{suffix}", our_samples, etcd_samples, PEER, unit))
     return rows
 
 
@@ -206,14 +208,14 @@ def fan_out_ms(port: int, sockets: list[socket.socket]) -> float:
     by_fd = {sock.fileno(): sock for sock in sockets}
     for fd in by_fd:
         poll.register(fd, select.EPOLLIN)
-    missing = set(by_fd)
-    started = time.perf_counter()
+    pending_fds = set(by_fd)
+    started_s = time.perf_counter()
     post(port, "/v3/kv/put", {"key": b64("w/a"), "value": b64("x" * 256)})
-    while missing:
+    while pending_fds:
         for fd, _ in poll.poll(START_TIMEOUT_S):
             if b'"events"' in by_fd[fd].recv(65536):
-                missing.discard(fd)
-    elapsed_ms = (time.perf_counter() - started) * 1000
+                pending_fds.discard(fd)
+    elapsed_ms = (time.perf_counter() - started_s) * 1000
     poll.close()
     return elapsed_ms
 
@@ -240,10 +242,10 @@ def populate(port: int) -> None:
 def restart_ms(cluster: StoreCluster) -> float:
     """Kill and restart all members, and return the time until the store serves reads again."""
     cluster.kill()
-    started = time.perf_counter()
+    started_s = time.perf_counter()
     cluster.start()
     cluster.wait_ready()
-    return (time.perf_counter() - started) * 1000
+    return (time.perf_counter() - started_s) * 1000
 
 
 def measure_restart(clusters: dict[str, StoreCluster], rounds: int) -> list[Row]:

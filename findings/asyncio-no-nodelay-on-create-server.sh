@@ -29,7 +29,7 @@ def request_ms(nodelay):
     request = lambda: (client.request("GET", "/"), client.getresponse().read())
     return statistics.median(timeit.repeat(request, number=1, repeat=21)) * 1000
 
-default, fixed = request_ms(0), request_ms(1)
-print(f"default: {default:.1f} ms; with TCP_NODELAY: {fixed:.1f} ms")
-assert default > 35 > 10 > fixed, "the behaviour no longer reproduces"
+default_ms, nodelay_ms = request_ms(0), request_ms(1)
+print(f"default: {default_ms:.1f} ms; with TCP_NODELAY: {nodelay_ms:.1f} ms")
+assert default_ms > 35 > 10 > nodelay_ms, "the behavior no longer reproduces"
 PYTHON

@@ -23,5 +23,5 @@ now = datetime(2027, 10, 31, 2, 15, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
 next_time = next(CronSim("30 2 * * *", now))
 minutes = (next_time.timestamp() - now.timestamp()) / 60
 print(f"next time after {now}: {next_time} ({minutes:+.0f} minutes); compares as later: {next_time > now}")
-assert (minutes, next_time > now) == (-45, True), "the behaviour no longer reproduces"
+assert (minutes, next_time > now) == (-45, True), "the behavior no longer reproduces"
 PYTHON

@@ -26,11 +26,11 @@ async def count(dump):
 
 
 async def main():
-    async with AsyncIPRoute() as route, AsyncIPRoute() as second:
+    async with AsyncIPRoute() as route, AsyncIPRoute() as second_route:
         await route.link("add", ifname="one", kind="bridge")
-        for sockets, other in (("one socket:", route), ("two sockets:", second)):
-            _, result = await asyncio.gather(count(route.link), count(other.addr), return_exceptions=True)
-            print(sockets, result)
+        for label, other_route in (("one socket:", route), ("two sockets:", second_route)):
+            _, result = await asyncio.gather(count(route.link), count(other_route.addr), return_exceptions=True)
+            print(label, result)
 
 
 asyncio.run(main())
@@ -39,4 +39,4 @@ END
 output=$(unshare --net "$workdir/venv/bin/python" "$workdir/dumps.py")
 echo "$output"
 grep -q "^one socket: (16," <<<"$output" && grep -q "^two sockets: [0-9]" <<<"$output" ||
-    { echo "the behaviour no longer reproduces" >&2; exit 1; }
+    { echo "the behavior no longer reproduces" >&2; exit 1; }

@@ -33,7 +33,7 @@ def churn_links():
             route.link("del", index=route.link_lookup(ifname="short")[0])
 
 
-marked = raised = 0
+marked_count = raised_count = 0
 with IPRoute() as route:
     for number in range(200):  # enough links for a multipart reply
         route.link("add", ifname=f"long{number}", kind="bridge")
@@ -42,12 +42,12 @@ with IPRoute() as route:
     for _ in range(40):
         try:
             links = list(route.link("dump"))
-            marked += any(link["header"]["flags"] & INTERRUPTED for link in links)
+            marked_count += any(link["header"]["flags"] & INTERRUPTED for link in links)
         except NetlinkDumpInterrupted:
-            raised += 1
+            raised_count += 1
     stop.set()
     thread.join()
-print("raised" if raised else "silent", "marked" if marked else "unmarked")
+print("raised" if raised_count else "silent", "marked" if marked_count else "unmarked")
 END
 
 for release in 0.8.1 0.9.7; do
@@ -55,4 +55,4 @@ for release in 0.8.1 0.9.7; do
     echo "pyroute2 $release: $output"
     declare "output_${release//./_}=$output"
 done
-[[ "$output_0_8_1" = raised* ]] && [ "$output_0_9_7" = "silent marked" ] || { echo "the behaviour no longer reproduces" >&2; exit 1; }
+[[ "$output_0_8_1" = raised* ]] && [ "$output_0_9_7" = "silent marked" ] || { echo "the behavior no longer reproduces" >&2; exit 1; }

@@ -27,5 +27,5 @@ except TypeError as error:
     print("after the import: TypeError:", error)
     assert "not_windows" in str(error), "the error has changed"
 else:
-    raise SystemExit("the behaviour no longer reproduces")
+    raise SystemExit("the behavior no longer reproduces")
 PYTHON

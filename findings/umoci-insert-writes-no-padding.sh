@@ -26,7 +26,7 @@ try:
     tarfile.open(layer).getnames()
 except tarfile.ReadError as error:
     print(f"{size} bytes; tarfile: {error}")
-    assert size == 518, "the behaviour no longer reproduces"
+    assert size == 518, "the behavior no longer reproduces"
 else:
-    raise SystemExit("the behaviour no longer reproduces")
+    raise SystemExit("the behavior no longer reproduces")
 PYTHON

@@ -41,8 +41,8 @@ count_requests() { # print the number of proxy requests that a command makes
     echo $(($(wc -l <"$workdir/requests.log") - before))
 }
 yarn=(node "$workdir/tools/node_modules/@yarnpkg/cli-dist/bin/yarn.js" npm info left-pad)
-by_npm=$(count_requests npm view left-pad version --fetch-retries=0)
-by_yarn=$(count_requests "${yarn[@]}")
-by_setting=$(YARN_HTTPS_PROXY=$HTTPS_PROXY count_requests "${yarn[@]}")
-echo "proxy requests from npm: $by_npm, from Yarn: $by_yarn, from Yarn with YARN_HTTPS_PROXY: $by_setting"
-[ "$by_npm" -gt 0 ] && [ "$by_yarn" = 0 ] && [ "$by_setting" -gt 0 ] || { echo "the behaviour no longer reproduces" >&2; exit 1; }
+npm_requests=$(count_requests npm view left-pad version --fetch-retries=0)
+yarn_requests=$(count_requests "${yarn[@]}")
+workaround_requests=$(YARN_HTTPS_PROXY=$HTTPS_PROXY count_requests "${yarn[@]}")
+echo "proxy requests from npm: $npm_requests, from Yarn: $yarn_requests, from Yarn with YARN_HTTPS_PROXY: $workaround_requests"
+[ "$npm_requests" -gt 0 ] && [ "$yarn_requests" = 0 ] && [ "$workaround_requests" -gt 0 ] || { echo "the behavior no longer reproduces" >&2; exit 1; }

@@ -22,7 +22,7 @@ touch yarn.lock
 start() { # print the outcome of `yarn start`
     YARN_PRODUCTION=true node "$workdir/tools/node_modules/$1" run start 2>&1 | grep -o "^started\|legacy configuration" || true
 }
-one=$(start yarn/bin/yarn.js)
-four=$(start @yarnpkg/cli-dist/bin/yarn.js)
-echo "Yarn 1: $one; Yarn 4: $four"
-[ "$one" = started ] && [ "$four" = "legacy configuration" ] || { echo "the behaviour no longer reproduces" >&2; exit 1; }
+yarn1_result=$(start yarn/bin/yarn.js)
+yarn4_result=$(start @yarnpkg/cli-dist/bin/yarn.js)
+echo "Yarn 1: $yarn1_result; Yarn 4: $yarn4_result"
+[ "$yarn1_result" = started ] && [ "$yarn4_result" = "legacy configuration" ] || { echo "the behavior no longer reproduces" >&2; exit 1; }

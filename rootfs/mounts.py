@@ -25,10 +25,11 @@ These steps build the root:
     ["file", target]
         Create an empty file (0644) and its parents if they are missing, as the target of a bind mount.
     ["mask", target]
-        Bind the job's own /dev/null over a file. Root in the job could change the owner and mode of the host's.
+        Bind the job's own /dev/null over a file. If the host's /dev/null were used, root in the job could change its
+        owner and mode.
     ["cover", target]
-        Mount an empty read-only directory over a directory. One is shared, since each file system has a cost.
-    ["symlink", to, target]
+        Mount an empty read-only directory over a directory. All "cover" steps share one file system, to save time.
+    ["symlink", link_target, target]
     ["mknod", target, mode, major, minor]
     ["umount", target]
 
@@ -53,7 +54,7 @@ Step = tuple[str | int | None, ...]
 
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC = 1, 2, 4, 8
 MS_REMOUNT, MS_BIND, MS_REC, MS_STRICTATIME = 32, 4096, 16384, 1 << 24
-_RESTRICTED = MS_NOSUID | MS_NODEV | MS_NOEXEC
+_RESTRICTED_FLAGS = MS_NOSUID | MS_NODEV | MS_NOEXEC
 _REMOUNT_READ_ONLY = MS_REMOUNT | MS_BIND | MS_RDONLY
 
 INIT_PATH = "/dev/.hostd-init"
@@ -69,7 +70,7 @@ _DEV_LINKS = (
     ("/proc/self/fd/2", "stderr"),
     ("pts/ptmx", "ptmx"),
 )
-MASKED = (
+MASKED_PATHS = (
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -86,7 +87,7 @@ MASKED = (
     "/sys/kernel/debug",
     "/sys/kernel/tracing",
 )
-READ_ONLY = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
+READ_ONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 _RESERVED_PATHS = ("/proc", "/sys", "/dev", "/.hostd")
 _CGROUPS = "/sys/fs/cgroup"
 _TTY_GID = 5
@@ -115,11 +116,11 @@ class Bind:
 
 def probe() -> KernelPaths:
     """Detect which paths exist. A job's `/proc` and `/sys` come from the same kernel as the host's."""
-    masked = [Path(path) for path in MASKED]
+    masked = [Path(path) for path in MASKED_PATHS]
     return KernelPaths(
         masked_files=tuple(str(path) for path in masked if path.exists() and not path.is_dir()),
         masked_dirs=tuple(str(path) for path in masked if path.is_dir()),
-        read_only=tuple(path for path in READ_ONLY if Path(path).exists()),
+        read_only=tuple(path for path in READ_ONLY_PATHS if Path(path).exists()),
         has_mqueue="mqueue" in Path("/proc/filesystems").read_text().split(),
     )
 
@@ -158,9 +159,9 @@ def plan(
     steps: list[Step] = [("idmap", path) for path in idmaps] if uid_base else []
     steps.extend(("attach", *arguments) for arguments in attached)
     steps.extend(_overlay(lower, upper, work))
-    steps.append(("mount", "proc", "/proc", "proc", _RESTRICTED, None))
+    steps.append(("mount", "proc", "/proc", "proc", _RESTRICTED_FLAGS, None))
     steps.extend(_dev(has_mqueue=kernel.has_mqueue, shm_bytes=shm_bytes, uid_base=uid_base))
-    steps.append(("mount", "sysfs", "/sys", "sysfs", _RESTRICTED | MS_RDONLY, None))
+    steps.append(("mount", "sysfs", "/sys", "sysfs", _RESTRICTED_FLAGS | MS_RDONLY, None))
     steps.extend(_protect_kernel_paths(kernel))
     steps.extend(_cgroup_view(cgroups or {}))
     # Mount parents before children, so that binds can be nested.
@@ -176,9 +177,9 @@ def read_only(paths: Iterable[str]) -> list[Step]:
     """
     steps: list[Step] = []
     for path in sorted(set(paths), reverse=True):  # children first, while their parents are still writable
-        bound, mode = ("/tmp", 0o1777) if path == "/" else (check_target(path), 0o755)
-        steps.append(("mkdir", bound, mode))
-        steps.append(("mount", None, bound, None, MS_BIND | MS_REC, None))
+        bind_target, mode = ("/tmp", 0o1777) if path == "/" else (check_target(path), 0o755)
+        steps.append(("mkdir", bind_target, mode))
+        steps.append(("mount", None, bind_target, None, MS_BIND | MS_REC, None))
         steps.append(("mount", None, path, None, _REMOUNT_READ_ONLY | MS_NOSUID | MS_NODEV, None))
     return steps
 
@@ -198,13 +199,13 @@ def check_target(path: str) -> str:
 
 def _overlay(lower: Sequence[Path], upper: Path, work: Path) -> list[Step]:
     # volatile: the upper directory is discarded with the job, so fsync and unmount need not wait for the disk.
-    rest = f",upperdir={_escape(upper)},workdir={_escape(work)},volatile"
+    other_options = f",upperdir={_escape(upper)},workdir={_escape(work)},volatile"
     steps: list[Step] = []
-    options = "lowerdir=" + ":".join(_escape(path) for path in reversed(lower)) + rest
+    options = "lowerdir=" + ":".join(_escape(path) for path in reversed(lower)) + other_options
     if len(options.encode()) > _OPTIONS_BYTES_MAX:
-        numbered = list(enumerate(reversed(lower), _FIRST_FD))
-        steps = [("open", str(path), fd) for fd, path in numbered]
-        options = "lowerdir=" + ":".join(f"/proc/self/fd/{fd}" for fd, _ in numbered) + rest
+        layer_fds = list(enumerate(reversed(lower), _FIRST_FD))
+        steps = [("open", str(path), fd) for fd, path in layer_fds]
+        options = "lowerdir=" + ":".join(f"/proc/self/fd/{fd}" for fd, _ in layer_fds) + other_options
     if len(options.encode()) > _OPTIONS_BYTES_MAX:
         raise NameInvalid(
             f"{len(lower)} layers do not fit into one mount", hint="use fewer layers or a shorter state_dir"
@@ -220,16 +221,16 @@ def _escape(path: Path) -> str:
 
 def _cgroup_view(cgroups: Mapping[str, str]) -> list[Step]:
     """Expose the job's cgroups at the standard path, where programs look up their limits."""
-    read_only = MS_BIND | MS_RDONLY | _RESTRICTED
+    read_only = MS_BIND | MS_RDONLY | _RESTRICTED_FLAGS
     if not cgroups:
         return []  # The job's sysfs has an empty directory there.
     if "" in cgroups:
         return [("mount", cgroups[""], _CGROUPS, None, read_only, None)]
-    steps: list[Step] = [("mount", "tmpfs", _CGROUPS, "tmpfs", _RESTRICTED, "mode=755,size=16k")]
+    steps: list[Step] = [("mount", "tmpfs", _CGROUPS, "tmpfs", _RESTRICTED_FLAGS, "mode=755,size=16k")]
     for name, directory in sorted(cgroups.items()):
         steps.append(("mkdir", f"{_CGROUPS}/{name}", 0o755))
         steps.append(("mount", directory, f"{_CGROUPS}/{name}", None, read_only, None))
-    steps.append(("mount", None, _CGROUPS, None, _REMOUNT_READ_ONLY | _RESTRICTED, None))
+    steps.append(("mount", None, _CGROUPS, None, _REMOUNT_READ_ONLY | _RESTRICTED_FLAGS, None))
     return steps
 
 
@@ -239,16 +240,16 @@ def _dev(*, has_mqueue: bool, shm_bytes: int, uid_base: int) -> tuple[Step, ...]
         ("mount", "tmpfs", "/dev", "tmpfs", MS_NOSUID | MS_NOEXEC | MS_STRICTATIME, "mode=755,size=65536k")
     ]
     steps += [("mknod", f"/dev/{name}", 0o666, major, minor) for name, major, minor in _DEVICES]
-    steps += [("symlink", to, f"/dev/{name}") for to, name in _DEV_LINKS]
+    steps += [("symlink", link_target, f"/dev/{name}") for link_target, name in _DEV_LINKS]
     steps.append(("symlink", _HOST_LAYER_INIT, INIT_PATH))
     steps.append(("mkdir", "/dev/pts", 0o755))
     pts_options = f"newinstance,ptmxmode=0666,mode=0620,gid={uid_base + _TTY_GID}"
     steps.append(("mount", "devpts", "/dev/pts", "devpts", MS_NOSUID | MS_NOEXEC, pts_options))
     steps.append(("mkdir", "/dev/shm", 0o1777))
-    steps.append(("mount", "shm", "/dev/shm", "tmpfs", _RESTRICTED, f"mode=1777,size={shm_bytes}"))
+    steps.append(("mount", "shm", "/dev/shm", "tmpfs", _RESTRICTED_FLAGS, f"mode=1777,size={shm_bytes}"))
     if has_mqueue:
         steps.append(("mkdir", "/dev/mqueue", 0o755))
-        steps.append(("mount", "mqueue", "/dev/mqueue", "mqueue", _RESTRICTED, None))
+        steps.append(("mount", "mqueue", "/dev/mqueue", "mqueue", _RESTRICTED_FLAGS, None))
     return tuple(steps)
 
 
@@ -257,7 +258,7 @@ def _protect_kernel_paths(kernel: KernelPaths) -> tuple[Step, ...]:
     steps: list[Step] = []
     for path in kernel.read_only:
         steps.append(("mount", None, path, None, MS_BIND | MS_REC, None))
-        steps.append(("mount", None, path, None, _REMOUNT_READ_ONLY | _RESTRICTED, None))
+        steps.append(("mount", None, path, None, _REMOUNT_READ_ONLY | _RESTRICTED_FLAGS, None))
     steps += [("mask", path) for path in kernel.masked_files]
     steps += [("cover", path) for path in kernel.masked_dirs]
     return tuple(steps)

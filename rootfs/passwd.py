@@ -52,8 +52,8 @@ def find_user(layers: Sequence[Path], text: str) -> User:
         if group not in groups:
             raise NameInvalid(f"the image has no group {group[:80]!r}", hint="use a numeric group ID instead")
         return replace(account, gid=groups[group][0])
-    supplementary = {gid for gid, members in groups.values() if name in members}
-    return replace(account, groups=tuple(sorted(supplementary - {account.gid}))[:_GROUPS_MAX])
+    supplementary_gids = {gid for gid, members in groups.values() if name in members}
+    return replace(account, groups=tuple(sorted(supplementary_gids - {account.gid}))[:_GROUPS_MAX])
 
 
 def _lookup_user(content: bytes, name_or_uid: str) -> tuple[str, User | None]:

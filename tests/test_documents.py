@@ -239,7 +239,7 @@ def test_benchmark_page_matches_the_results() -> None:
     """Run `bench/run --report` after bench/results.json changes."""
     rows = measure.load()
     assert report.page(rows) == read("docs/benchmarks.md")
-    assert report.picture(rows) == read("docs/bench.svg")
+    assert report.plot_svg(rows) == read("docs/bench.svg")
     for row in rows:
         assert f"`{row.name}`" in read("bench/README.md"), f"bench/README.md does not describe {row.name}"
 

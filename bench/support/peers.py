@@ -58,7 +58,7 @@ class PeerNamespaces:
         wrapper = ["setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--net", "--pid", "--mount-proc", "--fork"]
         wrapper += ["--kill-child", "--propagation", "private", "sh", "-c", _SETUP_SCRIPT, "sh", str(directory)]
         with self.log.open("wb") as log:
-            self._outer = subprocess.Popen(
+            self._wrapper_process = subprocess.Popen(
                 [*wrapper, *command],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -68,7 +68,9 @@ class PeerNamespaces:
     @property
     def pid(self) -> int:
         """The host pid of the first process in the namespaces."""
-        children = Path(f"/proc/{self._outer.pid}/task/{self._outer.pid}/children").read_text().split()
+        children = (
+            Path(f"/proc/{self._wrapper_process.pid}/task/{self._wrapper_process.pid}/children").read_text().split()
+        )
         if not children:
             raise PeerUnavailable(self.last_log_line())
         return int(children[0])
@@ -83,7 +85,7 @@ class PeerNamespaces:
             raise PeerUnavailable(f"{probe[0]} is not installed")
         deadline = time.monotonic() + START_TIMEOUT_S
         while subprocess.run(probe, capture_output=True, check=False).returncode:
-            if self._outer.poll() is not None or time.monotonic() > deadline:
+            if self._wrapper_process.poll() is not None or time.monotonic() > deadline:
                 raise PeerUnavailable(self.last_log_line())
             time.sleep(0.1)
 
@@ -99,9 +101,9 @@ class PeerNamespaces:
 
     def close(self) -> None:
         """Kill all processes in the namespaces."""
-        if self._outer.poll() is None:
-            self._outer.kill()  # --kill-child kills PID 1 of the namespace, and the kernel kills the rest
-        self._outer.wait(COMMAND_TIMEOUT_S)
+        if self._wrapper_process.poll() is None:
+            self._wrapper_process.kill()  # --kill-child kills PID 1 of the namespace, and the kernel kills the rest
+        self._wrapper_process.wait(COMMAND_TIMEOUT_S)
 
 
 def remove_cgroups(name: str) -> None:
@@ -172,8 +174,8 @@ class Peer:
 
     def helper_pss_mib(self) -> float:
         """Return the mean PSS of the per-container helper processes."""
-        total, count = self.namespaces.pss_of(self.helper)
-        return total / count
+        total_mib, count = self.namespaces.pss_of(self.helper)
+        return total_mib / count
 
     def close(self) -> None:
         self.namespaces.close()
@@ -201,8 +203,8 @@ class Podman(Peer):
             "--storage-driver",
             "overlay",
         ]
-        enter = ["nsenter", "-t", str(self.namespaces.pid), "-m", "-n", "-p"]
-        self.command = [*enter, "env", f"CONTAINERS_CONF={self._directory}.conf", "podman", *store]
+        nsenter_command = ["nsenter", "-t", str(self.namespaces.pid), "-m", "-n", "-p"]
+        self.command = [*nsenter_command, "env", f"CONTAINERS_CONF={self._directory}.conf", "podman", *store]
 
 
 class Docker(Peer):

@@ -24,13 +24,13 @@ interleave, row, samples = measure.interleave, measure.row, {}
 parent = os.fdopen(os.dup(1), "w", buffering=1)
 os.dup2(2, 1)
 
-def run_when_signalled(arm):
+def run_when_signaled(arm):
     print("null", file=parent)
     input()
     return arm()
 
 def synchronized_interleave(arms, rounds):
-    return interleave({name: functools.partial(run_when_signalled, arm) for name, arm in arms.items()}, rounds)
+    return interleave({name: functools.partial(run_when_signaled, arm) for name, arm in arms.items()}, rounds)
 
 def recording_row(name, ours, peer, peer_name, unit, *args):
     samples[name] = ours, unit
@@ -52,31 +52,35 @@ def _start_worker(checkout: Path, benchmark: str, rounds: int) -> subprocess.Pop
     return subprocess.Popen(command, cwd=checkout, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
 
 
-def compare(other: Path, benchmark: str, rounds: int) -> list[Row]:
+def compare(other_checkout: Path, benchmark: str, rounds: int) -> list[Row]:
     """Return a benchmark's rows, with the other checkout as the peer.
 
     Raises:
         RuntimeError: The benchmark failed in one of the checkouts.
     """
-    with _start_worker(ROOT, benchmark, rounds) as ours, _start_worker(other, benchmark, rounds) as theirs:
+    with (
+        _start_worker(ROOT, benchmark, rounds) as our_worker,
+        _start_worker(other_checkout, benchmark, rounds) as other_worker,
+    ):
 
         def read_samples(worker: subprocess.Popen[str]) -> _Samples:
             """Wait until the worker pauses or finishes. The result is empty if it has only paused."""
             assert worker.stdout is not None
             if not (line := worker.stdout.readline()):
-                raise RuntimeError(f"{benchmark} failed in {ROOT if worker is ours else other}")
+                raise RuntimeError(f"{benchmark} failed in {ROOT if worker is our_worker else other_checkout}")
             return json.loads(line) or {}
 
-        order = [ours, theirs]
+        order = [our_worker, other_worker]
         samples = {worker: read_samples(worker) for worker in order}
-        while not samples[ours]:
+        while not samples[our_worker]:
             order.reverse()
             for worker in order:
                 assert worker.stdin is not None
                 worker.stdin.write("\n")
                 samples[worker] = read_samples(worker)
     return [
-        row(name, values, samples[theirs][name][0], other.name, unit) for name, (values, unit) in samples[ours].items()
+        row(name, values, samples[other_worker][name][0], other_checkout.name, unit)
+        for name, (values, unit) in samples[our_worker].items()
     ]
 
 

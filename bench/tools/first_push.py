@@ -48,27 +48,29 @@ def push_twice(lab: Sandbox, stack: str, number: int) -> tuple[float, float]:
     for file, text in APPS[stack].items():
         (source / file).write_text(text.replace("NAME", name))
     directory = new_app(lab, name, source, "main")
-    started = time.monotonic()
+    started_s = time.monotonic()
     with ThreadPoolExecutor() as pool:
         push = pool.submit(lab.run, "git", "push", "flynn", "main", cwd=directory)
         while fetch_page(lab, f"{name}.flynn.test") != name:
-            assert time.monotonic() < started + PUSH_TIMEOUT_S, f"{name} did not respond in time"
+            assert time.monotonic() < started_s + PUSH_TIMEOUT_S, f"{name} did not respond in time"
             time.sleep(POLL_INTERVAL_S)
-        first_s = time.monotonic() - started
+        first_s = time.monotonic() - started_s
         push.result()
     lab.run("git", "commit", "-q", "--allow-empty", "-m", "Empty commit", cwd=directory)
-    started = time.monotonic()
+    started_s = time.monotonic()
     lab.run("git", "push", "flynn", "main", cwd=directory)
-    return first_s, time.monotonic() - started
+    return first_s, time.monotonic() - started_s
 
 
-def compare(ours: Sandbox, theirs: Sandbox, rounds: int) -> None:
+def compare(our_node: Sandbox, other_node: Sandbox, rounds: int) -> None:
     for stack in APPS:
-        samples = [(*push_twice(ours, stack, number), *push_twice(theirs, stack, number)) for number in range(rounds)]
-        first_s, second_s, their_first_s, their_second_s = map(statistics.median, zip(*samples, strict=True))
+        samples = [
+            (*push_twice(our_node, stack, number), *push_twice(other_node, stack, number)) for number in range(rounds)
+        ]
+        first_s, second_s, other_first_s, other_second_s = map(statistics.median, zip(*samples, strict=True))
         print(
-            f"{stack}: first push {first_s:.2f} s vs. {their_first_s:.2f} s = {first_s / their_first_s:.2f}; "
-            f"second {second_s:.2f} s vs. {their_second_s:.2f} s (medians of {rounds})"
+            f"{stack}: first push {first_s:.2f} s vs. {other_first_s:.2f} s = {first_s / other_first_s:.2f}; "
+            f"second {second_s:.2f} s vs. {other_second_s:.2f} s (medians of {rounds})"
         )
 
 
@@ -77,9 +79,9 @@ def main() -> None:
     parser.add_argument("checkout", type=Path)
     parser.add_argument("--rounds", type=int, default=9)
     args = parser.parse_args()
-    with running_node(ROOT) as ours, running_node(args.checkout.resolve()) as theirs:
+    with running_node(ROOT) as our_node, running_node(args.checkout.resolve()) as other_node:
         time.sleep(SETTLE_S)
-        compare(ours, theirs, args.rounds)
+        compare(our_node, other_node, args.rounds)
 
 
 if __name__ == "__main__":

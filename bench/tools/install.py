@@ -43,8 +43,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=2)
     args = parser.parse_args()
     for _ in range(args.rounds):
-        for name, ours, theirs in zip(METRICS, measure("HEAD"), measure(args.commit), strict=True):
-            print(f"{name}: {ours:.1f} vs. {theirs:.1f} = {ours / theirs:.2f}", flush=True)
+        for name, head_value, other_value in zip(METRICS, measure("HEAD"), measure(args.commit), strict=True):
+            print(f"{name}: {head_value:.1f} vs. {other_value:.1f} = {head_value / other_value:.2f}", flush=True)
 
 
 if __name__ == "__main__":

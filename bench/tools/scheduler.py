@@ -31,7 +31,7 @@ SERIES = {
 
 
 class Simulation:
-    """A cluster whose jobs are up as soon as they are placed."""
+    """A simulated cluster in which a job is up as soon as it is placed."""
 
     def __init__(self, scale: float) -> None:
         self.fleet = Fleet()
@@ -44,7 +44,7 @@ class Simulation:
 
     def reconcile(self, app_ids: Iterable[str]) -> int:
         """Reconcile these apps like one pass of the scheduler, and return the number of jobs started."""
-        started = 0
+        start_count = 0
         for app_id in sorted(app_ids):
             jobs = self.fleet.jobs_of(app_id)
             for start in diff(self.desired[app_id], jobs, evicted=self.fleet.evicted(jobs)).starts:
@@ -52,9 +52,9 @@ class Simulation:
                     host_id = place(Constraints(workload_of(start.group)), self.fleet.by_load())
                     assert host_id is not None
                     self.fleet.put(ObservedJob(str(next(self._numbers)), start.group, host_id, "up"))
-                    started += 1
+                    start_count += 1
         self.fleet.changed.clear()
-        return started
+        return start_count
 
     def replace_job(self) -> None:
         """Remove the oldest job and replace it."""
@@ -63,18 +63,18 @@ class Simulation:
 
     def lose_nodes(self) -> None:
         """Remove every tenth node and reschedule its jobs."""
-        lost = list(self.fleet.hosts)[::10]
-        count = sum(len(self.fleet.hosts[id].job_ids) for id in lost)
-        for id in lost:
-            self.fleet.remove_host(id)
+        lost_hosts = list(self.fleet.hosts)[::10]
+        count = sum(len(self.fleet.hosts[host_id].job_ids) for host_id in lost_hosts)
+        for host_id in lost_hosts:
+            self.fleet.remove_host(host_id)
         assert self.reconcile(set(self.fleet.changed)) == count
 
 
 def cpu_seconds(operation: Callable[[], object]) -> float:
     """Return the CPU time of a call, which excludes other activity on the machine."""
-    started = time.process_time()
+    started_s = time.process_time()
     operation()
-    return time.process_time() - started
+    return time.process_time() - started_s
 
 
 def measure(scale: float) -> dict[str, float]:

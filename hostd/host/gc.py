@@ -136,7 +136,7 @@ class DiskCollector:
         keep_s = 0.0 if has_disk_pressure else self._config.gc_layer_keep_s
         stored = {layer.digest for image in images for layer in image.layers}
         unneeded = set(layers.digests()) - stored - self._needed_layers()
-        old = [digest for digest in sorted(unneeded) if clock.now_s() - layers.used_at(digest) >= keep_s]
+        old = [digest for digest in sorted(unneeded) if clock.now_s() - layers.last_used_s(digest) >= keep_s]
         sizes = {digest: await asyncio.to_thread(tree_bytes, layers.path_of(digest)) for digest in old}
         if not is_dry_run:  # Measuring took time, so check again which layers are in use.
             keep = {digest for digest in layers.digests() if digest not in sizes} | self._needed_layers()
@@ -173,7 +173,7 @@ class DiskCollector:
             for image in images
             if image.name not in PLATFORM_IMAGES and image.layers and image.layers[-1].digest not in needed
         ]
-        return sorted(unused, key=lambda image: self._files.layers.used_at(image.layers[-1].digest))
+        return sorted(unused, key=lambda image: self._files.layers.last_used_s(image.layers[-1].digest))
 
     async def _remove_image(self, image: StoredImage, *, is_dry_run: bool) -> RemovedObject:
         store, layers = self._files.images, self._files.layers

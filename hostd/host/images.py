@@ -59,7 +59,7 @@ class ImageService:
         while missing := PLATFORM_IMAGES - {image.name for image in await asyncio.to_thread(store.images)}:
             for address in list(peer_addresses()):
                 try:
-                    with store.busy():
+                    with store.prevent_gc():
                         async with HostClient(address) as host:
                             for image in await host.images():
                                 if image.name in missing:

@@ -1,6 +1,6 @@
 """Install Debian packages into directory trees: the bottom tree with mmdebstrap, later trees with its apt.
 
-A later tree is written through an overlay of the trees below it, so it holds only what its packages add or change.
+A later tree is written through an overlay of the trees below it, so it holds only added and changed files.
 Nothing is synced to disk, so a tree must not be reused after a power failure.
 
 Source: mmdebstrap(1); the kernel's `filesystems/overlayfs.rst` (volatile mount).
@@ -18,15 +18,15 @@ from pathlib import Path
 from rootfs.errors import ImageBuildFailed, OutOfSpace
 
 # Run in new PID and mount namespaces, so that killing the build also removes its processes and mounts.
-_ISOLATE = ("setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
+_ISOLATION_COMMAND = ("setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 _APT_OPTIONS = ('Acquire::Languages "none"', 'APT::Install-Recommends "false"')
-_BOOTSTRAP = (
+_BOOTSTRAP_COMMAND = (
     "mmdebstrap",
     "--variant=minbase",
     "--mode=root",
     "--format=directory",
     "--skip=cleanup/apt/lists",  # The next trees need the package lists.
-    # `--dpkgopt` would run a slow filter before every package. Files that slip through are excluded from the layer.
+    # `--dpkgopt` would run a slow filter before every package. Files that dpkg still installs are excluded later.
     """--setup-hook=mkdir -p "$1/etc/dpkg/dpkg.cfg.d"; printf %s "$DPKG_SETTINGS" >"$1/etc/dpkg/dpkg.cfg.d/hostd" """,
 )
 _DPKG_SETTINGS = """\
@@ -37,13 +37,13 @@ path-exclude=/usr/share/doc/*
 path-include=/usr/share/doc/*/copyright
 """
 # Arguments: mount point, lower directories, upper directory, work directory, then the command's own arguments.
-_OVERLAY = """
+_OVERLAY_SCRIPT = """
 set -eu
 root=$1
 mount -t overlay overlay -o "lowerdir=$2,upperdir=$3,workdir=$4,volatile,redirect_dir=off,metacopy=off" "$root"
 shift 4
 """
-_INSTALL = """
+_INSTALL_SCRIPT = """
 mount -t proc proc "$root/proc"
 mount --rbind /dev "$root/dev"
 rm -f "$root/etc/resolv.conf"
@@ -69,31 +69,33 @@ class DebianInstaller:
         self._archive = tuple(archive)
         self._apt_options = (*_APT_OPTIONS, *apt_options)
 
-    def make_tree(self, packages: Sequence[str], below: Sequence[Path], scratch: Path, progress: Progress) -> Path:
-        """Install `packages` on top of the trees `below` (bottom first) and return the new tree, inside `scratch`.
+    def build_tree(
+        self, packages: Sequence[str], lower_trees: Sequence[Path], scratch: Path, progress: Progress
+    ) -> Path:
+        """Install `packages` on top of `lower_trees` (bottom first) and return the new tree, inside `scratch`.
 
         Raises:
             ImageBuildFailed: The installation failed. The message ends with its last lines of output.
             OutOfSpace: The disk filled up.
         """
-        root, tree, work, empty = (scratch / name for name in ("root", "tree", "work", "empty"))
-        for directory in (root, tree, work, empty):
+        root, tree, work_dir, empty_dir = (scratch / name for name in ("root", "tree", "work", "empty"))
+        for directory in (root, tree, work_dir, empty_dir):
             directory.mkdir()
-        lower = ":".join(map(str, reversed(below))) or str(empty)
-        overlay = [str(root), lower, str(tree), str(work)]
+        lower = ":".join(map(str, reversed(lower_trees))) or str(empty_dir)
+        overlay = [str(root), lower, str(tree), str(work_dir)]
         settings = "".join(f"{line};\n" for line in self._apt_options)
-        if below:
-            script, arguments = _OVERLAY + _INSTALL, list(packages)
+        if lower_trees:
+            script, arguments = _OVERLAY_SCRIPT + _INSTALL_SCRIPT, list(packages)
         else:
             if shutil.which("mmdebstrap") is None:
                 raise ImageBuildFailed("mmdebstrap is not installed", hint="run `apt-get install mmdebstrap`")
-            script, arguments = _OVERLAY + 'exec "$@"', [*_BOOTSTRAP, f"--include={','.join(packages)}"]
+            script, arguments = _OVERLAY_SCRIPT + 'exec "$@"', [*_BOOTSTRAP_COMMAND, f"--include={','.join(packages)}"]
             arguments += [*(f"--aptopt={line}" for line in self._apt_options), self.suite, overlay[0], *self._archive]
         environment = {name: value for name, value in os.environ.items() if name != "TMPDIR"}
         environment |= {"LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
         environment |= {"APT_SETTINGS": settings, "DPKG_SETTINGS": _DPKG_SETTINGS}
         output_tail = _run_with_progress(
-            [*_ISOLATE, "sh", "-c", script, "sh", *overlay, *arguments], environment, progress
+            [*_ISOLATION_COMMAND, "sh", "-c", script, "sh", *overlay, *arguments], environment, progress
         )
         if output_tail:
             text = "\n  ".join(["failed to install Debian packages:", *output_tail])

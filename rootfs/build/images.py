@@ -63,7 +63,7 @@ def build_images(
         raise ImageBuildFailed("building images requires root", hint="run the command with sudo")
     code_root = repo_or_site_packages or Path(__file__).resolve().parents[2]
     store = ImageStore(store_dir)
-    with _BuildCache.open(cache_dir, progress) as cache, store.busy():
+    with _BuildCache.open(cache_dir, progress) as cache, store.prevent_gc():
         return _Build(cache, code_root, progress, suite=suite, is_fresh=is_fresh).run(store, names)
 
 
@@ -73,7 +73,7 @@ class _BuildCache:
     def __init__(self, path: Path, scratch: Path, progress: Progress) -> None:
         self.path = path
         self.scratch = scratch
-        self.used: set[str] = set()
+        self.used_keys: set[str] = set()
         self._progress = progress
         # Trees are not synced to disk, so they are valid for one boot only.
         self._trees = path / "trees" / _BOOT_ID.read_text().strip()
@@ -126,12 +126,12 @@ class _BuildCache:
         with self.lock(f"tree-{key}"):
             tree = self._trees / digest_hex(layer.digest)
             if not tree.exists():
-                new = Path(tempfile.mkdtemp(dir=self.scratch))
-                unpack(self.file(key), new, digest=layer.digest)
-                self.keep_tree(layer, new)
+                staging_dir = Path(tempfile.mkdtemp(dir=self.scratch))
+                unpack(self.file(key), staging_dir, digest=layer.digest)
+                self.add_tree(layer, staging_dir)
             return tree
 
-    def keep_tree(self, layer: StoredLayer, tree: Path) -> None:
+    def add_tree(self, layer: StoredLayer, tree: Path) -> None:
         """Move a layer's tree into the cache, so that other layers can be built on it."""
         tree.chmod(0o755)
         self._trees.mkdir(parents=True, exist_ok=True)
@@ -139,7 +139,7 @@ class _BuildCache:
 
     def prune(self) -> None:
         """Remove unused trees and all but the newest layers of each kind. Every code change adds a layer."""
-        layers = [self.get(key) for key in self.used]
+        layers = [self.get(key) for key in self.used_keys]
         used_trees = {self._trees / digest_hex(layer.digest) for layer in layers if layer}
         for tree in self.path.glob("trees/*/*"):
             if tree not in used_trees:
@@ -150,7 +150,7 @@ class _BuildCache:
             count_by_kind[metadata_file.stem.partition("-")[0]] += 1
             if (
                 count_by_kind[metadata_file.stem.partition("-")[0]] > _CACHED_LAYERS_PER_KIND
-                and metadata_file.stem not in self.used
+                and metadata_file.stem not in self.used_keys
             ):
                 metadata_file.unlink()
                 self.file(metadata_file.stem).unlink(missing_ok=True)
@@ -174,9 +174,9 @@ def _preserve_previous_stack(store: ImageStore, layers: list[StoredLayer]) -> No
 
     Existing releases refer to its layers. Without an image that refers to them, they would be garbage collected.
     """
-    for old in store.images():
-        if old.name == _APPS_IMAGE and old.layers != tuple(layers):
-            store.set_image(f"{old.name}-{digest_hex(old.digest)[:12]}", old.layers, old.config)
+    for image in store.images():
+        if image.name == _APPS_IMAGE and image.layers != tuple(layers):
+            store.set_image(f"{image.name}-{digest_hex(image.digest)[:12]}", image.layers, image.config)
 
 
 class _Build:
@@ -192,27 +192,27 @@ class _Build:
             suite, [source.line() for source in sources.for_suite(suite)], sources.apt_options()
         )
         self._keys: dict[str, str] = {}
-        self._finished: list[str] = []
-        self._count = 0
+        self._finished_labels: list[str] = []
+        self._layer_count = 0
 
     def run(self, store: ImageStore, names: Iterable[str] | None) -> tuple[StoredImage, ...]:
-        selected = recipes.select(self._recipes, names)
+        selected_recipes = recipes.select(self._recipes, names)
         layers: dict[tuple[str, str], Future[StoredLayer]] = {}
-        self._count = sum(len(recipe.layers) + bool(recipe.packages) for recipe in selected)
+        self._layer_count = sum(len(recipe.layers) + bool(recipe.packages) for recipe in selected_recipes)
         # Parents are submitted first, so a task only ever waits for tasks that have already started.
         with ThreadPoolExecutor(_BUILD_THREADS, thread_name_prefix="image") as threads:
-            for recipe in selected:
-                names_below = [ancestor.name for ancestor in recipes.lineage(self._recipes, recipe.name)[:-1]]
-                below = [layers[name, "packages"] for name in names_below if (name, "packages") in layers]
+            for recipe in selected_recipes:
+                ancestor_names = [ancestor.name for ancestor in recipes.lineage(self._recipes, recipe.name)[:-1]]
+                lower_layers = [layers[name, "packages"] for name in ancestor_names if (name, "packages") in layers]
                 if recipe.packages:
-                    layers[recipe.name, "packages"] = threads.submit(self._package_layer, recipe, below)
+                    layers[recipe.name, "packages"] = threads.submit(self._package_layer, recipe, lower_layers)
                 for kind in recipe.layers:
-                    layers[recipe.name, kind] = threads.submit(self._extra_layer, recipe, kind, below)
-            return tuple(self._store(store, recipe.name, layers) for recipe in selected)
+                    layers[recipe.name, kind] = threads.submit(self._extra_layer, recipe, kind, lower_layers)
+            return tuple(self._store(store, recipe.name, layers) for recipe in selected_recipes)
 
     def _report(self, text: str) -> None:
         """Report progress, prefixed with the number of finished layers."""
-        self._progress(f"{len(self._finished)}/{self._count} {text}")
+        self._progress(f"{len(self._finished_labels)}/{self._layer_count} {text}")
 
     def _store(self, store: ImageStore, name: str, futures: dict[tuple[str, str], Future[StoredLayer]]) -> StoredImage:
         parts = [
@@ -245,16 +245,16 @@ class _Build:
             started_s = monotonic()
             duration_format = "" if layer else " in {:.1f} s"
             layer = layer or self._cache.put(key, build)
-        self._cache.used.add(key)
+        self._cache.used_keys.add(key)
         self._keys[layer.digest] = key
-        self._finished.append(label)
+        self._finished_labels.append(label)
         self._report(f"{label}: {layer.size_bytes / 2**20:.1f} MiB" + duration_format.format(monotonic() - started_s))
         return layer
 
     # --- Debian
 
-    def _package_layer(self, recipe: Recipe, below: list[Future[StoredLayer]]) -> StoredLayer:
-        layers = [future.result() for future in below]
+    def _package_layer(self, recipe: Recipe, lower_layers: list[Future[StoredLayer]]) -> StoredLayer:
+        layers = [future.result() for future in lower_layers]
         packages = recipes.packages_key(self._recipes, recipe.name, self._debian.suite, os.uname().machine)
         # A layer is only valid on the exact layer that it was built on, so that digest is part of the key.
         key = "-".join([recipe.name, packages, *(digest_hex(layer.digest)[:12] for layer in layers[-1:])])
@@ -267,22 +267,24 @@ class _Build:
             scratch = Path(tempfile.mkdtemp(dir=self._cache.scratch, prefix=f"{recipe.name}-"))
             trees = [self._cache.tree(self._keys[layer.digest], layer) for layer in layers]
             self._report(f"{recipe.name}: Debian {self._debian.suite}, {len(recipe.packages)} packages requested")
-            tree = self._debian.make_tree(
+            tree = self._debian.build_tree(
                 recipe.packages, trees, scratch, lambda text: self._report(f"{recipe.name}: {text}")
             )
             layer = layer_tar.from_tree(tree, target)
             if not layers:
-                self._cache.keep_tree(layer, tree)
+                self._cache.add_tree(layer, tree)
             return layer
 
         return self._layer(recipe.name, key, build)
 
     # --- tools and Python
 
-    def _extra_layer(self, recipe: Recipe, kind: recipes.ExtraLayer, below: list[Future[StoredLayer]]) -> StoredLayer:
+    def _extra_layer(
+        self, recipe: Recipe, kind: recipes.ExtraLayer, lower_layers: list[Future[StoredLayer]]
+    ) -> StoredLayer:
         if kind == "tools":
             return self._tools(recipe)
-        base_layer = below[0].result()  # The bottom layer contains Python.
+        base_layer = lower_layers[0].result()  # The bottom layer contains Python.
         return self._deps(base_layer) if kind == "deps" else self._code(base_layer)
 
     def _tools(self, recipe: Recipe) -> StoredLayer:
@@ -292,8 +294,8 @@ class _Build:
 
         def build(target: Path) -> StoredLayer:
             self._report(f"{label}: fetching {', '.join(wheel.requirement for wheel in recipe.wheels)}")
-            per_wheel = [python_layers.wheel_files(wheel, self._cache.scratch) for wheel in recipe.wheels]
-            return layer_tar.from_files((file for files in per_wheel for file in files), target)
+            files_per_wheel = [python_layers.wheel_files(wheel, self._cache.scratch) for wheel in recipe.wheels]
+            return layer_tar.from_files((file for files in files_per_wheel for file in files), target)
 
         return self._layer(label, key, build)
 

@@ -21,14 +21,14 @@ import zstandard
 from rootfs.oci.store import BlobWriter
 from rootfs.types import MEDIA_TAR_ZSTD, StoredLayer
 
-_ZSTD_LEVEL = 2  # Level 3 takes twice as long and saves a tenth.
-_EXCLUDED = re.compile(
+_ZSTD_LEVEL = 2  # Level 3 takes twice as long, and its output is only 10% smaller.
+_EXCLUDED_PATHS = re.compile(
     r"(dev|proc|sys|run|tmp)/.+"
     r"|etc/(resolv\.conf|hostname|apt/apt\.conf\.d/99mmdebstrap|machine-id|\.pwd\.lock)"
     r"|var/log/.+\.log|var/cache/(apt/.+|ldconfig/.+|debconf/.+-old)|var/lib/(dpkg/.+-old|apt/lists/.+)"
 )
 _DOCUMENTATION = re.compile(r"usr/share/((man|locale|info)/|doc/[^/]+/(?!copyright$))")
-_OPAQUE = "trusted.overlay.opaque"
+_OPAQUE_XATTR = "trusted.overlay.opaque"
 
 
 class LayerWriter:
@@ -63,7 +63,7 @@ class LayerWriter:
                 self.add(member, content)
         else:
             self.add(member)
-        if member.isdir() and _OPAQUE in os.listxattr(path):
+        if member.isdir() and _OPAQUE_XATTR in os.listxattr(path):
             self.add(_info(f"{name}/.wh..wh..opq", tarfile.REGTYPE, 0o600))
 
     def finish(self) -> StoredLayer:
@@ -85,7 +85,7 @@ def from_tree(tree: Path, target: Path) -> StoredLayer:
         for path in (tree, *_walk(tree)):
             name = str(path.relative_to(tree))
             is_documentation = _DOCUMENTATION.match(name) and not path.is_dir()  # Some packages expect the directories.
-            if not (is_documentation or _EXCLUDED.fullmatch(name)):
+            if not (is_documentation or _EXCLUDED_PATHS.fullmatch(name)):
                 writer.add_path(path, name)
         return writer.finish()
 

@@ -66,8 +66,8 @@ def code_files(root: Path) -> list[LayerFile]:
 def _walk(path: Path) -> Iterator[Path]:
     if path.is_dir() and not path.is_symlink():
         if path.name != "__pycache__":
-            for inner in sorted(path.iterdir()):
-                yield from _walk(inner)
+            for child in sorted(path.iterdir()):
+                yield from _walk(child)
     elif path.suffix != ".pyc":
         yield path
 
@@ -128,21 +128,21 @@ def for_python_in(
         directory / "requirements.txt",
         f"libraries for Python {version}",
     )
-    fetched = {_canonical(dist.name): dist for dist in metadata.distributions(path=[str(directory)])}
-    return [fetched.get(_canonical(dist.name), dist) for dist in distributions]
+    downloads = {_canonical(dist.name): dist for dist in metadata.distributions(path=[str(directory)])}
+    return [downloads.get(_canonical(dist.name), dist) for dist in distributions]
 
 
 def deps_files(distributions: Iterable[metadata.Distribution]) -> list[LayerFile]:
     """Return the distributions' files under `/opt/hostd/deps`, without bytecode, scripts and C sources."""
     files: list[LayerFile] = []
     for distribution in distributions:
-        inside = [file for file in distribution.files or [] if ".." not in file.parts and not file.is_absolute()]
+        package_files = [file for file in distribution.files or [] if ".." not in file.parts and not file.is_absolute()]
         # Paths like `../../bin/x` are venv scripts. A distribution built from source may list files that are missing.
-        paths = {str(file): Path(str(file.locate())) for file in inside if file.suffix not in _EXCLUDED_SUFFIXES}
-        present = {name: path for name, path in paths.items() if path.is_file()}
-        if not any(name.endswith((".py", ".so")) for name in present):
+        paths = {str(file): Path(str(file.locate())) for file in package_files if file.suffix not in _EXCLUDED_SUFFIXES}
+        existing_paths = {name: path for name, path in paths.items() if path.is_file()}
+        if not any(name.endswith((".py", ".so")) for name in existing_paths):
             raise ImageBuildFailed(f"{distribution.name} is installed without its files", hint="reinstall it with pip")
-        files += [(f"{_DEPS_ROOT}/{name}", *_read(path)) for name, path in present.items()]
+        files += [(f"{_DEPS_ROOT}/{name}", *_read(path)) for name, path in existing_paths.items()]
     return files
 
 
@@ -198,7 +198,7 @@ def wheel_files(wheel: Wheel, downloads: Path) -> list[LayerFile]:
             if not matches:
                 raise ImageBuildFailed(f"{wheels[0].name} has no {source}")
             files += matches
-    return [*files, *((name, to, 0o777) for name, to in wheel.links.items())]
+    return [*files, *((name, link_target, 0o777) for name, link_target in wheel.links.items())]
 
 
 def _pip(command: list[str], requirements_file: Path, label: str) -> None:

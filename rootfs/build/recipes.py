@@ -56,18 +56,18 @@ def load(directory: Path = RECIPES_DIR) -> dict[str, Recipe]:
         ImageBuildFailed: A recipe is malformed, or its parent is missing or forms a cycle.
     """
     by_name = {path.stem: _read(path) for path in sorted(directory.glob("*.toml"))}
-    ordered: dict[str, Recipe] = {}
+    ordered_recipes: dict[str, Recipe] = {}
 
     def visit(name: str, path: tuple[str, ...]) -> None:
         if name in path or name not in by_name:
             raise ImageBuildFailed(f"recipe {path[-1]} extends {name!r}, which is missing or forms a cycle")
         if by_name[name].extends:
             visit(by_name[name].extends, (*path, name))
-        ordered[name] = by_name[name]
+        ordered_recipes[name] = by_name[name]
 
     for name in by_name:
         visit(name, ())
-    return ordered
+    return ordered_recipes
 
 
 def _read(path: Path) -> Recipe:
@@ -83,12 +83,12 @@ def select(recipes: Mapping[str, Recipe], names: Iterable[str] | None) -> list[R
     Raises:
         ImageMissing: No recipe has one of the names.
     """
-    selected: set[str] = set()
+    selected_names: set[str] = set()
     for name in recipes if names is None else names:
         if name not in recipes:
             raise ImageMissing(f"no recipe for image {name!r}", hint=f"choose from: {', '.join(sorted(recipes))}")
-        selected.update(recipe.name for recipe in lineage(recipes, name))
-    return [recipe for name, recipe in recipes.items() if name in selected]
+        selected_names.update(recipe.name for recipe in lineage(recipes, name))
+    return [recipe for name, recipe in recipes.items() if name in selected_names]
 
 
 def lineage(recipes: Mapping[str, Recipe], name: str) -> list[Recipe]:

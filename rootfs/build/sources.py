@@ -1,7 +1,7 @@
 """Read this machine's apt configuration, so that images are built from the same Debian archive.
 
 Only `main` of Debian's own suites is used: the release, its updates and its security updates. An image may use a
-different release than the machine, from the same archives. Third-party sources are recognised by their suite, their
+different release than the machine, from the same archives. Third-party sources are recognized by their suite, their
 signing key and, if apt has downloaded it, the archive's origin. apt's proxy and CA settings are passed on.
 
 Source: sources.list(5), apt.conf(5), os-release(5).
@@ -49,17 +49,17 @@ def debian_sources(
 ) -> list[AptSource]:
     """Return this machine's official Debian sources, in configuration order. Raises `ImageBuildFailed`."""
     suites = (suite, f"{suite}-updates", f"{suite}-security", f"{suite}/updates")
-    selected: list[AptSource] = []
+    official_sources: list[AptSource] = []
     for source in _read_all_sources(apt):
         is_official = source.suite in suites and "main" in source.components and _is_from_debian(source, lists)
-        if is_official and source not in selected:
-            selected.append(source)
-    if not any(source.suite == suite for source in selected):
+        if is_official and source not in official_sources:
+            official_sources.append(source)
+    if not any(source.suite == suite for source in official_sources):
         raise ImageBuildFailed(
             f"apt has no source for Debian {suite} main",
             hint=f"add Debian {suite} to /etc/apt/sources.list, then run `apt-get update`",
         )
-    return selected
+    return official_sources
 
 
 def for_suite(suite: str) -> list[AptSource]:
@@ -84,8 +84,8 @@ def _is_from_debian(source: AptSource, lists: Path) -> bool:
 
 
 def _read_all_sources(apt: Path) -> Iterator[AptSource]:
-    one_line = [apt / "sources.list", *sorted((apt / "sources.list.d").glob("*.list"))]
-    for path in one_line:
+    list_files = [apt / "sources.list", *sorted((apt / "sources.list.d").glob("*.list"))]
+    for path in list_files:
         if path.is_file():
             yield from _read_one_line(path.read_text())
     for path in sorted((apt / "sources.list.d").glob("*.sources")):

@@ -42,41 +42,41 @@ class LayerCache:
         self.path = path
         self._limits = limits or UnpackLimits()
         self._boot_id = boot_id or _BOOT_ID.read_text().strip()
-        self._ready: set[str] = set()
+        self._ready_names: set[str] = set()
         self._locks: dict[str, asyncio.Lock] = {}
         self._threads = ThreadPoolExecutor(max_workers=3, thread_name_prefix="layers")
         self._sync_lock = threading.Lock()
-        self._touched: dict[str, float] = {}
+        self._last_touch_s: dict[str, float] = {}
 
     def open(self) -> None:
         """Load the list of cached layers and remove incomplete ones."""
         self.path.mkdir(parents=True, exist_ok=True)
         for entry in self.path.iterdir():
             if entry.suffix == ".ready" and self._is_valid(entry):
-                self._ready.add(entry.stem)
+                self._ready_names.add(entry.stem)
         for entry in self.path.iterdir():
-            if entry.name.removesuffix(".ready") not in self._ready:
+            if entry.name.removesuffix(".ready") not in self._ready_names:
                 remove_tree(entry)
 
-    def _is_valid(self, ready: Path) -> bool:
-        return ready.with_suffix("").is_dir() and ready.read_text() in (_SYNCED, self._boot_id)
+    def _is_valid(self, marker: Path) -> bool:
+        return marker.with_suffix("").is_dir() and marker.read_text() in (_SYNCED, self._boot_id)
 
     def path_of(self, digest: str) -> Path:
         """Return a layer's directory, which may not exist."""
         return self.path / digest_hex(digest)
 
     def has(self, digest: str) -> bool:
-        return digest_hex(digest) in self._ready
+        return digest_hex(digest) in self._ready_names
 
     def touch(self, digest: str) -> None:
         """Record that a layer is in use. Writes to disk at most once an hour per layer."""
-        name, now = digest_hex(digest), time.monotonic()
-        if now - self._touched.get(name, -_TOUCH_INTERVAL_S) >= _TOUCH_INTERVAL_S:
-            self._touched[name] = now
+        name, now_s = digest_hex(digest), time.monotonic()
+        if now_s - self._last_touch_s.get(name, -_TOUCH_INTERVAL_S) >= _TOUCH_INTERVAL_S:
+            self._last_touch_s[name] = now_s
             with contextlib.suppress(OSError):
                 os.utime(self.path / f"{name}.ready")
 
-    def used_at(self, digest: str) -> float:
+    def last_used_s(self, digest: str) -> float:
         """Return when a layer was last used or unpacked, in seconds since the epoch, or 0 if it is not cached."""
         try:
             return (self.path / f"{digest_hex(digest)}.ready").stat().st_mtime
@@ -84,7 +84,7 @@ class LayerCache:
             return 0.0
 
     def digests(self) -> tuple[str, ...]:
-        return tuple(f"sha256:{name}" for name in sorted(self._ready))
+        return tuple(f"sha256:{name}" for name in sorted(self._ready_names))
 
     async def ensure(self, digest: str, get_blob: GetBlob, limits: UnpackLimits | None = None) -> Path:
         """Return the layer's directory, fetching and unpacking the blob within `limits` if it is not cached.
@@ -93,15 +93,15 @@ class LayerCache:
         `unpack` and `get_blob` propagate.
         """
         name = digest_hex(digest)
-        if name in self._ready:
+        if name in self._ready_names:
             return self.path / name
         lock = self._locks.setdefault(name, asyncio.Lock())
         try:
             async with lock:
-                if name not in self._ready:
+                if name not in self._ready_names:
                     blob = await get_blob()
                     await asyncio.get_running_loop().run_in_executor(self._threads, self._unpack, blob, digest, limits)
-                    self._ready.add(name)
+                    self._ready_names.add(name)
                     self._threads.submit(self.sync)
         finally:
             self._locks.pop(name, None)
@@ -129,10 +129,10 @@ class LayerCache:
         self._write_marker(name, self._boot_id)
 
     def _write_marker(self, name: str, content: str) -> None:
-        ready = self.path / f"{name}.ready"
-        temporary = ready.with_suffix(".writing")
+        marker = self.path / f"{name}.ready"
+        temporary = marker.with_suffix(".writing")
         temporary.write_text(content)
-        temporary.replace(ready)
+        temporary.replace(marker)
 
     def sync(self) -> None:
         """Sync all layers to disk and update their markers. Blocks."""
@@ -140,14 +140,14 @@ class LayerCache:
             self._sync()
 
     def _sync(self) -> None:
-        unsynced = [name for name in tuple(self._ready) if self._read_marker(name) == self._boot_id]
-        if not unsynced:
+        unsynced_names = [name for name in tuple(self._ready_names) if self._read_marker(name) == self._boot_id]
+        if not unsynced_names:
             return
         try:
             # coreutils' `sync -f` is syncfs(2): one call for thousands of files.
             subprocess.run(["sync", "-f", str(self.path)], stdin=subprocess.DEVNULL, check=True)
-            for name in unsynced:
-                if name in self._ready:
+            for name in unsynced_names:
+                if name in self._ready_names:
                     self._write_marker(name, _SYNCED)
         except (OSError, subprocess.CalledProcessError) as error:
             _log.warning("failed to sync layers to disk, will retry after the next unpack: %s", error)
@@ -163,11 +163,11 @@ class LayerCache:
 
         `keep` must include the layers of all running jobs, or those jobs lose their files.
         """
-        retained = {digest_hex(digest) for digest in keep}
+        retained_names = {digest_hex(digest) for digest in keep}
         trash_dirs = []
-        for name in sorted(self._ready - retained):
-            self._ready.discard(name)
-            self._touched.pop(name, None)
+        for name in sorted(self._ready_names - retained_names):
+            self._ready_names.discard(name)
+            self._last_touch_s.pop(name, None)
             (self.path / f"{name}.ready").unlink(missing_ok=True)
             # Rename first, so that the layer can be unpacked again while the old copy is being removed.
             trash_dirs.append(Path(tempfile.mkdtemp(dir=self.path, prefix="old-")))
@@ -187,12 +187,12 @@ def lower_dirs(layers: Iterable[Path]) -> list[Path]:
     overlayfs rejects duplicates, so only the topmost copy of a layer is kept. It also ignores the opaque attribute on
     a layer's root, so the layers below such a layer are dropped here.
     """
-    visible: dict[Path, None] = {}
+    visible_layers: dict[Path, None] = {}
     for layer in reversed(tuple(layers)):
-        visible.setdefault(layer)
+        visible_layers.setdefault(layer)
         if _is_opaque(layer):
             break
-    return list(visible)[::-1]
+    return list(visible_layers)[::-1]
 
 
 @lru_cache(4096)

@@ -16,7 +16,7 @@ from rootfs import commands
 
 OnError = Callable[[str, OSError], None]
 _IN_PROCESS_ENTRIES_MAX = 64
-"""Trees up to this size are removed in-process. Starting rm(1) would add a fifth to the run time of a short job."""
+"""Trees up to this size are removed in-process. Starting rm(1) would add 20% to the run time of a short job."""
 
 
 def remove_tree(path: Path, on_error: OnError | None = None) -> None:

@@ -185,8 +185,8 @@ def _skip(tar: Any, member: tarfile.TarInfo) -> bool:
     Unlike tarfile, this stops at the end of the file whatever size the member claims. Missing padding is accepted,
     because `umoci insert` ends a layer with the last byte of its last file.
     """
-    while (remaining := tar.offset - tar.fileobj.tell()) > 0:
-        if not tar.fileobj.read(min(remaining, _TAR_BUFFER_BYTES)):
+    while (remaining_bytes := tar.offset - tar.fileobj.tell()) > 0:
+        if not tar.fileobj.read(min(remaining_bytes, _TAR_BUFFER_BYTES)):
             if tar.fileobj.tell() < member.offset_data + member.size:
                 raise EOFError("the tar ends in the middle of a member")
             return False

@@ -29,10 +29,10 @@ from rootfs.errors import LayerInvalid, OutOfSpace
 from rootfs.layers.stream import UnpackLimits, members, open_layer
 
 _CHUNK_BYTES = 1024 * 1024
-_BLOCK_BYTES, _CHECK_BYTES = 4096, 1024 * 1024
+_BLOCK_BYTES, _SPACE_CHECK_INTERVAL_BYTES = 4096, 1024 * 1024
 _RESERVE_DIVISOR, _RESERVE_BYTES_MAX = 20, 2 * 1024**3
 _WHITEOUT, _OPAQUE, _WHITEOUT_META = ".wh.", ".wh..wh..opq", ".wh..wh."
-_XATTR = "SCHILY.xattr."
+_XATTR_PREFIX = "SCHILY.xattr."
 _FOLLOWED_PARTS_MAX = 1_000_000
 # The path limit leaves space for the target directory's own path.
 _NAME_BYTES_MAX, _PATH_BYTES_MAX, _LINK_BYTES_MAX = 255, 3584, 4095
@@ -43,15 +43,17 @@ _SKIPPED_DEVICE = stat.S_IFBLK
 _INVALID_ENTRY_ERRNOS = (errno.ENAMETOOLONG, errno.EMLINK, errno.EINVAL, errno.E2BIG, errno.ERANGE, errno.ENOENT)
 
 
-def unpack(blob: Path, into: Path, *, digest: str = "", diff_id: str = "", limits: UnpackLimits | None = None) -> int:
-    """Unpack `blob` into the empty directory `into` and return the total size of its files in bytes. Blocks.
+def unpack(
+    blob: Path, target_dir: Path, *, digest: str = "", diff_id: str = "", limits: UnpackLimits | None = None
+) -> int:
+    """Unpack `blob` into the empty directory `target_dir` and return the total size of its files in bytes. Blocks.
 
     Raises:
         LayerInvalid: The layer is malformed, unsafe or too large.
         BlobMismatch: The layer does not match `digest` or `diff_id`.
         OutOfSpace: Unpacking would leave too little free space.
     """
-    return _extract(blob, _DiskSink(into), digest, diff_id, limits or UnpackLimits()).bytes_written
+    return _extract(blob, _DiskSink(target_dir), digest, diff_id, limits or UnpackLimits()).bytes_written
 
 
 def validate_layer(
@@ -176,7 +178,7 @@ class _Extractor:
         return directory
 
     def _remove(self, parent: _DirNode, name: str) -> None:
-        """Remove whatever earlier members created under this name."""
+        """Remove the entry, and any subtree, that earlier members created under this name."""
         if name not in parent:
             return
         entries = [(_join(parent, name), parent.pop(name))]
@@ -201,16 +203,16 @@ class _Extractor:
             return
         if base.startswith(_WHITEOUT_META):
             return  # aufs bookkeeping
-        hidden = base.removeprefix(_WHITEOUT)
-        if hidden in ("", ".", ".."):
+        hidden_name = base.removeprefix(_WHITEOUT)
+        if hidden_name in ("", ".", ".."):
             raise LayerInvalid(f"invalid whiteout {base!r}")
-        entry = directory.get(hidden)
+        entry = directory.get(hidden_name)
         if isinstance(entry, _DirNode) and not entry.is_implied:
             self._disk.make_opaque(entry.path)
         elif entry is None or isinstance(entry, _DirNode):
-            self._remove(directory, hidden)
-            self._disk.make_whiteout(_join(directory, hidden))
-            directory[hidden] = stat.S_IFCHR
+            self._remove(directory, hidden_name)
+            self._disk.make_whiteout(_join(directory, hidden_name))
+            directory[hidden_name] = stat.S_IFCHR
 
     def _write_non_directory(self, directory: _DirNode, name: str, member: tarfile.TarInfo) -> None:
         path = _join(directory, name)
@@ -267,12 +269,12 @@ class _Attributes:
         self.uid, self.gid, self.mode, self.mtime = member.uid, member.gid, member.mode & 0o7777, int(member.mtime)
         self.xattrs = []
         for key, value in member.pax_headers.items():
-            if not key.startswith((_XATTR + "user.", _XATTR + "security.capability")):
+            if not key.startswith((_XATTR_PREFIX + "user.", _XATTR_PREFIX + "security.capability")):
                 continue
-            if key.startswith(_XATTR + "user.overlay."):  # overlayfs would interpret it.
+            if key.startswith(_XATTR_PREFIX + "user.overlay."):  # overlayfs would interpret it.
                 continue
             content = value.encode("utf-8", "surrogateescape")
-            attribute = key.removeprefix(_XATTR)
+            attribute = key.removeprefix(_XATTR_PREFIX)
             if len(content) > _XATTR_BYTES_MAX or len(attribute.encode("utf-8", "surrogateescape")) > _NAME_BYTES_MAX:
                 raise LayerInvalid(f"{name!r} has an oversized attribute {key[:60]!r} ({len(content)} bytes)")
             self.xattrs.append((attribute, content))
@@ -281,8 +283,8 @@ class _Attributes:
 class _DiskSink:
     """Writes entries to disk. The caller has validated their names, and no parent is a symlink."""
 
-    def __init__(self, into: Path) -> None:
-        self._root = str(into)
+    def __init__(self, target_dir: Path) -> None:
+        self._root = str(target_dir)
         self._unchecked_bytes = 0
 
     def check_space(self, needed_bytes: int = 0) -> None:
@@ -297,9 +299,9 @@ class _DiskSink:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _account(self, size_bytes: int = 0) -> None:
-        """Recheck the free space after every `_CHECK_BYTES` written. Each entry takes at least one block."""
+        """Recheck the free space every `_SPACE_CHECK_INTERVAL_BYTES`. Each entry takes at least one block."""
         self._unchecked_bytes += _BLOCK_BYTES + size_bytes
-        if self._unchecked_bytes >= _CHECK_BYTES:
+        if self._unchecked_bytes >= _SPACE_CHECK_INTERVAL_BYTES:
             self._unchecked_bytes = 0
             self.check_space(size_bytes)
 
@@ -385,12 +387,12 @@ class _NullSink:
 
 
 def _chunks(name: str, source: IO[bytes], size_bytes: int) -> Iterator[bytes]:
-    remaining = size_bytes
-    while remaining > 0:
-        chunk = source.read(min(remaining, _CHUNK_BYTES))
+    remaining_bytes = size_bytes
+    while remaining_bytes > 0:
+        chunk = source.read(min(remaining_bytes, _CHUNK_BYTES))
         if not chunk:
             raise EOFError(f"the layer ends in the middle of {name!r}")
-        remaining -= len(chunk)
+        remaining_bytes -= len(chunk)
         yield chunk
 
 

@@ -69,10 +69,10 @@ def _decompressed(file: Any, scratch: Path) -> Iterator[Any]:
         return
     bytes_max = _LIMITS.unpacked_bytes_max(os.fstat(file.fileno()).st_size)
     with tempfile.TemporaryFile(dir=scratch) as temp_file:
-        size = 0
+        size_bytes = 0
         while chunk := stream.read(_CHUNK_BYTES):
-            size += len(chunk)
-            if size > bytes_max:
+            size_bytes += len(chunk)
+            if size_bytes > bytes_max:
                 raise ImageInvalid(f"the archive unpacks to more than {bytes_max} bytes")
             temp_file.write(chunk)
         temp_file.seek(0)

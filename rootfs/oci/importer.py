@@ -41,7 +41,7 @@ _INDEX_DEPTH_MAX = 4
 _HEX = re.compile("[0-9a-f]{64}")
 Progress = Callable[[str], None]
 FetchBlob = Callable[[Descriptor, Callable[[Path], None]], None]
-"""Stores a blob, unless the callback raises when it is given the blob's file."""
+"""Stores a blob. The callback receives the blob's file first, and may raise to reject it."""
 ForEach = Callable[[Callable[[Descriptor], None], list[Descriptor]], None]
 
 
@@ -71,7 +71,7 @@ def import_images(
     if name:
         parse_image_name(name)
     store.create()
-    with store.busy(), archive.open_source(path, store.path) as source:
+    with store.prevent_gc(), archive.open_source(path, store.path) as source:
         entries = _list_images(source)
         if not entries:
             raise ImageInvalid(f"{path} has no image")
@@ -79,8 +79,8 @@ def import_images(
             raise ImageInvalid(f"{path} has {len(entries)} images, but --name requires exactly one")
         names = [_validate_name(name or local_name(entry.name) or _stem(path)) for entry in entries]
         if len(set(names)) != len(names):
-            listed = ", ".join(names)[:200]
-            raise NameInvalid(f"{path} has several images with the same name", hint=f"the names are: {listed}")
+            names_text = ", ".join(names)[:200]
+            raise NameInvalid(f"{path} has several images with the same name", hint=f"the names are: {names_text}")
         importer = BlobImporter(store, limits=limits, progress=progress)
         images = []
         for image_name, entry in zip(names, entries, strict=True):
@@ -111,7 +111,7 @@ class BlobImporter:
         self._store = store
         self._limits = limits or ImageLimits()
         self._progress = progress
-        self._validated: dict[tuple[str, str], tuple[int, int]] = {}
+        self._validated_sizes: dict[tuple[str, str], tuple[int, int]] = {}
 
     def import_blobs(self, content: bytes, fetch: FetchBlob, for_each: ForEach = run_sequentially) -> ImageManifest:
         """Verify and store every blob of a manifest. `for_each` may process several layers concurrently.
@@ -129,13 +129,13 @@ class BlobImporter:
         for layer, diff_id in zip(manifest.layers, config.rootfs.diff_ids, strict=True):
             if diff_ids.setdefault(layer.digest, diff_id) != diff_id:
                 raise ImageInvalid(f"layer {layer.digest} has two different diff_ids")
-        unique = {layer.digest: layer for layer in manifest.layers}
+        unique_layers = {layer.digest: layer for layer in manifest.layers}
 
         def import_layer(layer: Descriptor) -> None:
             self._import_layer(layer, diff_ids[layer.digest], fetch)
 
-        for_each(import_layer, list(unique.values()))
-        sizes = [self._validated[layer.digest, diff_ids[layer.digest]] for layer in manifest.layers]
+        for_each(import_layer, list(unique_layers.values()))
+        sizes = [self._validated_sizes[layer.digest, diff_ids[layer.digest]] for layer in manifest.layers]
         total_bytes, total_entries = (sum(column) for column in zip(*sizes, strict=True))
         if total_bytes > self._limits.bytes_max or total_entries > self._limits.entries_max:
             raise ImageInvalid(f"the image is too large: {total_bytes} bytes in {total_entries} files")
@@ -143,9 +143,9 @@ class BlobImporter:
 
     def _import_layer(self, layer: Descriptor, diff_id: str, fetch: FetchBlob) -> None:
         def inspect(path: Path) -> None:
-            if (layer.digest, diff_id) in self._validated:
+            if (layer.digest, diff_id) in self._validated_sizes:
                 return
-            self._validated[layer.digest, diff_id] = validate_layer(
+            self._validated_sizes[layer.digest, diff_id] = validate_layer(
                 path, digest=layer.digest, diff_id=diff_id, limits=self._limits.layer
             )
 
@@ -206,8 +206,8 @@ def _list_images(source: ImageSource) -> list[_ArchivedImage]:
     if source.has("oci-layout") and source.has("index.json"):
         return _list_layout_images(source)
     if source.has("manifest.json"):
-        saved = documents.decode(archive.read(source, "manifest.json"), tuple[DockerSaveEntry, ...], "manifest.json")
-        return [_read_docker_save_image(source, entry, tag) for entry in saved for tag in entry.repo_tags or ("",)]
+        entries = documents.decode(archive.read(source, "manifest.json"), tuple[DockerSaveEntry, ...], "manifest.json")
+        return [_read_docker_save_image(source, entry, tag) for entry in entries for tag in entry.repo_tags or ("",)]
     hint = "expected an OCI archive, an OCI layout directory or the output of `docker save`"
     raise ImageInvalid("no image found", hint=hint)
 
@@ -226,7 +226,7 @@ def _list_layout_images(source: ImageSource) -> list[_ArchivedImage]:
     images = []
     for name, entries in groups.items():
         # The last entry is the newest.
-        selected = (
+        descriptor = (
             entries[0]
             if len(entries) == 1
             else documents.select_platform(documents.ImageIndex(manifests=tuple(entries[::-1])))
@@ -235,7 +235,7 @@ def _list_layout_images(source: ImageSource) -> list[_ArchivedImage]:
         is_name = "/" in name or ":" in name or len(groups) > 1
         images.append(
             _ArchivedImage(
-                name=name if is_name else "", manifest=resolve_manifest(read(selected), read, selected.media_type)
+                name=name if is_name else "", manifest=resolve_manifest(read(descriptor), read, descriptor.media_type)
             )
         )
     return images
@@ -246,35 +246,35 @@ def _annotated_name(annotations: dict[str, str]) -> str:
     return next((text for text in texts if "/" in text or ":" in text), texts[1])
 
 
-def _read_docker_save_image(source: ImageSource, saved: DockerSaveEntry, tag: str) -> _ArchivedImage:
+def _read_docker_save_image(source: ImageSource, entry: DockerSaveEntry, tag: str) -> _ArchivedImage:
     """Create the manifest that `docker save` omits. The config is left unchanged."""
-    config = archive.read(source, saved.config)
-    stem = posixpath.basename(saved.config).removesuffix(".json")
+    config = archive.read(source, entry.config)
+    stem = posixpath.basename(entry.config).removesuffix(".json")
     digest = documents.digest_bytes(config)
     if _HEX.fullmatch(stem) and digest != f"sha256:{stem}":
-        raise BlobMismatch(f"config {saved.config[:200]} has digest {digest}")
-    if len(saved.layers or ()) > documents.LAYERS_MAX:
-        raise ImageInvalid(f"the image has {len(saved.layers or ())} layers, more than {documents.LAYERS_MAX}")
-    layers = [_describe_layer(source, name) for name in saved.layers or ()]
-    blob_paths = {layer.digest: name for layer, name in zip(layers, saved.layers or (), strict=True)}
+        raise BlobMismatch(f"config {entry.config[:200]} has digest {digest}")
+    if len(entry.layers or ()) > documents.LAYERS_MAX:
+        raise ImageInvalid(f"the image has {len(entry.layers or ())} layers, more than {documents.LAYERS_MAX}")
+    layers = [_describe_layer(source, name) for name in entry.layers or ()]
+    blob_paths = {layer.digest: name for layer, name in zip(layers, entry.layers or (), strict=True)}
     return _ArchivedImage(
-        name=tag, manifest=documents.new_manifest(config, layers), blob_paths={digest: saved.config, **blob_paths}
+        name=tag, manifest=documents.new_manifest(config, layers), blob_paths={digest: entry.config, **blob_paths}
     )
 
 
 def _describe_layer(source: ImageSource, name: str) -> StoredLayer:
-    sha256, size, media_type = hashlib.sha256(), 0, MEDIA_TAR
+    sha256, size_bytes, media_type = hashlib.sha256(), 0, MEDIA_TAR
     with source.open(name) as file:
         while chunk := file.read(CHUNK_BYTES):
-            if not size:
+            if not size_bytes:
                 media_type = MEDIA_TAR_GZIP if chunk[:2] == b"\x1f\x8b" else media_type
                 media_type = MEDIA_TAR_ZSTD if chunk[:4] == b"\x28\xb5\x2f\xfd" else media_type
             sha256.update(chunk)
-            size += len(chunk)
+            size_bytes += len(chunk)
     stem = posixpath.basename(name)
     if _HEX.fullmatch(stem) and stem != sha256.hexdigest():
         raise BlobMismatch(f"layer {name[:200]} has digest sha256:{sha256.hexdigest()}")
-    return StoredLayer(digest=f"sha256:{sha256.hexdigest()}", size_bytes=size, media_type=media_type)
+    return StoredLayer(digest=f"sha256:{sha256.hexdigest()}", size_bytes=size_bytes, media_type=media_type)
 
 
 def _blob_name(digest: str) -> str:

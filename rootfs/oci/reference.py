@@ -48,12 +48,13 @@ def parse(text: str, default_registry: str = "") -> Reference:
     rest, _, digest = text.partition("@")
     if "@" in text:
         digest_hex(digest)
-    first, slash, others = rest.partition("/")
-    is_explicit = bool(slash) and ("." in first or ":" in first or first == "localhost")
-    registry, path = (first, others) if is_explicit else (default_registry, rest)
+    first_part, slash, other_parts = rest.partition("/")
+    is_explicit = bool(slash) and ("." in first_part or ":" in first_part or first_part == "localhost")
+    registry, path = (first_part, other_parts) if is_explicit else (default_registry, rest)
     if not registry:
         raise NameInvalid(
-            f"{text[:100]!r} names no registry", hint="use REGISTRY/NAME:TAG, or set default_registry in hostd.toml"
+            f"{text[:100]!r} does not specify a registry",
+            hint="use REGISTRY/NAME:TAG, or set default_registry in hostd.toml",
         )
     name, colon, tag = path.partition(":")
     if not _HOST.fullmatch(registry):

@@ -79,7 +79,7 @@ def pull(
     """
     image_name = parse_image_name(name or local_name(str(reference)))
     registry = _RegistryClient(store, reference, credentials, is_insecure, retry_policy or RetryPolicy())
-    with store.busy():
+    with store.prevent_gc():
         progress(f"{reference}: contacting {registry.base_url}")
         content, media_type = registry.manifest(reference.tag_or_digest)
 
@@ -157,8 +157,8 @@ class _RegistryClient:
                         f"{self._reference.registry} has no image {self._reference.name} ({tag_or_digest})"
                     )
                 content = self._read_all(response, DOCUMENT_BYTES_MAX)
-                declared = response.headers.get("Docker-Content-Digest", "")
-            expected = tag_or_digest if tag_or_digest.startswith("sha256:") else declared
+                declared_digest = response.headers.get("Docker-Content-Digest", "")
+            expected = tag_or_digest if tag_or_digest.startswith("sha256:") else declared_digest
             if expected.startswith("sha256:"):
                 verify_content(content, Descriptor(digest=expected, size=len(content)))
             return content, response.headers.get_content_type()
@@ -171,9 +171,9 @@ class _RegistryClient:
         futures = [pool.submit(action, blob) for blob in blobs]
         try:
             done, _ = wait(futures, return_when=FIRST_EXCEPTION)
-            failed = [error for future in done if (error := future.exception())]
-            if failed:
-                raise failed[0]
+            errors = [error for future in done if (error := future.exception())]
+            if errors:
+                raise errors[0]
         finally:
             self._stop.set()  # Abort the remaining downloads.
             pool.shutdown(cancel_futures=True)
@@ -199,14 +199,14 @@ class _RegistryClient:
 
         def attempt() -> None:
             nonlocal received_bytes
-            before = os.fstat(file.fileno()).st_size
-            if before > blob.size:
+            offset_bytes = os.fstat(file.fileno()).st_size
+            if offset_bytes > blob.size:
                 file.truncate(0)
-                before = 0
-            if before == blob.size:
+                offset_bytes = 0
+            if offset_bytes == blob.size:
                 return
             try:
-                self._download_from(url, file, blob, before)
+                self._download_from(url, file, blob, offset_bytes)
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
                     raise OutOfSpace(
@@ -215,7 +215,7 @@ class _RegistryClient:
                 raise
             finally:
                 file.flush()
-                received_bytes = os.fstat(file.fileno()).st_size - before
+                received_bytes = os.fstat(file.fileno()).st_size - offset_bytes
 
         self._with_retries(attempt, made_progress=lambda: received_bytes >= _RETRY_RESET_BYTES)
 

@@ -95,15 +95,17 @@ class ImageStore:
             with self.new_blob(digest, size_bytes) as writer:
                 writer.write(source)
             return writer.digest
-        actual = digest_file(source)
-        size = source.stat().st_size
-        if (digest and actual != digest) or (size_bytes is not None and size != size_bytes):
-            raise BlobMismatch(f"{source} is {actual} ({size} bytes), expected {digest} ({size_bytes} bytes)")
+        actual_digest = digest_file(source)
+        actual_bytes = source.stat().st_size
+        if (digest and actual_digest != digest) or (size_bytes is not None and actual_bytes != size_bytes):
+            raise BlobMismatch(
+                f"{source} is {actual_digest} ({actual_bytes} bytes), expected {digest} ({size_bytes} bytes)"
+            )
         self.create()
-        target = self.blob(actual)
+        target = self.blob(actual_digest)
         if not target.exists():
-            self._link_or_copy(source, target, actual)
-        return actual
+            self._link_or_copy(source, target, actual_digest)
+        return actual_digest
 
     def _link_or_copy(self, source: Path, target: Path, digest: str) -> None:
         try:
@@ -129,13 +131,15 @@ class ImageStore:
         `inspect` is called with the file and may raise to reject it.
         """
         self.create()
-        actual, size = digest_file(source), source.stat().st_size
-        if actual != digest or size != size_bytes:
-            raise BlobMismatch(f"expected blob {digest} ({size_bytes} bytes), got {actual} ({size} bytes)")
+        actual_digest, actual_bytes = digest_file(source), source.stat().st_size
+        if actual_digest != digest or actual_bytes != size_bytes:
+            raise BlobMismatch(
+                f"expected blob {digest} ({size_bytes} bytes), got {actual_digest} ({actual_bytes} bytes)"
+            )
         self._commit(source, digest, inspect)
 
     @contextmanager
-    def busy(self) -> Iterator[None]:
+    def prevent_gc(self) -> Iterator[None]:
         """Prevent `collect` from running while the blobs of a still unnamed image are being added."""
         self.create()
         with (self.path / ".busy").open("a") as file:
@@ -204,11 +208,11 @@ class ImageStore:
         annotations = {_REF_NAME: name} | ({_REFERENCE: reference} if reference else {})
         entry = {"mediaType": media_type, "digest": digest, "size": len(manifest), "annotations": annotations}
         with self._locked():
-            others = []
+            other_entries = []
             for existing in self._index():
                 existing_annotations = existing.get("annotations", {})
                 if existing_annotations.get(_REF_NAME) != name:
-                    others.append(existing)
+                    other_entries.append(existing)
                 elif not (
                     is_replacing
                     or existing["digest"] == digest
@@ -218,47 +222,47 @@ class ImageStore:
                         f"the name {name!r} already refers to another image",
                         hint="choose another name with --name, or use --replace",
                     )
-            self._write_index([*others, entry])
+            self._write_index([*other_entries, entry])
         return digest
 
     def remove_image(self, name: str) -> None:
         """Remove an image from the index. Its blobs remain until `collect`. Raises `ImageMissing`."""
         with self._locked():
             index = self._index()
-            remaining = [entry for entry in index if entry.get("annotations", {}).get(_REF_NAME) != name]
-            if len(remaining) == len(index):
+            remaining_entries = [entry for entry in index if entry.get("annotations", {}).get(_REF_NAME) != name]
+            if len(remaining_entries) == len(index):
                 raise ImageMissing(f"no image {name!r} on this host", hint="list the images with `hostd image list`")
-            self._write_index(remaining)
+            self._write_index(remaining_entries)
 
     def collect(self, keep: Iterable[str] = (), *, unused_for_s: float = 0.0, is_dry_run: bool = False) -> int:
         """Remove unreferenced blobs and partial downloads, and return the number of bytes freed.
 
-        Blobs in `keep`, and files written or used within `unused_for_s`, are kept. `is_dry_run` only counts.
+        Blobs in `keep`, and files written or used within `unused_for_s`, are kept. `is_dry_run` removes nothing.
 
         Raises:
             StoreBusy: An image is being imported or built. Its blobs are unreferenced until it has a name.
         """
         cutoff_s = time.time() - unused_for_s  # noqa: TID251 — compared with file timestamps
-        needed = {digest_hex(digest) for digest in keep}
-        freed = 0
-        with self._locked(), self._idle():
+        needed_names = {digest_hex(digest) for digest in keep}
+        freed_bytes = 0
+        with self._locked(), self._gc_lock():
             for entry in self._index():
                 manifest = documents.decode(self.read_blob(entry["digest"]), documents.ImageManifest, "the manifest")
-                needed.add(digest_hex(entry["digest"]))
-                needed.update(digest_hex(blob.digest) for blob in (manifest.config, *manifest.layers))
+                needed_names.add(digest_hex(entry["digest"]))
+                needed_names.update(digest_hex(blob.digest) for blob in (manifest.config, *manifest.layers))
             partial = self.path / "partial"
             for path in [*self.blobs.iterdir(), *(partial.iterdir() if partial.is_dir() else ())]:
-                if path.parent != partial and path.name in needed:
+                if path.parent != partial and path.name in needed_names:
                     continue
                 if _is_being_written(path) or path.stat().st_ctime > cutoff_s:
                     continue
-                freed += path.stat().st_size
+                freed_bytes += path.stat().st_size
                 if not is_dry_run:
                     path.unlink()
-        return freed
+        return freed_bytes
 
     @contextmanager
-    def _idle(self) -> Iterator[None]:
+    def _gc_lock(self) -> Iterator[None]:
         with (self.path / ".busy").open("a") as file:
             if not try_lock(file):
                 raise StoreBusy("an image is being stored", hint="try again when that has finished")

@@ -99,7 +99,7 @@ def tar_with_links(files: Files, links: dict[str, str], kind: bytes = tarfile.SY
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
         for name, content in files.items():
-            tar.addfile(_sized(name, content), io.BytesIO(content))
+            tar.addfile(_tar_info(name, content), io.BytesIO(content))
         for name, target in links.items():
             member = tarfile.TarInfo(name)
             member.type, member.linkname = kind, target
@@ -107,7 +107,7 @@ def tar_with_links(files: Files, links: dict[str, str], kind: bytes = tarfile.SY
     return out.getvalue()
 
 
-def _sized(name: str, content: bytes) -> tarfile.TarInfo:
+def _tar_info(name: str, content: bytes) -> tarfile.TarInfo:
     member = tarfile.TarInfo(name)
     member.size = len(content)
     return member

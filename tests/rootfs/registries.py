@@ -41,9 +41,9 @@ class RegistryHandler(BaseHTTPRequestHandler):
         kind = "application/octet-stream"
         if name.startswith("manifests/"):
             kind = f"application/vnd.oci.image.{'index' if b'manifests' in content else 'manifest'}.v1+json"
-        begin = self.headers.get("Range", "").removeprefix("bytes=").removesuffix("-")
-        if begin:
-            offset = int(begin)
+        range_start = self.headers.get("Range", "").removeprefix("bytes=").removesuffix("-")
+        if range_start:
+            offset = int(range_start)
             return self.reply(
                 206, content[offset:], **{"Content-Range": f"bytes {offset}-{len(content) - 1}/{len(content)}"}
             )
@@ -89,14 +89,14 @@ class FakeRegistry(ThreadingHTTPServer):
 
 def served_files(files: Files, tag: str = "latest") -> Files:
     """Convert an OCI layout to the files that a registry serves, by URL path."""
-    served: Files = {}
+    files_by_path: Files = {}
     for name, content in files.items():
         if name.startswith("blobs/sha256/"):
             digest = name.removeprefix("blobs/sha256/")
-            served[f"blobs/sha256:{digest}"] = served[f"manifests/sha256:{digest}"] = content
-    first = json.loads(files["index.json"])["manifests"][0]["digest"]
-    served[f"manifests/{tag}"] = served[f"manifests/{first}"]
-    return served
+            files_by_path[f"blobs/sha256:{digest}"] = files_by_path[f"manifests/sha256:{digest}"] = content
+    manifest_digest = json.loads(files["index.json"])["manifests"][0]["digest"]
+    files_by_path[f"manifests/{tag}"] = files_by_path[f"manifests/{manifest_digest}"]
+    return files_by_path
 
 
 @contextlib.contextmanager
@@ -137,7 +137,7 @@ def real_registry(directory: Path, *, certificate: Path | None = None) -> Iterat
         return False
 
     try:
-        wait_until("the registry listens", is_listening)
+        wait_until("the registry is listening", is_listening)
         yield f"127.0.0.1:{port}"
     finally:
         registry.send_signal(signal.SIGTERM)

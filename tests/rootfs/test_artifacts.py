@@ -112,16 +112,19 @@ async def test_service_name_is_resolved_and_dead_address_is_skipped(server: Blob
 
 
 async def test_missing_or_corrupt_blob_is_fetched_from_the_next_instance(server: BlobServer, store: ImageStore) -> None:
-    without, wrong = BlobServer(), BlobServer()
-    without.handler, wrong.handler = without.missing, lambda _: asyncio.sleep(0, Response(CONTENT[::-1]))
-    async with serving(without.handle) as without.port, serving(wrong.handle) as wrong.port:
+    empty_server, corrupt_server = BlobServer(), BlobServer()
+    empty_server.handler, corrupt_server.handler = (
+        empty_server.missing,
+        lambda _: asyncio.sleep(0, Response(CONTENT[::-1])),
+    )
+    async with serving(empty_server.handle) as empty_server.port, serving(corrupt_server.handle) as corrupt_server.port:
 
         async def resolve(_: str) -> list[tuple[str, int]]:
-            return [("127.0.0.1", instance.port) for instance in (without, wrong, server)]
+            return [("127.0.0.1", instance.port) for instance in (empty_server, corrupt_server, server)]
 
         path = await ArtifactFetcher(store, resolve=resolve).fetch("http://blobstore.discoverd/sha256/x", DIGEST)
     assert path.read_bytes() == CONTENT
-    assert [len(instance.requests) for instance in (without, wrong, server)] == [1, 1, 1]
+    assert [len(instance.requests) for instance in (empty_server, corrupt_server, server)] == [1, 1, 1]
 
 
 async def test_broken_connection_is_retried_and_then_reported(server: BlobServer, store: ImageStore) -> None:

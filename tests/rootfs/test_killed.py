@@ -72,37 +72,37 @@ def is_killed(script: str, point: int, *arguments: str) -> bool:
 def test_killed_import_can_be_retried(tmp_path: Path) -> None:
     path = tmp_path / "app.tar"
     path.write_bytes(archive(image()))
-    points = 0
+    kill_count = 0
     for point in range(0, 400, 3):
         store = ImageStore(tmp_path / f"images{point}")
         if not is_killed(_IMPORT, point, str(store.path), str(path)):
             break
-        points += 1
+        kill_count += 1
         for blob in store.blobs.iterdir() if store.blobs.is_dir() else ():
             assert blob.name.startswith(".") or blob.name == sha(blob.read_bytes())[7:]
-        for imported in store.images():
-            assert all(store.has_blob(layer.digest) for layer in imported.layers)
-        (imported,) = import_images(store, path)
-        assert [layer.diff_id for layer in imported.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+        for stored_image in store.images():
+            assert all(store.has_blob(layer.digest) for layer in stored_image.layers)
+        (stored_image,) = import_images(store, path)
+        assert [layer.diff_id for layer in stored_image.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
         store.collect()
         assert not [entry for entry in store.blobs.iterdir() if entry.name.startswith(".")]
-    assert points > 10
+    assert kill_count > 10
 
 
 async def test_killed_unpack_can_be_retried(tmp_path: Path) -> None:
     members = [directory("a", mode=0o750), file("a/b", os.urandom(2_500_000), uid=7), link("l", "a/b"), file("a/.wh.c")]
     members += [link("a/h", "a/b", is_hard=True), file("a/d/.wh..wh..opq"), file("z", b"last")]
     blob, digest = save_blob(tmp_path, compress(tar_of(*members), "gzip"))
-    points = complete = 0
+    kill_count = complete_count = 0
     for point in range(400):
         path = tmp_path / f"layers{point}"
         if not is_killed(_UNPACK, point, str(path), str(blob), digest):
             break
-        points += 1
+        kill_count += 1
         layers = LayerCache(path, boot_id="this-boot")
         layers.open()
         if layers.has(digest):
-            complete += 1
+            complete_count += 1
         else:
             assert list(path.iterdir()) == []  # The partial layer was removed.
 
@@ -114,5 +114,5 @@ async def test_killed_unpack_can_be_retried(tmp_path: Path) -> None:
         assert (layer_dir / "a/b").stat().st_size == 2_500_000
         assert (layer_dir / "a/h").stat().st_ino == (layer_dir / "a/b").stat().st_ino
         await asyncio.to_thread(layers.close)
-    assert points > 30
-    assert complete > 0
+    assert kill_count > 30
+    assert complete_count > 0

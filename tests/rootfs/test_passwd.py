@@ -56,12 +56,14 @@ def test_unknown_or_malformed_user_is_rejected(tmp_path: Path, text: str) -> Non
 
 
 def test_upper_layers_win_and_whiteouts_hide(tmp_path: Path) -> None:
-    low = tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP), file("opt/x", b"low"), file("d/f", b"low"))
-    changed = tar_of(file("etc/passwd", b"app:x:5:6::/:\n"))
-    gone = tar_of(file("etc/.wh.group"), file("opt/.wh..wh..opq"), file("d", b"now a file"))
-    assert find_user(layers(tmp_path, low, changed), "app:6") == User(uid=5, gid=6, home="/")
+    lower_layer = tar_of(
+        file("etc/passwd", PASSWD), file("etc/group", GROUP), file("opt/x", b"low"), file("d/f", b"low")
+    )
+    changed_layer = tar_of(file("etc/passwd", b"app:x:5:6::/:\n"))
+    whiteout_layer = tar_of(file("etc/.wh.group"), file("opt/.wh..wh..opq"), file("d", b"now a file"))
+    assert find_user(layers(tmp_path, lower_layer, changed_layer), "app:6") == User(uid=5, gid=6, home="/")
     (tmp_path / "again").mkdir()
-    paths = layers(tmp_path / "again", low, gone)
+    paths = layers(tmp_path / "again", lower_layer, whiteout_layer)
     assert read(paths, "etc/passwd") == PASSWD
     assert (read(paths, "etc/group"), read(paths, "opt/x"), read(paths, "d/f")) == (b"", b"", b"")
     assert read(paths, "d") == b"now a file"
@@ -98,10 +100,12 @@ def test_fifo_does_not_block_a_read(tmp_path: Path) -> None:
 
 
 def test_find_resolves_symlinks(tmp_path: Path) -> None:
-    low = tar_of(directory("usr/lib"), link("lib", "usr/lib"), file("usr/lib/f", b"f"), link("gone", "/usr/no/../such"))
-    paths = layers(tmp_path, low, tar_of(file("usr/lib/g", b"g")))
+    lower_layer = tar_of(
+        directory("usr/lib"), link("lib", "usr/lib"), file("usr/lib/f", b"f"), link("dangling", "/usr/no/../such")
+    )
+    paths = layers(tmp_path, lower_layer, tar_of(file("usr/lib/g", b"g")))
     assert find(paths, "/lib/f") == ResolvedPath("usr/lib/f", stat.S_IFREG, b"f", paths[0])
     assert find(paths, "lib/g") == ResolvedPath("usr/lib/g", stat.S_IFREG, b"g", paths[1])
     assert find(paths, "lib/") == ResolvedPath("usr/lib", stat.S_IFDIR)
-    assert (find(paths, "lib/x/y"), find(paths, "gone")) == (ResolvedPath("usr/lib/x/y"), ResolvedPath("usr/such"))
+    assert (find(paths, "lib/x/y"), find(paths, "dangling")) == (ResolvedPath("usr/lib/x/y"), ResolvedPath("usr/such"))
     assert (find(paths, "lib/f/x"), find(paths, "/..")) == (ResolvedPath("usr/lib/f/x"), ResolvedPath("", stat.S_IFDIR))

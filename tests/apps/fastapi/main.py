@@ -5,4 +5,4 @@ app = FastAPI()
 
 @app.get("/")
 def whoami(request: Request) -> dict[str, str]:
-    return {"you came by": request.url.scheme}
+    return {"scheme": request.url.scheme}

@@ -1,4 +1,4 @@
 <?php
 require 'vendor/autoload.php';
-echo $missing; // a warning, which is for the log
+echo $missing; // triggers a warning that must appear only in the log
 echo 'piped on ' . getenv('DYNO') |> mb_strtoupper(...);

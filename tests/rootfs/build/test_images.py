@@ -36,15 +36,15 @@ def mounts() -> list[str]:
 def test_all_images_build_and_a_rebuild_gives_the_same_digests(tmp_path: Path, code: Path) -> None:
     before = mounts()
     output: list[str] = []
-    built = build_images(tmp_path / "images", CACHE_DIR, code, progress=output.append)
-    assert {image.name for image in built} >= {"base", "system", "stack", "build"}
-    assert ImageStore(tmp_path / "images").images() == tuple(sorted(built, key=lambda image: image.name))
-    by_name = {image.name: image for image in built}
+    first_build = build_images(tmp_path / "images", CACHE_DIR, code, progress=output.append)
+    assert {image.name for image in first_build} >= {"base", "system", "stack", "build"}
+    assert ImageStore(tmp_path / "images").images() == tuple(sorted(first_build, key=lambda image: image.name))
+    by_name = {image.name: image for image in first_build}
     assert by_name["stack"].layers[0] == by_name["system"].layers[0] == by_name["base"].layers[0]
     assert by_name["build"].layers[:-1] == by_name["stack"].layers
     assert by_name["build"].layers[-1] == by_name["system"].layers[-1]
-    again = build_images(tmp_path / "again", CACHE_DIR, code, progress=output.append)
-    assert [image.digest for image in again] == [image.digest for image in built]
+    second_build = build_images(tmp_path / "again", CACHE_DIR, code, progress=output.append)
+    assert [image.digest for image in second_build] == [image.digest for image in first_build]
     assert mounts() == before
     assert not list((CACHE_DIR / "tmp").glob(f"{os.getpid()}-*"))
 
@@ -71,10 +71,10 @@ def run_in_overlay(layers: list[Path], tmp_path: Path, *script: str, env: dict[s
     return result.stdout
 
 
-def unpack_layers(store: ImageStore, layers: tuple[StoredLayer, ...], into: Path) -> list[Path]:
+def unpack_layers(store: ImageStore, layers: tuple[StoredLayer, ...], target_dir: Path) -> list[Path]:
     paths = []
     for layer in layers:
-        path = into / layer.digest[7:19]
+        path = target_dir / layer.digest[7:19]
         if not path.exists():
             path.mkdir(parents=True)
             unpack(store.blob(layer.digest), path, digest=layer.digest)
@@ -98,14 +98,14 @@ def test_programs_of_the_stack_run(tmp_path: Path, code: Path) -> None:
 def test_previous_stack_layers_survive_a_rebuild(tmp_path: Path, code: Path) -> None:
     store = ImageStore(tmp_path / "images")
     store.create()
-    old = StoredLayer(digest=store.add_blob(b"Debian 12"), size_bytes=9)
-    store.set_image("stack", [old], StoredImageConfig())
+    old_layer = StoredLayer(digest=store.add_blob(b"Debian 12"), size_bytes=9)
+    store.set_image("stack", [old_layer], StoredImageConfig())
     for _ in range(2):
         build_images(store.path, CACHE_DIR, code, ["stack"], progress=lambda _: None)
-    assert old not in store.image("stack").layers
+    assert old_layer not in store.image("stack").layers
     assert len(store.images()) == 3  # base, stack, and the old one
     store.collect()
-    assert store.has_blob(old.digest)
+    assert store.has_blob(old_layer.digest)
 
 
 def test_daemons_can_be_imported_in_the_system_image(tmp_path: Path, code: Path) -> None:
@@ -139,13 +139,13 @@ def test_unknown_image_is_refused(tmp_path: Path) -> None:
 def test_failed_bootstrap_reports_its_output_and_caches_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    broken = tmp_path / "bin"
-    broken.mkdir()
-    (broken / "mmdebstrap").write_text(
+    fake_bin = tmp_path / "bin"
+    fake_bin.mkdir()
+    (fake_bin / "mmdebstrap").write_text(
         "#!/bin/sh\necho 'I: running apt-get update...'\necho 'E: no archive' >&2\nexit 25\n"
     )
-    (broken / "mmdebstrap").chmod(0o755)
-    monkeypatch.setenv("PATH", f"{broken}:{os.environ['PATH']}")
+    (fake_bin / "mmdebstrap").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{fake_bin}:{os.environ['PATH']}")
     output: list[str] = []
     with pytest.raises(ImageBuildFailed, match="E: no archive"):
         build_images(tmp_path / "images", tmp_path / "cache", names=["base"], progress=output.append)
@@ -165,7 +165,7 @@ def test_prune_evicts_the_oldest_unused_layers_of_each_kind(tmp_path: Path) -> N
             layer = cache.put(f"code-{number}", lambda target: layer_tar.from_files([], target))
             os.utime(tmp_path / f"code-{number}.json", (number, number))
         cache.put("base-1", lambda target: layer_tar.from_files([], target))
-        cache.used.add("code-0")
+        cache.used_keys.add("code-0")
         cache.prune()
         assert cache.get("code-0") == cache.get("code-11") == cache.get("base-1") == layer
         assert len(list(tmp_path.glob("code-*.json"))) == len(list(tmp_path.glob("code-*.tar.zst"))) == 9
@@ -179,7 +179,7 @@ def test_build_waits_for_a_layer_that_another_build_has_locked(tmp_path: Path) -
         "from rootfs.build.images import _BuildCache\n"
         "report = partial(print, flush=True)\n"
         f"with _BuildCache.open(Path({str(tmp_path)!r}), report) as cache, cache.lock('code-1'):\n"
-        "    report('mine'); sys.stdin.read()"
+        "    report('locked'); sys.stdin.read()"
     )
     command = [sys.executable, "-c", script]
     with (
@@ -189,7 +189,7 @@ def test_build_waits_for_a_layer_that_another_build_has_locked(tmp_path: Path) -
         streams = [(process, process.stdout) for process in (first, second)]
         assert all(stream is not None for _, stream in streams)
         output = {process.pid: stream.readline() for process, stream in streams if stream is not None}
-        assert sorted(output.values()) == ["code: waiting for another build of this layer\n", "mine\n"]
-        holder, waiter = (first, second) if output[first.pid] == "mine\n" else (second, first)
+        assert sorted(output.values()) == ["code: waiting for another build of this layer\n", "locked\n"]
+        holder, waiter = (first, second) if output[first.pid] == "locked\n" else (second, first)
         holder.communicate("", timeout=20)
-        assert waiter.communicate("", timeout=20)[0] == "mine\n"
+        assert waiter.communicate("", timeout=20)[0] == "locked\n"

@@ -12,9 +12,9 @@ from rootfs.layers.stream import decompress
 from rootfs.layers.unpack import unpack
 
 LOWER_SCRIPT = """
-mkdir etc gone bin
+mkdir etc removed bin
 chmod 711 bin
-echo old | tee etc/changed etc/moded etc/same gone/a gone/b bin/perl
+echo old | tee etc/changed etc/mode etc/same removed/a removed/b bin/perl
 ln bin/perl bin/perl5
 """
 
@@ -27,10 +27,10 @@ def members(path: Path) -> dict[str, int]:
 
 def upper_dir_after(tmp_path: Path, script: str) -> Path:
     """Run a script on an overlay of the files in `LOWER_SCRIPT`, and return the upper directory."""
-    for name in ("below", "upper", "work", "root"):
+    for name in ("lower", "upper", "work", "root"):
         (tmp_path / name).mkdir()
-    subprocess.run(["sh", "-ec", LOWER_SCRIPT], cwd=tmp_path / "below", check=True, stdout=subprocess.DEVNULL)
-    mount = "mount -t overlay overlay -o lowerdir=below,upperdir=upper,workdir=work,redirect_dir=off root"
+    subprocess.run(["sh", "-ec", LOWER_SCRIPT], cwd=tmp_path / "lower", check=True, stdout=subprocess.DEVNULL)
+    mount = "mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work,redirect_dir=off root"
     subprocess.run(["unshare", "-m", "sh", "-ec", f"{mount}; cd root; {script}"], cwd=tmp_path, check=True)
     return tmp_path / "upper"
 
@@ -50,9 +50,9 @@ def test_tree_excludes_devices_logs_documentation_and_machine_specific_files(tmp
 def test_layer_has_correct_size_and_digest(tmp_path: Path) -> None:
     layer = layer_tar.from_files([("a/b", b"x", 0o644)], tmp_path / "out")
     assert layer.size_bytes == (tmp_path / "out").stat().st_size
-    (tmp_path / "into").mkdir()
-    unpack(tmp_path / "out", tmp_path / "into", digest=layer.digest)
-    assert (tmp_path / "into/a/b").read_bytes() == b"x"
+    (tmp_path / "unpacked").mkdir()
+    unpack(tmp_path / "out", tmp_path / "unpacked", digest=layer.digest)
+    assert (tmp_path / "unpacked/a/b").read_bytes() == b"x"
 
 
 def test_same_files_in_any_order_give_the_same_digest(tmp_path: Path) -> None:
@@ -64,17 +64,17 @@ def test_same_files_in_any_order_give_the_same_digest(tmp_path: Path) -> None:
 
 @pytest.mark.needs_root
 def test_upper_directory_gives_changed_files_and_whiteouts(tmp_path: Path) -> None:
-    script = "rm -r gone; echo new >etc/changed; chmod 600 etc/moded; echo n >etc/new; echo n >bin/new; rm bin/perl5"
+    script = "rm -r removed; echo new >etc/changed; chmod 600 etc/mode; echo n >etc/new; echo n >bin/new; rm bin/perl5"
     layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
     modes = members(tmp_path / "out")
-    assert modes.pop(".wh.gone") == modes.pop("bin/.wh.perl5") == 0o600
-    files = {"etc/changed": 0o644, "etc/moded": 0o600, "etc/new": 0o644, "bin/new": 0o644}
+    assert modes.pop(".wh.removed") == modes.pop("bin/.wh.perl5") == 0o600
+    files = {"etc/changed": 0o644, "etc/mode": 0o600, "etc/new": 0o644, "bin/new": 0o644}
     assert modes == {".": 0o755, "etc": 0o755, "bin": 0o711, **files}
 
 
 @pytest.mark.needs_root
 def test_replaced_directory_is_opaque(tmp_path: Path) -> None:
-    script = "rm -r gone etc/same; mkdir gone etc/same; echo c >gone/c; rm -r bin; echo file >bin"
+    script = "rm -r removed etc/same; mkdir removed etc/same; echo c >removed/c; rm -r bin; echo file >bin"
     layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
     assert sorted(members(tmp_path / "out")) == [
         ".",
@@ -82,20 +82,20 @@ def test_replaced_directory_is_opaque(tmp_path: Path) -> None:
         "etc",
         "etc/same",
         "etc/same/.wh..wh..opq",
-        "gone",
-        "gone/.wh..wh..opq",
-        "gone/c",
+        "removed",
+        "removed/.wh..wh..opq",
+        "removed/c",
     ]
-    (tmp_path / "into").mkdir()
-    unpack(tmp_path / "out", tmp_path / "into")
-    assert os.getxattr(tmp_path / "into/gone", "trusted.overlay.opaque") == b"y"
+    (tmp_path / "unpacked").mkdir()
+    unpack(tmp_path / "out", tmp_path / "unpacked")
+    assert os.getxattr(tmp_path / "unpacked/removed", "trusted.overlay.opaque") == b"y"
 
 
 @pytest.mark.needs_root
 def test_hard_links_stay_linked(tmp_path: Path) -> None:
     script = "ln bin/perl bin/perl6; echo x >bin/x; ln bin/x bin/y"
     layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
-    (tmp_path / "into").mkdir()
-    unpack(tmp_path / "out", tmp_path / "into")
-    assert (tmp_path / "into/bin/perl6").read_text() == "old\n"
-    assert (tmp_path / "into/bin/x").stat().st_ino == (tmp_path / "into/bin/y").stat().st_ino
+    (tmp_path / "unpacked").mkdir()
+    unpack(tmp_path / "out", tmp_path / "unpacked")
+    assert (tmp_path / "unpacked/bin/perl6").read_text() == "old\n"
+    assert (tmp_path / "unpacked/bin/x").stat().st_ino == (tmp_path / "unpacked/bin/y").stat().st_ino

@@ -31,8 +31,10 @@ def test_code_layer_has_the_modules_that_jobs_import_and_no_bytecode() -> None:
 def test_code_layer_has_every_library_that_the_builder_imports() -> None:
     packages = ("netns", "rootfs", "discovery", "hostd", "controller", "router", "buildpack")
     graph = grimp.build_graph(*packages, include_external_packages=True)
-    imported = {module.split(".")[0] for module in graph.find_upstream_modules("buildpack.builder", as_package=True)}
-    assert imported - {*packages, *sys.stdlib_module_names} == {"packaging"}
+    imported_packages = {
+        module.split(".")[0] for module in graph.find_upstream_modules("buildpack.builder", as_package=True)
+    }
+    assert imported_packages - {*packages, *sys.stdlib_module_names} == {"packaging"}
     names = {name for name, _, _ in python_layers.code_files(REPOSITORY)}
     assert "opt/hostd/deps/packaging/specifiers.py" in names
 
@@ -57,8 +59,8 @@ def test_deps_have_their_binaries_but_no_scripts() -> None:
 def test_bytecode_is_unchecked_reproducible_and_has_the_image_path() -> None:
     source = b"def f() -> set[str]:\n    return {'a', 'b', 'c'} & {'x'}\n"
     files: list[python_layers.LayerFile] = [("opt/x/m.py", source, 0o644), ("opt/x/bad.py", b"def (", 0o644)]
-    first, again = python_layers.with_bytecode(files), python_layers.with_bytecode(files)
-    assert first == again
+    first, second = python_layers.with_bytecode(files), python_layers.with_bytecode(files)
+    assert first == second
     ((name, content, _),) = [item for item in first if item[0].endswith(".pyc")]
     assert name.startswith("opt/x/__pycache__/m.")
     assert isinstance(content, bytes)
@@ -91,9 +93,9 @@ def test_wheel_with_wrong_hash_is_rejected(tmp_path: Path) -> None:
         archive.writestr("tool-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: tool\nVersion: 1\n")
         archive.writestr("tool-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         archive.writestr("tool-1.dist-info/RECORD", "")
-    right, wrong = hashlib.sha256(path.read_bytes()).hexdigest(), "0" * 64
+    correct_hash, wrong_hash = hashlib.sha256(path.read_bytes()).hexdigest(), "0" * 64
     files = {"tool": "usr/local/bin/tool"}
-    good = Wheel(requirement=str(path), sha256=(wrong, right), files=files)
-    assert python_layers.wheel_files(good, tmp_path) == [("usr/local/bin/tool", b"#!/bin/sh\n", 0o755)]
-    with pytest.raises(ImageBuildFailed, match=rf"Expected sha256 {wrong}\n.*Got +{right}"):
-        python_layers.wheel_files(Wheel(requirement=str(path), sha256=(wrong,), files=files), tmp_path)
+    valid_wheel = Wheel(requirement=str(path), sha256=(wrong_hash, correct_hash), files=files)
+    assert python_layers.wheel_files(valid_wheel, tmp_path) == [("usr/local/bin/tool", b"#!/bin/sh\n", 0o755)]
+    with pytest.raises(ImageBuildFailed, match=rf"Expected sha256 {wrong_hash}\n.*Got +{correct_hash}"):
+        python_layers.wheel_files(Wheel(requirement=str(path), sha256=(wrong_hash,), files=files), tmp_path)

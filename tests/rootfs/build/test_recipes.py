@@ -9,18 +9,20 @@ from rootfs.errors import ImageBuildFailed, ImageMissing
 
 
 def test_shipped_recipes_load_parents_first() -> None:
-    loaded = recipes.load()
-    assert {"base", "system", "stack", "build"} <= set(loaded)
-    names = list(loaded)
-    assert all(names.index(recipe.extends) < names.index(name) for name, recipe in loaded.items() if recipe.extends)
+    all_recipes = recipes.load()
+    assert {"base", "system", "stack", "build"} <= set(all_recipes)
+    names = list(all_recipes)
+    assert all(
+        names.index(recipe.extends) < names.index(name) for name, recipe in all_recipes.items() if recipe.extends
+    )
 
 
 def test_select_includes_ancestors() -> None:
-    loaded = recipes.load()
-    assert [recipe.name for recipe in recipes.select(loaded, ["build"])] == ["base", "stack", "build"]
-    assert len(recipes.select(loaded, None)) == len(loaded)
+    all_recipes = recipes.load()
+    assert [recipe.name for recipe in recipes.select(all_recipes, ["build"])] == ["base", "stack", "build"]
+    assert len(recipes.select(all_recipes, None)) == len(all_recipes)
     with pytest.raises(ImageMissing, match="nosuch"):
-        recipes.select(loaded, ["nosuch"])
+        recipes.select(all_recipes, ["nosuch"])
 
 
 def test_environment_is_inherited_and_overridden() -> None:
@@ -31,12 +33,12 @@ def test_environment_is_inherited_and_overridden() -> None:
 
 
 def test_cache_key_depends_on_packages_suite_and_architecture() -> None:
-    loaded = recipes.load()
-    key = recipes.packages_key(loaded, "stack", "bookworm", "x86_64")
-    assert key == recipes.packages_key(loaded, "stack", "bookworm", "x86_64")
-    assert key != recipes.packages_key(loaded, "stack", "trixie", "x86_64")
-    assert key != recipes.packages_key(loaded, "stack", "bookworm", "aarch64")
-    assert key != recipes.packages_key(loaded, "system", "bookworm", "x86_64")
+    all_recipes = recipes.load()
+    key = recipes.packages_key(all_recipes, "stack", "bookworm", "x86_64")
+    assert key == recipes.packages_key(all_recipes, "stack", "bookworm", "x86_64")
+    assert key != recipes.packages_key(all_recipes, "stack", "trixie", "x86_64")
+    assert key != recipes.packages_key(all_recipes, "stack", "bookworm", "aarch64")
+    assert key != recipes.packages_key(all_recipes, "system", "bookworm", "x86_64")
 
 
 @pytest.mark.parametrize(

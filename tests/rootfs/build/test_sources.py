@@ -51,13 +51,13 @@ def apt(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def selected(apt: Path, lists: Path | None = None) -> list[tuple[str, str]]:
+def selected_sources(apt: Path, lists: Path | None = None) -> list[tuple[str, str]]:
     return [(source.uri, source.suite) for source in sources.debian_sources("bookworm", apt, lists or apt / "lists")]
 
 
 def test_deb822_gives_release_updates_and_security(apt: Path) -> None:
     (apt / "sources.list.d/debian.sources").write_text(DEB822)
-    assert selected(apt) == [
+    assert selected_sources(apt) == [
         ("http://archive.invalid/debian", "bookworm"),
         ("http://archive.invalid/debian", "bookworm-updates"),
         ("http://archive.invalid/security", "bookworm-security"),
@@ -70,7 +70,10 @@ def test_deb822_gives_release_updates_and_security(apt: Path) -> None:
 
 def test_one_line_sources_of_vendors_are_skipped(apt: Path) -> None:
     (apt / "sources.list").write_text(ONE_LINE)
-    assert selected(apt) == [("http://archive.invalid/one", "bookworm"), ("http://unkeyed.invalid/five", "bookworm")]
+    assert selected_sources(apt) == [
+        ("http://archive.invalid/one", "bookworm"),
+        ("http://unkeyed.invalid/five", "bookworm"),
+    ]
 
 
 def test_archive_with_another_origin_is_skipped(apt: Path) -> None:
@@ -79,13 +82,13 @@ def test_archive_with_another_origin_is_skipped(apt: Path) -> None:
     lists.mkdir()
     (lists / "unkeyed.invalid_five_dists_bookworm_InRelease").write_text("Origin: vendor\nSuite: bookworm\n")
     (lists / "archive.invalid_one_dists_bookworm_InRelease").write_text("Origin: Debian\nSuite: stable\n")
-    assert selected(apt, lists) == [("http://archive.invalid/one", "bookworm")]
+    assert selected_sources(apt, lists) == [("http://archive.invalid/one", "bookworm")]
 
 
 def test_missing_source_for_the_release_is_reported(apt: Path) -> None:
     (apt / "sources.list").write_text("deb http://vendor.invalid bookworm-updates main\n")
     with pytest.raises(ImageBuildFailed, match="bookworm"):
-        selected(apt)
+        selected_sources(apt)
 
 
 def test_codename_needs_debian(tmp_path: Path) -> None:
@@ -99,8 +102,8 @@ def test_codename_needs_debian(tmp_path: Path) -> None:
 
 def test_another_release_uses_the_same_archives() -> None:
     host_suite = sources.codename()
-    rewritten = {(source.uri, source.suite) for source in sources.for_suite("forky")}
-    assert rewritten == {
+    forky_sources = {(source.uri, source.suite) for source in sources.for_suite("forky")}
+    assert forky_sources == {
         (source.uri, source.suite.replace(host_suite, "forky")) for source in sources.debian_sources(host_suite)
     }
-    assert any(suite == "forky" for _, suite in rewritten)
+    assert any(suite == "forky" for _, suite in forky_sources)

@@ -25,7 +25,7 @@ def layers(tmp_path: Path) -> Iterator[LayerCache]:
     cache.close()
 
 
-def getter(path: Path) -> tuple[Callable[[], Awaitable[Path]], list[None]]:
+def blob_getter(path: Path) -> tuple[Callable[[], Awaitable[Path]], list[None]]:
     calls: list[None] = []
 
     async def get() -> Path:
@@ -42,7 +42,7 @@ def names(layers: LayerCache) -> list[str]:
 
 async def test_concurrent_callers_unpack_once(layers: LayerCache, tmp_path: Path) -> None:
     path, digest = save_blob(tmp_path, tar_of(file("x", b"hello")))
-    get, calls = getter(path)
+    get, calls = blob_getter(path)
     paths = await asyncio.gather(*(layers.ensure(digest, get) for _ in range(20)))
     assert len(calls) == 1
     assert set(paths) == {layers.path_of(digest)}
@@ -52,10 +52,10 @@ async def test_concurrent_callers_unpack_once(layers: LayerCache, tmp_path: Path
 
 
 async def test_rejected_layer_leaves_nothing_and_can_be_retried(layers: LayerCache, tmp_path: Path) -> None:
-    bad, digest = save_blob(tmp_path, tar_of(file("ok", b"x"), link("h", "../x", is_hard=True)))
+    bad_blob, digest = save_blob(tmp_path, tar_of(file("ok", b"x"), link("h", "../x", is_hard=True)))
     for _ in range(2):
         with pytest.raises(LayerInvalid):
-            await layers.ensure(digest, getter(bad)[0])
+            await layers.ensure(digest, blob_getter(bad_blob)[0])
         assert names(layers) == []
     assert not layers.has(digest)
 
@@ -66,13 +66,13 @@ async def test_unpacking_keeps_a_reserve_of_disk_space_and_inodes(tmp_path: Path
     with on_real_disk(host, 64 * MIB):
         layers = LayerCache(host / "layers")
         layers.open()
-        free = os.statvfs(host)
-        free_bytes = free.f_bavail * free.f_frsize
+        usage = os.statvfs(host)
+        free_bytes = usage.f_bavail * usage.f_frsize
 
         async def unpacks(*members: tuple[tarfile.TarInfo, bytes]) -> bool:
             path, digest = save_blob(tmp_path, tar_of(*members))
             try:
-                await layers.ensure(digest, getter(path)[0])
+                await layers.ensure(digest, blob_getter(path)[0])
             except OutOfSpace:
                 assert names(layers) == []
                 return False
@@ -82,34 +82,34 @@ async def test_unpacking_keeps_a_reserve_of_disk_space_and_inodes(tmp_path: Path
         # The rejected layers would fit on the disk, but only by using the reserve.
         assert await unpacks(file("x", bytes(free_bytes - 20 * MIB)))
         assert not await unpacks(file("x", bytes(free_bytes - 2 * MIB)))
-        assert not await unpacks(*(file(f"{number}") for number in range(free.f_ffree - 100)))
+        assert not await unpacks(*(file(f"{number}") for number in range(usage.f_ffree - 100)))
         layers.close()
 
 
 async def test_layer_is_known_after_a_restart(layers: LayerCache, tmp_path: Path) -> None:
     path, digest = save_blob(tmp_path, tar_of(file("x")))
-    await layers.ensure(digest, getter(path)[0])
-    again = LayerCache(layers.path, boot_id="this-boot")
-    again.open()
-    assert again.has(digest)
-    again.close()
+    await layers.ensure(digest, blob_getter(path)[0])
+    reopened_cache = LayerCache(layers.path, boot_id="this-boot")
+    reopened_cache.open()
+    assert reopened_cache.has(digest)
+    reopened_cache.close()
 
 
 async def test_only_synced_layers_survive_a_power_failure(layers: LayerCache, tmp_path: Path) -> None:
     path, digest = save_blob(tmp_path, tar_of(file("x")))
-    await layers.ensure(digest, getter(path)[0])
+    await layers.ensure(digest, blob_getter(path)[0])
     layers.close()
     assert (layers.path / f"{digest[7:]}.ready").read_text() == "synced"
-    after = LayerCache(layers.path, boot_id="next-boot")
-    after.open()
-    assert after.has(digest)
+    rebooted_cache = LayerCache(layers.path, boot_id="next-boot")
+    rebooted_cache.open()
+    assert rebooted_cache.has(digest)
     (layers.path / f"{digest[7:]}.ready").write_text("this-boot")  # Simulate a power failure before the sync.
-    after.open()
+    rebooted_cache.open()
     after_failure = LayerCache(layers.path, boot_id="next-boot")
     after_failure.open()
     assert not after_failure.has(digest)
     assert names(after_failure) == []
-    after.close()
+    rebooted_cache.close()
     after_failure.close()
 
 
@@ -124,25 +124,25 @@ def test_open_removes_leftovers_of_a_crash(tmp_path: Path, leftover: str) -> Non
 
 
 async def test_collect_removes_unused_layers(layers: LayerCache, tmp_path: Path) -> None:
-    one, first = save_blob(tmp_path, tar_of(file("x", b"1")))
-    two, second = save_blob(tmp_path, tar_of(file("x", b"2")))
-    await layers.ensure(first, getter(one)[0])
-    await layers.ensure(second, getter(two)[0])
-    assert await layers.collect([second]) == 1
-    assert layers.digests() == (second,)
-    assert not layers.path_of(first).exists()
-    assert await layers.ensure(first, getter(one)[0])
-    assert (layers.path_of(first) / "x").read_bytes() == b"1"
+    first_blob, first_digest = save_blob(tmp_path, tar_of(file("x", b"1")))
+    second_blob, second_digest = save_blob(tmp_path, tar_of(file("x", b"2")))
+    await layers.ensure(first_digest, blob_getter(first_blob)[0])
+    await layers.ensure(second_digest, blob_getter(second_blob)[0])
+    assert await layers.collect([second_digest]) == 1
+    assert layers.digests() == (second_digest,)
+    assert not layers.path_of(first_digest).exists()
+    assert await layers.ensure(first_digest, blob_getter(first_blob)[0])
+    assert (layers.path_of(first_digest) / "x").read_bytes() == b"1"
 
 
 async def test_layer_can_be_unpacked_while_it_is_being_collected(layers: LayerCache, tmp_path: Path) -> None:
     path, digest = save_blob(tmp_path, tar_of(*(file(f"f{i}", b"x") for i in range(500))))
     for _ in range(5):
-        await layers.ensure(digest, getter(path)[0])
+        await layers.ensure(digest, blob_getter(path)[0])
         async with asyncio.TaskGroup() as group:
             group.create_task(layers.collect([]))
             await asyncio.sleep(0)
-            group.create_task(layers.ensure(digest, getter(path)[0]))
+            group.create_task(layers.ensure(digest, blob_getter(path)[0]))
         assert len(list(layers.path_of(digest).iterdir())) == 500
 
 
@@ -150,10 +150,10 @@ async def test_cancelled_caller_does_not_break_the_layer_for_others(layers: Laye
     path, digest = save_blob(tmp_path, tar_of(*(file(f"f{i}", b"x") for i in range(2000))))
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.02):
-            await layers.ensure(digest, getter(path)[0])
-    assert len(list((await layers.ensure(digest, getter(path)[0])).iterdir())) == 2000
+            await layers.ensure(digest, blob_getter(path)[0])
+    assert len(list((await layers.ensure(digest, blob_getter(path)[0])).iterdir())) == 2000
 
 
 async def test_invalid_digest_is_rejected(layers: LayerCache, tmp_path: Path) -> None:
     with pytest.raises(NameInvalid):
-        await layers.ensure("sha256:../../../etc", getter(tmp_path)[0])
+        await layers.ensure("sha256:../../../etc", blob_getter(tmp_path)[0])

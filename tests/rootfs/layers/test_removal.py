@@ -30,9 +30,9 @@ def test_removes_tree_deeper_than_the_recursion_limit_and_path_max(tmp_path: Pat
     tree.mkdir()
     nest(tree, 5 * sys.getrecursionlimit())
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    highest = max(int(name) for name in os.listdir("/proc/self/fd"))
+    highest_fd = max(int(name) for name in os.listdir("/proc/self/fd"))
     # Allow only a few more descriptors than are already open.
-    resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 16, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (highest_fd + 16, hard))
     try:
         remove_tree(tree)
     finally:
@@ -58,27 +58,27 @@ def test_path_ending_in_dot_dot_is_rejected(tmp_path: Path) -> None:
 
 
 def test_links_are_removed_and_not_followed(tmp_path: Path) -> None:
-    outside, tree = tmp_path / "kept", tmp_path / "tree"
-    (outside / "inside").mkdir(parents=True)
-    (outside / "inside" / "file").write_text("mine")
+    outside_dir, tree = tmp_path / "outside", tmp_path / "tree"
+    (outside_dir / "inside").mkdir(parents=True)
+    (outside_dir / "inside" / "file").write_text("content")
     (tree / "a" / "b").mkdir(parents=True)
-    (tree / "to-directory").symlink_to(outside)
-    (tree / "a" / "b" / "up").symlink_to("../../../kept/inside")
-    (tree / "a" / "nowhere").symlink_to("/nonexistent")
+    (tree / "to-directory").symlink_to(outside_dir)
+    (tree / "a" / "b" / "up").symlink_to("../../../outside/inside")
+    (tree / "a" / "dangling").symlink_to("/nonexistent")
     os.mkfifo(tree / "a" / "pipe")
     remove_tree(tree)
     assert not tree.exists()
-    assert (outside / "inside" / "file").read_text() == "mine"
+    assert (outside_dir / "inside" / "file").read_text() == "content"
 
 
 def test_root_may_be_a_symlink_a_file_or_missing(tmp_path: Path) -> None:
-    outside = tmp_path / "kept"
-    outside.mkdir()
-    (tmp_path / "link").symlink_to(outside)
+    outside_dir = tmp_path / "outside"
+    outside_dir.mkdir()
+    (tmp_path / "link").symlink_to(outside_dir)
     (tmp_path / "file").write_text("x")
-    for name in ("link", "file", "nothing"):
+    for name in ("link", "file", "missing"):
         remove_tree(tmp_path / name)
-    assert [path.name for path in tmp_path.iterdir()] == ["kept"]
+    assert [path.name for path in tmp_path.iterdir()] == ["outside"]
 
 
 @pytest.mark.needs_root

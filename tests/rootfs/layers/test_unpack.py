@@ -17,8 +17,8 @@ pytestmark = pytest.mark.needs_root  # owners and whiteouts
 
 
 @pytest.fixture
-def into(tmp_path: Path) -> Path:
-    path = tmp_path / "into"
+def target_dir(tmp_path: Path) -> Path:
+    path = tmp_path / "target_dir"
     path.mkdir()
     return path
 
@@ -28,50 +28,50 @@ def blob(tmp_path: Path, *members: tuple[tarfile.TarInfo, bytes], compression: s
 
 
 @pytest.mark.parametrize("compression", ["plain", "gzip", "zstd"])
-def test_files_keep_owner_mode_and_mtime(tmp_path: Path, into: Path, compression: str) -> None:
-    big = os.urandom(3_000_000)
+def test_files_keep_owner_mode_and_mtime(tmp_path: Path, target_dir: Path, compression: str) -> None:
+    large_content = os.urandom(3_000_000)
     members = [
         directory("./"),
         directory("a", mode=0o1777, uid=7),
-        file("a/x", big, mode=0o4750, uid=1234),
+        file("a/x", large_content, mode=0o4750, uid=1234),
         link("l", "a/x"),
     ]
     members.append(link("a/h", "a/x", is_hard=True))
-    assert unpack(blob(tmp_path, *members, compression=compression), into) == len(big)
-    status = (into / "a/x").stat()
+    assert unpack(blob(tmp_path, *members, compression=compression), target_dir) == len(large_content)
+    status = (target_dir / "a/x").stat()
     assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (1234, 1234, 0o4750)
-    assert status.st_mtime == (into / "a").stat().st_mtime == 1_600_000_000
-    assert stat.S_IMODE((into / "a").stat().st_mode) == 0o1777
-    assert (into / "l").readlink() == Path("a/x")
-    assert (into / "a/h").stat().st_ino == status.st_ino
-    assert (into / "a/x").read_bytes() == big
+    assert status.st_mtime == (target_dir / "a").stat().st_mtime == 1_600_000_000
+    assert stat.S_IMODE((target_dir / "a").stat().st_mode) == 0o1777
+    assert (target_dir / "l").readlink() == Path("a/x")
+    assert (target_dir / "a/h").stat().st_ino == status.st_ino
+    assert (target_dir / "a/x").read_bytes() == large_content
 
 
-def test_missing_parents_are_created_readable_regardless_of_umask(tmp_path: Path, into: Path) -> None:
+def test_missing_parents_are_created_readable_regardless_of_umask(tmp_path: Path, target_dir: Path) -> None:
     before = os.umask(0o077)
     try:
-        unpack(blob(tmp_path, file("deep/er/x")), into)
+        unpack(blob(tmp_path, file("deep/er/x")), target_dir)
     finally:
         os.umask(before)
-    assert stat.S_IMODE((into / "deep").stat().st_mode) == 0o755
+    assert stat.S_IMODE((target_dir / "deep").stat().st_mode) == 0o755
 
 
-def test_whiteouts_are_converted_for_overlayfs(tmp_path: Path, into: Path) -> None:
-    members = [file("etc/.wh.gone"), directory("opaque"), file("opaque/.wh..wh..opq"), file("opaque/new", b"x")]
+def test_whiteouts_are_converted_for_overlayfs(tmp_path: Path, target_dir: Path) -> None:
+    members = [file("etc/.wh.deleted"), directory("opaque"), file("opaque/.wh..wh..opq"), file("opaque/new", b"x")]
     members += [file(".wh.both"), directory("both"), file("x/.wh..wh.plnk")]
-    unpack(blob(tmp_path, *members), into)
-    gone = (into / "etc/gone").stat()
-    assert stat.S_ISCHR(gone.st_mode)
-    assert gone.st_rdev == 0
-    assert os.getxattr(into / "opaque", "trusted.overlay.opaque") == b"y"
-    assert os.getxattr(into / "both", "trusted.overlay.opaque") == b"y"
-    assert [path.name for path in (into / "x").iterdir()] == []
+    unpack(blob(tmp_path, *members), target_dir)
+    whiteout_status = (target_dir / "etc/deleted").stat()
+    assert stat.S_ISCHR(whiteout_status.st_mode)
+    assert whiteout_status.st_rdev == 0
+    assert os.getxattr(target_dir / "opaque", "trusted.overlay.opaque") == b"y"
+    assert os.getxattr(target_dir / "both", "trusted.overlay.opaque") == b"y"
+    assert [path.name for path in (target_dir / "x").iterdir()] == []
 
 
-def test_later_member_of_the_same_name_wins(tmp_path: Path, into: Path) -> None:
-    unpack(blob(tmp_path, file("x", b"1"), file("x", b"2"), directory("d"), directory("d", mode=0o700)), into)
-    assert (into / "x").read_bytes() == b"2"
-    assert stat.S_IMODE((into / "d").stat().st_mode) == 0o700
+def test_later_member_of_the_same_name_wins(tmp_path: Path, target_dir: Path) -> None:
+    unpack(blob(tmp_path, file("x", b"1"), file("x", b"2"), directory("d"), directory("d", mode=0o700)), target_dir)
+    assert (target_dir / "x").read_bytes() == b"2"
+    assert stat.S_IMODE((target_dir / "d").stat().st_mode) == 0o700
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_later_member_of_the_same_name_wins(tmp_path: Path, into: Path) -> None:
         [link("h", "new/x", is_hard=True)],
         [directory("d"), file("d/f"), link("d", "d/f", is_hard=True)],
         [link("s", "h/.."), file("f"), link("h", "s/f", is_hard=True)],
-        [file(".wh.gone"), link("h", "gone", is_hard=True)],
+        [file(".wh.deleted"), link("h", "deleted", is_hard=True)],
         [file(".wh..")],
         [file("a/.wh...")],
         [file("a/.wh.")],
@@ -98,12 +98,12 @@ def test_later_member_of_the_same_name_wins(tmp_path: Path, into: Path) -> None:
     ],
 )
 def test_malicious_members_are_rejected(
-    tmp_path: Path, into: Path, members: list[tuple[tarfile.TarInfo, bytes]]
+    tmp_path: Path, target_dir: Path, members: list[tuple[tarfile.TarInfo, bytes]]
 ) -> None:
     with pytest.raises(LayerInvalid):
-        unpack(blob(tmp_path, *members), into)
+        unpack(blob(tmp_path, *members), target_dir)
     assert not (tmp_path / "x").exists()
-    assert all(path.lstat().st_rdev == 0 for path in into.rglob("*"))
+    assert all(path.lstat().st_rdev == 0 for path in target_dir.rglob("*"))
 
 
 def describe_tree(root: Path) -> dict[str, str]:
@@ -150,35 +150,35 @@ def describe_tree(root: Path) -> dict[str, str]:
     ],
 )
 def test_unusual_layers_from_other_tools_are_accepted(
-    tmp_path: Path, into: Path, members: list[tuple[tarfile.TarInfo, bytes]], expected: dict[str, str]
+    tmp_path: Path, target_dir: Path, members: list[tuple[tarfile.TarInfo, bytes]], expected: dict[str, str]
 ) -> None:
     path = blob(tmp_path, *members)
     validate_layer(path)
-    unpack(path, into)
-    assert describe_tree(into) == expected
-    assert sorted(path.name for path in tmp_path.iterdir()) == sorted([into.name, path.name])
+    unpack(path, target_dir)
+    assert describe_tree(target_dir) == expected
+    assert sorted(path.name for path in tmp_path.iterdir()) == sorted([target_dir.name, path.name])
 
 
-def test_hard_link_to_a_symlink_does_not_follow_it(tmp_path: Path, into: Path) -> None:
-    unpack(blob(tmp_path, link("s", "/etc/passwd"), link("h", "s", is_hard=True)), into)
-    assert (into / "h").is_symlink()
+def test_hard_link_to_a_symlink_does_not_follow_it(tmp_path: Path, target_dir: Path) -> None:
+    unpack(blob(tmp_path, link("s", "/etc/passwd"), link("h", "s", is_hard=True)), target_dir)
+    assert (target_dir / "h").is_symlink()
 
 
-def test_decompression_bomb_stops_at_the_limit(tmp_path: Path, into: Path) -> None:
+def test_decompression_bomb_stops_at_the_limit(tmp_path: Path, target_dir: Path) -> None:
     path = blob(tmp_path, file("zero", bytes(5_000_000)), compression="zstd")
     assert path.stat().st_size < 10_000
     with pytest.raises(LayerInvalid, match="more than 1000000 bytes"):
-        unpack(path, into, limits=UnpackLimits(bytes_max=1_000_000))
+        unpack(path, target_dir, limits=UnpackLimits(bytes_max=1_000_000))
     with pytest.raises(LayerInvalid, match="entries"):
-        unpack(blob(tmp_path, *(file(f"f{i}") for i in range(9))), into, limits=UnpackLimits(entries_max=8))
+        unpack(blob(tmp_path, *(file(f"f{i}") for i in range(9))), target_dir, limits=UnpackLimits(entries_max=8))
 
 
-def test_huge_extended_header_is_rejected_before_it_is_read(tmp_path: Path, into: Path) -> None:
+def test_huge_extended_header_is_rejected_before_it_is_read(tmp_path: Path, target_dir: Path) -> None:
     member = tarfile.TarInfo("pax")
     member.type, member.size = tarfile.XHDTYPE, 2**40
     header = member.tobuf(tarfile.GNU_FORMAT)
     with pytest.raises(LayerInvalid, match="header is too large"):
-        unpack(save_blob(tmp_path, header + bytes(1024))[0], into)
+        unpack(save_blob(tmp_path, header + bytes(1024))[0], target_dir)
 
 
 def with_headers(name: str, **headers: str) -> tuple[tarfile.TarInfo, bytes]:
@@ -187,15 +187,15 @@ def with_headers(name: str, **headers: str) -> tuple[tarfile.TarInfo, bytes]:
     return member, content
 
 
-def test_overlayfs_xattrs_are_dropped(tmp_path: Path, into: Path) -> None:
+def test_overlayfs_xattrs_are_dropped(tmp_path: Path, target_dir: Path) -> None:
     member, content = file("d/x", b"x")
     keys = ("trusted.overlay.redirect", "trusted.x", "user.overlay.opaque", "user.overlay.impure")
     member.pax_headers = {f"{kind}.xattr.{key}": "/etc" for key in keys for kind in ("SCHILY", "LIBARCHIVE")}
-    unpack(blob(tmp_path, (member, content)), into)
-    assert os.listxattr(into / "d/x") == []
+    unpack(blob(tmp_path, (member, content)), target_dir)
+    assert os.listxattr(target_dir / "d/x") == []
 
 
-def test_user_xattrs_and_file_capabilities_are_kept(tmp_path: Path, into: Path) -> None:
+def test_user_xattrs_and_file_capabilities_are_kept(tmp_path: Path, target_dir: Path) -> None:
     capability = bytes.fromhex("0100000200040000000000000000000000000000")  # cap_net_bind_service+ep
     member, content = file("d/x", b"x", uid=7)
     member.pax_headers = {
@@ -203,28 +203,28 @@ def test_user_xattrs_and_file_capabilities_are_kept(tmp_path: Path, into: Path) 
         "SCHILY.xattr.security.capability": capability.decode("utf-8", "surrogateescape"),
         "SCHILY.xattr.security.selinux": "any",
     }
-    unpack(blob(tmp_path, (member, content)), into)
-    assert sorted(os.listxattr(into / "d/x")) == ["security.capability", "user.note"]
-    assert os.getxattr(into / "d/x", "security.capability") == capability
+    unpack(blob(tmp_path, (member, content)), target_dir)
+    assert sorted(os.listxattr(target_dir / "d/x")) == ["security.capability", "user.note"]
+    assert os.getxattr(target_dir / "d/x", "security.capability") == capability
 
 
 @pytest.mark.parametrize("value", ["x", "x" * 4000])
-def test_invalid_xattr_is_rejected(tmp_path: Path, into: Path, value: str) -> None:
+def test_invalid_xattr_is_rejected(tmp_path: Path, target_dir: Path, value: str) -> None:
     member, content = file("x", b"x")
     member.pax_headers = {"SCHILY.xattr.security.capability": value}
     with pytest.raises(LayerInvalid, match="attribute"):
-        unpack(blob(tmp_path, (member, content)), into)
+        unpack(blob(tmp_path, (member, content)), target_dir)
 
 
-def test_non_utf8_name_is_preserved(tmp_path: Path, into: Path) -> None:
+def test_non_utf8_name_is_preserved(tmp_path: Path, target_dir: Path) -> None:
     raw = bytearray(tar_of(file("name-?", b"x")))
     raw[raw.index(b"?")] = 0xFF
     raw[148:156] = b"%06o\0 " % (sum(raw[:148]) + sum(raw[156:512]) + 8 * 32)
-    unpack(save_blob(tmp_path, bytes(raw))[0], into)
-    assert os.listdir(os.fsencode(into)) == [b"name-\xff"]
+    unpack(save_blob(tmp_path, bytes(raw))[0], target_dir)
+    assert os.listdir(os.fsencode(target_dir)) == [b"name-\xff"]
 
 
-def test_sparse_files_are_rejected(tmp_path: Path, into: Path) -> None:
+def test_sparse_files_are_rejected(tmp_path: Path, target_dir: Path) -> None:
     for headers in (
         {"GNU.sparse.major": "1", "GNU.sparse.minor": "0", "GNU.sparse.realsize": "9" * 18},
         {"GNU.sparse.map": "0,1", "GNU.sparse.size": "5"},
@@ -232,24 +232,24 @@ def test_sparse_files_are_rejected(tmp_path: Path, into: Path) -> None:
         member, content = file("x", b"99999999\n")
         member.pax_headers = headers
         with pytest.raises(LayerInvalid, match="sparse"):
-            unpack(blob(tmp_path, (member, content)), into)
-    old = tarfile.TarInfo("x")
-    old.type = tarfile.GNUTYPE_SPARSE
+            unpack(blob(tmp_path, (member, content)), target_dir)
+    gnu_member = tarfile.TarInfo("x")
+    gnu_member.type = tarfile.GNUTYPE_SPARSE
     with pytest.raises(LayerInvalid, match="sparse"):
-        unpack(save_blob(tmp_path, old.tobuf(tarfile.GNU_FORMAT) + bytes(1024))[0], into)
+        unpack(save_blob(tmp_path, gnu_member.tobuf(tarfile.GNU_FORMAT) + bytes(1024))[0], target_dir)
 
 
-def test_member_with_negative_size_is_rejected(tmp_path: Path, into: Path) -> None:
+def test_member_with_negative_size_is_rejected(tmp_path: Path, target_dir: Path) -> None:
     raw = bytearray(tar_of(file("a", b"x"), file("b", b"x")))
     raw[1024 + 124 : 1024 + 136] = b"\xff" * 11 + b"\x00"  # base 256: -256
     raw[1024 + 148 : 1024 + 156] = b"%06o\0 " % (sum(raw[1024:1172]) + sum(raw[1180:1536]) + 8 * 32)
     with pytest.raises(LayerInvalid):
-        unpack(save_blob(tmp_path, bytes(raw))[0], into)
+        unpack(save_blob(tmp_path, bytes(raw))[0], target_dir)
     with pytest.raises(LayerInvalid):
-        unpack(blob(tmp_path, with_headers("x", size="-512")), into)
+        unpack(blob(tmp_path, with_headers("x", size="-512")), target_dir)
 
 
-def test_total_size_of_global_headers_is_limited(tmp_path: Path, into: Path) -> None:
+def test_total_size_of_global_headers_is_limited(tmp_path: Path, target_dir: Path) -> None:
     def header(index: int) -> bytes:
         record = f"{index}=".encode() + b"x" * 60_000 + b"\n"
         record = f"{len(record) + 6} ".encode() + record
@@ -258,37 +258,37 @@ def test_total_size_of_global_headers_is_limited(tmp_path: Path, into: Path) -> 
         return member.tobuf(tarfile.USTAR_FORMAT) + record + bytes(-len(record) % 512)
 
     with pytest.raises(LayerInvalid, match="names and attributes are too large"):
-        unpack(save_blob(tmp_path, b"".join(header(i) for i in range(100, 140)) + bytes(1024))[0], into)
+        unpack(save_blob(tmp_path, b"".join(header(i) for i in range(100, 140)) + bytes(1024))[0], target_dir)
 
 
-def test_data_after_the_end_of_the_tar_counts_towards_the_limit(tmp_path: Path, into: Path) -> None:
+def test_data_after_the_end_of_the_tar_counts_towards_the_limit(tmp_path: Path, target_dir: Path) -> None:
     path, _ = save_blob(tmp_path, compress(tar_of(file("x")) + bytes(5_000_000), "zstd"))
     limits = UnpackLimits(ratio_exempt_bytes=1_000_000, ratio_max=10)
     with pytest.raises(LayerInvalid, match="more than 1000000 bytes"):
-        unpack(path, into, diff_id="sha256:" + "0" * 64, limits=limits)
+        unpack(path, target_dir, diff_id="sha256:" + "0" * 64, limits=limits)
 
 
-def test_compression_ratio_is_limited_only_above_the_exempt_size(tmp_path: Path, into: Path) -> None:
+def test_compression_ratio_is_limited_only_above_the_exempt_size(tmp_path: Path, target_dir: Path) -> None:
     path = blob(tmp_path, file("zero", bytes(5_000_000)), compression="gzip")
-    unpack(path, into, limits=UnpackLimits(ratio_max=1))
+    unpack(path, target_dir, limits=UnpackLimits(ratio_max=1))
     (tmp_path / "other").mkdir()
     with pytest.raises(LayerInvalid, match="more than"):
         unpack(path, tmp_path / "other", limits=UnpackLimits(ratio_max=10, ratio_exempt_bytes=1_000_000))
 
 
-def test_uncompressed_content_must_match_the_diff_id(tmp_path: Path, into: Path) -> None:
+def test_uncompressed_content_must_match_the_diff_id(tmp_path: Path, target_dir: Path) -> None:
     raw = tar_of(file("x", b"good"))
     path, _ = save_blob(tmp_path, compress(raw, "gzip"))
-    unpack(path, into, diff_id="sha256:" + hashlib.sha256(raw).hexdigest())
+    unpack(path, target_dir, diff_id="sha256:" + hashlib.sha256(raw).hexdigest())
     with pytest.raises(BlobMismatch, match="the image config lists"):
         validate_layer(path, diff_id="sha256:" + "0" * 64)
 
 
-def test_hard_link_keeps_its_content_when_its_target_is_replaced(tmp_path: Path, into: Path) -> None:
+def test_hard_link_keeps_its_content_when_its_target_is_replaced(tmp_path: Path, target_dir: Path) -> None:
     members = [file("a", b"old"), link("h", "a", is_hard=True), link("a", "/etc/passwd"), file("b", b"b")]
-    unpack(blob(tmp_path, *members), into)
-    assert (into / "h").read_bytes() == b"old"
-    assert (into / "a").is_symlink()
+    unpack(blob(tmp_path, *members), target_dir)
+    assert (target_dir / "h").read_bytes() == b"old"
+    assert (target_dir / "a").is_symlink()
 
 
 @pytest.mark.parametrize(
@@ -305,13 +305,13 @@ def test_hard_link_keeps_its_content_when_its_target_is_replaced(tmp_path: Path,
     ],
 )
 def test_validation_rejects_what_unpacking_rejects(
-    tmp_path: Path, into: Path, members: list[tuple[tarfile.TarInfo, bytes]]
+    tmp_path: Path, target_dir: Path, members: list[tuple[tarfile.TarInfo, bytes]]
 ) -> None:
     path = blob(tmp_path, *members)
     with pytest.raises(LayerInvalid):
         validate_layer(path)
     with pytest.raises(LayerInvalid):
-        unpack(path, into)
+        unpack(path, target_dir)
 
 
 def test_validation_writes_nothing(tmp_path: Path) -> None:
@@ -323,15 +323,15 @@ def test_validation_writes_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("cut", [10, 600, 1500])
 @pytest.mark.parametrize("compression", ["plain", "gzip", "zstd"])
-def test_truncated_layer_is_rejected(tmp_path: Path, into: Path, compression: str, cut: int) -> None:
+def test_truncated_layer_is_rejected(tmp_path: Path, target_dir: Path, compression: str, cut: int) -> None:
     content = compress(tar_of(file("x", os.urandom(4000))), compression)[:cut]
     with pytest.raises(LayerInvalid):
-        unpack(save_blob(tmp_path, content)[0], into)
+        unpack(save_blob(tmp_path, content)[0], target_dir)
 
 
-def test_content_must_match_the_digest(tmp_path: Path, into: Path) -> None:
+def test_content_must_match_the_digest(tmp_path: Path, target_dir: Path) -> None:
     path, digest = save_blob(tmp_path, tar_of(file("x", b"good")))
-    unpack(path, into, digest=digest)
+    unpack(path, target_dir, digest=digest)
     (tmp_path / "other").mkdir()
     path.write_bytes(tar_of(file("x", b"evil")))
     with pytest.raises(BlobMismatch):
@@ -339,16 +339,16 @@ def test_content_must_match_the_digest(tmp_path: Path, into: Path) -> None:
 
 
 @pytest.mark.parametrize("header", [{"uid": "99999999999"}, {"mtime": "1e400"}, {"mtime": "nan"}, {"gid": "-7"}])
-def test_out_of_range_owner_or_mtime_is_rejected(tmp_path: Path, into: Path, header: dict[str, str]) -> None:
+def test_out_of_range_owner_or_mtime_is_rejected(tmp_path: Path, target_dir: Path, header: dict[str, str]) -> None:
     member, content = file("x", b"x")
     member.pax_headers = header
     with pytest.raises(LayerInvalid):
-        unpack(blob(tmp_path, (member, content)), into)
+        unpack(blob(tmp_path, (member, content)), target_dir)
 
 
-def test_extremely_long_path_is_rejected(tmp_path: Path, into: Path) -> None:
+def test_extremely_long_path_is_rejected(tmp_path: Path, target_dir: Path) -> None:
     with pytest.raises(LayerInvalid):
-        unpack(blob(tmp_path, file("d/" * 20_000 + "x")), into)
+        unpack(blob(tmp_path, file("d/" * 20_000 + "x")), target_dir)
 
 
 def test_final_padding_may_be_missing_but_content_may_not(tmp_path: Path) -> None:

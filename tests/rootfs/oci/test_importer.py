@@ -46,7 +46,7 @@ def store(tmp_path: Path) -> ImageStore:
     return ImageStore(tmp_path / "images")
 
 
-def imported(store: ImageStore, tmp_path: Path, content: bytes, **kwargs: Any) -> tuple[StoredImage, ...]:
+def import_archive(store: ImageStore, tmp_path: Path, content: bytes, **kwargs: Any) -> tuple[StoredImage, ...]:
     path = tmp_path / "app.tar"
     path.write_bytes(content)
     return import_images(store, path, **kwargs)
@@ -54,7 +54,7 @@ def imported(store: ImageStore, tmp_path: Path, content: bytes, **kwargs: Any) -
 
 def _import_as(store: ImageStore, tmp_path: Path, files: Files, *, is_archive: bool) -> None:
     if is_archive:
-        imported(store, tmp_path, archive(files))
+        import_archive(store, tmp_path, archive(files))
     else:
         import_images(store, write(tmp_path / "layout", files))
 
@@ -87,7 +87,7 @@ def assert_complete(store: ImageStore, stored: StoredImage) -> None:
 @pytest.mark.parametrize("archive_compression", ["plain", "gzip", "zstd"])
 @pytest.mark.parametrize("compression", ["plain", "gzip", "zstd"])
 def test_oci_archive(store: ImageStore, tmp_path: Path, archive_compression: str, compression: str) -> None:
-    (stored,) = imported(store, tmp_path, archive(image(compression), archive_compression))
+    (stored,) = import_archive(store, tmp_path, archive(image(compression), archive_compression))
     assert stored.name == "app"
     assert_complete(store, stored)
 
@@ -100,23 +100,23 @@ def test_oci_directory_keeps_the_digest(store: ImageStore, tmp_path: Path) -> No
 
 
 def test_import_is_idempotent(store: ImageStore, tmp_path: Path) -> None:
-    first = imported(store, tmp_path, archive(image()))
-    assert imported(store, tmp_path, archive(image())) == first
+    first = import_archive(store, tmp_path, archive(image()))
+    assert import_archive(store, tmp_path, archive(image())) == first
     assert len(store.images()) == 1
 
 
 @pytest.mark.parametrize("archive_compression", ["plain", "gzip"])
 def test_docker_save(store: ImageStore, tmp_path: Path, archive_compression: str) -> None:
-    (stored,) = imported(store, tmp_path, archive(docker_save(), archive_compression))
+    (stored,) = import_archive(store, tmp_path, archive(docker_save(), archive_compression))
     assert stored.name == "app-1.2"
     assert_complete(store, stored)
 
 
 def test_docker_save_with_several_names(store: ImageStore, tmp_path: Path) -> None:
-    stored = imported(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))))
+    stored = import_archive(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))))
     assert [entry.name for entry in stored] == ["one", "two-3"]
     with pytest.raises(ImageInvalid, match="--name requires exactly one"):
-        imported(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))), name="three")
+        import_archive(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))), name="three")
 
 
 @pytest.mark.parametrize("kind", [tarfile.SYMTYPE, tarfile.LNKTYPE])
@@ -124,37 +124,43 @@ def test_docker_save_with_layers_as_links(store: ImageStore, tmp_path: Path, kin
     files = docker_save()
     files["blobs/one.tar"] = files.pop("1/layer.tar")
     target = "../blobs/one.tar" if kind == tarfile.SYMTYPE else "blobs/one.tar"
-    (stored,) = imported(store, tmp_path, tar_with_links(files, {"1/layer.tar": target}, kind))
+    (stored,) = import_archive(store, tmp_path, tar_with_links(files, {"1/layer.tar": target}, kind))
     assert_complete(store, stored)
 
 
 def test_multi_platform_index_selects_this_platform(store: ImageStore, tmp_path: Path) -> None:
     files: Files = {}
-    own = manifest(files) | {"platform": {"os": "linux", "architecture": ARCHITECTURE}}
-    other = manifest(files, (LAYER_ONE,), architecture=OTHER_ARCHITECTURE) | {
+    native_entry = manifest(files) | {"platform": {"os": "linux", "architecture": ARCHITECTURE}}
+    foreign_entry = manifest(files, (LAYER_ONE,), architecture=OTHER_ARCHITECTURE) | {
         "platform": {"os": "linux", "architecture": OTHER_ARCHITECTURE}
     }
     attestation = manifest(files, (LAYER_TWO,)) | {"platform": {"os": "unknown", "architecture": "unknown"}}
-    inner = add_blob(files, dump({"schemaVersion": 2, "manifests": [attestation, other, own]}), OCI + "index.v1+json")
-    (stored,) = imported(store, tmp_path, archive(layout(inner, files=files)))
+    inner_index = add_blob(
+        files,
+        dump({"schemaVersion": 2, "manifests": [attestation, foreign_entry, native_entry]}),
+        OCI + "index.v1+json",
+    )
+    (stored,) = import_archive(store, tmp_path, archive(layout(inner_index, files=files)))
     assert_complete(store, stored)
-    newer = manifest(files, (LAYER_ONE,)) | {"platform": own["platform"] | {"variant": "v9"}}
-    inner = add_blob(files, dump({"schemaVersion": 2, "manifests": [newer, own]}), OCI + "index.v1+json")
-    (baseline,) = imported(store, tmp_path, archive(layout(inner, files=files)))
+    v9_entry = manifest(files, (LAYER_ONE,)) | {"platform": native_entry["platform"] | {"variant": "v9"}}
+    inner_index = add_blob(
+        files, dump({"schemaVersion": 2, "manifests": [v9_entry, native_entry]}), OCI + "index.v1+json"
+    )
+    (baseline,) = import_archive(store, tmp_path, archive(layout(inner_index, files=files)))
     assert baseline.layers == stored.layers
     with pytest.raises(ImageInvalid, match=f"no image for linux/{ARCHITECTURE}, only linux/{OTHER_ARCHITECTURE}"):
-        imported(store, tmp_path, archive(layout(other, other, files=files)))
+        import_archive(store, tmp_path, archive(layout(foreign_entry, foreign_entry, files=files)))
 
 
 @pytest.mark.parametrize(
     ("configured", "expected"), [("/srv/../opt/./app/", "/opt/app"), ("", "/"), (None, "/"), ("srv", "srv")]
 )
 def test_working_directory_is_normalized(
-    store: ImageStore, tmp_path: Path, configured: str | None, expected: str
+    store: ImageStore, tmp_path: Path, working_dir: str | None, expected: str
 ) -> None:
     files: Files = {}
-    content = archive(layout(manifest(files, config={"WorkingDir": configured}), files=files))
-    (stored,) = imported(store, tmp_path, content)
+    content = archive(layout(manifest(files, config={"WorkingDir": working_dir}), files=files))
+    (stored,) = import_archive(store, tmp_path, content)
     assert stored.config.working_dir == expected
 
 
@@ -166,7 +172,7 @@ def test_optional_fields_may_be_null(store: ImageStore, tmp_path: Path) -> None:
         kwargs: dict[str, Any] = {"config": runtime, "created": None, "author": None, "history": None, "variant": "v8"}
         files: Files = {}
         content = archive(layout(manifest(files, **kwargs), files=files))
-        (stored,) = imported(store, tmp_path, content, name=f"image-{number}")
+        (stored,) = import_archive(store, tmp_path, content, name=f"image-{number}")
         assert stored.config == StoredImageConfig()
 
 
@@ -180,7 +186,7 @@ def test_layout_written_twice_gives_the_newer_image(
     old, new = manifest(files, (LAYER_ONE,)) | platform, manifest(files) | platform
     if name:
         new["annotations"] = {"org.opencontainers.image.ref.name": name}
-    (stored,) = imported(store, tmp_path, archive(layout(old, new, files=files)), name="chosen")
+    (stored,) = import_archive(store, tmp_path, archive(layout(old, new, files=files)), name="chosen")
     assert_complete(store, stored)
 
 
@@ -193,36 +199,38 @@ def test_layout_written_twice_gives_the_newer_image(
     ],
 )
 def test_foreign_layer_is_accepted_if_the_archive_contains_it(store: ImageStore, tmp_path: Path, files: Files) -> None:
-    (stored,) = imported(store, tmp_path, archive(files))
+    (stored,) = import_archive(store, tmp_path, archive(files))
     assert store.has_blob(stored.layers[0].digest)
 
 
 def test_layers_may_be_empty_or_repeated(store: ImageStore, tmp_path: Path) -> None:
     files: Files = {}
-    empty = bytes(1024)
-    (stored,) = imported(store, tmp_path, archive(layout(manifest(files, (LAYER_ONE, empty, empty)), files=files)))
-    assert [layer.diff_id for layer in stored.layers] == [sha(LAYER_ONE), sha(empty), sha(empty)]
+    empty_layer = bytes(1024)
+    (stored,) = import_archive(
+        store, tmp_path, archive(layout(manifest(files, (LAYER_ONE, empty_layer, empty_layer)), files=files))
+    )
+    assert [layer.diff_id for layer in stored.layers] == [sha(LAYER_ONE), sha(empty_layer), sha(empty_layer)]
 
 
 def test_platform_image_names_are_reserved(store: ImageStore, tmp_path: Path) -> None:
     for name in recipes.load():
         with pytest.raises(NameInvalid, match="reserved for a platform image"):
-            imported(store, tmp_path, archive(docker_save((f"x/{name}:latest",))), is_replacing=True)
+            import_archive(store, tmp_path, archive(docker_save((f"x/{name}:latest",))), is_replacing=True)
     assert store.images() == ()
 
 
 def test_existing_name_is_replaced_only_on_request(store: ImageStore, tmp_path: Path) -> None:
-    imported(store, tmp_path, archive(image()))
+    import_archive(store, tmp_path, archive(image()))
     files: Files = {}
-    other = archive(layout(manifest(files, (LAYER_ONE,)), files=files))
+    other_archive = archive(layout(manifest(files, (LAYER_ONE,)), files=files))
     with pytest.raises(ImageExists):
-        imported(store, tmp_path, other)
-    (stored,) = imported(store, tmp_path, other, is_replacing=True)
+        import_archive(store, tmp_path, other_archive)
+    (stored,) = import_archive(store, tmp_path, other_archive, is_replacing=True)
     assert store.images() == (stored,)
 
 
 def test_blobs_of_a_removed_image_remain_until_collected(store: ImageStore, tmp_path: Path) -> None:
-    (stored,) = imported(store, tmp_path, archive(image()))
+    (stored,) = import_archive(store, tmp_path, archive(image()))
     store.remove_image(stored.name)
     with pytest.raises(ImageMissing):
         store.remove_image(stored.name)
@@ -240,10 +248,10 @@ def _edit(name: str, **changes: Any) -> Change:
     return change
 
 
-def _replace(text: str, by: str) -> Change:
+def _replace(text: str, replacement: str) -> Change:
     def change(files: Files) -> None:
         for name in [name for name, content in files.items() if text.encode() in content]:
-            files[name] = files[name].replace(text.encode(), by.encode())
+            files[name] = files[name].replace(text.encode(), replacement.encode())
 
     return change
 
@@ -294,10 +302,10 @@ def test_corrupt_layout_is_rejected(store: ImageStore, tmp_path: Path, change: C
 
 def _deeply_nested_indexes() -> Files:
     files: Files = {}
-    inner = add_blob(files, dump({"manifests": [manifest(files)]}), OCI + "index.v1+json")
+    inner_index = add_blob(files, dump({"manifests": [manifest(files)]}), OCI + "index.v1+json")
     for _ in range(6):
-        inner = add_blob(files, dump({"manifests": [inner]}), OCI + "index.v1+json")
-    return layout(inner, files=files)
+        inner_index = add_blob(files, dump({"manifests": [inner_index]}), OCI + "index.v1+json")
+    return layout(inner_index, files=files)
 
 
 def _layout_with_config(content: bytes) -> Files:
@@ -318,7 +326,7 @@ def _schema1_layout() -> Files:
         (_custom_layout(media_type="application/octet-stream"), "unsupported media type"),
         (_custom_layout(()), "no layers"),
         (_custom_layout((LAYER_ONE,) * 128), "128 layers"),
-        (_custom_layout((b"no tar at all" * 100,)), "cannot be read"),
+        (_custom_layout((b"not a tarball" * 100,)), "cannot be read"),
         (_deeply_nested_indexes(), "deep"),
         (_schema1_layout(), "schema 1"),
         (_layout_with_config(b"[" * 1_000_000), "cannot parse"),
@@ -337,7 +345,7 @@ def _schema1_layout() -> Files:
 )
 def test_invalid_image_is_rejected(store: ImageStore, tmp_path: Path, files: Files, reason: str) -> None:
     with pytest.raises(RootfsError, match=reason):
-        imported(store, tmp_path, archive(files))
+        import_archive(store, tmp_path, archive(files))
     assert store.images() == ()
 
 
@@ -351,24 +359,24 @@ def test_invalid_image_is_rejected(store: ImageStore, tmp_path: Path, files: Fil
 )
 def test_malicious_layer_is_not_stored(store: ImageStore, tmp_path: Path, layer: bytes) -> None:
     with pytest.raises(LayerInvalid):
-        imported(store, tmp_path, archive(_custom_layout((layer,))))
+        import_archive(store, tmp_path, archive(_custom_layout((layer,))))
     assert not store.has_blob(sha(layer))
     assert [path.name for path in store.blobs.iterdir() if path.name.startswith(".")] == []
 
 
 def test_limits_of_a_layer_and_of_an_image(store: ImageStore, tmp_path: Path) -> None:
     files: Files = {}
-    big = [tar_of(file(f"zero{i}", bytes(600_000))) for i in range(2)]
-    content = archive(layout(manifest(files, tuple(big)), files=files))
+    large_layers = [tar_of(file(f"zero{i}", bytes(600_000))) for i in range(2)]
+    content = archive(layout(manifest(files, tuple(large_layers)), files=files))
     limits = ImageLimits(layer=UnpackLimits(ratio_exempt_bytes=500_000, ratio_max=2))
     with pytest.raises(LayerInvalid, match="more than 500000 bytes"):
-        imported(store, tmp_path, content, limits=limits)
+        import_archive(store, tmp_path, content, limits=limits)
     with pytest.raises(ImageInvalid, match="image is too large"):
-        imported(store, tmp_path, content, limits=ImageLimits(bytes_max=1_000_000))
+        import_archive(store, tmp_path, content, limits=ImageLimits(bytes_max=1_000_000))
     with pytest.raises(ImageInvalid, match="image is too large"):
-        imported(store, tmp_path, content, limits=ImageLimits(entries_max=1))
+        import_archive(store, tmp_path, content, limits=ImageLimits(entries_max=1))
     assert store.images() == ()
-    imported(store, tmp_path, content)
+    import_archive(store, tmp_path, content)
 
 
 def test_archive_decompression_bomb_stops_at_the_limit(
@@ -376,7 +384,7 @@ def test_archive_decompression_bomb_stops_at_the_limit(
 ) -> None:
     monkeypatch.setattr("rootfs.oci.archive._LIMITS", UnpackLimits(ratio_exempt_bytes=1_000_000, ratio_max=10))
     with pytest.raises(ImageInvalid, match="more than 1000000 bytes"):
-        imported(store, tmp_path, bomb(5_000_000))
+        import_archive(store, tmp_path, bomb(5_000_000))
     assert sorted(path.name for path in store.path.iterdir() if path.name != ".busy") == ["blobs", "oci-layout"]
 
 
@@ -386,7 +394,7 @@ def test_links_cannot_escape_an_archive_or_directory(store: ImageStore, tmp_path
     del files["1/layer.tar"]
     for target in ("../../secret", str(tmp_path / "secret")):
         with pytest.raises(ImageInvalid, match="has no"):
-            imported(store, tmp_path, tar_with_links(files, {"1/layer.tar": target}))
+            import_archive(store, tmp_path, tar_with_links(files, {"1/layer.tar": target}))
         source_dir = write(tmp_path / "saved", files)
         (source_dir / "1").mkdir(exist_ok=True)
         (source_dir / "1/layer.tar").symlink_to(target)
@@ -395,7 +403,7 @@ def test_links_cannot_escape_an_archive_or_directory(store: ImageStore, tmp_path
         shutil.rmtree(source_dir)
     loop = tar_with_links(files, {"1/layer.tar": "../2/loop", "2/loop": "../1/layer.tar"})
     with pytest.raises(ImageInvalid, match="has no"):
-        imported(store, tmp_path, loop)
+        import_archive(store, tmp_path, loop)
 
 
 def test_layer_path_outside_the_source_is_rejected(store: ImageStore, tmp_path: Path) -> None:
@@ -416,10 +424,10 @@ def test_fifo_does_not_block_the_import(store: ImageStore, tmp_path: Path) -> No
 
 def test_later_archive_member_of_the_same_name_wins(store: ImageStore, tmp_path: Path) -> None:
     members = [file("/" + name, content) for name, content in image().items()]
-    (stored,) = imported(store, tmp_path, tar_of(link("index.json", "nosuch"), *members))
+    (stored,) = import_archive(store, tmp_path, tar_of(link("index.json", "nosuch"), *members))
     assert_complete(store, stored)
     with pytest.raises(ImageInvalid, match="index"):
-        imported(store, tmp_path, tar_of(*members, file("./index.json", b"{}")))
+        import_archive(store, tmp_path, tar_of(*members, file("./index.json", b"{}")))
 
 
 @pytest.mark.parametrize(
@@ -427,7 +435,7 @@ def test_later_archive_member_of_the_same_name_wins(store: ImageStore, tmp_path:
 )
 def test_file_that_is_not_an_archive_is_rejected(store: ImageStore, tmp_path: Path, content: bytes) -> None:
     with pytest.raises(ImageInvalid):
-        imported(store, tmp_path, content)
+        import_archive(store, tmp_path, content)
 
 
 def test_invalid_derived_name_suggests_the_name_option(store: ImageStore, tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def server() -> Iterator[FakeRegistry]:
         yield registry
 
 
-def pulled(store: ImageStore, registry: str, path: str = "app", **kwargs: Any) -> StoredImage:
+def pull_image(store: ImageStore, registry: str, path: str = "app", **kwargs: Any) -> StoredImage:
     kwargs.setdefault("retry_policy", FAST_RETRIES)
     return pull(store, parse(f"{registry}/{path}"), is_insecure=True, **kwargs)
 
@@ -85,28 +85,28 @@ def test_pull_from_real_registry_with_password(store: ImageStore, tmp_path: Path
     with real_registry(tmp_path / "registry") as name:
         push(name, tmp_path / "layout", "team/app:1.2")
         push(name, tmp_path / "layout", "team/app:docker", "--format=v2s2")
-        stored = pulled(store, name, "team/app:1.2", credentials=credentials)
+        stored = pull_image(store, name, "team/app:1.2", credentials=credentials)
         assert (stored.name, stored.reference) == ("app-1.2", f"{name}/team/app:1.2")
         assert [layer.diff_id for layer in stored.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
         assert store.image(stored.reference) == stored
-        assert pulled(store, name, "team/app:1.2", credentials=credentials) == stored
-        by_digest = pulled(store, name, f"team/app@{stored.digest}", credentials=credentials, name="x")
+        assert pull_image(store, name, "team/app:1.2", credentials=credentials) == stored
+        by_digest = pull_image(store, name, f"team/app@{stored.digest}", credentials=credentials, name="x")
         assert by_digest.digest == stored.digest
-        docker = pulled(store, name, "team/app:docker", credentials=credentials)
+        docker = pull_image(store, name, "team/app:docker", credentials=credentials)
         assert [layer.diff_id for layer in docker.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
         assert "docker" in docker.layers[0].media_type
         check_login(store, name, credentials, is_insecure=True)
         with pytest.raises(AccessDenied, match="requires credentials"):
-            pulled(store, name, "team/app:1.2", name="y")
+            pull_image(store, name, "team/app:1.2", name="y")
         for attempt in (
-            lambda: pulled(store, name, "team/app:1.2", name="y", credentials=RegistryCredentials(USER, "wrong")),
+            lambda: pull_image(store, name, "team/app:1.2", name="y", credentials=RegistryCredentials(USER, "wrong")),
             lambda: check_login(store, name, RegistryCredentials(USER, "wrong"), is_insecure=True),
         ):
             with pytest.raises(AccessDenied) as raised:
                 attempt()
             assert "wrong" not in str(raised.value)
         with pytest.raises(ImageMissing):
-            pulled(store, name, "team/app:nosuch", credentials=credentials)
+            pull_image(store, name, "team/app:nosuch", credentials=credentials)
         with pytest.raises(FetchFailed):  # The registry serves plain HTTP, which this pull does not allow.
             pull(store, parse(f"{name}/team/app:1.2"), name="y", credentials=credentials, retry_policy=FAST_RETRIES)
 
@@ -128,10 +128,10 @@ def test_tls_uses_the_hosts_trusted_cas(store: ImageStore, tmp_path: Path, monke
     ]
     command += ["-subj", "/CN=registry.test", "-addext", "subjectAltName=IP:127.0.0.1", "-out", str(certificate)]
     subprocess.run(command, check=True, capture_output=True, timeout=60)
-    both = tmp_path / "both.pem"
-    both.write_bytes(certificate.read_bytes() + Path(f"{certificate}.key").read_bytes())
+    combined_pem = tmp_path / "both.pem"
+    combined_pem.write_bytes(certificate.read_bytes() + Path(f"{certificate}.key").read_bytes())
     write(tmp_path / "layout", image())
-    with real_registry(tmp_path / "registry", certificate=both) as name:
+    with real_registry(tmp_path / "registry", certificate=combined_pem) as name:
         push(name, tmp_path / "layout", "app:1")
         reference, credentials = parse(f"{name}/app:1"), RegistryCredentials(USER, PASSWORD)
         with pytest.raises(FetchFailed, match=r"(?i)certificate"):
@@ -144,31 +144,35 @@ def test_tls_uses_the_hosts_trusted_cas(store: ImageStore, tmp_path: Path, monke
 
 
 def test_second_pull_fetches_only_the_manifest(store: ImageStore, server: FakeRegistry) -> None:
-    stored = pulled(store, server.name)
+    stored = pull_image(store, server.name)
     assert stored.name == "app"
     request_count = len(server.requests)
-    assert pulled(store, server.name) == stored
+    assert pull_image(store, server.name) == stored
     assert len(server.requests) == request_count + 1
     assert not list((store.path / "partial").iterdir())
 
 
 def test_multi_platform_index_selects_this_platform(store: ImageStore) -> None:
     files: Files = {}
-    own = manifest(files) | {"platform": {"os": "linux", "architecture": ARCHITECTURE}}
-    other = manifest(files, (LAYER_ONE,), architecture=OTHER_ARCHITECTURE) | {
+    native_entry = manifest(files) | {"platform": {"os": "linux", "architecture": ARCHITECTURE}}
+    foreign_entry = manifest(files, (LAYER_ONE,), architecture=OTHER_ARCHITECTURE) | {
         "platform": {"os": "linux", "architecture": OTHER_ARCHITECTURE}
     }
-    inner = add_blob(files, dump({"schemaVersion": 2, "manifests": [other, own]}), OCI + "index.v1+json")
-    with fake_registry(layout(inner, files=files)) as server:
-        assert pulled(store, server.name).digest == own["digest"]
+    inner_index = add_blob(
+        files, dump({"schemaVersion": 2, "manifests": [foreign_entry, native_entry]}), OCI + "index.v1+json"
+    )
+    with fake_registry(layout(inner_index, files=files)) as server:
+        assert pull_image(store, server.name).digest == native_entry["digest"]
 
 
 def test_image_from_another_reference_replaces_a_name_only_on_request(store: ImageStore, server: FakeRegistry) -> None:
-    pulled(store, server.name)
-    with fake_registry(image("zstd")) as other:
+    pull_image(store, server.name)
+    with fake_registry(image("zstd")) as other_registry:
         with pytest.raises(ImageExists):
-            pulled(store, other.name)
-        assert pulled(store, other.name, is_replacing=True).reference == f"{other.name}/app:latest"
+            pull_image(store, other_registry.name)
+        assert (
+            pull_image(store, other_registry.name, is_replacing=True).reference == f"{other_registry.name}/app:latest"
+        )
 
 
 def large_image() -> dict[str, bytes]:
@@ -176,33 +180,36 @@ def large_image() -> dict[str, bytes]:
     return layout(manifest(files, (tar_of(file("noise", NOISE)),), "plain"), files=files)
 
 
-def _interrupt_blobs(after: int, times: int) -> Any:
-    cuts: list[int] = []
+def _interrupt_blobs(after_bytes: int, count: int) -> Any:
+    interrupted_offsets: list[int] = []
 
     def fault(request: RegistryHandler) -> bool:
-        if "/blobs/" not in request.path or len(cuts) >= times:
+        if "/blobs/" not in request.path or len(interrupted_offsets) >= count:
             return False
         name = request.path.rpartition("/v2/app/")[2]
         content = request.server.files[name]
-        begin = int(request.headers.get("Range", "bytes=0-").removeprefix("bytes=").removesuffix("-"))
-        if len(content) - begin <= after:
+        offset = int(request.headers.get("Range", "bytes=0-").removeprefix("bytes=").removesuffix("-"))
+        if len(content) - offset <= after_bytes:
             return False
-        cuts.append(begin)
-        kwargs = {"Content-Range": f"bytes {begin}-{len(content) - 1}/{len(content)}"} if begin else {}
+        interrupted_offsets.append(offset)
+        kwargs = {"Content-Range": f"bytes {offset}-{len(content) - 1}/{len(content)}"} if offset else {}
         request.reply(
-            206 if begin else 200, content[begin : begin + after], Content_Length=str(len(content) - begin), **kwargs
+            206 if offset else 200,
+            content[offset : offset + after_bytes],
+            Content_Length=str(len(content) - offset),
+            **kwargs,
         )
         return True
 
-    return fault, cuts
+    return fault, interrupted_offsets
 
 
 def test_interrupted_download_resumes(store: ImageStore) -> None:
     with fake_registry(large_image()) as server:
-        fault, cuts = _interrupt_blobs(1_100_000, 100)
+        fault, interrupted_offsets = _interrupt_blobs(1_100_000, 100)
         server.faults.append(fault)
-        pulled(store, server.name)
-        assert cuts == [0, 1_100_000]
+        pull_image(store, server.name)
+        assert interrupted_offsets == [0, 1_100_000]
         ranges = [headers["Range"] for headers in server.headers_of_requests("/blobs/") if "Range" in headers]
         assert ranges == ["bytes=1100000-", "bytes=2200000-"]
 
@@ -212,13 +219,13 @@ def test_next_pull_resumes_a_failed_one(store: ImageStore) -> None:
         fault, _ = _interrupt_blobs(500_000, 3)
         server.faults.append(fault)
         with pytest.raises(FetchFailed, match="interrupted"):
-            pulled(store, server.name, retry_policy=RetryPolicy(attempts=3, delay_s=0.01))
+            pull_image(store, server.name, retry_policy=RetryPolicy(attempts=3, delay_s=0.01))
         assert store.images() == ()
         assert has_only_complete_blobs(store)
         (partial,) = (store.path / "partial").iterdir()
         assert partial.stat().st_size == 1_500_000
         server.requests.clear()
-        pulled(store, server.name)
+        pull_image(store, server.name)
         assert [headers.get("Range") for headers in server.headers_of_requests("/blobs/") if "Range" in headers] == [
             "bytes=1500000-"
         ]
@@ -237,7 +244,7 @@ def test_corrupt_partial_download_is_discarded(store: ImageStore, has_ranges: bo
         digest = sha(tar_of(file("noise", NOISE)))
         store.partial(digest).parent.mkdir(parents=True)
         store.partial(digest).write_bytes(b"garbage" * 1000)
-        pulled(store, server.name)
+        pull_image(store, server.name)
         assert store.has_blob(digest)
 
 
@@ -272,7 +279,7 @@ def test_killed_pull_leaves_no_incomplete_blob(store: ImageStore, tmp_path: Path
                 puller.kill()
         assert store.images() == ()
         assert has_only_complete_blobs(store)
-        assert pulled(store, server.name).name == "app"
+        assert pull_image(store, server.name).name == "app"
         assert any("Range" in headers for headers in server.headers_of_requests("/blobs/"))
 
 
@@ -364,7 +371,7 @@ def test_misbehaving_registry_fails_the_pull_promptly(store: ImageStore, server:
     server.faults.append(fault)
     started_s = time.monotonic()
     with pytest.raises(expected_error):
-        pulled(store, server.name)
+        pull_image(store, server.name)
     assert time.monotonic() - started_s < 15
     assert store.images() == ()
     assert has_only_complete_blobs(store)
@@ -372,7 +379,7 @@ def test_misbehaving_registry_fails_the_pull_promptly(store: ImageStore, server:
 
 def test_unreachable_registry(store: ImageStore) -> None:
     with pytest.raises(FetchFailed, match=r"127\.0\.0\.1:1"):
-        pulled(store, "127.0.0.1:1")
+        pull_image(store, "127.0.0.1:1")
 
 
 def test_busy_registry_is_retried(store: ImageStore, server: FakeRegistry) -> None:
@@ -385,7 +392,7 @@ def test_busy_registry_is_retried(store: ImageStore, server: FakeRegistry) -> No
         return True
 
     server.faults.append(fault)
-    pulled(store, server.name, retry_policy=RetryPolicy(attempts=5, delay_s=0.01))
+    pull_image(store, server.name, retry_policy=RetryPolicy(attempts=5, delay_s=0.01))
 
 
 # --- authentication
@@ -404,7 +411,7 @@ def _require_auth(scheme: str, authorization: str) -> Any:
 def test_password_is_exchanged_for_a_token(store: ImageStore, server: FakeRegistry) -> None:
     server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token",service="reg"', "Bearer t0ken"))
     server.faults.append(_reply("/token", 200, b'{"token":"t0ken"}'))
-    pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
+    pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
     (token_request,) = server.headers_of_requests("/token")
     assert token_request["Authorization"] == RegistryCredentials("me", "secret").basic()
     (path,) = [path for path, _ in server.requests if "/token" in path]
@@ -418,23 +425,23 @@ def test_invalid_token_is_rejected(store: ImageStore, server: FakeRegistry, body
     server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token"', "Bearer x"))
     server.faults.append(_reply("/token", 200, body))
     with pytest.raises((AccessDenied, ImageInvalid)):
-        pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
+        pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
 
 
 def test_redirect_to_another_host_carries_no_credentials(store: ImageStore, server: FakeRegistry) -> None:
     server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic()))
-    with fake_registry(FILES) as other:
+    with fake_registry(FILES) as other_registry:
 
         def redirect(request: RegistryHandler) -> bool:
             if "/blobs/" not in request.path:
                 return False
-            request.reply(307, b"", Location=f"http://{other.name}{request.path}")
+            request.reply(307, b"", Location=f"http://{other_registry.name}{request.path}")
             return True
 
         server.faults.append(redirect)
-        pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
-        assert len(other.requests) == 3
-        assert not [headers for _, headers in other.requests if "Authorization" in headers]
+        pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
+        assert len(other_registry.requests) == 3
+        assert not [headers for _, headers in other_registry.requests if "Authorization" in headers]
 
 
 def test_password_is_never_sent_in_clear_text(
@@ -444,7 +451,7 @@ def test_password_is_never_sent_in_clear_text(
     monkeypatch.setattr("rootfs.oci.registry.is_loopback", lambda registry: False)
     monkeypatch.setenv("no_proxy", "*")
     with pytest.raises(AccessDenied, match="clear text"):
-        pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
+        pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
     assert not [headers for _, headers in server.requests if "Authorization" in headers]
 
 

@@ -87,7 +87,7 @@ def test_same_image_has_the_same_digest(store: ImageStore) -> None:
 
 def test_image_needs_its_layers(store: ImageStore) -> None:
     with pytest.raises(BlobMissing):
-        store.set_image("web", [StoredLayer(digest=digest(b"nowhere"), size_bytes=1)], StoredImageConfig())
+        store.set_image("web", [StoredLayer(digest=digest(b"missing"), size_bytes=1)], StoredImageConfig())
 
 
 def test_unknown_image_and_bad_name(store: ImageStore) -> None:
@@ -100,21 +100,21 @@ def test_unknown_image_and_bad_name(store: ImageStore) -> None:
 def test_collect_keeps_referenced_blobs_and_active_writes(store: ImageStore) -> None:
     layer = add_layer(store, b"base")
     store.set_image("web", [layer], StoredImageConfig())
-    retained, dropped = store.add_blob(b"kept"), store.add_blob(b"dropped")
+    retained_digest, dropped_digest = store.add_blob(b"retained"), store.add_blob(b"dropped")
     (store.blobs / ".left-by-a-crash").write_bytes(b"x")
     with store.new_blob() as writer:
-        writer.write(b"at work")
-        assert store.collect([retained]) == len(b"dropped") + 1
-    assert store.has_blob(retained)
+        writer.write(b"in progress")
+        assert store.collect([retained_digest]) == len(b"dropped") + 1
+    assert store.has_blob(retained_digest)
     assert store.has_blob(layer.digest)
-    assert not store.has_blob(dropped)
-    assert store.has_blob(digest(b"at work"))
+    assert not store.has_blob(dropped_digest)
+    assert store.has_blob(digest(b"in progress"))
     assert store.image("web").layers[0].digest == layer.digest
 
 
 @pytest.mark.needs_root
 def test_full_disk_is_reported_and_leaves_nothing(tmp_path: Path) -> None:
-    """Uses a small tmpfs in a private mount namespace."""
+    """The test uses a small tmpfs in a private mount namespace."""
     script = (
         "import sys; from pathlib import Path\n"
         "from rootfs.errors import OutOfSpace; "
@@ -125,7 +125,7 @@ def test_full_disk_is_reported_and_leaves_nothing(tmp_path: Path) -> None:
         "        if attempt == 'store':\n"
         "            store.add_blob(bytes(3_000_000))\n"
         "        else:\n"
-        "            (root / 'into').mkdir(); unpack(Path(sys.argv[2]), root / 'into')\n"
+        "            (root / 'out').mkdir(); unpack(Path(sys.argv[2]), root / 'out')\n"
         "    except OutOfSpace as error:\n"
         "        print(error, error.hint)\n"
         "print(list(store.blobs.iterdir()))\n"
@@ -158,7 +158,7 @@ def test_full_disk_is_reported_and_leaves_nothing(tmp_path: Path) -> None:
 
 def test_collect_is_refused_during_an_import(store: ImageStore) -> None:
     store.add_blob(b"layer of an image without a name yet")
-    with store.busy(), store.busy():  # Several imports may run concurrently.
+    with store.prevent_gc(), store.prevent_gc():  # Several imports may run concurrently.
         with pytest.raises(StoreBusy):
             store.collect()
     assert store.collect() > 0

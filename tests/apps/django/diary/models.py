@@ -2,4 +2,4 @@ from django.db import models
 
 
 class Visit(models.Model):
-    at = models.DateTimeField(auto_now_add=True)
+    created_at = models.DateTimeField(auto_now_add=True)

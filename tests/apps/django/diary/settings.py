@@ -2,7 +2,7 @@ import os
 from pathlib import Path
 
 BASE_DIR = Path(__file__).parent.parent
-SECRET_KEY = os.environ.get("SECRET_KEY", "for trying only")
+SECRET_KEY = os.environ.get("SECRET_KEY", "insecure-test-key")
 ALLOWED_HOSTS = ["*"]
 INSTALLED_APPS = ["diary", "django.contrib.staticfiles"]
 MIDDLEWARE = ["whitenoise.middleware.WhiteNoiseMiddleware"]
@@ -11,5 +11,5 @@ WSGI_APPLICATION = "diary.wsgi.application"
 TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "/data/diary.sqlite3"}}
 STATIC_URL = "/static/"
-STATIC_ROOT = BASE_DIR / "collected"
+STATIC_ROOT = BASE_DIR / "staticfiles"
 SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")

@@ -1,5 +1,5 @@
 export const dynamic = "force-dynamic";
 
 export default function Page() {
-  return <p>{`Rendered for ${process.env.DYNO ? "a platform" : "nobody"}`}</p>;
+  return <p>{`Rendered ${process.env.DYNO ? "on the platform" : "locally"}`}</p>;
 }

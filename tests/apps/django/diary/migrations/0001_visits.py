@@ -5,6 +5,6 @@ class Migration(migrations.Migration):
     operations = [
         migrations.CreateModel(
             "Visit",
-            [("id", models.BigAutoField(primary_key=True)), ("at", models.DateTimeField(auto_now_add=True))],
+            [("id", models.BigAutoField(primary_key=True)), ("created_at", models.DateTimeField(auto_now_add=True))],
         )
     ]

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A server that does not end when it is asked to.
+# A server that ignores SIGTERM.
 trap '' TERM
 mkdir -p public
 echo "Still here" >public/index.html
