@@ -91,6 +91,24 @@ def limit_memory(pid: int) -> None:
         resource.prlimit(pid, resource.RLIMIT_DATA, (GIT_MEMORY_BYTES_MAX, GIT_MEMORY_BYTES_MAX))
 
 
+async def _start_git(
+    arguments: Sequence[str], *, cwd: Path | None, env: Mapping[str, str], stderr: int
+) -> asyncio.subprocess.Process:
+    """Start git with a memory limit, and with pipes for stdin and stdout. `env` overrides `git_environment()`."""
+    process = await asyncio.create_subprocess_exec(
+        "git",
+        *arguments,
+        cwd=cwd,
+        env={**git_environment(), **env},
+        start_new_session=True,  # a signal to the job's process group must not interrupt git
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=stderr,
+    )
+    limit_memory(process.pid)
+    return process
+
+
 def _size_bytes(directory: Path) -> int:
     total = 0
     for parent, _, names in os.walk(directory):
@@ -355,19 +373,9 @@ class Repositories:
         self, *arguments: str, cwd: Path, env: Mapping[str, str], stdin: str = "", bytes_max: int | None = None
     ) -> AsyncGenerator[bytes, None]:
         """Run git with `stdin` as input, and yield its output. Raises `PushRefused` if that exceeds `bytes_max`."""
-        process = await asyncio.create_subprocess_exec(
-            "git",
-            *arguments,
-            cwd=cwd,
-            env={**git_environment(), **env},
-            start_new_session=True,  # a signal to the job's process group must not interrupt git
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,
-        )
+        process = await _start_git(arguments, cwd=cwd, env=env, stderr=asyncio.subprocess.DEVNULL)
         assert process.stdin is not None
         assert process.stdout is not None
-        limit_memory(process.pid)
         total_bytes = 0
         try:
             process.stdin.write(stdin.encode())
@@ -386,18 +394,8 @@ class Repositories:
                 await process.communicate()  # asyncio reports the exit only after the pipe is drained
 
     async def _git(self, *arguments: str, cwd: Path | None = None, stdin: str = "", env: Mapping[str, str] = {}) -> str:
-        process = await asyncio.create_subprocess_exec(
-            "git",
-            *arguments,
-            cwd=cwd,
-            env={**git_environment(), **env},
-            start_new_session=True,  # a signal to the job's process group must not interrupt git
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-        )
+        process = await _start_git(arguments, cwd=cwd, env=env, stderr=asyncio.subprocess.PIPE)
         assert process.stdin is not None
-        limit_memory(process.pid)
 
         async def read(stream: asyncio.StreamReader | None) -> bytearray:
             data = bytearray()
