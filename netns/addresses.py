@@ -52,9 +52,9 @@ class AddressPool:
 
     def allocate(self) -> IPv4Address:
         """Allocate the next free address, wrapping around. Raises `PoolExhausted` if there is none."""
-        usable = self.subnet.num_addresses - 3
-        for step in range(usable):
-            index = 2 + (self._last - 1 + step) % usable
+        usable_count = self.subnet.num_addresses - 3
+        for step in range(usable_count):
+            index = 2 + (self._last - 1 + step) % usable_count
             address = self.subnet[index]
             if address not in self._allocated:
                 self._last = index

@@ -53,7 +53,7 @@ class Firewalls:
         If any other rule mentions the bridge, the operator is in control, and the tagged rules are removed. Errors from
         iptables are not raised. `find_problems` reports them.
         """
-        await self._change(lambda saved: _accept_rules(saved, self._name, self._bridge))
+        await self._change(lambda saved_table: _accept_rules(saved_table, self._name, self._bridge))
 
     async def remove(self) -> None:
         """Remove the tagged rules, if there are any."""
@@ -67,10 +67,10 @@ class Firewalls:
         chains = [chain for chain in _chains(self._nft.run("list ruleset")) if chain.drops]
         problems = [f"hostd cannot add its rules to iptables: {error}" for error in self._errors.values()]
         for table in dict.fromkeys(chain.table for chain in chains):
-            dropping = [chain for chain in chains if chain.table == table]
-            if not _mentions(dropping[0].table_text, self._bridge):
-                problems.append(_describe_blocked_jobs(dropping, self._bridge))
-            for chain in dropping:
+            dropping_chains = [chain for chain in chains if chain.table == table]
+            if not _mentions(dropping_chains[0].table_text, self._bridge):
+                problems.append(_describe_blocked_jobs(dropping_chains, self._bridge))
+            for chain in dropping_chains:
                 for protocol in ("tcp", "udp") if chain.hook == "input" else ():
                     numbers = {number for kind, number in ports if kind == protocol}
                     if missing := numbers - _accepted_ports(chain.table_text, protocol, numbers):
@@ -96,10 +96,13 @@ class Firewalls:
         self._errors.clear()
         for variant in self._variants():
             try:
-                saved = await _run(f"iptables-{variant}-save", "-t", "filter")
-                desired, tagged = desired_rules(saved), [rule for rule in _rules(saved) if _is_tagged(rule, self._name)]
-                changes = [f"-D {rule}" for rule in tagged if rule not in desired]
-                changes += [f"-I {rule}" for rule in desired if rule not in tagged]
+                saved_table = await _run(f"iptables-{variant}-save", "-t", "filter")
+                desired, tagged_rules = (
+                    desired_rules(saved_table),
+                    [rule for rule in _rules(saved_table) if _is_tagged(rule, self._name)],
+                )
+                changes = [f"-D {rule}" for rule in tagged_rules if rule not in desired]
+                changes += [f"-I {rule}" for rule in desired if rule not in tagged_rules]
                 if changes:
                     lines = "\n".join(["*filter", *changes, "COMMIT", ""])
                     await _run(f"iptables-{variant}-restore", "--noflush", "--wait", "10", stdin=lines)
@@ -107,24 +110,24 @@ class Firewalls:
                 self._errors[variant] = str(error)
 
 
-def _rules(saved: str) -> list[str]:
+def _rules(saved_table: str) -> list[str]:
     """Return the rules of a saved table, each beginning with its chain."""
-    return [line.removeprefix("-A ") for line in saved.splitlines() if line.startswith("-A ")]
+    return [line.removeprefix("-A ") for line in saved_table.splitlines() if line.startswith("-A ")]
 
 
 def _is_tagged(rule: str, name: str) -> bool:
     return rule.startswith(("FORWARD ", "INPUT ")) and rule.endswith(f" -m comment --comment {name} -j ACCEPT")
 
 
-def _accept_rules(saved: str, name: str, bridge: str) -> list[str]:
+def _accept_rules(saved_table: str, name: str, bridge: str) -> list[str]:
     """Return the rules that must be added to a saved filter table for jobs' traffic to pass."""
-    rules = _rules(saved)
+    rules = _rules(saved_table)
     if any(_mentions(rule, bridge) for rule in rules if not _is_tagged(rule, name)):
         return []
     return [
         f"{chain} {direction} {bridge} -m comment --comment {name} -j ACCEPT"
         for chain, direction in (("FORWARD", "-i"), ("FORWARD", "-o"), ("INPUT", "-i"))
-        if re.search(rf"^:{chain} DROP |^-A {chain} -j (DROP|REJECT)", saved, re.MULTILINE)
+        if re.search(rf"^:{chain} DROP |^-A {chain} -j (DROP|REJECT)", saved_table, re.MULTILINE)
     ]
 
 
@@ -134,33 +137,33 @@ def _mentions(text: str, bridge: str) -> bool:
 
 def _chains(ruleset: str) -> Iterator[_Chain]:
     """Yield the filter chains of the input and forward hooks in a ruleset listing."""
-    for table, inside in re.findall(r"^table ((?:ip|inet) \S+) \{.*?\n(.*?)^\}", ruleset, re.MULTILINE | re.DOTALL):
-        for name, text in re.findall(r"^\tchain (\S+) \{\n(.*?)^\t\}", inside, re.MULTILINE | re.DOTALL):
+    for table, table_text in re.findall(r"^table ((?:ip|inet) \S+) \{.*?\n(.*?)^\}", ruleset, re.MULTILINE | re.DOTALL):
+        for name, text in re.findall(r"^\tchain (\S+) \{\n(.*?)^\t\}", table_text, re.MULTILINE | re.DOTALL):
             head, *rules = (line.strip() for line in text.splitlines() or [""])
             if hook := re.match(r"type filter hook (input|forward) ", head):
                 drops = "policy drop;" in head or any(map(_DROPS_ALL.fullmatch, rules))
-                yield _Chain(table, name, hook[1], drops, inside)
+                yield _Chain(table, name, hook[1], drops, table_text)
 
 
 def _accepted_ports(text: str, protocol: str, numbers: Iterable[int]) -> set[int]:
-    """Return those of the ports that an accept rule mentions."""
-    named = re.findall(protocol + r" dport (?:\{ )?([\d, -]+).*\baccept", text)
-    ranges = [part.strip().partition("-") for found in named for part in found.split(",")]
+    """Return the ports in `numbers` that an accept rule mentions."""
+    port_lists = re.findall(protocol + r" dport (?:\{ )?([\d, -]+).*\baccept", text)
+    ranges = [part.strip().partition("-") for port_list in port_lists for part in port_list.split(",")]
     return {number for number in numbers for low, _, high in ranges if int(low) <= number <= int(high or low)}
 
 
-def _describe_blocked_jobs(dropping: list[_Chain], bridge: str) -> str:
-    table = dropping[0].table
+def _describe_blocked_jobs(dropping_chains: list[_Chain], bridge: str) -> str:
+    table = dropping_chains[0].table
     if table == "inet firewalld":
         fix = f"firewall-cmd --permanent --zone=trusted --add-interface={bridge} && firewall-cmd --reload"
     else:
         rules = [
             f"insert rule {table} {chain.name} {direction} {bridge} accept"
-            for chain in dropping
+            for chain in dropping_chains
             for direction in (("iifname", "oifname") if chain.hook == "forward" else ("iifname",))
         ]
         fix = f"nft '{'; '.join(rules)}'"
-    names = " and ".join(chain.name for chain in dropping)
+    names = " and ".join(chain.name for chain in dropping_chains)
     return f"table {table} ({names}) drops jobs' traffic; to allow it, run: {fix}"
 
 
@@ -169,8 +172,8 @@ def _describe_blocked_ports(chain: _Chain, protocol: str, numbers: list[int]) ->
     if "chain ufw-user-input {" in chain.table_text:
         fix = f"ufw allow {ports}/{protocol}"
     elif chain.table == "inet firewalld":
-        added = " ".join(f"--add-port={number}/{protocol}" for number in numbers)
-        fix = f"firewall-cmd --permanent {added} && firewall-cmd --reload"
+        options = " ".join(f"--add-port={number}/{protocol}" for number in numbers)
+        fix = f"firewall-cmd --permanent {options} && firewall-cmd --reload"
     elif chain.table == "ip filter" and chain.name == "INPUT":
         fix = f"iptables -I INPUT -p {protocol} -m multiport --dports {ports} -j ACCEPT"
     else:

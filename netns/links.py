@@ -118,34 +118,34 @@ class Links:
     async def _addresses(self, index: int = 0) -> list[IPv4Interface]:
         """Return the IPv4 addresses of a device, or of all devices if `index` is 0."""
         filters = {"index": index} if index else {}
-        found = await self._dump("addr", family=socket.AF_INET, **filters)
-        return [IPv4Interface(f"{entry.get('address')}/{entry['prefixlen']}") for entry in found]
+        entries = await self._dump("addr", family=socket.AF_INET, **filters)
+        return [IPv4Interface(f"{entry.get('address')}/{entry['prefixlen']}") for entry in entries]
 
     async def device_network(self, device: str) -> IPv4Network | None:
         """Return the network of a device's first IPv4 address, or None if it has none."""
         index = link_index(device)
-        found = await self._addresses(index) if index else []
-        return found[0].network if found else None
+        addresses = await self._addresses(index) if index else []
+        return addresses[0].network if addresses else None
 
     async def routed_networks(self, exclude_device: str) -> frozenset[IPv4Network]:
         """Return the networks that this host has routes to, including its own addresses.
 
         Routes through `exclude_device` are skipped. So are routes wider than /8, which act as default routes.
         """
-        index, found = link_index(exclude_device), set()
+        index, networks = link_index(exclude_device), set()
         for route in await self._dump("route", family=socket.AF_INET):
             if route["dst_len"] >= _MIN_PREFIX_LENGTH and route.get("oif") != index:
-                found.add(IPv4Network(f"{route.get('dst')}/{route['dst_len']}"))
-        return frozenset(found)
+                networks.add(IPv4Network(f"{route.get('dst')}/{route['dst_len']}"))
+        return frozenset(networks)
 
     async def flush_udp_flows(self, port: int, keep: IPv4Address | None = None) -> int:
         """Delete the conntrack entries of UDP flows to a port of this host, and return how many were deleted.
 
-        Flows that are translated to `keep` stay. Without this, a client that keeps sending would stay mapped to a job
+        Flows that are translated to `keep` remain. Without this, a client that keeps sending would stay mapped to a job
         that has exited. TCP needs no such cleanup, because its connections end with the job.
         """
         local_addresses = {str(interface.ip) for interface in await self._addresses()}
-        deleted = 0
+        deleted_count = 0
         async with AsyncNFCTSocket() as conntrack:
             with _kernel_errors("IPCTNL_MSG_CT_GET", f"udp port {port}"):
                 query = NFCTAttrTuple(proto=socket.IPPROTO_UDP, dport=port)
@@ -156,8 +156,8 @@ class Links:
                 if original.dport == port and original.daddr in local_addresses and reply.saddr != str(keep):
                     with suppress(NetlinkError):  # the entry has already expired
                         await conntrack.entry("del", tuple_orig=original)
-                        deleted += 1
-        return deleted
+                        deleted_count += 1
+        return deleted_count
 
     async def connect(
         self, name: str, bridge: str, netns_fd: int, netlink_fd: int, address: IPv4Interface, mtu: int
@@ -198,8 +198,8 @@ class Links:
 
     async def egress_mtu(self) -> int:
         """Return the MTU, in bytes, of the default route's device, or 0 if there is no default route."""
-        found = await self._dump("route", family=socket.AF_INET, table=_MAIN_TABLE)
-        routes = [route for route in found if route["dst_len"] == 0 and route.get("oif")]
+        all_routes = await self._dump("route", family=socket.AF_INET, table=_MAIN_TABLE)
+        routes = [route for route in all_routes if route["dst_len"] == 0 and route.get("oif")]
         if not routes:
             return 0
         best = min(routes, key=lambda route: int(route.get("priority") or 0))
@@ -208,20 +208,21 @@ class Links:
     async def uplinks(self, addresses: Collection[str], ignored_prefix: str) -> frozenset[str]:
         """Return the names of the devices that face other machines.
 
-        These are the devices with a default route or one of `addresses`, and all that are not of `_GUEST_KINDS`:
-        network cards, bonds and VLANs. Names with `ignored_prefix` are skipped, because a host has hundreds of them.
+        These are the devices with a default route or one of `addresses`, and all whose kind is not in `_GUEST_KINDS`,
+        such as network cards, bonds and VLANs. Names that start with `ignored_prefix` are skipped, because a host has
+        hundreds of them.
         """
         routes = await self._dump("route", family=socket.AF_INET, table=_MAIN_TABLE)
-        assigned = await self._dump("addr", family=socket.AF_INET)
-        primary = {route.get("oif") for route in routes if route["dst_len"] == 0}
-        primary |= {entry["index"] for entry in assigned if entry.get("local") in addresses}
-        found = set()
+        address_entries = await self._dump("addr", family=socket.AF_INET)
+        primary_indexes = {route.get("oif") for route in routes if route["dst_len"] == 0}
+        primary_indexes |= {entry["index"] for entry in address_entries if entry.get("local") in addresses}
+        names = set()
         for index, name in socket.if_nameindex():
             if name == "lo" or name.startswith(ignored_prefix):
                 continue
-            if index in primary or await self._is_external(index, name):
-                found.add(name)
-        return frozenset(found)
+            if index in primary_indexes or await self._is_external(index, name):
+                names.add(name)
+        return frozenset(names)
 
     async def _is_external(self, index: int, name: str) -> bool:
         try:

@@ -20,9 +20,9 @@ def open_nat(config: NatConfig, backend: Literal["auto", "nft", "legacy"] = "aut
         NatUnavailable: The backend does not work, or the other backend has rules with the same name. Two active
             rulesets would translate every packet twice.
     """
-    chosen = backend if backend != "auto" else _detect_backend()
+    backend_name = backend if backend != "auto" else _detect_backend()
     try:
-        if chosen == "legacy":
+        if backend_name == "legacy":
             if nat_nft.is_active(config.name):
                 raise NatUnavailable(f"nftables table ip {config.name} is active: remove it, or set nat_backend to nft")
             return nat_legacy.LegacyNat(config)
@@ -32,7 +32,7 @@ def open_nat(config: NatConfig, backend: Literal["auto", "nft", "legacy"] = "aut
             )
         return nat_nft.NftNat(config)
     except KernelError as error:
-        raise NatUnavailable(f"NAT backend {chosen} does not work on this machine: {error}") from error
+        raise NatUnavailable(f"NAT backend {backend_name} does not work on this machine: {error}") from error
 
 
 def _detect_backend() -> Backend:

@@ -55,7 +55,7 @@ _REPLIES = (
     Rule(matches=(("conntrack", "ctdir", "REPLY"),), target="ACCEPT"),
     Rule(matches=(("conntrack", "ctstate", "RELATED"),), target="ACCEPT"),
 )
-"""Narrower than `_ESTABLISHED`: a removed member's open connections must end, so its packets are checked again."""
+"""Narrower than `_ESTABLISHED`, so that a removed member's packets are checked again and its connections are cut."""
 _REJECT_RULES = (
     Rule(protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"}),
     Rule(target="REJECT"),
@@ -127,9 +127,9 @@ class LegacyNat:
 
     async def set_policies(self, policies: Iterable[AddressPolicy]) -> None:
         """Rebuild the chains that implement per-address policies in one commit."""
-        ordered = sorted(set(policies), key=lambda policy: policy.address)
+        sorted_policies = sorted(set(policies), key=lambda policy: policy.address)
         rules = []
-        for policy in ordered:
+        for policy in sorted_policies:
             accept = Rule(source=f"{policy.address}/32", target="ACCEPT")
             rules += [("METADATA", accept)] * policy.reads_metadata + [("STORE", accept)] * policy.reaches_store
             if policy.mac:
@@ -198,22 +198,22 @@ class LegacyNat:
         return change
 
     def _remove(self, table: Any, base: _BaseRuleset) -> None:
-        own_chains = [self._chain(name) for name in (*base.chains, *base.dynamic_chains)]
+        node_chains = [self._chain(name) for name in (*base.chains, *base.dynamic_chains)]
         for hook in {hook for hook, _ in base.hooks}:
             chain = self._iptc.Chain(table, hook)
             for rule in list(chain.rules):
-                if _target_of(rule) in own_chains:
+                if _target_of(rule) in node_chains:
                     chain.delete_rule(rule)
-        existing = [name for name in own_chains if table.is_chain(name)]
+        existing = [name for name in node_chains if table.is_chain(name)]
         for name in existing:
             table.flush_entries(name)
         for name in existing:
             table.delete_chain(name)
 
     def _encode(self, rule: Rule, table: Any) -> Any:
-        encoded = self._iptc.Rule()
+        iptc_rule = self._iptc.Rule()
         if rule.protocol:
-            encoded.protocol = rule.protocol
+            iptc_rule.protocol = rule.protocol
         for attribute, value in (
             ("src", rule.source),
             ("dst", rule.destination),
@@ -221,25 +221,25 @@ class LegacyNat:
             ("out_interface", rule.out_interface),
         ):
             if value:
-                setattr(encoded, attribute, value)
+                setattr(iptc_rule, attribute, value)
         if rule.port:
-            encoded.create_match(rule.protocol).set_parameter("dport", str(rule.port))
+            iptc_rule.create_match(rule.protocol).set_parameter("dport", str(rule.port))
         for name, option, value in rule.matches:
-            encoded.create_match(name).set_parameter(option, value)
+            iptc_rule.create_match(name).set_parameter(option, value)
         if rule.comment:
-            encoded.create_match("comment").set_parameter("comment", rule.comment)
-        is_own_chain = table.is_chain(self._chain(rule.target))
-        target = encoded.create_target(self._chain(rule.target) if is_own_chain else rule.target)
+            iptc_rule.create_match("comment").set_parameter("comment", rule.comment)
+        is_node_chain = table.is_chain(self._chain(rule.target))
+        target = iptc_rule.create_target(self._chain(rule.target) if is_node_chain else rule.target)
         for option, value in rule.target_options.items():
             target.set_parameter(option, value)
-        return encoded
+        return iptc_rule
 
     def _read_mappings(self) -> tuple[PortMapping, ...]:
         filters = self._table("filter")
         public = {(_comment_of(rule), *_port_of(rule)) for rule in self._rules(filters, "PUBLIC")}
-        found = [(rule, None) for rule in self._rules(filters, "HOST-PORTS")]
-        translated = self._rules(self._table("nat"), "PUBLISHED")
-        pairs = [*found, *((rule, IPv4Address(rule.target.to_destination)) for rule in translated)]
+        host_rules = [(rule, None) for rule in self._rules(filters, "HOST-PORTS")]
+        dnat_rules = self._rules(self._table("nat"), "PUBLISHED")
+        pairs = [*host_rules, *((rule, IPv4Address(rule.target.to_destination)) for rule in dnat_rules)]
         mappings = []
         for rule, address in pairs:
             job_id, (protocol, number) = _comment_of(rule), _port_of(rule)
@@ -250,13 +250,13 @@ class LegacyNat:
         return tuple(sorted(mappings, key=lambda mapping: (mapping.job_id, mapping.protocol, mapping.port)))
 
     async def _run_on_worker(self, action: Callable[[], _T]) -> _T:
-        def guarded() -> _T:
+        def run_and_convert_errors() -> _T:
             try:
                 return action()
             except (self._iptc.IPTCError, self._iptc.xtables.XTablesError, ValueError) as error:
                 raise KernelError(EIO, "iptables", str(error)) from error
 
-        return await asyncio.get_running_loop().run_in_executor(self._worker, guarded)
+        return await asyncio.get_running_loop().run_in_executor(self._worker, run_and_convert_errors)
 
     async def _change(self, table_name: str, change: Callable[[Any], bool | None]) -> None:
         """Apply `change` to a table on the worker thread. If it returns False, nothing is committed."""
@@ -459,12 +459,12 @@ def is_active(name: str) -> bool:
     if "nat" not in tables:
         return False
     try:
-        saved = subprocess.run(
+        saved_table = subprocess.run(
             ["iptables-legacy-save", "-t", "nat"], capture_output=True, text=True, timeout=10, check=False
         ).stdout
     except (OSError, subprocess.TimeoutExpired):
         return False
-    return any(line.startswith(f":{name.upper()}-") for line in saved.splitlines())
+    return any(line.startswith(f":{name.upper()}-") for line in saved_table.splitlines())
 
 
 def _import_iptc() -> Any:

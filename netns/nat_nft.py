@@ -1,7 +1,7 @@
 """The nftables NAT backend: a dedicated table with fixed rules, whose sets and maps hold the port mappings.
 
 A packet needs one lookup, regardless of the number of mappings. This table cannot accept a packet that another table
-drops. `netns.firewalls` deals with that case.
+drops. `netns.firewalls` handles that case.
 
 Every packet to a non-public port is checked against `members`, not only the first packet of a connection. Removing a
 member therefore also cuts its open connections.
@@ -118,12 +118,12 @@ class NftNat:
 
     async def ensure_base(self) -> None:
         """Rewrite the table's rules, preserving the elements of its sets."""
-        name, store, guarded = self._config.name, self._config.store, self._config.guarded_ports
+        name, store, guarded_ports = self._config.name, self._config.store, self._config.guarded_ports
         member_ports = self._config.member_ports
         ruleset = _BASE_RULESET.format(
             name=name,
             store=_STORE.format(name=name, address=store[0], port=store[1]) if store else "",
-            guard=_GUARD.format(name=name, ports=", ".join(map(str, guarded))) if guarded else "",
+            guard=_GUARD.format(name=name, ports=", ".join(map(str, guarded_ports))) if guarded_ports else "",
             member_ports=_MEMBER_PORTS.format(name=name, ports=", ".join(map(str, member_ports)))
             if member_ports
             else "",
@@ -151,18 +151,20 @@ class NftNat:
         A port on the host network can be shared, so its mapping passes to the latest job. Mapping a port that is
         already translated to another address fails with EEXIST.
         """
-        new = [m for m in mappings if m not in self._by_job.get(m.job_id, ())]
-        if not new:
+        new_mappings = [m for m in mappings if m not in self._by_job.get(m.job_id, ())]
+        if not new_mappings:
             return
-        shared = {(m.protocol, m.port) for m in new if m.address is None}
-        known = [m for job_mappings in self._by_job.values() for m in job_mappings]
-        old = [m for m in known if m.address is None and (m.protocol, m.port) in shared]
-        commands = [command for m in old for command in self._element_commands("delete", m)]
-        self._nft.run("\n".join([*commands, *(command for m in new for command in self._element_commands("add", m))]))
-        for mapping in old:
+        shared_ports = {(m.protocol, m.port) for m in new_mappings if m.address is None}
+        existing_mappings = [m for job_mappings in self._by_job.values() for m in job_mappings]
+        replaced_mappings = [m for m in existing_mappings if m.address is None and (m.protocol, m.port) in shared_ports]
+        commands = [command for m in replaced_mappings for command in self._element_commands("delete", m)]
+        self._nft.run(
+            "\n".join([*commands, *(command for m in new_mappings for command in self._element_commands("add", m))])
+        )
+        for mapping in replaced_mappings:
             job_mappings = self._by_job[mapping.job_id]
             self._by_job[mapping.job_id] = tuple(m for m in job_mappings if m != mapping)
-        self._record(new)
+        self._record(new_mappings)
 
     async def unpublish(self, job_id: str) -> None:
         """Delete a job's mappings. If another program changed the table, reload it and delete those that remain."""
@@ -182,11 +184,11 @@ class NftNat:
     async def mappings(self) -> tuple[PortMapping, ...]:
         """Reconstruct the port mappings from the table's sets and maps."""
         public = {_key_of(element) for element in self._read("set", "public")}
-        translated = [(element, IPv4Address(address)) for element, address in self._read("map", "published")]
-        found = []
-        for element, address in [*translated, *((element, None) for element in self._read("set", "host_ports"))]:
+        dnat_elements = [(element, IPv4Address(address)) for element, address in self._read("map", "published")]
+        mappings = []
+        for element, address in [*dnat_elements, *((element, None) for element in self._read("set", "host_ports"))]:
             protocol, number = _key_of(element)
-            found.append(
+            mappings.append(
                 PortMapping(
                     job_id=element["elem"]["comment"],
                     protocol=protocol,
@@ -195,7 +197,7 @@ class NftNat:
                     is_public=(protocol, number) in public,
                 )
             )
-        return tuple(sorted(found, key=lambda m: (m.job_id, m.protocol, m.port)))
+        return tuple(sorted(mappings, key=lambda m: (m.job_id, m.protocol, m.port)))
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
         """Replace the set of members in one transaction."""
@@ -206,13 +208,13 @@ class NftNat:
 
     async def set_policies(self, policies: Iterable[AddressPolicy]) -> None:
         """Replace the sets that implement per-address policies in one transaction."""
-        ordered = sorted(set(policies), key=lambda policy: policy.address)
-        pinned = [policy for policy in ordered if policy.mac]
+        sorted_policies = sorted(set(policies), key=lambda policy: policy.address)
+        pinned_policies = [policy for policy in sorted_policies if policy.mac]
         contents = {
-            "metadata_readers": [str(policy.address) for policy in ordered if policy.reads_metadata],
-            "store_clients": [str(policy.address) for policy in ordered if policy.reaches_store],
-            "pinned_senders": [policy.mac for policy in pinned],
-            "pinned": [f"{policy.mac} . {policy.address}" for policy in pinned],
+            "metadata_readers": [str(policy.address) for policy in sorted_policies if policy.reads_metadata],
+            "store_clients": [str(policy.address) for policy in sorted_policies if policy.reaches_store],
+            "pinned_senders": [policy.mac for policy in pinned_policies],
+            "pinned": [f"{policy.mac} . {policy.address}" for policy in pinned_policies],
         }
         self._replace_sets(contents)
 
@@ -243,14 +245,14 @@ class NftNat:
     def _element_commands(self, verb: str, mapping: PortMapping) -> list[str]:
         table = f"{verb} element ip {self._config.name}"
         key = f"{mapping.protocol} . {mapping.port}"
-        tagged = f'{key} comment "{mapping.job_id}"' if verb == "add" else key
+        element = f'{key} comment "{mapping.job_id}"' if verb == "add" else key
         if mapping.address is None:
-            commands = [f"{table} host_ports {{ {tagged} }}"]
+            commands = [f"{table} host_ports {{ {element} }}"]
         else:
             value = f" : {mapping.address}" if verb == "add" else ""
-            commands = [f"{table} published {{ {tagged}{value} }}"]
+            commands = [f"{table} published {{ {element}{value} }}"]
         if mapping.is_public:
-            commands.append(f"{table} public {{ {tagged} }}")
+            commands.append(f"{table} public {{ {element} }}")
         return commands
 
     def _read(self, kind: str, name: str) -> list[Any]:
@@ -260,7 +262,7 @@ class NftNat:
             if error.errno == ENOENT:
                 return []
             raise
-        return [element for found in _objects(listing, kind) for element in found.get("elem", [])]
+        return [element for nft_object in _objects(listing, kind) for element in nft_object.get("elem", [])]
 
     async def _reload(self) -> None:
         self._by_job.clear()

@@ -219,7 +219,7 @@ def syscall_numbers() -> dict[str, int]:
 
 
 def syscall(number: int, *arguments: int) -> int:
-    """Make a system call by number. Returns the kernel's result, which is a negative errno on failure."""
+    """Invoke a system call by number. Returns the kernel's result, which is a negative errno on failure."""
     result = int(_libc.syscall(_long(number), *(_long(argument) for argument in arguments)))
     return -ctypes.get_errno() if result == -1 else result
 
@@ -405,10 +405,10 @@ class Nftables:
 
     def run(self, commands: str) -> str:
         """Run nft commands atomically and return their output. Raises `KernelError` on failure."""
-        failed = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
+        status = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
         output: bytes = self._library.nft_ctx_get_output_buffer(self._context)
         error_text: bytes = self._library.nft_ctx_get_error_buffer(self._context)
-        if failed:
+        if status:
             message = error_text.decode("utf-8", "replace").strip()
             raise KernelError(_errno_of(message), "nft", message or commands[:200])
         return output.decode()
@@ -422,8 +422,8 @@ class Nftables:
 
 def _errno_of(error_text: str) -> int:
     """Recover the errno from a libnftables error message, whose first line ends with the strerror text."""
-    first = error_text.partition("\n")[0]
+    first_line = error_text.partition("\n")[0]
     for number in (errno.EEXIST, errno.ENOENT, errno.EBUSY, errno.EPERM, errno.EOPNOTSUPP, errno.ENOMEM, errno.EINVAL):
-        if first.endswith(os.strerror(number)):
+        if first_line.endswith(os.strerror(number)):
             return number
     return errno.EINVAL

@@ -30,8 +30,8 @@ def with_port_ranges(*ranges: range) -> Transform:
     """
 
     def extend(current: str) -> str:
-        listed = [(int(part.split("-")[0]), int(part.split("-")[-1])) for part in current.split(",") if part]
-        missing = [r for r in ranges if not any(first <= r[0] and r[-1] <= last for first, last in listed)]
+        existing_ranges = [(int(part.split("-")[0]), int(part.split("-")[-1])) for part in current.split(",") if part]
+        missing = [r for r in ranges if not any(first <= r[0] and r[-1] <= last for first, last in existing_ranges)]
         return ",".join(filter(None, (current, *(f"{r[0]}-{r[-1]}" for r in missing))))
 
     return extend
@@ -83,10 +83,10 @@ def restore(backup_file: Path) -> None:
 
 def _load_backup(backup_file: Path) -> dict[str, str]:
     try:
-        saved = json.loads(backup_file.read_text())
+        values = json.loads(backup_file.read_text())
     except (FileNotFoundError, ValueError):
         return {}
-    return {str(name): str(value) for name, value in saved.items()}
+    return {str(name): str(value) for name, value in values.items()}
 
 
 def _save_backup(backup_file: Path, values: Mapping[str, str]) -> None:

@@ -24,16 +24,16 @@ def write_all(directory: Path, crt_list: Path, certificates: Iterable[Certificat
     if not default.exists():
         make_self_signed(default)
     lines = [str(default)]
-    used = {default}
+    used_files = {default}
     for certificate in certificates:
         fingerprint = hashlib.sha256((certificate.domain + certificate.pem).encode()).hexdigest()[:24]
         path = certs_dir / f"{fingerprint}.pem"
         if not path.exists():
             write_private(path, certificate.pem)
-        used.add(path)
+        used_files.add(path)
         lines.append(f"{path} {certificate.domain}")
     write_private(crt_list, "\n".join(lines) + "\n")
-    for stale in set(certs_dir.glob("*.pem")) - used:
+    for stale in set(certs_dir.glob("*.pem")) - used_files:
         stale.unlink()
 
 

@@ -31,7 +31,7 @@ PROBLEMS_PREFIX = "/router/problems/"
 PORTS_REQUEST = "/router/ports_request"
 """A random ID. When it changes, every router reports the ports of its backends."""
 PORTS_REPLIES = "/router/ports_replies/"
-"""By host address: the request's ID and the ports, as a JSON pair."""
+"""One key per host address. Its value is a JSON pair of the request ID and the ports."""
 TCP_PORT_LOW, TCP_PORT_HIGH = 3000, 3500
 RESERVED_TCP_PORTS = frozenset({80, 443})
 _LABEL = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
@@ -48,7 +48,7 @@ def validate_route(route: Route) -> Route:
         InvalidRoute: The domain, path or port cannot be routed.
     """
     if not route.service:
-        raise InvalidRoute("the route names no service")
+        raise InvalidRoute("the route does not specify a service")
     if route.kind == "tcp":
         if route.domain or not 1 <= route.port <= 65535 or route.port in RESERVED_TCP_PORTS:
             hint = "use a port from 1 to 65535 other than 80 and 443, and no domain"
@@ -177,10 +177,10 @@ class Routes:
         """
         if route.kind == "tcp" and route.port == 0:
             return await self._add_free_port(route)
-        validated = validate_route(route)
+        new_route = validate_route(route)
         while True:
             last = await self._store.get(LAST_ADDED_KEY)
-            if other := find_conflict(validated, await self.list(), is_default=is_default):
+            if other := find_conflict(new_route, await self.list(), is_default=is_default):
                 raise RouteExists(
                     f"{route_name(other)} is already routed",
                     hint="remove the existing route first (see `flynn route`), or choose another name",
@@ -188,15 +188,15 @@ class Routes:
                 )
             result = await self._store.txn(
                 [compare_revision(LAST_ADDED_KEY, last.mod_revision if last else 0)],
-                [Put(route_key(validated), msgspec.json.encode(validated)), Put(LAST_ADDED_KEY, validated.id.encode())],
+                [Put(route_key(new_route), msgspec.json.encode(new_route)), Put(LAST_ADDED_KEY, new_route.id.encode())],
             )
             if result.succeeded:
-                return validated
+                return new_route
 
     async def _add_free_port(self, route: Route) -> Route:
-        taken = {r.port for r in await self.list() if r.kind == "tcp"}
+        used_ports = {r.port for r in await self.list() if r.kind == "tcp"}
         for port in range(TCP_PORT_LOW, TCP_PORT_HIGH + 1):
-            if port not in taken:
+            if port not in used_ports:
                 try:
                     return await self.add(msgspec.structs.replace(route, port=port))
                 except RouteExists:
@@ -222,20 +222,20 @@ class Routes:
         """
         key = route_key(await self.get(id))
         while (item := await self._store.get(key)) and (route := decode_route(item.value)).id == id:
-            changed = validate_route(msgspec.structs.replace(route, **fields))
-            if changed == route:
+            updated_route = validate_route(msgspec.structs.replace(route, **fields))
+            if updated_route == route:
                 return route
-            put = Put(key, msgspec.json.encode(changed))
+            put = Put(key, msgspec.json.encode(updated_route))
             if (await self._store.txn([compare_revision(key, item.mod_revision)], [put])).succeeded:
-                return changed
+                return updated_route
         raise RouteNotFound(f"route {id} was just removed")
 
     async def remove_owned(self, owner: str) -> int:
-        """Remove all routes of an owner and return their number."""
-        owned = await self.list(owner)
-        for route in owned:
+        """Remove all routes of an owner and return how many were removed."""
+        routes = await self.list(owner)
+        for route in routes:
             await self._store.delete(route_key(route))
-        return len(owned)
+        return len(routes)
 
     def watch(self) -> AsyncIterator[WatchEvent]:
         """Watch all routes: a snapshot, an `is_current` event, then changes. Decode values with `decode_route`."""
@@ -248,12 +248,12 @@ def decode_route(value: bytes) -> Route:
 
 
 async def request_backend_ports(store: Store, request_id: str) -> None:
-    """Ask every router which ports its backends have; `backend_ports` reads the replies. Raises `Unavailable`."""
+    """Ask every router for its backends' ports. `backend_ports` reads the replies. Raises `Unavailable`."""
     await store.txn([], [Delete(PORTS_REPLIES, is_prefix=True), Put(PORTS_REQUEST, request_id.encode())])
 
 
 async def backend_ports(store: Store, request_id: str) -> dict[str, frozenset[int]]:
-    """Return the replies to a request so far, by the address of the router's host. Raises `Unavailable`."""
+    """Return the replies received so far for a request, by router host address. Raises `Unavailable`."""
     ports_by_host = {}
     for item in (await store.range(PORTS_REPLIES)).items:
         reply_id, ports = msgspec.json.decode(item.value, type=tuple[str, frozenset[int]])

@@ -41,7 +41,7 @@ from router.types import Route
 log = logging.getLogger(__name__)
 
 CONTROL_SERVICES = frozenset({"controller", "gitreceive"})
-"""These run on every node and need its disk and clock, so their requests avoid nodes with a serious condition."""
+"""These services depend on their node's disk and clock, so their requests avoid nodes with a serious condition."""
 RETRY_DELAY_S = 1.0
 PUBLISH_INTERVAL_S = 20
 SWEEP_INTERVAL_S = 10.0
@@ -168,15 +168,15 @@ class Router:
         ports = {
             r.id: f"not served: port {r.port}: {errors[r.port]}" for r in self._routes.values() if r.port in errors
         }
-        deferred = {
+        deferred_routes = {
             r.id: RELOAD_DEFERRED
             for r in self._routes.values()
             if self._haproxy.is_reload_deferred and not self._haproxy.serves(r)
         }
-        return self._certificate_problems | deferred | ports
+        return self._certificate_problems | deferred_routes | ports
 
     async def _publish_problems(self) -> None:
-        """Publish `problems` for `flynn route`, under a lease that expires when this router is gone."""
+        """Publish `problems` for `flynn route`, under a lease that expires when this router stops."""
         key = PROBLEMS_PREFIX + uuid4().hex
         while True:
             problems = self.problems()
@@ -196,19 +196,19 @@ class Router:
 
     async def _publish_ports(self) -> None:
         """Publish the bound TCP route ports, so that hostd opens them to jobs. Other programs' ports stay closed."""
-        published = None
+        published_ports = None
         while await self._ports_changed.wait():
             self._ports_changed.clear()
-            while (ports := self._ports) != published:
+            while (ports := self._ports) != published_ports:
                 try:
                     await self._store.put(ROUTED_PORTS + self._host_ip, msgspec.json.encode(ports))
-                    published = ports
+                    published_ports = ports
                 except ServiceError:
-                    published = None
+                    published_ports = None
                     await asyncio.sleep(RETRY_DELAY_S)
 
     async def _report_backend_ports(self) -> None:
-        """Report on request which ports this router may connect to, so that the controller does not reassign them."""
+        """On request, report the ports that this router may connect to, so that the controller does not reuse them."""
         async for event in self._store.watch(PORTS_REQUEST):
             if event.value is not None:
                 ports = {server.port for backend in self._haproxy.running.backends for server in backend.servers}
@@ -216,7 +216,7 @@ class Router:
                 reply = msgspec.json.encode((event.value.decode(), sorted(ports)))
                 try:
                     await self._store.put(PORTS_REPLIES + self._host_ip, reply)
-                except ServiceError as error:  # the controller asks again
+                except ServiceError as error:  # the controller retries
                     log.warning("failed to report backend ports: %s", error.message)
 
     async def _watch_instances(self) -> None:
@@ -230,7 +230,7 @@ class Router:
             self._changed.set()
 
     async def _probe_hosts(self) -> None:
-        """Exclude hosts that this router cannot reach. Their leases expire later, and never without a quorum."""
+        """Exclude hosts that this router cannot reach. Lease expiry is slower, and does not happen without a quorum."""
         while True:
             hosts = {
                 instance.host: instance.port for instance in self._instances.values() if instance.service == "hostd"
@@ -245,7 +245,7 @@ class Router:
             await asyncio.sleep(PROBE_INTERVAL_S)
 
     async def _reconcile(self) -> None:
-        exited: asyncio.Future[int] | None = None
+        exit_future: asyncio.Future[int] | None = None
         while True:
             self._changed.clear()
             retry_s: float | None = RETRY_DELAY_S
@@ -256,10 +256,10 @@ class Router:
                 self._ports_changed.set()
                 if self._haproxy.pid != old_pid:
                     log.info("HAProxy %d serves %d routes", self._haproxy.pid, len(self._routes))
-                    if exited is not None:
-                        exited.cancel()
-                    exited = asyncio.ensure_future(self._haproxy.wait_exited())
-                    exited.add_done_callback(lambda _: self._changed.set())
+                    if exit_future is not None:
+                        exit_future.cancel()
+                    exit_future = asyncio.ensure_future(self._haproxy.wait_exited())
+                    exit_future.add_done_callback(lambda _: self._changed.set())
                 if self.problems() != self._published_problems:
                     self._problems_changed.set()
                 if not self._haproxy.port_errors and not self._haproxy.is_reload_deferred:
@@ -269,9 +269,9 @@ class Router:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(retry_s):
                     await self._changed.wait()
-            if exited is not None and exited.done():
-                log.warning("HAProxy exited with status %s, restarting it", exited.result())
-                exited = None
+            if exit_future is not None and exit_future.done():
+                log.warning("HAProxy exited with status %s, restarting it", exit_future.result())
+                exit_future = None
 
     async def _sweep(self) -> None:
         while True:
@@ -294,10 +294,10 @@ async def _is_reachable(host: str, port: int) -> bool:
 
 
 def connections_max() -> int:
-    """Return the connection limit. Each client needs two descriptors, and all may use a quarter of the memory."""
-    files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    """Return the connection limit. Each client needs two descriptors, and together they may use a quarter of memory."""
+    descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min((files - RESERVED_FDS) // 2, memory_bytes // 4 // CONNECTION_BYTES)
+    return min((descriptors_max - RESERVED_FDS) // 2, memory_bytes // 4 // CONNECTION_BYTES)
 
 
 async def main() -> None:

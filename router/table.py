@@ -75,7 +75,7 @@ class RoutingTable:
     certificates: tuple[Certificate, ...] = ()
     backends: tuple[Backend, ...] = ()
     ca_pem: str = ""
-    """The cluster's CA bundle. Without it, servers with a `tls_name` are left out."""
+    """The cluster's CA bundle. Without it, servers with a `tls_name` are omitted."""
 
     @property
     def static_config(self) -> object:
@@ -85,9 +85,9 @@ class RoutingTable:
 
 def backend_name(service: str, mode: str, is_sticky: bool) -> str:
     """Return a backend name that is valid in HAProxy and unique to the service."""
-    clean = re.sub(r"[^a-z0-9-]", "_", service.lower())[:60]
+    safe_name = re.sub(r"[^a-z0-9-]", "_", service.lower())[:60]
     suffix = hashlib.sha256(service.encode()).hexdigest()[:8]
-    return f"{mode}-{clean}-{suffix}" + ("-sticky" if is_sticky else "")
+    return f"{mode}-{safe_name}-{suffix}" + ("-sticky" if is_sticky else "")
 
 
 def server_for(instance: Instance, has_proxy_header: bool = False, tls_name: str = "") -> BackendServer:
@@ -122,8 +122,8 @@ def build_table(
             http.setdefault(key, HttpRule(key, name))
             if route.certificate and route.private_key:
                 certificates.setdefault(route.domain.lower(), Certificate(route.domain.lower(), route.pem))
-        listening = [i for i in instances.get(route.service, ()) if i.protocol == "tcp"]
-        reachable = [i for i in listening if i.host not in unreachable_hosts] or listening
+        tcp_instances = [i for i in instances.get(route.service, ()) if i.protocol == "tcp"]
+        reachable = [i for i in tcp_instances if i.host not in unreachable_hosts] or tcp_instances
         tls_name = server_name(route.service) if route.service in HTTPS_SERVICES else ""
         if tls_name and not ca_pem:
             reachable = []

@@ -38,6 +38,6 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class RouteStatus(Route, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A route and its status. `problem` says why a router cannot serve it as configured."""
+    """A route and its status. `problem` explains why a router cannot serve it as configured."""
 
     problem: str = ""

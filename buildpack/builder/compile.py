@@ -116,30 +116,30 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     environment = tool_environment(task, job_environment)
     Path(environment["HOME"]).mkdir(exist_ok=True)
     clear_cache_of_other_stack(task.cache, platform.freedesktop_os_release()["VERSION_CODENAME"])
-    limit_cache_size(task.cache)  # before the build, because a full cache may have made the last one fail
+    limit_cache_size(task.cache)  # done first, because a full cache may have caused the previous build to fail
     source_fields = fetch_source(task, environment)
-    detected = detect.choose(task.app_dir, task.work, task.app_environment.get("BUILDPACK_URL", ""), environment)
-    output.step(f"{detected.display_name} app detected")
-    declared = procfile.read(task.app_dir)  # before compiling, so that a syntax error is reported immediately
-    if detected.pack.name != "dockerfile" and (packages := debian.read_aptfile(task.app_dir)):
+    detection = detect.choose(task.app_dir, task.work, task.app_environment.get("BUILDPACK_URL", ""), environment)
+    output.step(f"{detection.display_name} app detected")
+    procfile_types = procfile.read(task.app_dir)  # before compiling, so that a syntax error is reported immediately
+    if detection.pack.name != "dockerfile" and (packages := debian.read_aptfile(task.app_dir)):
         debian.install(packages, context.BuildContext(task.app_dir, task.cache, {}, environment), is_for_runtime=True)
-    run_buildpack(detected.pack, task, environment)
-    processes = process_types(detected, declared, task, environment)
+    run_buildpack(detection.pack, task, environment)
+    processes = process_types(detection, procfile_types, task, environment)
     image = task.app_dir / context.IMAGE
     if image.is_dir():
-        packed = slug.from_file(image / "layer")
+        packed_slug = slug.from_file(image / "layer")
     else:
         launcher.install(task.root, processes, task.subdirectory)
-        packed = slug.pack(task.root, task.work / "slug.tar.zst", task.unpacked_bytes_max)
-    if packed.size_bytes > SLUG_BYTES_MAX:
+        packed_slug = slug.pack(task.root, task.work / "slug.tar.zst", task.unpacked_bytes_max)
+    if packed_slug.size_bytes > SLUG_BYTES_MAX:
         raise BuildError(
-            f"Compiled slug size is {slug.human_size(packed.size_bytes)}; "
+            f"Compiled slug size is {slug.human_size(packed_slug.size_bytes)}; "
             f"the limit is {slug.human_size(SLUG_BYTES_MAX)}",
             slug.TOO_LARGE_HINT,
         )
-    output.step(f"Compiled slug size is {slug.human_size(packed.size_bytes)}")
+    output.step(f"Compiled slug size is {slug.human_size(packed_slug.size_bytes)}")
     config = json.loads((image / "config.json").read_bytes()) if image.is_dir() else None
-    upload(task, packed, detected.display_name, processes, {**source_fields, "image": config})
+    upload(task, packed_slug, detection.display_name, processes, {**source_fields, "image": config})
 
 
 def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, list[str]]:
@@ -186,31 +186,31 @@ def write_env_dir(directory: Path, environment: Mapping[str, str]) -> None:
 
 
 def process_types(
-    detected: detect.Detection, declared: Mapping[str, str], task: BuildTask, environment: Mapping[str, str]
+    detection: detect.Detection, procfile_types: Mapping[str, str], task: BuildTask, environment: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the Procfile's process types, plus the buildpack's defaults that it does not override."""
     output.step("Discovering process types")
-    if declared:
-        output.detail(f"Procfile declares types -> {', '.join(declared)}")
-    for name in [name for name, command in declared.items() if _CRONTAB.match(command)]:
+    if procfile_types:
+        output.detail(f"Procfile declares types -> {', '.join(procfile_types)}")
+    for name in [name for name, command in procfile_types.items() if _CRONTAB.match(command)]:
         output.warn(
             f"The command of {name} starts with a cron schedule, which a Procfile does not support.\n"
             f"Use: flynn cron add {name} 'SCHEDULE' -- COMMAND"
         )
-    defaults = release_defaults(detected.pack, task.app_dir, environment)
-    added = {name: command for name, command in defaults.items() if name not in declared}
-    if added:
-        output.detail(f"Default types for {detected.display_name} -> {', '.join(added)}")
-    if not declared and not added:
+    defaults = release_defaults(detection.pack, task.app_dir, environment)
+    default_processes = {name: command for name, command in defaults.items() if name not in procfile_types}
+    if default_processes:
+        output.detail(f"Default types for {detection.display_name} -> {', '.join(default_processes)}")
+    if not procfile_types and not default_processes:
         output.warn("No process types: add a Procfile with a line such as `web: COMMAND`")
-    return {**declared, **added}
+    return {**procfile_types, **default_processes}
 
 
 def release_defaults(pack: detect.Buildpack, app: Path, environment: Mapping[str, str]) -> dict[str, str]:
     """Return the buildpack's default process types, or none if it has no `bin/release`."""
     if pack.directory is None:
         return dict(pack.module().release(app))
-    if not pack.has("release"):
+    if not pack.has_script("release"):
         return {}
     result = pack.capture("release", app, environment)
     if result.returncode != 0:
@@ -225,15 +225,15 @@ def release_defaults(pack: detect.Buildpack, app: Path, environment: Mapping[str
 def default_types(text: str) -> dict[str, str]:
     """Extract `default_process_types` from the YAML output of `bin/release`. The build job has no YAML library."""
     types: dict[str, str] = {}
-    is_inside = False
+    is_in_section = False
     for line in text.splitlines():
         if not line.strip() or line.lstrip().startswith("#") or line.strip() == "---":
             continue
         if not line[0].isspace():
-            is_inside = line.split(":")[0].strip() == "default_process_types"
+            is_in_section = line.split(":")[0].strip() == "default_process_types"
             continue
         name, colon, value = line.strip().partition(":")
-        if is_inside and colon:
+        if is_in_section and colon:
             types[_unquote(name)] = _unquote(value)
     return types
 
@@ -248,21 +248,25 @@ def _unquote(text: str) -> str:
 
 
 def upload(
-    task: BuildTask, packed: slug.Slug, buildpack_name: str, processes: Mapping[str, str], fields: Mapping[str, object]
+    task: BuildTask,
+    packed_slug: slug.Slug,
+    buildpack_name: str,
+    processes: Mapping[str, str],
+    fields: Mapping[str, object],
 ) -> None:
     """Upload the slug, then the `BuildResult` that describes it."""
-    with packed.path.open("rb") as file:
-        transfer.upload(task.slug_url, "Failed to upload the slug", file, packed.size_bytes)
+    with packed_slug.path.open("rb") as file:
+        transfer.upload(task.slug_url, "Failed to upload the slug", file, packed_slug.size_bytes)
     result = {
         "buildpack": buildpack_name,
         "processes": dict(processes),
-        "digest": packed.digest,
-        "size_bytes": packed.size_bytes,
+        "digest": packed_slug.digest,
+        "size_bytes": packed_slug.size_bytes,
         "media_type": slug.MEDIA_TYPE,
         **fields,
     }
-    raw = json.dumps(result).encode()
-    transfer.upload(task.result_url, "Failed to upload the build result", io.BytesIO(raw), len(raw))
+    body = json.dumps(result).encode()
+    transfer.upload(task.result_url, "Failed to upload the build result", io.BytesIO(body), len(body))
 
 
 def limit_cache_size(cache: Path) -> None:
@@ -271,12 +275,12 @@ def limit_cache_size(cache: Path) -> None:
         return
     disk = os.statvfs(cache)
     limit_bytes = min(CACHE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 2)
-    # the whole volume is below the limit, so skip the directory walk
+    # The entire volume's usage is within the limit, so skip the directory walk.
     if (disk.f_blocks - disk.f_bfree) * disk.f_frsize <= limit_bytes:
         return
-    total = slug.disk_usage(cache)
-    if total > limit_bytes:
-        output.detail(f"Clearing the build cache, which has grown to {slug.human_size(total)}")
+    total_bytes = slug.disk_usage(cache)
+    if total_bytes > limit_bytes:
+        output.detail(f"Clearing the build cache, which has grown to {slug.human_size(total_bytes)}")
         _clear(cache)
 
 

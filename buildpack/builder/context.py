@@ -1,6 +1,6 @@
 """The build context and helpers shared by the built-in buildpacks.
 
-A built-in buildpack is a module in `packs` with `detect(app)`, `compile(ctx)` and `release(app)`, modelled on Heroku's
+A built-in buildpack is a module in `packs` with `detect(app)`, `compile(ctx)` and `release(app)`, modeled on Heroku's
 buildpack API.
 """
 

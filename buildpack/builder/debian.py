@@ -50,30 +50,30 @@ def read_aptfile(app: Path) -> list[str]:
     return names
 
 
-def is_recent(cached: Path) -> bool:
+def is_recent(cache_entry: Path) -> bool:
     """Return whether a cache directory exists and is younger than `CACHE_TTL_S`."""
-    return cached.is_dir() and 0 <= time.time() - cached.stat().st_mtime < CACHE_TTL_S  # noqa: TID251 — compared with an mtime
+    return cache_entry.is_dir() and 0 <= time.time() - cache_entry.stat().st_mtime < CACHE_TTL_S  # noqa: TID251 — compared with an mtime
 
 
 def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtime: bool = False) -> None:
     """Install packages in the build job, and also in the slug if `is_for_runtime`. Raises `BuildError`."""
     names = " ".join(packages)
     # Earlier packages are part of the cache key, because a cache entry omits the files that they installed.
-    record = ctx.app / ".hostd" / "packages"
-    record.parent.mkdir(exist_ok=True)
-    with record.open("a+") as file:
+    history_file = ctx.app / ".hostd" / "packages"
+    history_file.parent.mkdir(exist_ok=True)
+    with history_file.open("a+") as file:
         file.write(f"{names}\n")
         file.seek(0)
-        cached = ctx.cache / "debian" / hashlib.sha256(file.read().encode()).hexdigest()
-    if is_recent(cached):
+        cache_entry = ctx.cache / "debian" / hashlib.sha256(file.read().encode()).hexdigest()
+    if is_recent(cache_entry):
         output.step(f"Restoring Debian packages from the build cache: {names}")
-        ctx.copy(cached, Path("/"), _COPY_FAILED)
+        ctx.copy(cache_entry, Path("/"), _COPY_FAILED)
     else:
         output.step(f"Installing Debian packages: {names}")
-        shutil.rmtree(cached, ignore_errors=True)
-        staging = cached.with_name("new")
+        shutil.rmtree(cache_entry, ignore_errors=True)
+        staging = cache_entry.with_name("new")
         shutil.rmtree(staging, ignore_errors=True)
-        cached.parent.mkdir(parents=True, exist_ok=True)
+        cache_entry.parent.mkdir(parents=True, exist_ok=True)
         ctx.with_env(DEBIAN_FRONTEND="noninteractive").run(
             ["/bin/sh", "-c", _APT, "apt", str(ctx.cache / "apt"), str(staging), *packages],
             f"Failed to install Debian packages: {names}",
@@ -82,6 +82,6 @@ def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtim
             silent=True,
         )
         os.utime(staging)
-        staging.rename(cached)
+        staging.rename(cache_entry)
     if is_for_runtime:
-        ctx.copy(cached, ctx.app / SYSTEM, _COPY_FAILED)
+        ctx.copy(cache_entry, ctx.app / SYSTEM, _COPY_FAILED)

@@ -33,20 +33,20 @@ class Buildpack:
     name: str
     directory: Path | None = None
 
-    def command(self, verb: str, *arguments: Path) -> list[str]:
-        """Return the command line for `bin/VERB` of a custom buildpack."""
+    def command(self, script: str, *arguments: Path) -> list[str]:
+        """Return the command line for `bin/SCRIPT` of a custom buildpack."""
         assert self.directory is not None
-        return [str(self.directory / "bin" / verb), *map(str, arguments)]
+        return [str(self.directory / "bin" / script), *map(str, arguments)]
 
     def module(self) -> ModuleType:
         """Import and return the module of a built-in buildpack."""
         return importlib.import_module(f"buildpack.builder.packs.{self.name}")
 
-    def capture(self, verb: str, app: Path, environment: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
-        """Run `bin/VERB` and capture its output. Raises `BuildError` if it cannot start or times out."""
+    def capture(self, script: str, app: Path, environment: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
+        """Run `bin/SCRIPT` and capture its output. Raises `BuildError` if it cannot start or times out."""
         try:
             return subprocess.run(
-                self.command(verb, app),
+                self.command(script, app),
                 cwd=app,
                 env=environment,
                 stdin=subprocess.DEVNULL,
@@ -57,11 +57,11 @@ class Buildpack:
                 timeout=_SCRIPT_TIMEOUT_S,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise BuildError(f"Failed to run the buildpack's bin/{verb}: {error}") from error
+            raise BuildError(f"Failed to run the buildpack's bin/{script}: {error}") from error
 
-    def has(self, verb: str) -> bool:
-        """Return whether `bin/VERB` exists and is executable."""
-        return os.access(self.command(verb)[0], os.X_OK)
+    def has_script(self, script: str) -> bool:
+        """Return whether `bin/SCRIPT` exists and is executable."""
+        return os.access(self.command(script)[0], os.X_OK)
 
 
 @dataclass(frozen=True)
@@ -72,12 +72,12 @@ class Detection:
     display_name: str
 
 
-def choose(app: Path, work: Path, url: str, environment: Mapping[str, str]) -> Detection:
-    """Return the buildpack for the app. A git `url` is cloned into `work`. Raises `BuildError`."""
+def choose(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Detection:
+    """Return the buildpack for the app. A git `url` is cloned into `work_dir`. Raises `BuildError`."""
     if (name := url.removeprefix("heroku/")) in BUILT_IN:
         return Detection(Buildpack(name), _detect(Buildpack(name), app, environment) or name)
     if url:
-        pack = _custom(app, work, url, environment)
+        pack = _custom(app, work_dir, url, environment)
         display_name = _detect(pack, app, environment)
         if display_name is None:
             raise BuildError(f"App not compatible with buildpack: {_redact(url)}", "See its bin/detect.")
@@ -107,13 +107,13 @@ def _detect(pack: Buildpack, app: Path, environment: Mapping[str, str]) -> str |
     return lines[-1].strip() if lines else pack.name
 
 
-def _custom(app: Path, work: Path, url: str, environment: Mapping[str, str]) -> Buildpack:
-    directory = _clone(work, url, environment) if _GIT_URL.fullmatch(url) else _app_directory(app, url)
+def _custom(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Buildpack:
+    directory = _clone(work_dir, url, environment) if _GIT_URL.fullmatch(url) else _app_directory(app, url)
     pack = Buildpack(directory.name, directory)
-    for verb in ("detect", "compile"):
-        if not pack.has(verb):
+    for script in ("detect", "compile"):
+        if not pack.has_script(script):
             raise BuildError(
-                f"BUILDPACK_URL: {_redact(url)} is not a buildpack: bin/{verb} is missing or not executable",
+                f"BUILDPACK_URL: {_redact(url)} is not a buildpack: bin/{script} is missing or not executable",
                 "A buildpack must implement Heroku's buildpack API.",
             )
     return pack
@@ -129,12 +129,12 @@ def _app_directory(app: Path, path: str) -> Path:
     return directory
 
 
-def _clone(work: Path, url: str, environment: Mapping[str, str]) -> Path:
+def _clone(work_dir: Path, url: str, environment: Mapping[str, str]) -> Path:
     address, _, reference = url.partition("#")
     output.step(f"Fetching buildpack {_redact(url)}")
-    directory = work / "buildpack"
+    directory = work_dir / "buildpack"
     branch = ["--branch", reference] if reference else []
-    context.BuildContext(work, work, {}, environment).with_env(**context.GIT_NO_PROMPT).run(
+    context.BuildContext(work_dir, work_dir, {}, environment).with_env(**context.GIT_NO_PROMPT).run(
         ["git", "clone", "--quiet", "--depth", "1", "--recurse-submodules", *branch, "--", address, str(directory)],
         f"BUILDPACK_URL: failed to clone {_redact(url)}",
         "Check that the cluster can reach the URL, or commit the buildpack to a directory in the repository.",

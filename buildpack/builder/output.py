@@ -14,7 +14,7 @@ from buildpack.builder.errors import BuildError
 
 ARROW = "-----> "
 INDENT = "       "
-MARK = " !     "
+WARNING_PREFIX = " !     "
 
 
 def _print(prefix: str, text: str) -> None:
@@ -35,14 +35,14 @@ def detail(text: str) -> None:
 
 def warn(text: str) -> None:
     """Print a warning."""
-    _print(MARK, text)
+    _print(WARNING_PREFIX, text)
 
 
 def print_error(error: BuildError) -> None:
     """Print the error that ended the build, and its hint."""
-    _print(MARK, error.message)
+    _print(WARNING_PREFIX, error.message)
     if error.hint:
-        _print(MARK, error.hint)
+        _print(WARNING_PREFIX, error.hint)
 
 
 def run(
@@ -59,7 +59,7 @@ def run(
     With `silent`, the output is printed only if the program fails. Every line is also appended to `captured`, if given.
     Raises `BuildError` if the program cannot be started.
     """
-    buffered: list[str] = []
+    buffered_lines: list[str] = []
     try:
         process = subprocess.Popen(
             command,
@@ -80,10 +80,10 @@ def run(
             if captured is not None:
                 captured.append(line)
             if silent:
-                buffered.append(line)
+                buffered_lines.append(line)
             else:
                 _print(prefix, line.rstrip("\r\n"))
     if process.returncode != 0:
-        for line in buffered:
+        for line in buffered_lines:
             _print(prefix, line.rstrip("\r\n"))
     return process.returncode

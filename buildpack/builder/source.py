@@ -132,14 +132,14 @@ def select_subdirectory(root: Path, subdirectory: str) -> list[str]:
         )
     output.step(f"Building subdirectory {subdirectory}")
     if workspace.root_of(app):
-        others = [f":(exclude,literal){other.relative_to(root)}" for other in workspace.unrelated(root, app)]
-        retained, pathspecs = root, [".", *others]
+        exclusions = [f":(exclude,literal){path.relative_to(root)}" for path in workspace.unrelated_members(root, app)]
+        retained_dir, pathspecs = root, [".", *exclusions]
     else:
-        retained, pathspecs = app, [f":(literal){name}" for name in (subdirectory, *_ROOT_FILES)]
-    while retained != root:
-        for other in set(retained.parent.iterdir()) - {retained}:
-            _remove(other)
-        retained = retained.parent
+        retained_dir, pathspecs = app, [f":(literal){name}" for name in (subdirectory, *_ROOT_FILES)]
+    while retained_dir != root:
+        for path in set(retained_dir.parent.iterdir()) - {retained_dir}:
+            _remove(path)
+        retained_dir = retained_dir.parent
     (root / ".hostd").mkdir()
     (app / ".hostd").symlink_to(os.path.relpath(root / ".hostd", app))
     return pathspecs

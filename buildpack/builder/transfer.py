@@ -18,7 +18,7 @@ from buildpack.builder.errors import BuildError
 
 TIMEOUT_S = 60.0
 ATTEMPTS = 5
-_DISCONNECTED = (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError)
+_DISCONNECT_ERRORS = (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError)
 CHUNK_BYTES = 256 * 1024
 SERVER_NAME = "blobstore.discoverd"
 
@@ -69,7 +69,7 @@ def _request(
     content: IO[bytes] | None,
     headers: Mapping[str, str],
 ) -> http.client.HTTPResponse:
-    """Send a request, and repeat it if the server disconnects without a response.
+    """Send a request, and retry it if the server disconnects without a response.
 
     A build gets only spare CPU time. On a busy node it can miss the server's deadline for the TLS handshake or for the
     first request. The one-time URL is still unused in that case.
@@ -79,10 +79,12 @@ def _request(
     while True:
         try:
             connection.connect()
-            with suppress(*_DISCONNECTED):  # a server that rejects an upload sends its response before it disconnects
+            with suppress(
+                *_DISCONNECT_ERRORS
+            ):  # a server that rejects an upload sends its response before it disconnects
                 connection.request(method, target, content, headers)
             return connection.getresponse()
-        except _DISCONNECTED:
+        except _DISCONNECT_ERRORS:
             attempts_left -= 1
             if not attempts_left:
                 raise

@@ -28,18 +28,18 @@ _FIRST_BYTES_TIMEOUT_S = 0.5
 
 def listen(host: str = "", port: int | None = None) -> socket.socket:
     """Return a non-blocking listening socket, by default on `PORT`. Raises `OSError` if the port is in use."""
-    listening = socket.create_server((host, int(os.environ["PORT"]) if port is None else port), backlog=BACKLOG)
-    listening.setblocking(False)
-    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return listening
+    listener = socket.create_server((host, int(os.environ["PORT"]) if port is None else port), backlog=BACKLOG)
+    listener.setblocking(False)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener
 
 
-def wait_for_client(listening: socket.socket, timeout_s: float) -> list[socket.socket]:
+def wait_for_client(listener: socket.socket, timeout_s: float) -> list[socket.socket]:
     """Answer health checks until a client connects. Return its unread connection, or an empty list on timeout."""
     deadline_s = time.monotonic() + timeout_s
-    while (remaining_s := deadline_s - time.monotonic()) > 0 and select.select([listening], [], [], remaining_s)[0]:
+    while (remaining_s := deadline_s - time.monotonic()) > 0 and select.select([listener], [], [], remaining_s)[0]:
         try:
-            client, _ = listening.accept()
+            client, _ = listener.accept()
         except (BlockingIOError, ConnectionError):  # the client has already disconnected
             continue
         if _is_git_client(client):
@@ -53,9 +53,9 @@ def _is_git_client(client: socket.socket) -> bool:
     if not select.select([client], [], [], _FIRST_BYTES_TIMEOUT_S)[0]:
         return True  # the client is waiting for the SSH banner
     try:
-        first = client.recv(len(PING), socket.MSG_PEEK)
-        if first != PING:
-            return bool(first)
+        first_bytes = client.recv(len(PING), socket.MSG_PEEK)
+        if first_bytes != PING:
+            return bool(first_bytes)
         client.recv(4096)  # closing with unread data would reset the connection
         client.send(PONG)
     except OSError:
@@ -63,11 +63,11 @@ def _is_git_client(client: socket.socket) -> bool:
     return False
 
 
-def run_daemon(listening: socket.socket, clients: list[socket.socket]) -> int:
+def run_daemon(listener: socket.socket, clients: list[socket.socket]) -> int:
     """Run git-receive, handing over `clients`. Return its exit status, or 128 + N if signal N killed it."""
-    for sock in (listening, *clients):
+    for sock in (listener, *clients):
         sock.set_inheritable(True)
-    descriptors = [str(sock.fileno()) for sock in (listening, *clients)]
+    descriptors = [str(sock.fileno()) for sock in (listener, *clients)]
     pid = os.posix_spawn(sys.executable, [sys.executable, "-m", "buildpack.receive.daemon", *descriptors], os.environ)
     try:
         for client in clients:
@@ -83,13 +83,13 @@ def run_daemon(listening: socket.socket, clients: list[socket.socket]) -> int:
 def main() -> int:
     """Run git-receive once at startup, so that a broken one fails its deployment, and afterwards on demand."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    with listen() as listening:
+    with listen() as listener:
         clients: list[socket.socket] = []
         cleanup_at_s = 0.0
-        while not (status := run_daemon(listening, clients)):
+        while not (status := run_daemon(listener, clients)):
             if not clients:  # only a run without clients cleans up, so clients cannot postpone the cleanup
                 cleanup_at_s = time.monotonic() + CLEANUP_INTERVAL_S
-            clients = wait_for_client(listening, cleanup_at_s - time.monotonic())
+            clients = wait_for_client(listener, cleanup_at_s - time.monotonic())
     return status
 
 

@@ -62,7 +62,7 @@ SLOW_START_NOTICE_S = 2.0
 CLEANUP_TIMEOUT_S = 10.0
 _ENV, _PATHS = "build.env", "build.paths"
 """Release meta keys: a digest of the build's variables and images, and its pathspecs (empty means all files)."""
-_ENDED = frozenset({"down", "crashed", "failed"})
+_FINAL_STATES = frozenset({"down", "crashed", "failed"})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,15 +136,15 @@ class Builder:
     async def build(self, source: BuildSource, report: Report) -> BuildOutput:
         """Build a slug from the source. Raises `AppBuildFailed`."""
         await report(f"-----> Building {source.app.name}...")
-        current = await self._current(source.app)
+        current = await self._current_release(source.app)
         env = current.env if current else {}
-        stem = secrets.token_hex(16)
+        prefix = secrets.token_hex(16)
         instance, lfs_instances = (
             await self._blobstore.pick_instance(),
             await self._blobstore.instance_urls() if source.lfs_objects else [],
         )
         blobs = _TemporaryBlobs(
-            instance, f"{stem}-source", f"{stem}-slug", f"{stem}-result", f"{stem}-lfs", lfs_instances
+            instance, f"{prefix}-source", f"{prefix}-slug", f"{prefix}-result", f"{prefix}-lfs", lfs_instances
         )
         try:
             await self._blobstore.put_temp(blobs.instance, blobs.source, source.content)
@@ -159,7 +159,7 @@ class Builder:
 
         The commit is empty if the app's environment or the platform's images have changed since that build.
         """
-        current = await self._current(app)
+        current = await self._current_release(app)
         if current is None or current.meta.get(_ENV) != self._digest(current.env):
             return "", []
         return current.meta["git.commit"], current.meta[_PATHS].splitlines()
@@ -168,23 +168,23 @@ class Builder:
         inputs = [env, self._settings.build_artifact, self._settings.stack_artifact]
         return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
 
-    async def deploy(self, source: BuildSource, built: BuildOutput, report: Report) -> Release:
+    async def deploy(self, source: BuildSource, build_output: BuildOutput, report: Report) -> Release:
         """Create a release from the slug, deploy it, and return it once it is serving.
 
         An app's first release is scaled to one web process. Raises `DeploymentFailed`.
         """
         await report("-----> Creating release...")
-        current = await self._current(source.app)  # the configuration may have changed during the build
-        release = await self._create_release(source, current, built)
+        current = await self._current_release(source.app)  # the configuration may have changed during the build
+        release = await self._create_release(source, current, build_output)
         kinds = release.processes.keys() - {RELEASE_PROCESS}
         if RELEASE_PROCESS in release.processes:
-            await self._run_release_command(source.app, release, built.result, report)
-        # a concurrent change; rebase on it and retry
+            await self._run_release_command(source.app, release, build_output.result, report)
+        # If another deployment interferes, rebase the release on its result and retry.
         while (deployment := await self._start_deployment(release, current)) is None:
             await asyncio.sleep(RETRY_DELAY_S)
-            if (latest := await self._current(source.app)) != current:
-                current, release = latest, await self._create_release(source, latest, built)
-        await self._follow_deployment(deployment, report, has_old=bool(current and current.artifact_ids))
+            if (latest := await self._current_release(source.app)) != current:
+                current, release = latest, await self._create_release(source, latest, build_output)
+        await self._follow_deployment(deployment, report, has_old_release=bool(current and current.artifact_ids))
         await report("=====> Application deployed")
         if kinds and not any(deployment.processes.values()):
             kind = "web" if "web" in kinds else min(kinds)
@@ -193,10 +193,10 @@ class Builder:
 
     async def _start_deployment(self, release: Release, base: Release | None) -> Deployment | None:
         """Start a deployment. Return `None` if another one is in progress or has replaced the base release."""
-        start = {"web": 1} if "web" in release.processes and not (base and base.artifact_ids) else {}
-        new = NewDeployment(release_id=release.id, base_id=base.id if base else "", processes=start)
+        initial_scale = {"web": 1} if "web" in release.processes and not (base and base.artifact_ids) else {}
+        request = NewDeployment(release_id=release.id, base_id=base.id if base else "", processes=initial_scale)
         try:
-            return await self._controller.create_deployment(release.app_id, new)
+            return await self._controller.create_deployment(release.app_id, request)
         except (DeploymentInProgress, ReleaseOutdated):
             return None
 
@@ -204,7 +204,7 @@ class Builder:
         """Run the Procfile's `release` command, such as a database migration. Raises `DeploymentFailed`."""
         await report("-----> Running release command...")
         process = release.processes[RELEASE_PROCESS]
-        new = NewJob(
+        request = NewJob(
             args=(*SHELL, result.processes[RELEASE_PROCESS]) if result.image else RELEASE_COMMAND,
             release_id=release.id,
             is_detached=True,
@@ -212,14 +212,14 @@ class Builder:
             resources=process.resources,
             labels={"purpose": RELEASE_PROCESS},
         )
-        job = await self._run_job(app, new, report)
+        job = await self._run_job(app, request, report)
         if job.exit_status != 0:
             outcome = f"exited with status {job.exit_status}" if job.exit_status else f"could not start: {job.error}"
             raise DeploymentFailed(
                 f"the release command {outcome}", hint="see its output above; the new release was not deployed"
             )
 
-    async def _current(self, app: App) -> Release | None:
+    async def _current_release(self, app: App) -> Release | None:
         try:
             return await self._controller.current_release(app.id)
         except NoRelease:
@@ -240,24 +240,24 @@ class Builder:
                     return_exceptions=True,
                 )
 
-    async def _run_job(self, app: App, new: NewJob, report: Report) -> AppJob:
+    async def _run_job(self, app: App, request: NewJob, report: Report) -> AppJob:
         """Run a job, relay its output, and return it once it has ended. Raises `AppBuildFailed` on timeout."""
-        job = await self._controller.run_job(app.id, new)
-        ended: AppJob | None = None
+        job = await self._controller.run_job(app.id, request)
+        finished_job: AppJob | None = None
         try:
             async with asyncio.timeout(self._settings.timeout_s):
-                ended = await self._follow_job(app, job, report)
+                finished_job = await self._follow_job(app, job, report)
         except TimeoutError as error:
             raise AppBuildFailed(f"the job timed out after {self._settings.timeout_s:g} s and was stopped") from error
         finally:
-            if ended is None:
+            if finished_job is None:
                 await self._stop(app, job)
-        return ended
+        return finished_job
 
     async def _stop_orphans(self, app: App) -> None:
         """Stop build jobs left by a crashed git-receive, because two builds must not share the app's cache."""
         for job in await self._controller.jobs(app.id):
-            if job.args == BUILD_COMMAND and job.state not in _ENDED:
+            if job.args == BUILD_COMMAND and job.state not in _FINAL_STATES:
                 log.warning("stopping orphaned build job %s", job.id)
                 await self._stop(app, job)
 
@@ -312,9 +312,9 @@ class Builder:
         """Relay each line of the job's log exactly once, and return the job when it has ended."""
         last_sequence = -1
 
-        async def relay(*, is_follow: bool) -> None:
+        async def relay(*, is_following: bool) -> None:
             nonlocal last_sequence
-            async for line in self._controller.job_log(app.id, job.id, is_following=is_follow):
+            async for line in self._controller.job_log(app.id, job.id, is_following=is_following):
                 if line.sequence > last_sequence:
                     last_sequence = line.sequence
                     await report(line.text)
@@ -322,7 +322,7 @@ class Builder:
         async def relay_live() -> None:
             while True:
                 with contextlib.suppress(Unavailable, NotFound):  # the controller may be restarting
-                    await relay(is_follow=True)
+                    await relay(is_following=True)
                 await asyncio.sleep(RETRY_DELAY_S)
 
         async def report_slow_start() -> None:
@@ -332,20 +332,20 @@ class Builder:
 
         try:
             async with asyncio.TaskGroup() as tasks:
-                live = [tasks.create_task(relay_live()), tasks.create_task(report_slow_start())]
-                ended = await self._wait(app, job)
-                for task in live:
+                relay_tasks = [tasks.create_task(relay_live()), tasks.create_task(report_slow_start())]
+                finished_job = await self._wait(app, job)
+                for task in relay_tasks:
                     task.cancel()
         except ExceptionGroup as group:  # not `except*`, which before Python 3.11.4 wraps the exception raised in it
             raise group.exceptions[0] from None
-        await relay(is_follow=False)
-        return ended
+        await relay(is_following=False)
+        return finished_job
 
     async def _wait(self, app: App, job: AppJob) -> AppJob:
         """Return the job once it has ended. Tolerates a brief controller outage."""
         try:
             changes = _reconnecting(lambda: self._controller.wait_job(app.id, job.id))
-            return await anext(update async for update in changes if update.state in _ENDED)
+            return await anext(update async for update in changes if update.state in _FINAL_STATES)
         except NotFound as error:
             raise AppBuildFailed(
                 "the build job no longer exists", hint="its host may have stopped; push again"
@@ -390,18 +390,21 @@ class Builder:
 
     # The release
 
-    async def _create_release(self, source: BuildSource, current: Release | None, built: BuildOutput) -> Release:
-        paths = "\n".join(built.result.paths)
+    async def _create_release(self, source: BuildSource, current: Release | None, build_output: BuildOutput) -> Release:
+        paths = "\n".join(build_output.result.paths)
         previous = current.processes if current else {}
-        result = built.result
-        new = ProcessType(volumes=_common_volumes(previous.values()))
+        result = build_output.result
+        default_process = ProcessType(volumes=_common_volumes(previous.values()))
         processes = {
-            type: _process(source.app, type, previous.get(type, new), result) for type in sorted(result.processes)
+            type: _process(source.app, type, previous.get(type, default_process), result)
+            for type in sorted(result.processes)
         }
         return await self._controller.create_release(
             source.app.id,
             NewRelease(
-                artifact_ids=(built.slug.id,) if result.image else (self._settings.stack_artifact, built.slug.id),
+                artifact_ids=(build_output.slug.id,)
+                if result.image
+                else (self._settings.stack_artifact, build_output.slug.id),
                 env=current.env if current else {},
                 processes=processes,
                 meta={
@@ -409,24 +412,24 @@ class Builder:
                     "git.commit": source.commit,
                     "git.branch": source.branch,
                     "git.pusher": source.pusher,
-                    _ENV: self._digest(built.env),
+                    _ENV: self._digest(build_output.env),
                     _PATHS: paths if len(paths) <= PATHS_CHARS_MAX else "",
                 },
             ),
         )
 
-    async def _follow_deployment(self, deployment: Deployment, report: Report, *, has_old: bool) -> None:
-        reported: set[tuple[str, str]] = set()
+    async def _follow_deployment(self, deployment: Deployment, report: Report, *, has_old_release: bool) -> None:
+        reported_states: set[tuple[str, str]] = set()
         async for event in _reconnecting(lambda: self._controller.deployment_events(deployment.id)):
-            if event.job_id and (event.job_id, event.job_state) not in reported:
-                reported.add((event.job_id, event.job_state))
+            if event.job_id and (event.job_id, event.job_state) not in reported_states:
+                reported_states.add((event.job_id, event.job_state))
                 await report(f"       {event.job_type} {event.job_id} is {event.job_state}")
             if event.status == "complete":
                 return
             if event.status == "failed":
                 raise DeploymentFailed(
                     f"the new release failed to start: {event.error}",
-                    hint="the old release keeps serving" if has_old else "fix the error and push again",
+                    hint="the old release keeps serving" if has_old_release else "fix the error and push again",
                 )
 
 
@@ -453,7 +456,7 @@ def _common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]
     return tuple(volume for volume in first if all(volume in volumes for volumes in others))
 
 
-def _process(app: App, type: str, before: ProcessType, result: BuildResult) -> ProcessType:
+def _process(app: App, type: str, previous: ProcessType, result: BuildResult) -> ProcessType:
     """Return a process type with its previous settings, and arguments that start it through the slug's launcher.
 
     For an image, run its default command, or pass the Procfile's command to its entrypoint as `docker run` does.
@@ -462,8 +465,8 @@ def _process(app: App, type: str, before: ProcessType, result: BuildResult) -> P
     if result.image:
         command = result.processes[type]
         args = (*result.image.entrypoint, *SHELL, command) if command else ()
-    ports = before.ports or ((Port(service=service_name(app.name, type)),) if is_web(type) else ())
-    return msgspec.structs.replace(before, args=args, ports=ports)
+    ports = previous.ports or ((Port(service=service_name(app.name, type)),) if is_web(type) else ())
+    return msgspec.structs.replace(previous, args=args, ports=ports)
 
 
 def _check_build_job(job: AppJob) -> None:

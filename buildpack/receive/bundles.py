@@ -74,7 +74,7 @@ class BundleStore:
         self._repositories = repositories
         self._quotas: WeakValueDictionary[str, LfsQuota] = WeakValueDictionary()
         self._leases: set[int] = set()
-        self._updating: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._update_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def all(self) -> dict[str, BundleChain]:
         """Return the bundle chain of every repository, by app ID."""
@@ -115,7 +115,7 @@ class BundleStore:
     @asynccontextmanager
     async def push_lock(self, app_id: str, report: Callable[[str], None]) -> AsyncIterator[None]:
         """Hold the app's cluster-wide push lock. Raises `PushInProgress` if it is not free within `LOCK_TIMEOUT_S`."""
-        lease = await self._lease()
+        lease = await self._grant_lease()
         self._leases.add(lease)
         try:
             await self._acquire_lock(app_id, lease, report)
@@ -125,7 +125,7 @@ class BundleStore:
             with suppress(ServiceError):  # the lease expires anyway
                 await self._store.lease_revoke(lease)
 
-    async def _lease(self) -> int:
+    async def _grant_lease(self) -> int:
         """Acquire a lease, retrying while the store has no leader or is recovering from a full disk."""
         deadline_s = clock.monotonic_s() + LEASE_TTL_S
         while True:
@@ -166,7 +166,7 @@ class BundleStore:
 
         Raises `Unavailable` if a bundle cannot be fetched. A partial update is safe to retry.
         """
-        async with self._updating[app_id]:
+        async with self._update_locks[app_id]:
             repository = await self._repositories.prepare(app_id)
             entry = await self._store.get(REPOSITORIES + app_id)
             if entry is None:
@@ -177,16 +177,16 @@ class BundleStore:
             local_state = refs_digest(refs)
             if not chain.bundles:  # after `flynn repository reset`
                 if len(refs) > 1:
-                    await self._empty(app_id)
+                    await self._reset_local_copy(app_id)
             elif local_state != states[-1]:
-                applied = max((number for number, state in enumerate(states) if state == local_state), default=0)
-                for bundle in chain.bundles[applied:]:
+                applied_count = max((number for number, state in enumerate(states) if state == local_state), default=0)
+                for bundle in chain.bundles[applied_count:]:
                     await self._apply_bundle(app_id, repository, bundle)
                 await self._repositories.set_head(repository, chain.head)
                 await self._repositories.pack_refs(repository)
             return StoredChain(entry.mod_revision, chain)
 
-    async def _empty(self, app_id: str) -> None:
+    async def _reset_local_copy(self, app_id: str) -> None:
         await self._repositories.remove(app_id)
         await self._repositories.prepare(app_id)
 
@@ -196,7 +196,7 @@ class BundleStore:
         A bundle is lost only if the disks of all `member_count` nodes respond and none has it. Otherwise return `None`.
         The record stays until a push replaces it, so another node can still restore the bundles from its copy.
         """
-        async with self._updating[app_id]:
+        async with self._update_locks[app_id]:
             entry = await self._store.get(REPOSITORIES + app_id)
             if entry is None:
                 return None
@@ -207,7 +207,7 @@ class BundleStore:
                 missing -= {blob.digest for blob in await self._blobstore.list_blobs(instance)}
             if not missing or not 0 < member_count <= len(disks):
                 return None
-            await self._empty(app_id)
+            await self._reset_local_copy(app_id)
             return StoredChain(entry.mod_revision, msgspec.structs.replace(chain, bundles=()))
 
     async def _apply_bundle(self, app_id: str, repository: Path, bundle: Bundle) -> None:
@@ -237,18 +237,20 @@ class BundleStore:
         The bundle is incremental, unless the chain has `BUNDLES_MAX` entries or its increments outweigh its first
         bundle. Then a complete bundle starts a new chain.
         """
-        before = chain.bundles if chain else ()
-        if len(before) >= BUNDLES_MAX or sum(bundle.size_bytes for bundle in before[1:]) > sum(
-            bundle.size_bytes for bundle in before[:1]
+        base_bundles = chain.bundles if chain else ()
+        if len(base_bundles) >= BUNDLES_MAX or sum(bundle.size_bytes for bundle in base_bundles[1:]) > sum(
+            bundle.size_bytes for bundle in base_bundles[:1]
         ):
-            before = ()
-        known = await self._repositories.refs(repository) if before else {}
+            base_bundles = ()
+        known_refs = await self._repositories.refs(repository) if base_bundles else {}
         name = f"bundle-{secrets.token_hex(16)}"
         instance = await self._blobstore.pick_instance()
-        await self._blobstore.put_temp(instance, name, self._repositories.bundle(repository, refs, known, quarantine))
+        await self._blobstore.put_temp(
+            instance, name, self._repositories.bundle(repository, refs, known_refs, quarantine)
+        )
         blob = await self._blobstore.commit_temp(instance, name, app_id=repository.stem)
-        added = Bundle(digest=blob.digest, size_bytes=blob.size_bytes, state=refs_digest(refs))
-        return BundleChain(bundles=(*before, added), head=refs["HEAD"], files=chain.files if chain else ())
+        new_bundle = Bundle(digest=blob.digest, size_bytes=blob.size_bytes, state=refs_digest(refs))
+        return BundleChain(bundles=(*base_bundles, new_bundle), head=refs["HEAD"], files=chain.files if chain else ())
 
     async def record(self, app_id: str, previous: StoredChain, chain: BundleChain) -> None:
         """Store the chain of a push. Raises `PushOvertaken` if another push was recorded since `previous` was read."""
@@ -260,9 +262,8 @@ class BundleStore:
                 return
             except TransactionFailed as error:
                 entry = await self._store.get(key)
-                if (
-                    entry is not None and entry.value == value
-                ):  # an earlier attempt succeeded, but its response was lost
+                # An earlier attempt may have succeeded even though its response was lost.
+                if entry is not None and entry.value == value:
                     return
                 raise PushOvertaken(
                     "another push updated the repository first", hint="git pull, then push again"
@@ -272,11 +273,13 @@ class BundleStore:
                     raise
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def restore_from_copy(self, app_id: str, lost: BundleChain | None) -> None:
-        """Store a complete bundle from the local copy, if the stored chain is still `lost` (damaged or absent)."""
-        stored = await self.update(app_id)
+    async def restore_from_copy(self, app_id: str, lost_chain: BundleChain | None) -> None:
+        """Store a full bundle from the local copy if the stored chain is still `lost_chain` (damaged or absent)."""
+        stored_chain = await self.update(app_id)
         repository = self._repositories.path(app_id)
         refs = await self._repositories.refs(repository)
-        if stored.chain == lost and len(refs) > 1:
+        if stored_chain.chain == lost_chain and len(refs) > 1:
             chain = await self.upload(repository, refs, None)
-            await self.record(app_id, stored, msgspec.structs.replace(chain, files=lost.files if lost else ()))
+            await self.record(
+                app_id, stored_chain, msgspec.structs.replace(chain, files=lost_chain.files if lost_chain else ())
+            )

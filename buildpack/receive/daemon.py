@@ -282,7 +282,7 @@ class GitServer:
         push = Push(app, self._repositories.path(app.id), pusher, deadline)
         with self._hooks.registered(push) as token:
             async with self._bundles.push_lock(app.id, lambda text: process.stderr.write(f"{text}\n".encode())):
-                push.stored = await self._update_for_push(app, process)
+                push.stored_chain = await self._update_for_push(app, process)
                 return await self._receive_pack(process, push, token)
 
     async def _update_for_push(self, app: App, process: asyncssh.SSHServerProcess[bytes]) -> StoredChain:
@@ -290,19 +290,19 @@ class GitServer:
         try:
             return await self._bundles.update(app.id)
         except RepositoryMissing:
-            stored = await self._bundles.restart_if_lost(app.id, (await self._controller.cluster()).member_count)
-            if stored is None:
+            stored_chain = await self._bundles.restart_if_lost(app.id, (await self._controller.cluster()).member_count)
+            if stored_chain is None:
                 raise
         log.warning("the repository of %s is lost; this push replaces it", app.name)
         process.stderr.write(REPOSITORY_LOST)
-        return stored
+        return stored_chain
 
     async def _receive_pack(self, process: asyncssh.SSHServerProcess[bytes], push: Push, token: str) -> int:
         """Run `git receive-pack`. The pre-receive hook decides whether the push is accepted."""
-        extra = {"HOSTD_PUSH_TOKEN": token, "HOSTD_PUSH_SOCKET": str(self._hooks.socket)}
-        sent = ByteCounter()
-        status = await _bridge(process, self._repositories.receive_command(push.repository), extra, sent)
-        if sent.count_bytes > len(NOTHING_TO_PUSH) and not push.has_hook_run:
+        extra_env = {"HOSTD_PUSH_TOKEN": token, "HOSTD_PUSH_SOCKET": str(self._hooks.socket)}
+        counter = ByteCounter()
+        status = await _bridge(process, self._repositories.receive_command(push.repository), extra_env, counter)
+        if counter.count_bytes > len(NOTHING_TO_PUSH) and not push.has_hook_run:
             process.stderr.write(OBJECTS_REFUSED)
         await self._repositories.pack_refs(push.repository)
         return status
@@ -314,8 +314,8 @@ class GitServer:
         """
         self._linger_until_s = max(self._linger_until_s, clock.monotonic_s() + idle_s)
         while True:
-            next_s = clock.monotonic_s() + CLEANUP_INTERVAL_S
-            while clock.monotonic_s() < next_s:
+            next_cleanup_s = clock.monotonic_s() + CLEANUP_INTERVAL_S
+            while clock.monotonic_s() < next_cleanup_s:
                 await asyncio.sleep(min(1.0, CLEANUP_INTERVAL_S))
                 if clock.monotonic_s() > self._linger_until_s and not has_clients():
                     return
@@ -325,7 +325,7 @@ class GitServer:
         """Remove the data of deleted apps, and store repositories again if their bundles are missing."""
         try:
             chains = await self._bundles.all()
-            # before the blobs, so that a new upload is not taken for a deleted one
+            # List uploads before blobs, so that a new upload is not mistaken for a deleted one.
             uploads = await self._bundles.lfs_uploads()
             blobs = await self._delete_unreferenced_blobs()
             await self._bundles.release_lfs_uploads(uploads, blobs)
@@ -336,17 +336,19 @@ class GitServer:
 
     async def _delete_unreferenced_blobs(self) -> set[str]:
         """Delete unreferenced blobs, left by deleted apps and failed pushes. Return all digests listed beforehand."""
-        stored = {
+        digests_by_instance = {
             instance: {blob.digest for blob in await self._blobstore.list_blobs(instance)}
             for instance in await self._blobstore.instance_urls()
         }
-        referenced = {layer.digest for artifact in await self._controller.artifacts() for layer in artifact.layers}
+        referenced_digests = {
+            layer.digest for artifact in await self._controller.artifacts() for layer in artifact.layers
+        }
         for chain in (await self._bundles.all()).values():
-            referenced |= {*chain.files, *(bundle.digest for bundle in chain.bundles)}
-        for instance, digests in stored.items():
-            for digest in sorted(digests - referenced):
+            referenced_digests |= {*chain.files, *(bundle.digest for bundle in chain.bundles)}
+        for instance, digests in digests_by_instance.items():
+            for digest in sorted(digests - referenced_digests):
                 await self._blobstore.delete(instance, digest, min_age_s=UNREFERENCED_RETENTION_S)
-        return set().union(*stored.values())
+        return set().union(*digests_by_instance.values())
 
     async def _reconcile_repository(self, id: str, chain: BundleChain | None, blobs: set[str]) -> None:
         is_local = id in self._repositories.ids()
@@ -387,13 +389,13 @@ def _refuse(process: asyncssh.SSHServerProcess[bytes], error: ServiceError) -> N
 async def _bridge(
     process: asyncssh.SSHServerProcess[bytes],
     command: list[str],
-    extra: Mapping[str, str],
-    sent: ByteCounter | None = None,
+    extra_env: Mapping[str, str],
+    counter: ByteCounter | None = None,
 ) -> int:
     """Run git on the client's streams and return its exit status. Stop git and its hook if the client disconnects."""
     git = await asyncio.create_subprocess_exec(
         *command,
-        env={**git_environment(), **extra},
+        env={**git_environment(), **extra_env},
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -406,23 +408,25 @@ async def _bridge(
     assert git.stderr is not None
     try:
         async with asyncio.TaskGroup() as tasks:
-            feed = tasks.create_task(_feed(process, git.stdin, sent or ByteCounter()))
-            watch = tasks.create_task(_stop_on_disconnect(process, git))
-            out = tasks.create_task(_relay(git.stdout, process.stdout))
-            err = tasks.create_task(_relay(git.stderr, process.stderr))
+            stdin_task = tasks.create_task(_relay_stdin(process, git.stdin, counter or ByteCounter()))
+            disconnect_task = tasks.create_task(_stop_on_disconnect(process, git))
+            stdout_task = tasks.create_task(_relay(git.stdout, process.stdout))
+            stderr_task = tasks.create_task(_relay(git.stderr, process.stderr))
             status = await git.wait()
-            await asyncio.wait({out, err}, timeout=GIT_STOP_TIMEOUT_S)
-            for task in (feed, watch, out, err):
+            await asyncio.wait({stdout_task, stderr_task}, timeout=GIT_STOP_TIMEOUT_S)
+            for task in (stdin_task, disconnect_task, stdout_task, stderr_task):
                 task.cancel()
     finally:
         _signal_group(git, signal.SIGKILL)
     return status if status >= 0 else 128 - status
 
 
-async def _feed(process: asyncssh.SSHServerProcess[bytes], stdin: asyncio.StreamWriter, sent: ByteCounter) -> None:
+async def _relay_stdin(
+    process: asyncssh.SSHServerProcess[bytes], stdin: asyncio.StreamWriter, counter: ByteCounter
+) -> None:
     with contextlib.suppress(OSError, asyncssh.Error):  # git or the client exited; `_bridge` handles both
         while chunk := await process.stdin.read(CHUNK_BYTES):
-            sent.count_bytes += len(chunk)
+            counter.count_bytes += len(chunk)
             stdin.write(chunk)
             await stdin.drain()
         stdin.close()
@@ -451,7 +455,7 @@ def _signal_group(git: asyncio.subprocess.Process, number: signal.Signals) -> No
 
 @asynccontextmanager
 async def running(
-    settings: ReceiveSettings, listening: socket.socket, clients: Sequence[socket.socket] = ()
+    settings: ReceiveSettings, listener: socket.socket, clients: Sequence[socket.socket] = ()
 ) -> AsyncIterator[int]:
     """Run git-receive on a listening socket and yield its port. `clients` are connections already accepted.
 
@@ -459,7 +463,7 @@ async def running(
     socket is closed on exit.
     """
     keys = host_keys(settings.host_keys)
-    with listening, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
+    with listener, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
         repositories = Repositories(settings.data, Path(scratch, "hooks"), reserve_bytes=settings.reserve_bytes)
         repositories.open(may_have_crashed=not clients)  # the first run after a crash never has a client
         blobstore = BlobClient(settings.blobstore_url, settings.blobstore_key, peer=settings.blobstore_peer)
@@ -476,7 +480,7 @@ async def running(
             )
             server = GitServer(controller, blobstore, repositories, bundles, hooks)
             ssh_server = SshFrontend(controller, settings.router_token, keys, server.handle)
-            acceptor = Acceptor(listening, None, ssh_server.connection, CONNECTIONS_MAX)
+            acceptor = Acceptor(listener, None, ssh_server.connection, CONNECTIONS_MAX)
 
             async def clean_up() -> None:
                 if not clients:  # otherwise an unauthenticated client could trigger a cluster-wide scan
@@ -492,7 +496,7 @@ async def running(
                     tasks.create_task(work) for work in (acceptor.serve(clients), bundles.renew(), clean_up())
                 ]
                 try:
-                    yield listening.getsockname()[1]
+                    yield listener.getsockname()[1]
                 finally:
                     for task in background:
                         task.cancel()
@@ -504,11 +508,11 @@ def main() -> None:
     wire_logging.configure()
     settings = ReceiveSettings.read(os.environ)
     if sys.argv[1:]:
-        listening, *clients = (socket.socket(fileno=int(number)) for number in sys.argv[1:])
-        listening.setblocking(False)
+        listener, *clients = (socket.socket(fileno=int(number)) for number in sys.argv[1:])
+        listener.setblocking(False)
     else:  # run without the activator
-        settings, listening, clients = replace(settings, idle_s=math.inf), activator.listen(), []
-    asyncio.run(run_until_signal(running(settings, listening, clients)))
+        settings, listener, clients = replace(settings, idle_s=math.inf), activator.listen(), []
+    asyncio.run(run_until_signal(running(settings, listener, clients)))
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ class _Waiter:
     key: str
     round: int
     position: int = -1
-    moved: asyncio.Event = field(default_factory=asyncio.Event)
+    position_changed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class FairSemaphore:
@@ -28,7 +28,7 @@ class FairSemaphore:
     def __init__(self, count: int, per_key_max: int) -> None:
         self._count = count
         self._per_key_max = per_key_max
-        self._held: Counter[str] = Counter()
+        self._slots_by_key: Counter[str] = Counter()
         self._queue: list[_Waiter] = []
         self._round = 0
         self._rounds: dict[str, int] = {}
@@ -36,7 +36,7 @@ class FairSemaphore:
 
     def request_count(self, key: str) -> int:
         """Return the number of slots that a key holds or waits for."""
-        return self._held[key] + sum(waiter.key == key for waiter in self._queue)
+        return self._slots_by_key[key] + sum(waiter.key == key for waiter in self._queue)
 
     @asynccontextmanager
     async def slot(self, key: str, notify: Callable[[int], Awaitable[None]]) -> AsyncIterator[None]:
@@ -47,29 +47,29 @@ class FairSemaphore:
         self._advance()
         try:
             while waiter.position:
-                waiter.moved.clear()
+                waiter.position_changed.clear()
                 await notify(waiter.position)
-                await waiter.moved.wait()
+                await waiter.position_changed.wait()
             yield
         finally:
             if waiter.position:
                 self._queue.remove(waiter)
             else:
-                self._held[key] -= 1
+                self._slots_by_key[key] -= 1
             self._advance()
 
     def _advance(self) -> None:
         """Assign free slots in queue order, and update the positions of the remaining waiters."""
         position = 0
         for waiter in sorted(self._queue, key=lambda waiter: waiter.round):
-            if self._held.total() < self._count and self._held[waiter.key] < self._per_key_max:
+            if self._slots_by_key.total() < self._count and self._slots_by_key[waiter.key] < self._per_key_max:
                 self._queue.remove(waiter)
-                self._held[waiter.key] += 1
+                self._slots_by_key[waiter.key] += 1
                 self._round = max(self._round, waiter.round)
                 waiter.position = 0
-                waiter.moved.set()
+                waiter.position_changed.set()
                 continue
             position += 1
             if waiter.position != position:
                 waiter.position = position
-                waiter.moved.set()
+                waiter.position_changed.set()

@@ -26,7 +26,7 @@ from hostd.types import MIB
 
 PACKET_BYTES = 32 * 1024
 _FLUSH, _DELIMITER = b"0000", b"0001"
-_WITHOUT_CONTENT = ("version", "verify-object", "list-lock", "list-locks", "quit")
+_VERBS_WITHOUT_CONTENT = ("version", "verify-object", "list-lock", "list-locks", "quit")
 _BATCH_ENTRY = re.compile(rb"([0-9a-f]{64}) (\d+)")
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 _SIZE = re.compile(rb"size=(\d{1,18})\n?")
@@ -37,7 +37,7 @@ BATCH_OBJECTS_MAX = 1000
 class LfsSession:
     """One client's `upload` or `download` session.
 
-    `stored` are the digests of the objects of the app's last push. `scratch` is a directory for staging downloads.
+    `stored_digests` identify the objects of the app's last push. `scratch` is a directory for staging downloads.
     `quota` limits and records uploads.
     """
 
@@ -46,14 +46,14 @@ class LfsSession:
         process: asyncssh.SSHServerProcess[bytes],
         operation: str,
         blobstore: BlobClient,
-        stored: Collection[str],
+        stored_digests: Collection[str],
         scratch: Path,
         quota: LfsQuota,
     ) -> None:
         self._in, self._out = process.stdin, process.stdout
         self._operation = operation
         self._blobstore = blobstore
-        self._stored = stored
+        self._stored_digests = stored_digests
         self._scratch = scratch
         self._quota = quota
         self._is_complete = True
@@ -86,7 +86,7 @@ class LfsSession:
         elif verb == "get-object":
             await self._skip()
             await self._get(digest)
-        elif verb in _WITHOUT_CONTENT:
+        elif verb in _VERBS_WITHOUT_CONTENT:
             await self._skip()
             self._respond(200)
         else:
@@ -95,7 +95,7 @@ class LfsSession:
     async def _batch(self) -> None:
         objects: list[tuple[str, int]] = []
         for _ in range(2):  # the arguments, then the objects
-            async for packet in self._part():
+            async for packet in self._section_packets():
                 if match := _BATCH_ENTRY.match(packet):
                     objects.append((match[1].decode(), int(match[2])))
                 if len(objects) > BATCH_OBJECTS_MAX:
@@ -109,7 +109,7 @@ class LfsSession:
         if not _DIGEST.fullmatch(digest):
             raise Invalid("an object ID must be 64 lowercase hex digits")
         size_bytes = -1
-        async for packet in self._part():
+        async for packet in self._section_packets():
             if match := _SIZE.fullmatch(packet):
                 size_bytes = int(match[1])
         if not 0 <= size_bytes <= PUSH_BYTES_MAX:
@@ -122,19 +122,19 @@ class LfsSession:
         """Return an object's line in a batch response: the session's operation, or `noop`."""
         if size_bytes > PUSH_BYTES_MAX:
             raise BlobTooLarge(f"a file is {size_bytes // MIB} MiB; the limit is {PUSH_BYTES_MAX // MIB} MiB")
-        is_stored = f"sha256:{id}" in self._stored
+        is_stored = f"sha256:{id}" in self._stored_digests
         return f"{id} {size_bytes} {self._operation if is_stored == (self._operation == 'download') else 'noop'}"
 
     async def _content(self, bytes_max: int) -> AsyncIterator[bytes]:
         size_bytes = 0
-        async for packet in self._part():
+        async for packet in self._section_packets():
             size_bytes += len(packet)
             if size_bytes > bytes_max:
                 raise BlobTooLarge("the file is larger than its declared size")
             yield packet
 
     async def _get(self, digest: str) -> None:
-        if digest not in self._stored:
+        if digest not in self._stored_digests:
             raise BlobNotFound("the last push has no such file")
         with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="new-") as file:
             await self._blobstore.fetch(digest, Path(file.name))
@@ -155,7 +155,7 @@ class LfsSession:
             return None
         return await self._in.readexactly(int(length, 16) - 4)
 
-    async def _part(self) -> AsyncIterator[bytes]:
+    async def _section_packets(self) -> AsyncIterator[bytes]:
         while not self._is_complete and (packet := await self._packet()) is not None:
             yield packet
 

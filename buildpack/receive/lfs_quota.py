@@ -16,13 +16,13 @@ APP_OBJECTS_MAX = 10_000
 class LfsQuota:
     """One app's uploads, stored as one key per digest below `prefix`.
 
-    Uploads that run at the same time through other nodes are counted from the next `load` on.
+    Concurrent uploads through other nodes are not counted until the next `load`.
     """
 
     def __init__(self, store: Store, prefix: str) -> None:
         self._store = store
         self._prefix = prefix
-        self._in_progress: list[int] = []
+        self._pending_sizes: list[int] = []
         self.uploaded: dict[str, int] = {}
         """The size in bytes, by digest."""
 
@@ -30,22 +30,22 @@ class LfsQuota:
         """Read the app's uploads from the store."""
         before = set(self.uploaded)
         items = (await self._store.range(self._prefix)).items
-        newer = {digest: size for digest, size in self.uploaded.items() if digest not in before}
-        self.uploaded = {kv.key.removeprefix(self._prefix): int(kv.value) for kv in items} | newer
+        new_uploads = {digest: size for digest, size in self.uploaded.items() if digest not in before}
+        self.uploaded = {kv.key.removeprefix(self._prefix): int(kv.value) for kv in items} | new_uploads
 
     @asynccontextmanager
     async def reserved(self, digest: str, size_bytes: int) -> AsyncIterator[None]:
         """Reserve quota during an upload, and record the object if it succeeds. Raises `BlobTooLarge`."""
-        sizes = [*(size for other, size in self.uploaded.items() if other != digest), *self._in_progress, size_bytes]
+        sizes = [*(size for other, size in self.uploaded.items() if other != digest), *self._pending_sizes, size_bytes]
         if len(sizes) > APP_OBJECTS_MAX or sum(sizes) > APP_BYTES_MAX:
             raise BlobTooLarge(
-                f"the app's Git LFS quota of {APP_BYTES_MAX // MIB} MiB in {APP_OBJECTS_MAX} files is used up;",
+                f"the app's Git LFS quota of {APP_BYTES_MAX // MIB} MiB in {APP_OBJECTS_MAX} files is exhausted;",
                 hint="files that the last push does not need are removed about two hours after their upload",
             )
-        self._in_progress.append(size_bytes)
+        self._pending_sizes.append(size_bytes)
         try:
             yield
             await self._store.put(self._prefix + digest, str(size_bytes).encode())
             self.uploaded[digest] = size_bytes
         finally:
-            self._in_progress.remove(size_bytes)
+            self._pending_sizes.remove(size_bytes)

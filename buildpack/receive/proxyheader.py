@@ -20,7 +20,7 @@ from buildpack.errors import HeaderRefused
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 HEADER_BYTES_MAX = 536
 """The largest header that a proxy may send."""
-_FIXED = struct.Struct("!12sBBH")
+_FIXED_HEADER = struct.Struct("!12sBBH")
 _VERSION_2_PROXY = 0x21
 _ADDRESS_BYTES = {0x11: 4, 0x21: 16}
 """TCP over IPv4 and over IPv6."""
@@ -29,7 +29,7 @@ _UNIQUE_ID = 0x05
 
 
 def signature_of(address: bytes, token: str) -> bytes:
-    """Return the HMAC-SHA256 of a packed address in uppercase hexadecimal, as HAProxy's `hmac` and `hex` write it."""
+    """Return the HMAC-SHA256 of a packed address in uppercase hexadecimal, as HAProxy's `hmac` and `hex` format it."""
     return hmac.digest(token.encode(), address, "sha256").hex().upper().encode()
 
 
@@ -38,20 +38,20 @@ def read(data: bytes, tokens: str) -> tuple[str, bytes] | None:
 
     `tokens` is a comma-separated list. Raises `HeaderRefused`.
     """
-    if len(data) < _FIXED.size:
+    if len(data) < _FIXED_HEADER.size:
         return None
-    signature, command, family, size = _FIXED.unpack_from(data)
+    signature, command, family, size = _FIXED_HEADER.unpack_from(data)
     address_bytes = _ADDRESS_BYTES.get(family, 0)
-    fields_at = 2 * address_bytes + _PORTS_BYTES
-    end = _FIXED.size + size
+    fields_offset = 2 * address_bytes + _PORTS_BYTES
+    end = _FIXED_HEADER.size + size
     if signature != SIGNATURE or command != _VERSION_2_PROXY or not address_bytes:
         raise HeaderRefused("not a PROXY version 2 header for a TCP connection")
-    if size < fields_at or end > HEADER_BYTES_MAX:
+    if size < fields_offset or end > HEADER_BYTES_MAX:
         raise HeaderRefused(f"invalid header length: {end} bytes")
     if len(data) < end:
         return None
-    body = data[_FIXED.size : end]
-    unique_id = dict(_fields(body[fields_at:])).get(_UNIQUE_ID, b"")
+    body = data[_FIXED_HEADER.size : end]
+    unique_id = dict(_fields(body[fields_offset:])).get(_UNIQUE_ID, b"")
     address = body[:address_bytes]
     if not any(hmac.compare_digest(unique_id, signature_of(address, token)) for token in tokens.split(",") if token):
         raise HeaderRefused("the header is not signed with the router's token")

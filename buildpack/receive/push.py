@@ -109,13 +109,13 @@ def _decode(raw: bytes) -> tuple[dict[str, str], str]:
 
 @dataclass
 class Push:
-    """A push in progress. `deadline` excludes time in the queue. `stored` is set once the local copy is current."""
+    """A push in progress. `deadline` excludes queue time. `stored_chain` is set once the local copy is current."""
 
     app: App
     repository: Path
     pusher: Pusher
     deadline: asyncio.Timeout
-    stored: StoredChain | None = None
+    stored_chain: StoredChain | None = None
     has_hook_run: bool = False
 
 
@@ -155,22 +155,23 @@ def select_target(updates: Sequence[str], *, has_reviews: bool = False) -> PushT
     If the push includes main or master, that is deployed and other refs are only stored. Otherwise, with review apps
     enabled, the push must update a single branch, which is deployed to its review app.
     """
-    pushed = branches(updates)
-    if main := [PushTarget(commit, branch) for branch, commit in pushed.items() if branch in BRANCHES]:
-        if deleted := [target.branch for target in main if target.commit == _ZERO_ID]:
-            raise PushRefused(f"{deleted[0]} is the deployed branch and cannot be deleted")
-        if main[0].commit != main[-1].commit:
+    pushed_branches = branches(updates)
+    if main_targets := [PushTarget(commit, branch) for branch, commit in pushed_branches.items() if branch in BRANCHES]:
+        if deleted_branches := [target.branch for target in main_targets if target.commit == _ZERO_ID]:
+            raise PushRefused(f"{deleted_branches[0]} is the deployed branch and cannot be deleted")
+        if main_targets[0].commit != main_targets[-1].commit:
             raise PushRefused("main and master point to different commits; push only one of them", hint=_HINT)
-        return main[0]
-    if not (has_reviews and pushed):
+        return main_targets[0]
+    if not (has_reviews and pushed_branches):
         hint = _HINT if has_reviews else f"{_HINT}\nto give each branch its own app: flynn review enable"
         raise PushRefused("The push must include a change to the main or master branch to be deployed.", hint=hint)
-    others = [PushTarget(commit, branch) for branch, commit in pushed.items() if commit != _ZERO_ID]
-    if len(others) > 1:
+    review_targets = [PushTarget(commit, branch) for branch, commit in pushed_branches.items() if commit != _ZERO_ID]
+    if len(review_targets) > 1:
         raise PushRefused(
-            "a push can deploy only one branch", hint=f"push them one at a time: git push flynn {others[0].branch}"
+            "a push can deploy only one branch",
+            hint=f"push them one at a time: git push flynn {review_targets[0].branch}",
         )
-    return others[0] if others else None
+    return review_targets[0] if review_targets else None
 
 
 class HookServer:
@@ -209,7 +210,7 @@ class HookServer:
 
     def is_receiving(self, app_id: str) -> bool:
         """Return whether a push is writing to the app's repository, which was up to date when the push started."""
-        return any(push.app.id == app_id and push.stored for push in self._pushes.values())
+        return any(push.app.id == app_id and push.stored_chain for push in self._pushes.values())
 
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
@@ -265,7 +266,7 @@ class HookServer:
 
     async def _process(self, push: Push, request: HookRequest, report: Report) -> None:
         """Validate, deploy and record a push. Raises `ServiceError` if git must refuse it."""
-        assert push.stored is not None
+        assert push.stored_chain is not None
         quarantine, has_reviews = request.quarantine, REVIEW_TEMPLATE in push.app.meta
         target = select_target(request.updates, has_reviews=has_reviews)
         await self._repositories.check_size(push.repository)
@@ -274,7 +275,7 @@ class HookServer:
             await self._repositories.check_tree(push.repository, target.commit, quarantine)
         refs = await self._repositories.refs_after(push.repository, request.updates, quarantine)
         if target is None:
-            chain = await self._bundles.upload(push.repository, refs, push.stored.chain, quarantine)
+            chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
         elif target.is_review:
             app = await self._controller.ensure_review(push.app.id, target.branch)
             await report(f"-----> Deploying branch {target.branch} to review app {app.name}")
@@ -286,20 +287,20 @@ class HookServer:
             chain = await self._release(push, push.app, target, refs, request, report)
         if has_reviews:
             await self._update_review_apps(push.app, branches(request.updates), target, report)
-        await self._bundles.record(push.app.id, push.stored, chain)
+        await self._bundles.record(push.app.id, push.stored_chain, chain)
         with suppress(ServiceError):  # already recorded; the next command will notice that this copy differs
             await self._repositories.set_head(push.repository, refs["HEAD"])
 
     async def _update_review_apps(
-        self, parent: App, pushed: Mapping[str, str], target: PushTarget | None, report: Report
+        self, parent: App, pushed_branches: Mapping[str, str], target: PushTarget | None, report: Report
     ) -> None:
         """Delete the review apps of deleted branches, and report those whose branch was pushed but not deployed."""
         for app in await self._controller.reviews(parent.id):
             branch = app.meta.get(REVIEW_BRANCH, "")
-            if pushed.get(branch) == _ZERO_ID:
+            if pushed_branches.get(branch) == _ZERO_ID:
                 await self._controller.delete_app(app.id, with_volumes=True)
                 await report(f"=====> Deleted review app {app.name}")
-            elif branch in pushed and target and branch != target.branch:
+            elif branch in pushed_branches and target and branch != target.branch:
                 await report(f"       {app.name} was not updated. To deploy it, push {branch} separately.")
 
     async def _release(
@@ -311,10 +312,10 @@ class HookServer:
             push.deadline.reschedule(None)
             await report(f"-----> Waiting for other builds: position {position} in the queue")
 
-        assert push.stored is not None
+        assert push.stored_chain is not None
         quarantine = request.quarantine
         if REBUILD not in request.options and await self._is_built(push, app, target.commit, quarantine):
-            chain = await self._bundles.upload(push.repository, refs, push.stored.chain, quarantine)
+            chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
             await report("=====> No changes affect this app, keeping the current release")
             await report(
                 f"       To force a build, push a new commit with: git push -o {REBUILD} flynn {target.branch}"
@@ -333,19 +334,19 @@ class HookServer:
                 repository_id=push.app.id,
                 lfs_objects=frozenset(await self._bundles.lfs_objects(push.app.id)),
             )
-            built = await self._builder.build(source, report)
-            chain = await self._bundles.upload(push.repository, refs, push.stored.chain, quarantine)
-            release = await self._builder.deploy(source, built, report)
+            build_output = await self._builder.build(source, report)
+            chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
+            release = await self._builder.deploy(source, build_output, report)
         log.info("push to %s by %s: %s is release %d", app.name, push.pusher, target.commit[:12], release.number)
-        files = {*built.result.files, *(chain.files if target.is_review else ())}
+        files = {*build_output.result.files, *(chain.files if target.is_review else ())}
         return msgspec.structs.replace(chain, files=tuple(sorted(files)))
 
     async def _is_built(self, push: Push, app: App, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Return whether the current release was built from equivalent source, with the same Git LFS objects."""
-        old, paths = await self._builder.built_from(app)
+        built_commit, paths = await self._builder.built_from(app)
         return (
-            bool(old)
-            and await self._repositories.are_same(push.repository, old, commit, paths, quarantine)
+            bool(built_commit)
+            and await self._repositories.are_same(push.repository, built_commit, commit, paths, quarantine)
             and await self._repositories.has_same_lfs_pointers(push.repository, commit, quarantine)
         )
 

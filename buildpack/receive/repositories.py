@@ -31,7 +31,7 @@ SOURCE_BYTES_MAX = 4 * 1024**3
 """Limits for a deployed commit. Trees can share subtrees, so a push of 1 KiB can describe billions of files."""
 LISTING_BYTES_MAX = 64 * 1024**2
 OUTPUT_BYTES_MAX = 16 * 1024**2
-"""How much output of one git command is held in memory."""
+"""The maximum output of one git command that is held in memory."""
 GIT_MEMORY_BYTES_MAX = 384 * 1024**2
 REFS_MAX = 5000
 RESERVED_INODES = 10_000
@@ -86,7 +86,7 @@ def git_environment() -> dict[str, str]:
 
 
 def limit_memory(pid: int) -> None:
-    """Limit the heap of a git process and its future children, so that it fails before the whole job runs out."""
+    """Limit the heap of git and its future children, so that git fails before the job runs out of memory."""
     with suppress(ProcessLookupError):
         resource.prlimit(pid, resource.RLIMIT_DATA, (GIT_MEMORY_BYTES_MAX, GIT_MEMORY_BYTES_MAX))
 
@@ -127,7 +127,7 @@ class Repositories:
         self._reserve_bytes = reserve_bytes
 
     def open(self, *, may_have_crashed: bool = True) -> None:
-        """Create the directories and write the hook. If `may_have_crashed`, remove what a crash could have left."""
+        """Create the directories and write the hook. If `may_have_crashed`, also remove leftovers of a crash."""
         self.directory.mkdir(parents=True, exist_ok=True)
         self.hooks.mkdir(parents=True, exist_ok=True)
         hook = self.hooks / "pre-receive"
@@ -145,10 +145,10 @@ class Repositories:
     def check_space(self) -> None:
         """Raise `InsufficientStorage` when another push might not fit."""
         status = os.statvfs(self.directory)
-        free = status.f_bavail * status.f_frsize
-        if free < self._reserve_bytes:
+        free_bytes = status.f_bavail * status.f_frsize
+        if free_bytes < self._reserve_bytes:
             raise InsufficientStorage(
-                f"the disk of the git server is full ({free // 1024**2} MiB left)",
+                f"the disk of the git server is full ({free_bytes // 1024**2} MiB left)",
                 hint="free space on the host, then push again",
             )
         if status.f_files and status.f_favail < RESERVED_INODES:  # btrfs reports no inode count
@@ -166,7 +166,7 @@ class Repositories:
     async def refs_after(
         self, repository: Path, updates: Sequence[str], quarantine: Mapping[str, str]
     ) -> dict[str, str]:
-        """Return what `refs` will return after `updates`, which are `OLD NEW REF` lines.
+        """Return the refs that will exist after `updates`, which are `OLD NEW REF` lines.
 
         Raises `PushRefused` if the push would grow the number of refs beyond the limit, or if git cannot apply it.
         """
@@ -204,8 +204,10 @@ class Repositories:
         if shallow_file := quarantine.get("GIT_SHALLOW_FILE"):
             ids = {update.split(" ")[1] for update in updates} - {"0" * 40}
             arguments = ("rev-list", "--stdin", "--not", "--all")
-            new = await self._git(*arguments, cwd=repository, stdin="".join(f"{id}\n" for id in ids), env=quarantine)
-            if set(new.split()) & set((repository / shallow_file).read_text("ascii").split()):
+            new_commits = await self._git(
+                *arguments, cwd=repository, stdin="".join(f"{id}\n" for id in ids), env=quarantine
+            )
+            if set(new_commits.split()) & set((repository / shallow_file).read_text("ascii").split()):
                 raise PushRefused(
                     "cannot push from a shallow clone",
                     hint="run `git fetch --unshallow` and push again; in GitHub's checkout action, set fetch-depth: 0",
@@ -297,7 +299,7 @@ class Repositories:
             "receive.maxInputSize": str(PUSH_BYTES_MAX),
             "receive.unpackLimit": "1",  # keep the pack instead of writing a file per object
             "receive.fsckObjects": "true",
-            **{f"receive.fsck.{finding}": "ignore" for finding in IGNORED_FSCK_ERRORS},
+            **{f"receive.fsck.{message_id}": "ignore" for message_id in IGNORED_FSCK_ERRORS},
             "receive.shallowUpdate": "true",  # lets the hook see and report a shallow push
             "receive.denyDeletes": "false",
             "receive.denyNonFastForwards": "false",
@@ -345,16 +347,16 @@ class Repositories:
         return False
 
     async def bundle(
-        self, repository: Path, refs: Mapping[str, str], known: Mapping[str, str], quarantine: Mapping[str, str]
+        self, repository: Path, refs: Mapping[str, str], known_refs: Mapping[str, str], quarantine: Mapping[str, str]
     ) -> AsyncIterator[bytes]:
-        """Yield a git bundle of all `refs`, omitting the objects reachable from `known`.
+        """Yield a git bundle of all `refs`, omitting the objects reachable from `known_refs`.
 
         `git bundle` cannot be used: it omits unchanged refs and cannot see the refs of a push that is not yet accepted.
         """
         ref_lines = [f"{id} {ref}" for ref, id in refs.items() if ref != "HEAD"]
         yield "\n".join(["# v2 git bundle", *ref_lines, "", ""]).encode()
         included = {id for ref, id in refs.items() if ref != "HEAD"}
-        excluded = {f"^{id}" for ref, id in known.items() if ref != "HEAD"}
+        excluded = {f"^{id}" for ref, id in known_refs.items() if ref != "HEAD"}
         arguments = ("pack-objects", "--revs", "--thin", "--delta-base-offset", "--stdout", "-q")
         stdin = "\n".join([*included, *excluded, ""])
         async for chunk in self._stream(*arguments, cwd=repository, env=quarantine, stdin=stdin):

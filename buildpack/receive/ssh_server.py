@@ -1,7 +1,7 @@
 """git-receive's SSH front end: accept connections, determine client addresses and authenticate keys.
 
 A connection that is not running a git command is idle. At the connection limit, the address with the most idle
-connections loses its oldest (`discovery.wire.connlimit`), so silent clients cannot lock others out. The only user is
+connections loses its oldest one (`discovery.wire.connlimit`), so idle clients cannot lock others out. The only user is
 `git`, and the only authentication method is a public key registered at the controller. The reason for a refusal is sent
 as an authentication banner.
 """
@@ -120,8 +120,8 @@ class SshConnection(asyncio.Protocol):
 
     def __init__(self, frontend: SshFrontend) -> None:
         self._frontend = frontend
-        self._received = b""
-        self._commands = 0
+        self._buffer = b""
+        self._command_count = 0
         self.address = ""
         self.fingerprint = ""
         """The fingerprint of the authenticated key."""
@@ -135,17 +135,17 @@ class SshConnection(asyncio.Protocol):
         self._header_timer = asyncio.get_running_loop().call_later(HEADER_TIMEOUT_S, self._on_header_timeout)
 
     def data_received(self, data: bytes) -> None:
-        self._received += data
-        if self._received.startswith(PING):
+        self._buffer += data
+        if self._buffer.startswith(PING):
             self._transport.write(PONG)
             self._transport.close()
             return
         try:
-            if proxyheader.SIGNATURE.startswith(self._received[: len(proxyheader.SIGNATURE)]):
-                header = proxyheader.read(self._received, self._frontend.router_token)
+            if proxyheader.SIGNATURE.startswith(self._buffer[: len(proxyheader.SIGNATURE)]):
+                header = proxyheader.read(self._buffer, self._frontend.router_token)
                 if header is None:
                     return
-                self.address, self._received = header
+                self.address, self._buffer = header
                 self._frontend.limit.set_idle(self)
         except HeaderRefused as error:
             log.info("refused a connection from %s: %s", self.address, error.message)
@@ -159,7 +159,7 @@ class SshConnection(asyncio.Protocol):
 
     def _on_header_timeout(self) -> None:
         """Start SSH for a direct client that waits for the server's banner. Abort if a header is incomplete."""
-        self.abort() if self._received else self._serve()
+        self.abort() if self._buffer else self._serve()
 
     def _serve(self) -> None:
         self._header_timer.cancel()
@@ -167,8 +167,8 @@ class SshConnection(asyncio.Protocol):
         self._transport.set_protocol(server)
         server.connection_made(self._transport)
         cast(SshAuthenticator, server.get_owner()).connection = self
-        if self._received:
-            server.data_received(self._received)
+        if self._buffer:
+            server.data_received(self._buffer)
 
     async def pusher(self) -> Pusher:
         """Return the authenticated client. Raises `SshKeyNotFound` if its key was removed after login."""
@@ -177,13 +177,13 @@ class SshConnection(asyncio.Protocol):
     @contextmanager
     def busy(self) -> Iterator[None]:
         """Mark the connection as busy, so that it is not closed as idle."""
-        self._commands += 1
+        self._command_count += 1
         self._frontend.limit.set_busy(self)
         try:
             yield
         finally:
-            self._commands -= 1
-            if not self._commands:
+            self._command_count -= 1
+            if not self._command_count:
                 self._frontend.limit.set_idle(self)
 
     # The transport interface that `ConnectionLimit` uses
@@ -207,7 +207,7 @@ class SshAuthenticator(asyncssh.SSHServer):
         self._frontend = frontend
         self._ssh: asyncssh.SSHServerConnection | None = None
         self._has_sent_banner = False
-        self._offered = ""
+        self._offered_fingerprint = ""
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
         self._ssh = conn
@@ -219,14 +219,18 @@ class SshAuthenticator(asyncssh.SSHServer):
         return True
 
     def auth_completed(self) -> None:
-        self.connection.fingerprint = self._offered  # the key last offered is the one whose signature was verified
+        self.connection.fingerprint = (
+            self._offered_fingerprint
+        )  # the key last offered is the one whose signature was verified
 
     def public_key_auth_supported(self) -> bool:
         return True
 
     async def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
         fingerprint = key.get_fingerprint("sha256")
-        if username == USER and fingerprint == self._offered:  # clients offer a key first, then sign with it
+        if (
+            username == USER and fingerprint == self._offered_fingerprint
+        ):  # clients offer a key first, then sign with it
             return True
         text = f"Log in as {USER}, not as {username[:40]!r}"
         if username == USER:
@@ -234,5 +238,5 @@ class SshAuthenticator(asyncssh.SSHServer):
         if text and self._ssh is not None and not self._has_sent_banner:
             self._has_sent_banner = True  # a client may try several keys; one message is enough
             self._ssh.send_auth_banner(f"{text}\r\n")
-        self._offered = "" if text else fingerprint
+        self._offered_fingerprint = "" if text else fingerprint
         return not text

@@ -231,9 +231,9 @@ def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mappi
     ]
     if has_wildcards(table):
         for labels in range(1, WILDCARD_LABELS_MAX + 1):
-            wild = r"var(txn.host),regsub('^([^.]+\.){" + str(labels) + "}','*.'),concat(,txn.path)"
+            wildcard_key = r"var(txn.host),regsub('^([^.]+\.){" + str(labels) + "}','*.'),concat(,txn.path)"
             lines += [
-                f"    http-request set-var(txn.wild) {_quoted(wild)} if {missing}",
+                f"    http-request set-var(txn.wild) {_quoted(wildcard_key)} if {missing}",
                 f"    http-request set-var(txn.backend) var(txn.wild),{lookup} if {missing}",
             ]
     return [
@@ -278,7 +278,7 @@ def _signed_source(token: str) -> str:
 
 
 def _cluster_ca(settings: HaproxySettings) -> list[str]:
-    """Load the CA bundle at the start: a server that is added at run time can only use files that are loaded."""
+    """Load the CA bundle at startup, because a server added at run time can use only files that are already loaded."""
     server = f"    server unused 127.0.0.1:1 disabled ssl verify required ca-file {settings.ca_file}"
     return ["backend cluster-ca", server, ""]
 

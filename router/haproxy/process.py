@@ -106,19 +106,18 @@ class Haproxy:
 
     async def _apply_partially(self, table: RoutingTable) -> None:
         """Apply the parts of `table` that need no reload."""
-        self._sockets.close_except(
-            self._served_ports() if self.is_alive else ()
-        )  # The next attempt binds new ports again.
+        # The next attempt binds new ports again.
+        self._sockets.close_except(self._served_ports() if self.is_alive else ())
         if self.is_alive:
             await self._apply_at_runtime(without_reload(self.running, table, self._backend_names))
 
     def _assign_spares(self, table: RoutingTable) -> bool:
         """Assign spare backends to new backends, and return whether every one is now available."""
-        new = [backend for backend in table.backends if backend.name not in self._backend_names]
-        plain = [backend.name for backend in new if backend.mode == "http" and not backend.is_sticky]
+        new_backends = [backend for backend in table.backends if backend.name not in self._backend_names]
+        eligible_names = [backend.name for backend in new_backends if backend.mode == "http" and not backend.is_sticky]
         spares = [name for name in config.SPARE_BACKENDS if name not in self._backend_names.values()]
-        self._backend_names |= zip(plain, spares, strict=False)
-        return all(backend.name in self._backend_names for backend in new)
+        self._backend_names |= zip(eligible_names, spares, strict=False)
+        return all(backend.name in self._backend_names for backend in new_backends)
 
     async def _apply_at_runtime(self, table: RoutingTable) -> bool:
         """Apply `table` through the runtime API, and return whether that succeeded."""
@@ -201,10 +200,10 @@ class Haproxy:
         few more milliseconds.
         """
         listener_fd = self._sockets.descriptors()[self.settings.http_port]
-        deadline = monotonic_s() + START_TIMEOUT_S
+        deadline_s = monotonic_s() + START_TIMEOUT_S
         with contextlib.suppress(OSError):
             while os.path.samestat(Path(f"/proc/{old.pid}/fd/{listener_fd}").stat(), os.fstat(listener_fd)):
-                if monotonic_s() > deadline:
+                if monotonic_s() > deadline_s:
                     log.warning("old HAProxy process %d did not stop listening, killing it", old.pid)
                     await _kill(old)
                     return
@@ -258,8 +257,8 @@ class Haproxy:
             await self._wait_listeners_closed(old)
 
     async def _wait_serving(self, process: Process, stderr_file: Path) -> None:
-        deadline = monotonic_s() + START_TIMEOUT_S
-        while monotonic_s() < deadline:
+        deadline_s = monotonic_s() + START_TIMEOUT_S
+        while monotonic_s() < deadline_s:
             if process.returncode is not None:
                 text = stderr_file.read_text(errors="replace").strip() or f"exit status {process.returncode}"
                 raise Internal(f"HAProxy rejected its configuration: {text[-2000:]}")

@@ -21,7 +21,7 @@ from controller.types import SshKey
 from discovery.wire.http.server import listen_tcp
 from tests.buildpack.fakes import FakeController
 from tests.buildpack.machine import DEADLINE_S as DEADLINE_S
-from tests.buildpack.machine import built, machine  # noqa: F401 — fixtures
+from tests.buildpack.machine import image_server, machine  # noqa: F401 — fixtures
 from tests.controller.blobstore.stores import Stores
 from tests.discovery.conftest import running_daemon as discovery_running
 
@@ -80,9 +80,9 @@ class Git:
     async def __call__(self, *arguments: str) -> Result:
         async with asyncio.timeout(DEADLINE_S):
             process = await self.start(*arguments)
-            out, _ = await process.communicate()
+            stdout, _ = await process.communicate()
         assert process.returncode is not None
-        return Result(process.returncode, out.decode())
+        return Result(process.returncode, stdout.decode())
 
     async def commit(self, files: dict[str, str], branch: str = "master") -> None:
         if not (self.directory / ".git").exists():

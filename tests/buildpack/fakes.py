@@ -42,14 +42,14 @@ SLOW_BUILD = [sys.executable, "-c", "import time; print('working', flush=True); 
 
 @dataclass
 class FakeJob:
-    new: NewJob
+    request: NewJob
     job: AppJob
     lines: list[LogLine] = field(default_factory=list)
     process: asyncio.subprocess.Process | None = None
     changed: asyncio.Condition = field(default_factory=asyncio.Condition)
 
     @property
-    def is_ended(self) -> bool:
+    def has_ended(self) -> bool:
         return self.job.state in ("down", "crashed", "failed")
 
 
@@ -64,7 +64,7 @@ class FakeController:
         self.releases: list[Release] = []
         self.current: dict[str, Release] = {}
         self.jobs: dict[str, FakeJob] = {}
-        self.stopped: list[str] = []
+        self.stopped_jobs: list[str] = []
         self.deployment_error = ""
         self.is_unavailable = False
         self.member_count = 2
@@ -89,18 +89,20 @@ class FakeController:
             ("GET", "/deployments/{id}/events", self._deployment_events, None),
         ]
         endpoints = [
-            Endpoint(method=method, path=path, handler=self._guarded(handler), summary=path, request=request)
+            Endpoint(
+                method=method, path=path, handler=self._with_availability_check(handler), summary=path, request=request
+            )
             for method, path, handler, request in table
         ]
         return application("fake", "1", endpoints)
 
-    def _guarded(self, handler: Any) -> Any:
-        async def guarded(call: RequestContext) -> Any:
+    def _with_availability_check(self, handler: Any) -> Any:
+        async def checked_handler(call: RequestContext) -> Any:
             if self.is_unavailable:
                 raise Unavailable("the controller is unavailable")
             return await handler(call)
 
-        return guarded
+        return checked_handler
 
     def add_app(self, name: str, **meta: str) -> App:
         app = App(id=f"id-{name}", name=name, meta=meta)
@@ -182,7 +184,7 @@ class FakeController:
     # Jobs
 
     async def _running_jobs(self, call: RequestContext) -> list[AppJob]:
-        return [fake.job for fake in self.jobs.values() if not fake.is_ended and fake.job.app_id == call.path["app"]]
+        return [fake.job for fake in self.jobs.values() if not fake.has_ended and fake.job.app_id == call.path["app"]]
 
     async def _run_job(self, call: RequestContext) -> AppJob:
         new: NewJob = call.body
@@ -210,10 +212,10 @@ class FakeController:
             start_new_session=True,
         )
         assert self.tasks is not None
-        self.tasks.create_task(self._pump(fake))
+        self.tasks.create_task(self._collect_output(fake))
         return job
 
-    async def _pump(self, fake: FakeJob) -> None:
+    async def _collect_output(self, fake: FakeJob) -> None:
         assert fake.process is not None
         assert fake.process.stdout is not None
         async for line in fake.process.stdout:
@@ -237,7 +239,7 @@ class FakeController:
             fake.changed.notify_all()
 
     async def _stop_job(self, call: RequestContext) -> None:
-        self.stopped.append(call.path["job"])
+        self.stopped_jobs.append(call.path["job"])
         self.kill(call.path["job"])
 
     def kill(self, id: str) -> None:
@@ -252,7 +254,7 @@ class FakeController:
         async def changes() -> AsyncIterator[AppJob]:
             yield fake.job
             async with fake.changed:
-                await fake.changed.wait_for(lambda: fake.is_ended)
+                await fake.changed.wait_for(lambda: fake.has_ended)
             yield fake.job
 
         return await send_events(call, changes())
@@ -261,15 +263,15 @@ class FakeController:
         fake = self.jobs[call.query["job"]]
 
         async def lines() -> AsyncIterator[LogLine]:
-            sent = 0
+            sent_count = 0
             while True:
-                while sent < len(fake.lines):
-                    yield fake.lines[sent]
-                    sent += 1
+                while sent_count < len(fake.lines):
+                    yield fake.lines[sent_count]
+                    sent_count += 1
                 if not call.query_flag("follow"):
                     return
                 async with fake.changed:
-                    if sent == len(fake.lines):
+                    if sent_count == len(fake.lines):
                         await fake.changed.wait()
 
         return await send_events(call, lines())

@@ -71,9 +71,21 @@ class Machine:
             str(REPOSITORY),
             *packaging.__path__,
         ]
-        inner = ["env", "-i", *(f"{name}={value}" for name, value in environment.items()), *arguments]
-        isolated = ["unshare", "-m", "-p", "-f", "--kill-child", "sh", "-c", _JOB, "job", *script_args, *inner]
-        return ["env", f"CA_BUNDLE={CA_BUNDLE}", *isolated]
+        job_command = ["env", "-i", *(f"{name}={value}" for name, value in environment.items()), *arguments]
+        unshare_command = [
+            "unshare",
+            "-m",
+            "-p",
+            "-f",
+            "--kill-child",
+            "sh",
+            "-c",
+            _JOB,
+            "job",
+            *script_args,
+            *job_command,
+        ]
+        return ["env", f"CA_BUNDLE={CA_BUNDLE}", *unshare_command]
 
 
 @pytest.fixture(scope="session")
@@ -87,15 +99,16 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Machine:
     store = ImageStore(directory / "store")
     layers: list[Path] = []
     for number, layer in enumerate(store.image("stack").layers):
-        into = directory / f"layer-{number}"
-        into.mkdir()
-        unpack(store.blob(layer.digest), into, digest=layer.digest)
-        layers.insert(0, into)
+        destination = directory / f"layer-{number}"
+        destination.mkdir()
+        unpack(store.blob(layer.digest), destination, digest=layer.digest)
+        layers.insert(0, destination)
     return Machine(tuple(layers), directory)
 
 
 @pytest.fixture
-def built(server: Server, machine: Machine) -> Server:
+def image_server(server: Server, machine: Machine) -> Server:
+    """A git-receive whose builds run in the real images."""
     environment = {**BUILD_ENV, "LANG": "C.UTF-8"}
 
     def command(new: NewJob) -> list[str]:
@@ -109,22 +122,22 @@ async def push(server: Server, files: Mapping[str, str], name: str = "example") 
     server.controller.add_app(name)
     git = server.git(name)
     await git.commit(dict(files))
-    pushed = await git("push", server.url(name), "master")
-    return pushed.status, pushed.text
+    result = await git("push", server.url(name), "master")
+    return result.status, result.text
 
 
 def example(name: str) -> dict[str, str]:
     directory = REPOSITORY / "examples" / name
-    skipped = {"node_modules", "__pycache__"}
-    paths = [path for path in directory.rglob("*") if path.is_file() and not skipped & set(path.parts)]
+    excluded_dirs = {"node_modules", "__pycache__"}
+    paths = [path for path in directory.rglob("*") if path.is_file() and not excluded_dirs & set(path.parts)]
     return {str(path.relative_to(directory)): path.read_text() for path in paths}
 
 
-def unpacked(server: Server, into: Path) -> Path:
+def unpack_slug(server: Server, destination: Path) -> Path:
     layer = server.controller.artifacts[server.controller.releases[-1].artifact_ids[1]].layers[0]
-    into.mkdir()
-    unpack(server.blobs / "sha256" / layer.digest[7:9] / layer.digest[7:], into, digest=layer.digest)
-    return into
+    destination.mkdir()
+    unpack(server.blobs / "sha256" / layer.digest[7:9] / layer.digest[7:], destination, digest=layer.digest)
+    return destination
 
 
 def _free_port() -> int:
@@ -135,7 +148,7 @@ def _free_port() -> int:
         return port
 
 
-async def visit(machine: Machine, slug: Path, paths: list[str], **headers: str) -> dict[str, tuple[int, str]]:
+async def request_paths(machine: Machine, slug: Path, paths: list[str], **headers: str) -> dict[str, tuple[int, str]]:
     """Start a slug's web process, request each path, and kill the process. Return status and body by path."""
     port = _free_port()
     command = machine.command(
@@ -173,5 +186,5 @@ async def run(machine: Machine, slug: Path, *arguments: str) -> tuple[int | None
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
-    out, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
-    return process.returncode, out.decode()
+    stdout, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
+    return process.returncode, stdout.decode()

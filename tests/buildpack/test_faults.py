@@ -128,17 +128,17 @@ async def test_git_receive_recovers_after_kill_during_build(daemons: Daemons) ->
     process = await git.start("push", server.url("example"), "master")
     await wait_for_build_output(server.controller)
     os.killpg(receive.pid, signal.SIGKILL)
-    out, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
-    assert process.returncode != 0, out.decode()
+    stdout, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
+    assert process.returncode != 0, stdout.decode()
     assert server.controller.jobs["job-0"].job.args == BUILD_COMMAND
 
     server.controller.command = lambda new: [sys.executable, *new.args[1:]]
     await daemons.start("receive")
     # The daemon binds its port before it cleans up, but accepts no connection until afterwards.
     await async_wait_until("the quarantine is removed", lambda: not list(server.data.glob("*.git/objects/*incoming*")))
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    assert server.controller.stopped == ["job-0"]
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
+    assert server.controller.stopped_jobs == ["job-0"]
 
 
 async def test_daemons_exit_promptly_on_sigterm(daemons: Daemons) -> None:
@@ -154,7 +154,7 @@ async def test_daemons_exit_promptly_on_sigterm(daemons: Daemons) -> None:
     receive.terminate()
     assert await asyncio.wait_for(receive.wait(), 10) == 0
     await asyncio.wait_for(process.communicate(), DEADLINE_S)
-    assert server.controller.stopped == ["job-0"]
+    assert server.controller.stopped_jobs == ["job-0"]
     store.terminate()
     assert await asyncio.wait_for(store.wait(), 10) == 0
 
@@ -167,14 +167,14 @@ async def test_full_blob_store_is_reported_and_next_push_succeeds(daemons: Daemo
     await daemons.start("receive")
     git = server.git()
     await git.commit({"index.html": "x", "noise": _noise(6_000_000)})
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status != 0
-    assert "the blob store's disk is full" in pushed.text
-    assert "free space on the host, then push again" in pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status != 0
+    assert "the blob store's disk is full" in result.text
+    assert "free space on the host, then push again" in result.text
     assert (await git("rm", "-q", "noise")).status == 0
-    assert (await git("commit", "-q", "--amend", "-m", "without it")).status == 0  # bundles are stored there too
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
+    assert (await git("commit", "-q", "--amend", "-m", "remove noise")).status == 0  # bundles are stored there too
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
 
 
 @pytest.mark.needs_root
@@ -185,13 +185,13 @@ async def test_full_git_server_disk_is_reported(daemons: Daemons) -> None:
     receive = await daemons.start("receive", disk_kib=2048)
     git = server.git()
     await git.commit({"index.html": "x", "noise": _noise(8_000_000)})
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status != 0
-    assert "No space left on device" in pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status != 0
+    assert "No space left on device" in result.text
     assert server.controller.jobs == {}
     receive.terminate()
     await receive.wait()
     await daemons.start("receive", disk_kib=2048, GIT_RESERVE_MIB="256")
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status != 0
-    assert "remote error: the disk of the git server is full (" in pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status != 0
+    assert "remote error: the disk of the git server is full (" in result.text

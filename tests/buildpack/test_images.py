@@ -11,13 +11,23 @@ import pytest
 
 from controller.types import NewJob, Release
 from tests.buildpack.conftest import Server
-from tests.buildpack.machine import BUILD_ENV, CA_BUNDLE, DEADLINE_S, Machine, example, push, run, unpacked, visit
+from tests.buildpack.machine import (
+    BUILD_ENV,
+    CA_BUNDLE,
+    DEADLINE_S,
+    Machine,
+    example,
+    push,
+    request_paths,
+    run,
+    unpack_slug,
+)
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
-async def test_express_example_builds_and_serves(built: Server, machine: Machine, tmp_path: Path) -> None:
-    status, text = await push(built, example("nodejs"))
+async def test_express_example_builds_and_serves(image_server: Server, machine: Machine, tmp_path: Path) -> None:
+    status, text = await push(image_server, example("nodejs"))
     assert status == 0, text
     for line in (
         "-----> Node.js app detected",
@@ -28,18 +38,18 @@ async def test_express_example_builds_and_serves(built: Server, machine: Machine
         "       Procfile declares types -> web",
     ):
         assert line in text
-    slug = unpacked(built, tmp_path / "slug")
-    assert await visit(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
+    slug = unpack_slug(image_server, tmp_path / "slug")
+    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
     assert await run(machine, slug, "node", "-e", "process.exit(42)") == (42, "")
 
 
-async def test_flask_example_builds_and_serves(built: Server, machine: Machine, tmp_path: Path) -> None:
-    status, text = await push(built, example("flask"))
+async def test_flask_example_builds_and_serves(image_server: Server, machine: Machine, tmp_path: Path) -> None:
+    status, text = await push(image_server, example("flask"))
     assert status == 0, text
     assert "-----> Python app detected" in text
     assert "-----> Installing requirements from requirements.txt" in text
-    slug = unpacked(built, tmp_path / "slug")
-    responses = await visit(machine, slug, ["/"])
+    slug = unpack_slug(image_server, tmp_path / "slug")
+    responses = await request_paths(machine, slug, ["/"])
     assert responses["/"][0] == 200
     assert "Hello from Flynn on port PORT" in responses["/"][1]
     script = "import os, sys, flask; print(*map(os.getenv, sys.argv[1:])); sys.exit(42)"
@@ -49,16 +59,18 @@ async def test_flask_example_builds_and_serves(built: Server, machine: Machine, 
 
 @pytest.mark.parametrize("language", ["ruby", "go", "rust", "php"])
 async def test_debian_language_example_builds_and_serves(
-    built: Server, machine: Machine, tmp_path: Path, language: str
+    image_server: Server, machine: Machine, tmp_path: Path, language: str
 ) -> None:
-    status, text = await push(built, example(language))
+    status, text = await push(image_server, example(language))
     assert status == 0, text
     assert "-----> Installing Debian packages:" in text
-    slug = unpacked(built, tmp_path / "slug")
-    assert await visit(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
+    slug = unpack_slug(image_server, tmp_path / "slug")
+    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
 
 
-async def test_java_example_builds_offline_with_debian_maven(built: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_java_example_builds_offline_with_debian_maven(
+    image_server: Server, machine: Machine, tmp_path: Path
+) -> None:
     """Debian packages Maven's core plugins in a local repository, so the build needs no Maven Central."""
     plugins = [f"libmaven-{name}-plugin-java" for name in ("clean", "compiler", "jar", "resources")]
     extra_files = {
@@ -66,49 +78,53 @@ async def test_java_example_builds_offline_with_debian_maven(built: Server, mach
         ".mvn/maven.config": "-o\n-Dmaven.repo.local=/usr/share/maven-repo",
         "system.properties": "java.runtime.version=21",
     }
-    status, text = await push(built, example("java") | extra_files)
+    status, text = await push(image_server, example("java") | extra_files)
     assert status == 0, text
     assert "Maven and Java 21" in text
-    slug = unpacked(built, tmp_path / "slug")
-    assert await visit(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
+    slug = unpack_slug(image_server, tmp_path / "slug")
+    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
 
 
-async def test_php_detects_https_from_forwarded_header(built: Server, machine: Machine, tmp_path: Path) -> None:
-    status, text = await push(built, {"index.php": "<?php echo $_SERVER['HTTPS'] ?? 'plain';"})
+async def test_php_detects_https_from_forwarded_header(image_server: Server, machine: Machine, tmp_path: Path) -> None:
+    status, text = await push(image_server, {"index.php": "<?php echo $_SERVER['HTTPS'] ?? 'plain';"})
     assert status == 0, text
-    slug = unpacked(built, tmp_path / "slug")
+    slug = unpack_slug(image_server, tmp_path / "slug")
     for protocol, expected in (("http", "plain"), ("https", "on")):
-        responses = await visit(machine, slug, ["/"], **{"X-Forwarded-Proto": protocol})
+        responses = await request_paths(machine, slug, ["/"], **{"X-Forwarded-Proto": protocol})
         assert responses == {"/": (200, expected)}
 
 
-async def test_static_example_hides_internal_files(built: Server, machine: Machine, tmp_path: Path) -> None:
-    status, text = await push(built, example("static") | {"Procfile": "", "404.html": "lost", "sub/index.html": "s"})
+async def test_static_example_hides_internal_files(image_server: Server, machine: Machine, tmp_path: Path) -> None:
+    status, text = await push(
+        image_server, example("static") | {"Procfile": "", "404.html": "not found", "sub/index.html": "s"}
+    )
     assert status == 0, text
     assert "Default types for Static -> web" in text
-    slug = unpacked(built, tmp_path / "slug")
+    slug = unpack_slug(image_server, tmp_path / "slug")
     paths = ["/", "/style.css", "/.hostd/start", "/Procfile", "/nosuch", "/sub"]
-    responses = await visit(machine, slug, paths)
+    responses = await request_paths(machine, slug, paths)
     assert "Hello from Flynn" in responses["/"][1]
     assert "font-family" in responses["/style.css"][1]
     assert [responses[path][0] for path in paths] == [200, 200, 404, 404, 404, 200]
-    assert responses["/nosuch"][1] == "lost"
+    assert responses["/nosuch"][1] == "not found"
 
 
-async def test_other_node_version_is_downloaded_then_cached(built: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_other_node_version_is_downloaded_then_cached(
+    image_server: Server, machine: Machine, tmp_path: Path
+) -> None:
     app = {
         "package.json": json.dumps({"engines": {"node": "20.x"}, "scripts": {"start": "node s.js"}}),
         "s.js": "require('http').createServer((q,r)=>r.end(process.version)).listen(process.env.PORT)",
     }
-    status, text = await push(built, app)
+    status, text = await push(image_server, app)
     assert status == 0, text
     assert "-----> Resolved node version: 20." in text
     assert "-----> Downloading and installing node" in text
     assert "-----> No dependencies to install" in text
     assert "Default types for Node.js -> web" in text
-    status, text = await push(built, app | {"changed": ""})
+    status, text = await push(image_server, app | {"changed": ""})
     assert "from the build cache" in text
-    responses = await visit(machine, unpacked(built, tmp_path / "slug"), ["/"])
+    responses = await request_paths(machine, unpack_slug(image_server, tmp_path / "slug"), ["/"])
     assert responses["/"][1].startswith("v20.")
 
 
@@ -119,7 +135,7 @@ async def test_other_node_version_is_downloaded_then_cached(built: Server, machi
             {"package.json": '{"engines": {"node": "999.x"}}'},
             ["No Node.js version satisfies '999.x'", "The default version is 22.20.0"],
         ),
-        ({"package.json": '{"engines": {"node": "so new"}}'}, ["'so new' is not a version range"]),
+        ({"package.json": '{"engines": {"node": "newest"}}'}, ["'newest' is not a version range"]),
         ({"package.json": "{"}, ["Failed to parse package.json"]),
         (
             {"requirements.txt": "", ".python-version": "3.99"},
@@ -135,17 +151,19 @@ async def test_other_node_version_is_downloaded_then_cached(built: Server, machi
         ({"index.html": "", "Staticfile": "root: ../.."}, ["root '../..' is not a directory in this repository"]),
     ],
 )
-async def test_build_error_gives_reason_and_hint(built: Server, files: dict[str, str], messages: list[str]) -> None:
-    status, text = await push(built, files)
+async def test_build_error_gives_reason_and_hint(
+    image_server: Server, files: dict[str, str], messages: list[str]
+) -> None:
+    status, text = await push(image_server, files)
     assert status != 0
     for message in messages:
         assert message in text, text
-    assert built.controller.releases == []
+    assert image_server.controller.releases == []
 
 
-async def test_stack_python_is_used_regardless_of_host_python(built: Server) -> None:
+async def test_stack_python_is_used_regardless_of_host_python(image_server: Server) -> None:
     files = {"requirements.txt": "", ".python-version": "3.13", "Procfile": "web: true"}
-    status, text = await push(built, files)
+    status, text = await push(image_server, files)
     assert status == 0, text
     assert "-----> Python 3.13 specified in .python-version" in text
     assert "-----> Using Python 3.13." in text
@@ -199,53 +217,55 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
-    out, _ = await asyncio.wait_for(process.communicate(text.encode()), DEADLINE_S)
-    installed, _, changed = out.decode().partition("Building runtime environment")
-    assert "itsdangerous==2.1.2" in installed
-    assert "iniconfig" not in out.decode()
-    assert f"{tool} lock" in changed  # the command that fixes it
-    assert changed.endswith("REFUSED\n")
+    stdout, _ = await asyncio.wait_for(process.communicate(text.encode()), DEADLINE_S)
+    first_output, _, second_output = stdout.decode().partition("Building runtime environment")
+    assert "itsdangerous==2.1.2" in first_output
+    assert "iniconfig" not in stdout.decode()
+    assert f"{tool} lock" in second_output  # the command that fixes it
+    assert second_output.endswith("REFUSED\n")
 
 
-async def test_unpackaged_python_app_starts_without_procfile(built: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_unpackaged_python_app_starts_without_procfile(
+    image_server: Server, machine: Machine, tmp_path: Path
+) -> None:
     files = {
         "pyproject.toml": '[project]\nname = "x"\nversion = "1"\ndependencies = ["gunicorn"]\n',
-        "main.py": "from site_of_mine import text\n\ndef serve(environment, start):\n    start('200 OK', [])\n"
+        "main.py": "from my_site import text\n\ndef serve(environment, start):\n    start('200 OK', [])\n"
         "    return [text.HELLO]\n\napp = serve\n",
-        "site_of_mine/text.py": "HELLO = b'hello'\n",
+        "my_site/text.py": "HELLO = b'hello'\n",
         "static/style.css": "",
         "templates/index.html": "",
     }
-    status, text = await push(built, files)
+    status, text = await push(image_server, files)
     assert status == 0, text
     assert "Default types for Python -> web" in text
-    assert await visit(machine, unpacked(built, tmp_path / "slug"), ["/"]) == {"/": (200, "hello")}
+    assert await request_paths(machine, unpack_slug(image_server, tmp_path / "slug"), ["/"]) == {"/": (200, "hello")}
 
 
-async def test_custom_buildpack_runs_with_heroku_api(built: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_custom_buildpack_runs_with_heroku_api(image_server: Server, machine: Machine, tmp_path: Path) -> None:
     pack = {
         "pack/bin/detect": "#!/bin/sh\necho Custom\n",
         "pack/bin/compile": '#!/bin/bash\nset -e\necho "-----> compile $# $(cat "$3/GREETING")"\n'
         'mkdir -p "$1/.profile.d"\necho "export X=$(cat "$3/GREETING")" > "$1/.profile.d/x.sh"\n'
-        'test -x bin/compile\ntest ! -e "$3/PATH"\necho kept >> "$2/kept"; wc -l < "$2/kept"\n',
+        'test -x bin/compile\ntest ! -e "$3/PATH"\necho build >> "$2/builds"; wc -l < "$2/builds"\n',
         "pack/bin/release": "#!/bin/sh\nprintf '%s\\n' --- addons: '  - db' default_process_types:\n"
         "printf '%s\\n' '  web: \"echo \\\"hi\\\"\"' '  worker: sleep 1'\n",
         "Procfile": "web: echo $X\n",
     }
-    app = built.controller.add_app("example")
-    git = built.git("example")
+    app = image_server.controller.add_app("example")
+    git = image_server.git("example")
     await git.commit(pack)
-    await git("push", built.url("example"), "master")
+    await git("push", image_server.url("example"), "master")
     environment = {"BUILDPACK_URL": "./pack", "GREETING": "hello", "PATH": "/nonsense"}
-    built.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
-    pushed = await git("push", built.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    assert "-----> Custom app detected" in pushed.text
-    assert "-----> compile 3 hello" in pushed.text
-    assert "Procfile declares types -> web" in pushed.text
-    assert "Default types for Custom -> worker" in pushed.text
-    assert set(built.controller.releases[-1].processes) == {"web", "worker"}
-    assert await run(machine, unpacked(built, tmp_path / "slug"), "sh", "-c", "echo $X") == (0, "hello\n")
+    image_server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
+    result = await git("push", image_server.url("example"), "master")
+    assert result.status == 0, result.text
+    assert "-----> Custom app detected" in result.text
+    assert "-----> compile 3 hello" in result.text
+    assert "Procfile declares types -> web" in result.text
+    assert "Default types for Custom -> worker" in result.text
+    assert set(image_server.controller.releases[-1].processes) == {"web", "worker"}
+    assert await run(machine, unpack_slug(image_server, tmp_path / "slug"), "sh", "-c", "echo $X") == (0, "hello\n")
 
 
 async def test_stack_has_tools_that_buildpacks_need(machine: Machine) -> None:
@@ -255,23 +275,23 @@ async def test_stack_has_tools_that_buildpacks_need(machine: Machine) -> None:
     assert int((await process.communicate())[0]) == len(tools.split())
 
 
-async def test_app_cannot_shadow_builder_modules(built: Server) -> None:
+async def test_app_cannot_shadow_builder_modules(image_server: Server) -> None:
     trap = "raise SystemExit('trapped')"
     modules = ("json.py", "buildpack/__init__.py", "packaging/__init__.py", "tarfile.py", "platform.py")
     files = {"index.html": "x", **dict.fromkeys(modules, trap)}
-    status, text = await push(built, files)
+    status, text = await push(image_server, files)
     assert status == 0, text
     assert "trapped" not in text
 
 
-async def test_full_builder_disk_is_reported(built: Server, machine: Machine) -> None:
+async def test_full_builder_disk_is_reported(image_server: Server, machine: Machine) -> None:
     def command(new: NewJob) -> list[str]:
-        messages = shlex.join(list(new.args))
-        tiny = f"mount -t tmpfs -o size=64k t /app && exec {messages}"
+        build_command = shlex.join(list(new.args))
+        build_on_small_disk = f"mount -t tmpfs -o size=64k t /app && exec {build_command}"
         environment = {**BUILD_ENV, **new.env}
-        return machine.command(["sh", "-c", f"mkdir -p /app && {tiny}"], environment)
+        return machine.command(["sh", "-c", f"mkdir -p /app && {build_on_small_disk}"], environment)
 
-    built.controller.command = command
-    status, text = await push(built, {"index.html": "x" * 200_000})
+    image_server.controller.command = command
+    status, text = await push(image_server, {"index.html": "x" * 200_000})
     assert status != 0
     assert "The builder's disk is full" in text

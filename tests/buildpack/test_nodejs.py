@@ -9,7 +9,7 @@ import pytest
 
 from controller.types import Release
 from tests.buildpack.conftest import Server
-from tests.buildpack.machine import Machine, push, run, unpacked, visit
+from tests.buildpack.machine import Machine, push, request_paths, run, unpack_slug
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
@@ -52,54 +52,56 @@ def _app(manager: str, lock: str, **package: object) -> dict[str, str]:
     ],
 )
 async def test_package_manager_is_available_at_build_and_run_time(
-    built: Server, machine: Machine, tmp_path: Path, manager: str, lock: str, manager_field: str, rc: str
+    image_server: Server, machine: Machine, tmp_path: Path, manager: str, lock: str, manager_field: str, rc: str
 ) -> None:
     app = _app(manager, lock, **({"packageManager": manager_field} if manager_field else {})) | (
         {".yarnrc.yml": rc} if rc else {}
     )
-    status, text = await push(built, app)
+    status, text = await push(image_server, app)
     assert status == 0, text
     assert (
         "Using " + (manager_field.split("+")[0].replace("@", " ") or (f"{manager} {lock[4:]}." if lock[4:] else ""))
         in text
     )
-    slug = unpacked(built, tmp_path / "slug")
-    assert await visit(machine, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}
+    slug = unpack_slug(image_server, tmp_path / "slug")
+    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}
     assert (await run(machine, slug, "node", "-e", "require('semver')"))[0] == 1
 
 
 @pytest.mark.parametrize(("manager", "lock"), [("npm", "npm"), ("yarn", "yarn4")])
-async def test_outdated_lock_file_fails_push(built: Server, manager: str, lock: str) -> None:
+async def test_outdated_lock_file_fails_push(image_server: Server, manager: str, lock: str) -> None:
     app = _app(manager, lock, dependencies={"ms": "2.1.2"})
-    status, text = await push(built, app)
+    status, text = await push(image_server, app)
     assert status != 0
     assert f"is out of date, run `{manager} install` and commit " in text
 
 
 async def test_heroku_scripts_run_in_order_and_second_push_uses_cache(
-    built: Server, machine: Machine, tmp_path: Path
+    image_server: Server, machine: Machine, tmp_path: Path
 ) -> None:
     has_packages = "test -d node_modules/semver && test -d node_modules/ms"
     scripts = {
         "heroku-prebuild": "test ! -d node_modules && echo prebuilt > built",
         "postinstall": "echo installed >> built",
-        "heroku-postbuild": f"{has_packages} && echo postbuilt >> built && mkdir -p lasting && echo >> lasting/builds",
+        "heroku-postbuild": f"{has_packages} && echo postbuilt >> built && mkdir -p cached && echo >> cached/builds",
         "build": "exit 1",
         "heroku-cleanup": "test ! -d node_modules/semver && echo clean >> built",
         "start": "node server.js",
     }
     for number, expected in enumerate(("Installing dependencies", "Restoring node_modules from the build cache")):
-        app = _app("npm", "npm", scripts=scripts, cacheDirectories=["lasting"])
-        status, text = await push(built, app | {"pushed": str(number)})
+        app = _app("npm", "npm", scripts=scripts, cacheDirectories=["cached"])
+        status, text = await push(image_server, app | {"pushed": str(number)})
         assert status == 0, text
         assert f"-----> {expected}" in text
-        slug = unpacked(built, tmp_path / f"slug{number}")
+        slug = unpack_slug(image_server, tmp_path / f"slug{number}")
         assert (slug / "app" / "built").read_text().split() == ["prebuilt", "installed", "postbuilt", "clean"]
-        assert (slug / "app" / "lasting" / "builds").read_text() == "\n" * (number + 1)
-    assert (await visit(machine, slug, ["/"]))["/"][0] == 200
+        assert (slug / "app" / "cached" / "builds").read_text() == "\n" * (number + 1)
+    assert (await request_paths(machine, slug, ["/"]))["/"][0] == 200
 
 
-async def test_built_pages_are_served_as_single_page_app(built: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_built_pages_are_served_as_single_page_app(
+    image_server: Server, machine: Machine, tmp_path: Path
+) -> None:
     app = {
         "package.json": json.dumps(
             {"scripts": {"start": "vite", "build": "vite build"}, "devDependencies": {"vite": "6.3.5"}}
@@ -107,29 +109,36 @@ async def test_built_pages_are_served_as_single_page_app(built: Server, machine:
         "index.html": "<title>App</title><script type=module src=/main.js></script>",
         "main.js": "document.title = 'It works'",
     }
-    status, text = await push(built, app)
+    status, text = await push(image_server, app)
     assert status == 0, text
     assert "-----> Serving dist/ with nginx" in text
-    slug = unpacked(built, tmp_path / "slug")
+    slug = unpack_slug(image_server, tmp_path / "slug")
     assert not (slug / "app" / "node_modules").exists()
-    responses = await visit(machine, slug, ["/", "/some/page", "/assets/nosuch.js", "/main.js"])
+    responses = await request_paths(machine, slug, ["/", "/some/page", "/assets/nosuch.js", "/main.js"])
     assert [status for status, _ in responses.values()] == [200, 200, 404, 404]
     assert responses["/"] == responses["/some/page"]
     assert "<title>App</title>" in responses["/"][1]
 
 
-async def test_custom_404_page_disables_single_page_fallback(built: Server, machine: Machine, tmp_path: Path) -> None:
-    write = "mkdir -p out/shop/browser && cd out/shop/browser && echo home > index.html && echo lost > 404.html"
-    app = {"package.json": json.dumps({"scripts": {"start": "ng serve", "build": write}}), "public/index.html": "draft"}
-    status, text = await push(built, app)
+async def test_custom_404_page_disables_single_page_fallback(
+    image_server: Server, machine: Machine, tmp_path: Path
+) -> None:
+    build_script = (
+        "mkdir -p out/shop/browser && cd out/shop/browser && echo home > index.html && echo missing > 404.html"
+    )
+    app = {
+        "package.json": json.dumps({"scripts": {"start": "ng serve", "build": build_script}}),
+        "public/index.html": "draft",
+    }
+    status, text = await push(image_server, app)
     assert status == 0, text
     assert "-----> Serving out/shop/browser/ with nginx" in text
-    responses = await visit(machine, unpacked(built, tmp_path / "slug"), ["/", "/nosuch"])
-    assert responses == {"/": (200, "home\n"), "/nosuch": (404, "lost\n")}
+    responses = await request_paths(machine, unpack_slug(image_server, tmp_path / "slug"), ["/", "/nosuch"])
+    assert responses == {"/": (200, "home\n"), "/nosuch": (404, "missing\n")}
 
 
 async def test_workspace_member_can_use_its_workspace_dependencies(
-    built: Server, machine: Machine, tmp_path: Path
+    image_server: Server, machine: Machine, tmp_path: Path
 ) -> None:
     scripts = {"build": "semver 1.2.3 > built", "start": "node server.js"}
     api = {"name": "api", "version": "1.0.0", "dependencies": {"shared": "1.0.0"}, "scripts": scripts}
@@ -144,10 +153,10 @@ async def test_workspace_member_can_use_its_workspace_dependencies(
         "packages/shared/i.js": "module.exports = require('ms')",
     }
     environment = {"APP_BASE": "apps/api"}
-    built.controller.current["id-example"] = Release(
+    image_server.controller.current["id-example"] = Release(
         id="r", app_id="id-example", number=1, artifact_ids=(), env=environment
     )
-    status, text = await push(built, app)
+    status, text = await push(image_server, app)
     assert status == 0, text
-    slug = unpacked(built, tmp_path / "slug")
-    assert await visit(machine, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}
+    slug = unpack_slug(image_server, tmp_path / "slug")
+    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}

@@ -17,8 +17,8 @@ from tests.buildpack.conftest import DEADLINE_S, Git, Server
 from tests.buildpack.receive.test_daemon import SITE
 from tests.support.waiting import async_wait_until
 
-BRAND = random.Random(1).randbytes(3000).hex()
-SMUDGE = "git-lfs filter-process"
+FILE_CONTENT = random.Random(1).randbytes(3000).hex()
+LFS_FILTER = "git-lfs filter-process"
 
 
 async def _slug_file(server: Server, name: str) -> str:
@@ -36,13 +36,13 @@ async def test_annotated_tag_is_refused_but_its_commit_is_accepted(server: Serve
     git = server.git()
     await git.commit(SITE)
     await git("tag", "-a", "v2", "-m", "two")
-    pushed = await git("push", server.url("example"), "v2:refs/heads/main")
-    assert pushed.status != 0
+    result = await git("push", server.url("example"), "v2:refs/heads/main")
+    assert result.status != 0
     assert server.controller.jobs == {}
-    step = "git push flynn 'v2^{commit}:main'"
-    assert step in pushed.text
-    pushed = await git("push", server.url("example"), "v2^{commit}:refs/heads/main")
-    assert pushed.status == 0, pushed.text
+    hint = "git push flynn 'v2^{commit}:main'"
+    assert hint in result.text
+    result = await git("push", server.url("example"), "v2^{commit}:refs/heads/main")
+    assert result.status == 0, result.text
 
 
 async def test_shallow_push_is_refused_unless_server_has_history(server: Server) -> None:
@@ -54,17 +54,17 @@ async def test_shallow_push_is_refused_unless_server_has_history(server: Server)
     assert (await shallow("clone", "--quiet", "--depth", "1", git.directory.as_uri(), ".")).status == 0
     await git("push", server.url("example"), "master~1:refs/heads/master")  # having only the parent does not help
     count = len(server.controller.jobs)
-    pushed = await shallow("push", "--force", server.url("example"), "master")
-    assert pushed.status != 0
+    result = await shallow("push", "--force", server.url("example"), "master")
+    assert result.status != 0
     assert len(server.controller.jobs) == count == 1
-    assert "git fetch --unshallow" in pushed.text
+    assert "git fetch --unshallow" in result.text
     await git("push", server.url("example"), "master")
     await shallow.commit({"number": "4"})
-    pushed = await shallow("push", server.url("example"), "master")  # extends the history that the server has
-    assert pushed.status == 0, pushed.text
+    result = await shallow("push", server.url("example"), "master")  # extends the history that the server has
+    assert result.status == 0, result.text
     assert (await shallow("fetch", "--unshallow")).status == 0
-    pushed = await shallow("push", server.url("example"), "master:refs/heads/other", "master:refs/heads/main")
-    assert pushed.status == 0, pushed.text
+    result = await shallow("push", server.url("example"), "master:refs/heads/other", "master:refs/heads/main")
+    assert result.status == 0, result.text
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ async def library(server: Server) -> AsyncIterator[tuple[Git, str]]:
         listener.bind(("127.0.0.1", 0))
         port = listener.getsockname()[1]
     git = server.git("library")
-    await git.commit({"brand.txt": BRAND})
+    await git.commit({"brand.txt": FILE_CONTENT})
     options = (
         "--reuseaddr",
         "--listen=127.0.0.1",
@@ -99,34 +99,34 @@ async def test_submodules_are_fetched_at_their_commits(server: Server, library: 
     app = server.controller.add_app("example")
     git = server.git()
     await git.commit(SITE)
-    added = await git("submodule", "add", "--quiet", url, "brand")
-    assert added.status == 0, added.text
+    result = await git("submodule", "add", "--quiet", url, "brand")
+    assert result.status == 0, result.text
     await git.commit({})
     await other.commit({"brand.txt": "newer"})
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    assert await _slug_file(server, "brand/brand.txt") == BRAND
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
+    assert await _slug_file(server, "brand/brand.txt") == FILE_CONTENT
     assert await _slug_file(server, "brand/.git") == ""
     await git.commit({".gitmodules": (git.directory / ".gitmodules").read_text().replace("/library", "/nosuch")})
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status != 0
-    assert "Failed to fetch a submodule" in pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status != 0
+    assert "Failed to fetch a submodule" in result.text
     config = {"COUNT": "1", "KEY_0": f"url.{url}.insteadOf", "VALUE_0": url.replace("/library", "/nosuch")}
     before = server.controller.releases[-1]
     environment = {f"GIT_CONFIG_{name}": text for name, text in config.items()}
     server.controller.current[app.id] = msgspec.structs.replace(before, env=environment)
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    assert await _slug_file(server, "brand/brand.txt") == BRAND
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
+    assert await _slug_file(server, "brand/brand.txt") == FILE_CONTENT
     await git("rm", "--quiet", "-f", ".gitmodules")
     await git.commit({})
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    assert "Nested repositories that are not submodules will be empty: brand" in pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
+    assert "Nested repositories that are not submodules will be empty: brand" in result.text
 
 
 @pytest.fixture
-async def large(server: Server) -> Git:
+async def lfs_repository(server: Server) -> Git:
     """A repository with a file in Git LFS."""
     if shutil.which("git-lfs") is None:
         pytest.skip("needs Git LFS: apt-get install git-lfs")
@@ -135,7 +135,7 @@ async def large(server: Server) -> Git:
     await git.commit({})
     assert (await git("lfs", "install", "--local")).status == 0
     assert (await git("lfs", "track", "*.bin")).status == 0
-    await git.commit(SITE | {"brand.bin": BRAND})
+    await git.commit(SITE | {"brand.bin": FILE_CONTENT})
     assert "oid sha256:" in (await git("show", "master:brand.bin")).text
     return git
 
@@ -145,59 +145,61 @@ async def _check_clone(server: Server, name: str, content: str) -> None:
     clone.environment |= {
         "GIT_CONFIG_COUNT": "1",
         "GIT_CONFIG_KEY_0": "filter.lfs.process",
-        "GIT_CONFIG_VALUE_0": SMUDGE,
+        "GIT_CONFIG_VALUE_0": LFS_FILTER,
     }
-    cloned = await clone("clone", server.url("example"), ".")
-    assert cloned.status == 0, cloned.text
+    result = await clone("clone", server.url("example"), ".")
+    assert result.status == 0, result.text
     assert (clone.directory / name).read_text() == content
 
 
 @pytest.mark.usefixtures("_frequent_cleanup")
-async def test_lfs_files_are_deployed_and_cloned(server: Server, large: Git) -> None:
-    pushed = await large("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    assert await _slug_file(server, "brand.bin") == BRAND
+async def test_lfs_files_are_deployed_and_cloned(server: Server, lfs_repository: Git) -> None:
+    result = await lfs_repository("push", server.url("example"), "master")
+    assert result.status == 0, result.text
+    assert await _slug_file(server, "brand.bin") == FILE_CONTENT
     for blob in (server.blobs / "sha256").glob("*/*"):
         os.utime(blob, (0, 0))  # old enough to be cleaned up
     await asyncio.sleep(0.5)  # several cleanups run, and must not delete the blobs
-    await large.commit({"index.html": "newer"})
-    pushed = await large("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    assert await _slug_file(server, "brand.bin") == BRAND
-    await _check_clone(server, "brand.bin", BRAND)
+    await lfs_repository.commit({"index.html": "newer"})
+    result = await lfs_repository("push", server.url("example"), "master")
+    assert result.status == 0, result.text
+    assert await _slug_file(server, "brand.bin") == FILE_CONTENT
+    await _check_clone(server, "brand.bin", FILE_CONTENT)
 
 
-async def test_lfs_files_outside_app_directory_are_cloned(server: Server, large: Git) -> None:
+async def test_lfs_files_outside_app_directory_are_cloned(server: Server, lfs_repository: Git) -> None:
     app = server.controller.add_app("example")
     environment = {"APP_BASE": "site"}
     server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
-    for files in ({"site/index.html": "1"}, {"design/logo.bin": BRAND[1:]}):
-        await large.commit(files)
-        pushed = await large("push", server.url("example"), "master")
-        assert pushed.status == 0, pushed.text
-    await _check_clone(server, "design/logo.bin", BRAND[1:])
+    for files in ({"site/index.html": "1"}, {"design/logo.bin": FILE_CONTENT[1:]}):
+        await lfs_repository.commit(files)
+        result = await lfs_repository("push", server.url("example"), "master")
+        assert result.status == 0, result.text
+    await _check_clone(server, "design/logo.bin", FILE_CONTENT[1:])
 
 
-async def test_pointer_to_another_apps_large_file_does_not_yield_its_content(server: Server, large: Git) -> None:
-    assert (await large("push", server.url("example"), "master")).status == 0
+async def test_pointer_to_another_apps_lfs_object_does_not_expose_its_content(
+    server: Server, lfs_repository: Git
+) -> None:
+    assert (await lfs_repository("push", server.url("example"), "master")).status == 0
     server.controller.add_app("thief")
-    pushed = await large("push", "--no-verify", server.url("thief"), "master")
-    assert pushed.status != 0
-    assert "Git LFS objects are missing for brand.bin" in pushed.text
+    result = await lfs_repository("push", "--no-verify", server.url("thief"), "master")
+    assert result.status != 0
+    assert "Git LFS objects are missing for brand.bin" in result.text
 
 
-async def test_lfs_pointers_are_never_deployed(server: Server, large: Git) -> None:
-    await large.commit({".slugignore": "*.bin"})
-    pushed = await large("push", "--no-verify", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    await large.commit({".slugignore": ""})
-    pushed = await large("push", "--no-verify", server.url("example"), "master")
-    assert pushed.status != 0
+async def test_lfs_pointers_are_never_deployed(server: Server, lfs_repository: Git) -> None:
+    await lfs_repository.commit({".slugignore": "*.bin"})
+    result = await lfs_repository("push", "--no-verify", server.url("example"), "master")
+    assert result.status == 0, result.text
+    await lfs_repository.commit({".slugignore": ""})
+    result = await lfs_repository("push", "--no-verify", server.url("example"), "master")
+    assert result.status != 0
     assert len(server.controller.releases) == 1
-    assert "Git LFS objects are missing for brand.bin" in pushed.text
-    assert "git lfs push --all flynn main" in pushed.text
-    await large("remote", "add", "flynn", server.url("example"))
-    sent = await large("lfs", "push", "--all", "flynn", "master")
-    assert sent.status == 0, sent.text
-    pushed = await large("push", "--no-verify", "flynn", "master")
-    assert pushed.status == 0, pushed.text
+    assert "Git LFS objects are missing for brand.bin" in result.text
+    assert "git lfs push --all flynn main" in result.text
+    await lfs_repository("remote", "add", "flynn", server.url("example"))
+    result = await lfs_repository("lfs", "push", "--all", "flynn", "master")
+    assert result.status == 0, result.text
+    result = await lfs_repository("push", "--no-verify", "flynn", "master")
+    assert result.status == 0, result.text

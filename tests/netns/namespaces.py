@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from netns import syscalls
 
-_OWN = "/proc/thread-self/ns/net"
+_CURRENT_NETNS = "/proc/thread-self/ns/net"
 
 
 class NamespaceFds(NamedTuple):
@@ -22,7 +22,7 @@ class NamespaceFds(NamedTuple):
 
 def current() -> int:
     """Return an fd of the calling thread's network namespace."""
-    return os.open(_OWN, os.O_RDONLY | os.O_CLOEXEC)
+    return os.open(_CURRENT_NETNS, os.O_RDONLY | os.O_CLOEXEC)
 
 
 def identity(netns_fd: int) -> int:
@@ -38,24 +38,24 @@ def close(fd: int) -> None:
 @contextmanager
 def inside(netns_fd: int) -> Iterator[None]:
     """Move the calling thread into a namespace for the duration of the block."""
-    own = current()
+    original_fd = current()
     try:
         syscalls.setns(netns_fd, syscalls.CLONE_NEWNET)
         yield
     finally:
-        syscalls.setns(own, syscalls.CLONE_NEWNET)
-        os.close(own)
+        syscalls.setns(original_fd, syscalls.CLONE_NEWNET)
+        os.close(original_fd)
 
 
 def create() -> NamespaceFds:
     """Create a namespace without moving the calling thread into it."""
-    own = current()
+    original_fd = current()
     try:
         syscalls.unshare(syscalls.CLONE_NEWNET)
         try:
             netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE)
             return NamespaceFds(current(), netlink.detach())
         finally:
-            syscalls.setns(own, syscalls.CLONE_NEWNET)
+            syscalls.setns(original_fd, syscalls.CLONE_NEWNET)
     finally:
-        os.close(own)
+        os.close(original_fd)

@@ -73,9 +73,9 @@ def bridge(*arguments: str) -> None:
     subprocess.run(["bridge", *arguments], check=True)
 
 
-def empty_datagram(source: IPv4Address, to: IPv4Address) -> bytes:
+def empty_datagram(source: IPv4Address, destination: IPv4Address) -> bytes:
     """Build the IP header of a UDP packet without payload."""
-    words = struct.unpack("!10H", bytes.fromhex("450000140000000040110000") + source.packed + to.packed)
+    words = struct.unpack("!10H", bytes.fromhex("450000140000000040110000") + source.packed + destination.packed)
     total = sum(words)
     checksum = ~((total & 0xFFFF) + (total >> 16)) & 0xFFFF
     return struct.pack("!10H", *words[:5], checksum, *words[6:])
@@ -141,9 +141,9 @@ async def test_job_cannot_sniff_or_spoof_frames_of_another_job() -> None:
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800)) as host:
             host.bind(("tbr0", 0))
             host.settimeout(3)
-            for claimed in (addresses["b"], addresses["a"]):  # only the second, genuine frame may arrive
-                macs = bytes.fromhex((mac_address(GATEWAY.ip) + mac_address(claimed)).replace(":", ""))
-                sniffer.send(macs + b"\x08\0" + empty_datagram(claimed, GATEWAY.ip))
+            for source in (addresses["b"], addresses["a"]):  # only the second, genuine frame may arrive
+                macs = bytes.fromhex((mac_address(GATEWAY.ip) + mac_address(source)).replace(":", ""))
+                sniffer.send(macs + b"\x08\0" + empty_datagram(source, GATEWAY.ip))
             frames = iter(lambda: host.recv(2048), b"")
             assert next(frame for frame in frames if frame[23] == 17)[26:30] == addresses["a"].packed
         # Control: without these protections, the frame is visible.
@@ -216,10 +216,10 @@ def test_sysctls_are_backed_up_and_restored(tmp_path: Path) -> None:
 
 def test_namespace_helpers_identify_namespaces() -> None:
     fds = namespaces.create()
-    own = namespaces.current()
-    assert namespaces.identity(fds.netns_fd) != namespaces.identity(own)
+    current_fd = namespaces.current()
+    assert namespaces.identity(fds.netns_fd) != namespaces.identity(current_fd)
     with namespaces.inside(fds.netns_fd):
         inner = namespaces.current()
     assert namespaces.identity(inner) == namespaces.identity(fds.netns_fd)
-    for fd in (*fds, own, inner):
+    for fd in (*fds, current_fd, inner):
         namespaces.close(fd)

@@ -54,12 +54,12 @@ def run(command: str) -> None:
 
 def rules() -> str:
     """Return all nftables and legacy iptables rules in the node's namespace."""
-    listed = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
+    listing = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
     for table in ("nat", "filter"):
         if shutil.which("iptables-legacy-save"):
-            saved = subprocess.run(["iptables-legacy-save", "-t", table], capture_output=True, text=True, check=True)
-            listed += "".join(line for line in saved.stdout.splitlines(True) if line.startswith(("-A", ":TESTNAT")))
-    return listed
+            result = subprocess.run(["iptables-legacy-save", "-t", table], capture_output=True, text=True, check=True)
+            listing += "".join(line for line in result.stdout.splitlines(True) if line.startswith(("-A", ":TESTNAT")))
+    return listing
 
 
 class Jobs:
@@ -158,9 +158,9 @@ async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat,
     else:
         run("iptables-legacy -w -A FORWARD -s 198.51.100.1 -j DROP")
         run("iptables-legacy -w -F TESTNAT-FORWARD")
-    damaged = rules()
+    damaged_rules = rules()
     await nat.ensure_base()
-    assert len(rules()) > len(damaged)
+    assert len(rules()) > len(damaged_rules)
     await nat.remove_all()
     assert ("table ip foreign" if backend == "nft" else "198.51.100.1") in rules()
 
@@ -398,26 +398,28 @@ async def test_jobs_can_send_only_tcp_udp_and_icmp_to_members(outside: topology.
 
 
 async def test_pinned_job_cannot_use_another_source_address(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
-    own, other = IPv4Address("100.100.0.2"), "100.100.0.77"
+    job_address, forged_address = IPv4Address("100.100.0.2"), "100.100.0.77"
     with namespaces.inside(jobs.netns_fd("a")):
-        topology.ip("addr", "add", f"{other}/32", "dev", "eth0")
+        topology.ip("addr", "add", f"{forged_address}/32", "dev", "eth0")
 
-    def send(source: str, to: str, port: int) -> None:
+    def send(source: str, destination: str, port: int) -> None:
         with namespaces.inside(jobs.netns_fd("a")), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.bind((source, 0))
-            client.sendto(source.encode(), (to, port))
+            client.sendto(source.encode(), (destination, port))
 
     with (
         topology.serve(7000, outside.netns_fd, is_udp=True) as remote,
         topology.serve(53, address=GATEWAY, is_udp=True) as dns,
     ):
         for is_pinned in (False, True):
-            await nat.set_policies([AddressPolicy(address=own, mac=mac_address(own))] if is_pinned else [])
-            for listener, to, port in ((remote, topology.MEMBER, 7000), (dns, GATEWAY, 53)):
-                for source in (other, str(own)):
-                    send(source, to, port)
+            await nat.set_policies(
+                [AddressPolicy(address=job_address, mac=mac_address(job_address))] if is_pinned else []
+            )
+            for listener, destination, port in ((remote, topology.MEMBER, 7000), (dns, GATEWAY, 53)):
+                for source in (forged_address, str(job_address)):
+                    send(source, destination, port)
                 received = [listener.recv(20).decode() for _ in range(1 if is_pinned else 2)]
-                assert received == ([str(own)] if is_pinned else [other, str(own)])
+                assert received == ([str(job_address)] if is_pinned else [forged_address, str(job_address)])
 
 
 async def test_flow_limit_applies_per_job(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:

@@ -19,7 +19,7 @@ from tests.support.waiting import SLOWNESS
 
 
 def in_child(code: str, *arguments: str) -> str:
-    """Run code in a new interpreter and return its output. Namespaces that it creates end with it."""
+    """Run code in a new interpreter and return its output. Its namespaces are destroyed when it exits."""
     script = "import os, sys\nfrom netns import syscalls\n" + textwrap.dedent(code)
     result = subprocess.run(
         [sys.executable, "-c", script, *arguments], capture_output=True, text=True, timeout=30 * SLOWNESS, check=False
@@ -30,10 +30,10 @@ def in_child(code: str, *arguments: str) -> str:
 
 def test_error_names_the_syscall_and_its_target() -> None:
     with pytest.raises(KernelError) as caught:
-        syscalls.umount2("/no/such/place", 0)
+        syscalls.umount2("/no/such/path", 0)
     assert (caught.value.syscall, caught.value.target, caught.value.errno) == (
         "umount2",
-        "/no/such/place",
+        "/no/such/path",
         errno.ENOENT,
     )
 
@@ -41,10 +41,10 @@ def test_error_names_the_syscall_and_its_target() -> None:
 def test_openat2_keeps_a_symlink_inside_the_root(tmp_path: Path) -> None:
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc" / "passwd").write_text("inner")
-    (tmp_path / "way-out").symlink_to("/etc/passwd")
-    (tmp_path / "up").symlink_to("../../../../etc/passwd")
+    (tmp_path / "absolute").symlink_to("/etc/passwd")
+    (tmp_path / "relative").symlink_to("../../../../etc/passwd")
     root = os.open(tmp_path, os.O_PATH)
-    for name in ("/way-out", "up", "/../../etc/passwd"):
+    for name in ("/absolute", "relative", "/../../etc/passwd"):
         fd = syscalls.openat2(root, name, os.O_RDONLY, resolve=syscalls.RESOLVE_IN_ROOT)
         assert os.read(fd, 10) == b"inner"
         assert not os.get_inheritable(fd)
@@ -101,11 +101,11 @@ def test_clone3_rejects_conflicting_flags() -> None:
 def test_unshare_and_setns_switch_network_namespaces() -> None:
     output = in_child(
         """
-        home = os.open("/proc/self/ns/net", os.O_RDONLY)
+        original_fd = os.open("/proc/self/ns/net", os.O_RDONLY)
         before = os.readlink("/proc/self/ns/net")
         syscalls.unshare(syscalls.CLONE_NEWNET)
         print(os.readlink("/proc/self/ns/net") != before, os.listdir("/proc/self/net/dev_snmp6"))
-        syscalls.setns(home, syscalls.CLONE_NEWNET)
+        syscalls.setns(original_fd, syscalls.CLONE_NEWNET)
         print(os.readlink("/proc/self/ns/net") == before)
         """
     )

@@ -31,8 +31,8 @@ def config(directory: Path, name: str, **settings: object) -> Config:
         "host_ip": NODE,
         "discovery_listen": "",
     }
-    loaded = load(defaults | settings, file=directory / "none")
-    return msgspec.structs.replace(loaded, state_dir=directory, run_dir=directory)
+    node_config = load(defaults | settings, file=directory / "none")
+    return msgspec.structs.replace(node_config, state_dir=directory, run_dir=directory)
 
 
 def ip(*arguments: str) -> str:
@@ -53,10 +53,10 @@ class Outside:
 @contextlib.contextmanager
 def node() -> Iterator[Outside]:
     """Enter a new namespace with lo, an uplink of MTU 1400 at `NODE`, and a default route."""
-    own, outside = namespaces.create(), namespaces.create()
-    fds = [*own, *outside]
+    node_fds, outside = namespaces.create(), namespaces.create()
+    fds = [*node_fds, *outside]
     try:
-        with namespaces.inside(own.netns_fd):
+        with namespaces.inside(node_fds.netns_fd):
             sysctls.write("ipv4/ip_forward", "0")  # a new namespace inherits the machine's value
             ip("link", "set", "lo", "up")
             target = f"/proc/self/fd/{outside.netns_fd}"
@@ -141,6 +141,6 @@ def connect(
 
 def accept_peer(listener: socket.socket) -> str:
     """Accept a connection and return its source address."""
-    accepted, (address, _) = listener.accept()
-    accepted.close()
+    connection, (address, _) = listener.accept()
+    connection.close()
     return str(address)

@@ -46,17 +46,17 @@ def test_certificate_without_key_is_rejected() -> None:
 
 
 def test_unusable_certificate_is_rejected_with_a_reason(tmp_path: Path) -> None:
-    good, key = make_pair(tmp_path, *RSA, "-nodes")
-    other, other_key = make_pair(tmp_path, *RSA, "-nodes")
-    refused = {
+    valid_certificate, key = make_pair(tmp_path, *RSA, "-nodes")
+    other_certificate, other_key = make_pair(tmp_path, *RSA, "-nodes")
+    invalid_pairs = {
         "passphrase": make_pair(tmp_path, *RSA, "-passout", "pass:secret"),
         "key too small": make_pair(tmp_path, "-newkey", "rsa:1024", "-nodes"),
-        "key values mismatch": (good, other_key),
-        "bad base64": (good + other.replace("M", "!", 3), key),
-        "bad end line": (good, key[:300]),
+        "key values mismatch": (valid_certificate, other_key),
+        "bad base64": (valid_certificate + other_certificate.replace("M", "!", 3), key),
+        "bad end line": (valid_certificate, key[:300]),
         "no PEM": ("x", "y"),
     }
-    for reason, (certificate, private_key) in refused.items():
+    for reason, (certificate, private_key) in invalid_pairs.items():
         with pytest.raises(InvalidCertificate, match=f"(?i){reason}"):
             validate_route(
                 Route(
@@ -68,7 +68,11 @@ def test_unusable_certificate_is_rejected_with_a_reason(tmp_path: Path) -> None:
                     private_key=private_key,
                 )
             )
-    for certificate, private_key in ((good, key), (good + other, key), make_pair(tmp_path, *EC)):
+    for certificate, private_key in (
+        (valid_certificate, key),
+        (valid_certificate + other_certificate, key),
+        make_pair(tmp_path, *EC),
+    ):
         validate_route(
             Route(id="1", kind="http", service="web", domain="a.test", certificate=certificate, private_key=private_key)
         )

@@ -100,7 +100,7 @@ async def test_unreachable_host_gets_no_requests(short_dir: Path) -> None:
             socket.create_server(("127.0.0.2", 0), backlog=0) as unreachable,
             socket.create_connection(unreachable.getsockname()),
         ):
-            # The first refuses connections, and the second has a full accept queue.
+            # The first host refuses connections, and the second has a full accept queue.
             for host in ("127.0.0.1", "127.0.0.2"):
                 for service in ("hostd", "web"):
                     instance = Instance(id=host[-1], service=service, host=host, port=unreachable.getsockname()[1])
@@ -131,9 +131,11 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
         directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
     )
     certificate, key = make_pair(short_dir, "-newkey", "rsa:2048", "-passout", "pass:secret")
-    locked = Route(id="locked", kind="http", service="web", domain="b.test", certificate=certificate, private_key=key)
-    stored = {
-        "http/b.test/": msgspec.json.encode(locked),
+    encrypted_key_route = Route(
+        id="locked", kind="http", service="web", domain="b.test", certificate=certificate, private_key=key
+    )
+    stored_routes = {
+        "http/b.test/": msgspec.json.encode(encrypted_key_route),
         "http/c.test/": b"no JSON",
         "http/d.test/": b'{"id": "d", "kind": "http", "service": "web", "domain": "a b\\n"}',
         "tcp/99999": b'{"id": "t", "kind": "tcp", "service": "web", "port": 99999}',
@@ -142,15 +144,17 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
     async with backend("web") as instance, running_discovery(short_dir), Store(f"unix://{short_dir}/d.sock") as store:
         async with Services(f"unix://{short_dir}/d.sock") as services:
             await services.register(instance)
-        for key_of_route, value in stored.items():
-            await store.put(ROUTES_PREFIX + key_of_route, value)
+        for store_key, value in stored_routes.items():
+            await store.put(ROUTES_PREFIX + store_key, value)
         routes = Routes(store)
         await routes.add(Route(id="good", kind="http", service="web", domain="a.test", created_at=1))
         with socket.socket() as holder:
             holder.bind(("127.0.0.1", 0))
             holder.listen()
-            taken = Route(id="taken", kind="tcp", service="web", port=holder.getsockname()[1], created_at=2)
-            await routes.add(taken)
+            conflicting_route = Route(
+                id="in-use", kind="tcp", service="web", port=holder.getsockname()[1], created_at=2
+            )
+            await routes.add(conflicting_route)
             async with running_router(short_dir, settings):
                 await wait_for_status(settings, "a.test", 200)
                 await wait_for_status(settings, "b.test", 200)
@@ -162,12 +166,12 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
                 async def has_problems(*route_ids: str) -> bool:
                     return set(await problems()) == set(route_ids)
 
-                await async_wait_until("both problems are published", lambda: has_problems("locked", "taken"))
+                await async_wait_until("both problems are published", lambda: has_problems("locked", "in-use"))
                 assert "passphrase" in (await problems())["locked"]
-                assert "in use" in (await problems())["taken"]
+                assert "in use" in (await problems())["in-use"]
                 holder.close()
                 await async_wait_until("the port problem is cleared", lambda: has_problems("locked"))
-                async with Session().get(f"http://127.0.0.1:{taken.port}/") as response:
+                async with Session().get(f"http://127.0.0.1:{conflicting_route.port}/") as response:
                     assert response.status == 200
 
 
@@ -188,10 +192,10 @@ async def test_pushes_avoid_unhealthy_nodes_but_app_requests_do_not(short_dir: P
         for service, host in itertools.product(("hostd", "gitreceive", "web"), hosts):
             await services.register(Instance(id=host[-1], service=service, host=host, port=1))
         async with running_router(short_dir, settings) as router:
-            for own, expected in zip(await services.instances("hostd"), (hosts[1:], hosts), strict=True):
+            for host_instance, expected in zip(await services.instances("hostd"), (hosts[1:], hosts), strict=True):
                 published: asyncio.Queue[Instance] = asyncio.Queue()
                 conditions.set("mtu", None)
-                publishing = asyncio.ensure_future(conditions.publish(own, published.put_nowait))
+                publish_task = asyncio.ensure_future(conditions.publish(host_instance, published.put_nowait))
                 await services.register(await published.get())
-                publishing.cancel()
+                publish_task.cancel()
                 await wait_for_server_hosts(router, [expected, hosts])

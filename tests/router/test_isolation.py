@@ -28,7 +28,7 @@ pytestmark = needs_haproxy
 RECOVERY_TIMEOUT_S = 10.0
 
 
-class Visitor:
+class TrafficGenerator:
     """Requests a.test in a loop, on a new connection each time, alternating between HTTP and HTTPS."""
 
     def __init__(self, settings: HaproxySettings) -> None:
@@ -37,7 +37,7 @@ class Visitor:
         self.failures: list[str] = []
         self.is_stopped = False
 
-    async def visit(self) -> None:
+    async def run(self) -> None:
         while not self.is_stopped:
             url = self._urls[(self.responses + len(self.failures)) % 2]
             try:
@@ -53,23 +53,23 @@ class Visitor:
                 await asyncio.sleep(0)  # Some errors are raised without yielding to the event loop.
 
     async def wait_until_served(self) -> None:
-        """Wait for 100 more responses, so that a single failure is 1 % of them."""
+        """Wait for 100 more responses, so that a single failure is 1% of them."""
         target = self.responses + 100
         await async_wait_until("a.test has served 100 more requests", lambda: self.responses >= target, 20)
 
 
 @asynccontextmanager
-async def neighbour(settings: HaproxySettings) -> AsyncIterator[Visitor]:
-    """Send traffic to an unrelated app during the block, and assert that at most 1 % of its requests fail."""
-    visitor = Visitor(settings)
+async def background_traffic(settings: HaproxySettings) -> AsyncIterator[TrafficGenerator]:
+    """Send traffic to an unrelated app during the block, and assert that at most 1% of its requests fail."""
+    traffic = TrafficGenerator(settings)
     async with asyncio.TaskGroup() as group:
-        group.create_task(visitor.visit())
+        group.create_task(traffic.run())
         try:
-            yield visitor
-            await visitor.wait_until_served()
+            yield traffic
+            await traffic.wait_until_served()
         finally:
-            visitor.is_stopped = True  # Let the last request finish, so that it closes its connection.
-    assert len(visitor.failures) <= visitor.responses / 100, (visitor.responses, visitor.failures[:5])
+            traffic.is_stopped = True  # Let the last request finish, so that it closes its connection.
+    assert len(traffic.failures) <= traffic.responses / 100, (traffic.responses, traffic.failures[:5])
 
 
 def tcp(port: int) -> Route:
@@ -96,7 +96,7 @@ async def test_port_in_use_affects_only_its_own_route(settings: HaproxySettings,
         async with backend("web") as instance:
             instances = {"web": [instance]}
             await proxy.apply(build_table([route("web", "a.test")], instances))
-            async with neighbour(settings):
+            async with background_traffic(settings):
                 with listening_on(port, *options):
                     for number in range(3):
                         routes = [route("web", "a.test"), tcp(port), route(f"new{number}", f"n{number}.test")]
@@ -115,7 +115,7 @@ async def test_tcp_route_cannot_take_the_https_port(haproxy: Haproxy, settings: 
     async with backend("web") as instance:
         await haproxy.apply(build_table([route("web", "a.test"), tcp(settings.https_port)], {"web": [instance]}))
         assert list(haproxy.port_errors) == [settings.https_port]
-        async with neighbour(settings):
+        async with background_traffic(settings):
             pass
 
 
@@ -127,7 +127,7 @@ async def test_port_lost_between_bind_and_listen_affects_no_other_route(
         table = build_table([route("web", "a.test"), tcp(port)], {"web": [instance]})
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}))
         pid = haproxy.pid
-        async with neighbour(settings):
+        async with background_traffic(settings):
             haproxy._sockets.open(port)  # The port is free at bind(2), but in use when HAProxy calls listen(2).
             with listening_on(port, socket.SO_REUSEADDR, socket.SO_REUSEPORT):
                 haproxy._sockets._sockets[port].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 0)
@@ -141,13 +141,13 @@ async def test_port_lost_between_bind_and_listen_affects_no_other_route(
 async def test_rejected_configuration_does_not_block_other_changes(haproxy: Haproxy, settings: HaproxySettings) -> None:
     async with backend("one") as one, backend("two") as two:
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [one]}))
-        async with neighbour(settings):
-            bad = replace(
+        async with background_traffic(settings):
+            invalid_table = replace(
                 build_table([route("web", "a.test")], {"web": [two]}), certificates=(Certificate("b.test", "x"),)
             )
             for _ in range(3):
                 with pytest.raises(ServiceError):
-                    await haproxy.apply(bad)
+                    await haproxy.apply(invalid_table)
             assert (await get(settings, "a.test"))[1] == "two http"
 
 
@@ -225,7 +225,7 @@ def h2_request(stream: int, flags: int) -> bytes:
 async def test_5100_idle_clients_do_not_starve_other_apps(
     haproxy: Haproxy, settings: HaproxySettings, port: str, payload: bytes, addresses: int
 ) -> None:
-    async with neighbour(settings) as visitor:
+    async with background_traffic(settings) as traffic:
         with ExitStack() as stack:
 
             def open_connections() -> None:
@@ -240,7 +240,7 @@ async def test_5100_idle_clients_do_not_starve_other_apps(
                         sock.sendall(payload)
 
             await asyncio.to_thread(open_connections)
-            await visitor.wait_until_served()
+            await traffic.wait_until_served()
 
         async def has_recovered() -> bool:
             return await connections(haproxy) <= 100
@@ -271,14 +271,14 @@ async def test_health_check_is_answered_at_the_connection_limit(
 async def test_one_client_cannot_exhaust_connections_with_http2(haproxy: Haproxy, settings: HaproxySettings) -> None:
     """Fifty connections with a hundred requests each would need 5,000 backend connections."""
     payload = PREFACE + b"".join(h2_request(stream, END_HEADERS | END_STREAM) for stream in range(1, 200, 2))
-    async with neighbour(settings) as visitor:
+    async with background_traffic(settings) as traffic:
         clients = [
             await asyncio.open_connection("127.0.0.1", settings.http_port, local_addr=("127.0.0.66", 0))
             for _ in range(50)
         ]
         for _, writer in clients:
             writer.write(payload)
-        await visitor.wait_until_served()
+        await traffic.wait_until_served()
         assert 0 < await requests_to(haproxy, "stalled") <= settings.source_connections_max
         for _, writer in clients:
             writer.close()
@@ -295,7 +295,7 @@ async def test_old_process_exits_with_its_last_client(
     await asyncio.wait_for(old.wait(), RECOVERY_TIMEOUT_S)
 
 
-async def test_old_processes_do_not_pile_up_and_keep_their_connections(
+async def test_old_processes_are_limited_and_keep_their_connections(
     haproxy: Haproxy, settings: HaproxySettings, stalled: Instance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next reload waits for one of them to exit. Changes that need no reload are still applied."""

@@ -36,10 +36,10 @@ async def test_controller_requests_never_reach_another_job_at_its_address(
     pid = haproxy.pid
     async with (
         backend("an app") as app,
-        serving(tls_dir, "blobstore", received) as other,
-        serving(tls_dir, "controller") as right,
+        serving(tls_dir, "blobstore", received) as blobstore_port,
+        serving(tls_dir, "controller") as controller_port,
     ):
-        for port, status in ((app.port, 503), (other, 503), (right, 200)):
+        for port, status in ((app.port, 503), (blobstore_port, 503), (controller_port, 200)):
             await haproxy.apply(build_table([ROUTE], {"controller": [instance(port)]}, ca_pem=ca_pem))
             assert (await get(settings, "controller.test"))[0] == status
         assert (received, haproxy.pid) == ([], pid)
@@ -48,7 +48,7 @@ async def test_controller_requests_never_reach_another_job_at_its_address(
         assert (await get(settings, "controller.test"))[0] == 503
 
 
-async def test_router_follows_a_replaced_ca(settings: HaproxySettings, tmp_path: Path) -> None:
+async def test_router_reloads_a_replaced_ca(settings: HaproxySettings, tmp_path: Path) -> None:
     tls_dir = node_tls(tmp_path / "tls")
     with tempfile.TemporaryDirectory(prefix="router-") as name:
         address = f"unix://{name}/d.sock"
@@ -60,7 +60,7 @@ async def test_router_follows_a_replaced_ca(settings: HaproxySettings, tmp_path:
         ):
             await Routes(store).add(ROUTE)
             ca_file = tls_dir / "services/router/ca.pem"
-            running = group.create_task(Router(settings, store, services, ca_file=ca_file).run())
+            router_task = group.create_task(Router(settings, store, services, ca_file=ca_file).run())
             for _ in range(2):
                 async with serving(tls_dir, "controller") as port:
                     await services.register(instance(port), lease=await store.lease_grant(60))
@@ -68,4 +68,4 @@ async def test_router_follows_a_replaced_ca(settings: HaproxySettings, tmp_path:
                     await services.deregister("controller", str(port))
                 Authority.ensure(tls_dir, replace=True)
                 node_tls(tls_dir)
-            running.cancel()
+            router_task.cancel()

@@ -106,5 +106,5 @@ def test_server_changes_transform_any_servers_into_any_others(old: set[int], new
     assert servers == set(desired.backends[0].servers)
 
 
-def test_no_routes_give_an_empty_table() -> None:
+def test_table_is_empty_without_routes() -> None:
     assert build_table([], {"web": [instance(1)]}) == RoutingTable()

@@ -26,8 +26,8 @@ PACKAGES = ("buildah", "netavark")
 CACHE_BYTES_MAX = 1536 * 1024**2
 _COPY_FAILED = "Failed to copy the build cache"
 _REGISTRIES = 'unqualified-search-registries = ["docker.io"]\nshort-name-mode = "disabled"\n'
-_ARGUMENTS = re.compile(r"^\s*ARG\s+(.+)", re.IGNORECASE | re.MULTILINE)
-_EXPOSED = re.compile(r"^\s*EXPOSE\s+(.+)", re.IGNORECASE | re.MULTILINE)
+_ARG_INSTRUCTION = re.compile(r"^\s*ARG\s+(.+)", re.IGNORECASE | re.MULTILINE)
+_EXPOSE_INSTRUCTION = re.compile(r"^\s*EXPOSE\s+(.+)", re.IGNORECASE | re.MULTILINE)
 _SECRETS = re.compile(r"--mount=(?=\S*type=secret)\S*?id=([\w.-]+)")
 
 
@@ -38,23 +38,23 @@ def detect(app: Path) -> str | None:
 
 def compile(ctx: context.BuildContext) -> None:
     """Build the image and write it to `context.IMAGE`."""
-    work = Path(ctx.environment["TMPDIR"])
-    debian.install(PACKAGES, replace(ctx, app=work))  # outside the app directory, which COPY reads
-    images, cached = work / "images", ctx.cache / "images"
-    if cached.is_dir():
-        ctx.copy(cached, images, _COPY_FAILED)
+    work_dir = Path(ctx.environment["TMPDIR"])
+    debian.install(PACKAGES, replace(ctx, app=work_dir))  # outside the app directory, which COPY reads
+    images, cached_images = work_dir / "images", ctx.cache / "images"
+    if cached_images.is_dir():
+        ctx.copy(cached_images, images, _COPY_FAILED)
     (images / "tmp").mkdir(parents=True, exist_ok=True)
-    registries = work / "registries.conf"
+    registries = work_dir / "registries.conf"
     registries.write_text(_REGISTRIES)
     ctx = ctx.with_env(
         TMPDIR=str(images / "tmp"),  # buildah stores RUN --mount=type=cache here
         BUILDAH_NOPIVOT="1",  # the job cannot change the old root's mount flags, so buildah cannot unmount it
         CONTAINERS_REGISTRIES_CONF=str(registries),
     )
-    available = {"SOURCE_VERSION": ctx.environment.get("SOURCE_VERSION", ""), **ctx.app_environment}
+    available_variables = {"SOURCE_VERSION": ctx.environment.get("SOURCE_VERSION", ""), **ctx.app_environment}
     dockerfile = (ctx.app / "Dockerfile").read_text("utf-8", "replace")
-    options, build_env = variables(dockerfile, available)
-    buildah = ["buildah", "--root", f"{images}/store", "--runroot", f"{work}/run", "--storage-driver", "vfs"]
+    options, build_env = variables(dockerfile, available_variables)
+    buildah = ["buildah", "--root", f"{images}/store", "--runroot", f"{work_dir}/run", "--storage-driver", "vfs"]
     output.step("Building the Dockerfile")
     status = output.run(
         [*buildah, "build", "--isolation=chroot", "--network=host", "--layers", "--squash", *options, "--tag=app", "."],
@@ -66,10 +66,10 @@ def compile(ctx: context.BuildContext) -> None:
             "Failed to build the Dockerfile",
             "See the output above. To use a language buildpack instead: flynn env set BUILDPACK_URL=LANGUAGE",
         )
-    push = [*buildah, "push", "--quiet", "--compression-format=zstd", "app", f"oci:{work}/layout:app"]
-    ctx.run(push, "Failed to export the image", cwd=work)
-    _extract_image(work / "layout", ctx.app / context.IMAGE, work, dockerfile)
-    _save_cache(images, cached, ctx)
+    push = [*buildah, "push", "--quiet", "--compression-format=zstd", "app", f"oci:{work_dir}/layout:app"]
+    ctx.run(push, "Failed to export the image", cwd=work_dir)
+    _extract_image(work_dir / "layout", ctx.app / context.IMAGE, work_dir, dockerfile)
+    _save_cache(images, cached_images, ctx)
 
 
 def release(app: Path) -> Mapping[str, str]:
@@ -78,29 +78,29 @@ def release(app: Path) -> Mapping[str, str]:
     return {"web": ""} if config["entrypoint"] or config["cmd"] else {}
 
 
-def variables(dockerfile: str, available: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
+def variables(dockerfile: str, available_variables: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
     """Return the buildah options and environment for the variables that the Dockerfile uses as an ARG or a secret."""
-    arguments = {word.partition("=")[0] for line in _ARGUMENTS.findall(dockerfile) for word in line.split()}
+    arguments = {word.partition("=")[0] for line in _ARG_INSTRUCTION.findall(dockerfile) for word in line.split()}
     secrets = set(_SECRETS.findall(dockerfile))
-    options = [f"--build-arg={name}" for name in sorted(arguments & available.keys())]
-    options += [f"--secret=id={name},env={name}" for name in sorted(secrets & available.keys())]
-    return options, {name: available[name] for name in (arguments | secrets) & available.keys()}
+    options = [f"--build-arg={name}" for name in sorted(arguments & available_variables.keys())]
+    options += [f"--secret=id={name},env={name}" for name in sorted(secrets & available_variables.keys())]
+    return options, {name: available_variables[name] for name in (arguments | secrets) & available_variables.keys()}
 
 
-def web_port(exposed: Iterable[str], dockerfile: str) -> int | None:
+def web_port(exposed_ports: Iterable[str], dockerfile: str) -> int | None:
     """Choose the HTTP port among an image's exposed ports, which look like `80/tcp`.
 
     Prefer the first port that the Dockerfile exposes, then the lowest port of the base image. Never choose 22 or 443.
     """
-    numbers = {int(text) for port in exposed if (text := port.removesuffix("/tcp")).isdecimal()} - {22, 443}
-    expose_args = " ".join(_EXPOSED.findall(dockerfile))
+    ports = {int(text) for port in exposed_ports if (text := port.removesuffix("/tcp")).isdecimal()} - {22, 443}
+    expose_args = " ".join(_EXPOSE_INSTRUCTION.findall(dockerfile))
     for name in re.findall(r"\$\{?(\w+)", expose_args):  # resolve variables set by ARG or ENV
         expose_args += " " + " ".join(re.findall(rf"\b{name}[= ]\W?(\d+)", dockerfile))
-    declared = [number for number in map(int, re.findall(r"\d+", expose_args)) if number in numbers]
-    return declared[0] if declared else min(numbers, default=None)
+    declared_ports = [number for number in map(int, re.findall(r"\d+", expose_args)) if number in ports]
+    return declared_ports[0] if declared_ports else min(ports, default=None)
 
 
-def _extract_image(layout: Path, result: Path, work: Path, dockerfile: str) -> None:
+def _extract_image(layout: Path, destination: Path, work_dir: Path, dockerfile: str) -> None:
     """Extract the layer and the configuration from an OCI layout."""
 
     def blob(descriptor: Mapping[str, Any]) -> Path:
@@ -111,18 +111,18 @@ def _extract_image(layout: Path, result: Path, work: Path, dockerfile: str) -> N
         raise BuildError("The image has no files", "Add a COPY instruction, or use a base image other than scratch.")
     config = json.loads(blob(manifest["config"]).read_bytes()).get("config", {})
     layer = blob(manifest["layers"][0])
-    result.mkdir(parents=True)
-    image_config = _image_config(config, layer, work)
+    destination.mkdir(parents=True)
+    image_config = _image_config(config, layer, work_dir)
     if "PORT" not in image_config["env"] and (port := web_port(config.get("ExposedPorts") or (), dockerfile)):
         output.detail(f"The image exposes port {port}. To route to another port: flynn env set PORT=NUMBER")
         image_config["env"]["PORT"] = str(port)
-    (result / "config.json").write_text(json.dumps(image_config))
-    shutil.move(layer, result / "layer")
+    (destination / "config.json").write_text(json.dumps(image_config))
+    shutil.move(layer, destination / "layer")
 
 
-def _image_config(config: Mapping[str, Any], layer: Path, work: Path) -> dict[str, Any]:
+def _image_config(config: Mapping[str, Any], layer: Path, work_dir: Path) -> dict[str, Any]:
     env = dict(entry.split("=", 1) for entry in config.get("Env") or [])
-    files = work / "users"
+    files = work_dir / "users"
     files.mkdir()
     command = ["tar", "-x", "--zstd", "-C", str(files), "-f", str(layer), "etc/passwd", "etc/group"]
     subprocess.run(command, stderr=subprocess.DEVNULL, check=False)  # an image may have neither
@@ -139,9 +139,9 @@ def _image_config(config: Mapping[str, Any], layer: Path, work: Path) -> dict[st
     }
 
 
-def _save_cache(images: Path, cached: Path, ctx: context.BuildContext) -> None:
-    """Save the layers in the build cache. Each repeats the files of the layers below, so duplicates are hard-linked."""
-    shutil.rmtree(cached, ignore_errors=True)
+def _save_cache(images: Path, cached_images: Path, ctx: context.BuildContext) -> None:
+    """Save the layers in the build cache. Each layer repeats the files below it, so duplicates are hard-linked."""
+    shutil.rmtree(cached_images, ignore_errors=True)
     output.run(["hardlink", "-q", str(images)], cwd=images, environment=ctx.environment, silent=True)
     if slug.disk_usage(images) <= CACHE_BYTES_MAX:
-        ctx.copy(images, cached, _COPY_FAILED)
+        ctx.copy(images, cached_images, _COPY_FAILED)

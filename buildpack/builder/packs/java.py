@@ -52,8 +52,8 @@ def compile(ctx: context.BuildContext) -> None:
 def release(app: Path) -> Mapping[str, str]:
     """Return a `web` process type if there is exactly one executable jar. Prefer jars that bundle dependencies."""
     candidates = [*app.glob("target/*.jar"), *app.glob("build/libs/*.jar"), *app.glob("app/build/libs/*.jar")]
-    bundled = [jar for jar in candidates if jar.stem.endswith(("-all", "-with-dependencies"))]
-    candidates = bundled or [jar for jar in candidates if not jar.name.startswith("original-")]
+    fat_jars = [jar for jar in candidates if jar.stem.endswith(("-all", "-with-dependencies"))]
+    candidates = fat_jars or [jar for jar in candidates if not jar.name.startswith("original-")]
     jars = [shlex.quote(str(jar.relative_to(app))) for jar in candidates if _is_executable_jar(jar)]
     return {"web": f"java -Dserver.port=$PORT $JAVA_OPTS -jar {jars[0]}"} if len(jars) == 1 else {}
 
@@ -70,7 +70,7 @@ def _read(app: Path, *names: str) -> str:
 
 
 def _provide_java(ctx: context.BuildContext, version: int) -> tuple[int, Path]:
-    """Install this Java version or the next available one, including in the slug. Return it and its `JAVA_HOME`."""
+    """Install this Java version, or the next available one, for build and run time. Return it and its `JAVA_HOME`."""
     if version not in DEBIAN_VERSIONS:
         versions = [str(number) for number in range(version, version + 6)]  # newer versions run older bytecode
         conda.install("openjdk", versions, ctx.app / JAVA, ctx)

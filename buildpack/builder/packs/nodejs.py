@@ -38,7 +38,7 @@ _SITE_GENERATORS = frozenset(
     "astro craco docusaurus eleventy ember gatsby next ng nuxi nuxt parcel react-app-rewired react-scripts rsbuild "
     "svelte-kit vite vitepress vue-cli-service vuepress webpack webpack-dev-server".split()
 )
-"""Tools whose `start` script runs a development server. Their builds are static pages or use another server."""
+"""Tools whose `start` script runs a development server. Their build output is static or needs a different server."""
 
 
 def detect(app: Path) -> str | None:
@@ -55,8 +55,8 @@ def compile(ctx: context.BuildContext) -> None:
     scripts = context.section(read_package(app), "scripts")
     root = workspace.root_of(app) or app
     project = read_package(root)
-    requested = runtime.requested_range(app, read_package(app)) or runtime.requested_range(root, project)
-    node = runtime.provide_node(ctx, requested)
+    version_range = runtime.requested_range(app, read_package(app)) or runtime.requested_range(root, project)
+    node = runtime.provide_node(ctx, version_range)
     tool = manager.provide_manager(ctx, root, manager.requested_manager(root, project))
     environment = runtime.environment(ctx, node, root) | manager.environment(tool, root, ctx)
     packages = Dependencies(replace(ctx, environment=environment), root, project, tool, node.version)
@@ -64,9 +64,9 @@ def compile(ctx: context.BuildContext) -> None:
     is_prunable = build(packages, scripts)
     built_pages = [page for page, mtime_ns in _pages(app).items() if before.get(page) != mtime_ns]
     site = min(built_pages, key=lambda page: (len(page.parts), page)).parent if built_pages else None
-    declared = procfile.read(app)
-    is_site = "web" not in declared and serves_pages(app, scripts, site)
-    is_only_site = is_site and site is not None and not declared
+    procfile_types = procfile.read(app)
+    is_site = "web" not in procfile_types and serves_pages(app, scripts, site)
+    is_only_site = is_site and site is not None and not procfile_types
     if is_prunable and not is_only_site:
         packages.prune()
     if "heroku-cleanup" in scripts:
@@ -143,14 +143,14 @@ def build(packages: Dependencies, scripts: dict[str, Any]) -> bool:
 def dev_dependency_policy(environment: Mapping[str, str], *, has_build_scripts: bool) -> tuple[bool, bool]:
     """Return whether to install devDependencies and whether to keep them, based on Heroku's variables."""
     production = {environment.get(name, "") for name in ("NPM_CONFIG_PRODUCTION", "YARN_PRODUCTION")}
-    skipped = {environment.get(name, "") for name in ("YARN2_SKIP_PRUNING", "PNPM_SKIP_PRUNING")}
-    keep_development = "false" in production or "true" in skipped or environment["NODE_ENV"] != "production"
+    skip_pruning = {environment.get(name, "") for name in ("YARN2_SKIP_PRUNING", "PNPM_SKIP_PRUNING")}
+    keep_development = "false" in production or "true" in skip_pruning or environment["NODE_ENV"] != "production"
     return (has_build_scripts or keep_development) and "true" not in production, keep_development
 
 
-def serves_pages(app: Path, scripts: Mapping[str, Any], built: Path | None) -> bool:
+def serves_pages(app: Path, scripts: Mapping[str, Any], build_output: Path | None) -> bool:
     """Return whether nginx serves the app: it has a Staticfile, or it has pages and no server."""
-    has_pages = built is not None or ("start" not in scripts and static.detect(app) is not None)
+    has_pages = build_output is not None or ("start" not in scripts and static.detect(app) is not None)
     return (app / "Staticfile").is_file() or (has_pages and not has_server(app, scripts))
 
 

@@ -27,9 +27,9 @@ foreach ($fits(PHP_VERSION) ? [] : range(PHP_MINOR_VERSION + 1, 9) as $minor)
 """
 """Prints the newer PHP series that satisfy a Composer constraint, or nothing if the running PHP does."""
 _ROOTS = ("public", "web", ".")
-_IN_PACKAGE = {"dom": "xml", "simplexml": "xml", "xmlreader": "xml", "xmlwriter": "xml", "mysqli": "mysql"}
-_IN_PACKAGE |= {"pdo_mysql": "mysql", "pdo_pgsql": "pgsql", "pdo_sqlite": "sqlite3"}
-_BUILT_IN = frozenset(
+_PACKAGE_BY_EXTENSION = {"dom": "xml", "simplexml": "xml", "xmlreader": "xml", "xmlwriter": "xml", "mysqli": "mysql"}
+_PACKAGE_BY_EXTENSION |= {"pdo_mysql": "mysql", "pdo_pgsql": "pgsql", "pdo_sqlite": "sqlite3"}
+_BUILT_IN_EXTENSIONS = frozenset(
     "calendar ctype date exif ffi fileinfo filter ftp gettext hash iconv json libxml openssl pcntl pcre pdo phar posix "
     "readline reflection session shmop sockets sodium spl standard sysvmsg sysvsem sysvshm tokenizer zlib".split()
 )
@@ -143,7 +143,7 @@ def _provide_php(ctx: context.BuildContext) -> str:
     conda-forge's older versions are not used, because they lack mbstring and database drivers. Composer rejects an
     unsatisfied constraint later.
     """
-    constraint = str(_required(ctx.app).get("php", "*"))
+    constraint = str(_requirements(ctx.app).get("php", "*"))
     result = ctx.capture("php", "-r", _NEWER_SERIES_SCRIPT, "--", constraint)
     if result.returncode or not result.stdout:
         return "php"
@@ -156,7 +156,7 @@ def _provide_php(ctx: context.BuildContext) -> str:
     return str(ctx.app / PHP / "bin/php")
 
 
-def _required(app: Path) -> dict[str, object]:
+def _requirements(app: Path) -> dict[str, object]:
     """Return the `require` table of composer.json. Raises `BuildError`."""
     file = app / "composer.json"
     try:
@@ -181,10 +181,10 @@ def document_root(app: Path) -> str:
 
 def extensions(app: Path) -> list[str]:
     """Return the Debian names of the additional extensions that composer.json requires. Raises `BuildError`."""
-    required = _required(app)
-    names = {name.removeprefix("ext-").lower().replace("-", "_") for name in required if name.startswith("ext-")}
-    packages = {_IN_PACKAGE.get(name, name) for name in names if re.fullmatch(r"\w+", name)}
-    return sorted(packages - _BUILT_IN - {*EXTENSIONS})
+    requirements = _requirements(app)
+    names = {name.removeprefix("ext-").lower().replace("-", "_") for name in requirements if name.startswith("ext-")}
+    packages = {_PACKAGE_BY_EXTENSION.get(name, name) for name in names if re.fullmatch(r"\w+", name)}
+    return sorted(packages - _BUILT_IN_EXTENSIONS - {*EXTENSIONS})
 
 
 def release(app: Path) -> Mapping[str, str]:

@@ -65,15 +65,15 @@ def release(app: Path) -> Mapping[str, str]:
     """Return a default `web` process type for Django or a conventional `app` object, if a server is installed."""
     if (app / "Procfile").is_file():
         return {}
-    installed = {name: (app / HOME / "bin" / name).is_file() for name in ("gunicorn", "uvicorn")}
+    has_server = {name: (app / HOME / "bin" / name).is_file() for name in ("gunicorn", "uvicorn")}
     projects = [file.parent.name for file in app.glob("*/wsgi.py")] if (app / "manage.py").is_file() else []
-    if len(projects) == 1 and installed["gunicorn"]:
+    if len(projects) == 1 and has_server["gunicorn"]:
         return {"web": f"gunicorn {projects[0]}.wsgi"}
     for module in ("app", "main", "app.main"):
         if _APP_OBJECT.search(context.read_optional(app / f"{module.replace('.', '/')}.py")):
-            if installed["uvicorn"]:
+            if has_server["uvicorn"]:
                 return {"web": f"uvicorn {module}:app --host 0.0.0.0 --port $PORT"}
-            if installed["gunicorn"]:
+            if has_server["gunicorn"]:
                 return {"web": f"gunicorn {module}:app"}
     return {}
 
@@ -108,24 +108,24 @@ def requested_version(app: Path) -> tuple[str, str]:
         table = pythondeps.read_toml(app / name)
         for part in sections:
             table = context.section(table, part)
-        requested = table.get(key)
-        if isinstance(requested, str) and requested.strip() != "*":
-            return _poetry_to_pep440(requested.strip()), name
+        constraint = table.get(key)
+        if isinstance(constraint, str) and constraint.strip() != "*":
+            return _poetry_to_pep440(constraint.strip()), name
     return "", ""
 
 
-def _poetry_to_pep440(requested: str) -> str:
+def _poetry_to_pep440(constraint: str) -> str:
     """Translate Poetry's `^3.11` and `~3.11` to PEP 440 specifiers."""
-    requested = re.sub(r"\^\s*(3[\d.]*)", r">=\1,<4", requested)
-    return re.sub(r"~\s*(3\.\d+)(\.\d+)?(?![\d.])", lambda match: f"~={match[1]}{match[2] or '.0'}", requested)
+    constraint = re.sub(r"\^\s*(3[\d.]*)", r">=\1,<4", constraint)
+    return re.sub(r"~\s*(3\.\d+)(\.\d+)?(?![\d.])", lambda match: f"~={match[1]}{match[2] or '.0'}", constraint)
 
 
-def satisfies(version: str, requested: str) -> bool:
+def satisfies(version: str, constraint: str) -> bool:
     """Return whether `version` matches a PEP 440 specifier set such as `>=3.10,<4,!=3.11.1`.
 
     A bare version such as `3.11` is a prefix match. An invalid specifier matches nothing.
     """
-    clauses = (clause.strip() for clause in requested.split(","))
+    clauses = (clause.strip() for clause in constraint.split(","))
     specifiers = (f"=={clause.removesuffix('.*')}.*" if clause[:1].isdigit() else clause for clause in clauses)
     try:
         return all(Specifier(specifier).contains(version) for specifier in specifiers)
@@ -136,15 +136,15 @@ def satisfies(version: str, requested: str) -> bool:
 def provide_python(ctx: context.BuildContext) -> str:
     """Return the stack's interpreter if it matches, or else install one in the app with uv. Raises `BuildError`."""
     stack_version = _version_of(STACK_PYTHON)
-    requested, source = requested_version(ctx.app)
-    if not requested:
+    constraint, source = requested_version(ctx.app)
+    if not constraint:
         output.step(f"No Python version was specified. Using the default: Python {stack_version}")
         return STACK_PYTHON
-    output.step(f"Python {requested} specified in {source}")
-    if satisfies(stack_version, requested):
+    output.step(f"Python {constraint} specified in {source}")
+    if satisfies(stack_version, constraint):
         output.step(f"Using Python {stack_version}")
         return STACK_PYTHON
-    return _managed_python(ctx, requested, stack_version)
+    return _managed_python(ctx, constraint, stack_version)
 
 
 @cache
@@ -155,22 +155,24 @@ def _version_of(interpreter: str) -> str:
     return subprocess.check_output([interpreter, "-SIc", script], text=True).strip()
 
 
-def _managed_python(ctx: context.BuildContext, requested: str, stack_version: str) -> str:
-    output.step(f"Installing Python {requested}")
-    cached, target = ctx.cache / "pythons", ctx.app / ".hostd" / "pythons"
+def _managed_python(ctx: context.BuildContext, constraint: str, stack_version: str) -> str:
+    output.step(f"Installing Python {constraint}")
+    cached_pythons, target = ctx.cache / "pythons", ctx.app / ".hostd" / "pythons"
     target.parent.mkdir(parents=True, exist_ok=True)
-    if cached.is_dir():
-        shutil.copytree(cached, target, symlinks=True, dirs_exist_ok=True)
-    install = ["uv", "python", "install", "--no-bin", requested]
+    if cached_pythons.is_dir():
+        shutil.copytree(cached_pythons, target, symlinks=True, dirs_exist_ok=True)
+    install = ["uv", "python", "install", "--no-bin", constraint]
     status = output.run(install, cwd=ctx.cache, environment=ctx.environment, silent=True)
-    result = ctx.with_env(VIRTUAL_ENV="").capture("uv", "python", "find", "--managed-python", "--no-project", requested)
+    result = ctx.with_env(VIRTUAL_ENV="").capture(
+        "uv", "python", "find", "--managed-python", "--no-project", constraint
+    )
     if status != 0 or result.returncode != 0:
         raise BuildError(
-            f"Python {requested} is not available",
+            f"Python {constraint} is not available",
             f"The default version is {stack_version}.{_downloadable_versions(ctx)}",
         )
-    shutil.rmtree(cached, ignore_errors=True)
-    shutil.copytree(target, cached, symlinks=True)
+    shutil.rmtree(cached_pythons, ignore_errors=True)
+    shutil.copytree(target, cached_pythons, symlinks=True)
     output.step(f"Using Python {_version_of(result.stdout.strip())}")
     return result.stdout.strip()
 
@@ -202,8 +204,8 @@ def collect_static(ctx: context.BuildContext) -> None:
     """Collect a Django project's static files, as Heroku's buildpack does."""
     manage = ctx.app / "manage.py"
     packages = (ctx.app / HOME / "lib").glob("python*/site-packages/django")
-    is_off = ctx.app_environment.get("DISABLE_COLLECTSTATIC", "0") not in ("", "0")
-    if not manage.is_file() or not any(packages) or is_off:
+    is_disabled = ctx.app_environment.get("DISABLE_COLLECTSTATIC", "0") not in ("", "0")
+    if not manage.is_file() or not any(packages) or is_disabled:
         return
     output.step("$ python manage.py collectstatic --noinput")
     ctx.run(

@@ -15,8 +15,8 @@ from buildpack.builder import context, output
 from buildpack.builder.errors import BuildError
 
 _INSTALL = ("uv", "pip", "install", "--compile-bytecode")
-# search indexes like pip and Poetry; the lock's hashes verify the result
-_LOCKED = "--index-strategy=unsafe-best-match"
+# Search all indexes, as pip and Poetry do. The lock file's hashes verify the result.
+_INDEX_STRATEGY = "--index-strategy=unsafe-best-match"
 _PIPENV = "uvx --python /usr/bin/python3 pipenv==2026.14.2"
 _EXPORTS = {
     "poetry.lock": "uvx --python /usr/bin/python3 --from poetry==2.5.3 --with poetry-plugin-export==1.10.1 "
@@ -56,7 +56,7 @@ _LIBRARIES = {
     "xmlsec": "libxmlsec1-dev",
 }
 """The Debian packages, missing from the stack, that these Python packages need when compiled from source."""
-_FAILED = re.compile(r"Failed to build `([\w.-]+)")
+_BUILD_FAILURE = re.compile(r"Failed to build `([\w.-]+)")
 
 
 def read_toml(file: Path) -> dict[str, Any]:
@@ -84,10 +84,10 @@ def install(ctx: context.BuildContext) -> None:
     if not files or (files == ["requirements.txt"] and not context.first_line(ctx.app / files[0])):
         output.step("No requirements to install")
         return
-    source, *others = files
+    source, *other_files = files
     output.step(f"Installing requirements from {source}")
-    if ignored := [name for name in others if name not in _PROJECTS]:
-        output.detail(f"Ignoring {' and '.join(ignored)}")
+    if ignored_files := [name for name in other_files if name not in _PROJECTS]:
+        output.detail(f"Ignoring {' and '.join(ignored_files)}")
     command = _COMMANDS.get(source) or _export_requirements(ctx, source)
     lines: list[str] = []
     if output.run(command, cwd=ctx.app, environment=ctx.environment, captured=lines) != 0:
@@ -102,16 +102,16 @@ def _export_requirements(ctx: context.BuildContext, source: str) -> tuple[str, .
     export = ["sh", "-c", _EXPORTS[source], "sh", str(file)]
     hint = "See the output above."
     ctx.with_env(PIPENV_VERBOSITY="-1").run(export, f"Failed to export {source}", hint, silent=True)
-    return (*_INSTALL, _LOCKED, "-r", str(file))
+    return (*_INSTALL, _INDEX_STRATEGY, "-r", str(file))
 
 
 def _install_hint(installer_output: str) -> str:
-    failed = _FAILED.search(installer_output)
-    if failed is None:
+    match = _BUILD_FAILURE.search(installer_output)
+    if match is None:
         return "See the installer's output above."
-    if libraries := _LIBRARIES.get(failed[1].lower().replace("_", "-")):
-        return f"To compile {failed[1]}, add these packages to an Aptfile, one per line: {libraries}"
-    return f"See the compiler's output above. If {failed[1]} needs a library, add its Debian package to an Aptfile."
+    if libraries := _LIBRARIES.get(match[1].lower().replace("_", "-")):
+        return f"To compile {match[1]}, add these packages to an Aptfile, one per line: {libraries}"
+    return f"See the compiler's output above. If {match[1]} needs a library, add its Debian package to an Aptfile."
 
 
 def is_package(app: Path) -> bool:

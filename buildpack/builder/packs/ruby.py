@@ -39,9 +39,9 @@ def detect(app: Path) -> str | None:
 
 def compile(ctx: context.BuildContext) -> None:
     """Install Ruby and the gems."""
-    gems, cached = ctx.app / GEMS, ctx.cache / f"gems-{provide_ruby(ctx)}"
-    if cached.is_dir():
-        shutil.copytree(cached, gems, symlinks=True)
+    gems, cached_gems = ctx.app / GEMS, ctx.cache / f"gems-{provide_ruby(ctx)}"
+    if cached_gems.is_dir():
+        shutil.copytree(cached_gems, gems, symlinks=True)
     tools = ctx.with_app_env(
         BUNDLE_WITHOUT=ctx.app_environment.get("BUNDLE_WITHOUT", "development:test"),
         GEM_HOME=str(gems),
@@ -50,15 +50,20 @@ def compile(ctx: context.BuildContext) -> None:
         BUNDLE_SILENCE_ROOT_WARNING="1",
     )
     output.step("Installing gems")
-    local = ["bundle", "install", "--local", "--quiet"]  # succeeds if the cache or an Aptfile provides every gem
-    quiet = {**tools.environment, "BUNDLE_SILENT": "1"}
-    if output.run(local, cwd=ctx.app, environment=quiet, prefix="", silent=True):
+    local_install = [
+        "bundle",
+        "install",
+        "--local",
+        "--quiet",
+    ]  # succeeds if the cache or an Aptfile provides every gem
+    quiet_environment = {**tools.environment, "BUNDLE_SILENT": "1"}
+    if output.run(local_install, cwd=ctx.app, environment=quiet_environment, prefix="", silent=True):
         tools.run(
             ["bundle", "install", "--jobs", "4"], "Failed to install gems via Bundler", "See Bundler's output above."
         )
-    shutil.rmtree(cached, ignore_errors=True)
+    shutil.rmtree(cached_gems, ignore_errors=True)
     if gems.is_dir():
-        shutil.copytree(gems, cached, symlinks=True)
+        shutil.copytree(gems, cached_gems, symlinks=True)
     ctx.write_profile("ruby", _PROFILE)
     if (ctx.app / "bin/rails").is_file():
         _prepare_rails(tools)
@@ -74,13 +79,13 @@ def requested_version(app: Path) -> str:
 
 def provide_ruby(ctx: context.BuildContext) -> str:
     """Install the requested Ruby, or another patch release of it. Return its series, such as `3.4`."""
-    requested = requested_version(ctx.app)
-    series = ".".join(requested.split(".")[:2])
+    version = requested_version(ctx.app)
+    series = ".".join(version.split(".")[:2])
     if series == DEBIAN_SERIES:
-        output.step(f"Ruby {requested} requested, using Debian's latest {series} release")
+        output.step(f"Ruby {version} requested, using Debian's latest {series} release")
         debian.install(PACKAGES, ctx, is_for_runtime=True)
     else:
-        conda.install("ruby", [requested, series], ctx.app / RUBY, ctx)
+        conda.install("ruby", [version, series], ctx.app / RUBY, ctx)
         for config in (ctx.app / RUBY).glob("lib/ruby/*/*/rbconfig.rb"):  # compile gems with the stack's toolchain
             _remove(r"[\w/.-]*-conda\w*-linux-gnu-", config)
     for name, pattern in _PINS.items():  # otherwise Bundler rejects a different patch release
@@ -98,9 +103,9 @@ def _prepare_rails(ctx: context.BuildContext) -> None:
     defaults = {"RAILS_ENV": "production", "SECRET_KEY_BASE": "only for the build"}
     ctx = replace(ctx, environment={**defaults, **ctx.environment})
     if not {"SECRET_KEY_BASE", "RAILS_MASTER_KEY"} & ctx.app_environment.keys():
-        cached = ctx.cache / "secret_key_base"
-        secret = context.read_optional(cached) or secrets.token_hex(64)
-        cached.write_text(secret)
+        secret_file = ctx.cache / "secret_key_base"
+        secret = context.read_optional(secret_file) or secrets.token_hex(64)
+        secret_file.write_text(secret)
         ctx.write_profile("rails", f'export SECRET_KEY_BASE="${{SECRET_KEY_BASE:-{secret}}}"\n')
         output.warn(
             "SECRET_KEY_BASE was generated and will change when the build cache is cleared, ending all sessions.\n"

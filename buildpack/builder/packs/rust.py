@@ -23,13 +23,15 @@ def compile(ctx: context.BuildContext) -> None:
         conda.install("rust", [version], home, ctx)
     else:
         debian.install(("cargo",), ctx)
-    locked = ["--locked"] if (ctx.app / "Cargo.lock").is_file() else []
+    lock_options = ["--locked"] if (ctx.app / "Cargo.lock").is_file() else []
     output.step("Running: cargo build --release")
     ctx.with_app_env(
         PATH=f"{home}/bin:{ctx.environment['PATH']}",
         CARGO_HOME=str(ctx.cache / "home"),
         CARGO_TARGET_DIR=str(ctx.cache / "target"),
-    ).run(["cargo", "build", "--release", *locked], "Failed to compile the app", "See the compiler's output above.")
+    ).run(
+        ["cargo", "build", "--release", *lock_options], "Failed to compile the app", "See the compiler's output above."
+    )
     (ctx.app / "bin").mkdir(exist_ok=True)
     for path in (ctx.cache / "target" / "release").iterdir():
         if path.is_file() and os.access(path, os.X_OK) and path.suffix != ".so":

@@ -78,22 +78,22 @@ def compile(ctx: context.BuildContext) -> None:
     serve(ctx.app)
 
 
-def serve(app: Path, built: Path | None = None) -> None:
-    """Configure nginx to serve the app's files. `built` is the output directory of a front-end build, if any.
+def serve(app: Path, build_output: Path | None = None) -> None:
+    """Configure nginx to serve the app's files. `build_output` is the directory of a front-end build, if any.
 
     Such builds are often single-page apps, so `pushstate` is enabled for them by default unless there is a 404.html.
     """
     settings = read_staticfile(app)
-    configured = settings.get("root", "")
-    root = built if built and not configured else _root(app, configured)
-    relative = root.relative_to(app).as_posix()
-    output.step(f"Serving {'the app directory' if relative == '.' else relative + '/'} with nginx")
+    configured_root = settings.get("root", "")
+    root = build_output if build_output and not configured_root else _root(app, configured_root)
+    relative_root = root.relative_to(app).as_posix()
+    output.step(f"Serving {'the app directory' if relative_root == '.' else relative_root + '/'} with nginx")
     has_not_found = (root / "404.html").is_file()
-    default_pushstate = "enabled" if built and not has_not_found else ""
+    default_pushstate = "enabled" if build_output and not has_not_found else ""
     text = _CONFIGURATION % {
         "assets": _ASSETS,
         "temp_paths": context.NGINX_TEMP_PATHS,
-        "root": "" if relative == "." else f"/{relative}",
+        "root": "" if relative_root == "." else f"/{relative_root}",
         "not_found": "error_page 404 /404.html;" if has_not_found else "",
         "directory": "autoindex on;" if settings.get("directory") == "visible" else "",
         "fallback": "/index.html" if settings.get("pushstate", default_pushstate) == "enabled" else "=404",
@@ -127,10 +127,14 @@ def _roots(app: Path) -> list[Path]:
     return [app, *(app / name for name in _LIKELY_ROOTS)]
 
 
-def _root(app: Path, configured: str) -> Path:
-    if configured:
-        directory = (app / configured.strip("/")).resolve()
-        if not directory.is_relative_to(app.resolve()) or not directory.is_dir() or set('"{};$\n ') & set(configured):
-            raise BuildError(f"Staticfile: root {configured!r} is not a directory in this repository")
+def _root(app: Path, configured_root: str) -> Path:
+    if configured_root:
+        directory = (app / configured_root.strip("/")).resolve()
+        if (
+            not directory.is_relative_to(app.resolve())
+            or not directory.is_dir()
+            or set('"{};$\n ') & set(configured_root)
+        ):
+            raise BuildError(f"Staticfile: root {configured_root!r} is not a directory in this repository")
         return app / directory.relative_to(app.resolve())
     return next((directory for directory in _roots(app) if (directory / "index.html").is_file()), app)

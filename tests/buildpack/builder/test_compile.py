@@ -30,7 +30,7 @@ def test_tools_inherit_only_proxies_and_ca_bundle(tmp_path: Path) -> None:
         "https_proxy": "http://p",
         "NO_PROXY": "x",
         "SLUG_URL": "secret",
-        "PYTHONPATH": "/ours",
+        "PYTHONPATH": "/platform",
     }
     variables = compile.tool_environment(_task(tmp_path), job_environment)
     assert variables["https_proxy"] == "http://p"
@@ -63,9 +63,9 @@ def test_rejected_token_is_not_printed(tmp_path: Path, capfd: pytest.CaptureFixt
         with pytest.raises(BuildError, match="failed to clone"):
             detect.choose(tmp_path, tmp_path, url, environment)
         server.shutdown()
-    printed = capfd.readouterr().out
-    assert "Authentication failed" in printed
-    assert "TOKEN" not in printed
+    stdout = capfd.readouterr().out
+    assert "Authentication failed" in stdout
+    assert "TOKEN" not in stdout
 
 
 def test_env_dir_omits_variables_that_affect_tools(tmp_path: Path) -> None:
@@ -111,9 +111,9 @@ def test_oversized_cache_is_cleared(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_disk_usage_counts_hard_links_once(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"x" * 100_000)
-    once = slug.disk_usage(tmp_path)
+    usage_bytes = slug.disk_usage(tmp_path)
     (tmp_path / "b").hardlink_to(tmp_path / "a")
-    assert slug.disk_usage(tmp_path) == once >= 100_000
+    assert slug.disk_usage(tmp_path) == usage_bytes >= 100_000
 
 
 def test_cache_above_half_of_its_volume_is_cleared(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ def app(tmp_path: Path) -> Path:
     app = tmp_path / "my app"
     (app / ".profile.d").mkdir(parents=True)
     (app / ".profile.d" / "a.sh").write_text('export FROM_PROFILE="1"\nset -- changed\ncd /\n')
-    (app / ".profile").write_text('export FROM_PROFILE="$FROM_PROFILE, then mine"\n')
+    (app / ".profile").write_text('export FROM_PROFILE="$FROM_PROFILE, then .profile"\n')
     launcher.install(app, {"web": 'echo "web $PORT $FROM_PROFILE $PWD" && exit 3', "worker": "exec echo $0"})
     return app
 
@@ -32,7 +32,7 @@ def _run(app: Path, *arguments: str, shell: str = "/bin/sh") -> subprocess.Compl
 @pytest.mark.parametrize("shell", ["/bin/sh", "/bin/bash"])
 def test_process_type_runs_in_app_directory_with_profile(app: Path, shell: str) -> None:
     result = _run(app, "web", shell=shell)
-    assert result.stdout == f"web 55001 1, then mine {app}\n"
+    assert result.stdout == f"web 55001 1, then .profile {app}\n"
     assert result.returncode == 3
     assert result.stderr == ""
 

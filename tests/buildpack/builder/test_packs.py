@@ -183,7 +183,7 @@ def test_plain_start_script_runs_without_npm_but_with_its_variables(tmp_path: Pa
         {"scripts": {"start": "node a.js && node b.js"}},
         {"scripts": {"start": "node a.js $npm_config_port"}},
         {"scripts": {"start": "node a.js", "prestart": "node migrate.js"}},
-        {"scripts": {"start": "node a.js"}, "config": {"colour": "red"}},
+        {"scripts": {"start": "node a.js"}, "config": {"color": "red"}},
     ],
 )
 def test_complex_start_script_runs_through_npm(tmp_path: Path, package: dict[str, object]) -> None:
@@ -217,11 +217,11 @@ def test_package_manager_is_selected_by_package_json_or_lock_file(
 def test_yarn_path_selects_committed_yarn(tmp_path: Path) -> None:
     script = tmp_path / ".yarn" / "releases" / "yarn-4.1.0.cjs"
     script.parent.mkdir(parents=True)
-    script.write_text("#!/bin/sh\necho own\n")
-    (tmp_path / ".yarnrc.yml").write_text('nodeLinker: pnp\nyarnPath: ".yarn/releases/yarn-4.1.0.cjs" # ours\n')
+    script.write_text("#!/bin/sh\necho committed\n")
+    (tmp_path / ".yarnrc.yml").write_text('nodeLinker: pnp\nyarnPath: ".yarn/releases/yarn-4.1.0.cjs" # a comment\n')
     ctx = context.BuildContext(tmp_path, tmp_path, {}, {})
     assert provide_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN, "4.x")).is_modern_yarn
-    assert subprocess.check_output([tmp_path / ".hostd/node/bin/yarn"], text=True) == "own\n"
+    assert subprocess.check_output([tmp_path / ".hostd/node/bin/yarn"], text=True) == "committed\n"
     script.unlink()
     with pytest.raises(BuildError, match=r"yarnPath points to yarn-4\.1\.0\.cjs, which does not exist"):
         provide_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN))

@@ -11,7 +11,7 @@ from controller.types import parse_process_type
 
 
 def test_types_keep_file_order_and_skip_comments_and_blank_lines() -> None:
-    raw = b"\xef\xbb\xbf# what runs\r\nweb: node index.js --a=b:c\r\n\r\n  worker :  bundle exec x  \nrelease:true\n"
+    raw = b"\xef\xbb\xbf# a comment\r\nweb: node index.js --a=b:c\r\n\r\n  worker :  bundle exec x  \nrelease:true\n"
     assert procfile.parse(raw) == {"web": "node index.js --a=b:c", "worker": "bundle exec x", "release": "true"}
     assert list(procfile.parse(raw)) == ["web", "worker", "release"]
 

@@ -15,7 +15,7 @@ from buildpack.builder.errors import BuildError
 from hostd.types import MIB
 from rootfs.layers.stream import UnpackLimits
 
-MAX = 64 * MIB
+UNPACKED_BYTES_MAX = 64 * MIB
 
 
 def _members(path: Path) -> dict[str, tarfile.TarInfo]:
@@ -34,8 +34,8 @@ def test_slug_contains_app_owned_by_root(tmp_path: Path) -> None:
     os.utime(app / "data", (1000, 1000))
     (app / "link").symlink_to("/etc/passwd")
     (app / "Ünïcode").mkdir(mode=0o700)
-    packed = slug.pack(app, tmp_path / "slug", MAX)
-    members = _members(packed.path)
+    packed_slug = slug.pack(app, tmp_path / "slug", UNPACKED_BYTES_MAX)
+    members = _members(packed_slug.path)
     assert list(members) == ["app", "app/bin", "app/bin/run", "app/data", "app/link", "app/Ünïcode"]
     assert {(member.uid, member.gid, member.uname) for member in members.values()} == {(0, 0, "")}
     modes = {name: oct(member.mode) for name, member in members.items() if not member.issym()}
@@ -43,8 +43,8 @@ def test_slug_contains_app_owned_by_root(tmp_path: Path) -> None:
     assert modes["app/data"] == "0o644"
     assert members["app/link"].linkname == "/etc/passwd"
     assert members["app/data"].mtime == 1000
-    assert packed.digest == "sha256:" + hashlib.sha256(packed.path.read_bytes()).hexdigest()
-    assert packed.size_bytes == packed.path.stat().st_size
+    assert packed_slug.digest == "sha256:" + hashlib.sha256(packed_slug.path.read_bytes()).hexdigest()
+    assert packed_slug.size_bytes == packed_slug.path.stat().st_size
 
 
 def test_debian_packages_are_at_root_and_hard_links_are_preserved(tmp_path: Path) -> None:
@@ -53,7 +53,7 @@ def test_debian_packages_are_at_root_and_hard_links_are_preserved(tmp_path: Path
     (app / ".hostd" / "system" / "usr" / "tool").write_text("x" * 200)
     (app / ("long" * 50)).symlink_to("./app")
     (app / "tool").hardlink_to(app / ".hostd" / "system" / "usr" / "tool")
-    members = _members(slug.pack(app, tmp_path / "slug", MAX).path)
+    members = _members(slug.pack(app, tmp_path / "slug", UNPACKED_BYTES_MAX).path)
     assert list(members) == ["app", "app/.hostd", "usr", "usr/tool", f"app/{'long' * 50}", "app/tool"]
     assert members["app/tool"].islnk()
     assert members["app/tool"].linkname == "usr/tool"
@@ -67,8 +67,8 @@ def test_pipes_and_sockets_are_omitted(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.chdir(app)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("socket")
-        packed = slug.pack(app, tmp_path / "slug", MAX)
-    assert list(_members(packed.path)) == ["app"]
+        packed_slug = slug.pack(app, tmp_path / "slug", UNPACKED_BYTES_MAX)
+    assert list(_members(packed_slug.path)) == ["app"]
 
 
 def test_packing_is_reproducible(tmp_path: Path) -> None:
@@ -76,14 +76,17 @@ def test_packing_is_reproducible(tmp_path: Path) -> None:
     app.mkdir()
     for name in ("b", "a", "c"):
         (app / name).write_text(name)
-    assert slug.pack(app, tmp_path / "1", MAX).digest == slug.pack(app, tmp_path / "2", MAX).digest
+    assert (
+        slug.pack(app, tmp_path / "1", UNPACKED_BYTES_MAX).digest
+        == slug.pack(app, tmp_path / "2", UNPACKED_BYTES_MAX).digest
+    )
 
 
 @pytest.mark.parametrize(
-    ("size", "expected"), [(0, "0B"), (1023, "1023B"), (1536, "1.5K"), (5_452_595, "5.2M"), (3 * 1024**3, "3.0G")]
+    ("size_bytes", "expected"), [(0, "0B"), (1023, "1023B"), (1536, "1.5K"), (5_452_595, "5.2M"), (3 * 1024**3, "3.0G")]
 )
-def test_human_size(size: int, expected: str) -> None:
-    assert slug.human_size(size) == expected
+def test_human_size_uses_binary_units(size_bytes: int, expected: str) -> None:
+    assert slug.human_size(size_bytes) == expected
 
 
 def test_slug_above_host_limits_is_refused_before_upload(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from controller.types import Release
 from tests.buildpack.conftest import Cluster, Git, Server
 
 
-def _files(root: Path, *names: str) -> None:
+def _create_files(root: Path, *names: str) -> None:
     for name in names:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text("{}")
@@ -30,7 +30,7 @@ def _remaining_files(root: Path) -> list[str]:
 
 
 def test_files_outside_app_directory_are_removed(tmp_path: Path) -> None:
-    _files(tmp_path, "package-lock.json", "README", "apps/api/main.py", "apps/web/index.html")
+    _create_files(tmp_path, "package-lock.json", "README", "apps/api/main.py", "apps/web/index.html")
     source.select_subdirectory(tmp_path, "apps/api")
     assert _remaining_files(tmp_path) == ["apps/api/main.py"]
     launcher.install(tmp_path, {"web": "pwd; echo $HOME"}, "apps/api")
@@ -39,9 +39,9 @@ def test_files_outside_app_directory_are_removed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("manifest", ['{"workspaces": ["apps/*"]}', "{}"])
-def test_workspace_is_kept_complete(tmp_path: Path, manifest: str) -> None:
+def test_all_workspace_files_are_preserved(tmp_path: Path, manifest: str) -> None:
     names = ["apps/api/package.json", "apps/ui/package.json", "package.json", "yarn.lock"]
-    _files(tmp_path, *names)
+    _create_files(tmp_path, *names)
     (tmp_path / "package.json").write_text(manifest)
     source.select_subdirectory(tmp_path, "apps/api")
     assert _remaining_files(tmp_path) == (names if "workspaces" in manifest else names[:1])
@@ -49,8 +49,11 @@ def test_workspace_is_kept_complete(tmp_path: Path, manifest: str) -> None:
 
 async def test_only_workspace_dependencies_trigger_rebuild(tmp_path: Path) -> None:
     git = Git(tmp_path / "work")
-    needs = {"api": ["shared"], "shared": ["tiny"], "tiny": [], "web": ["shared", "api"], "root": []}
-    manifests = {name: json.dumps({"name": name, "dependencies": dict.fromkeys(needs[name], "1")}) for name in needs}
+    dependencies = {"api": ["shared"], "shared": ["tiny"], "tiny": [], "web": ["shared", "api"], "root": []}
+    manifests = {
+        name: json.dumps({"name": name, "dependencies": dict.fromkeys(dependencies[name], "1")})
+        for name in dependencies
+    }
     manifests["root"] = json.dumps({"name": "root", "workspaces": ["*"]})
     files = {f"{name}/package.json".removeprefix("root/"): text for name, text in manifests.items()}
     await git.commit(files | {"yarn.lock": ""})
@@ -58,16 +61,16 @@ async def test_only_workspace_dependencies_trigger_rebuild(tmp_path: Path) -> No
     shutil.copytree(git.directory, copy)
     paths = source.select_subdirectory(copy, "api")
     repositories = Repositories(tmp_path, tmp_path, reserve_bytes=0)
-    for changed, is_same in (("web/x", True), ("tiny/x", False), ("tsconfig.json", False), ("api/x", False)):
+    for changed_file, is_same in (("web/x", True), ("tiny/x", False), ("tsconfig.json", False), ("api/x", False)):
         old = (await git("rev-parse", "HEAD")).text.strip()
-        await git.commit({changed: "1"})
+        await git.commit({changed_file: "1"})
         new = (await git("rev-parse", "HEAD")).text.strip()
-        assert await repositories.are_same(git.directory, old, new, paths, {}) is is_same, changed
+        assert await repositories.are_same(git.directory, old, new, paths, {}) is is_same, changed_file
 
 
 @pytest.mark.parametrize("directory", ["nosuch", "../..", "file", "link"])
 def test_invalid_app_base_is_refused(tmp_path: Path, directory: str) -> None:
-    _files(tmp_path, "file", "real/file")
+    _create_files(tmp_path, "file", "real/file")
     (tmp_path / "link").symlink_to("real")
     with pytest.raises(BuildError, match="APP_BASE"):
         source.select_subdirectory(tmp_path, directory)
@@ -79,9 +82,9 @@ async def test_unchanged_source_is_rebuilt_only_with_rebuild_option(server: Serv
     outputs = []
     for options in ((), (), ("-o", "rebuild")):
         await git.commit({"index.html": "1"})
-        pushed = await git("push", *options, server.url("example"), "master")
-        assert pushed.status == 0, pushed.text
-        outputs.append(pushed.text)
+        result = await git("push", *options, server.url("example"), "master")
+        assert result.status == 0, result.text
+        outputs.append(result.text)
     assert ["Application deployed" in text for text in outputs] == [True, False, True]
     assert "git push -o rebuild flynn master" in outputs[1]
 
@@ -96,8 +99,8 @@ async def test_unchanged_source_is_rebuilt_after_platform_update(
     async with daemon.running(updated, activator.listen("127.0.0.1", 0)) as port:
         for target in (server, replace(server, port=port)):
             await git.commit({"index.html": "1"})
-            pushed = await git("push", target.url("example"), "master")
-            assert "Application deployed" in pushed.text, pushed.text
+            result = await git("push", target.url("example"), "master")
+            assert "Application deployed" in result.text, result.text
 
 
 async def test_push_that_does_not_affect_app_skips_build(server: Server) -> None:
@@ -108,9 +111,9 @@ async def test_push_that_does_not_affect_app_skips_build(server: Server) -> None
 
     async def push(files: dict[str, str]) -> str:
         await git.commit(files)
-        pushed = await git("push", server.url("example"), "master")
-        assert pushed.status == 0, pushed.text
-        return pushed.text
+        result = await git("push", server.url("example"), "master")
+        assert result.status == 0, result.text
+        return result.text
 
     assert "Building subdirectory site" in await push({"site/index.html": "1", "other/file": "1"})
     count = len(server.controller.jobs)
@@ -126,9 +129,9 @@ async def test_workspace_with_many_packages_is_accepted(server: Server) -> None:
     app = server.controller.add_app("example")
     environment = {"APP_BASE": "site", "BUILDPACK_URL": "static"}
     server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
-    others = {f"packages/{'long' * 10}-{number}/package.json": "{}" for number in range(100)}
+    other_packages = {f"packages/{'long' * 10}-{number}/package.json": "{}" for number in range(100)}
     root = {"package.json": '{"workspaces": ["*"]}', "yarn.lock": ""}
     git = server.git()
-    await git.commit({"site/package.json": "{}", "site/index.html": "1", **root, **others})
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
+    await git.commit({"site/package.json": "{}", "site/index.html": "1", **root, **other_packages})
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text

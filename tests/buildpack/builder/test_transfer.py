@@ -16,7 +16,7 @@ from buildpack.builder.errors import BuildError
 
 @contextmanager
 def server_that_drops(connections: int) -> Iterator[tuple[str, list[bytes]]]:
-    """Yield the URL of a server that closes its first connections unread, and the bodies that it receives."""
+    """Yield the URL of a server that drops its first `connections` connections, and the bodies that it receives."""
     bodies: list[bytes] = []
     drops = iter(range(connections))
 

@@ -46,8 +46,8 @@ class ActivatorJob:
 @pytest.fixture
 async def job(server: Server, cluster: Cluster, tmp_path: Path) -> AsyncIterator[ActivatorJob]:
     """An activator that has passed its first health check."""
-    with activator.listen("127.0.0.1", 0) as free:
-        port = free.getsockname()[1]
+    with activator.listen("127.0.0.1", 0) as listener:
+        port = listener.getsockname()[1]
     environment = {
         **os.environ,
         "PORT": str(port),
@@ -65,13 +65,13 @@ async def job(server: Server, cluster: Cluster, tmp_path: Path) -> AsyncIterator
     command = (sys.executable, "-m", "buildpack.receive.activator")
     process = await asyncio.create_subprocess_exec(*command, env=environment, start_new_session=True)
     try:
-        started = ActivatorJob(process, replace(server, port=port))
+        activator_job = ActivatorJob(process, replace(server, port=port))
 
         async def is_healthy() -> bool:
-            return not await started.health_error()
+            return not await activator_job.health_error()
 
         await async_wait_until("the health check passes", is_healthy, DEADLINE_S)
-        yield started
+        yield activator_job
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
@@ -87,8 +87,8 @@ async def test_daemon_exits_when_idle_and_lingers_after_push(job: ActivatorJob) 
     job.server.controller.add_app("example")
     git = job.server.git()
     await git.commit(SITE)
-    pushed = await git("push", job.server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
+    result = await git("push", job.server.url("example"), "master")
+    assert result.status == 0, result.text
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(job.wait_until_daemon_exits(), IDLE_S + 2)
 
@@ -97,7 +97,7 @@ async def test_unauthenticated_client_keeps_daemon_running_only_while_connected(
     job: ActivatorJob, tmp_path: Path
 ) -> None:
     await job.wait_until_daemon_exits()
-    orphan = tmp_path / "activated" / "gone.git"
+    orphan = tmp_path / "activated" / "deleted.git"
     orphan.mkdir()
     reader, writer = await asyncio.open_connection("127.0.0.1", job.server.port)
     assert await asyncio.wait_for(reader.readline(), DEADLINE_S) == b"SSH-2.0-hostd\r\n"
@@ -109,9 +109,9 @@ async def test_unauthenticated_client_keeps_daemon_running_only_while_connected(
 
 
 async def test_clients_that_connect_during_exit_are_served_by_next_daemon(job: ActivatorJob) -> None:
-    (first,) = job.daemons()
-    os.kill(first, signal.SIGTERM)
-    await async_wait_until("git-receive has exited", lambda: job.daemons() != [first], DEADLINE_S)
+    (first_pid,) = job.daemons()
+    os.kill(first_pid, signal.SIGTERM)
+    await async_wait_until("git-receive has exited", lambda: job.daemons() != [first_pid], DEADLINE_S)
     os.kill(job.process.pid, signal.SIGSTOP)
     connections = [await asyncio.open_connection("127.0.0.1", job.server.port) for _ in range(5)]
     os.kill(job.process.pid, signal.SIGCONT)
@@ -130,8 +130,8 @@ async def test_hung_daemon_fails_health_check_and_dead_daemon_ends_job(job: Acti
 
 
 def test_wait_for_client_times_out() -> None:
-    with activator.listen("127.0.0.1", 0) as listening:
-        assert activator.wait_for_client(listening, 0.05) == []
+    with activator.listen("127.0.0.1", 0) as listener:
+        assert activator.wait_for_client(listener, 0.05) == []
 
 
 @pytest.mark.parametrize("send", [os.kill, os.killpg], ids=["process", "process group"])
@@ -141,22 +141,22 @@ async def test_sigterm_during_build_stops_build(job: ActivatorJob, send: Callabl
     controller.command = lambda new: SLOW_BUILD
     git = job.server.git()
     await git.commit(SITE)
-    pushing = await git.start("push", job.server.url("example"), "master")
+    push_process = await git.start("push", job.server.url("example"), "master")
     await wait_for_build_output(controller)
     send(job.process.pid, signal.SIGTERM)
     assert await asyncio.wait_for(job.process.wait(), DEADLINE_S) == 0
-    assert controller.stopped == ["job-0"]
-    await asyncio.wait_for(pushing.communicate(), DEADLINE_S)
+    assert controller.stopped_jobs == ["job-0"]
+    await asyncio.wait_for(push_process.communicate(), DEADLINE_S)
 
 
 async def test_client_that_connects_as_daemon_goes_idle_stays_in_backlog() -> None:
-    with activator.listen("127.0.0.1", 0) as listening:
-        acceptor = Acceptor(listening, None, asyncio.Protocol, 1)
-        accepting = asyncio.ensure_future(acceptor.serve())
+    with activator.listen("127.0.0.1", 0) as listener:
+        acceptor = Acceptor(listener, None, asyncio.Protocol, 1)
+        accept_task = asyncio.ensure_future(acceptor.serve())
         await asyncio.sleep(0)
-        with socket.create_connection(listening.getsockname()):
+        with socket.create_connection(listener.getsockname()):
             await asyncio.sleep(0)  # the loop has seen the connection and would accept it after this step
             acceptor.stop_accepting()
-            accepting.cancel()
-            await asyncio.wait([accepting])
-            listening.accept()[0].close()
+            accept_task.cancel()
+            await asyncio.wait([accept_task])
+            listener.accept()[0].close()

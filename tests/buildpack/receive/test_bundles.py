@@ -46,25 +46,25 @@ class Nodes:
         await self._running.pop(name).aclose()
         await self.stores.stop(name)
 
-    async def lose(self, name: str) -> None:
+    async def destroy(self, name: str) -> None:
         """Stop a node and delete its disk."""
         await self.stop(name)
         shutil.rmtree(self.scratch / name)
 
-    def at(self, name: str) -> Server:
+    def server(self, name: str) -> Server:
         """Return the `Server` for connecting to one node."""
         directory = self.scratch / name
         return Server(self.ports[name], self.cluster.controller, directory / "repos", directory, self.scratch, 0)
 
     async def push(self, name: str, git: Git, *refs: str) -> None:
-        pushed = await git("push", self.at(name).url("example"), *(refs or ("main",)))
-        assert pushed.status == 0, pushed.text
+        result = await git("push", self.server(name).url("example"), *(refs or ("main",)))
+        assert result.status == 0, result.text
 
     async def log(self, name: str) -> list[str]:
         """Clone from a node and return the commit subjects, newest first."""
-        git = self.at(name).git(f"clone-{len(list(self.scratch.glob('home/*')))}")
-        cloned = await git("clone", "--quiet", self.at(name).url("example"), ".")
-        assert cloned.status == 0, cloned.text
+        git = self.server(name).git(f"clone-{len(list(self.scratch.glob('home/*')))}")
+        result = await git("clone", "--quiet", self.server(name).url("example"), ".")
+        assert result.status == 0, result.text
         return (await git("log", "--format=%s")).text.split()
 
     async def chain(self) -> BundleChain:
@@ -91,20 +91,20 @@ async def _commit(git: Git, subject: str) -> None:
 
 
 async def test_push_is_visible_on_all_nodes_and_survives_node_loss(nodes: Nodes) -> None:
-    git = nodes.at("one").git()
+    git = nodes.server("one").git()
     await _commit(git, "first")
     await git("tag", "v1")
     await nodes.push("one", git, "main", "v1")
     assert await nodes.log("two") == ["first"]
     await _commit(git, "second")
     await nodes.push("two", git, "main", ":v1")
-    await nodes.lose("two")
+    await nodes.destroy("two")
     assert await nodes.log("one") == ["second", "first"]
-    assert "v1" not in (await git("ls-remote", nodes.at("one").url("example"))).text
+    assert "v1" not in (await git("ls-remote", nodes.server("one").url("example"))).text
     await nodes.start("three")
     await _commit(git, "third")
     await nodes.push("three", git)
-    await nodes.lose("one")
+    await nodes.destroy("one")
     assert await nodes.log("three") == ["third", "second", "first"]
     assert len((await nodes.chain()).bundles) > 1
 
@@ -113,45 +113,50 @@ async def test_concurrent_pushes_through_two_nodes_are_serialized(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bundles, "LOCK_TIMEOUT_S", 0.5)
-    quick = nodes.cluster.controller.command
-    nodes.cluster.controller.command = lambda new: ["sh", "-c", 'echo working; sleep 5; exec "$0" "$@"', *quick(new)]
-    git, other = nodes.at("one").git(), nodes.at("two").git("other")
-    await _commit(git, "mine")
-    await _commit(other, "theirs")
-    first = await git.start("push", nodes.at("one").url("example"), "main")
+    default_command = nodes.cluster.controller.command
+    nodes.cluster.controller.command = lambda new: [
+        "sh",
+        "-c",
+        'echo working; sleep 5; exec "$0" "$@"',
+        *default_command(new),
+    ]
+    git, other = nodes.server("one").git(), nodes.server("two").git("other")
+    await _commit(git, "first")
+    await _commit(other, "second")
+    first = await git.start("push", nodes.server("one").url("example"), "main")
     await async_wait_until("the build has started", lambda: nodes.cluster.controller.jobs, DEADLINE_S)
-    second = await other("push", nodes.at("two").url("example"), "main")
+    second = await other("push", nodes.server("two").url("example"), "main")
     assert second.status != 0
     assert "another push is in progress" in second.text
     output, _ = await asyncio.wait_for(first.communicate(), DEADLINE_S)
     assert first.returncode == 0, output.decode()
-    second = await other("push", nodes.at("two").url("example"), "main")
+    second = await other("push", nodes.server("two").url("example"), "main")
     assert second.status != 0
     assert "fetch first" in second.text
-    assert nodes.cluster.controller.stopped == []
+    assert nodes.cluster.controller.stopped_jobs == []
 
 
 async def test_blob_store_failure_is_reported_and_next_push_succeeds(nodes: Nodes) -> None:
-    controller, quick = nodes.cluster.controller, nodes.cluster.controller.command
-    controller.command = lambda new: ["sh", "-c", 'echo working; sleep 2; exec "$0" "$@"', *quick(new)]
-    git = nodes.at("one").git()
+    controller, default_command = nodes.cluster.controller, nodes.cluster.controller.command
+    controller.command = lambda new: ["sh", "-c", 'echo working; sleep 2; exec "$0" "$@"', *default_command(new)]
+    git = nodes.server("one").git()
     await _commit(git, "first")
-    push = await git.start("push", nodes.at("one").url("example"), "main")
+    push = await git.start("push", nodes.server("one").url("example"), "main")
     await wait_for_build_output(controller)
-    source = controller.jobs["job-0"].new.env["SOURCE_URL"]
-    (used,) = [name for name in ("one", "two") if source.startswith(nodes.stores.url(name) + "/")]
-    await nodes.stores.stop(used)
+    source = controller.jobs["job-0"].request.env["SOURCE_URL"]
+    (source_node,) = [name for name in ("one", "two") if source.startswith(nodes.stores.url(name) + "/")]
+    await nodes.stores.stop(source_node)
     output, _ = await asyncio.wait_for(push.communicate(), DEADLINE_S)
     assert push.returncode != 0
     assert "Failed to download the source: the blob store is unreachable" in output.decode()
     assert "Push again" in output.decode()
     await nodes.push("one", git)
-    await nodes.stores.start(used, key=BLOBSTORE_KEY)
+    await nodes.stores.start(source_node, key=BLOBSTORE_KEY)
     assert await nodes.log("two") == ["first"]
 
 
 async def test_unrecorded_local_repository_is_stored_at_startup(nodes: Nodes) -> None:
-    git = nodes.at("one").git()
+    git = nodes.server("one").git()
     await _commit(git, "old")
     await nodes.stop("one")
     bare = nodes.scratch / "one" / "repos" / "id-example.git"
@@ -167,7 +172,7 @@ async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bundles, "BUNDLES_MAX", 2)
-    git = nodes.at("one").git()
+    git = nodes.server("one").git()
     for subject in ("a", "b", "c", "d"):
         await _commit(git, subject)
         await nodes.push("one", git)
@@ -176,8 +181,8 @@ async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
     for name in ("one", "two"):
         shutil.rmtree(nodes.scratch / name / "sha256")
         (nodes.scratch / name / "sha256").mkdir()
-    refused = await git("clone", nodes.at("two").url("example"), "copy")
-    assert "no reachable node has this app's repository" in refused.text
+    refusal = await git("clone", nodes.server("two").url("example"), "copy")
+    assert "no reachable node has this app's repository" in refusal.text
     monkeypatch.setattr(daemon, "CLEANUP_INTERVAL_S", 0.1)
     await nodes.stop("one")
     await nodes.start("one")
@@ -190,7 +195,7 @@ async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
 
 
 async def test_damaged_local_copy_is_rebuilt(nodes: Nodes) -> None:
-    git = nodes.at("one").git()
+    git = nodes.server("one").git()
     await _commit(git, "first")
     await nodes.push("one", git)
     assert await nodes.log("two") == ["first"]
@@ -198,17 +203,17 @@ async def test_damaged_local_copy_is_rebuilt(nodes: Nodes) -> None:
     await nodes.push("one", git)
     for pack in (nodes.scratch / "two" / "repos" / "id-example.git").glob("objects/pack/*"):
         pack.unlink()
-    refused = await git("clone", nodes.at("two").url("example"), "copy")
-    assert "this copy of the repository was damaged" in refused.text
+    refusal = await git("clone", nodes.server("two").url("example"), "copy")
+    assert "this copy of the repository was damaged" in refusal.text
     assert await nodes.log("two") == ["second", "first"]
 
 
 async def test_conflicting_refs_are_refused_before_build(nodes: Nodes) -> None:
-    git = nodes.at("one").git()
+    git = nodes.server("one").git()
     await _commit(git, "first")
-    pushed = await git("push", nodes.at("one").url("example"), "main", "main:refs/heads/x", "main:refs/heads/x/y")
-    assert pushed.status != 0
-    assert "git cannot update these branches and tags" in pushed.text
+    result = await git("push", nodes.server("one").url("example"), "main", "main:refs/heads/x", "main:refs/heads/x/y")
+    assert result.status != 0
+    assert "git cannot update these branches and tags" in result.text
     assert nodes.cluster.controller.jobs == {}
 
 
@@ -237,7 +242,7 @@ async def test_push_lock_of_dead_instance_expires(tmp_path: Path, cluster: Clust
 
 
 async def test_lost_repository_accepts_a_push_but_an_unreachable_one_does_not(nodes: Nodes) -> None:
-    git = nodes.at("one").git()
+    git = nodes.server("one").git()
     await _commit(git, "first")
     await nodes.push("one", git)
     for name in ("one", "two"):
@@ -245,19 +250,19 @@ async def test_lost_repository_accepts_a_push_but_an_unreachable_one_does_not(no
     await nodes.start("three")
     nodes.cluster.controller.member_count = 3
     await _commit(git, "second")
-    refused = await git("push", "--force", nodes.at("three").url("example"), "main")
-    assert refused.status != 0
-    assert "flynn repository reset" in refused.text
+    refusal = await git("push", "--force", nodes.server("three").url("example"), "main")
+    assert refusal.status != 0
+    assert "flynn repository reset" in refusal.text
     nodes.cluster.controller.member_count = 1
-    pushed = await git("push", nodes.at("three").url("example"), "main")
-    assert pushed.status == 0, pushed.text
-    assert "repository was lost" in pushed.text
+    result = await git("push", nodes.server("three").url("example"), "main")
+    assert result.status == 0, result.text
+    assert "repository was lost" in result.text
     await nodes.start("four")
     assert await nodes.log("four") == ["second", "first"]
 
 
 async def test_reset_empties_the_copies_on_all_nodes(nodes: Nodes) -> None:
-    git, other = nodes.at("one").git(), nodes.at("one").git("other")
+    git, other = nodes.server("one").git(), nodes.server("one").git("other")
     await _commit(git, "old")
     await nodes.push("one", git, "main", "main:refs/tags/v1")
     assert await nodes.log("two") == ["old"]
@@ -266,4 +271,4 @@ async def test_reset_empties_the_copies_on_all_nodes(nodes: Nodes) -> None:
     await _commit(other, "unrelated")
     await nodes.push("one", other)
     assert await nodes.log("two") == ["unrelated"]
-    assert "v1" not in (await git("ls-remote", nodes.at("two").url("example"))).text
+    assert "v1" not in (await git("ls-remote", nodes.server("two").url("example"))).text

@@ -33,8 +33,8 @@ async def test_push_builds_releases_and_prints_heroku_style_output(server: Serve
     server.controller.add_app("example")
     git = server.git()
     await git.commit(SITE, branch)
-    pushed = await git("push", server.url("example"), branch)
-    assert pushed.status == 0, pushed.text
+    result = await git("push", server.url("example"), branch)
+    assert result.status == 0, result.text
     expected = [
         "-----> Building example...",
         "-----> Static app detected",
@@ -45,9 +45,9 @@ async def test_push_builds_releases_and_prints_heroku_style_output(server: Serve
         "=====> Application deployed",
         f"* [new branch]      {branch} -> {branch}",
     ]
-    positions = [pushed.text.find(line) for line in expected]
-    assert positions == sorted(positions), pushed.text
-    assert -1 not in positions, pushed.text
+    positions = [result.text.find(line) for line in expected]
+    assert positions == sorted(positions), result.text
+    assert -1 not in positions, result.text
     release = server.controller.releases[0]
     assert release.processes["web"].args == ("/bin/sh", "/app/.hostd/start", "web")
     assert release.processes["web"].ports == (Port(service="example-web"),)
@@ -63,8 +63,8 @@ async def test_slug_and_repository_are_deleted_with_their_app(server: Server) ->
     app = server.controller.add_app("example")
     git = server.git()
     await git.commit(SITE, "master")
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
     blobs = list((server.blobs / "sha256").glob("*/*"))
     assert len(blobs) == 2  # the slug and the bundle
     for blob in blobs:
@@ -84,10 +84,10 @@ async def test_slug_above_unpacked_limit_is_refused(server: Server) -> None:
     git = server.git()
     script = '#!/bin/sh\ntruncate -s 5G "$1/zeros"\n'
     await git.commit({"pack/bin/detect": "#!/bin/sh\necho Greedy\n", "pack/bin/compile": script})
-    pushed = await git("push", server.url("greedy"), "master")
-    assert pushed.status != 0
-    assert "The slug is more than 4.0G unpacked" in pushed.text
-    assert ".slugignore" in pushed.text
+    result = await git("push", server.url("greedy"), "master")
+    assert result.status != 0
+    assert "The slug is more than 4.0G unpacked" in result.text
+    assert ".slugignore" in result.text
     assert server.controller.releases == []
     assert list((server.blobs / "sha256").glob("*/*")) == []
 
@@ -98,9 +98,9 @@ async def test_slow_job_start_is_reported(server: Server, monkeypatch: pytest.Mo
     server.controller.command = lambda new: ["sh", "-c", 'sleep 1; exec "$0" "$@"', sys.executable, *new.args[1:]]
     git = server.git()
     await git.commit(SITE)
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    assert pushed.text.index("-----> Waiting for the job") < pushed.text.index("-----> Static app detected")
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
+    assert result.text.index("-----> Waiting for the job") < result.text.index("-----> Static app detected")
 
 
 async def test_build_job_is_batch_job_without_credentials(server: Server) -> None:
@@ -108,7 +108,7 @@ async def test_build_job_is_batch_job_without_credentials(server: Server) -> Non
     git = server.git()
     await git.commit(SITE)
     await git("push", server.url("example"), "master")
-    new = server.controller.jobs["job-0"].new
+    new = server.controller.jobs["job-0"].request
     assert new.artifact_ids == ("build",)
     assert not new.inherits_env
     assert [volume.name for volume in new.volumes] == ["build-cache"]
@@ -130,13 +130,13 @@ async def test_second_push_keeps_environment_and_process_settings(server: Server
     )
     git = server.git()
     await git.commit(SITE)
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
     release = server.controller.releases[0]
     assert release.env == {"SECRET": "s"}
     assert list(release.processes) == ["web"]
     assert msgspec.structs.replace(release.processes["web"], args=()) == before
-    assert "SECRET" in server.controller.jobs["job-0"].new.env["APP_ENV"]
+    assert "SECRET" in server.controller.jobs["job-0"].request.env["APP_ENV"]
 
 
 async def test_new_process_type_inherits_common_volumes(server: Server) -> None:
@@ -151,8 +151,8 @@ async def test_new_process_type_inherits_common_volumes(server: Server) -> None:
     server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), processes=before)
     git = server.git()
     await git.commit({**SITE, "Procfile": "worker: sleep 1\n"})
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
     processes = server.controller.releases[0].processes
     assert (processes["web"].volumes, processes["worker"].volumes) == ((logs, data), (data,))
 
@@ -167,8 +167,8 @@ async def test_configuration_changed_during_build_is_released(server: Server) ->
     server.controller.command = command
     git = server.git()
     await git.commit(SITE)
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
     assert server.controller.releases[0].env == {"A": "1"}
 
 
@@ -177,8 +177,8 @@ async def test_clone_returns_pushed_files(server: Server) -> None:
     git = server.git()
     await git.commit(SITE, "main")
     await git("push", server.url("example"), "main")
-    cloned = await git("clone", "--quiet", server.url("example"), "copy")
-    assert cloned.status == 0, cloned.text
+    result = await git("clone", "--quiet", server.url("example"), "copy")
+    assert result.status == 0, result.text
     assert (git.directory / "copy" / "index.html").read_text() == SITE["index.html"]
 
 
@@ -187,19 +187,19 @@ async def test_unregistered_key_is_refused_with_hint(server: Server) -> None:
     server.key("unknown", is_registered=False)
     git = server.git(key="unknown")
     await git.commit(SITE)
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status != 0
-    assert "is not registered. To add it: flynn key add" in pushed.text
-    assert "Permission denied (publickey)" in pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status != 0
+    assert "is not registered. To add it: flynn key add" in result.text
+    assert "Permission denied (publickey)" in result.text
     assert not list(server.data.iterdir())
 
 
 async def test_user_other_than_git_is_refused(server: Server) -> None:
     git = server.git()
     await git.commit(SITE)
-    pushed = await git("push", server.url("example", user="root"), "master")
-    assert pushed.status != 0
-    assert "Log in as git" in pushed.text
+    result = await git("push", server.url("example", user="root"), "master")
+    assert result.status != 0
+    assert "Log in as git" in result.text
 
 
 @pytest.mark.parametrize(
@@ -215,10 +215,10 @@ async def test_user_other_than_git_is_refused(server: Server) -> None:
 async def test_invalid_app_is_refused_with_git_error_packet(server: Server, app: str, message: str) -> None:
     git = server.git()
     await git.commit(SITE)
-    pushed = await git("push", server.url(app), "master")
-    assert pushed.status != 0
-    assert message in pushed.text
-    assert "access rights" not in pushed.text
+    result = await git("push", server.url(app), "master")
+    assert result.status != 0
+    assert message in result.text
+    assert "access rights" not in result.text
     assert not list(server.data.iterdir())
 
 
@@ -226,27 +226,27 @@ async def test_push_to_system_app_is_refused(server: Server) -> None:
     server.controller.add_app("controller", system="true")
     git = server.git()
     await git.commit(SITE)
-    pushed = await git("push", server.url("controller"), "master")
-    assert pushed.status != 0
-    assert "part of the platform" in pushed.text
+    result = await git("push", server.url("controller"), "master")
+    assert result.status != 0
+    assert "part of the platform" in result.text
 
 
-async def _refused(server: Server, files: dict[str, str]) -> str:
+async def _push_expecting_refusal(server: Server, files: dict[str, str]) -> str:
     server.controller.add_app("example")
     git = server.git()
     await git.commit(files)
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status != 0, pushed.text
-    assert "pre-receive hook declined" in pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status != 0, result.text
+    assert "pre-receive hook declined" in result.text
     assert server.controller.current == {}
     assert server.temporary_blobs() == []
     refs = await git("ls-remote", server.url("example"))
     assert refs.text.strip() == ""
-    return pushed.text
+    return result.text
 
 
 async def test_undetected_app_is_refused(server: Server) -> None:
-    text = await _refused(server, {"README": "hello"})
+    text = await _push_expecting_refusal(server, {"README": "hello"})
     assert server.controller.releases == []
     assert not list((server.blobs / "sha256").iterdir())
     assert "No default language could be detected" in text
@@ -254,20 +254,20 @@ async def test_undetected_app_is_refused(server: Server) -> None:
 
 
 async def test_invalid_procfile_is_refused_with_line_number(server: Server) -> None:
-    text = await _refused(server, SITE | {"Procfile": "web: true\nworker\n"})
+    text = await _push_expecting_refusal(server, SITE | {"Procfile": "web: true\nworker\n"})
     assert "Procfile line 2: no colon in 'worker'" in text
 
 
 async def test_reserved_directory_name_is_refused(server: Server) -> None:
-    text = await _refused(server, SITE | {".hostd/start": "mine"})
+    text = await _push_expecting_refusal(server, SITE | {".hostd/start": "x"})
     assert "The repository contains .hostd" in text
 
 
 async def test_failed_deployment_is_reported_and_branch_is_unchanged(server: Server) -> None:
-    server.controller.deployment_error = "job web-2 crashed with status 1; last output:\n  out of ideas"
-    text = await _refused(server, SITE)
+    server.controller.deployment_error = "job web-2 crashed with status 1; last output:\n  fatal error"
+    text = await _push_expecting_refusal(server, SITE)
     assert " !     the new release failed to start: job web-2 crashed with status 1; last output:" in text
-    assert " !       out of ideas" in text
+    assert " !       fatal error" in text
 
 
 async def test_release_command_runs_before_deployment(server: Server) -> None:
@@ -281,26 +281,26 @@ async def test_release_command_runs_before_deployment(server: Server) -> None:
     controller.add_app("example")
     git = server.git()
     await git.commit(SITE | {"Procfile": "web: true\nrelease: ./migrate\n"})
-    pushed = await git("push", server.url("example"), "master")
-    assert (pushed.status != 0, controller.current) == (True, {})
-    assert " !     the release command exited with status 3" in pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert (result.status != 0, controller.current) == (True, {})
+    assert " !     the release command exited with status 3" in result.text
     status = 0
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
-    assert pushed.text.index("migrating") < pushed.text.index("web web-1 is up")
+    result = await git("push", server.url("example"), "master")
+    assert result.status == 0, result.text
+    assert result.text.index("migrating") < result.text.index("web web-1 is up")
 
 
 async def test_another_branch_is_refused_with_a_hint_and_may_be_pushed_as_main(server: Server) -> None:
     server.controller.add_app("example")
     git = server.git()
     await git.commit(SITE, "feature")
-    pushed = await git("push", server.url("example"), "feature")
-    assert pushed.status != 0
-    assert "must include a change to the main or master branch" in pushed.text
-    assert "git push flynn BRANCH:main" in pushed.text
+    result = await git("push", server.url("example"), "feature")
+    assert result.status != 0
+    assert "must include a change to the main or master branch" in result.text
+    assert "git push flynn BRANCH:main" in result.text
     assert server.controller.jobs == {}
-    pushed = await git("push", server.url("example"), "feature:main")
-    assert pushed.status == 0, pushed.text
+    result = await git("push", server.url("example"), "feature:main")
+    assert result.status == 0, result.text
 
 
 async def test_killed_build_fails_push(server: Server) -> None:
@@ -311,10 +311,10 @@ async def test_killed_build_fails_push(server: Server) -> None:
     process = await git.start("push", server.url("example"), "master")
     await wait_for_build_output(server.controller)
     server.controller.kill("job-0")
-    out, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
+    stdout, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
     assert process.returncode != 0
-    assert "working" in out.decode()
-    assert "the build was killed" in out.decode()
+    assert "working" in stdout.decode()
+    assert "the build was killed" in stdout.decode()
     assert server.temporary_blobs() == []
 
 
@@ -327,14 +327,14 @@ async def test_client_disconnect_stops_build(server: Server) -> None:
     await wait_for_build_output(server.controller)
     os.killpg(process.pid, signal.SIGKILL)
     await process.wait()
-    await async_wait_until("the job is stopped", lambda: server.controller.stopped == ["job-0"], DEADLINE_S)
+    await async_wait_until("the job is stopped", lambda: server.controller.stopped_jobs == ["job-0"], DEADLINE_S)
     await async_wait_until("the source is removed", lambda: server.temporary_blobs() == [], DEADLINE_S)
     server.controller.command = lambda new: [sys.executable, *new.args[1:]]
 
     async def push_again() -> bool:
         return (await git("push", server.url("example"), "master")).status == 0
 
-    await async_wait_until("the server has ended the first push and accepts another", push_again, DEADLINE_S)
+    await async_wait_until("the server has aborted the first push and accepts another", push_again, DEADLINE_S)
 
 
 async def test_concurrent_push_to_same_app_is_refused(server: Server) -> None:
@@ -345,9 +345,9 @@ async def test_concurrent_push_to_same_app_is_refused(server: Server) -> None:
     await other.commit(SITE)
     process = await git.start("push", server.url("example"), "master")
     await wait_for_build_output(server.controller)
-    pushed = await other("push", server.url("example"), "master")
-    assert pushed.status != 0
-    assert "another push to example is in progress" in pushed.text
+    result = await other("push", server.url("example"), "master")
+    assert result.status != 0
+    assert "another push to example is in progress" in result.text
     server.controller.kill("job-0")
     await asyncio.wait_for(process.communicate(), DEADLINE_S)
 
@@ -356,18 +356,18 @@ async def test_unavailable_controller_is_reported(server: Server) -> None:
     server.controller.is_unavailable = True
     git = server.git()
     await git.commit(SITE)
-    pushed = await git("push", server.url("example"), "master")
-    assert pushed.status != 0
-    assert "the controller is not responding" in pushed.text
+    result = await git("push", server.url("example"), "master")
+    assert result.status != 0
+    assert "the controller is not responding" in result.text
 
 
-def _login(server: Server) -> dict[str, object]:
+def _login_options(server: Server) -> dict[str, object]:
     keys = [str(server.key())]
     return {"username": "git", "client_keys": keys, "known_hosts": None, "config": None, "agent_path": None}
 
 
 async def _ssh(server: Server, command: str | None, **options: bool) -> asyncssh.SSHCompletedProcess:
-    async with asyncssh.connect("127.0.0.1", server.port, **_login(server)) as connection:
+    async with asyncssh.connect("127.0.0.1", server.port, **_login_options(server)) as connection:
         return await connection.run(command, check=False, timeout=DEADLINE_S, **options)
 
 
@@ -378,12 +378,12 @@ async def test_other_commands_are_refused(server: Server, command: str) -> None:
     assert "only git push and git clone" in str(result.stderr)
 
 
-async def test_there_is_no_shell_and_no_terminal(server: Server) -> None:
+async def test_shell_access_is_refused(server: Server) -> None:
     result = await _ssh(server, None)
     assert "there is no shell access" in str(result.stderr)
 
 
-async def test_there_is_no_forwarding_and_no_sftp(server: Server) -> None:
+async def test_forwarding_and_sftp_are_refused(server: Server) -> None:
     async with asyncssh.connect(
         "127.0.0.1", server.port, username="git", client_keys=[str(server.key())], known_hosts=None, config=None
     ) as connection:
@@ -395,7 +395,7 @@ async def test_there_is_no_forwarding_and_no_sftp(server: Server) -> None:
             await connection.start_sftp_client()
 
 
-async def test_silent_clients_do_not_lock_out_pushes(server: Server) -> None:
+async def test_idle_clients_do_not_lock_out_pushes(server: Server) -> None:
     """Idle connections exceed the limit, come from the pushing client's address, and keep arriving."""
     server.controller.add_app("example")
     git = server.git()
@@ -405,20 +405,20 @@ async def test_silent_clients_do_not_lock_out_pushes(server: Server) -> None:
         def connect() -> socket.socket:
             return connections.enter_context(socket.create_connection(("127.0.0.1", server.port), timeout=10))
 
-        silent = [await asyncio.to_thread(connect) for _ in range(ssh_server.CONNECTIONS_MAX + 20)]
+        idle_connections = [await asyncio.to_thread(connect) for _ in range(ssh_server.CONNECTIONS_MAX + 20)]
         for _ in range(5):
             await asyncio.to_thread(connect)
             assert (await _ssh(server, "id")).exit_status == 1
-        pushed = await git("push", server.url("example"), "master")
-        assert pushed.status == 0, pushed.text
+        result = await git("push", server.url("example"), "master")
+        assert result.status == 0, result.text
 
         def drain(connection: socket.socket) -> None:
             with suppress(ConnectionError):
                 while connection.recv(4096):
                     pass
 
-        # The oldest connection was closed, or this read times out. On a slow machine, it got the SSH banner first.
-        await asyncio.to_thread(drain, silent[0])
+        # This read times out unless the oldest connection was closed. On a slow machine, the SSH banner arrives first.
+        await asyncio.to_thread(drain, idle_connections[0])
 
 
 async def test_client_address_is_taken_from_router_header(server: Server, caplog: pytest.LogCaptureFixture) -> None:
@@ -426,18 +426,18 @@ async def test_client_address_is_taken_from_router_header(server: Server, caplog
     server.controller.add_app("example")
     with socket.create_connection(("127.0.0.1", server.port)) as connection:
         connection.sendall(header("203.0.113.7"))
-        async with asyncssh.connect(sock=connection, **_login(server)) as ssh:
+        async with asyncssh.connect(sock=connection, **_login_options(server)) as ssh:
             await ssh.run("git-upload-pack 'example'", timeout=DEADLINE_S, input=b"0000", encoding=None)
     assert f"clone of example by {server.fingerprint()} tester from 203.0.113.7" in caplog.text
 
 
-@pytest.mark.parametrize("sent", [header("203.0.113.7", "x" * 32), header("203.0.113.7")[:20]])
+@pytest.mark.parametrize("data", [header("203.0.113.7", "x" * 32), header("203.0.113.7")[:20]])
 async def test_unsigned_or_incomplete_header_closes_connection(
-    server: Server, sent: bytes, monkeypatch: pytest.MonkeyPatch
+    server: Server, data: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ssh_server, "HEADER_TIMEOUT_S", 0.2)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-    writer.write(sent)
+    writer.write(data)
     async with asyncio.timeout(DEADLINE_S):
         with suppress(ConnectionError):
             assert await reader.read() == b""
@@ -469,19 +469,19 @@ async def test_health_check_is_answered_by_daemon(server: Server) -> None:
 
 
 async def test_restricted_key_cannot_use_other_apps(server: Server) -> None:
-    for name in ("mine", "other"):
+    for name in ("allowed", "other"):
         server.controller.add_app(name)
     git = server.git(key="tenant")
     await git.commit(SITE)
     assert (await git("push", server.url("other"), "master")).status == 0  # not restricted yet
-    server.restrict_key("tenant", "id-mine")
+    server.restrict_key("tenant", "id-allowed")
     for arguments in (("push", server.url("other"), "master:main"), ("clone", server.url("other"), "copy")):
-        refused = await git(*arguments)
-        assert refused.status != 0
-        assert f"the key {server.fingerprint('tenant')} may not use the app other" in refused.text
+        refusal = await git(*arguments)
+        assert refusal.status != 0
+        assert f"the key {server.fingerprint('tenant')} may not use the app other" in refusal.text
     assert len(server.controller.releases) == 1
-    pushed = await git("push", server.url("mine"), "master")
-    assert pushed.status == 0, pushed.text
+    result = await git("push", server.url("allowed"), "master")
+    assert result.status == 0, result.text
     assert server.controller.releases[1].meta["git.pusher"] == f"{server.fingerprint('tenant')} tester"
 
 
@@ -497,23 +497,23 @@ async def _read_until(process: asyncio.subprocess.Process, text: str) -> None:
 async def test_slow_builds_of_one_key_do_not_block_other_keys(server: Server) -> None:
     """The key's third and fourth builds wait and see their queue position. A cancelled push leaves the queue."""
     apps = ("slow1", "slow2", "slow3", "slow4")
-    quick = server.controller.command
-    slow = [sys.executable, "-c", "import time; print('working', flush=True); time.sleep(999)"]
-    server.controller.command = lambda new: slow if new.env["APP_NAME"] in apps else quick(new)
-    hog, neighbour = server.git("hog", key="hog"), server.git("neighbour", key="neighbour")
-    await hog.commit(SITE)
-    await neighbour.commit(SITE)
+    default_command = server.controller.command
+    slow_command = [sys.executable, "-c", "import time; print('working', flush=True); time.sleep(999)"]
+    server.controller.command = lambda new: slow_command if new.env["APP_NAME"] in apps else default_command(new)
+    busy_client, other_client = server.git("busy", key="busy"), server.git("other", key="other")
+    await busy_client.commit(SITE)
+    await other_client.commit(SITE)
     pushes = []
     async with asyncio.timeout(2 * DEADLINE_S):
         for app, expected in zip(apps, ("working", "working", "position 1 in", "position 2 in"), strict=True):
             server.controller.add_app(app)
-            pushes.append(await hog.start("push", server.url(app), "master"))
+            pushes.append(await busy_client.start("push", server.url(app), "master"))
             await _read_until(pushes[-1], expected)
         for app in ("quick1", "quick2"):
             server.controller.add_app(app)
-            pushed = await neighbour("push", server.url(app), "master")
-            assert pushed.status == 0, pushed.text
-            assert "in the queue" not in pushed.text
+            result = await other_client("push", server.url(app), "master")
+            assert result.status == 0, result.text
+            assert "in the queue" not in result.text
         os.killpg(pushes[2].pid, signal.SIGKILL)
         await _read_until(pushes[3], "position 1 in the queue")
         server.controller.kill("job-0")
@@ -532,20 +532,22 @@ async def test_ref_count_and_depth_are_limited_and_refs_are_packed(server: Serve
 
     async def tag(names: list[str]) -> None:
         lines = "".join(f"{head} refs/tags/{name}\n" for name in names)
-        packed = git.directory / ".git" / "packed-refs"
-        packed.write_text("# pack-refs with: peeled fully-peeled sorted \n" + "".join(sorted(lines.splitlines(True))))
+        packed_refs = git.directory / ".git" / "packed-refs"
+        packed_refs.write_text(
+            "# pack-refs with: peeled fully-peeled sorted \n" + "".join(sorted(lines.splitlines(True)))
+        )
 
     await tag([f"{'d/' * 100}{number}" for number in range(20)])
-    deep = await git("push", "--tags", server.url("example"), "master")
-    assert deep.status != 0
-    assert "name has more than 10 components" in deep.text
+    deep_push = await git("push", "--tags", server.url("example"), "master")
+    assert deep_push.status != 0
+    assert "name has more than 10 components" in deep_push.text
     await tag([f"v{number}" for number in range(1100)])
-    many = await git("push", "--tags", server.url("example"), "master")
-    assert many.status != 0
-    assert "the push has 1101 branches and tags; the limit is 1000" in many.text
+    large_push = await git("push", "--tags", server.url("example"), "master")
+    assert large_push.status != 0
+    assert "the push has 1101 branches and tags; the limit is 1000" in large_push.text
     await tag([f"a/b/c/{number}/v" for number in range(300)])
-    pushed = await git("push", "--tags", server.url("example"), "master")
-    assert pushed.status == 0, pushed.text
+    result = await git("push", "--tags", server.url("example"), "master")
+    assert result.status == 0, result.text
     assert len((await git("ls-remote", server.url("example"))).text.splitlines()) == 302
     files = list((server.data / "id-example.git").rglob("*"))
     assert len(files) < 40, files
@@ -562,15 +564,15 @@ async def test_corrupt_objects_are_refused_but_harmless_errors_are_accepted(serv
         tree = await git("hash-object", "-t", "tree", "--literally", "-w", str(git.directory.parent / "tree"))
         return (await git("commit-tree", tree.text.strip(), "-m", "x")).text.strip()
 
-    refused = await git("push", server.url("example"), f"{await commit(b'100644 .git')}:refs/heads/main")
-    assert refused.status != 0
-    assert "hasDotgit: contains '.git'" in refused.text
-    assert "find it with `git fsck --strict`" in refused.text
+    refusal = await git("push", server.url("example"), f"{await commit(b'100644 .git')}:refs/heads/main")
+    assert refusal.status != 0
+    assert "hasDotgit: contains '.git'" in refusal.text
+    assert "find it with `git fsck --strict`" in refusal.text
     assert server.controller.jobs == {}
-    pushed = await git("push", server.url("example"), f"{await commit(b'0100644 index.html')}:refs/heads/main")
-    assert pushed.status == 0, pushed.text
-    again = await git("push", server.url("example"), f"{await commit(b'0100644 index.html')}:refs/heads/main")
-    assert "git refused" not in again.text
+    result = await git("push", server.url("example"), f"{await commit(b'0100644 index.html')}:refs/heads/main")
+    assert result.status == 0, result.text
+    second_push = await git("push", server.url("example"), f"{await commit(b'0100644 index.html')}:refs/heads/main")
+    assert "git refused" not in second_push.text
 
 
 def test_parse_command_accepts_git_syntax() -> None:

@@ -1,4 +1,4 @@
-"""Pushes from a custom client, which sends what the real git never would."""
+"""Pushes from a custom client that sends requests that git itself never would."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from buildpack.receive import lfs_quota, repositories
 from tests.buildpack.conftest import DEADLINE_S, Git, Server
 
-ZERO = "0" * 40
+ZERO_ID = "0" * 40
 
 
 def packet(text: str) -> bytes:
@@ -46,8 +46,8 @@ async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Serve
     commit = (await git("rev-parse", "HEAD")).text.strip()
     pack = pack_of(git)
     marker = server.scratch / "marker"
-    ref = f"refs/heads/main\n{ZERO} --output={marker} refs/tags/x"
-    commands = packet(f"shallow {commit}") + packet(f"{ZERO} {commit} {ref}\0report-status") + b"0000"
+    ref = f"refs/heads/main\n{ZERO_ID} --output={marker} refs/tags/x"
+    commands = packet(f"shallow {commit}") + packet(f"{ZERO_ID} {commit} {ref}\0report-status") + b"0000"
     response = await send(server, "git-receive-pack example", commands + pack)
     assert not marker.exists()
     assert "invalid ref" in response
@@ -55,7 +55,7 @@ async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Serve
 
 
 async def test_restricted_key_cannot_discover_which_apps_exist(server: Server) -> None:
-    server.restrict_key("key", server.controller.add_app("own").id)
+    server.restrict_key("key", server.controller.add_app("allowed").id)
     before = await send(server, "git-upload-pack other", b"0000")
     server.controller.add_app("other")
     assert await send(server, "git-upload-pack other", b"0000") == before
@@ -83,11 +83,11 @@ async def test_tiny_push_of_a_huge_tree_is_refused(server: Server, size_bytes: i
     server.controller.add_app("example")
     git = server.git()
     await git.commit({})
-    pushed = await git(
+    result = await git(
         "push", server.url("example"), f"{commit_repeated(git, bytes(size_bytes), depth)}:refs/heads/main"
     )
-    assert pushed.status != 0
-    assert reason in pushed.text
+    assert result.status != 0
+    assert reason in result.text
     assert not server.controller.jobs
 
 
@@ -122,7 +122,9 @@ async def test_invalid_lfs_request_stores_nothing(server: Server, operation: str
     assert not list((server.blobs / "sha256").glob("*/*"))
 
 
-async def test_lfs_quota_is_per_app_and_outlasts_a_session(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lfs_quota_is_per_app_and_persists_across_sessions(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lfs_quota, "APP_BYTES_MAX", 10)
     for name in ("example", "other"):
         server.controller.add_app(name)

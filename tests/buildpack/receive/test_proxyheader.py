@@ -9,7 +9,7 @@ from buildpack.errors import HeaderRefused
 from buildpack.receive import proxyheader
 from tests.buildpack.conftest import ROUTER_TOKEN
 
-REST = b"SSH-2.0-test\r\n"
+PAYLOAD = b"SSH-2.0-test\r\n"
 
 
 def header(address: str, token: str = ROUTER_TOKEN) -> bytes:
@@ -23,27 +23,27 @@ def header(address: str, token: str = ROUTER_TOKEN) -> bytes:
 
 @pytest.mark.parametrize("address", ["203.0.113.7", "2001:db8::7"])
 def test_address_is_returned_once_header_is_complete(address: str) -> None:
-    whole = header(address)
-    assert all(proxyheader.read(whole[:end], ROUTER_TOKEN) is None for end in range(len(whole)))
-    assert proxyheader.read(whole + REST, ROUTER_TOKEN) == (address, REST)
+    full_header = header(address)
+    assert all(proxyheader.read(full_header[:end], ROUTER_TOKEN) is None for end in range(len(full_header)))
+    assert proxyheader.read(full_header + PAYLOAD, ROUTER_TOKEN) == (address, PAYLOAD)
 
 
-GOOD = header("203.0.113.7")
-REFUSED = {
+VALID_HEADER = header("203.0.113.7")
+INVALID_HEADERS = {
     "another token": header("203.0.113.7", "x" * 32),
     "no token": header("203.0.113.7", ""),
-    "the signature of another address": GOOD[:16] + b"\x0a" + GOOD[17:],
-    "no field at all": GOOD[:14] + b"\0\x0c" + GOOD[16:28],
-    "the LOCAL command": GOOD[:12] + b"\x20\0" + GOOD[14:],
-    "version 1 after the signature": GOOD[:12] + b"\x11" + GOOD[13:],
-    "too long": GOOD[:14] + b"\xff\xff",
-    "too short for its addresses": GOOD[:14] + b"\0\x04" + GOOD[16:],
-    "a truncated field": GOOD[:14] + b"\0\x10" + GOOD[16:],
-    "a field that is longer than the header": GOOD[:30] + b"\xff" + GOOD[31:],
+    "the signature of another address": VALID_HEADER[:16] + b"\x0a" + VALID_HEADER[17:],
+    "no field at all": VALID_HEADER[:14] + b"\0\x0c" + VALID_HEADER[16:28],
+    "the LOCAL command": VALID_HEADER[:12] + b"\x20\0" + VALID_HEADER[14:],
+    "version 1 after the signature": VALID_HEADER[:12] + b"\x11" + VALID_HEADER[13:],
+    "too long": VALID_HEADER[:14] + b"\xff\xff",
+    "too short for its addresses": VALID_HEADER[:14] + b"\0\x04" + VALID_HEADER[16:],
+    "a truncated field": VALID_HEADER[:14] + b"\0\x10" + VALID_HEADER[16:],
+    "a field that is longer than the header": VALID_HEADER[:30] + b"\xff" + VALID_HEADER[31:],
 }
 
 
-@pytest.mark.parametrize("data", REFUSED.values(), ids=REFUSED)
+@pytest.mark.parametrize("data", INVALID_HEADERS.values(), ids=INVALID_HEADERS)
 def test_invalid_header_is_refused(data: bytes) -> None:
     with pytest.raises(HeaderRefused):
         proxyheader.read(data, ROUTER_TOKEN)

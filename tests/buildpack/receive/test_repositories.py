@@ -20,13 +20,13 @@ def _repositories(directory: Path, reserve_bytes: int = 0) -> Repositories:
 
 
 async def test_repository_is_created_once_and_survives_restart(tmp_path: Path) -> None:
-    created = await _repositories(tmp_path).prepare("some-id")
-    (created / "mark").touch()
-    again = await _repositories(tmp_path).prepare("some-id")
-    assert again == created
-    assert (created / "mark").exists()
-    assert (created / "HEAD").read_text() == "ref: refs/heads/master\n"
-    assert not (created / "hooks").exists()
+    first_path = await _repositories(tmp_path).prepare("some-id")
+    (first_path / "mark").touch()
+    second_path = await _repositories(tmp_path).prepare("some-id")
+    assert second_path == first_path
+    assert (first_path / "mark").exists()
+    assert (first_path / "HEAD").read_text() == "ref: refs/heads/master\n"
+    assert not (first_path / "hooks").exists()
 
 
 async def test_crash_leftovers_are_removed_at_startup(tmp_path: Path) -> None:

@@ -73,8 +73,8 @@ async def test_instances_change_without_a_reload_and_without_a_failed_request(
 
         async with asyncio.TaskGroup() as group:
             group.create_task(client())
-            for turn in range(10):
-                await haproxy.apply(build_table(web_route, {"web": [second if turn % 2 else first]}))
+            for number in range(10):
+                await haproxy.apply(build_table(web_route, {"web": [second if number % 2 else first]}))
             await haproxy.apply(build_table(web_route, {"web": [second]}))
             stop.set()
         assert haproxy.pid == pid
@@ -103,9 +103,9 @@ async def test_connections_to_a_server_added_at_run_time_are_reused(
         new = Instance(id="new", service="web", host="127.0.0.1", port=port)
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [new]}))
         assert haproxy.pid == pid
-        async with HttpClient(f"http://127.0.0.1:{settings.http_port}") as caller:
+        async with HttpClient(f"http://127.0.0.1:{settings.http_port}") as client:
             for _ in range(50):
-                assert await caller.exchange("GET", "/", headers={"Host": "a.test"}, timeout_s=20) == (200, b"")
+                assert await client.exchange("GET", "/", headers={"Host": "a.test"}, timeout_s=20) == (200, b"")
         assert connections <= 2  # Usually one, but HAProxy closes an idle connection if the client is slow.
         await haproxy.stop()
 
@@ -231,28 +231,28 @@ async def test_haproxy_starts_with_high_descriptor_numbers(settings: HaproxySett
 
 
 async def test_sni_selects_the_routes_certificate(haproxy: Haproxy, settings: HaproxySettings, tmp_path: Path) -> None:
-    pem_file = tmp_path / "mine.pem"
+    pem_file = tmp_path / "route.pem"
     make_self_signed(pem_file)
     pem = pem_file.read_text()
     certificate, key = pem.split("-----BEGIN PRIVATE KEY-----")
     async with backend("web") as instance:
-        secure = route("web", "a.test", certificate=certificate, private_key="-----BEGIN PRIVATE KEY-----" + key)
-        await haproxy.apply(build_table([secure], {"web": [instance]}))
+        tls_route = route("web", "a.test", certificate=certificate, private_key="-----BEGIN PRIVATE KEY-----" + key)
+        await haproxy.apply(build_table([tls_route], {"web": [instance]}))
 
         def served_certificate(name: str) -> str:
             context = ssl.create_default_context()
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
-            with socket.create_connection(("127.0.0.1", settings.https_port), 5) as plain:
-                with context.wrap_socket(plain, server_hostname=name) as wrapped:
-                    return ssl.DER_cert_to_PEM_cert(wrapped.getpeercert(binary_form=True) or b"")
+            with socket.create_connection(("127.0.0.1", settings.https_port), 5) as tcp_socket:
+                with context.wrap_socket(tcp_socket, server_hostname=name) as tls_socket:
+                    return ssl.DER_cert_to_PEM_cert(tls_socket.getpeercert(binary_form=True) or b"")
 
         assert await asyncio.to_thread(served_certificate, "a.test") == certificate
         assert await asyncio.to_thread(served_certificate, "other.test") != certificate
     assert all(path.stat().st_mode & 0o077 == 0 for path in (tmp_path / "certs").iterdir())
 
 
-async def test_tls_is_mozillas_intermediate_profile(
+async def test_tls_follows_mozilla_intermediate_profile(
     haproxy: Haproxy, settings: HaproxySettings, tmp_path: Path
 ) -> None:
     """Guideline 6.0. Uses an RSA key, which would also allow old ciphers without forward secrecy."""
@@ -265,8 +265,8 @@ async def test_tls_is_mozillas_intermediate_profile(
         context.maximum_version = ssl.TLSVersion.TLSv1_2
         context.set_ciphers(":".join((*ciphers, "@SECLEVEL=0")))
         try:
-            with socket.create_connection(("127.0.0.1", settings.https_port), 5) as plain:
-                context.wrap_socket(plain, server_hostname="a.test").close()
+            with socket.create_connection(("127.0.0.1", settings.https_port), 5) as tcp_socket:
+                context.wrap_socket(tcp_socket, server_hostname="a.test").close()
                 return True
         except (ssl.SSLError, ConnectionError):
             return False
@@ -288,11 +288,15 @@ async def test_tls_is_mozillas_intermediate_profile(
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_ciphers("ALL:@SECLEVEL=0")
-    known = {cipher["name"] for cipher in context.get_ciphers() if cipher["protocol"] != "TLSv1.3"}
-    good = {"ECDHE-RSA-AES128-GCM-SHA256", "ECDHE-RSA-AES256-GCM-SHA384", "ECDHE-RSA-CHACHA20-POLY1305"}
-    assert {"AES128-SHA", "ECDHE-RSA-AES128-SHA", *good} < known  # It also includes DHE if OpenSSL supports it.
-    assert all([await asyncio.to_thread(accepts_ciphers, name) for name in good])
-    assert not await asyncio.to_thread(accepts_ciphers, *(known - good))
+    known_ciphers = {cipher["name"] for cipher in context.get_ciphers() if cipher["protocol"] != "TLSv1.3"}
+    allowed_ciphers = {"ECDHE-RSA-AES128-GCM-SHA256", "ECDHE-RSA-AES256-GCM-SHA384", "ECDHE-RSA-CHACHA20-POLY1305"}
+    assert {
+        "AES128-SHA",
+        "ECDHE-RSA-AES128-SHA",
+        *allowed_ciphers,
+    } < known_ciphers  # It also includes DHE if OpenSSL supports it.
+    assert all([await asyncio.to_thread(accepts_ciphers, name) for name in allowed_ciphers])
+    assert not await asyncio.to_thread(accepts_ciphers, *(known_ciphers - allowed_ciphers))
     assert not await accepts_handshake("-tls1_1", "-cipher", "ALL:@SECLEVEL=0")
     groups = {"X25519": True, "P-256": True, "P-384": True, "P-521": False}
     assert {name: await accepts_handshake("-tls1_3", "-groups", name) for name in groups} == groups
@@ -344,16 +348,16 @@ async def test_forged_proxy_headers_are_removed(haproxy: Haproxy, settings: Hapr
     async with backend("web") as instance:
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}))
         url = f"http://127.0.0.1:{settings.http_port}/headers"
-        async with Session().get(url, headers={"Host": "a.test", "X_Mine": "kept", **forged}) as response:
+        async with Session().get(url, headers={"Host": "a.test", "X_Custom": "preserved", **forged}) as response:
             received = await response.json()
     assert not [pair for pair in received if "6.6.6.6" in pair[1] or "evil" in pair[1]]
-    forwarded = {name: value for name, value in received if name.startswith("x-forwarded") or name == "x_mine"}
+    forwarded = {name: value for name, value in received if name.startswith("x-forwarded") or name == "x_custom"}
     assert forwarded == {
         "x-forwarded-for": "127.0.0.1",
         "x-forwarded-host": "a.test",
         "x-forwarded-proto": "http",
         "x-forwarded-port": str(settings.http_port),
-        "x_mine": "kept",
+        "x_custom": "preserved",
     }
     assert len([name for name, _ in received if name == "x-forwarded-for"]) == 1
 
@@ -361,15 +365,15 @@ async def test_forged_proxy_headers_are_removed(haproxy: Haproxy, settings: Hapr
 async def test_request_id_is_generated_unless_the_client_sends_a_safe_one(
     haproxy: Haproxy, settings: HaproxySettings
 ) -> None:
-    own, unsafe = "a-client_may-choose-20", "<script>alert(1)</script>"
+    safe_id, unsafe_id = "a-client_may-choose-20", "<script>alert(1)</script>"
     async with backend("web") as instance:
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}))
         request_ids = []
-        for extra_headers in ({}, {"X-Request-Id": own}, {"X-Request-Id": unsafe}):
+        for extra_headers in ({}, {"X-Request-Id": safe_id}, {"X-Request-Id": unsafe_id}):
             url = f"http://127.0.0.1:{settings.http_port}/headers"
             async with Session().get(url, headers={"Host": "a.test", **extra_headers}) as response:
                 request_ids += [value for name, value in await response.json() if name == "x-request-id"]
-    assert request_ids[1] == own
+    assert request_ids[1] == safe_id
     assert [len(request_ids[0]), len(request_ids[2])] == [36, 36]
     assert request_ids[0] != request_ids[2]
 
@@ -429,7 +433,7 @@ async def test_tcp_route_with_token_sends_a_signed_proxy_header(haproxy: Haproxy
         assert haproxy.pid == pid
 
 
-async def visit(settings: HaproxySettings, headers: dict[str, str]) -> str:
+async def get_with_cookies(settings: HaproxySettings, headers: dict[str, str]) -> str:
     """Send a request as a browser would, saving any returned cookie in `headers`."""
     async with Session().get(f"http://127.0.0.1:{settings.http_port}/", headers=headers) as response:
         if "set-cookie" in response.headers:
@@ -441,7 +445,7 @@ async def test_sticky_client_stays_on_its_server(haproxy: Haproxy, settings: Hap
     async with backend("one") as first, backend("two") as second:
         await haproxy.apply(build_table([route("web", "a.test", is_sticky=True)], {"web": [first, second]}))
         headers = {"Host": "a.test"}
-        received = {await visit(settings, headers) for _ in range(6)}
+        received = {await get_with_cookies(settings, headers) for _ in range(6)}
         assert len(received) == 1
 
 
@@ -456,5 +460,5 @@ async def test_sticky_client_stays_on_its_server_while_others_change(
         for instances, expected in (([one], "one"), ([one, two], "one"), ([two], "two"), ([one, two], "two")):
             await haproxy.apply(build_table(sticky, {"web": instances}))
             for _ in range(4):
-                assert await visit(settings, headers) == f"{expected} http"
+                assert await get_with_cookies(settings, headers) == f"{expected} http"
         assert haproxy.pid == pid

@@ -23,7 +23,7 @@ from buildpack.builder.packs.node.workspace import LOCKS
 
 MODERN_YARN = "@yarnpkg/cli-dist"
 """Yarn 2 and later. The npm package `yarn` stops at version 1."""
-_EXACT = re.compile(r"\d+\.\d+\.\d+\S*")
+_EXACT_VERSION = re.compile(r"\d+\.\d+\.\d+\S*")
 _PACKAGE_MANAGER_FIELD = re.compile(r"(npm|yarn|pnpm|bun)@(\d[\w.-]*)(?:\+(sha(?:1|224|256|384|512))\.([0-9a-f]+))?")
 
 
@@ -76,32 +76,32 @@ def requested_manager(root: Path, package: Mapping[str, Any]) -> PackageManager:
 def _compatible_versions(name: str, lock: str) -> tuple[str, str]:
     """Return the npm package and the version range that can read a lock file without converting it."""
     match = re.search(r"^(?:lockfileVersion:|__metadata:\n  version:) *'?(\d+)", lock, re.MULTILINE)
-    number = int(match[1]) if match else 0
+    lock_version = int(match[1]) if match else 0
     if name == "pnpm":
-        return name, "7.x" if number == 5 else "8.x" if number == 6 else ">=9 <11"
-    if not number:
+        return name, "7.x" if lock_version == 5 else "8.x" if lock_version == 6 else ">=9 <11"
+    if not lock_version:
         return name, "1.x"
-    return MODERN_YARN, "2.x" if number < 5 else "3.x" if number < 8 else "4.x"
+    return MODERN_YARN, "2.x" if lock_version < 5 else "3.x" if lock_version < 8 else "4.x"
 
 
-def provide_manager(ctx: context.BuildContext, root: Path, requested: PackageManager) -> PackageManager:
+def provide_manager(ctx: context.BuildContext, root: Path, manager: PackageManager) -> PackageManager:
     """Install the package manager in the app and return it with its exact version. Raises `BuildError`."""
     home = ctx.app / runtime.HOME
-    if requested.name == "yarn" and (script := yarn_setting(root, "yarnPath")):
+    if manager.name == "yarn" and (script := yarn_setting(root, "yarnPath")):
         return _link_committed_yarn(root / script, home)
-    if requested.name == "npm":
+    if manager.name == "npm":
         stack_version = runtime.npm_version(ctx)
-        if not requested.version or runtime.pick_version([stack_version], requested.version, ctx):
+        if not manager.version or runtime.pick_version([stack_version], manager.version, ctx):
             output.step(f"Using npm {stack_version}")
-            return replace(requested, version=stack_version)
-    key = hashlib.sha256(repr(requested).encode()).hexdigest()[:32]
-    cached = ctx.cache / "managers" / key
-    if not (cached.is_dir() if _EXACT.fullmatch(requested.version) else debian.is_recent(cached)):
-        _fetch(ctx, requested, cached)
-    ctx.copy(cached, home, "Failed to copy the package manager")
-    description = json.loads((home / "lib" / "node_modules" / requested.package / "package.json").read_text("utf-8"))
-    output.step(f"Using {requested.name} {description['version']}")
-    return replace(requested, version=description["version"])
+            return replace(manager, version=stack_version)
+    key = hashlib.sha256(repr(manager).encode()).hexdigest()[:32]
+    cache_entry = ctx.cache / "managers" / key
+    if not (cache_entry.is_dir() if _EXACT_VERSION.fullmatch(manager.version) else debian.is_recent(cache_entry)):
+        _fetch(ctx, manager, cache_entry)
+    ctx.copy(cache_entry, home, "Failed to copy the package manager")
+    manifest = json.loads((home / "lib" / "node_modules" / manager.package / "package.json").read_text("utf-8"))
+    output.step(f"Using {manager.name} {manifest['version']}")
+    return replace(manager, version=manifest["version"])
 
 
 def environment(manager: PackageManager, root: Path, ctx: context.BuildContext) -> dict[str, str]:
@@ -112,11 +112,11 @@ def environment(manager: PackageManager, root: Path, ctx: context.BuildContext) 
     variables = {name.lower(): value for name, value in ctx.environment.items()}
     proxies = {f"YARN_{name.upper()}": variables[name] for name in ("http_proxy", "https_proxy") if variables.get(name)}
     # Without node_modules, the app loads packages from Yarn's cache at run time, so the cache must be in the app.
-    is_inside = yarn_setting(root, "nodeLinker") != "node-modules" or (root / ".yarn" / "cache").is_dir()
+    is_cache_in_app = yarn_setting(root, "nodeLinker") != "node-modules" or (root / ".yarn" / "cache").is_dir()
     return {
         **proxies,  # Yarn ignores the standard proxy variables
         "YARN_GLOBAL_FOLDER": yarn_cache,
-        "YARN_ENABLE_GLOBAL_CACHE": str(not is_inside).lower(),
+        "YARN_ENABLE_GLOBAL_CACHE": str(not is_cache_in_app).lower(),
         "YARN_ENABLE_TELEMETRY": "false",
     }
 
@@ -143,33 +143,33 @@ def _link_committed_yarn(script: Path, home: Path) -> PackageManager:
     return PackageManager("yarn", "yarn" if is_old else MODERN_YARN, script.name)
 
 
-def _fetch(ctx: context.BuildContext, requested: PackageManager, cached: Path) -> None:
+def _fetch(ctx: context.BuildContext, manager: PackageManager, cache_entry: Path) -> None:
     staging = ctx.cache / "manager-new"
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir()
 
     def npm(*arguments: str) -> None:
         command = [*runtime.stack_npm(ctx), *arguments]
-        message = f"Failed to install {requested.name} {requested.version}"
+        message = f"Failed to install {manager.name} {manager.version}"
         runtime.for_registry(ctx).run(command, message, "See npm's output above.", cwd=staging, silent=True)
 
-    output.step(f"Downloading {requested.name} {requested.version}")
-    npm("pack", f"{requested.package}@{requested.version}")
+    output.step(f"Downloading {manager.name} {manager.version}")
+    npm("pack", f"{manager.package}@{manager.version}")
     (archive,) = staging.glob("*.tgz")
-    _verify_checksum(requested, archive)
+    _verify_checksum(manager, archive)
     npm("install", "--global", "--prefix", "new", f"./{archive.name}")
-    shutil.rmtree(cached, ignore_errors=True)
-    cached.parent.mkdir(exist_ok=True)
-    (staging / "new").rename(cached)
+    shutil.rmtree(cache_entry, ignore_errors=True)
+    cache_entry.parent.mkdir(exist_ok=True)
+    (staging / "new").rename(cache_entry)
 
 
-def _verify_checksum(requested: PackageManager, archive: Path) -> None:
+def _verify_checksum(manager: PackageManager, archive: Path) -> None:
     """Verify the download against the checksum in package.json. For Yarn 2 and later, it covers only `yarn.js`."""
-    if requested.checksum is None:
+    if manager.checksum is None:
         return
-    algorithm, digest = requested.checksum
+    algorithm, digest = manager.checksum
     content = archive.read_bytes()
-    if requested.is_modern_yarn:
+    if manager.is_modern_yarn:
         import tarfile  # deferred, because builds of other languages import this module too
 
         with tarfile.open(archive) as tar:
@@ -178,6 +178,6 @@ def _verify_checksum(requested: PackageManager, archive: Path) -> None:
     actual = hashlib.new(algorithm, content).hexdigest()
     if actual != digest:
         raise BuildError(
-            f"{requested.name} {requested.version} does not match the packageManager checksum in package.json",
+            f"{manager.name} {manager.version} does not match the packageManager checksum in package.json",
             f"The download's {algorithm} is {actual}",
         )

@@ -22,11 +22,11 @@ from buildpack.builder.packs.node.workspace import LOCKS
 
 INSTALL_SCRIPTS = ("preinstall", "install", "postinstall", "prepare")
 """Lifecycle scripts that run during an install. Yarn 2 and later does not run `prepare`."""
-_INPUTS = {"package.json", ".npmrc", ".yarnrc", ".yarnrc.yml", "pnpm-workspace.yaml", ".pnpmfile.cjs", *LOCKS}
+_CACHE_KEY_FILES = {"package.json", ".npmrc", ".yarnrc", ".yarnrc.yml", "pnpm-workspace.yaml", ".pnpmfile.cjs", *LOCKS}
 _PRUNE_FAILED = "Failed to prune devDependencies"
 _CACHE_FAILED = "Failed to access the build cache"
 _NEXT_CACHE = Path(".next/cache")
-_SETTINGS = ("NODE_", "NPM_", "YARN", "PNPM_")
+_SETTING_PREFIXES = ("NODE_", "NPM_", "YARN", "PNPM_")
 
 
 @dataclass(frozen=True)
@@ -72,21 +72,21 @@ class Dependencies:
         lock_hint = f" If {lock} is out of date, run `{tool} install` and commit {lock}." if lock else ""
         command = self._install_command(has_development=has_development)
         self.ctx.run(command, "Failed to install dependencies", f"See {tool}'s output above.{lock_hint}", cwd=self.root)
-        if archive and (installed := self._installed()):
+        if archive and (paths := self._installed_paths()):
             shutil.rmtree(archive.parent, ignore_errors=True)
             archive.parent.mkdir()
             staging = archive.with_name("new")
-            self._tar("-c", "-f", str(staging), *installed)
+            self._tar("-c", "-f", str(staging), *paths)
             staging.rename(archive)
 
     @contextmanager
     def cached_directories(self) -> Iterator[None]:
         """Restore Next.js's cache and Heroku's `cacheDirectories` on entry, and save them on exit."""
         app, cache = self.ctx.app, self.ctx.cache / "directories"
-        configured = self.package.get("cacheDirectories")
-        names = [Path(str(name)) for name in configured] if isinstance(configured, list) else []
-        inside = [name for name in names if not name.is_absolute() and ".." not in name.parts and name.name]
-        directories = [_NEXT_CACHE, *(name for name in inside if name != Path("node_modules"))]
+        setting = self.package.get("cacheDirectories")
+        names = [Path(str(name)) for name in setting] if isinstance(setting, list) else []
+        relative_names = [name for name in names if not name.is_absolute() and ".." not in name.parts and name.name]
+        directories = [_NEXT_CACHE, *(name for name in relative_names if name != Path("node_modules"))]
         if self.ctx.environment.get("NODE_MODULES_CACHE") != "false":
             self._copy(directories, cache, app)
         yield
@@ -122,19 +122,19 @@ class Dependencies:
                     return ["npm", "prune", dev, "--ignore-scripts"]
                 return ["npm", "ci", dev] if self._lock else ["npm", "install", dev, "--no-package-lock"]
             case "pnpm":
-                pruning = ["--ignore-scripts", "--config.modules-cache-max-age=0"] if is_pruning else []
+                prune_options = ["--ignore-scripts", "--config.modules-cache-max-age=0"] if is_pruning else []
                 lock = "--frozen-lockfile" if self._lock else "--no-frozen-lockfile"
                 prod = f"--prod={str(not has_development).lower()}"
-                return ["pnpm", "install", lock, prod, f"--store-dir={cache / 'pnpm'}", *pruning]
+                return ["pnpm", "install", lock, prod, f"--store-dir={cache / 'pnpm'}", *prune_options]
             case "bun":
                 lock = "--frozen-lockfile" if self._lock else "--no-save"
                 return ["bun", "install", lock, *([] if has_development else ["--production"])]
         if self.manager.is_modern_yarn:
             return ["yarn", "install", "--immutable" if self._lock else "--no-immutable"]
-        pruning = ["--ignore-scripts", "--prefer-offline"] if is_pruning else []
+        prune_options = ["--ignore-scripts", "--prefer-offline"] if is_pruning else []
         lock = "--frozen-lockfile" if self._lock else "--no-lockfile"
         production = f"--production={str(not has_development).lower()}"
-        return ["yarn", "install", lock, production, "--ignore-engines", "--non-interactive", *pruning]
+        return ["yarn", "install", lock, production, "--ignore-engines", "--non-interactive", *prune_options]
 
     def _prune_by_manifest(self, manifests: Mapping[Path, Mapping[str, Any]]) -> None:
         """Prune by reinstalling from manifests without devDependencies, the only way with Yarn 2 to 4 and Bun.
@@ -143,9 +143,9 @@ class Dependencies:
         are removed during the reinstall, because the app is already built.
         """
 
-        def write(*omitted: str) -> None:
+        def write(*omitted_keys: str) -> None:
             for directory, content in manifests.items():
-                manifest = {name: value for name, value in content.items() if name not in omitted}
+                manifest = {name: value for name, value in content.items() if name not in omitted_keys}
                 (directory / "package.json").write_text(json.dumps(manifest, indent=2) + "\n", encoding="utf-8")
 
         write("devDependencies", "scripts")
@@ -155,7 +155,7 @@ class Dependencies:
 
     # Caching
 
-    def _installed(self) -> list[str]:
+    def _installed_paths(self) -> list[str]:
         paths = [directory / "node_modules" for directory in workspace.directories(self.root)]
         paths += self.root.glob(".yarn/*-state.*")
         return [str(path.relative_to(self.root)) for path in paths if path.exists()]
@@ -170,11 +170,13 @@ class Dependencies:
         if self.manager.is_modern_yarn and (not self._lock or yarn_setting(self.root, "nodeLinker") != "node-modules"):
             return None  # Yarn runs no script without a lock file, and installs quickly without node_modules
         digest = hashlib.sha256(f"{self.node_version} {self.manager} {has_development}".encode())
-        settings = {name: value for name, value in self.ctx.app_environment.items() if name.startswith(_SETTINGS)}
+        settings = {
+            name: value for name, value in self.ctx.app_environment.items() if name.startswith(_SETTING_PREFIXES)
+        }
         digest.update(json.dumps(settings, sort_keys=True).encode())
         for directory in workspace.directories(self.root):
             for file in sorted(directory.iterdir()):
-                if file.is_file() and (file.name in _INPUTS or file.suffix == ".patch"):
+                if file.is_file() and (file.name in _CACHE_KEY_FILES or file.suffix == ".patch"):
                     content = file.read_bytes()
                     if b'"file:' in content or (directory != self.root and _has_install_script(file.name, content)):
                         return None

@@ -21,7 +21,7 @@ from buildpack.builder.errors import BuildError
 HOME = Path(".hostd/node")
 """The directory for the app's Node and package manager. Its `bin` is on the app's `PATH`."""
 _OLDEST_NODE_FOR_NPM = 18
-_SETTINGS = ("NODE_OPTIONS", "NPM_CONFIG_", "npm_config_", "YARN_")
+_SETTING_PREFIXES = ("NODE_OPTIONS", "NPM_CONFIG_", "npm_config_", "YARN_")
 
 
 @dataclass(frozen=True)
@@ -40,27 +40,31 @@ def requested_range(app: Path, package: Mapping[str, Any]) -> str:
     for name in (".nvmrc", ".node-version"):
         file = app / name
         if file.is_file():
-            requested = context.first_line(file)
-            return "" if requested in ("node", "stable", "lts/*", "*") else requested.removeprefix("v")
+            version_range = context.first_line(file)
+            return "" if version_range in ("node", "stable", "lts/*", "*") else version_range.removeprefix("v")
     return ""
 
 
-def provide_node(ctx: context.BuildContext, requested: str) -> NodeRuntime:
+def provide_node(ctx: context.BuildContext, version_range: str) -> NodeRuntime:
     """Return the stack's Node if it is in the range, or else install one in the app. Raises `BuildError`."""
     program = _stack_program(ctx, "node")
     stack_version = subprocess.check_output([program, "--version"], text=True).strip().removeprefix("v")
-    output.step(f"Requested node range: {requested}" if requested else "No node version specified, using the default")
-    if not requested or pick_version([stack_version], requested, ctx):
+    output.step(
+        f"Requested node range: {version_range}" if version_range else "No node version specified, using the default"
+    )
+    if not version_range or pick_version([stack_version], version_range, ctx):
         output.step(f"Resolved node version: {stack_version}")
         return NodeRuntime(stack_version, program.parent.parent)
     version = pick_version(
-        [cached.name for cached in (ctx.cache / "node").glob("*") if debian.is_recent(cached)], requested, ctx
+        [cache_entry.name for cache_entry in (ctx.cache / "node").glob("*") if debian.is_recent(cache_entry)],
+        version_range,
+        ctx,
     )
     if not version:
-        available = _published_versions(ctx)
-        version = pick_version(available, requested, ctx)
+        published_versions = _published_versions(ctx)
+        version = pick_version(published_versions, version_range, ctx)
         if not version:
-            raise _no_such_version(requested, stack_version, available)
+            raise _no_such_version(version_range, stack_version, published_versions)
     output.step(f"Resolved node version: {version}")
     return NodeRuntime(version, _install_node(ctx, version))
 
@@ -86,7 +90,7 @@ def npm_version(ctx: context.BuildContext) -> str:
     return str(json.loads((_npm_script(ctx).parent.parent / "package.json").read_text("utf-8"))["version"])
 
 
-def pick_version(versions: Sequence[str], requested: str, ctx: context.BuildContext) -> str:
+def pick_version(versions: Sequence[str], version_range: str, ctx: context.BuildContext) -> str:
     """Return the highest version in the range according to npm's semver, or an empty string. Raises `BuildError`."""
     semver = _npm_script(ctx).parent.parent / "node_modules" / "semver"
     script = (
@@ -94,10 +98,10 @@ def pick_version(versions: Sequence[str], requested: str, ctx: context.BuildCont
         "if(s.validRange(i.range)===null){process.exit(3)}"
         "console.log(s.maxSatisfying(i.versions,i.range)||'')"
     )
-    query = json.dumps({"range": requested, "versions": list(versions)})
+    query = json.dumps({"range": version_range, "versions": list(versions)})
     result = ctx.capture(str(_stack_program(ctx, "node")), "-e", script, str(semver), input=query)
     if result.returncode == 3:
-        raise BuildError(f"{requested!r} is not a version range", "Examples: 22.x, >=20")
+        raise BuildError(f"{version_range!r} is not a version range", "Examples: 22.x, >=20")
     if result.returncode != 0:
         raise BuildError(f"Failed to compare versions: {result.stderr.strip()[-300:]}")
     return result.stdout.strip()
@@ -105,7 +109,7 @@ def pick_version(versions: Sequence[str], requested: str, ctx: context.BuildCont
 
 def for_registry(ctx: context.BuildContext) -> context.BuildContext:
     """Return a context in which npm can download build tools with the app's registry settings."""
-    settings = {name: value for name, value in ctx.app_environment.items() if name.startswith(_SETTINGS)}
+    settings = {name: value for name, value in ctx.app_environment.items() if name.startswith(_SETTING_PREFIXES)}
     return replace(ctx, environment={**settings, **ctx.environment, **npm_settings(ctx)})
 
 
@@ -135,21 +139,21 @@ def _published_versions(ctx: context.BuildContext) -> list[str]:
     return [version for version in versions if isinstance(version, str)] if isinstance(versions, list) else []
 
 
-def _no_such_version(requested: str, stack_version: str, available: Sequence[str]) -> BuildError:
-    newest = {version.split(".")[0]: version for version in available if "-" not in version}
-    if newest:
-        others = f"The npm registry has versions up to {', '.join(newest.values())}."
+def _no_such_version(version_range: str, stack_version: str, published_versions: Sequence[str]) -> BuildError:
+    newest_by_major = {version.split(".")[0]: version for version in published_versions if "-" not in version}
+    if newest_by_major:
+        alternatives = f"The npm registry has versions up to {', '.join(newest_by_major.values())}."
     else:
-        others = "Other versions come from the npm registry, which is unreachable."
+        alternatives = "Other versions come from the npm registry, which is unreachable."
     return BuildError(
-        f"No Node.js version satisfies {requested!r}", f"The default version is {stack_version}. {others}"
+        f"No Node.js version satisfies {version_range!r}", f"The default version is {stack_version}. {alternatives}"
     )
 
 
 def _install_node(ctx: context.BuildContext, version: str) -> Path:
     """Install a Node version in the app. Return its cache directory, which also contains the headers."""
-    cached = ctx.cache / "node" / version
-    if not (cached / "bin" / "node").is_file():
+    cache_entry = ctx.cache / "node" / version
+    if not (cache_entry / "bin" / "node").is_file():
         output.step("Downloading and installing node")
         shutil.rmtree(ctx.cache / "node", ignore_errors=True)
         staging = ctx.cache / "node-new"
@@ -158,20 +162,20 @@ def _install_node(ctx: context.BuildContext, version: str) -> Path:
         command = [*stack_npm(ctx), "install", "--no-save", "--prefix", str(staging), f"{_node_package()}@{version}"]
         for_registry(ctx).run(command, f"Failed to install node {version}", cwd=staging, silent=True)
         package = staging / "node_modules" / _node_package()
-        (cached / "bin").mkdir(parents=True)
+        (cache_entry / "bin").mkdir(parents=True)
         if (package / "include").is_dir():
-            shutil.copytree(package / "include", cached / "include")
-        shutil.copy2(package / "bin" / "node", cached / "bin" / "node.new")
-        (cached / "bin" / "node.new").rename(cached / "bin" / "node")
+            shutil.copytree(package / "include", cache_entry / "include")
+        shutil.copy2(package / "bin" / "node", cache_entry / "bin" / "node.new")
+        (cache_entry / "bin" / "node.new").rename(cache_entry / "bin" / "node")
         shutil.rmtree(staging)
     else:
         output.step(f"Using node {version} from the build cache")
     target = ctx.app / HOME / "bin"
     target.mkdir(parents=True, exist_ok=True)
-    shutil.copy2(cached / "bin" / "node", target / "node")
+    shutil.copy2(cache_entry / "bin" / "node", target / "node")
     if int(version.split(".")[0]) < _OLDEST_NODE_FOR_NPM:
         _write_npm(ctx, target)
-    return cached
+    return cache_entry
 
 
 def _write_npm(ctx: context.BuildContext, directory: Path) -> None:
@@ -185,14 +189,14 @@ def _write_npm(ctx: context.BuildContext, directory: Path) -> None:
 def environment(ctx: context.BuildContext, node: NodeRuntime, root: Path) -> dict[str, str]:
     """Return the environment for the app's tools and scripts. `root` is the directory with the lock file."""
     bins = [ctx.app / HOME / "bin", ctx.app / "node_modules" / ".bin", root / "node_modules" / ".bin"]
-    inherited = ctx.environment.get("PATH", "/usr/local/bin:/usr/bin:/bin")
+    inherited_path = ctx.environment.get("PATH", "/usr/local/bin:/usr/bin:/bin")
     has_headers = (node.prefix / "include" / "node").is_dir()
     return {
         "NODE_ENV": "production",
         **ctx.app_environment,
         **ctx.environment,
         **npm_settings(ctx),
-        "PATH": os.pathsep.join([*dict.fromkeys(map(str, bins)), inherited]),
+        "PATH": os.pathsep.join([*dict.fromkeys(map(str, bins)), inherited_path]),
         "CI": "true",
         **({"npm_config_nodedir": str(node.prefix)} if has_headers else {}),  # stops node-gyp from downloading headers
     }

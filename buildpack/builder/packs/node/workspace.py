@@ -46,7 +46,7 @@ def manifests(root: Path) -> dict[Path, dict[str, Any]]:
     return by_directory
 
 
-def unrelated(root: Path, app: Path) -> list[Path]:
+def unrelated_members(root: Path, app: Path) -> list[Path]:
     """Return the workspace members that neither the root nor the app depends on, directly or transitively."""
     by_directory = manifests(root)
     by_name = {str(content.get("name")): directory for directory, content in by_directory.items()}
