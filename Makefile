@@ -50,7 +50,7 @@ lab: images ## Start a multi-node cluster in namespaces, for fault injection (ro
 plug-test: images ## Inject random faults and check that the cluster recovers: make plug-test ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk" (root)
 	@$(VENV)/bin/python -m tests.lab.plug --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))
 
-scenario-test: images ## Fault scenarios on multi-node labs: removal, rotation, updates, sick nodes (root, an hour; ONLY=PATTERN)
+scenario-test: images ## Fault scenarios on multi-node labs: removal, rotation, updates, unhealthy nodes (root, an hour; ONLY=PATTERN)
 	@$(PYTEST) -m scenario tests/lab $(if $(ONLY),-k '$(ONLY)')
 
 partition-test: images ## Test every network partition of three nodes (root, 10 minutes)

@@ -80,20 +80,20 @@ async def discovery(short_dir: Path) -> AsyncIterator[DiscoveryDaemon]:
 
 
 @pytest.fixture
-async def raw(discovery: DiscoveryDaemon) -> AsyncIterator[Store]:
+async def raw_store(discovery: DiscoveryDaemon) -> AsyncIterator[Store]:
     async with Store(discovery.address) as store:
         yield store
 
 
 @pytest.fixture
-async def store(raw: Store) -> ControllerStore:
-    return ControllerStore(raw)
+async def store(raw_store: Store) -> ControllerStore:
+    return ControllerStore(raw_store)
 
 
 @pytest.fixture
 async def host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
     fake = FakeHost("one", discovery.directory, discovery.address)
-    async with fake.served(), fake.registered():
+    async with fake.serve(), fake.register():
         yield fake
 
 
@@ -123,8 +123,8 @@ async def running_controller(discovery: DiscoveryDaemon, holder: str = "test") -
 
 @pytest.fixture
 async def controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[Controller]:
-    async with running_controller(discovery) as running:
-        yield running
+    async with running_controller(discovery) as instance:
+        yield instance
 
 
 @pytest.fixture
@@ -160,6 +160,6 @@ async def running_app(client: ControllerClient, host: FakeHost, count: int = 2, 
     await client.create_deployment(app.id, NewDeployment(release_id=release.id))
     await client.scale(app.id, Scale(processes={"web": count}))
     await async_wait_until(
-        "the jobs are up", lambda: len([j for j in host.up() if j.spec.labels["app"] == app.id]) == count
+        "the jobs are up", lambda: len([j for j in host.up_jobs() if j.spec.labels["app"] == app.id]) == count
     )
     return await client.app(app.id)

@@ -121,10 +121,10 @@ class FakeHost:
             LogLine(job_id=job_id, sequence=len(lines) + 1, at=clock.now_s(), stream=1, text=text, labels=labels)
         )
 
-    def up(self) -> list[Job]:
+    def up_jobs(self) -> list[Job]:
         return [job for job in self.jobs.values() if job.status == "running" and job.is_up]
 
-    def running(self, type: str = "web") -> list[Job]:
+    def running_jobs(self, type: str = "web") -> list[Job]:
         return [job for job in self.jobs.values() if job.status == "running" and job.spec.labels.get("type") == type]
 
     def end(
@@ -133,7 +133,7 @@ class FakeHost:
         """End a job. By default this simulates an unexpected `kill -9`."""
         job = self.jobs[job_id]
         if job.status not in ENDED:
-            ended = msgspec.structs.replace(
+            ended_job = msgspec.structs.replace(
                 job,
                 is_up=False,
                 exit_status=exit_status,
@@ -141,7 +141,7 @@ class FakeHost:
                 status=status,
                 is_stop_requested=is_stop_requested,
             )
-            self.emit("ended", ended)
+            self.emit("ended", ended_job)
 
     async def _simulate(self, spec: JobSpec) -> None:
         await asyncio.sleep(0)
@@ -229,7 +229,7 @@ class FakeHost:
             ("GET", "/log", self.log, None),
             ("GET", "/events", self.events, None),
             ("GET", "/time", self.time, None),
-            ("DELETE", "/jobs/{id}", self.forget, None),
+            ("DELETE", "/jobs/{id}", self.delete_job, None),
             ("GET", "/status", self.status, None),
             ("GET", "/images", self.list_images, None),
             ("GET", "/volumes", self.list_volumes, None),
@@ -287,17 +287,17 @@ class FakeHost:
             return self.jobs[spec.id]
         if spec.args[:1] == ("refuse",):
             raise InvalidSpec("the job spec is invalid")
-        fixed = {port.number for port in spec.ports if port.number}
-        shared = {port.number for port in spec.ports if port.is_shared}
-        active = [job for job in self.jobs.values() if job.status not in ENDED]
-        taken = {n for job in active for n in job.ports} - shared
-        if fixed & taken:
-            raise PortTaken(f"port {min(fixed & taken)} is taken")
+        fixed_ports = {port.number for port in spec.ports if port.number}
+        shared_ports = {port.number for port in spec.ports if port.is_shared}
+        active_jobs = [job for job in self.jobs.values() if job.status not in ENDED]
+        used_ports = {n for job in active_jobs for n in job.ports} - shared_ports
+        if fixed_ports & used_ports:
+            raise PortTaken(f"port {min(fixed_ports & used_ports)} is taken")
         self.starts.append(spec)
         self.volumes |= {volume.name for volume in spec.volumes if not parse_volume_name(volume.name)}
         is_real = any(program in spec.args for program in self._programs)
         ports = tuple(
-            port.number or (free_port() if is_real else self._allocate_port(port, taken)) for port in spec.ports
+            port.number or (free_port() if is_real else self._allocate_port(port, used_ports)) for port in spec.ports
         )
         job = Job(
             spec=spec,
@@ -311,10 +311,10 @@ class FakeHost:
         self._tasks.append(self._group.create_task(self._simulate(spec)))
         return job
 
-    def _allocate_port(self, port: Port, taken: set[int]) -> int:
-        reserved = (number for first, last in port.ranges for number in range(first, last + 1))
-        number = next(number for number in (reserved if port.ranges else self._ports) if number not in taken)
-        taken.add(number)
+    def _allocate_port(self, port: Port, used_ports: set[int]) -> int:
+        reserved_ports = (number for first, last in port.ranges for number in range(first, last + 1))
+        number = next(number for number in (reserved_ports if port.ranges else self._ports) if number not in used_ports)
+        used_ports.add(number)
         return number
 
     async def stop(self, request: RequestContext) -> Job:
@@ -323,8 +323,8 @@ class FakeHost:
         if job.status in ENDED:
             return job
         await self._deregister(job)
-        stopping = msgspec.structs.replace(job, status="stopping", is_up=False)
-        self.emit("stopping", stopping)
+        stopping_job = msgspec.structs.replace(job, status="stopping", is_up=False)
+        self.emit("stopping", stopping_job)
 
         async def finish() -> None:
             if (process := self._processes.get(job.spec.id)) is not None and process.returncode is None:
@@ -334,7 +334,7 @@ class FakeHost:
             self.end(job.spec.id, status="done", exit_status=143, is_stop_requested=True)
 
         self._tasks.append(self._group.create_task(finish()))
-        return stopping
+        return stopping_job
 
     async def attach(self, request: RequestContext) -> Response:
         job = self._job(request)
@@ -364,12 +364,12 @@ class FakeHost:
     async def _follow(self, request: RequestContext, history: list[LogLine]) -> AsyncIterator[LogLine]:
         for line in history:
             yield line
-        sent = {(line.job_id, line.sequence) for lines in self.lines.values() for line in lines}
+        sent_lines = {(line.job_id, line.sequence) for lines in self.lines.values() for line in lines}
         while True:
             for job in self._matching(request):
                 for line in self.lines.get(job.spec.id, []):
-                    if (line.job_id, line.sequence) not in sent:
-                        sent.add((line.job_id, line.sequence))
+                    if (line.job_id, line.sequence) not in sent_lines:
+                        sent_lines.add((line.job_id, line.sequence))
                         yield line
             await asyncio.sleep(0.02)
 
@@ -391,7 +391,7 @@ class FakeHost:
     async def time(self, _: RequestContext) -> float:
         return clock.now_s()
 
-    async def forget(self, request: RequestContext) -> None:
+    async def delete_job(self, request: RequestContext) -> None:
         self.emit("removed", self._job(request))
         del self.jobs[request.path["id"]]
 
@@ -405,7 +405,7 @@ class FakeHost:
             bridge="",
             nat_backend="",
             cgroup_version=1,
-            jobs_running=len(self.up()),
+            jobs_running=len(self.up_jobs()),
             discovery="",
         )
 
@@ -454,7 +454,7 @@ class FakeHost:
     # Serving and registration
 
     @asynccontextmanager
-    async def served(self) -> AsyncIterator[None]:
+    async def serve(self) -> AsyncIterator[None]:
         link = self.socket.parent / "nodes" / f"{self.id}.sock"  # hostd provides one such socket per node.
         link.parent.mkdir(parents=True, exist_ok=True)
         link.unlink(missing_ok=True)
@@ -472,7 +472,7 @@ class FakeHost:
             await fence.close()
 
     @asynccontextmanager
-    async def registered(self) -> AsyncIterator[None]:
+    async def register(self) -> AsyncIterator[None]:
         async with Services(self.discoverd) as services, Store(self.discoverd) as store:
             self._services = services
             self.lease = await store.lease_grant(600)

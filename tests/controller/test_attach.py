@@ -18,15 +18,15 @@ from tests.controller.client import ControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost
 
-PING_S = 0.05
-DELAY_S = 20 * PING_S
+PING_INTERVAL_S = 0.05
+DELAY_S = 20 * PING_INTERVAL_S
 
 
 @pytest.fixture(autouse=True)
 def fast_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the ping interval, and the pong timeout that uvicorn applies by default."""
-    monkeypatch.setattr(protocol, "PING_INTERVAL_S", PING_S)
-    monkeypatch.setattr(protocol, "Config", partial(Config, ws_ping_timeout=5 * PING_S))
+    monkeypatch.setattr(protocol, "PING_INTERVAL_S", PING_INTERVAL_S)
+    monkeypatch.setattr(protocol, "Config", partial(Config, ws_ping_timeout=5 * PING_INTERVAL_S))
 
 
 @pytest.mark.parametrize(("launch_s", "client_pause_s"), [(DELAY_S, 0), (0, DELAY_S)], ids=["launch", "client"])

@@ -26,12 +26,12 @@ class FakeInstances:
     """Local HTTP servers that count their requests, and a fake resolver that returns the registered ones."""
 
     def __init__(self) -> None:
-        self.registered: list[tuple[str, int]] = []
+        self.addresses: list[tuple[str, int]] = []
         self.request_counts: dict[int, int] = {}
         self._stack = AsyncExitStack()
 
     async def resolve(self, _: str) -> list[tuple[str, int]]:
-        return self.registered
+        return self.addresses
 
     async def serve(self) -> tuple[str, int]:
         async def respond(request: Request) -> Response:
@@ -61,25 +61,25 @@ async def instances(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeInstan
 async def test_controller_key_is_sent_only_to_registered_instances(instances: FakeInstances) -> None:
     old, new = await instances.serve(), await instances.serve()
     async with ControllerClient("http://controller.discoverd", KEY) as controller_client:
-        instances.registered = [old]
+        instances.addresses = [old]
         await controller_client.apps()
-        instances.registered = [old, new]
+        instances.addresses = [old, new]
         await controller_client.apps()
         assert instances.request_counts == {old[1]: 4, new[1]: 0}  # Each request is preceded by a ping.
-        instances.registered = [new]
+        instances.addresses = [new]
         await controller_client.apps()
         assert instances.request_counts == {old[1]: 4, new[1]: 2}
-        instances.registered = []
+        instances.addresses = []
         with pytest.raises(Unavailable):
             await controller_client.apps()
 
 
 async def test_blob_store_key_is_not_sent_to_a_deregistered_instance(instances: FakeInstances) -> None:
-    instances.registered = [old := await instances.serve()]
+    instances.addresses = [old := await instances.serve()]
     store = BlobClient("http://blobstore.discoverd", KEY)
     instance_url = await store.pick_instance()
     assert await store.list_blobs(instance_url) == []
-    instances.registered = [await instances.serve()]
+    instances.addresses = [await instances.serve()]
     with pytest.raises(Unavailable, match="no longer"):
         await store.list_blobs(instance_url)
     assert instances.request_counts[old[1]] == 2
@@ -87,13 +87,13 @@ async def test_blob_store_key_is_not_sent_to_a_deregistered_instance(instances: 
 
 async def test_instance_on_a_failed_node_is_skipped(instances: FakeInstances) -> None:
     """Such an instance stays registered until its lease expires, and connections to it hang."""
-    with socket.create_server(("127.0.0.1", 0), backlog=0) as unresponsive:
-        instances.registered = [("127.0.0.1", unresponsive.getsockname()[1]), await instances.serve()]
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as unresponsive_socket:
+        instances.addresses = [("127.0.0.1", unresponsive_socket.getsockname()[1]), await instances.serve()]
         for _ in range(5):  # The client picks an instance at random.
             async with ControllerClient("http://controller.discoverd", KEY) as controller_client:
                 assert await controller_client.apps() == []
         store = BlobClient("http://blobstore.discoverd", KEY)
-        assert await store.pick_instance() == f"http://127.0.0.1:{instances.registered[1][1]}"
+        assert await store.pick_instance() == f"http://127.0.0.1:{instances.addresses[1][1]}"
 
 
 async def test_app_id_cannot_select_another_endpoint(client: ControllerClient) -> None:

@@ -1,4 +1,4 @@
-"""How the controller reports failing apps and down nodes, and cleans up after deleted apps."""
+"""Tests of how the controller reports failing apps and down nodes, and cleans up after deleted apps."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_failing_and_waiting_apps_are_published_as_conditions(
-    client: ControllerClient, host: FakeHost, raw: Store
+    client: ControllerClient, host: FakeHost, raw_store: Store
 ) -> None:
     async def wait_for_conditions(expected: set[tuple[str, str]]) -> None:
         async with asyncio.timeout(20):
-            async for event in raw.watch(problems.KEY):
+            async for event in raw_store.watch(problems.KEY):
                 conditions = msgspec.json.decode(event.value or b"[]", type=list[Condition])
                 if event.value and {(condition.kind, condition.app) for condition in conditions} == expected:
                     return
@@ -50,19 +50,19 @@ async def test_failing_and_waiting_apps_are_published_as_conditions(
 
 
 async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_returns(
-    client: ControllerClient, controller: Controller, host: FakeHost, discovery: DiscoveryDaemon, raw: Store
+    client: ControllerClient, controller: Controller, host: FakeHost, discovery: DiscoveryDaemon, raw_store: Store
 ) -> None:
     for id in ("one", "two"):
-        await NodeRecords(raw).add(Node(id=id, address="127.0.0.1"))
-    other = FakeHost("two", discovery.directory / "two", discovery.address)
-    async with other.served():
-        async with other.registered():
+        await NodeRecords(raw_store).add(Node(id=id, address="127.0.0.1"))
+    other_host = FakeHost("two", discovery.directory / "two", discovery.address)
+    async with other_host.serve():
+        async with other_host.register():
             await async_wait_until(
                 "both hosts are reachable", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
             )
             app = await deploy_app(client, "example", 2)
-            await async_wait_until("each host runs a job", lambda: host.up() and other.up())
-            job_id = other.up()[0].spec.id
+            await async_wait_until("each host runs a job", lambda: host.up_jobs() and other_host.up_jobs())
+            job_id = other_host.up_jobs()[0].spec.id
         await async_wait_until("the controller has dropped host two", lambda: "two" not in controller.hosts.all)
         assert [line.text async for line in client.log("example")] == [logs.missing_node_warning("two").text]
         states = {job.id: job.state for job in await controller.jobs.of_app(app, include_ended=True)}
@@ -74,8 +74,8 @@ async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_ret
         await async_wait_until(
             "the record of the deleted app is removed", lambda: app.id not in controller.desired.deleted_apps
         )
-        async with other.registered():
-            await async_wait_until("host two has removed the app's jobs", lambda: not other.jobs)
+        async with other_host.register():
+            await async_wait_until("host two has removed the app's jobs", lambda: not other_host.jobs)
 
 
 def test_log_lines_are_ordered_by_skew_corrected_time() -> None:

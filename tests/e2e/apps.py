@@ -1,7 +1,7 @@
 """Deploy the sample apps in `tests/apps` and `examples` to a sandbox: `make apps [APP="flask next"]`.
 
 Each app must serve after its first push, configured only by the `before_push` commands in apps.toml. It is then pushed
-again, and both times are written to docs/reference/tested-apps.md. With BROKEN=N, a version that fails to load is
+again, and both durations are written to docs/reference/tested-apps.md. With BROKEN=N, a version that fails to load is
 pushed N times over each working app, under HTTP load.
 """
 
@@ -132,11 +132,11 @@ class SampleApp:
         """Push a broken version `rounds` times, assert that no request fails, and return the number of requests."""
         assert self.app.broken is not None
         name, line, reason = self.app.broken
-        good = (self.directory / name).read_text()
+        original_source = (self.directory / name).read_text()
         self.flynn("deployment timeout 30")  # uvicorn keeps restarting workers that fail to load
         with HttpLoad(self.sandbox, self.host) as client:
             for number in range(rounds):
-                (self.directory / name).write_text(f"{line}\n{good}")
+                (self.directory / name).write_text(f"{line}\n{original_source}")
                 commit(self.sandbox, self.directory, f"Break it, {number}")
                 error = self.push()
                 assert error, f"round {number}: the broken version was deployed"
@@ -189,7 +189,7 @@ def main() -> None:
 
 def run_samples(sandbox: Sandbox, names: list[str], rounds: int) -> int:
     """Deploy each app, print one line for it, and return the number of failures."""
-    failed = 0
+    failure_count = 0
     for name in names:
         try:
             with sample_app(sandbox, name) as app:
@@ -201,10 +201,10 @@ def run_samples(sandbox: Sandbox, names: list[str], rounds: int) -> int:
                     report = f"{first_s:6.1f} s {second_s:6.1f} s"
                     record_times(name, f"{first_s:.1f} s", f"{second_s:.1f} s")
         except AssertionError as error:
-            failed += 1
+            failure_count += 1
             report = f"FAILED: {str(error)[-3000:]}"
         print(f"{name:15} {report}", flush=True)
-    return failed
+    return failure_count
 
 
 if __name__ == "__main__":

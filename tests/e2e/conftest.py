@@ -42,7 +42,7 @@ def sandbox(installation: Installation) -> Sandbox:
 @pytest.fixture
 def registered_key(sandbox: Sandbox) -> Iterator[None]:
     """Register the user's SSH key for one test. The walkthrough expects to start without it."""
-    added = sandbox.try_run("flynn", "key-add")
+    key_add = sandbox.try_run("flynn", "key-add")
     yield
-    if added.status == 0:
-        sandbox.run("flynn", "key", "remove", added.out.split()[1])
+    if key_add.status == 0:
+        sandbox.run("flynn", "key", "remove", key_add.out.split()[1])

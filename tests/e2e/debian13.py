@@ -21,14 +21,14 @@ SUITE = "trixie"
 PACKAGES = ("ca-certificates", "curl", "git", "make", "openssh-client")
 """The README's prerequisites, and the tools needed to push an app."""
 CACHE = Path("/var/cache/hostd")
-SETTINGS = (
+HOST_CONFIG_FILES = (
     "/etc/resolv.conf",
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pip.conf",
     "/root/.config/pip/pip.conf",
 )
 """Host files that configure access to package repositories."""
-ENTER = """
+ENTER_SCRIPT = """
 set -eu
 directory=$1 cache=$2 checkout=$3
 shift 3
@@ -55,14 +55,14 @@ def rootfs_archive() -> Path:
     if not archive.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE) as directory:
-            new = Path(directory) / "files.tar"
+            new_archive = Path(directory) / "files.tar"
             sh(
                 "mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", f"--include={','.join(PACKAGES)}",
                 *(f"--aptopt={line}" for line in sources.apt_options()),
-                SUITE, str(new), *(source.line() for source in sources.for_suite(SUITE)),
+                SUITE, str(new_archive), *(source.line() for source in sources.for_suite(SUITE)),
                 timeout_s=1200,
             )  # fmt: skip
-            new.rename(archive)
+            new_archive.rename(archive)
     return archive
 
 
@@ -74,17 +74,17 @@ def make_debian13() -> Iterator[Sandbox]:
         for directory in (files, sandbox.directory / "upper", sandbox.directory / "work", sandbox.directory / "venv"):
             directory.mkdir()
         sh("tar", "-C", str(files), "-xpf", str(rootfs_archive()), timeout_s=300)
-        for name in SETTINGS:
+        for name in HOST_CONFIG_FILES:
             if Path(name).exists():
                 (files / name[1:]).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(name, files / name[1:])
         for mount_point in (CACHE, ROOT):
             (files / str(mount_point)[1:]).mkdir(parents=True)
-        inherited = {
+        inherited_environment = {
             name: value for name, value in sandbox.environment.items() if not name.startswith(("HOSTD_", "GIT_"))
         }
         sandbox.environment = {
-            **inherited,
+            **inherited_environment,
             "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": "/root",
             "HOSTD_NO_SYSTEMD": "1",
@@ -101,7 +101,7 @@ def make_debian13() -> Iterator[Sandbox]:
 def inside(sandbox: Sandbox, *command: str) -> tuple[str, ...]:
     """Return the command line that runs `command` in Debian 13, as root in the checkout."""
     namespaces = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
-    return (*namespaces, "sh", "-c", ENTER, "sh", str(sandbox.directory), str(CACHE), str(ROOT), *command)
+    return (*namespaces, "sh", "-c", ENTER_SCRIPT, "sh", str(sandbox.directory), str(CACHE), str(ROOT), *command)
 
 
 if __name__ == "__main__":

@@ -63,9 +63,8 @@ def main() -> None:
     _, _, first_push, after, *_ = blocks(page)
     start, end = (output.index(f"$ {block[0]}\n") for block in (first_push, after))
     transcript = re.sub(r"^Warning: Permanently added .*\n|^remote: | +$", "", output[start:end], flags=re.MULTILINE)
-    transcript = re.sub(
-        r"(?:^ {7}.*\n){3,}", "       ...\n", transcript, flags=re.MULTILINE
-    )  # an installer's long list
+    # Abbreviate an installer's long list of packages.
+    transcript = re.sub(r"(?:^ {7}.*\n){3,}", "       ...\n", transcript, flags=re.MULTILINE)
     PICTURE.write_text(picture(transcript.splitlines()))
 
 

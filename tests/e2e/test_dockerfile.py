@@ -72,9 +72,9 @@ def test_dockerfile_app_runs_with_its_image_configuration(sandbox: Sandbox) -> N
     sandbox.run("flynn", "create", "docked", cwd=directory)
     sandbox.run("flynn", "env", "set", "NAME=Flynn", "TOKEN=sesame", cwd=directory)
 
-    pushed = sandbox.run("git", "push", "flynn", "main", cwd=directory)
-    assert "-----> Dockerfile app detected" in pushed.text
-    assert "=====> Application deployed" in pushed.text
+    first_push = sandbox.run("git", "push", "flynn", "main", cwd=directory)
+    assert "-----> Dockerfile app detected" in first_push.text
+    assert "=====> Application deployed" in first_push.text
     page = sandbox.curl("docked.flynn.test").out
     assert page == "user 1001: Hello Flynn, other, sesame unset\n"
 
@@ -83,9 +83,9 @@ def test_dockerfile_app_runs_with_its_image_configuration(sandbox: Sandbox) -> N
         DOCKERFILE.replace('ENTRYPOINT ["/server"]', 'EXPOSE 80\nCMD ["/server", "80"]')
     )
     commit(sandbox, directory, "Add a Procfile and a fixed port")
-    again = sandbox.run("git", "push", "flynn", "main", cwd=directory)
-    assert "Using cache" in again.text
-    assert "migrated as 1001" in again.text
+    second_push = sandbox.run("git", "push", "flynn", "main", cwd=directory)
+    assert "Using cache" in second_push.text
+    assert "migrated as 1001" in second_push.text
     assert sandbox.run("flynn", "run", "id", "-un", cwd=directory).out == "app\n"
     assert sandbox.curl("docked.flynn.test").out == page
     sandbox.run("flynn", "delete", "-y", cwd=directory)

@@ -27,7 +27,7 @@ from vagrant.lab.sandbox import ROOT, ProcessResult, Sandbox, cgroups, make_sand
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 DOMAIN = "faulty.flynn.test"
-SYSTEM = {"controller": 1, "blobstore": 1, "router": 1, "gitreceive": 1}
+SYSTEM_JOB_COUNTS = {"controller": 1, "blobstore": 1, "router": 1, "gitreceive": 1}
 RECOVERY_TIMEOUT_S = 30.0
 
 
@@ -160,14 +160,14 @@ def pid_of(sandbox: Sandbox, component: str) -> int:
 def kill_hostd(sandbox: Sandbox) -> None:
     pid = int((sandbox.run_dir / "hostd.pid").read_text())
     os.kill(pid, signal.SIGKILL)
-    wait_until("hostd is dead", lambda: not Path(f"/proc/{pid}").exists() or _is_zombie(pid), 5)
+    wait_until("hostd has exited", lambda: not Path(f"/proc/{pid}").exists() or _is_zombie(pid), 5)
 
 
 def _is_zombie(pid: int) -> bool:
     try:
         return "\nState:\tZ" in Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):
-        return True  # reaped meanwhile
+        return True  # already reaped
 
 
 def restart_hostd(sandbox: Sandbox) -> None:
@@ -178,25 +178,25 @@ def restart_hostd(sandbox: Sandbox) -> None:
 def find_leftovers(sandbox: Sandbox) -> list[str]:
     """Describe the jobs and resources that should not exist once the node has settled."""
     all_jobs = jobs(sandbox)
-    ids = {str(job["spec"]["id"]) for job in all_jobs}  # type: ignore[index]
+    job_ids = {str(job["spec"]["id"]) for job in all_jobs}  # type: ignore[index]
     leftovers = [f"{job['spec']['id']} is {job['status']}" for job in all_jobs if job["status"] != "running"]  # type: ignore[index]
     for app, count in Counter(label(job, "app_name") for job in all_jobs).items():
-        expected = SYSTEM.get(app, 2 if app == "faulty" else count)
+        expected = SYSTEM_JOB_COUNTS.get(app, 2 if app == "faulty" else count)
         if count != expected:
             leftovers.append(f"{app} has {count} jobs, not {expected}")
     leftovers += [
-        f"cgroup {name}" for name in {path.name for path in cgroups() if path.parent.name == sandbox.name} - ids
+        f"cgroup {name}" for name in {path.name for path in cgroups() if path.parent.name == sandbox.name} - job_ids
     ]
-    leftovers += [f"directory {path.name}" for path in (sandbox.state / "jobs").iterdir() if path.name not in ids]
+    leftovers += [f"directory {path.name}" for path in (sandbox.state / "jobs").iterdir() if path.name not in job_ids]
     inside = ("nsenter", f"--net=/run/netns/{sandbox.name}", "--")
     ruleset = sh(*inside, "nft", "list", "ruleset")
-    leftovers += [f"rule of {name}" for name in set(re.findall(r'comment "([^"]+)"', ruleset)) - ids]
+    leftovers += [f"rule of {name}" for name in set(re.findall(r'comment "([^"]+)"', ruleset)) - job_ids]
     links = len(re.findall(rf"^\d+: hte{sandbox.index}-", sh(*inside, "ip", "-o", "link"), re.MULTILINE))
     networked_jobs = sum(not job["spec"]["has_host_network"] for job in all_jobs)  # type: ignore[index]
     if not networked_jobs <= links <= networked_jobs + 4:
         leftovers.append(f"{links} links for {networked_jobs} jobs")
     mounts = re.findall(rf"{re.escape(str(sandbox.state))}/jobs/([^/ ]+)", Path("/proc/mounts").read_text())
-    leftovers += [f"mount of {name}" for name in set(mounts) - ids]
+    leftovers += [f"mount of {name}" for name in set(mounts) - job_ids]
     return leftovers
 
 
@@ -209,13 +209,13 @@ def check_no_leftovers(sandbox: Sandbox) -> None:
 
     try:
         # The kernel keeps a finished job's network namespace until its connections to dead peers time out.
-        wait_until("nothing is left over", is_clean, 120)
+        wait_until("no leftovers remain", is_clean, 120)
     except AssertionError:
-        raise AssertionError(f"left over: {leftovers}\n{sandbox.run('hostd', 'ps').out}") from None
+        raise AssertionError(f"leftovers: {leftovers}\n{sandbox.run('hostd', 'ps').out}") from None
 
 
 @pytest.fixture(scope="module")
-def faulty(sandbox: Sandbox) -> Iterator[VersionedApp]:
+def faulty_app(sandbox: Sandbox) -> Iterator[VersionedApp]:
     app = VersionedApp(sandbox)
     app.create()
     yield app
@@ -225,7 +225,7 @@ def faulty(sandbox: Sandbox) -> Iterator[VersionedApp]:
 # hostd
 
 
-def test_hostd_killed_under_load_loses_no_request_or_job(sandbox: Sandbox, faulty: VersionedApp) -> None:
+def test_hostd_killed_under_load_loses_no_request_or_job(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
     before = {str(job["spec"]["id"]): job["pid"] for job in jobs(sandbox)}  # type: ignore[index]
     with HttpLoad(sandbox, DOMAIN) as client:
         for _ in range(2):
@@ -246,26 +246,28 @@ def kill_one_job(sandbox: Sandbox, app: str) -> None:
 @pytest.mark.parametrize(
     "line", ["-----> Building", "-----> Static", "-----> Compiled slug", "-----> Creating release", " is up"]
 )
-def test_hostd_killed_during_a_push(sandbox: Sandbox, faulty: VersionedApp, line: str) -> None:
-    before, page = faulty.page(), faulty.change()
+def test_app_keeps_serving_when_hostd_is_killed_during_a_push(
+    sandbox: Sandbox, faulty_app: VersionedApp, line: str
+) -> None:
+    before, page = faulty_app.page(), faulty_app.change()
     with HttpLoad(sandbox, DOMAIN) as client:
-        result = faulty.push_until(line, lambda _: restart_hostd(sandbox))
-        faulty.check_serves(page if result.status == 0 else before)
+        result = faulty_app.push_until(line, lambda _: restart_hostd(sandbox))
+        faulty_app.check_serves(page if result.status == 0 else before)
     assert set(client.codes) == {"200"}, client.codes
     assert "Traceback" not in result.text
     if result.status:
         assert re.search(r"remote: .*(error|lost|failed|gone|ended)", result.text), result.text
-        faulty.check_push_deploys()
+        faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)
 
 
-def test_hostd_killed_during_scale(sandbox: Sandbox, faulty: VersionedApp) -> None:
-    scaling = sandbox.start("flynn", "scale", "web=6", cwd=faulty.directory, stdout=subprocess.DEVNULL)
+def test_scaling_completes_when_hostd_is_killed(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
+    scaling = sandbox.start("flynn", "scale", "web=6", cwd=faulty_app.directory, stdout=subprocess.DEVNULL)
     wait_until("the first new job exists", lambda: len(jobs_of(sandbox, "faulty")) > 2, 10)
     restart_hostd(sandbox)
     wait_until("six jobs are up", lambda: len(up_jobs(sandbox, "faulty")) == 6, 30)
     assert scaling.wait(30) == 0
-    scaling = sandbox.start("flynn", "scale", "web=2", cwd=faulty.directory, stdout=subprocess.DEVNULL)
+    scaling = sandbox.start("flynn", "scale", "web=2", cwd=faulty_app.directory, stdout=subprocess.DEVNULL)
     wait_until("the first job is stopping", lambda: len(up_jobs(sandbox, "faulty")) < 6, 10)
     restart_hostd(sandbox)
     wait_until("two jobs remain", lambda: len(jobs_of(sandbox, "faulty")) == 2, 30)
@@ -281,25 +283,25 @@ def jobs_of(sandbox: Sandbox, app: str) -> list[dict[str, object]]:
 
 
 def test_discovery_killed_under_load_loses_no_request_or_acknowledged_write(
-    sandbox: Sandbox, faulty: VersionedApp
+    sandbox: Sandbox, faulty_app: VersionedApp
 ) -> None:
-    acknowledged = []
+    acknowledged_domains = []
     before = up_jobs(sandbox, "faulty")
     with HttpLoad(sandbox, DOMAIN) as client:
         for attempt in range(3):
-            old = pid_of(sandbox, "discovery")
+            old_pid = pid_of(sandbox, "discovery")
             for number in range(3):
-                sandbox.run("flynn", "route-add-http", f"r{attempt}-{number}.faulty.test", cwd=faulty.directory)
-                acknowledged.append(f"r{attempt}-{number}.faulty.test")
-            os.kill(old, signal.SIGKILL)
-            wait_until("discovery is back", lambda old=old: pid_of(sandbox, "discovery") != old, 10)  # type: ignore[misc]
-        for domain in acknowledged:
+                sandbox.run("flynn", "route-add-http", f"r{attempt}-{number}.faulty.test", cwd=faulty_app.directory)
+                acknowledged_domains.append(f"r{attempt}-{number}.faulty.test")
+            os.kill(old_pid, signal.SIGKILL)
+            wait_until("discovery has restarted", lambda old_pid=old_pid: pid_of(sandbox, "discovery") != old_pid, 10)  # type: ignore[misc]
+        for domain in acknowledged_domains:
             wait_until(f"{domain} serves", lambda domain=domain: sandbox.http_status(domain) == 200, 15)  # type: ignore[misc]
     assert set(client.codes) == {"200"}, client.codes
-    routes = sandbox.run("flynn", "route", cwd=faulty.directory).out
-    assert all(domain in routes for domain in acknowledged)
+    routes = sandbox.run("flynn", "route", cwd=faulty_app.directory).out
+    assert all(domain in routes for domain in acknowledged_domains)
     assert up_jobs(sandbox, "faulty") == before
-    faulty.check_push_deploys()
+    faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)
 
 
@@ -307,70 +309,70 @@ def test_discovery_killed_under_load_loses_no_request_or_acknowledged_write(
 
 
 @pytest.mark.parametrize("line", ["-----> Creating release", " is up"])
-def test_deployment_resumes_after_controller_is_killed(sandbox: Sandbox, faulty: VersionedApp, line: str) -> None:
-    page = faulty.change()
+def test_deployment_resumes_after_controller_is_killed(sandbox: Sandbox, faulty_app: VersionedApp, line: str) -> None:
+    page = faulty_app.change()
     with HttpLoad(sandbox, DOMAIN) as client:
-        result = faulty.push_until(line, lambda _: kill_one_job(sandbox, "controller"))
-        faulty.check_serves(page if result.status == 0 else None)
+        result = faulty_app.push_until(line, lambda _: kill_one_job(sandbox, "controller"))
+        faulty_app.check_serves(page if result.status == 0 else None)
     assert set(client.codes) == {"200"}, client.codes
     if line == " is up":  # the deployment was recorded, so it must resume
         assert result.status == 0, result.text
     elif result.status:
         assert "Traceback" not in result.text
-    wait_until("the controller is back", lambda: len(up_jobs(sandbox, "controller")) == 1, 10)
-    faulty.check_push_deploys()
+    wait_until("the controller has restarted", lambda: len(up_jobs(sandbox, "controller")) == 1, 10)
+    faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)
 
 
 # router
 
 
-def test_flynn_on_the_node_needs_no_router(sandbox: Sandbox, faulty: VersionedApp) -> None:
-    data_plane = pids_named("haproxy", of=jobs_of(sandbox, "router")[0])
+def test_flynn_on_the_node_needs_no_router(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
+    data_plane = pids_named("haproxy", job=jobs_of(sandbox, "router")[0])
     assert data_plane
     for pid in data_plane:
         os.kill(pid, signal.SIGSTOP)
     try:
         assert "timed out" in sandbox.curl(DOMAIN, "/", "-m", "1").err
-        assert len(up_jobs(sandbox, "faulty")) == sandbox.run("flynn", "ps", cwd=faulty.directory).out.count(" up ")
-        sandbox.run("flynn", "route", "add", "http", "brief.faulty.test", cwd=faulty.directory)
-        sandbox.run("flynn", "route", "remove", "brief.faulty.test", cwd=faulty.directory)
+        assert len(up_jobs(sandbox, "faulty")) == sandbox.run("flynn", "ps", cwd=faulty_app.directory).out.count(" up ")
+        sandbox.run("flynn", "route", "add", "http", "brief.faulty.test", cwd=faulty_app.directory)
+        sandbox.run("flynn", "route", "remove", "brief.faulty.test", cwd=faulty_app.directory)
     finally:
         for pid in data_plane:
             os.kill(pid, signal.SIGCONT)
-    faulty.check_serves()
+    faulty_app.check_serves()
 
 
-# spawner, everything
+# spawner
 
 
-def check_recovered(sandbox: Sandbox, faulty: VersionedApp, page: str | None = None) -> None:
-    faulty.check_serves(page)
-    for app, count in {**SYSTEM, "faulty": 2}.items():
+def check_recovered(sandbox: Sandbox, faulty_app: VersionedApp, page: str | None = None) -> None:
+    faulty_app.check_serves(page)
+    for app, count in {**SYSTEM_JOB_COUNTS, "faulty": 2}.items():
         wait_until(f"{app} is up", lambda app=app, count=count: len(up_jobs(sandbox, app)) == count, 30)  # type: ignore[misc]
-    faulty.check_push_deploys()
+    faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)
 
 
-def test_spawner_killed_under_load_loses_no_request(sandbox: Sandbox, faulty: VersionedApp) -> None:
-    page, old = faulty.page(), pid_of(sandbox, "spawner")
+def test_spawner_killed_under_load_loses_no_request(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
+    page, old_pid = faulty_app.page(), pid_of(sandbox, "spawner")
     with HttpLoad(sandbox, DOMAIN) as client:
-        os.kill(old, signal.SIGKILL)
-        wait_until("the spawner has restarted", lambda: pid_of(sandbox, "spawner") != old, 10)
-        check_recovered(sandbox, faulty, page)
+        os.kill(old_pid, signal.SIGKILL)
+        wait_until("the spawner has restarted", lambda: pid_of(sandbox, "spawner") != old_pid, 10)
+        check_recovered(sandbox, faulty_app, page)
     assert set(client.codes) == {"200"}, client.codes
 
 
-def test_hostd_up_recovers_after_hostd_and_spawner_are_killed(sandbox: Sandbox, faulty: VersionedApp) -> None:
+def test_hostd_up_recovers_after_hostd_and_spawner_are_killed(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
     """After a power cut, systemd starts only the daemon. That must be enough to recover."""
-    page, spawner = faulty.page(), pid_of(sandbox, "spawner")
+    page, spawner = faulty_app.page(), pid_of(sandbox, "spawner")
     kill_hostd(sandbox)
     os.kill(spawner, signal.SIGKILL)
     sandbox.run("hostd", "up")
-    check_recovered(sandbox, faulty, page)
+    check_recovered(sandbox, faulty_app, page)
 
 
-# the disk
+# full disk
 
 
 @contextmanager
@@ -411,29 +413,29 @@ def fill(directory: Path, leave_bytes: int = 0) -> Path:
     return ballast
 
 
-def test_full_disk_is_reported_and_running_apps_keep_serving(sandbox: Sandbox, faulty: VersionedApp) -> None:
-    before = faulty.page()
+def test_full_disk_is_reported_and_running_apps_keep_serving(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
+    before = faulty_app.page()
     with small_disk(sandbox, 2 * 1024**3):
-        check_recovered(sandbox, faulty, before)
-        _push_to_a_full_disk(sandbox, faulty, lambda: (fill(sandbox.state), faulty.push())[1])
+        check_recovered(sandbox, faulty_app, before)
+        _push_to_a_full_disk(sandbox, faulty_app, lambda: (fill(sandbox.state), faulty_app.push())[1])
         _push_to_a_full_disk(
-            sandbox, faulty, lambda: faulty.push_until("-----> Building", lambda _: fill(sandbox.state))
+            sandbox, faulty_app, lambda: faulty_app.push_until("-----> Building", lambda _: fill(sandbox.state))
         )
         ballast = fill(sandbox.state)
         restart_hostd(sandbox)
         kill_one_job(sandbox, "faulty")
         wait_until("one job is down", lambda: len(up_jobs(sandbox, "faulty")) == 1, 10)
-        faulty.check_serves()
+        faulty_app.check_serves()
         ballast.unlink()
-        check_recovered(sandbox, faulty)
+        check_recovered(sandbox, faulty_app)
         _build_on_a_full_disk(sandbox)
-    faulty.check_serves(before)
+    faulty_app.check_serves(before)
     wait_until("git-receive is up", lambda: len(up_jobs(sandbox, "gitreceive")) == 1, 30)
 
 
-def _push_to_a_full_disk(sandbox: Sandbox, faulty: VersionedApp, push: Callable[[], ProcessResult]) -> None:
-    page = faulty.page()
-    faulty.change()
+def _push_to_a_full_disk(sandbox: Sandbox, faulty_app: VersionedApp, push: Callable[[], ProcessResult]) -> None:
+    page = faulty_app.page()
+    faulty_app.change()
     with HttpLoad(sandbox, DOMAIN) as client:
         result = push()
     assert result.status != 0
@@ -441,7 +443,7 @@ def _push_to_a_full_disk(sandbox: Sandbox, faulty: VersionedApp, push: Callable[
     assert "Traceback" not in result.text
     assert (set(client.codes), client.bodies) == ({"200"}, {page}), client.codes
     (sandbox.state / "ballast").unlink()
-    faulty.check_push_deploys()
+    faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)
 
 
@@ -453,10 +455,10 @@ def _build_on_a_full_disk(sandbox: Sandbox) -> None:
         {"HOSTD_STATE_DIR": str(store), "HOSTD_CACHE_DIR": str(cache)},
     ):
         ballast = fill(sandbox.state, 8 * 2**20)
-        refused = sandbox.try_run("hostd", "image", "build", environment=environment)
-        assert refused.status != 0
-        assert re.search(r"disk|space|GiB free", refused.err), refused.text
-        assert "Traceback" not in refused.text
+        result = sandbox.try_run("hostd", "image", "build", environment=environment)
+        assert result.status != 0
+        assert re.search(r"disk|space|GiB free", result.err), result.text
+        assert "Traceback" not in result.text
         large_files = [
             path
             for directory in (store, cache)
@@ -479,7 +481,9 @@ truncate -s 5G "$1/zeros"
 
 @pytest.mark.usefixtures("registered_key")
 @pytest.mark.timeout(900)
-def test_build_that_fills_its_cache_and_slug_does_not_affect_other_apps(sandbox: Sandbox, faulty: VersionedApp) -> None:
+def test_build_that_fills_its_cache_and_slug_does_not_affect_other_apps(
+    sandbox: Sandbox, faulty_app: VersionedApp
+) -> None:
     directory = sandbox.directory / "greedy"
     (directory / "pack/bin").mkdir(parents=True)
     for name, script in (("detect", "#!/bin/sh\necho Greedy\n"), ("compile", GREEDY_COMPILE)):
@@ -490,13 +494,20 @@ def test_build_that_fills_its_cache_and_slug_does_not_affect_other_apps(sandbox:
     sandbox.run("flynn", "create", "greedy", cwd=directory)
     sandbox.run("flynn", "env", "set", "BUILDPACK_URL=./pack", cwd=directory)
     with HttpLoad(sandbox, DOMAIN) as client:
-        pushed = run_with_trigger(
-            sandbox, "Greedy app", lambda _: faulty.check_push_deploys(), "git", "push", "flynn", "main", cwd=directory
+        result = run_with_trigger(
+            sandbox,
+            "Greedy app",
+            lambda _: faulty_app.check_push_deploys(),
+            "git",
+            "push",
+            "flynn",
+            "main",
+            cwd=directory,
         )
-    assert pushed.status != 0
-    assert "No space left on device" in pushed.text
-    assert "The slug is more than 4.0G unpacked" in pushed.text
-    assert ".slugignore" in pushed.text
+    assert result.status != 0
+    assert "No space left on device" in result.text
+    assert "The slug is more than 4.0G unpacked" in result.text
+    assert ".slugignore" in result.text
     assert sum(client.codes.values()) > 100
     assert client.codes["200"] >= 0.99 * sum(client.codes.values()), client.codes
     assert "greedy.build-cache" in sandbox.run("hostd", "volume", "list").out
@@ -506,24 +517,24 @@ def test_build_that_fills_its_cache_and_slug_does_not_affect_other_apps(sandbox:
     check_no_leftovers(sandbox)
 
 
-def test_down_while_a_push_runs(sandbox: Sandbox, faulty: VersionedApp) -> None:
-    served = faulty.page()
-    faulty.change()
+def test_node_recovers_from_hostd_down_during_a_push(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
+    page = faulty_app.page()
+    faulty_app.change()
     down_results: list[ProcessResult] = []
-    result = faulty.push_until("-----> Building", lambda _: down_results.append(sandbox.try_run("hostd", "down")))
+    result = faulty_app.push_until("-----> Building", lambda _: down_results.append(sandbox.try_run("hostd", "down")))
     assert down_results[0].status == 0, down_results[0].text
     assert result.status != 0
     assert not [path for path in cgroups() if path.parent.name == sandbox.name]
     sandbox.run("hostd", "up")
-    check_recovered(sandbox, faulty, served)
+    check_recovered(sandbox, faulty_app, page)
 
 
-# the installation
+# installation
 
 
 def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
-    with make_sandbox("-b") as other:
-        other.environment["HOSTD_PREFIX"] = sandbox.environment["HOSTD_PREFIX"]
+    with make_sandbox("-b") as other_sandbox:
+        other_sandbox.environment["HOSTD_PREFIX"] = sandbox.environment["HOSTD_PREFIX"]
         for line, number in (
             ("base: sha256:", signal.SIGKILL),
             ("system sha256:", signal.SIGINT),
@@ -532,19 +543,19 @@ def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
             ("deploy-app router", signal.SIGKILL),
             ("gen-tls-cert controller-cert pin", signal.SIGKILL),
         ):
-            interrupted = run_with_trigger(
-                other,
+            interrupted_run = run_with_trigger(
+                other_sandbox,
                 line,
                 lambda process, number=number: os.killpg(process.pid, number),  # type: ignore[misc]
                 *make_up(),
             )
-            assert interrupted.status != 0, interrupted.text
-        result = other.try_run(*make_up())
+            assert interrupted_run.status != 0, interrupted_run.text
+        result = other_sandbox.try_run(*make_up())
         assert result.status == 0, result.text
-        for app, count in SYSTEM.items():
-            assert len(up_jobs(other, app)) == len(jobs_of(other, app)) == count, app
-        assert other.run("flynn", "apps").out.count("\n") == len(SYSTEM) + 1
-        check_no_leftovers(other)
+        for app, count in SYSTEM_JOB_COUNTS.items():
+            assert len(up_jobs(other_sandbox, app)) == len(jobs_of(other_sandbox, app)) == count, app
+        assert other_sandbox.run("flynn", "apps").out.count("\n") == len(SYSTEM_JOB_COUNTS) + 1
+        check_no_leftovers(other_sandbox)
 
 
 def make_up(tree: Path = ROOT) -> tuple[str, ...]:
@@ -552,7 +563,7 @@ def make_up(tree: Path = ROOT) -> tuple[str, ...]:
 
 
 def test_up_with_changed_program_replaces_system_jobs_without_affecting_apps(
-    sandbox: Sandbox, faulty: VersionedApp
+    sandbox: Sandbox, faulty_app: VersionedApp
 ) -> None:
     tree = sandbox.directory / "tree"
     packages = ("hostd", "netns", "discovery", "controller", "router", "buildpack", "rootfs", "vagrant")
@@ -566,15 +577,17 @@ def test_up_with_changed_program_replaces_system_jobs_without_affecting_apps(
         result = sandbox.try_run(*make_up(tree))
     assert result.status == 0, result.text
     assert "restarting hostd" in result.text
-    system, apps = ids(before, SYSTEM), ids(before, ("faulty",))
-    wait_until("all system jobs are replaced", lambda: not ids(jobs(sandbox), SYSTEM) & system, 40)
-    assert ids(jobs(sandbox), ("faulty",)) == apps
+    system_job_ids, app_job_ids = job_ids(before, SYSTEM_JOB_COUNTS), job_ids(before, ("faulty",))
+    wait_until(
+        "all system jobs are replaced", lambda: not job_ids(jobs(sandbox), SYSTEM_JOB_COUNTS) & system_job_ids, 40
+    )
+    assert job_ids(jobs(sandbox), ("faulty",)) == app_job_ids
     assert set(client.codes) == {"200"}, client.codes
-    again = sandbox.make("up")  # back to the program under test
-    assert again.status == 0, again.text
-    faulty.check_push_deploys()
+    reinstall = sandbox.make("up")  # reinstall the program under test
+    assert reinstall.status == 0, reinstall.text
+    faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)
 
 
-def ids(all_jobs: Iterable[dict[str, object]], apps: Collection[str]) -> set[str]:
+def job_ids(all_jobs: Iterable[dict[str, object]], apps: Collection[str]) -> set[str]:
     return {str(job["spec"]["id"]) for job in all_jobs if label(job, "app_name") in apps}  # type: ignore[index]

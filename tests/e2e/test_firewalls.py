@@ -37,12 +37,12 @@ def network_problems(sandbox: Sandbox) -> list[str]:
 
 
 @pytest.mark.parametrize("rules", ["DOCKER", "UFW", "TAILSCALE"], indirect=True)
-def test_push_and_curl_from_outside(sandbox: Sandbox, app: VersionedApp, rules: str) -> None:
+def test_push_and_curl_work_from_outside(sandbox: Sandbox, app: VersionedApp, rules: str) -> None:
     problems = network_problems(sandbox)
     if rules == "UFW":  # with ufw, the operator must open the ports
         assert [text.partition("to allow it, run: ")[2] for text in problems] == ["ufw allow 80,443,2222/tcp"]
-        allowed = "-p tcp -m multiport --dports 80,443,2222 -j ACCEPT"  # the rule that this ufw command adds
-        sandbox.run("iptables-nft", "-A", "ufw-user-input", *allowed.split())
+        allow_rule = "-p tcp -m multiport --dports 80,443,2222 -j ACCEPT"  # the rule that this ufw command adds
+        sandbox.run("iptables-nft", "-A", "ufw-user-input", *allow_rule.split())
         problems = network_problems(sandbox)
     assert problems == []
     page = app.change()

@@ -37,9 +37,9 @@ def test_unsupported_system_is_named_in_the_first_line(tmp_path: Path, target: s
         check=False,
     )
     assert result.returncode != 0
-    first = result.stdout.splitlines()[0]
-    assert "Ubuntu 24.04.3 LTS" in first
-    assert "Debian 12 or 13" in first
+    first_line = result.stdout.splitlines()[0]
+    assert "Ubuntu 24.04.3 LTS" in first_line
+    assert "Debian 12 or 13" in first_line
 
 
 def test_concurrent_runs_are_serialized(tmp_path: Path) -> None:
@@ -47,26 +47,26 @@ def test_concurrent_runs_are_serialized(tmp_path: Path) -> None:
     environment = {"PATH": os.environ["PATH"], "HOSTD_NO_SYSTEMD": "1", "HOSTD_PREFIX": str(tmp_path / "none")}
     with (tmp_path / "run.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        second = subprocess.Popen(
+        second_run = subprocess.Popen(
             [ROOT / "vagrant/provision.sh", "down"],
             env=environment | {"HOSTD_RUN_DIR": str(tmp_path / "run")},
             stdout=subprocess.PIPE,
             text=True,
         )
-        assert second.stdout is not None
-        assert "Waiting for another make up" in second.stdout.readline()
+        assert second_run.stdout is not None
+        assert "Waiting for another make up" in second_run.stdout.readline()
         with pytest.raises(subprocess.TimeoutExpired):
-            second.wait(0.5)
-    assert "nothing to stop" in second.communicate(timeout=60)[0]
-    assert second.returncode == 0
+            second_run.wait(0.5)
+    assert "nothing to stop" in second_run.communicate(timeout=60)[0]
+    assert second_run.returncode == 0
 
 
 def test_progress_has_one_line_per_step_and_a_bar_on_a_terminal(tmp_path: Path) -> None:
     log, steps = tmp_path / "up.log", "----- First\n1/4 base: done\nbase sha256:1\n----- Second\nerror"
     load_function = "eval \"$(sed -n '/^show_progress()/,/^}/p' vagrant/provision.sh)\""
     script = f"set -eu; {load_function}; printf %s '{steps}' | show_progress {log}"
-    piped = subprocess.run(["bash", "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    assert re.fullmatch(r"First +\d+ s  done\nSecond +\d+ s  FAILED\n", piped)
+    piped_output = subprocess.run(["bash", "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert re.fullmatch(r"First +\d+ s  done\nSecond +\d+ s  FAILED\n", piped_output)
     assert log.read_text() == steps + "\n"
     terminal = ["script", "-qec", f"bash -c {shlex.quote(script)}", "/dev/null"]
     screen = subprocess.run(

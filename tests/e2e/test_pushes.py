@@ -23,35 +23,37 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
-def neighbour(sandbox: Sandbox) -> Iterator[VersionedApp]:
+def other_app(sandbox: Sandbox) -> Iterator[VersionedApp]:
     app = VersionedApp(sandbox)
     app.create()
     yield app
     app.remove()
 
 
-def test_idle_connections_to_git_port_do_not_block_pushes(sandbox: Sandbox, neighbour: VersionedApp) -> None:
+def test_idle_connections_to_git_port_do_not_block_pushes(sandbox: Sandbox, other_app: VersionedApp) -> None:
     with ExitStack() as connections, HttpLoad(sandbox, DOMAIN) as client:
         for _ in range(400):
             connections.enter_context(socket.create_connection((sandbox.host_ip, 2222), timeout=10))
-        neighbour.check_push_deploys()
+        other_app.check_push_deploys()
     assert client.codes["200"] >= 0.99 * sum(client.codes.values()), client.codes
-    (receive,) = [str(job["spec"]["id"]) for job in jobs(sandbox) if label(job, "app_name") == "gitreceive"]  # type: ignore[index]
-    key = sh("ssh-keygen", "-l", "-f", f"{neighbour.key}.pub").split()[1]
-    assert f"push to faulty by {key} faulty@lab from {sandbox.host_ip}" in sandbox.run("hostd", "log", receive).text
+    (receive_job_id,) = [str(job["spec"]["id"]) for job in jobs(sandbox) if label(job, "app_name") == "gitreceive"]  # type: ignore[index]
+    key = sh("ssh-keygen", "-l", "-f", f"{other_app.key}.pub").split()[1]
+    assert (
+        f"push to faulty by {key} faulty@lab from {sandbox.host_ip}" in sandbox.run("hostd", "log", receive_job_id).text
+    )
 
 
-def test_git_lfs_files_are_deployed(sandbox: Sandbox, neighbour: VersionedApp) -> None:
+def test_git_lfs_files_are_deployed(sandbox: Sandbox, other_app: VersionedApp) -> None:
     if shutil.which("git-lfs") is None:
         pytest.skip("needs Git LFS: apt-get install git-lfs")
-    sandbox.run("git", "lfs", "install", "--local", cwd=neighbour.directory)
-    sandbox.run("git", "lfs", "track", "index.html", cwd=neighbour.directory)
-    neighbour.check_push_deploys()
-    assert "oid sha256:" in sandbox.run("git", "show", "main:index.html", cwd=neighbour.directory).out
+    sandbox.run("git", "lfs", "install", "--local", cwd=other_app.directory)
+    sandbox.run("git", "lfs", "track", "index.html", cwd=other_app.directory)
+    other_app.check_push_deploys()
+    assert "oid sha256:" in sandbox.run("git", "show", "main:index.html", cwd=other_app.directory).out
 
 
 @pytest.mark.usefixtures("registered_key")
-def test_slow_builds_of_one_key_do_not_block_other_keys(sandbox: Sandbox, neighbour: VersionedApp) -> None:
+def test_slow_builds_of_one_key_do_not_block_other_keys(sandbox: Sandbox, other_app: VersionedApp) -> None:
     directory = sandbox.directory / "slow"
     (directory / "pack/bin").mkdir(parents=True)
     for name, script in (("detect", "#!/bin/sh\necho Slow\n"), ("compile", "#!/bin/sh\necho started\nsleep 600\n")):
@@ -59,7 +61,7 @@ def test_slow_builds_of_one_key_do_not_block_other_keys(sandbox: Sandbox, neighb
         (directory / "pack/bin" / name).chmod(0o755)
     sandbox.run("git", "init", "-q", "-b", "main", cwd=directory)
     commit(sandbox, directory, "Slow")
-    url = sandbox.run("git", "remote", "get-url", "flynn", cwd=neighbour.directory).out.strip()
+    url = sandbox.run("git", "remote", "get-url", "flynn", cwd=other_app.directory).out.strip()
     pushes: list[subprocess.Popen[str]] = []
     status_line = ""
     while "position 1 in the queue" not in status_line:  # exceed the per-key build limit by one
@@ -78,12 +80,14 @@ def test_slow_builds_of_one_key_do_not_block_other_keys(sandbox: Sandbox, neighb
         status_line = next(line for line in push.stdout if "started" in line or "in the queue" in line)
     assert len(pushes) >= 3
     with HttpLoad(sandbox, DOMAIN) as client:
-        neighbour.check_push_deploys()
+        other_app.check_push_deploys()
     assert client.codes["200"] >= 0.99 * sum(client.codes.values()), client.codes
     for push in pushes:
         os.killpg(push.pid, signal.SIGINT)  # like Ctrl-C, signal both git and ssh
         push.communicate()
-    wait_until("no build is left", lambda: not [job for job in jobs(sandbox) if label(job, "purpose") == "build"], 10)
+    wait_until(
+        "all builds have stopped", lambda: not [job for job in jobs(sandbox) if label(job, "purpose") == "build"], 10
+    )
     for number in range(len(pushes)):
         sandbox.run("flynn", "-a", f"slow{number}", "delete", "-y")
     shutil.rmtree(directory)
@@ -106,13 +110,13 @@ def test_variable_set_during_release_command_is_preserved(sandbox: Sandbox) -> N
 
 @pytest.mark.usefixtures("registered_key")
 def test_jobs_reach_tcp_routes_but_not_host_programs_on_routed_ports(sandbox: Sandbox) -> None:
-    def can_connect(port: int, *inside: str) -> bool:
-        return sandbox.try_run(*inside, "curl", "-sf", "-m", "5", f"http://{sandbox.host_ip}:{port}/").status == 0
+    def can_connect(port: int, *prefix: str) -> bool:
+        return sandbox.try_run(*prefix, "curl", "-sf", "-m", "5", f"http://{sandbox.host_ip}:{port}/").status == 0
 
     job = ("flynn", "-a", "static", "run", "--")
     with (
         sample_app(sandbox, "static") as app,
-        sandbox.start("python3", "-m", "http.server", "3401", cwd=app.directory) as other,
+        sandbox.start("python3", "-m", "http.server", "3401", cwd=app.directory) as host_server,
     ):
         try:
             app.first_push()
@@ -122,8 +126,8 @@ def test_jobs_reach_tcp_routes_but_not_host_programs_on_routed_ports(sandbox: Sa
             wait_until("a job reaches the route", lambda: can_connect(3402, *job))
             assert not can_connect(3401, *job)
         finally:
-            other.kill()
-    wait_until("its port is closed again", lambda: "3402" not in sandbox.run("nft", "list", "ruleset").out)
+            host_server.kill()
+    wait_until("the route's port is closed again", lambda: "3402" not in sandbox.run("nft", "list", "ruleset").out)
 
 
 WRITE_PROBE = """

@@ -19,7 +19,7 @@ GUNICORN = {
     "Procfile": "web: gunicorn --workers 2 app:app\n",
     "app.py": "def app(environ, start):\n    start('200 OK', [])\n    return [b'fine']\n",
 }
-LAZY = GUNICORN | {
+LAZY_IMPORT = GUNICORN | {
     "app.py": "def app(environ, start):\n    import page\n    start('200 OK', [])\n    return [page.text]\n",
     "page.py": "text = b'fine'\n",
 }
@@ -51,8 +51,8 @@ def push(app: VersionedApp, files: Mapping[str, str]) -> str:
     ("good", "file", "fault", "reason", "max_failure_ratio"),
     [
         (GUNICORN, "app.py", "import nosuch\n", "No module named 'nosuch'", 0),
-        (LAZY, "page.py", "import nosuch\n", "No module named 'nosuch'", 0),
-        # It receives traffic for one second, and the requests in flight fail when it crashes.
+        (LAZY_IMPORT, "page.py", "import nosuch\n", "No module named 'nosuch'", 0),
+        # This release receives traffic for one second, and the requests in flight fail when it crashes.
         (NODE, "server.js", "setTimeout(() => { throw new Error('no database'); }, 1000);\n", "no database", 0.01),
     ],
     ids=[
@@ -67,9 +67,9 @@ def test_broken_release_is_rejected_and_old_release_keeps_serving(
     assert push(app, good) == ""
     wait_until("the app serves", lambda: app.page() == "fine")
     with HttpLoad(app.sandbox, DOMAIN) as client:
-        refused = push(app, {file: fault + good[file]})
-    assert reason in refused
-    assert "Application deployed" not in refused
+        push_output = push(app, {file: fault + good[file]})
+    assert reason in push_output
+    assert "Application deployed" not in push_output
     counts = {code: count for code, count in client.codes.items() if code.isdigit() or "error" in code}
     failures = sum(count for code, count in counts.items() if code != "200")
     assert failures <= max_failure_ratio * sum(counts.values()), client.codes

@@ -40,7 +40,7 @@ def test_branch_has_a_review_app_until_it_is_deleted(sandbox: Sandbox) -> None:
 
         sandbox.run("git", "push", "flynn", "--delete", "fix/title", cwd=app.directory)
         assert REVIEW not in app.flynn("apps")
-        wait_until("its route is gone", lambda: sandbox.http_status(f"{REVIEW}.flynn.test") == 404)
+        wait_until("the review app's route is removed", lambda: sandbox.http_status(f"{REVIEW}.flynn.test") == 404)
 
         (app.directory / "Procfile").write_text("web: false")
         commit(sandbox, app.directory, "Worse")

@@ -66,16 +66,16 @@ def test_repeated_up_keeps_system_jobs(sandbox: Sandbox) -> None:
 
     assert sandbox.make("up").status == 0  # the running jobs may be from another version
     before = system_jobs()
-    again = sandbox.make("up")
-    assert again.status == 0, again.text
+    second_up = sandbox.make("up")
+    assert second_up.status == 0, second_up.text
     assert system_jobs() == before
-    assert cluster_key(sandbox) not in again.text + sandbox.up_log.read_text()
+    assert cluster_key(sandbox) not in second_up.text + sandbox.up_log.read_text()
 
 
-def test_push_scale_route_and_curl(sandbox: Sandbox) -> None:
+def test_pushed_app_can_be_scaled_routed_and_reached(sandbox: Sandbox) -> None:
     assert re.fullmatch(r"Key ([0-9a-f]{2}:){15}[0-9a-f]{2} added\n", sandbox.run("flynn", "key-add").out)
     directory = new_app(sandbox, "example", EXAMPLES / "nodejs", "master")
-    pushed = sandbox.run("git", "push", "flynn", "master", cwd=directory).text
+    push_output = sandbox.run("git", "push", "flynn", "master", cwd=directory).text
     for line in (
         "-----> Building example...",
         "-----> Node.js app detected",
@@ -87,7 +87,7 @@ def test_push_scale_route_and_curl(sandbox: Sandbox) -> None:
         "=====> Application deployed",
         "* [new branch]      master -> master",
     ):
-        assert line in pushed, line
+        assert line in push_output, line
     sandbox.run("flynn", "scale", "web=3", cwd=directory)
     sandbox.run("flynn", "route-add-http", "www.example.test", cwd=directory)
     wait_until("the route serves", lambda: sandbox.http_status("www.example.test") == 200)
@@ -105,13 +105,13 @@ def test_push_scale_route_and_curl(sandbox: Sandbox) -> None:
 def test_flask_app_and_static_site_deploy_from_main(sandbox: Sandbox) -> None:
     for name, text in (("flask", "Hello from Flynn"), ("static", "<html")):
         directory = new_app(sandbox, name, EXAMPLES / name, "main")
-        pushed = sandbox.run("git", "push", "flynn", "main", cwd=directory).text
-        assert "=====> Application deployed" in pushed
+        push_output = sandbox.run("git", "push", "flynn", "main", cwd=directory).text
+        assert "=====> Application deployed" in push_output
         wait_until(f"{name} serves", lambda name=name: sandbox.http_status(f"{name}.flynn.test") == 200)  # type: ignore[misc]
         assert text in sandbox.curl(f"{name}.flynn.test").out
 
 
-MIGRATED = {
+MIGRATING_APP = {
     "Procfile": "web: python3 app.py\nrelease: python3 migrate.py\n",
     "requirements.txt": "",
     "migrate.py": """
@@ -135,11 +135,11 @@ http.server.ThreadingHTTPServer(("", int(os.environ["PORT"])), Page).serve_forev
 
 def test_app_with_database_is_configured_before_first_release(sandbox: Sandbox, tmp_path: Path) -> None:
     """Variables and a volume can be set before the first release, whose `release:` command uses them."""
-    for name, text in MIGRATED.items():
+    for name, text in MIGRATING_APP.items():
         (tmp_path / name).write_text(text)
     directory = new_app(sandbox, "migrated", tmp_path, "main")
-    refused = sandbox.try_run("git", "push", "flynn", "main", cwd=directory)
-    assert (refused.status != 0, "the release command exited with status 1" in refused.text) == (True, True)
+    refusal = sandbox.try_run("git", "push", "flynn", "main", cwd=directory)
+    assert (refusal.status != 0, "the release command exited with status 1" in refusal.text) == (True, True)
     for args in (("env", "set", "DATA_DIR=/data"), ("env", "set", "FILE=pushes"), ("volume", "add", "data:/data")):
         sandbox.run("flynn", *args, cwd=directory)
     sandbox.run("git", "push", "flynn", "main", cwd=directory)
@@ -209,9 +209,9 @@ def test_second_push_deploys_without_failed_requests(sandbox: Sandbox) -> None:
     source.write_text(source.read_text().replace("Hello from Flynn", "Hullo from Flynn"))
     commit(sandbox, directory, "Change the greeting")
     with HttpLoad(sandbox, "www.example.test") as client:
-        pushed = sandbox.run("git", "push", "flynn", "master", cwd=directory).text
+        push_output = sandbox.run("git", "push", "flynn", "master", cwd=directory).text
         wait_until("the new version serves", lambda: "Hullo" in sandbox.curl("www.example.test").out)
-    assert "=====> Application deployed" in pushed
+    assert "=====> Application deployed" in push_output
     assert set(client.codes) == {"200"}, client.codes
     assert client.rate >= 50, client.rate
     assert client.bodies == {"Hello from Flynn", "Hullo from Flynn"}
@@ -225,9 +225,9 @@ def test_crashing_release_is_reported_and_old_release_keeps_serving(sandbox: San
     source.write_text("console.error('the database is on fire'); process.exit(3);\n" + original)
     commit(sandbox, directory, "Break it")
     with HttpLoad(sandbox, "www.example.test") as client:
-        pushed = sandbox.try_run("git", "push", "flynn", "master", cwd=directory)
-    assert "=====> Application deployed" not in pushed.text
-    assert re.search(r"crash|exit(ed)? (with )?(status )?3", pushed.text), pushed.text
+        push_result = sandbox.try_run("git", "push", "flynn", "master", cwd=directory)
+    assert "=====> Application deployed" not in push_result.text
+    assert re.search(r"crash|exit(ed)? (with )?(status )?3", push_result.text), push_result.text
     assert set(client.codes) == {"200"}, client.codes
     assert "Hullo" in sandbox.curl("www.example.test").out
     source.write_text(original)
@@ -269,19 +269,19 @@ def test_killed_system_job_restarts_within_5_s_without_failed_requests(sandbox: 
     with HttpLoad(sandbox, "www.example.test") as client:
         kill_main_process(jobs_of(sandbox, app)[0])
         wait_until(
-            f"{app} is back",
+            f"{app} has restarted",
             lambda: {str(j["spec"]["id"]) for j in jobs_of(sandbox, app)} - before,  # type: ignore[index]
             5,
         )
     assert set(client.codes) == {"200"}, client.codes
 
 
-def pids_named(comm: str, *, of: Mapping[str, object]) -> list[int]:
+def pids_named(comm: str, *, job: Mapping[str, object]) -> list[int]:
     """Return the PIDs of a job's processes that have this name."""
     pids = []
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError):
-            in_job = entry.name.isdigit() and os.readlink(entry / "ns/pid") == os.readlink(f"/proc/{of['pid']}/ns/pid")
+            in_job = entry.name.isdigit() and os.readlink(entry / "ns/pid") == os.readlink(f"/proc/{job['pid']}/ns/pid")
             if in_job and (entry / "comm").read_text() == comm + "\n":
                 pids.append(int(entry.name))
     return pids
@@ -289,9 +289,9 @@ def pids_named(comm: str, *, of: Mapping[str, object]) -> list[int]:
 
 def test_killed_haproxy_serves_again_within_5_s(sandbox: Sandbox) -> None:
     router = jobs_of(sandbox, "router")[0]
-    inside = Path(f"/proc/{router['pid']}/root").resolve()
-    assert inside
-    pids = pids_named("haproxy", of=router)
+    job_root = Path(f"/proc/{router['pid']}/root").resolve()
+    assert job_root
+    pids = pids_named("haproxy", job=router)
     assert pids
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
@@ -301,8 +301,8 @@ def test_killed_haproxy_serves_again_within_5_s(sandbox: Sandbox) -> None:
 def test_run_passes_the_exit_status_stdin_and_arguments(sandbox: Sandbox) -> None:
     directory = sandbox.directory / "flask"
     assert sandbox.try_run("flynn", "run", "--", "python", "-c", "import sys; sys.exit(42)", cwd=directory).status == 42
-    piped = sandbox.try_run("flynn", "run", "--", "sort", cwd=directory, stdin="b\na\n")
-    assert (piped.status, piped.out) == (0, "a\nb\n")
+    sort_result = sandbox.try_run("flynn", "run", "--", "sort", cwd=directory, stdin="b\na\n")
+    assert (sort_result.status, sort_result.out) == (0, "a\nb\n")
     result = sandbox.try_run("flynn", "run", "--", "sh", "-c", "echo out; echo err >&2", cwd=directory)
     assert (result.out, result.err) == ("out\n", "err\n")
     assert len(sandbox.run("flynn", "run", "--", "head", "-c", "65536", "/dev/zero", cwd=directory).out) == 65536
@@ -407,14 +407,14 @@ def test_push_with_unknown_key_or_app_is_rejected(sandbox: Sandbox) -> None:
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", unknown_key], check=True)
     options = "-o IdentitiesOnly=yes -o StrictHostKeyChecking=accept-new -o UserKnownHostsFile=/dev/null"
     ssh = f"ssh {options} -i {unknown_key}"
-    refused = sandbox.try_run("git", "push", "flynn", "master", cwd=directory, environment={"GIT_SSH_COMMAND": ssh})
-    assert refused.status != 0
-    assert "ermission denied" in refused.err
+    refusal = sandbox.try_run("git", "push", "flynn", "master", cwd=directory, environment={"GIT_SSH_COMMAND": ssh})
+    assert refusal.status != 0
+    assert "ermission denied" in refusal.err
     url = sandbox.run("git", "remote", "get-url", "flynn", cwd=directory).out.strip().replace("example", "nosuch")
-    missing = sandbox.try_run("git", "push", url, "master", cwd=directory)
-    assert missing.status != 0
-    assert "nosuch" in missing.err
-    assert "Traceback" not in missing.err
+    unknown_app_push = sandbox.try_run("git", "push", url, "master", cwd=directory)
+    assert unknown_app_push.status != 0
+    assert "nosuch" in unknown_app_push.err
+    assert "Traceback" not in unknown_app_push.err
 
 
 def test_unbuildable_push_reports_reason_and_deploys_nothing(sandbox: Sandbox) -> None:
@@ -424,15 +424,15 @@ def test_unbuildable_push_reports_reason_and_deploys_nothing(sandbox: Sandbox) -
     sandbox.run("git", "init", "-q", "-b", "main", cwd=directory)
     commit(sandbox, directory, "Nothing")
     sandbox.run("flynn", "create", "unbuildable", cwd=directory)
-    undetected = sandbox.try_run("git", "push", "flynn", "main", cwd=directory)
-    assert undetected.status != 0
-    assert "package.json" in undetected.err, undetected.err
+    undetected_push = sandbox.try_run("git", "push", "flynn", "main", cwd=directory)
+    assert undetected_push.status != 0
+    assert "package.json" in undetected_push.err, undetected_push.err
     (directory / "index.html").write_text("<html></html>")
     (directory / "Procfile").write_text("this is no procfile\n")
     commit(sandbox, directory, "A bad Procfile")
-    unparsed = sandbox.try_run("git", "push", "flynn", "main", cwd=directory)
-    assert unparsed.status != 0
-    assert "Procfile" in unparsed.err, unparsed.err
+    bad_procfile_push = sandbox.try_run("git", "push", "flynn", "main", cwd=directory)
+    assert bad_procfile_push.status != 0
+    assert "Procfile" in bad_procfile_push.err, bad_procfile_push.err
     assert "v1" not in sandbox.run("flynn", "release", cwd=directory).out
     sandbox.run("flynn", "delete", "-y", cwd=directory)
 
@@ -451,7 +451,7 @@ def test_env_release_rollback_log_and_delete(sandbox: Sandbox) -> None:
     wait_until("the app serves again", lambda: sandbox.http_status("flask.flynn.test") == 200)
 
 
-def test_down_leaves_nothing_and_up_brings_the_app_back(installation: Installation) -> None:
+def test_down_cleans_up_and_up_restarts_the_app(installation: Installation) -> None:
     sandbox = installation.sandbox
     down = sandbox.make("down")
     assert down.status == 0, down.text
@@ -485,12 +485,12 @@ def test_up_reports_that_port_80_is_in_use(installation: Installation) -> None:
     server = sandbox.start("/usr/bin/python3", "-m", "http.server", "80")
     try:
         wait_until("port 80 is in use", lambda: ":80 " in sandbox.run("ss", "-Hltn").out)
-        refused = sandbox.make("up")
-        assert refused.status != 0
-        assert re.search(r"^Running preflight checks .* FAILED$", refused.out, re.MULTILINE)
-        assert re.search(r"\b80\b", refused.err)
-        assert str(sandbox.up_log) in refused.err
-        assert "Traceback" not in refused.text
+        refusal = sandbox.make("up")
+        assert refusal.status != 0
+        assert re.search(r"^Running preflight checks .* FAILED$", refusal.out, re.MULTILINE)
+        assert re.search(r"\b80\b", refusal.err)
+        assert str(sandbox.up_log) in refusal.err
+        assert "Traceback" not in refusal.text
     finally:
         server.kill()
         server.wait()

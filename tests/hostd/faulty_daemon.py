@@ -33,19 +33,22 @@ STEPS: dict[str, tuple[type, str]] = {
     "files": (FilesStep, "files"),
     "process": (ProcessStep, "process"),
 }
-OTHERS: dict[str, tuple[type, str]] = {
+OTHER_METHODS: dict[str, tuple[type, str]] = {
     "record.change": (JobRecords, "change"),
     "stop.deregister": (JobRun, "_deregister"),
     "stop.signal": (Spawner, "signal"),
     "stop.kill": (JobRun, "_kill"),
     "end.ack": (Spawner, "ack"),
 }
-GRANTS: dict[str, tuple[type, str]] = {"grants.apply": (StoreGrants, "apply"), "grants.undo": (StoreGrants, "undo")}
-GRANT_POINTS = [f"{name} {when}" for name in GRANTS for when in ("before", "after")]
+GRANT_METHODS: dict[str, tuple[type, str]] = {
+    "grants.apply": (StoreGrants, "apply"),
+    "grants.undo": (StoreGrants, "undo"),
+}
+GRANT_POINTS = [f"{name} {phase}" for name in GRANT_METHODS for phase in ("before", "after")]
 """Fault points that only jobs with a store grant reach."""
-LAUNCH_POINTS = [f"{step}.apply {when}" for step in STEPS for when in ("before", "after")]
-UNDO_POINTS = [f"{step}.undo {when}" for step in STEPS for when in ("before", "after")]
-_OTHER_POINTS = [f"{name} {when}" for name in OTHERS for when in ("before", "after")]
+LAUNCH_POINTS = [f"{step}.apply {phase}" for step in STEPS for phase in ("before", "after")]
+UNDO_POINTS = [f"{step}.undo {phase}" for step in STEPS for phase in ("before", "after")]
+_OTHER_POINTS = [f"{name} {phase}" for name in OTHER_METHODS for phase in ("before", "after")]
 # "stop.kill after" is never reached, because the task has been cancelled by then.
 STOP_POINTS = [*UNDO_POINTS, *(point for point in _OTHER_POINTS if point != "stop.kill after")]
 
@@ -54,10 +57,10 @@ def trigger_fault(point: str, job_id: str) -> None:
     """Delete the fault file and kill its victim, if it names this point and this job."""
     file = Path(os.environ["FAULT_FILE"])
     try:
-        where, when, victim, fault_job_id = file.read_text().split()
+        operation, phase, victim, fault_job_id = file.read_text().split()
     except (OSError, ValueError):
         return
-    if (f"{where} {when}", fault_job_id) != (point, job_id):
+    if (f"{operation} {phase}", fault_job_id) != (point, job_id):
         return
     file.unlink()
     if victim in ("spawner", "both"):
@@ -73,29 +76,29 @@ def job_id_of(value: Any) -> str:
 
 def wrap(owner: type, method: str, point: str) -> None:
     """Add fault points before and after a method."""
-    real: Callable[..., Awaitable[Any]] = getattr(owner, method)
+    original: Callable[..., Awaitable[Any]] = getattr(owner, method)
 
-    @functools.wraps(real)
+    @functools.wraps(original)
     async def wrapped(self: Any, *args: Any, **kwargs: Any) -> Any:
         job_id = job_id_of(args[0] if args else self)
         trigger_fault(f"{point} before", job_id)
-        result = await real(self, *args, **kwargs)
+        result = await original(self, *args, **kwargs)
         trigger_fault(f"{point} after", job_id)
         return result
 
-    assert inspect.iscoroutinefunction(real), (owner, method)
+    assert inspect.iscoroutinefunction(original), (owner, method)
     setattr(owner, method, wrapped)
 
 
 def add_write_delay(store: type[JobStore]) -> None:
     """Delay database writes while the `.slow` file exists."""
-    real = store._write
+    original = store._write
 
-    @functools.wraps(real)
+    @functools.wraps(original)
     def wrapped(self: JobStore, *args: Any) -> None:
         if Path(os.environ["FAULT_FILE"] + ".slow").exists():
             time.sleep(0.5)  # simulates a slow disk, in the store's writer thread
-        real(self, *args)
+        original(self, *args)
 
     store._write = wrapped  # type: ignore[method-assign, assignment]
 
@@ -105,6 +108,6 @@ if __name__ == "__main__":
     for name, (step, _) in STEPS.items():
         wrap(step, "apply", f"{name}.apply")
         wrap(step, "undo", f"{name}.undo")
-    for name, (owner, attribute) in (OTHERS | GRANTS).items():
+    for name, (owner, attribute) in (OTHER_METHODS | GRANT_METHODS).items():
         wrap(owner, attribute, name)
     sys.exit(main(["daemon"]))

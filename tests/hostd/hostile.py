@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-FLAGS = {
+NAMESPACE_FLAGS = {
     "user": 0x10000000,
     "mount": 0x20000,
     "net": 0x40000000,
@@ -24,8 +24,8 @@ FLAGS = {
     "cgroup": 0x2000000,
     "time": 0x80,
 }
-HIDDEN = ("/proc/kcore", "/proc/keys", "/proc/timer_list", "/proc/kmsg", "/proc/sched_debug", "/proc/interrupts")
-HIDDEN_DIRECTORIES = ("/proc/acpi", "/proc/scsi", "/sys/firmware", "/sys/kernel/debug", "/sys/fs/bpf")
+MASKED_FILES = ("/proc/kcore", "/proc/keys", "/proc/timer_list", "/proc/kmsg", "/proc/sched_debug", "/proc/interrupts")
+MASKED_DIRECTORIES = ("/proc/acpi", "/proc/scsi", "/sys/firmware", "/sys/kernel/debug", "/sys/fs/bpf")
 
 
 def syscall(number: int, *arguments: object) -> str:
@@ -44,8 +44,10 @@ def syscall(number: int, *arguments: object) -> str:
 
 
 def calls() -> dict[str, str]:
-    results = {f"unshare {name}": syscall(272, flag) for name, flag in FLAGS.items()}
-    results |= {f"clone {name}": syscall(56, flag | 17, 0, 0, 0, 0) for name, flag in FLAGS.items() if name != "time"}
+    results = {f"unshare {name}": syscall(272, flag) for name, flag in NAMESPACE_FLAGS.items()}
+    results |= {
+        f"clone {name}": syscall(56, flag | 17, 0, 0, 0, 0) for name, flag in NAMESPACE_FLAGS.items() if name != "time"
+    }
     block, memory = os.makedev(8, 0), os.makedev(1, 1)
     buffer = ctypes.create_string_buffer(64)
     attempts: dict[str, tuple[object, ...]] = {
@@ -113,10 +115,10 @@ def files() -> dict[str, list[str]]:
     settings += [os.path.join(parent, name) for parent, _, names in os.walk("/sys") for name in names]
     settings += ["/proc/sysrq-trigger", "/proc/irq/default_smp_affinity"]
     writable = [path for path in settings if attempt(lambda path=path: os.close(os.open(path, os.O_WRONLY))) == "OK"]  # type: ignore[misc]
-    readable = [path for path in HIDDEN if _content(path)]
-    readable += [path for path in HIDDEN_DIRECTORIES if os.path.isdir(path) and os.listdir(path)]
+    readable = [path for path in MASKED_FILES if _content(path)]
+    readable += [path for path in MASKED_DIRECTORIES if os.path.isdir(path) and os.listdir(path)]
     readable += [f"/dev/{name}" for name in os.listdir("/dev") if name.startswith(("sd", "vd", "mem", "kmsg", "loop"))]
-    changed = [path for path in HIDDEN if attempt(lambda path=path: os.chmod(path, 0o600)) == "OK"]  # type: ignore[misc]
+    changed = [path for path in MASKED_FILES if attempt(lambda path=path: os.chmod(path, 0o600)) == "OK"]  # type: ignore[misc]
     return {"writable": writable, "readable": readable, "changed": changed}
 
 
@@ -129,17 +131,17 @@ def _content(path: str) -> bytes:
 
 
 def connect(*addresses: str) -> dict[str, str]:
-    def act(host: str, port: str) -> None:
+    def try_connect(host: str, port: str) -> None:
         socket.create_connection((host, int(port)), timeout=1.0).close()
 
     pairs = [address.rpartition(":") for address in addresses]
-    return {f"{host}:{port}": attempt(lambda host=host, port=port: act(host, port)) for host, _, port in pairs}  # type: ignore[misc]
+    return {f"{host}:{port}": attempt(lambda host=host, port=port: try_connect(host, port)) for host, _, port in pairs}  # type: ignore[misc]
 
 
 def connect6(*addresses: str) -> dict[str, str]:
     """Connect to the IPv6 link-local addresses derived from hostd's MAC addresses (`netns.links.mac_address`)."""
 
-    def act(address: str, port: int) -> None:
+    def try_connect(address: str, port: int) -> None:
         a, b, c, d = (int(part) for part in address.split("."))
         local = f"fe80::64:{a:02x}ff:fe{b:02x}:{c:02x}{d:02x}"
         with socket.socket(socket.AF_INET6) as client:
@@ -147,15 +149,15 @@ def connect6(*addresses: str) -> dict[str, str]:
             client.connect((local, port, 0, socket.if_nametoindex("eth0")))
 
     ports = (53, 80, 8080, 9000)
-    return {f"{a} {p}": attempt(lambda a=a, p=p: act(a, p)) for a in addresses for p in ports}  # type: ignore[misc]
+    return {f"{a} {p}": attempt(lambda a=a, p=p: try_connect(a, p)) for a in addresses for p in ports}  # type: ignore[misc]
 
 
-def spoof(address: str, to: str) -> dict[str, str]:
+def spoof(address: str, destination: str) -> dict[str, str]:
     def with_freebind() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.setsockopt(socket.IPPROTO_IP, 15, 1)  # IP_FREEBIND
             sender.bind((address, 9999))
-            sender.sendto(b"x", (to, 53))
+            sender.sendto(b"x", (destination, 53))
 
     def with_transparent() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:

@@ -35,7 +35,7 @@ from vagrant.lab.node import DEADLINE_S, LabNode, node, sh, snapshot
 
 JOBS_PER_ROUND = 3
 KILL_DELAY_MAX_S = 0.7
-CHECK_EVERY = 25
+CHECK_INTERVAL_ROUNDS = 25
 _SCRIPT = """
 echo run >> /runs/$NAME
 i=0
@@ -198,7 +198,7 @@ class CrashTest:
         for name, expected_job in list(self.expected_jobs.items()):
             job = jobs.get(name)
             if is_last and (job is None or job.status not in ENDED):
-                job = wait_until(f"{name} has ended", lambda name=name: self._ended(name))  # type: ignore[misc]
+                job = wait_until(f"{name} has ended", lambda name=name: self._ended_job(name))  # type: ignore[misc]
             if job is not None and job.status in ENDED:
                 self.check(expected_job, job)
                 del self.expected_jobs[name]
@@ -206,7 +206,7 @@ class CrashTest:
                 self.fail(f"{name} was acknowledged but is missing")
                 del self.expected_jobs[name]
 
-    def _ended(self, name: str) -> Job | None:
+    def _ended_job(self, name: str) -> Job | None:
         job = self.node.job(name)
         return job if job.status in ENDED else None
 
@@ -242,9 +242,9 @@ class CrashTest:
     def check_nothing_left(self, files_before: dict[str, int]) -> None:
         """Verify that ended jobs leave nothing behind except their logs and records."""
         try:
-            wait_until("nothing is left behind", lambda: not self.leftovers(files_before))
+            wait_until("no leftovers remain", lambda: not self.leftovers(files_before))
         except AssertionError:
-            self.fail(f"left behind: {self.leftovers(files_before)}")
+            self.fail(f"leftovers: {self.leftovers(files_before)}")
 
     def leftovers(self, files_before: dict[str, int]) -> dict[str, object]:
         leftovers: dict[str, object] = {}
@@ -313,8 +313,8 @@ def run(*, rounds: int, spawner: int, both: int, seed: int, has_discovery: bool 
         test = CrashTest(machine, seed)
         test.start_daemon()
         test.wait_ready()
-        warm = test.make_job("warm")  # the first job unpacks the layers
-        test.expected_jobs["warm"] = warm
+        warmup_job = test.make_job("warm")  # the first job unpacks the layers
+        test.expected_jobs["warm"] = warmup_job
         test.submit(time.monotonic() + DEADLINE_S)
         test.check_ended(is_last=True)
         files_before = test.open_files()
@@ -322,7 +322,7 @@ def run(*, rounds: int, spawner: int, both: int, seed: int, has_discovery: bool 
         for kind in plan(rounds, spawner, both, test.rng):
             test.round(kind)
             test.check_ended()
-            if test.round_count % CHECK_EVERY == 0:
+            if test.round_count % CHECK_INTERVAL_ROUNDS == 0:
                 test.check_ended(is_last=True)
                 test.check_nothing_left(files_before)
                 print(

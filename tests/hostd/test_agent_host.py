@@ -77,8 +77,8 @@ def store(node: LabNode) -> SyncHttpClient:
 
 
 def instances(node: LabNode, service: str) -> list[str]:
-    registered = store(node).request("GET", f"/services/{service}/instances", into=list[Instance])
-    return [instance.host for instance in registered]
+    service_instances = store(node).request("GET", f"/services/{service}/instances", into=list[Instance])
+    return [instance.host for instance in service_instances]
 
 
 def test_agent_host_shares_services_through_the_store(hosts: tuple[LabNode, LabNode]) -> None:

@@ -82,9 +82,9 @@ def test_kernel_settings_are_read_only_and_sensitive_files_are_masked(machine: L
 
 
 def test_only_the_dns_port_of_the_host_is_reachable(machine: LabNode) -> None:
-    listening = [(HOST, "8080"), (GATEWAY, "8080"), (GATEWAY, "4001"), (GATEWAY, "22")]
+    host_ports = [(HOST, "8080"), (GATEWAY, "8080"), (GATEWAY, "4001"), (GATEWAY, "22")]
     results = run_probe(
-        machine, "ports", "connect", *(f"{host}:{port}" for host, port in [*listening, (GATEWAY, "53")])
+        machine, "ports", "connect", *(f"{host}:{port}" for host, port in [*host_ports, (GATEWAY, "53")])
     )
     assert results.pop(f"{GATEWAY}:53") == "OK"
     assert set(results.values()) == {"ECONNREFUSED"}
@@ -106,14 +106,14 @@ def test_cloud_metadata_is_reachable_only_for_a_job_that_requests_it(machine: La
 def test_other_jobs_are_reachable_only_through_published_ports(machine: LabNode) -> None:
     script = "python3 -m http.server 9000 & exec python3 -m http.server $PORT"
     machine.start(machine.spec("tenant", "/bin/sh", "-c", script, image="system", ports=(Port(service="tenant"),)))
-    other = machine.wait_up("tenant")
-    wait_until("the server responds", lambda: machine.curl(f"http://{other.ip}:9000/"))
-    number = other.ports[0]
-    direct = (f"{other.ip}:{number}", f"{other.ip}:9000")
-    results = run_probe(machine, "neighbour", "connect", *direct, f"{HOST}:{number}", f"{HOST}:9000")
+    other_job = machine.wait_up("tenant")
+    wait_until("the server responds", lambda: machine.curl(f"http://{other_job.ip}:9000/"))
+    number = other_job.ports[0]
+    direct_addresses = (f"{other_job.ip}:{number}", f"{other_job.ip}:9000")
+    results = run_probe(machine, "neighbour", "connect", *direct_addresses, f"{HOST}:{number}", f"{HOST}:9000")
     assert results == {
-        direct[0]: "timeout",
-        direct[1]: "timeout",
+        direct_addresses[0]: "timeout",
+        direct_addresses[1]: "timeout",
         f"{HOST}:{number}": "OK",
         f"{HOST}:9000": "ECONNREFUSED",
     }
@@ -136,8 +136,8 @@ def test_node_apis_are_unreachable(machine: LabNode) -> None:
 
 def test_ipv6_reaches_neither_the_host_nor_another_job(machine: LabNode) -> None:
     machine.start(machine.spec("six", "python3", "-m", "http.server", "9000", "--bind", "::", image="system"))
-    other = wait_until("the job has an address", lambda: machine.job("six").ip)
-    results = run_probe(machine, "from-six", "connect6", GATEWAY, other)
+    other_ip = wait_until("the job has an address", lambda: machine.job("six").ip)
+    results = run_probe(machine, "from-six", "connect6", GATEWAY, other_ip)
     assert set(results.values()) <= {"timeout", "EHOSTUNREACH"}, results
     machine.stop("six")
 
@@ -150,7 +150,7 @@ def test_source_address_cannot_be_spoofed(machine: LabNode) -> None:
 def test_very_deep_directory_tree_is_deleted_with_its_job(machine: LabNode) -> None:
     daemon = machine.pid
     run_probe(machine, "deep", "deep", "5000")
-    wait_until("the job's files are gone", lambda: list((machine.state_dir / "jobs").iterdir()) == [])
+    wait_until("the job's files are deleted", lambda: list((machine.state_dir / "jobs").iterdir()) == [])
     assert machine.pid == daemon
     assert machine.log("deep")
 
@@ -166,16 +166,16 @@ try:
         link.send(b"more")
         time.sleep(0.1)
 except OSError as error:
-    print("noticed:", error)
+    print("send failed:", error)
 """
     outside = f"{machine.name}_out"
     with Path(f"/run/netns/{outside}").open() as netns, namespaces.inside(netns.fileno()):
-        listening = socket.create_server((OUTSIDE, 7000))
+        listener = socket.create_server((OUTSIDE, 7000))
     try:
         machine.start(machine.spec("sender", "python3", "-uc", sender, image="system"))
         wait_until("the job is connected", lambda: "connected" in machine.log("sender"))
         sh("ip", "-n", outside, "link", "set", "out0", "down")
-        wait_until("the connection has failed", lambda: "noticed" in machine.log("sender")[-1], 60)
+        wait_until("the connection has failed", lambda: "send failed" in machine.log("sender")[-1], 60)
     finally:
-        listening.close()
+        listener.close()
         sh("ip", "-n", outside, "link", "set", "out0", "up")

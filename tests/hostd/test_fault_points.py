@@ -58,18 +58,18 @@ class FaultyNode(CrashTest):
         self.count += 1
         return f"r{self.count}-0"
 
-    def runs_of(self, job_id: str) -> int:
+    def run_count(self, job_id: str) -> int:
         file = self.node.state_dir / "volumes" / "runs" / job_id
         return len(file.read_text().splitlines()) if file.exists() else 0
 
-    def ended(self, job_id: str) -> Job:
+    def wait_ended(self, job_id: str) -> Job:
         def probe() -> Job | None:
             job = self.node.job(job_id)
             return job if job.status in ENDED else None
 
         return wait_until(f"{job_id} has ended", probe)
 
-    def in_background(self, method: str, path: str, body: object = None) -> threading.Thread:
+    def request_in_background(self, method: str, path: str, body: object = None) -> threading.Thread:
         """Send a request in a new thread and ignore its failure."""
 
         def send() -> None:
@@ -96,13 +96,13 @@ class FaultyNode(CrashTest):
 def machine() -> Iterator[FaultyNode]:
     with node(8, has_discovery=False) as test_node:
         before = snapshot(test_node)
-        faulty = FaultyNode(test_node, 1)
-        faulty.start_daemon()
-        faulty.wait_ready()
-        yield faulty
+        faulty_node = FaultyNode(test_node, 1)
+        faulty_node.start_daemon()
+        faulty_node.wait_ready()
+        yield faulty_node
         test_node.down()
-        assert faulty.daemon is not None
-        faulty.daemon.wait(30)
+        assert faulty_node.daemon is not None
+        faulty_node.daemon.wait(30)
         assert snapshot(test_node) == before
 
 
@@ -118,13 +118,13 @@ def check_nothing_left(machine: FaultyNode) -> None:
 def test_interrupted_launch_runs_the_job_exactly_once(machine: FaultyNode, point: str, victim: str) -> None:
     spec = machine.job(_SHORT_SCRIPT)
     machine.arm(point, victim, spec.id)
-    request = machine.in_background("PUT", f"/jobs/{spec.id}", spec)
+    request = machine.request_in_background("PUT", f"/jobs/{spec.id}", spec)
     machine.recover(victim)
     request.join()
     machine.node.start(spec)
-    job = machine.ended(spec.id)
+    job = machine.wait_ended(spec.id)
     lines = [line for line in machine.node.log(job.spec.id) if not line.startswith("hostd:")]
-    assert machine.runs_of(job.spec.id) == 1
+    assert machine.run_count(job.spec.id) == 1
     if victim == "both" and job.end_reason == "unknown":
         assert job.exit_status is None
     else:
@@ -136,15 +136,15 @@ def test_interrupted_launch_runs_the_job_exactly_once(machine: FaultyNode, point
 @pytest.mark.parametrize("victim", VICTIMS)
 def test_job_that_ends_before_its_start_is_durable_is_not_run_again(machine: FaultyNode, victim: str) -> None:
     spec = machine.job('echo run >> /runs/"$NAME"')
-    slow = machine.fault_file.with_name(machine.fault_file.name + ".slow")
-    slow.touch()
+    slow_file = machine.fault_file.with_name(machine.fault_file.name + ".slow")
+    slow_file.touch()
     machine.arm("files.undo after", victim, spec.id)
-    request = machine.in_background("PUT", f"/jobs/{spec.id}", spec)
+    request = machine.request_in_background("PUT", f"/jobs/{spec.id}", spec)
     machine.recover(victim)
-    slow.unlink()
+    slow_file.unlink()
     request.join()
-    job = machine.ended(spec.id)
-    assert machine.runs_of(spec.id) == 1
+    job = machine.wait_ended(spec.id)
+    assert machine.run_count(spec.id) == 1
     assert (job.exit_status, job.end_reason) == (0, "exited") or (victim, job.end_reason) == ("both", "unknown")
     check_nothing_left(machine)
 
@@ -154,11 +154,11 @@ def test_job_that_ends_before_its_start_is_durable_is_not_run_again(machine: Fau
 def test_failed_launch_is_undone(machine: FaultyNode, point: str, victim: str) -> None:
     spec = machine.node.spec(machine.new_id(), "/no/such/program", ports=(Port(),))
     machine.arm(point, victim, spec.id)
-    request = machine.in_background("PUT", f"/jobs/{spec.id}", spec)
+    request = machine.request_in_background("PUT", f"/jobs/{spec.id}", spec)
     machine.recover(victim)
     request.join()
     machine.node.start(spec)
-    job = machine.ended(spec.id)
+    job = machine.wait_ended(spec.id)
     assert (job.status, job.exit_status, job.end_reason) == ("failed", None, "start-failed")
     check_nothing_left(machine)
 
@@ -175,12 +175,12 @@ def test_interrupted_stop_still_ends_the_job(machine: FaultyNode, point: str, vi
     job_id = spec.id
     wait_until("the job is ready", lambda: "ready" in machine.node.log(job_id))
     machine.arm(point, victim, job_id)
-    request = machine.in_background("POST", f"/jobs/{job_id}/stop")
+    request = machine.request_in_background("POST", f"/jobs/{job_id}/stop")
     machine.recover(victim)
     request.join()
     job = machine.node.stop(job_id)
     assert job.status in ENDED, job
-    assert machine.runs_of(job_id) == 1
+    assert machine.run_count(job_id) == 1
     assert (job.status, job.end_reason) == ("done", "stopped"), job
     status = 137 if ignores_sigterm else 0
     assert job.exit_status in ((status, None) if victim == "both" else (status,)), job

@@ -78,6 +78,6 @@ def test_labels_are_prefixed_and_limited_in_size() -> None:
     assert sum(len(key) + len(value) for key, value in labels.items()) <= 2048
 
 
-def test_unmounted_volumes() -> None:
+def test_unmounted_volumes_are_listed() -> None:
     config = ImageDefaults(volumes=("/data", "/srv/www", "/db"))
     assert imagejob.unmounted_volumes(config, ["/data", "/srv"]) == ("/db",)

@@ -29,23 +29,23 @@ def is_logged(node: LabNode, job_id: str, text: str, stream: str) -> bool:
     return any(text in line.text for line in lines)
 
 
-def ended(node: LabNode, job_id: str) -> Job | None:
+def ended_job(node: LabNode, job_id: str) -> Job | None:
     job = node.job(job_id)
     return job if job.ended_at else None
 
 
 def test_service_responds_next_to_hostile_jobs_and_each_limit_is_logged(node: LabNode) -> None:
     service = neighbours.start_service(node)
-    small = Resources(memory_bytes=256 * MIB, temp_disk_bytes=256 * MIB, pids_max=100)
-    for spec in neighbours.hostile(node, DURATION_S, small):
+    small_limits = Resources(memory_bytes=256 * MIB, temp_disk_bytes=256 * MIB, pids_max=100)
+    for spec in neighbours.hostile(node, DURATION_S, small_limits):
         node.start(spec)
-    measured = neighbours.measure(node, service, DURATION_S)
-    assert measured.failed == 0
-    assert len(measured.took_ms) == DURATION_S * 100
+    latencies = neighbours.measure(node, service, DURATION_S)
+    assert latencies.failed == 0
+    assert len(latencies.took_ms) == DURATION_S * 100
     assert neighbours.measure_outside(node, service, DURATION_S).failed == 0
-    wait_until("the hog ends", lambda: ended(node, "hog"), TIMEOUT_S)
-    wait_until("the filler ends", lambda: ended(node, "filler"), TIMEOUT_S)
-    wait_until("the opener ends", lambda: ended(node, "opener"), TIMEOUT_S)
+    wait_until("the memory hog has exited", lambda: ended_job(node, "hog"), TIMEOUT_S)
+    wait_until("the disk filler has exited", lambda: ended_job(node, "filler"), TIMEOUT_S)
+    wait_until("the file opener has exited", lambda: ended_job(node, "opener"), TIMEOUT_S)
     assert node.job("hog").end_reason == "oom"
     assert is_logged(node, "hog", "for the memory limit of 256 MiB", "0")
     assert node.job("filler").end_reason == "disk-full"
@@ -66,7 +66,7 @@ def test_fork_bomb_is_contained_and_other_jobs_respond_and_start(node: LabNode) 
     assert neighbours.measure(node, service, DURATION_S).failed == 0
     for number in range(8):  # these jobs share their executable's pages with the bomb
         node.start(neighbours.spec(node, f"other-{number}", "print('done')"))
-        assert wait_until("the job ends", lambda n=number: ended(node, f"other-{n}"), 60).exit_status == 0  # type: ignore[misc]
+        assert wait_until("the job has exited", lambda n=number: ended_job(node, f"other-{n}"), 60).exit_status == 0  # type: ignore[misc]
     assert node.job("bomb").status == "running"
     for job_id in ("bomb", "service"):
         assert node.stop(job_id).end_reason == "stopped"
@@ -77,7 +77,7 @@ def test_900_parallel_processes_are_not_killed(node: LabNode) -> None:
     # With nice, nearly all processes start before the first one finishes, even with few cores.
     script = f"for n in $(seq 900); do nice -n 19 sh -c '{step}' & done; wait; wc -l < /tmp/steps"
     node.start(node.spec("make", "/bin/sh", "-c", script, image="system", resources=Resources()))
-    job = wait_until("all steps are done", lambda: ended(node, "make"), TIMEOUT_S)
+    job = wait_until("all steps are done", lambda: ended_job(node, "make"), TIMEOUT_S)
     assert (job.end_reason, job.exit_status, node.log("make")) == ("exited", 0, ["900"])
 
 
@@ -89,12 +89,12 @@ def work():
     while True: print("worker", subprocess.run([sys.executable, "-c", {worker!r}]).returncode, flush=True)
 threading.Thread(target=work, daemon=True).start()
 """
-    small = Resources(memory_bytes=256 * MIB)
+    small_limits = Resources(memory_bytes=256 * MIB)
     script = workers + neighbours.SERVICE
-    node.start(neighbours.spec(node, "service", script, ports=(Port(service="service"),), resources=small))
-    measured = neighbours.measure(node, node.wait_up("service"), 20.0)
-    assert measured.failed == 0
-    assert max(measured.took_ms) < 5000 * SLOWNESS  # a job that was frozen for seconds would exceed this
+    node.start(neighbours.spec(node, "service", script, ports=(Port(service="service"),), resources=small_limits))
+    latencies = neighbours.measure(node, node.wait_up("service"), 20.0)
+    assert latencies.failed == 0
+    assert max(latencies.took_ms) < 5000 * SLOWNESS  # a job that was frozen for seconds would exceed this
     assert node.log("service").count("worker -9") >= 5
     assert node.hostd("exec", "service", "--", "echo", "here").stdout == "here\n"
     assert node.stop("service").end_reason == "stopped"

@@ -45,7 +45,7 @@ def node(machine: LabNode) -> Iterator[LabNode]:
     for job in machine.jobs(active=""):
         machine.stop(job.spec.id)
     assert machine.jobs(active="") == []
-    wait_until("the files of ended jobs are gone", lambda: not list((machine.state_dir / "jobs").iterdir()))
+    wait_until("the files of ended jobs are deleted", lambda: not list((machine.state_dir / "jobs").iterdir()))
 
 
 @pytest.fixture
@@ -146,21 +146,21 @@ def test_memory_limit_kills_the_job_and_logs_the_reason(node: LabNode) -> None:
 
 def test_killed_job_is_detected(node: LabNode) -> None:
     node.start(node.spec("victim", "/bin/sleep", "600"))
-    job = wait_until("the job is running", lambda: running(node, "victim"))
+    job = wait_until("the job is running", lambda: running_job(node, "victim"))
     os.kill(job.pid, signal.SIGKILL)
     assert node.wait_ended("victim").exit_status == 137
 
 
-def running(node: LabNode, job_id: str) -> Job | None:
+def running_job(node: LabNode, job_id: str) -> Job | None:
     job = node.job(job_id)
     return job if job.status == "running" else None
 
 
 def test_stop_sends_sigterm_and_kills_after_the_grace_period(node: LabNode) -> None:
-    polite = "trap 'echo bye; exit 0' TERM; echo ready; while :; do sleep 0.1; done"
-    node.start(node.spec("polite", "/bin/sh", "-c", polite))
-    stubborn = "trap '' TERM; echo ready; while :; do sleep 0.1; done"
-    node.start(node.spec("stubborn", "/bin/sh", "-c", stubborn, stop_grace_s=0.5))
+    graceful_script = "trap 'echo bye; exit 0' TERM; echo ready; while :; do sleep 0.1; done"
+    node.start(node.spec("polite", "/bin/sh", "-c", graceful_script))
+    ignoring_script = "trap '' TERM; echo ready; while :; do sleep 0.1; done"
+    node.start(node.spec("stubborn", "/bin/sh", "-c", ignoring_script, stop_grace_s=0.5))
     wait_until("both jobs are ready", lambda: node.log("polite") == ["ready"] and node.log("stubborn") == ["ready"])
     assert (node.stop("polite").status, node.log("polite")[-1]) == ("done", "bye")
     job = node.stop("stubborn")
@@ -193,7 +193,7 @@ def test_delete_requires_an_ended_job_and_removes_its_log(node: LabNode) -> None
 def test_volumes_outlive_jobs_and_cannot_be_removed_in_use(node: LabNode) -> None:
     mount = (VolumeMount(name="data", path="/data"),)
     node.start(node.spec("writer", "/bin/sh", "-c", "echo saved > /data/file; sleep 600", volumes=mount))
-    wait_until("the job is running", lambda: running(node, "writer"))
+    wait_until("the job is running", lambda: running_job(node, "writer"))
     with pytest.raises(Conflict):
         node.client().request("DELETE", "/volumes/data")
     node.stop("writer")
@@ -254,12 +254,12 @@ def test_stop_waits_for_requests_in_flight(node: LabNode) -> None:
     request = subprocess.Popen(
         node.inside("curl", "-sS", f"http://{node.host_ip}:{port}/"), stdout=subprocess.PIPE, text=True
     )
-    wait_until("the request is in flight", lambda: _established(node.job("slow").pid, port))
+    wait_until("the request is in flight", lambda: _has_connection(node.job("slow").pid, port))
     node.stop("slow")
     assert request.communicate(timeout=10 * SLOWNESS)[0] == "whole"
 
 
-def _established(pid: int, port: int) -> bool:
+def _has_connection(pid: int, port: int) -> bool:
     return count_connections(pid, [port]) > 0
 
 
@@ -432,10 +432,10 @@ def test_api_serves_its_openapi_document(node: LabNode) -> None:
 def test_jobs_and_their_output_survive_a_killed_hostd(node: LabNode) -> None:
     node.start(node.web("survivor", service="survivor"))
     job = node.wait_up("survivor")
-    count = "i=0; while [ $i -lt 40 ]; do echo tick $i; i=$((i+1)); sleep 0.1; done; exit 5"
-    node.start(node.spec("counter", "/bin/sh", "-c", count))
+    counter_script = "i=0; while [ $i -lt 40 ]; do echo tick $i; i=$((i+1)); sleep 0.1; done; exit 5"
+    node.start(node.spec("counter", "/bin/sh", "-c", counter_script))
     node.start(node.spec("brief", "/bin/sh", "-c", "sleep 1; echo offline; exit 6"))
-    wait_until("both jobs are running", lambda: running(node, "counter") and running(node, "brief"))
+    wait_until("both jobs are running", lambda: running_job(node, "counter") and running_job(node, "brief"))
     old_status = node.status()
     node.kill_daemon()
     wait_until("the job has ended while hostd is down", lambda: not is_alive(recorded_pid(node, "brief")), timeout_s=10)
@@ -481,7 +481,7 @@ def test_hostd_can_be_killed_at_any_moment_of_a_launch(node: LabNode, delay_s: f
 
 def test_new_daemon_adopts_the_jobs_of_a_stopped_one(node: LabNode) -> None:
     node.start(node.spec("calm", "/bin/sleep", "600"))
-    pid = wait_until("the job is running", lambda: running(node, "calm")).pid
+    pid = wait_until("the job is running", lambda: running_job(node, "calm")).pid
     daemon = node.pid
     os.kill(daemon, signal.SIGTERM)
     wait_until("hostd has exited", lambda: not (node.run_dir / "hostd.pid").exists())
@@ -503,10 +503,10 @@ def test_job_still_waits_for_its_client_after_a_daemon_restart(node: LabNode) ->
 
 def test_job_with_restart_always_is_restarted_until_stopped(node: LabNode) -> None:
     node.start(node.spec("phoenix", "/bin/sh", "-c", "exit 1", restart="always"))
-    chain = wait_until(
-        "it has restarted twice", lambda: [j for j in node.jobs() if j.spec.id.startswith("phoenix")][2:]
+    successors = wait_until(
+        "the job has restarted twice", lambda: [j for j in node.jobs() if j.spec.id.startswith("phoenix")][2:]
     )
-    assert all(job.spec.id.startswith("phoenix-") for job in chain)
+    assert all(job.spec.id.startswith("phoenix-") for job in successors)
     for job in node.jobs():
         if job.spec.id.startswith("phoenix"):
             node.stop(job.spec.id)
@@ -518,37 +518,39 @@ def test_job_with_restart_always_is_restarted_until_stopped(node: LabNode) -> No
 def test_killed_discovery_restarts_with_its_registrations(node: LabNode) -> None:
     node.start(node.web("steady", service="steady"))
     port = node.wait_up("steady").ports[0]
-    old = node.status().features["discovery"]
-    os.kill(int(old.removeprefix("pid ")), signal.SIGKILL)
-    wait_until("discovery has restarted", lambda: node.status().features["discovery"] not in (old, "not running"))
+    old_discovery = node.status().features["discovery"]
+    os.kill(int(old_discovery.removeprefix("pid ")), signal.SIGKILL)
+    wait_until(
+        "discovery has restarted", lambda: node.status().features["discovery"] not in (old_discovery, "not running")
+    )
     wait_until("the job is registered", lambda: registered_ports(node, "steady") == {"steady": port})
 
 
 def test_jobs_outlive_a_killed_spawner(node: LabNode) -> None:
-    old = node.status().features["spawner"]
+    old_spawner = node.status().features["spawner"]
     discovery = node.status().features["discovery"]
     script = "for i in 1 2 3; do read line; echo got $line; echo err $i >&2; done; exit 9"
     talker = node.start(node.spec("talker", "/bin/sh", "-c", script, has_stdin=True, attach_timeout_s=0.1))
     web = node.start(node.web("outliver", service="outliver"))
     web = node.wait_up("outliver")
-    talker = wait_until("the job is running", lambda: running(node, "talker"))
-    os.kill(int(old.removeprefix("pid ")), signal.SIGKILL)
-    wait_until("the spawner has restarted", lambda: node.status().features["spawner"] != old)
-    fresh = node.start(node.spec("fresh", "/bin/sh", "-c", "echo hi"))
+    talker = wait_until("the job is running", lambda: running_job(node, "talker"))
+    os.kill(int(old_spawner.removeprefix("pid ")), signal.SIGKILL)
+    wait_until("the spawner has restarted", lambda: node.status().features["spawner"] != old_spawner)
+    new_job = node.start(node.spec("fresh", "/bin/sh", "-c", "echo hi"))
     assert node.wait_ended("fresh").exit_status == 0
-    assert fresh.spec.id == "fresh"
+    assert new_job.spec.id == "fresh"
     for job, name in ((talker, "talker"), (web, "outliver")):
         current = node.job(name)
         assert (current.pid, current.status, current.is_up) == (job.pid, "running", True)
     assert node.status().features["discovery"] == discovery
     assert "outliver" in node.curl(f"http://{web.host_ip}:{web.ports[0]}/")
     result = node.hostd("attach", "talker", stdin="a\nb\nc\n")
-    ended = node.wait_ended("talker")
-    if HAS_EXIT_INFO or ended.exit_status is not None:
+    ended_job = node.wait_ended("talker")
+    if HAS_EXIT_INFO or ended_job.exit_status is not None:
         assert result.returncode == 9, result.stderr
-        assert (ended.exit_status, ended.end_reason) == (9, "exited")
+        assert (ended_job.exit_status, ended_job.end_reason) == (9, "exited")
     else:
-        assert ended.end_reason == "unknown"
+        assert ended_job.end_reason == "unknown"
     assert sorted(node.log("talker"))[:6] == ["err 1", "err 2", "err 3", "got a", "got b", "got c"]
     node.stop("outliver")
 
@@ -558,7 +560,7 @@ def test_jobs_survive_when_hostd_and_the_spawner_are_both_killed(node: LabNode) 
     node.start(node.spec("tally", "/bin/sh", "-c", script))
     web = node.start(node.web("both", service="both"))
     web = node.wait_up("both")
-    counter = wait_until("the job is running", lambda: running(node, "tally"))
+    counter = wait_until("the job is running", lambda: running_job(node, "tally"))
     wait_until("the job has printed some lines", lambda: len(node.log("tally")) > 3)
     status = node.status()
     spawner = int(status.features["spawner"].removeprefix("pid "))
@@ -566,16 +568,18 @@ def test_jobs_survive_when_hostd_and_the_spawner_are_both_killed(node: LabNode) 
     os.kill(spawner, signal.SIGKILL)
     node.up()
     assert node.status().features["spawner"] != status.features["spawner"]
-    wait_until("discovery is back", lambda: node.status().features["discovery"] == status.features["discovery"])
+    wait_until(
+        "hostd has adopted discovery", lambda: node.status().features["discovery"] == status.features["discovery"]
+    )
     for job, name in ((counter, "tally"), (web, "both")):
         current = node.job(name)
         assert (current.pid, current.status) == (job.pid, "running"), current
     before = len(node.log("tally"))
     wait_until("the job has printed more lines", lambda: len(node.log("tally")) > before + 3)
     sh("nsenter", "-t", str(counter.pid), "-U", "-m", "-r", "-S", "0", "-G", "0", "touch", "/tmp/stop")
-    ended = node.wait_ended("tally")
-    assert ended.exit_status in (3, None)
-    assert ended.end_reason == ("unknown" if ended.exit_status is None else "exited")
+    ended_job = node.wait_ended("tally")
+    assert ended_job.exit_status in (3, None)
+    assert ended_job.end_reason == ("unknown" if ended_job.exit_status is None else "exited")
     lines = [line for line in node.log("tally") if line.startswith("line ")]
     assert lines == [f"line {number}" for number in range(1, len(lines) + 1)]
     assert "both" in node.curl(f"http://{web.host_ip}:{web.ports[0]}/")
@@ -584,15 +588,15 @@ def test_jobs_survive_when_hostd_and_the_spawner_are_both_killed(node: LabNode) 
 
 def test_unobserved_exit_has_an_unknown_status(node: LabNode) -> None:
     node.start(node.spec("unseen", "/bin/sleep", "600"))
-    job = wait_until("the job is running", lambda: running(node, "unseen"))
+    job = wait_until("the job is running", lambda: running_job(node, "unseen"))
     spawner = int(node.status().features["spawner"].removeprefix("pid "))
     node.kill_daemon()
     for pid in (spawner, job.pid):
         os.kill(pid, signal.SIGKILL)
-    wait_until("the job's process is gone", lambda: not is_alive(job.pid))
+    wait_until("the job's process has exited", lambda: not is_alive(job.pid))
     node.up()
-    ended = node.job("unseen")
-    assert (ended.status, ended.exit_status, ended.end_reason) == ("crashed", None, "unknown")
+    ended_job = node.job("unseen")
+    assert (ended_job.status, ended_job.exit_status, ended_job.end_reason) == ("crashed", None, "unknown")
 
 
 # hostd down and hostd up
@@ -604,11 +608,11 @@ def test_supervisor_restarts_a_killed_hostd_until_down() -> None:
         before = snapshot(node)
         node.up()
         job = node.start(node.spec("steady", "/bin/sleep", "600"))
-        job = wait_until("the job is running", lambda: running(node, "steady"))
+        job = wait_until("the job is running", lambda: running_job(node, "steady"))
         for _ in range(2):
-            old = node.pid
+            old_pid = node.pid
             node.kill_daemon()
-            wait_until("hostd is back", lambda old=old: node.pid != old and node.status())  # type: ignore[misc]
+            wait_until("hostd has restarted", lambda old_pid=old_pid: node.pid != old_pid and node.status())  # type: ignore[misc]
         assert node.job("steady").pid == job.pid
         assert "(not up)" not in node.hostd("ps").stdout
         node.kill_daemon()
@@ -622,18 +626,18 @@ def test_down_waits_for_a_daemon_that_is_restarting() -> None:
         before = snapshot(node)
         node.up()
         supervisor = int((node.state_dir / "supervisor.pid").read_text())
-        killed = node.pid
-        os.kill(killed, signal.SIGKILL)
-        wait_until("the old daemon is gone", lambda: daemon_of(supervisor) != killed)
-        started = wait_until("a new daemon has started", lambda: daemon_of(supervisor))
-        os.kill(started, signal.SIGSTOP)  # before it acquires its lock
+        killed_pid = node.pid
+        os.kill(killed_pid, signal.SIGKILL)
+        wait_until("the old daemon has exited", lambda: daemon_of(supervisor) != killed_pid)
+        new_pid = wait_until("a new daemon has started", lambda: daemon_of(supervisor))
+        os.kill(new_pid, signal.SIGSTOP)  # before it acquires its lock
         down = subprocess.Popen(node.inside(sys.executable, "-m", "hostd.cli", "down"), env=node.environment())
-        wait_until("the supervisor is gone", lambda: not is_alive(supervisor))
+        wait_until("the supervisor has exited", lambda: not is_alive(supervisor))
         with pytest.raises(subprocess.TimeoutExpired):
             down.wait(1.0)
-        os.kill(started, signal.SIGCONT)
+        os.kill(new_pid, signal.SIGCONT)
         assert down.wait(60 * SLOWNESS) == 0
-        wait_until("the daemon is gone", lambda: not is_alive(started))
+        wait_until("the daemon has exited", lambda: not is_alive(new_pid))
         assert snapshot(node) == before
 
 
@@ -651,10 +655,10 @@ def test_jobs_restart_in_their_original_order_after_a_power_failure() -> None:
         node.up()
         for name in names:
             node.start(node.spec(name, "/bin/sh", "-c", "sleep 600", restart="always"))
-            wait_until("the job is running", lambda name=name: running(node, name))  # type: ignore[misc]
-        # its successor is the newest job, but keeps its place in the order
+            wait_until("the job is running", lambda name=name: running_job(node, name))  # type: ignore[misc]
+        # The successor of job-1 is the newest job, but keeps its place in the order.
         os.kill(node.job("job-1").pid, signal.SIGKILL)
-        wait_until("it has a successor", lambda: [j for j in node.jobs(active="") if j.spec.id.startswith("job-1-")])
+        wait_until("job-1 has a successor", lambda: [j for j in node.jobs(active="") if j.spec.id.startswith("job-1-")])
         wait_until("all jobs are running", lambda: len([j for j in node.jobs(active="") if j.status == "running"]) == 5)
         pids = [job.pid for job in node.jobs(active="")]
         spawner = int(node.status().features["spawner"].removeprefix("pid "))
@@ -665,11 +669,11 @@ def test_jobs_restart_in_their_original_order_after_a_power_failure() -> None:
             database.execute("UPDATE metadata SET value = 'another' WHERE name = 'boot_id'")
         database.close()
         node.up()
-        restarted = wait_until("all jobs are restarted", lambda: (jobs := node.jobs(active=""))[4:] and jobs)
-        assert [job.spec.id[:5] for job in restarted] == names
+        restarted_jobs = wait_until("all jobs are restarted", lambda: (jobs := node.jobs(active=""))[4:] and jobs)
+        assert [job.spec.id[:5] for job in restarted_jobs] == names
         wait_until("all jobs are running", lambda: len([j for j in node.jobs(active="") if j.status == "running"]) == 5)
-        started = [job.started_at for job in node.jobs(active="")]
-        assert started == sorted(started)
+        start_times = [job.started_at for job in node.jobs(active="")]
+        assert start_times == sorted(start_times)
         assert {job.end_reason for job in node.jobs() if job.spec.id in names} <= {"lost", "signaled"}
 
 
@@ -705,15 +709,15 @@ def test_down_cleans_up_and_up_restarts_jobs_with_restart_always() -> None:
         node.up()  # idempotent
         node.start(node.spec("eternal", "/bin/sleep", "600", restart="always"))
         node.start(node.spec("once", "/bin/sleep", "600"))
-        wait_until("both jobs are running", lambda: running(node, "eternal") and running(node, "once"))
+        wait_until("both jobs are running", lambda: running_job(node, "eternal") and running_job(node, "once"))
         node.down()
         assert snapshot(node) == before
         node.down()  # idempotent
         node.up()
-        (restarted,) = wait_until("the job is restarted", lambda: node.jobs(active=""))
-        assert restarted.spec.id.startswith("eternal-")
+        (restarted_job,) = wait_until("the job is restarted", lambda: node.jobs(active=""))
+        assert restarted_job.spec.id.startswith("eternal-")
         # `hostd down` also cleans up if the daemon is dead.
-        wait_until("the job is running", lambda: running(node, restarted.spec.id))
+        wait_until("the job is running", lambda: running_job(node, restarted_job.spec.id))
         node.kill_daemon()
         node.down()
         assert snapshot(node) == before

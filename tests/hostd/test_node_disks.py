@@ -24,7 +24,7 @@ from vagrant.lab.node import node as new_node
 
 pytestmark = pytest.mark.needs_root
 
-SMALL = Resources(memory_bytes=128 * MIB, temp_disk_bytes=64 * MIB, shm_bytes=MIB)
+SMALL_LIMITS = Resources(memory_bytes=128 * MIB, temp_disk_bytes=64 * MIB, shm_bytes=MIB)
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def module_node() -> Iterator[LabNode]:
         yield node
         node.down()
         assert snapshot(node) == before
-        wait_until("no loop device is left", lambda: not loop_devices_in(node.state_dir))
+        wait_until("no loop device remains", lambda: not loop_devices_in(node.state_dir))
 
 
 @pytest.fixture
@@ -49,20 +49,22 @@ def node(module_node: LabNode) -> Iterator[LabNode]:
 
 def test_filling_the_temp_disk_causes_enospc_and_is_logged(node: LabNode) -> None:
     script = "for to in '80M > /tmp/big' '1M > /root/x' '2M > /dev/shm/y'; do eval head /dev/zero -c $to; done; exit 3"
-    node.start(node.spec("filler", "/bin/sh", "-c", script, resources=SMALL))
+    node.start(node.spec("filler", "/bin/sh", "-c", script, resources=SMALL_LIMITS))
     job = node.wait_ended("filler")
     log = node.log("filler")
     assert (job.status, job.end_reason) == ("crashed", "disk-full")
     assert sum("No space left on device" in line for line in log) == 3, log
     assert sum("the temp disk of 64 MiB is full" in line for line in log) == 1, log
-    used = sum(path.lstat().st_blocks for path in (node.state_dir / "jobs").rglob("*")) * 512
-    assert used < MIB
+    used_bytes = sum(path.lstat().st_blocks for path in (node.state_dir / "jobs").rglob("*")) * 512
+    assert used_bytes < MIB
 
 
 def test_full_temp_disk_is_logged_while_the_job_runs_and_affects_no_other_job(node: LabNode) -> None:
-    node.start(node.spec("full", "/bin/sh", "-c", "cat /dev/zero > /big; sleep 600", resources=SMALL))
+    node.start(node.spec("full", "/bin/sh", "-c", "cat /dev/zero > /big; sleep 600", resources=SMALL_LIMITS))
     wait_until("the full disk is logged", lambda: any("64 MiB is full" in line for line in node.log("full")))
-    node.start(node.spec("other", "/bin/sh", "-c", "head -c 20M /dev/zero > /x && rm /x && echo fine", resources=SMALL))
+    node.start(
+        node.spec("other", "/bin/sh", "-c", "head -c 20M /dev/zero > /x && rm /x && echo fine", resources=SMALL_LIMITS)
+    )
     assert node.wait_ended("other").exit_status == 0
     assert node.job("full").status == "running"
     node.stop("full")
@@ -71,12 +73,12 @@ def test_full_temp_disk_is_logged_while_the_job_runs_and_affects_no_other_job(no
 def test_job_keeps_its_temp_disk_when_hostd_is_killed(node: LabNode) -> None:
     on_signal = "cat /file; head -c 80M /dev/zero > /big; exit 9"
     script = f"echo saved > /file; trap '{on_signal}' USR1; touch /ready; sleep 1000 & wait"
-    job = node.start(node.spec("survivor", "/bin/sh", "-c", script, resources=SMALL))
+    job = node.start(node.spec("survivor", "/bin/sh", "-c", script, resources=SMALL_LIMITS))
     wait_until("the job is ready", lambda: Path(f"/proc/{node.job('survivor').pid}/root/ready").exists())
     node.start(node.spec("later", "/bin/true"))  # the store writes in order, so the first job is then durable
     node.wait_ended("later")
     node.kill_daemon()
-    wait_until("the killed daemon's pool is gone", lambda: len(loop_devices_in(node.state_dir)) == 1)
+    wait_until("the killed daemon's pool is released", lambda: len(loop_devices_in(node.state_dir)) == 1)
     node.up()
     node.client().request("POST", "/jobs/survivor/signal", body=SignalRequest(number=signal.SIGUSR1))
     job = node.wait_ended("survivor")
@@ -87,23 +89,23 @@ def test_job_keeps_its_temp_disk_when_hostd_is_killed(node: LabNode) -> None:
 
 
 def test_adopted_temp_disk_switches_to_direct_io(node: LabNode) -> None:
-    def direct() -> int:
+    def direct_io_count() -> int:
         loops = [Path(f"/sys/block/{loop}/loop/dio") for loop in loop_devices_in(node.state_dir)]
         return sum(dio.read_text().strip() == "1" for dio in loops)
 
-    large = Resources(memory_bytes=128 * MIB, temp_disk_bytes=256 * MIB)
+    large_limits = Resources(memory_bytes=128 * MIB, temp_disk_bytes=256 * MIB)
     script = "while :; do dd if=/dev/zero of=/x bs=1M count=64 conv=fsync; done"
-    node.start(node.spec("direct-1", "/bin/sh", "-c", script, resources=large))
+    node.start(node.spec("direct-1", "/bin/sh", "-c", script, resources=large_limits))
     node.wait_up("direct-1")
     node.kill_daemon()
     node.up()
     assert node.job("direct-1").status == "running"
-    wait_until("the first job's disk uses direct I/O", lambda: direct() == 1)
-    node.start(node.spec("direct-2", "/bin/sh", "-c", script, resources=large))
-    wait_until("both jobs' disks, and no pooled disk, use direct I/O", lambda: direct() == 2)
+    wait_until("the first job's disk uses direct I/O", lambda: direct_io_count() == 1)
+    node.start(node.spec("direct-2", "/bin/sh", "-c", script, resources=large_limits))
+    wait_until("both jobs' disks, and no pooled disk, use direct I/O", lambda: direct_io_count() == 2)
     for job_id in ("direct-1", "direct-2"):
         node.stop(job_id)
-    wait_until("the jobs' files are gone", lambda: not list((node.state_dir / "jobs").iterdir()))
+    wait_until("the jobs' files are deleted", lambda: not list((node.state_dir / "jobs").iterdir()))
 
 
 def test_ended_jobs_release_their_loop_devices(node: LabNode) -> None:
@@ -112,7 +114,7 @@ def test_ended_jobs_release_their_loop_devices(node: LabNode) -> None:
         node.start(node.spec(f"short-{number}", "/bin/true"))
     for number in range(20):
         assert node.wait_ended(f"short-{number}").exit_status == 0
-    wait_until("only the pool is left", lambda: len(loop_devices_in(node.state_dir)) <= max(pool, 4))
+    wait_until("only the pool remains", lambda: len(loop_devices_in(node.state_dir)) <= max(pool, 4))
     assert list((node.state_dir / "jobs").iterdir()) == []
 
 
@@ -126,7 +128,9 @@ def test_jobs_restart_and_hostd_survives_on_a_full_disk() -> None:
             for size in (100_000, 10_000, 1_000, 10):
                 start_until_refused(node, size)
             node.client().request("POST", "/jobs/phoenix/signal", body=SignalRequest(number=signal.SIGKILL))
-            wait_until("it has a successor", lambda: [job for job in node.jobs() if job.spec.id.startswith("phoenix-")])
+            wait_until(
+                "the job has a successor", lambda: [job for job in node.jobs() if job.spec.id.startswith("phoenix-")]
+            )
         wait_until("the successor runs", lambda: [job for job in node.jobs(active="") if job.status == "running"])
         assert node.pid == pid
         node.start(node.spec("after", "/bin/true"))
@@ -189,8 +193,8 @@ def test_out_of_range_sizes_are_rejected(node: LabNode, resources: Resources) ->
 
 
 def test_exclusive_volume_stays_exclusive_across_a_daemon_restart(node: LabNode) -> None:
-    exclusive = (VolumeMount(name="db", path="/data", is_exclusive=True),)
-    node.start(node.spec("first", "/bin/sleep", "600", volumes=exclusive))
+    exclusive_mounts = (VolumeMount(name="db", path="/data", is_exclusive=True),)
+    node.start(node.spec("first", "/bin/sleep", "600", volumes=exclusive_mounts))
     wait_until("the job is running", lambda: node.job("first").status == "running")
     node.start(node.spec("second", "/bin/true", volumes=(VolumeMount(name="db", path="/data"),)))
     job = node.wait_ended("second")
@@ -199,10 +203,10 @@ def test_exclusive_volume_stays_exclusive_across_a_daemon_restart(node: LabNode)
     assert (job.error.code, "first" in job.error.message) == ("volume_in_use", True)
     node.kill_daemon()
     node.up()
-    node.start(node.spec("third", "/bin/true", volumes=exclusive))
+    node.start(node.spec("third", "/bin/true", volumes=exclusive_mounts))
     assert node.wait_ended("third").status == "failed"
     node.stop("first")
-    node.start(node.spec("fourth", "/bin/true", volumes=exclusive))
+    node.start(node.spec("fourth", "/bin/true", volumes=exclusive_mounts))
     assert node.wait_ended("fourth").status == "done"
 
 
@@ -211,8 +215,8 @@ def test_snapshot_of_a_volume_in_use_is_consistent(node: LabNode) -> None:
     script = "i=0; while :; do i=$((i+1)); echo $i > /data/a; echo $i > /data/b; [ $i = 50 ] && touch /data/on; done"
     node.start(node.spec("writer", "/bin/sh", "-c", script, volumes=(VolumeMount(name="pair", path="/data"),)))
     wait_until("the job is writing", lambda: (node.state_dir / "volumes/pair/on").exists())
-    refused = node.hostd("volume", "snapshot", "pair", "one")
-    assert (refused.returncode, "--freeze" in refused.stderr) == (75, True), refused.stderr
+    refusal = node.hostd("volume", "snapshot", "pair", "one")
+    assert (refusal.returncode, "--freeze" in refusal.stderr) == (75, True), refusal.stderr
     result = node.hostd("volume", "snapshot", "--freeze", "pair", "one")
     assert result.returncode == 0, result.stderr
     assert "writer frozen" in result.stdout
@@ -237,7 +241,7 @@ def test_full_volume_affects_no_other_job_and_stays_shared_across_a_daemon_resta
 
     script = "echo mine > /data/first; cat /dev/zero > /data/big; echo full; sleep 600"
     node.start(node.spec("flooder", "/bin/sh", "-c", script, volumes=(volume("greedy"),)))
-    wait_until("its volume is full", lambda: "full" in node.log("flooder"))
+    wait_until("the job's volume is full", lambda: "full" in node.log("flooder"))
     assert any("No space left on device" in line for line in node.log("flooder"))
     node.start(node.spec("modest", "/bin/sh", "-c", "head -c 20M /dev/zero > /data/x", volumes=(volume("modest"),)))
     assert node.wait_ended("modest").exit_status == 0
@@ -247,10 +251,10 @@ def test_full_volume_affects_no_other_job_and_stays_shared_across_a_daemon_resta
     node.start(node.spec("successor", "/bin/sh", "-c", successor, volumes=(volume("greedy"),)))
     assert node.wait_ended("successor").exit_status == 0
     assert node.log("successor") == ["mine", "0:755"]
-    inside = node.hostd("exec", "flooder", "--", "/bin/ls", "/data")
-    assert inside.stdout.split() == ["first", "mine"]
-    (listed,) = [line for line in node.hostd("volume", "list").stdout.splitlines() if line.startswith("greedy")]
-    assert listed.split()[1:5] == ["-", "64.0", "MiB", "flooder"]
+    exec_result = node.hostd("exec", "flooder", "--", "/bin/ls", "/data")
+    assert exec_result.stdout.split() == ["first", "mine"]
+    (volume_line,) = [line for line in node.hostd("volume", "list").stdout.splitlines() if line.startswith("greedy")]
+    assert volume_line.split()[1:5] == ["-", "64.0", "MiB", "flooder"]
     result = node.hostd("volume", "snapshot", "--freeze", "greedy", "now")
     assert "flooder frozen" in result.stdout, result.stderr
     node.stop("flooder")
@@ -262,7 +266,7 @@ def test_full_volume_affects_no_other_job_and_stays_shared_across_a_daemon_resta
 def test_up_waits_for_a_dying_daemon_to_release_its_lock(node: LabNode) -> None:
     node.kill_daemon()
     lock = str(node.state_dir / "hostd.lock")
-    with subprocess.Popen(["flock", lock, "sh", "-c", "echo held; sleep 3"], stdout=subprocess.PIPE) as dying:
-        assert dying.stdout is not None
-        assert dying.stdout.readline() == b"held\n"
+    with subprocess.Popen(["flock", lock, "sh", "-c", "echo held; sleep 3"], stdout=subprocess.PIPE) as lock_holder:
+        assert lock_holder.stdout is not None
+        assert lock_holder.stdout.readline() == b"held\n"
         node.up()

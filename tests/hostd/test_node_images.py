@@ -14,7 +14,7 @@ from vagrant.lab.node import LabNode, node
 
 pytestmark = pytest.mark.needs_root
 
-TOP = tar_of(
+TOP_LAYER = tar_of(
     directory("etc"),
     file("etc/passwd", b"root:x:0:0::/root:/bin/sh\napp:x:1001:1002::/srv/home:/bin/sh\n"),
     file("etc/group", b"root:x:0:\nstaff:x:50:\ncert:x:60:app\n"),
@@ -37,9 +37,9 @@ def _import(machine: LabNode) -> None:
     base = store.image("base")
     files: dict[str, bytes] = {}
     layers = [add_blob(files, store.read_blob(layer.digest), layer.media_type) for layer in base.layers]
-    layers.append(add_blob(files, TOP, OCI + "layer.v1.tar"))
-    document = config(TOP)
-    document["rootfs"]["diff_ids"] = [*(layer.diff_id for layer in base.layers), sha(TOP)]
+    layers.append(add_blob(files, TOP_LAYER, OCI + "layer.v1.tar"))
+    document = config(TOP_LAYER)
+    document["rootfs"]["diff_ids"] = [*(layer.diff_id for layer in base.layers), sha(TOP_LAYER)]
     script = "id; pwd; echo $A $HOME; cat /data/seed; ls -A /var/new"
     document["config"] |= {"Entrypoint": ["/bin/sh", "-c"], "Cmd": [script], "Volumes": {"/data": {}, "/var/new/": {}}}
     manifest = {"schemaVersion": 2, "layers": layers, "config": add_blob(files, dump(document), OCI + "config.v1+json")}
@@ -65,9 +65,9 @@ def test_options_override_the_image_configuration(machine: LabNode) -> None:
         "--", "-c", "id -u; id -g; pwd; echo $A",
     )  # fmt: skip
     assert result.stdout.split() == ["1001", "50", "/data", "2"], result.stderr
-    refused = machine.hostd("run", "--image", "app", "-u", "no-such-user")
-    assert refused.returncode == 64
-    assert "has no user" in refused.stderr
+    refusal = machine.hostd("run", "--image", "app", "-u", "no-such-user")
+    assert refusal.returncode == 64
+    assert "has no user" in refusal.stderr
 
 
 def test_new_volume_gets_the_content_and_owner_of_the_image_directory(machine: LabNode) -> None:
@@ -102,21 +102,21 @@ def test_options_set_resource_limits(machine: LabNode) -> None:
 
 def test_image_can_be_removed_only_when_unused(machine: LabNode) -> None:
     machine.hostd("image", "prune")  # start without unused layers from earlier image builds
-    started = machine.hostd("run", "--image", "app", "-d", "--name", "sleeper", "--", "sleep 600")
-    assert started.returncode == 0, started.stderr
+    run_result = machine.hostd("run", "--image", "app", "-d", "--name", "sleeper", "--", "sleep 600")
+    assert run_result.returncode == 0, run_result.stderr
     assert machine.job("sleeper").spec.stop_signal == 3
     assert machine.job("sleeper").spec.labels == {"image.a": "b"}
-    refused = machine.hostd("image", "rm", "app")
-    assert (refused.returncode, "in use by sleeper" in refused.stderr) == (75, True), refused.stderr
+    refusal = machine.hostd("image", "rm", "app")
+    assert (refusal.returncode, "in use by sleeper" in refusal.stderr) == (75, True), refusal.stderr
     machine.stop("sleeper")
     assert machine.hostd("image", "rm", "app").returncode == 0
     assert machine.hostd("image", "rm", "app").returncode == 66
     assert "app" not in machine.hostd("image", "ls").stdout
     machine.hostd("forget")
-    top = machine.state_dir / "layers" / sha(TOP)[7:]
-    assert top.is_dir()
-    pruned = json.loads(machine.hostd("image", "prune", "--json").stdout)
-    assert pruned["layers"] == 1
-    assert pruned["freed_bytes"] > len(TOP)
-    assert not top.exists()
+    top_layer_dir = machine.state_dir / "layers" / sha(TOP_LAYER)[7:]
+    assert top_layer_dir.is_dir()
+    prune_report = json.loads(machine.hostd("image", "prune", "--json").stdout)
+    assert prune_report["layers"] == 1
+    assert prune_report["freed_bytes"] > len(TOP_LAYER)
+    assert not top_layer_dir.exists()
     assert machine.hostd("run", "--image", "base", "--", "/bin/true").returncode == 0

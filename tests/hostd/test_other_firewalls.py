@@ -58,7 +58,7 @@ class FirewalledNode:
         ):
             attempts: dict[str, Callable[[], socket.socket]] = {
                 "outside": lambda: topology.connect(topology.MEMBER, 8080, self.two, timeout_s=_CONNECT_TIMEOUT_S),
-                "each other": lambda: topology.connect(topology.NODE, 55000, self.two, timeout_s=_CONNECT_TIMEOUT_S),
+                "job to job": lambda: topology.connect(topology.NODE, 55000, self.two, timeout_s=_CONNECT_TIMEOUT_S),
                 "DNS": lambda: topology.connect(gateway, 53, self.two, timeout_s=_CONNECT_TIMEOUT_S),
                 "from the host": lambda: topology.connect(topology.NODE, 55000, timeout_s=_CONNECT_TIMEOUT_S),
                 "from outside": lambda: self.outside.connect(
@@ -78,8 +78,10 @@ class FirewalledNode:
 async def running_node(backend: str, outside: topology.Outside, directory: Path) -> AsyncIterator[FirewalledNode]:
     """Set up a node's network with an automatically chosen subnet, and tear it down afterwards."""
     async with open_links() as links:
-        chosen = await subnet.select_at_startup(links, "tfw0", "", directory / "subnet")
-    config = topology.config(directory, "testfw", bridge="tfw0", subnet=str(chosen), nat_backend=backend, netns_pool=0)
+        chosen_subnet = await subnet.select_at_startup(links, "tfw0", "", directory / "subnet")
+    config = topology.config(
+        directory, "testfw", bridge="tfw0", subnet=str(chosen_subnet), nat_backend=backend, netns_pool=0
+    )
     spawner = topology.FakeSpawner()
     node = FirewalledNode(NetworkStep(config, cast(Any, spawner)), spawner, outside)
     try:
@@ -118,7 +120,7 @@ async def test_operator_rules_that_mention_the_bridge_take_precedence(
         assert node.failed_connections() == []
         run("iptables-nft -I FORWARD -i tfw0 -p tcp --dport 443 -j ACCEPT")
         await node.step.prepare()
-        assert node.failed_connections() == ["outside", "each other", "from outside"]
+        assert node.failed_connections() == ["outside", "job to job", "from outside"]
 
 
 @pytest.mark.parametrize("rules", ["NFTABLES_CONF", "FIREWALLD"])

@@ -22,10 +22,10 @@ from tests.rootfs.tars import device, directory, file, link, tar_of
 from tests.support.waiting import SLOWNESS
 from vagrant.lab.node import LabNode, node, sh
 
-MISSING = [tool for tool in ("podman", "runc", "buildah", "umoci", "skopeo") if shutil.which(tool) is None]
+MISSING_TOOLS = [tool for tool in ("podman", "runc", "buildah", "umoci", "skopeo") if shutil.which(tool) is None]
 pytestmark = [
     pytest.mark.needs_root,
-    pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}"),
+    pytest.mark.skipif(bool(MISSING_TOOLS), reason=f"needs {', '.join(MISSING_TOOLS)}"),
 ]
 # some machines do not allow podman's higher defaults
 ULIMITS = ("--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1000:1000")
@@ -36,7 +36,7 @@ cd / && stat -c '%n %F %a %u:%g' app data data/* srv opt opt/* new w w/* 2>/dev/
 cat /data/file /newest 2>/dev/null
 exit 7
 """
-NOT_COMPARED = re.compile(r"(HOSTNAME|container|TERM|[a-zA-Z_]*proxy|[A-Z_]*PROXY|PWD|OLDPWD|SHLVL|_)=")
+IGNORED_VARIABLES = re.compile(r"(HOSTNAME|container|TERM|[a-zA-Z_]*proxy|[A-Z_]*PROXY|PWD|OLDPWD|SHLVL|_)=")
 
 
 def base_rootfs() -> bytes:
@@ -139,9 +139,9 @@ def umoci(factory: ImageFactory) -> str:
 
 
 def skopeo_twice(factory: ImageFactory) -> str:
-    old = factory.write_layout(tar_of(file("newest", b"old\n")))
+    old_reference = factory.write_layout(tar_of(file("newest", b"old\n")))
     reference = f"oci:{factory.path}/twice:latest"
-    sh("skopeo", "copy", "-q", old, reference)
+    sh("skopeo", "copy", "-q", old_reference, reference)
     shutil.rmtree(factory.path / "crafted")
     sh("skopeo", "copy", "-q", factory.write_layout(tar_of(file("newest", b"new\n"))), reference)
     return reference
@@ -180,10 +180,8 @@ def kaniko(factory: ImageFactory) -> str:
     """Imitate kaniko: a directory replaced by a symlink, whiteouts in a deleted directory, and overlay xattrs."""
     overlay = directory("srv")
     overlay[0].pax_headers = {"SCHILY.xattr.user.overlay.impure": "y"}
-    changed = tar_of(
-        file("opt/.wh.old"), file("opt/old/.wh.file"), file("data/.wh.file"), link("data", "/opt"), overlay
-    )
-    return factory.write_layout(changed, WorkingDir="/data")
+    layer = tar_of(file("opt/.wh.old"), file("opt/old/.wh.file"), file("data/.wh.file"), link("data", "/opt"), overlay)
+    return factory.write_layout(layer, WorkingDir="/data")
 
 
 def many_layers(factory: ImageFactory) -> str:
@@ -228,7 +226,7 @@ def factory() -> Iterator[ImageFactory]:
 
 def comparable_lines(output: str) -> list[str]:
     """Return the lines to compare. Unlike Docker, podman adds unknown users to /etc/passwd, so ignore those names."""
-    return [re.sub(r"(\d+)\(\1\)", r"\1", line) for line in output.splitlines() if not NOT_COMPARED.match(line)]
+    return [re.sub(r"(\d+)\(\1\)", r"\1", line) for line in output.splitlines() if not IGNORED_VARIABLES.match(line)]
 
 
 @pytest.mark.parametrize("build", BUILDERS, ids=lambda build: build.__name__)

@@ -14,7 +14,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import host_state, sh
 
-APP = """
+DEPLOY_HELLO = """
 set -e
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
@@ -29,7 +29,7 @@ flynn create hello
 git push flynn main
 flynn scale web=2
 """
-PAGE = """
+DEPLOY_PAGE = """
 set -e
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
 cp -r "$1" page
@@ -52,14 +52,13 @@ def lab() -> Iterator[Lab]:
         try:
             yield lab
         finally:
-            marks = [directory, *(machine.link for machine in lab.machines())]
+            lab_markers = [directory, *(machine.link for machine in lab.machines())]
             cut_power(lab.machines())
-            leftovers = "\n".join(
-                [*host_state(marks).values(), sh("ip", "link")]
-            )  # before another lab can reuse the number
+            # Check before closing the lab, because another lab can then reuse its number.
+            leftovers = "\n".join([*host_state(lab_markers).values(), sh("ip", "link")])
             switch = lab.switch
             lab.close()
-        assert not [line for line in leftovers.splitlines() if any(mark in line for mark in marks)]
+        assert not [line for line in leftovers.splitlines() if any(marker in line for marker in lab_markers)]
         assert directory not in Path("/proc/mounts").read_text()
         assert switch not in sh("ip", "netns")
 
@@ -68,7 +67,7 @@ def lab() -> Iterator[Lab]:
 def node(lab: Lab) -> Machine:
     """A one-node cluster that runs the app `hello`."""
     machine = lab.add_node()
-    machine.run("bash", "-c", APP)
+    machine.run("bash", "-c", DEPLOY_HELLO)
     return machine
 
 
@@ -79,15 +78,15 @@ def monitor(lab: Lab, node: Machine) -> Iterator[SingletonMonitor]:
         lab.add_node()
     monitor = SingletonMonitor(f"198.18.{lab.number}.1")
     with monitor.listening():
-        node.run("bash", "-c", PAGE, "bash", str(Path(__file__).with_name("page")), monitor.address)
+        node.run("bash", "-c", DEPLOY_PAGE, "bash", str(Path(__file__).with_name("page")), monitor.address)
         yield monitor
 
 
 def job_nodes(machine: Machine) -> tuple[list[str], list[str]]:
     """Return the nodes of the running `web` jobs and `clock` jobs of `page`, as this machine sees them."""
     jobs = json.loads(machine.run("flynn", "-a", "page", "ps", "--json", timeout_s=30))
-    up = sorted((job["type"], job["host_id"]) for job in jobs if job["state"] == "up")
-    return [node for type, node in up if type == "web"], [node for type, node in up if type == "clock"]
+    up_jobs = sorted((job["type"], job["host_id"]) for job in jobs if job["state"] == "up")
+    return [node for type, node in up_jobs if type == "web"], [node for type, node in up_jobs if type == "clock"]
 
 
 def has_full_formation(machine: Machine, without: Collection[str] = ()) -> bool:

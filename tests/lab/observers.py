@@ -11,14 +11,14 @@ from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from typing import NamedTuple
 
-PAUSE_S = 0.02
+REQUEST_INTERVAL_S = 0.02
 
 
 class RequestResult(NamedTuple):
     """One request: its start time, its duration, and its error if it failed."""
 
-    at_s: float
-    took_s: float
+    started_s: float
+    duration_s: float
     failure: str
 
 
@@ -35,7 +35,7 @@ def http_load(
 
     def send_requests(address: str) -> None:
         with closing(http.client.HTTPConnection(address, timeout=15)) as connection:
-            while not stop.wait(PAUSE_S):
+            while not stop.wait(REQUEST_INTERVAL_S):
                 started_s, failure = time.monotonic(), ""
                 try:
                     connection.request("GET", path, headers={"Host": f"{app}.flynn.test"})
@@ -80,7 +80,7 @@ class SingletonMonitor:
             yield
 
     def ignore(self, address: str, duration_s: float) -> None:
-        """Discard the ticks of one node for a while."""
+        """Discard the ticks of one node for `duration_s`."""
         self._ignored_until_s[address] = time.monotonic() + duration_s
 
     def is_silent(self) -> bool:
@@ -95,7 +95,7 @@ class SingletonMonitor:
 
 @contextmanager
 def _threads(targets: Sequence[Callable[[], None]], stop: threading.Event) -> Iterator[None]:
-    threads = [threading.Thread(target=act) for act in targets]
+    threads = [threading.Thread(target=target) for target in targets]
     for thread in threads:
         thread.start()
     try:

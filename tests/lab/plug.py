@@ -1,16 +1,16 @@
-"""Inject faults into a cluster at random moments, round after round: `make plug-test ROUNDS=20 SEED=1 NODES=3`.
+"""Inject faults into a cluster at random moments, in rounds: `make plug-test ROUNDS=20 SEED=1 NODES=3`.
 
-Clients request pages and append to a diary on a volume, while an operator sets variables, scales, deploys and pushes.
+Clients request pages and append to a journal on a volume, while an operator sets variables, scales, deploys and pushes.
 Each round injects one of `FAULTS`, at a random moment or in the middle of one of those commands. A round passes if:
 
 - `hostd doctor` on an unaffected node names the fault while it lasts.
 - Within `RECOVERY_TIMEOUT_S` after the fault ends, without operator action, every node is healthy and serves the page,
-  every formation is as requested, and nothing is left over.
-- No acknowledged command or diary line is lost, every response came from the requested app, and the singleton never ran
-  twice.
+  every formation is as requested, and no job resources have leaked.
+- No acknowledged command or journal line is lost, every response came from the requested app, and two singleton
+  processes never ran at once.
 
-Sometimes a node never returns from a power cut. The others must recover without it, and the diary must wait if its
-volume was there. In the next round a fresh machine joins, and the power is cut in the middle of that.
+Sometimes a node never returns from a power cut. The others must recover without it, and the journal must wait if its
+volume was on that node. In the next round a fresh machine joins, and the power is cut during the join.
 """
 
 from __future__ import annotations
@@ -50,19 +50,19 @@ from vagrant.lab.sandbox import ROOT, sh
 RECOVERY_TIMEOUT_S = 180.0
 COMMAND_TIMEOUT_S = 90.0
 DIAGNOSIS_TIMEOUT_S = 60.0
-THAW_S = 3.0
+THAW_GRACE_S = 3.0
 """How long a frozen singleton may run after the thaw before it is killed."""
 CLOCK_OFFSETS_S = (60, 2 * 86400, -100 * 86400)
-UNREACHABLE = ("node-down", "node-unreachable")
+UNREACHABLE_KINDS = ("node-down", "node-unreachable")
 ROUTER_ERRORS = (502, 503, 504)
-APP = Path(__file__).with_name("page")
-SETUP = """
+APP_DIR = Path(__file__).with_name("page")
+SETUP_SCRIPT = """
 set -e
 flynn key-add - <<<"$1"
-for app in page diary other notes; do flynn create -r '' $app; done
+for app in page journal other notes; do flynn create -r '' $app; done
 flynn -a page env set "MONITOR_ADDRESS=$2"
 """
-PUSH = """
+PUSH_SCRIPT = """
 set -e
 cd "$(mktemp -d)"
 install -m 600 /dev/stdin key <<<"$1"
@@ -103,34 +103,34 @@ class Workload:
         self.lab = lab
         self.rng = random.Random(seed)
         self.stop = threading.Event()
-        self.operator = threading.Lock()
-        self.next_command, self.running = "", ""
+        self.operator_lock = threading.Lock()
+        self.next_command, self.running_command = "", ""
         """The command that the operator must run next, and the one that is running."""
         self.numbers = itertools.count(1)
         self.key = lab.directory / "key"
         sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(self.key))
-        self.joining: Machine | None = None
+        self.joining_machine: Machine | None = None
         self.join_command = ""
-        """The command that joins `joining` to the cluster."""
+        """The command that joins `joining_machine` to the cluster."""
         self.lost_node = ""
         """The node that never returned."""
         self.response_times_s: list[float] = []
         self.failures = 0
-        self.misrouted: list[str] = []
-        self.diagnoses_s: list[float] = []
-        self.has_diary = True
-        self.diary: list[str] = []
-        self.scale, self.version, self.pushed = ExpectedValue("3"), ExpectedValue("0"), ExpectedValue("0")
-        self.notes: list[Operation] = []
+        self.misrouted_responses: list[str] = []
+        self.diagnosis_times_s: list[float] = []
+        self.has_journal = True
+        self.journal: list[str] = []
+        self.scale, self.version, self.pushed_version = ExpectedValue("3"), ExpectedValue("0"), ExpectedValue("0")
+        self.env_operations: list[Operation] = []
         self.monitor = SingletonMonitor(f"198.18.{lab.number}.1")
         self.etcd = etcd
 
     def nodes(self) -> list[Machine]:
-        """Return the cluster's machines that are on."""
-        return [machine for machine in self.lab.machines() if machine.pid and machine != self.joining]
+        """Return the cluster's machines that are powered on."""
+        return [machine for machine in self.lab.machines() if machine.pid and machine != self.joining_machine]
 
     @contextmanager
-    def started(self) -> Iterator[None]:
+    def running(self) -> Iterator[None]:
         threads = [
             threading.Thread(target=self._repeat, args=(action,))
             for action in (self._request_page, self._write, self._operate)
@@ -159,7 +159,9 @@ class Workload:
             response = connection.getresponse()
             sender = response.getheader("X-App")
             if sender != app and (sender or response.status not in ROUTER_ERRORS):
-                self.misrouted.append(f"{machine.name} responded for {app} with {response.status} from {sender}")
+                self.misrouted_responses.append(
+                    f"{machine.name} responded for {app} with {response.status} from {sender}"
+                )
             return response.read().decode() or "done" if response.status == 200 else ""
         except (OSError, http.client.HTTPException):
             return ""
@@ -174,15 +176,17 @@ class Workload:
 
     def _write(self, machine: Machine) -> None:
         line = f"{time.monotonic():.6f}"
-        if self.fetch(machine, "diary", f"/{line}", "POST"):
-            self.diary.append(line)
+        if self.fetch(machine, "journal", f"/{line}", "POST"):
+            self.journal.append(line)
 
     def _operate(self, machine: Machine) -> None:
         """Run the next operator command."""
         number = str(next(self.numbers))
-        with self.operator:
-            self.running = self.next_command or self.rng.choices([*COMMAND_WEIGHTS], [*COMMAND_WEIGHTS.values()])[0]
-            match self.running:
+        with self.operator_lock:
+            self.running_command = (
+                self.next_command or self.rng.choices([*COMMAND_WEIGHTS], [*COMMAND_WEIGHTS.values()])[0]
+            )
+            match self.running_command:
                 case "scale":
                     count = self.rng.choice(sorted({"1", "2", "3", "4"} - {self.scale.acknowledged}))
                     self._change_setting(self.scale, count, machine, "flynn", "-a", "page", "scale", f"web={count}")
@@ -191,7 +195,7 @@ class Workload:
                         self.version, number, machine, "flynn", "-a", "page", "env", "set", f"VERSION={number}"
                     )
                 case "push":
-                    self._change_setting(self.pushed, number, machine, *self.push("page", number, machine))
+                    self._change_setting(self.pushed_version, number, machine, *self.push("page", number, machine))
                 case "join":
                     with suppress(AssertionError):
                         self.join()
@@ -199,17 +203,17 @@ class Workload:
                     self._record_env_operation(machine, "put", number, "set", f"NOTE={number}")
                 case "get":
                     self._record_env_operation(machine, "get", None, "get", "NOTE")
-            self.running = ""
+            self.running_command = ""
 
     def push(self, app: str, number: str, node: Machine) -> tuple[str, ...]:
         """Return the command that pushes the page to an app through one node."""
-        return "bash", "-c", PUSH, "bash", self.key.read_text(), str(APP), number, node.address, app
+        return "bash", "-c", PUSH_SCRIPT, "bash", self.key.read_text(), str(APP_DIR), number, node.address, app
 
     def wait_for(self, command: str, rng: random.Random) -> None:
         """Make the operator run this command, and return at a random moment while it runs."""
         self.next_command = command
-        while self.running != command:
-            while self.running != command:
+        while self.running_command != command:
+            while self.running_command != command:
                 time.sleep(0.01)
             time.sleep(rng.uniform(0, MIN_DURATION_S[command]))
         self.next_command = ""
@@ -219,37 +223,39 @@ class Workload:
         nodes = self.nodes()
         nodes[0].run("hostd", "remove", "--force", self.lost_node)
         self.join_command = json.loads(nodes[-1].run("hostd", "token", "--json"))["line"]
-        self.joining, self.lost_node = self.lab.add(), ""
+        self.joining_machine, self.lost_node = self.lab.add(), ""
 
     def join(self) -> None:
         """Join the new machine, if there is one. The same command resumes an interrupted join."""
-        if self.joining:
-            succeeded, output = try_command(self.joining, "bash", "-o", "pipefail", "-c", self.join_command)
-            assert succeeded, f"{self.joining.name} failed to join: {output}"
-            self.joining = None
+        if self.joining_machine:
+            succeeded, output = try_command(self.joining_machine, "bash", "-o", "pipefail", "-c", self.join_command)
+            assert succeeded, f"{self.joining_machine.name} failed to join: {output}"
+            self.joining_machine = None
 
-    def reset_diary(self) -> None:
-        """Start the diary on an empty volume, as the operator must after its node is lost."""
+    def reset_journal(self) -> None:
+        """Start the journal on an empty volume, as the operator must after its node is lost."""
         node = self.nodes()[0]
-        volumes = json.loads(node.run("flynn", "-a", "diary", "volume", "--json", timeout_s=COMMAND_TIMEOUT_S))
-        if self.fetch(node, "diary", "/diary"):
-            self.misrouted.append("the diary responds although its volume is lost")
+        volumes = json.loads(node.run("flynn", "-a", "journal", "volume", "--json", timeout_s=COMMAND_TIMEOUT_S))
+        if self.fetch(node, "journal", "/journal"):
+            self.misrouted_responses.append("the journal responds although its volume is lost")
         assert volumes[0]["problem"], f"flynn volume reports no problem: {volumes}"
-        self.diary.clear()
-        self.has_diary = True
-        node.run("flynn", "-a", "diary", "volume", "reset", "diary", "-y", timeout_s=COMMAND_TIMEOUT_S)
+        self.journal.clear()
+        self.has_journal = True
+        node.run("flynn", "-a", "journal", "volume", "reset", "journal", "-y", timeout_s=COMMAND_TIMEOUT_S)
 
-    def diary_nodes(self) -> list[str]:
-        """Return the names of the nodes that store the diary's volume."""
+    def journal_nodes(self) -> list[str]:
+        """Return the names of the nodes that store the journal's volume."""
         volumes = "root/var/lib/hostd/volumes"
-        return [node.name for node in self.nodes() if any(Path("/proc", str(node.pid), volumes).glob("diary.diary+*"))]
+        return [
+            node.name for node in self.nodes() if any(Path("/proc", str(node.pid), volumes).glob("journal.journal+*"))
+        ]
 
-    def lose(self, machine: Machine, diary_nodes: list[str]) -> None:
-        """Destroy a machine that is off."""
+    def destroy_node(self, machine: Machine, journal_nodes: list[str]) -> None:
+        """Destroy a machine that is powered off."""
         shutil.rmtree(machine.directory)
         self.lost_node = machine.name
-        if machine.name in diary_nodes:
-            self.has_diary = False
+        if machine.name in journal_nodes:
+            self.has_journal = False
 
     def has_two_copies(self) -> bool:
         """Return whether every blob is on two nodes, so that one node can be lost."""
@@ -268,7 +274,7 @@ class Workload:
         observed = Observation(output.strip()) if succeeded and kind == "get" else None
         if "is not set" in output:
             succeeded, observed = True, Observation(None)
-        self.notes.append(
+        self.env_operations.append(
             Operation(
                 client=0,
                 kind=kind,
@@ -284,14 +290,15 @@ class Workload:
 
     def violations(self) -> Iterator[str]:
         """Describe each acknowledged write that was lost, misrouted response, and overlap of singletons."""
-        for violation in check(self.notes):
+        for violation in check(self.env_operations):
             yield f"variables: {violation}"
-        if self.misrouted:
-            yield f"{len(self.misrouted)} responses came from the wrong app, such as: {self.misrouted[0]}"
-        acknowledged = set(self.diary if self.has_diary else ())  # copy first, because the writer keeps running
-        written = self.fetch(self.nodes()[0], "diary", "/diary").split()
-        if missing := sorted(acknowledged - set(written)):
-            yield f"the diary lacks {len(missing)} of {len(acknowledged)} lines, such as {missing[:3]}"
+        if self.misrouted_responses:
+            count, example = len(self.misrouted_responses), self.misrouted_responses[0]
+            yield f"{count} responses came from the wrong app, such as: {example}"
+        acknowledged = set(self.journal if self.has_journal else ())  # copy first, because the writer keeps running
+        written_lines = self.fetch(self.nodes()[0], "journal", "/journal").split()
+        if missing := sorted(acknowledged - set(written_lines)):
+            yield f"the journal lacks {len(missing)} of {len(acknowledged)} lines, such as {missing[:3]}"
         yield from (f"two clocks ran {overlap}" for overlap in self.monitor.overlaps())
 
 
@@ -299,7 +306,7 @@ def try_command(machine: Machine, *args: str) -> tuple[bool, str]:
     """Run a command, and return whether it succeeded and its output."""
     try:
         result = machine.try_run(*args, timeout_s=COMMAND_TIMEOUT_S)
-    except (AssertionError, subprocess.TimeoutExpired) as error:  # the machine is off, or the command hung
+    except (AssertionError, subprocess.TimeoutExpired) as error:  # the machine is powered off, or the command hung
         return False, str(error)
     return result.status == 0, result.out if result.status == 0 else result.text
 
@@ -323,34 +330,38 @@ def findings_of(machine: Machine) -> list[dict[str, str]]:
 
 
 def recovery_problems(workload: Workload) -> Iterator[str]:
-    """Describe what has not recovered yet or is left over. The slow checks come last."""
+    """Describe each recovery failure and leaked resource. The slow checks come last."""
     machines = workload.lab.machines()
-    up: Counter[str] = Counter()
+    up_counts: Counter[str] = Counter()
     for machine in machines:
         if not workload.fetch(machine, "page"):
             yield f"{machine.name} does not serve the page"
         jobs = {job.spec.id: job for job in jobs_on(machine)}
-        up.update(job.spec.labels.get("type", "") for job in jobs.values() if belongs_to("page", job) and job.is_up)
+        up_counts.update(
+            job.spec.labels.get("type", "") for job in jobs.values() if belongs_to("page", job) and job.is_up
+        )
         leftovers = {path.name for path in Path(f"/proc/{machine.pid}/root/var/lib/hostd/jobs").iterdir()}
         for tree in ("memory", ""):  # of cgroup v1 or v2
             leftovers |= {path.name for path in Path("/sys/fs/cgroup", tree, machine.link, "hostd").glob("*/")}
         yield from (f"{machine.name} has leftovers of job {name}" for name in leftovers - set(jobs))
-    if not workload.has_diary and not workload.lost_node:
-        workload.reset_diary()
-    if workload.has_diary and not workload.fetch(machines[0], "diary", "/diary"):
-        yield "the diary does not respond"
+    if not workload.has_journal and not workload.lost_node:
+        workload.reset_journal()
+    if workload.has_journal and not workload.fetch(machines[0], "journal", "/journal"):
+        yield "the journal does not respond"
     formation = json.loads(machines[0].run("flynn", "-a", "page", "scale", "--json", timeout_s=COMMAND_TIMEOUT_S))
     if not workload.scale.may_be(str(formation.get("web"))):
         yield f"the formation is {formation}, expected {workload.scale}"
-    if up != formation:
-        yield f"{dict(up)} are up, not {formation}"
-    version, _, pushed = workload.fetch(machines[0], "page").partition(" ")
-    if not (workload.version.may_be(version) and workload.pushed.may_be(pushed)):
-        yield f"the page shows {version} and {pushed}, expected {workload.version} and {workload.pushed}"
+    if up_counts != formation:
+        yield f"{dict(up_counts)} are up, not {formation}"
+    version, _, pushed_version = workload.fetch(machines[0], "page").partition(" ")
+    if not (workload.version.may_be(version) and workload.pushed_version.may_be(pushed_version)):
+        yield (
+            f"the page shows {version} and {pushed_version}, expected {workload.version} and {workload.pushed_version}"
+        )
     for machine in machines:
         for finding in findings_of(machine):
             is_expected = finding["node"] == workload.lost_node or (
-                finding["app"] == "diary" and not workload.has_diary
+                finding["app"] == "journal" and not workload.has_journal
             )
             if not (workload.lost_node and is_expected):
                 yield f"{machine.name}: {finding['message']}"
@@ -361,7 +372,7 @@ def belongs_to(app: str, job: Job) -> bool:
 
 
 def choose_victims(workload: Workload, rng: random.Random, target: str) -> list[Machine]:
-    """Choose the machines that the fault hits; at least one of them is a node."""
+    """Choose the machines to inject the fault into. At least one of them is a node."""
     machines, nodes = workload.lab.machines(), workload.nodes()
     match target:
         case "one":
@@ -369,8 +380,8 @@ def choose_victims(workload: Workload, rng: random.Random, target: str) -> list[
         case "two":
             return rng.sample(machines, min(2, len(machines)))
         case "the store's leader" if workload.etcd:
-            workload.etcd.kill(leading := workload.etcd.leader())
-            workload.etcd.start(leading)
+            workload.etcd.kill(etcd_leader := workload.etcd.leader())
+            workload.etcd.start(etcd_leader)
             return [rng.choice(nodes)]
         case "the store's leader":
             leader = nodes[0].request("discovery/discovery.sock", "/status", StoreStatus).leader_id
@@ -385,7 +396,7 @@ def choose_victims(workload: Workload, rng: random.Random, target: str) -> list[
 
 @dataclass(frozen=True)
 class Round:
-    """Which fault hits which machines during which command, and whether one of them never returns."""
+    """The parameters of a round: the fault, its target, the concurrent command, and whether a node is lost."""
 
     fault: str
     target: str
@@ -413,7 +424,7 @@ def random_round(rng: random.Random, workload: Workload, faults: Sequence[str]) 
 def expect_diagnosis(workload: Workload, victims: Sequence[Machine], kinds: Collection[str]) -> None:
     """Wait until doctor, on a node that is not a victim, reports one of these kinds for every victim."""
     observer = next(node for node in workload.nodes() if node not in victims)
-    names = {victim.name for victim in victims if victim != workload.joining}
+    names = {victim.name for victim in victims if victim != workload.joining_machine}
 
     def is_reported() -> bool:
         findings = findings_of(observer)
@@ -422,24 +433,24 @@ def expect_diagnosis(workload: Workload, victims: Sequence[Machine], kinds: Coll
 
     started_s = time.monotonic()
     wait_until(f"doctor on {observer.name} reports {kinds} for {names}", is_reported, DIAGNOSIS_TIMEOUT_S)
-    workload.diagnoses_s.append(time.monotonic() - started_s)
+    workload.diagnosis_times_s.append(time.monotonic() - started_s)
 
 
 @contextmanager
 def power_cut(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
-    diary_nodes = workload.diary_nodes()
+    journal_nodes = workload.journal_nodes()
     cut_power(victims)
-    off = rng.sample(victims, len(victims))
-    lost = [off.pop()] if round.loses_one else []
+    stopped_machines = rng.sample(victims, len(victims))
+    lost_machines = [stopped_machines.pop()] if round.loses_one else []
     if not workload.nodes():  # doctor needs a node to run on
-        first = next(machine for machine in off if machine != workload.joining)
+        first = next(machine for machine in stopped_machines if machine != workload.joining_machine)
         first.power_on()
-        off.remove(first)
-    expect_diagnosis(workload, off + lost, UNREACHABLE)
-    for machine in lost:
-        workload.lose(machine, diary_nodes)
+        stopped_machines.remove(first)
+    expect_diagnosis(workload, stopped_machines + lost_machines, UNREACHABLE_KINDS)
+    for machine in lost_machines:
+        workload.destroy_node(machine, journal_nodes)
     yield
-    for machine in off:
+    for machine in stopped_machines:
         machine.power_on()
         time.sleep(rng.uniform(0, 2))
 
@@ -447,11 +458,11 @@ def power_cut(workload: Workload, rng: random.Random, round: Round, victims: lis
 @contextmanager
 def freeze(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
     victims[0].freeze()
-    expect_diagnosis(workload, victims, UNREACHABLE)
+    expect_diagnosis(workload, victims, UNREACHABLE_KINDS)
     time.sleep(rng.choice((0, 12)))  # shorter or longer than a lease
     yield
     # No timer fires while everything is stopped. A singleton resumes together with the spawner, which then kills it.
-    workload.monitor.ignore(victims[0].address, THAW_S)
+    workload.monitor.ignore(victims[0].address, THAW_GRACE_S)
     victims[0].thaw()
 
 
@@ -476,21 +487,21 @@ def store_cut(workload: Workload, rng: random.Random, round: Round, victims: lis
     """Cut a node off from the store, so that its router's table is stale while another node reassigns its ports."""
     workload.lab.cut_store(victims[0].name)
     expect_diagnosis(workload, victims, ("store",))
-    rebooted = rng.choice([node for node in workload.nodes() if node not in victims])
-    rebooted.power_on()
+    rebooted_node = rng.choice([node for node in workload.nodes() if node not in victims])
+    rebooted_node.power_on()
     with suppress(AssertionError):  # whether jobs return to that node is up to the scheduler
-        wait_until("the rebooted node runs an app", lambda: serves_an_app(rebooted), 20)
+        wait_until("the rebooted node runs an app", lambda: serves_an_app(rebooted_node), 20)
     yield
     workload.lab.heal()
 
 
 @contextmanager
 def rebuild(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
-    """Replace a node with an empty machine of the same name and join that; the operator's steps are part of it."""
-    diary_nodes = workload.diary_nodes()
+    """Replace a node with an empty machine of the same name, including the operator's steps to join it."""
+    journal_nodes = workload.journal_nodes()
     cut_power(victims)
-    workload.lose(victims[0], diary_nodes)
-    expect_diagnosis(workload, victims, UNREACHABLE)
+    workload.destroy_node(victims[0], journal_nodes)
+    expect_diagnosis(workload, victims, UNREACHABLE_KINDS)
     yield
     workload.prepare_replacement()
 
@@ -498,7 +509,7 @@ def rebuild(workload: Workload, rng: random.Random, round: Round, victims: list[
 @contextmanager
 def new_address(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
     cut_power(victims)
-    expect_diagnosis(workload, victims, UNREACHABLE)
+    expect_diagnosis(workload, victims, UNREACHABLE_KINDS)
     yield
     victims[0].change_address()
 
@@ -531,16 +542,16 @@ class RecoveryTimes:
 
 def recover(workload: Workload, deadline_s: float) -> tuple[list[str], str]:
     """Wait for full recovery. Return the problems that remain at the deadline, and the last problem to clear."""
-    problems, last = ["nothing"], ""
+    problems, last_problem = ["nothing"], ""
     while problems and time.monotonic() < deadline_s:
-        last = problems[0]
+        last_problem = problems[0]
         try:
             workload.join()
             problems = list(itertools.islice(recovery_problems(workload), 1))
         except (AssertionError, ServiceError, OSError, ValueError, subprocess.TimeoutExpired) as error:
             problems = [str(error)]
         time.sleep(0.5 * len(problems))
-    return problems, last
+    return problems, last_problem
 
 
 def run_round(workload: Workload, rng: random.Random, round: Round, times: RecoveryTimes) -> list[str]:
@@ -548,7 +559,7 @@ def run_round(workload: Workload, rng: random.Random, round: Round, times: Recov
     print(round, end=": ", flush=True)
     if round.during == "join":
         workload.prepare_replacement()
-    with workload.operator:
+    with workload.operator_lock:
         for machine in workload.nodes() if round.fault == "clock" else ():
             if machine.install_clock() and (problems := recover(workload, time.monotonic() + RECOVERY_TIMEOUT_S)[0]):
                 return problems
@@ -559,10 +570,10 @@ def run_round(workload: Workload, rng: random.Random, round: Round, times: Recov
         time.sleep(rng.uniform(0, 4))
     with FAULTS[round.fault](workload, rng, round, victims):
         time.sleep(rng.uniform(0, 10))
-        workload.next_command = "nothing"  # from here on the desired state stays the same
+        workload.next_command = "nothing"  # keep the desired state constant during recovery
         started_s = time.monotonic()
-    with workload.operator:
-        problems, last = recover(workload, started_s + RECOVERY_TIMEOUT_S)
+    with workload.operator_lock:
+        problems, last_problem = recover(workload, started_s + RECOVERY_TIMEOUT_S)
         workload.next_command = ""
         times.recovery_s.append(time.monotonic() - started_s)
         times.first_response_s.append(
@@ -570,8 +581,9 @@ def run_round(workload: Workload, rng: random.Random, round: Round, times: Recov
         )
         names = "".join(victim.name for victim in victims)
         print(
-            f"[{names}] diagnosed in {workload.diagnoses_s[-1]:.1f} s, {times.first_response_s[-1]:.1f} s to respond, "
-            f"{times.recovery_s[-1]:.1f} s to full recovery; last to recover: {last[:200]}",
+            f"[{names}] diagnosed in {workload.diagnosis_times_s[-1]:.1f} s, "
+            f"{times.first_response_s[-1]:.1f} s to respond, "
+            f"{times.recovery_s[-1]:.1f} s to full recovery; last to recover: {last_problem[:200]}",
             flush=True,
         )
         return problems or list(workload.violations())
@@ -584,12 +596,14 @@ def create_cluster(workload: Workload, count: int) -> None:
         workload.lab["a"].run("make", "up", cwd=str(ROOT))
     while len(nodes := workload.lab.machines()) < count:
         workload.lab.add_node()
-    nodes[0].run("bash", "-c", SETUP, "bash", workload.key.with_suffix(".pub").read_text(), workload.monitor.address)
-    for app in ("page", "diary", "other"):
+    nodes[0].run(
+        "bash", "-c", SETUP_SCRIPT, "bash", workload.key.with_suffix(".pub").read_text(), workload.monitor.address
+    )
+    for app in ("page", "journal", "other"):
         nodes[0].run(*workload.push(app, "0", nodes[0]))
     nodes[0].run("flynn", "-a", "page", "scale", "web=3", "clock=singleton")
     nodes[0].run("flynn", "-a", "other", "scale", "web=2")
-    nodes[0].run("flynn", "-a", "diary", "volume", "add", "diary:/data")
+    nodes[0].run("flynn", "-a", "journal", "volume", "add", "journal:/data")
 
 
 def run(
@@ -604,18 +618,18 @@ def run(
     """Create a cluster and run the rounds until one fails. `None` is a random round. Return the problems found."""
     rng, times, workload = random.Random(seed), RecoveryTimes(), Workload(lab, seed, etcd)
     create_cluster(workload, nodes)
-    with workload.started():
-        with workload.operator:
+    with workload.running():
+        with workload.operator_lock:
             if problems := recover(workload, time.monotonic() + RECOVERY_TIMEOUT_S)[0]:
                 return problems
         for number, round in enumerate(rounds, 1):
             print(f"round {number}: ", end="")
             if problems := run_round(workload, rng, round or random_round(rng, workload, faults), times):
                 break
-    print(f"{number} rounds; {times}; slowest diagnosis: {max(workload.diagnoses_s):.1f} s")
+    print(f"{number} rounds; {times}; slowest diagnosis: {max(workload.diagnosis_times_s):.1f} s")
     print(f"requests served: {len(workload.response_times_s)}, failed: {workload.failures}")
-    print(f"lines in the diary: {len(workload.diary)}")
-    print(f"variables set and read: {len(workload.notes)}; clock processes: {len(workload.monitor.lifetimes)}")
+    print(f"lines in the journal: {len(workload.journal)}")
+    print(f"variables set and read: {len(workload.env_operations)}; clock processes: {len(workload.monitor.lifetimes)}")
     return problems
 
 

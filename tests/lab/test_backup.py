@@ -14,9 +14,9 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1500)]
-FILE = "/root/cluster.tar.zst"
+BACKUP_FILE = "/root/cluster.tar.zst"
 USER_FILES = (".flynnrc", ".ssh", "hello")
-WITH_VOLUME = """
+ADD_VOLUME_SCRIPT = """
 import msgspec
 from controller.cli.app import current_release
 from controller.cli.deployment import deploy
@@ -31,7 +31,7 @@ web = msgspec.structs.replace(current.processes["web"], volumes=(volume,))
 new = NewRelease(artifact_ids=current.artifact_ids, processes={"web": web})
 deploy(session, session.request("POST", session.app_path("releases"), Release, new))
 """
-INTERRUPTED = """
+INTERRUPTED_RESTORE = """
 hostd restore "$1" >log 2>&1 &
 renice -n -19 $$ >/dev/null # otherwise a busy machine sends the signal after the restore has finished
 until grep -q "$2" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
@@ -46,7 +46,7 @@ GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=yes' git push flynn main
 """
 
 
-def in_app(machine: Machine, script: str) -> str:
+def run_in_app(machine: Machine, script: str) -> str:
     """Run a script in a job of the app, on the machine that has its volume."""
     jobs = json.loads(machine.run("hostd", "ps", "--json"))
     job = next(job["spec"]["id"] for job in jobs if job["spec"]["id"].startswith("hello-web"))
@@ -56,52 +56,50 @@ def in_app(machine: Machine, script: str) -> str:
 @pytest.fixture(scope="module")
 def saved_files(lab: Lab, node: Machine, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Back up and destroy a cluster. Return a directory with the backup and the user's keys and repository."""
-    other = lab.add_node()
+    other_node = lab.add_node()
     node.run("hostd", "drain", node.name)  # place the volume on the other node
-    node.run("/opt/hostd/venv/bin/python", "-c", WITH_VOLUME)
-    in_app(other, "echo saved >/data/note")
-    node.run("hostd", "backup", FILE)
-    refused = node.try_run("hostd", "backup", FILE)
-    assert (refused.status, "exists" in refused.text) == (75, True)
+    node.run("/opt/hostd/venv/bin/python", "-c", ADD_VOLUME_SCRIPT)
+    run_in_app(other_node, "echo saved >/data/note")
+    node.run("hostd", "backup", BACKUP_FILE)
+    refusal = node.try_run("hostd", "backup", BACKUP_FILE)
+    assert (refusal.status, "exists" in refusal.text) == (75, True)
     directory = tmp_path_factory.mktemp("saved")
-    for name in (Path(FILE).name, *USER_FILES):
+    for name in (Path(BACKUP_FILE).name, *USER_FILES):
         copy_path(Path(f"/proc/{node.pid}/root/root/{name}"), directory / name)
-    cut_power([node, other])
-    for machine in (node, other):
+    cut_power([node, other_node])
+    for machine in (node, other_node):
         shutil.rmtree(machine.directory)
     return directory
 
 
 def copy_path(source: Path, target: Path) -> None:
     if source.is_dir():
-        shutil.copytree(source, target, dirs_exist_ok=True)  # flynn has created ~/.ssh already
+        shutil.copytree(source, target, dirs_exist_ok=True)  # flynn has already created ~/.ssh
     else:
         shutil.copy2(source, target)
 
 
 def test_fresh_node_restores_the_lost_cluster(lab: Lab, saved_files: Path) -> None:
-    fresh = lab.add_node()
-    home = Path(f"/proc/{fresh.pid}/root/root")
-    copy_path(saved_files / Path(FILE).name, home / Path(FILE).name)
+    new_node = lab.add_node()
+    home = Path(f"/proc/{new_node.pid}/root/root")
+    copy_path(saved_files / Path(BACKUP_FILE).name, home / Path(BACKUP_FILE).name)
     assert (home / ".flynnrc").read_text() != (saved_files / ".flynnrc").read_text()
-    for trigger in (
-        "run-app controller",
-        "^Restored volume ",
-    ):  # first while the platform is down, then while apps are partly restored
-        fresh.run("bash", "-c", INTERRUPTED, "-", FILE, trigger)
-    fresh.run("hostd", "restore", FILE)
+    # Interrupt the restore first while the platform is down, then while apps are partly restored.
+    for trigger in ("run-app controller", "^Restored volume "):
+        new_node.run("bash", "-c", INTERRUPTED_RESTORE, "-", BACKUP_FILE, trigger)
+    new_node.run("hostd", "restore", BACKUP_FILE)
     assert (home / ".flynnrc").read_text() == (saved_files / ".flynnrc").read_text()
-    wait_until("the app serves", lambda: is_serving(fresh), 60)
-    assert in_app(fresh, "cat /data/note") == "saved\n"
+    wait_until("the app serves", lambda: is_serving(new_node), 60)
+    assert run_in_app(new_node, "cat /data/note") == "saved\n"
     for name in (".ssh", "hello"):
         copy_path(saved_files / name, home / name)
-    fresh.run("bash", "-c", PUSH)
-    assert fresh.run("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1") == "Again\n"
-    assert in_app(fresh, "cat /data/note") == "saved\n"
-    refused = fresh.try_run("hostd", "restore", FILE)
-    assert (refused.status, "already has apps, including hello" in refused.text) == (75, True)
-    fresh.run("hostd", "restore", "--remove-apps", FILE)
-    wait_until("the app serves the restored version", lambda: is_serving(fresh), 60)
+    new_node.run("bash", "-c", PUSH)
+    assert new_node.run("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1") == "Again\n"
+    assert run_in_app(new_node, "cat /data/note") == "saved\n"
+    refusal = new_node.try_run("hostd", "restore", BACKUP_FILE)
+    assert (refusal.status, "already has apps, including hello" in refusal.text) == (75, True)
+    new_node.run("hostd", "restore", "--remove-apps", BACKUP_FILE)
+    wait_until("the app serves the restored version", lambda: is_serving(new_node), 60)
 
 
 def test_plain_directory_volume_can_be_exported_and_imported(lab: Lab) -> None:
@@ -113,4 +111,4 @@ def test_plain_directory_volume_can_be_exported_and_imported(lab: Lab) -> None:
     machine.run("bash", "-c", f"set -o pipefail; {curl} -X POST {url}/one/content | {curl} -T - {url}/two/content")
     output = machine.run(*run, "-v", "two:/data", "--", "sh", "-c", "cat /data/x/y; stat -c %u:%g /data/x/y")
     assert output == "hello\n5:6\n"
-    wait_until("no copy is left", lambda: json.loads(machine.run("hostd", "volume", "snapshots", "--json")) == [])
+    wait_until("no snapshot remains", lambda: json.loads(machine.run("hostd", "volume", "snapshots", "--json")) == [])

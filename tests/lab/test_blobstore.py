@@ -14,7 +14,7 @@ from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ProcessResult
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1500)]
-WITH_KEYS = """
+SWITCH_TO_S3_SCRIPT = """
 read AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
 export AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
 exec hostd blobstore s3 "$1"
@@ -29,7 +29,7 @@ def s3(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]
 
 
 def switch_to_s3(machine: Machine, s3: S3Server, secret: str) -> ProcessResult:
-    return machine.try_run("sh", "-c", WITH_KEYS, "-", s3.access().url, stdin=f"{s3.key} {secret}\n")
+    return machine.try_run("sh", "-c", SWITCH_TO_S3_SCRIPT, "-", s3.access().url, stdin=f"{s3.key} {secret}\n")
 
 
 def push(machine: Machine) -> ProcessResult:
@@ -37,26 +37,26 @@ def push(machine: Machine) -> ProcessResult:
 
 
 def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Server) -> None:
-    other = lab.add_node()
-    refused = switch_to_s3(node, s3, "wrong")
-    assert (refused.status, "signature" in refused.text) == (69, True)
-    assert "on the nodes' disks" in other.run("hostd", "blobstore")
+    other_node = lab.add_node()
+    refusal = switch_to_s3(node, s3, "wrong")
+    assert (refusal.status, "signature" in refusal.text) == (69, True)
+    assert "on the nodes' disks" in other_node.run("hostd", "blobstore")
     assert s3.objects() == {}
 
-    result = switch_to_s3(other, s3, s3.secret)
+    result = switch_to_s3(other_node, s3, s3.secret)
     assert (result.status, "Blobs are in" in result.out) == (0, True), result.text
     wait_until("all blobs have moved", lambda: node.try_run("hostd", "blobstore").out.endswith("MiB.\n"), 120)
     assert push(node).status == 0
     node.run("flynn", "-a", "hello", "scale", "web=4")
-    wait_until("both nodes serve", lambda: is_serving(node) and is_serving(other), 60)
+    wait_until("both nodes serve", lambda: is_serving(node) and is_serving(other_node), 60)
     assert s3.secret not in node.run("hostd", "ps", "--json") + node.run("sh", "-c", "cat /var/lib/hostd/*.log")
 
     s3.pause()
-    cut_power([node, other])
+    cut_power([node, other_node])
     node.power_on()
-    other.power_on()
-    wait_until("both nodes serve while S3 is down", lambda: is_serving(node) and is_serving(other), 120)
-    wait_until("git-receive is back", lambda: "cannot be used: no response" in push(node).text, 300)
+    other_node.power_on()
+    wait_until("both nodes serve while S3 is down", lambda: is_serving(node) and is_serving(other_node), 120)
+    wait_until("a push reports the S3 outage", lambda: "cannot be used: no response" in push(node).text, 300)
     s3.resume()
     wait_until("a push works again", lambda: push(node).status == 0, 300)
 

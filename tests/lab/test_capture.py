@@ -34,8 +34,8 @@ PLATFORM = ("controller", "blobstore", "gitreceive", "router")
 @contextmanager
 def capturing(lab: Lab, file: Path) -> Iterator[None]:
     """Write every packet between nodes a and b to `file`. Fails if tcpdump drops any."""
-    between = f"host {lab['a'].address} and host {lab['b'].address}"
-    tcpdump = ["tcpdump", "-i", "bridge", "-Z", "root", "-B", "262144", "-U", "-w", str(file), between]
+    capture_filter = f"host {lab['a'].address} and host {lab['b'].address}"
+    tcpdump = ["tcpdump", "-i", "bridge", "-Z", "root", "-B", "262144", "-U", "-w", str(file), capture_filter]
     with subprocess.Popen(["ip", "netns", "exec", lab.switch, *tcpdump], stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         try:
@@ -48,7 +48,7 @@ def capturing(lab: Lab, file: Path) -> Iterator[None]:
 
 
 def encodings(secret: str) -> list[bytes]:
-    """Return a secret as it is, and the part of its base64 form that is the same at each of the three alignments."""
+    """Return the plain secret, and the invariant part of its base64 form at each of the three alignments."""
     raw = secret.encode()
     return [raw, *(base64.b64encode(raw[skip : skip + (len(raw) - skip) // 3 * 3]) for skip in range(3))]
 
@@ -65,15 +65,15 @@ def platform_keys(machine: Machine) -> dict[str, str]:
     return {key: name for name, value in keys for key in re.findall("[0-9a-f]{32,}", value)}
 
 
-def is_served_by_both(machine: Machine, other: Machine) -> bool:
+def is_served_by_both(machine: Machine, other_node: Machine) -> bool:
     def names(node: Machine) -> set[str]:
         return {job.spec.labels["app_name"] for job in platform_jobs(node) if job.is_up}
 
-    return names(machine) == names(other) == set(PLATFORM)
+    return names(machine) == names(other_node) == set(PLATFORM)
 
 
 @pytest.fixture
-def other(lab: Lab, node: Machine) -> Iterator[Machine]:
+def other_node(lab: Lab, node: Machine) -> Iterator[Machine]:
     """A second node. The platform's logs are printed afterwards, which pytest shows if the test fails."""
     machine = lab.add_node()
     wait_until("the platform runs on both nodes", lambda: is_served_by_both(node, machine), 240)
@@ -83,8 +83,8 @@ def other(lab: Lab, node: Machine) -> Iterator[Machine]:
             print(member.name, job.spec.id, member.try_run("hostd", "log", job.spec.id).text[-2000:])
 
 
-def test_no_key_or_variable_crosses_between_nodes_in_clear(
-    lab: Lab, node: Machine, other: Machine, tmp_path: Path
+def test_no_key_or_variable_is_sent_between_nodes_in_cleartext(
+    lab: Lab, node: Machine, other_node: Machine, tmp_path: Path
 ) -> None:
     variable, source, cookie = (f"marker-{name}-{secrets.token_hex(12)}" for name in ("variable", "source", "cookie"))
     keys, file = platform_keys(node), tmp_path / "between.pcap"
@@ -92,22 +92,24 @@ def test_no_key_or_variable_crosses_between_nodes_in_clear(
 
     with capturing(lab, file):
         # Routers alternate between the nodes' instances, so one of two requests crosses to the other node.
-        for machine in (node, other):
+        for machine in (node, other_node):
             machine.run("flynn", "-a", "hello", "env", "set", f"MARKER_{machine.name.upper()}={variable}")
             for _ in range(2):
                 assert variable in machine.run("flynn", "-a", "hello", "env")
         for _ in range(2):
-            node.run("bash", "-c", PUSH, "bash", other.address, source)
-        other.run("hostd", "backup", "/root/backup.tar.zst")
-        for machine in (node, other) * 2:
+            node.run("bash", "-c", PUSH, "bash", other_node.address, source)
+        other_node.run("hostd", "backup", "/root/backup.tar.zst")
+        for machine in (node, other_node) * 2:
             machine.run("curl", "-fsS", "-H", "Host: hello.flynn.test", "-b", f"control={cookie}", "http://127.0.0.1")
-        # The positive control: requests from a router to an app on the other node do cross in clear.
+        # The positive control: requests from a router to an app on the other node are sent in cleartext.
         wait_until("the capture has the app's cookie", lambda: cookie.encode() in file.read_bytes(), 30)
 
     packets = file.read_bytes()
     print(f"captured {len(packets)} bytes, searched for {len(keys)} keys")
-    planted = keys | {variable: "the app's variable", source: "the app's source"}
-    assert [name for secret, name in planted.items() if any(form in packets for form in encodings(secret))] == []
-    # Slugs and bundles are compressed, so no marker would show. Their requests would.
+    planted_secrets = keys | {variable: "the app's variable", source: "the app's source"}
+    assert [
+        name for secret, name in planted_secrets.items() if any(form in packets for form in encodings(secret))
+    ] == []
+    # Slugs and bundles are compressed, which hides the markers. Check for their HTTP request lines instead.
     assert set(re.findall(rb"(?:GET|HEAD|PUT|POST|DELETE) /\S* HTTP/1\.1", packets)) == {b"GET / HTTP/1.1"}
     assert b"\r\n\r\n\0\r\nQUIT\n" in packets, "no push crossed from a router to the other node's git-receive"

@@ -1,4 +1,4 @@
-"""`flynn` and plain `git push` on a machine that is not a node, while the node that they were given is down."""
+"""`flynn` and plain `git push` work from a machine that is not a node, while their configured node is down."""
 
 from __future__ import annotations
 
@@ -41,12 +41,14 @@ def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, node: Machine)
     cluster = tomllib.loads(node.run("cat", ".flynnrc"))["cluster"][0]
     client.run("flynn", "cluster", "add", "-p", cluster["pin"], "-a", node.address, "lab", "flynn.test", cluster["key"])
 
-    def is_everywhere(app: str) -> bool:
+    def runs_on_every_node(app: str) -> bool:
         jobs = json.loads(client.run("flynn", "-a", app, "ps", "--json"))
         return len([job for job in jobs if job["state"] == "up"]) == 3
 
     wait_until("every node serves", lambda: is_serving(second) and is_serving(third), 240)
-    wait_until("the platform is up", lambda: all(map(is_everywhere, ("controller", "gitreceive", "blobstore"))), 120)
+    wait_until(
+        "the platform is up", lambda: all(map(runs_on_every_node, ("controller", "gitreceive", "blobstore"))), 120
+    )
     client.run("bash", "-c", FIRST_PUSH)
 
     cut_power([node])

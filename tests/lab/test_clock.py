@@ -1,4 +1,4 @@
-"""A node that boots with a wrong clock keeps its certificates and its place in the cluster."""
+"""A node that boots with a wrong clock keeps its certificates and its cluster membership."""
 
 from __future__ import annotations
 

@@ -34,12 +34,12 @@ print(json.dumps(open_ports))
 def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
     """Join two machines that have only Debian. Their uplink is blocked, so they must download from the cluster."""
     for _ in range(2):
-        new, started_s = lab.add(is_empty=True), time.monotonic()
-        lab.nft(f"add rule bridge lab cut iifname {new.link} oifname outside drop")
-        assert join(new, join_command(node)) == 0
+        new_node, started_s = lab.add(is_empty=True), time.monotonic()
+        lab.nft(f"add rule bridge lab cut iifname {new_node.link} oifname outside drop")
+        assert join(new_node, join_command(node)) == 0
         joined_s = time.monotonic() - started_s
-        wait_until("the new node serves the app", partial(is_serving, new), 180)
-        print(f"{new.name} joined after {joined_s:.1f} s and served after {time.monotonic() - started_s:.1f} s")
+        wait_until("the new node serves the app", partial(is_serving, new_node), 180)
+        print(f"{new_node.name} joined after {joined_s:.1f} s and served after {time.monotonic() - started_s:.1f} s")
         lab.heal()
     return lab.machines()
 
@@ -69,7 +69,7 @@ def test_app_runs_on_all_nodes(nodes: Sequence[Machine]) -> None:
 
 
 def test_push_survives_loss_of_the_receiving_node(nodes: Sequence[Machine]) -> None:
-    user, lost = nodes[0], nodes[1]
+    user, lost_node = nodes[0], nodes[1]
 
     def git(command: str) -> ProcessResult:
         ssh = "GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' EMAIL=me@lab.test"
@@ -80,9 +80,9 @@ def test_push_survives_loss_of_the_receiving_node(nodes: Sequence[Machine]) -> N
         return all(hosts_of_app(user, app) == names for app in ("gitreceive", "blobstore"))
 
     wait_until("every node accepts pushes", all_accept_pushes, 180)
-    push = git(f"git commit --allow-empty -qm more; git push ssh://git@{lost.address}:2222/hello.git main")
+    push = git(f"git commit --allow-empty -qm more; git push ssh://git@{lost_node.address}:2222/hello.git main")
     assert push.status == 0, push.text
-    cut_power([lost])
+    cut_power([lost_node])
     wait_until(
         "the other nodes have the commit",
         lambda: git("git ls-remote flynn main | grep $(git rev-parse main)").status == 0,
@@ -90,7 +90,7 @@ def test_push_survives_loss_of_the_receiving_node(nodes: Sequence[Machine]) -> N
     )
     git("git commit --allow-empty -qm next")
     wait_until("the next push works", lambda: git("git push flynn main").status == 0, 120)
-    lost.power_on()
+    lost_node.power_on()
     wait_until("every node accepts pushes", all_accept_pushes, 180)
 
 
@@ -100,8 +100,8 @@ def test_token_admits_only_one_machine(lab: Lab, nodes: Sequence[Machine]) -> No
     assert join(first, line.replace(line.split("'")[1], f"sha256//{'A' * 43}=")) == 1, "a wrong key pin was accepted"
     assert join(first, line) == 0
     assert join(first, line) == 0  # a retry, as after a dropped SSH session
-    refused = second.try_run("sh", "-c", line)
-    assert (refused.status, "the token was used by" in refused.text) != (0, False), refused.text
+    refusal = second.try_run("sh", "-c", line)
+    assert (refusal.status, "the token was used by" in refusal.text) != (0, False), refusal.text
     nodes[0].run("hostd", "remove", first.name)
     assert first.name not in [member.id for member in node_list(nodes[0])]
     wait_until("the removed node is blocked", lambda: not scan_ports(first, nodes[0], [1113, 4001]), 30)
@@ -116,10 +116,16 @@ def scan_ports(outsider: Machine, machine: Machine, ports: Sequence[int]) -> lis
 def test_non_member_reaches_only_public_ports(lab: Lab, nodes: Sequence[Machine]) -> None:
     outsider = lab.add(is_empty=True)
     for node in nodes:
-        listening = {int(line.split()[3].rpartition(":")[2]) for line in node.run("ss", "-Hltn").splitlines()}
-        published = [port for job in json.loads(node.run("hostd", "ps", "--json")) for port in job["ports"]]
-        assert {1113, 4001} <= listening
-        assert set(scan_ports(outsider, node, sorted(listening | set(published)))) <= {80, 443, 1114, 1115, 2222}
+        listening_ports = {int(line.split()[3].rpartition(":")[2]) for line in node.run("ss", "-Hltn").splitlines()}
+        published_ports = [port for job in json.loads(node.run("hostd", "ps", "--json")) for port in job["ports"]]
+        assert {1113, 4001} <= listening_ports
+        assert set(scan_ports(outsider, node, sorted(listening_ports | set(published_ports)))) <= {
+            80,
+            443,
+            1114,
+            1115,
+            2222,
+        }
     cut_power([outsider])
 
 
@@ -128,4 +134,4 @@ def test_cluster_recovers_from_power_cut(nodes: Sequence[Machine]) -> None:
     for node in reversed(nodes):
         node.power_on()
     wait_until("the app serves", lambda: is_serving(nodes[0]), 120)
-    wait_until("every process is back", lambda: len(hosts_of_app(nodes[0])) == 4, 120)
+    wait_until("every job has restarted", lambda: len(hosts_of_app(nodes[0])) == 4, 120)

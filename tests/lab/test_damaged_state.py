@@ -33,22 +33,22 @@ def corrupt_and_reboot(machine: Machine, *names: str) -> None:
     machine.power_on()
 
 
-def test_only_node_replaces_its_database(node: Machine) -> None:
+def test_single_node_replaces_its_damaged_database(node: Machine) -> None:
     before = volumes(node)
     corrupt_and_reboot(node, "hostd.db")
-    wait_until("the database is set aside", lambda: "hostd.db.damaged" in node.run("ls", STATE), 60)
+    wait_until("the damaged database is renamed", lambda: "hostd.db.damaged" in node.run("ls", STATE), 60)
     node.run("hostd", "up")  # waits for the daemon
     node.run("hostd", "bootstrap", timeout_s=90)
-    wait_until("a serves", partial(is_serving, node), 90)
+    wait_until("node a serves", partial(is_serving, node), 90)
     assert volumes(node) >= before
 
 
 def test_member_recovers_without_an_operator(lab: Lab, node: Machine) -> None:
     b = lab.add_node()
-    wait_until("b has joined", partial(is_healthy, b), 90)
+    wait_until("node b has joined", partial(is_healthy, b), 90)
     before = volumes(b)
     corrupt_and_reboot(b, "nodes.json", "hostd.db")
-    wait_until("b is back", partial(is_healthy, b), 90)
+    wait_until("node b has recovered", partial(is_healthy, b), 90)
     b.run("cmp", "nodes.json", "nodes.json.backup", cwd=STATE)
     assert "restored it from" in b.run("cat", f"{STATE}/hostd.log")
     assert volumes(b) >= before
@@ -57,8 +57,8 @@ def test_member_recovers_without_an_operator(lab: Lab, node: Machine) -> None:
 def test_roster_from_another_node_replaces_two_damaged_files(lab: Lab, node: Machine) -> None:
     b = lab["b"]
     corrupt_and_reboot(b, "nodes.json", "nodes.json.backup")
-    wait_until("b logs the error", lambda: "both unusable" in b.run("cat", f"{STATE}/hostd.log"), 60)
+    wait_until("node b logs the error", lambda: "both unusable" in b.run("cat", f"{STATE}/hostd.log"), 60)
     b.run("hostd", "down")
     b.run("tee", f"{STATE}/nodes.json", stdin=node.run("cat", f"{STATE}/nodes.json"))
     b.run("hostd", "up")
-    wait_until("b is back", partial(is_healthy, b), 90)
+    wait_until("node b has recovered", partial(is_healthy, b), 90)

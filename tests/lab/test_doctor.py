@@ -66,7 +66,7 @@ def cluster(three_nodes: Lab) -> Iterator[Lab]:
     expect_healthy(three_nodes)
 
 
-def test_full_disk(cluster: Lab) -> None:
+def test_full_disk_is_reported(cluster: Lab) -> None:
     cluster["c"].fill_disk()
     try:
         expect_finding(cluster["a"], "c", "disk")
@@ -74,17 +74,17 @@ def test_full_disk(cluster: Lab) -> None:
         cluster["c"].free_disk()
 
 
-def test_cut_off_from_the_store_only(cluster: Lab) -> None:
+def test_node_cut_off_from_the_store_is_reported(cluster: Lab) -> None:
     cluster.cut_store("c")
     try:
         expect_finding(cluster["a"], "c", "store")
-        wait_until("c reports a store condition", lambda: "store" in condition_kinds(cluster["c"]), 20)
+        wait_until("node c reports a store condition", lambda: "store" in condition_kinds(cluster["c"]), 20)
         expect_finding(cluster["c"], "c", "store")
     finally:
         cluster.heal()
 
 
-def test_frozen_node(cluster: Lab) -> None:
+def test_frozen_node_is_reported(cluster: Lab) -> None:
     cluster["c"].freeze()
     try:
         expect_finding(cluster["a"], "c", "node-down", "node-unreachable")
@@ -94,7 +94,7 @@ def test_frozen_node(cluster: Lab) -> None:
 
 
 @pytest.mark.parametrize("offset_s", [60, -100 * 86400])
-def test_wrong_clock(cluster: Lab, offset_s: int) -> None:
+def test_wrong_clock_is_reported(cluster: Lab, offset_s: int) -> None:
     cluster["c"].set_clock_offset(offset_s)
     try:
         expect_finding(cluster["a"], "c", "clock")
@@ -106,7 +106,7 @@ def test_wrong_clock(cluster: Lab, offset_s: int) -> None:
         cluster["c"].set_clock_offset(0)
 
 
-def test_no_quorum(cluster: Lab) -> None:
+def test_lost_quorum_is_reported(cluster: Lab) -> None:
     cut_power([cluster["b"], cluster["c"]])
     try:
         expect_finding(cluster["a"], "a", "store")
@@ -115,7 +115,7 @@ def test_no_quorum(cluster: Lab) -> None:
         cluster["c"].power_on()
 
 
-def test_logs_of_a_node_that_is_down_are_named_and_removed_with_their_app(cluster: Lab) -> None:
+def test_logs_on_a_down_node_are_reported_missing_and_removed_with_their_app(cluster: Lab) -> None:
     a, c = cluster["a"], cluster["c"]
 
     def jobs_on(machine: Machine) -> list[str]:
@@ -123,7 +123,7 @@ def test_logs_of_a_node_that_is_down_are_named_and_removed_with_their_app(cluste
         return [job.spec.id for job in jobs if job.spec.labels.get("app_name") == "hello"]
 
     a.run("flynn", "-a", "hello", "scale", "web=6")
-    wait_until("c has a job", lambda: jobs_on(c), 60)
+    wait_until("node c has a job", lambda: jobs_on(c), 60)
     job_id = jobs_on(c)[-1]
     cut_power([c])
     try:
@@ -134,6 +134,6 @@ def test_logs_of_a_node_that_is_down_are_named_and_removed_with_their_app(cluste
         wait_until("the other nodes have no logs of the app", lambda: not jobs_on(a) + jobs_on(cluster["b"]), 60)
     finally:
         c.power_on()
-    wait_until("c responds", lambda: c.try_run("hostd", "status").status == 0, 60)
-    wait_until("c has no logs of the app", lambda: not jobs_on(c), 90)
+    wait_until("node c responds", lambda: c.try_run("hostd", "status").status == 0, 60)
+    wait_until("node c has no logs of the app", lambda: not jobs_on(c), 90)
     assert not list(c.root.glob("var/lib/hostd/logs/hello*"))

@@ -88,29 +88,32 @@ def test_snapshot_migrates_cluster_to_etcd_and_back(node: Machine, etcd: EtcdClu
 
 def test_readme_commands_work_on_etcd(lab: Lab, etcd: EtcdCluster) -> None:
     etcd.http_client(etcd.leader()).request("POST", "/v3/kv/deleterange", body={"key": b"\0", "range_end": b"\0"})
-    one = lab.add()
-    set_store(one, etcd)
-    one.run("make", "up", cwd=str(ROOT))
-    _, prepare, push, later, *_ = blocks(PAGE.read_text())
-    run_lines(one, [USER_SETUP, *prepare], str(ROOT))
-    assert "Hello from Flynn" in run_lines(one, push, "/root/hello")
-    etcd.kill(dead := etcd.leader())
-    assert "Hello from Flynn" in run_lines(one, later, "/root/hello")
-    etcd.start(dead)
+    first_node = lab.add()
+    set_store(first_node, etcd)
+    first_node.run("make", "up", cwd=str(ROOT))
+    _, setup_commands, push_commands, later_commands, *_ = blocks(PAGE.read_text())
+    run_lines(first_node, [USER_SETUP, *setup_commands], str(ROOT))
+    assert "Hello from Flynn" in run_lines(first_node, push_commands, "/root/hello")
+    etcd.kill(killed_member := etcd.leader())
+    assert "Hello from Flynn" in run_lines(first_node, later_commands, "/root/hello")
+    etcd.start(killed_member)
 
-    two = lab.add(is_empty=True)
-    assert two.try_run("sh", "-c", json.loads(one.run("hostd", "token", "--json"))["line"]).status == 0
-    nodes = json.loads(two.run("hostd", "nodes", "--json"))
-    assert [(node["id"], node["raft_role"]) for node in nodes] == [(one.name, "external"), (two.name, "external")]
-    one.try_run("flynn", "-a", "hello", "scale", "web=4")  # may time out while the new node fetches the images
-    wait_until("four jobs are up", lambda: up_job_count(one) == 4, 300)
-    wait_until("both nodes serve", lambda: "Hello" in page(one) and "Hello" in page(two), 120)
-    cut_power([one, two])
+    second_node = lab.add(is_empty=True)
+    assert second_node.try_run("sh", "-c", json.loads(first_node.run("hostd", "token", "--json"))["line"]).status == 0
+    nodes = json.loads(second_node.run("hostd", "nodes", "--json"))
+    assert [(node["id"], node["raft_role"]) for node in nodes] == [
+        (first_node.name, "external"),
+        (second_node.name, "external"),
+    ]
+    first_node.try_run("flynn", "-a", "hello", "scale", "web=4")  # may time out while the new node fetches the images
+    wait_until("four jobs are up", lambda: up_job_count(first_node) == 4, 300)
+    wait_until("both nodes serve", lambda: "Hello" in page(first_node) and "Hello" in page(second_node), 120)
+    cut_power([first_node, second_node])
     etcd.kill(etcd.leader())
-    two.power_on()
-    one.power_on()
-    wait_until("both nodes serve again", lambda: "Hello" in page(one) and "Hello" in page(two), 120)
-    wait_until("doctor finds no problems", lambda: one.run("hostd", "doctor") == "No problems found.\n", 120)
-    one.run("hostd", "remove", two.name)
-    assert [node.id for node in one.request("api/hostd.sock", "/nodes", list[NodeStatus])] == [one.name]
-    cut_power([one, two])
+    second_node.power_on()
+    first_node.power_on()
+    wait_until("both nodes serve again", lambda: "Hello" in page(first_node) and "Hello" in page(second_node), 120)
+    wait_until("doctor finds no problems", lambda: first_node.run("hostd", "doctor") == "No problems found.\n", 120)
+    first_node.run("hostd", "remove", second_node.name)
+    assert [node.id for node in first_node.request("api/hostd.sock", "/nodes", list[NodeStatus])] == [first_node.name]
+    cut_power([first_node, second_node])

@@ -14,7 +14,7 @@ from vagrant.lab.machine import Machine, cut_power
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
 
 
-def test_from_one_node_to_five_and_back(lab: Lab, node: Machine) -> None:
+def test_cluster_grows_to_five_nodes_and_shrinks_without_failed_requests(lab: Lab, node: Machine) -> None:
     with http_load("hello", [node.address]) as requests:
         grow_and_shrink(lab, node)
     print(f"{len(requests)} requests")

@@ -1,4 +1,4 @@
-"""The lab's own faults behave like real ones: power cuts, network cuts, freezes, full disks and clock shifts."""
+"""The lab's simulated faults behave like real ones: power cuts, network cuts, freezes, full disks and clock shifts."""
 
 from __future__ import annotations
 
@@ -30,25 +30,25 @@ def test_node_and_apps_restart_after_power_cut(node: Machine) -> None:
     def all_jobs_run() -> bool:
         return node.request("api/hostd.sock", "/status", HostStatus).jobs_running == before.jobs_running
 
-    wait_until("all jobs are back", all_jobs_run, 60)
+    wait_until("all jobs have restarted", all_jobs_run, 60)
 
 
 def test_cut_link_drops_packets_until_healed(lab: Lab, node: Machine) -> None:
-    other = lab.add(is_empty=True)
-    assert other.try_run("sh", "-c", "command -v hostd; find /opt/hostd /var/cache/hostd -mindepth 1").out == ""
+    other_machine = lab.add(is_empty=True)
+    assert other_machine.try_run("sh", "-c", "command -v hostd; find /opt/hostd /var/cache/hostd -mindepth 1").out == ""
 
     def reaches(machine: Machine, address: str) -> bool:
         return machine.try_run("curl", "-s", "-m", "1", f"http://{address}").status == 0
 
-    wait_until("machines reach each other", lambda: reaches(other, node.address))
-    lab.cut(node.name, other.name, is_one_way=True)  # drops the responses
-    assert not reaches(other, node.address)
+    wait_until("machines reach each other", lambda: reaches(other_machine, node.address))
+    lab.cut(node.name, other_machine.name, is_one_way=True)  # drops the responses
+    assert not reaches(other_machine, node.address)
     lab.heal()
-    assert reaches(other, node.address)
-    lab.cut(node.name, other.name)
-    assert not reaches(other, node.address)
+    assert reaches(other_machine, node.address)
+    lab.cut(node.name, other_machine.name)
+    assert not reaches(other_machine, node.address)
     lab.heal()
-    assert reaches(other, node.address)
+    assert reaches(other_machine, node.address)
 
 
 @pytest.mark.scenario

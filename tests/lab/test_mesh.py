@@ -30,11 +30,11 @@ def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
     """Join two machines, the second behind NAT. Only the join port and WireGuard are open between machines."""
     lab.allow_only("tcp 1114", "udp 51820", "udp 40000")
     for _ in range(2):
-        joining = lab.add()
-        if joining.name == "c":
-            joining.run("nft", "-f", "-", stdin=NAT)
-            joining.run("sh", "-c", "mkdir -p /etc/hostd; echo 'mesh_mtu = 1400' >>/etc/hostd/hostd.toml")
-        joining.run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["line"])
+        new_node = lab.add()
+        if new_node.name == "c":
+            new_node.run("nft", "-f", "-", stdin=NAT)
+            new_node.run("sh", "-c", "mkdir -p /etc/hostd; echo 'mesh_mtu = 1400' >>/etc/hostd/hostd.toml")
+        new_node.run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["line"])
     return lab.machines()
 
 
@@ -68,19 +68,19 @@ def test_large_packets_pass_between_jobs(nodes: Sequence[Machine]) -> None:
 
 
 def test_mesh_adapts_to_a_path_that_drops_large_packets(lab: Lab, nodes: Sequence[Machine]) -> None:
-    def limits() -> list[int]:
+    def mtu_route_counts() -> list[int]:
         return [node.run("ip", "route", "show", "dev", "hostd0wg").count(" mtu ") for node in nodes]
 
-    assert limits() == [0, 0, 0]
+    assert mtu_route_counts() == [0, 0, 0]
     lab.nft("add chain bridge lab small { type filter hook forward priority -1 ; }")
     try:
         lab.nft("add rule bridge lab small iifname != outside oifname != outside udp length > 1380 drop")
-        wait_until("every route is limited", lambda: limits() == [2, 2, 2], 60)
+        wait_until("every route has a reduced MTU", lambda: mtu_route_counts() == [2, 2, 2], 60)
         assert_large_download(*nodes[1:])
         nodes[1].run("flynn", "-a", "hello", "env", "set", "LARGE=" + "x" * 8000)
     finally:
         lab.nft("flush chain bridge lab small")
-    wait_until("the routes recover", lambda: limits() == [0, 0, 0], 90)
+    wait_until("the routes recover", lambda: mtu_route_counts() == [0, 0, 0], 90)
 
 
 def assert_large_download(client: Machine, server: Machine) -> None:
@@ -120,11 +120,11 @@ def test_cluster_recovers_from_power_cut(nodes: Sequence[Machine]) -> None:
         if node.name == "c":
             node.run("nft", "-f", "-", stdin=NAT)
     wait_until("the app serves", lambda: is_serving(nodes[0]), 120)
-    wait_until("every process is back", lambda: hosts_of_app(nodes[0]) == {"a", "b", "c"}, 120)
+    wait_until("every node runs a job again", lambda: hosts_of_app(nodes[0]) == {"a", "b", "c"}, 120)
 
 
 def test_removed_node_is_no_longer_a_peer(nodes: Sequence[Machine]) -> None:
-    first, second, removed = nodes
+    first, second, removed_node = nodes
     key = nodes_by_id(first)["c"].mesh_key
     assert all(key in node.run("wg", "show", "hostd0wg", "peers") for node in (first, second))
     first.run("hostd", "remove", "c")
@@ -133,6 +133,6 @@ def test_removed_node_is_no_longer_a_peer(nodes: Sequence[Machine]) -> None:
             "the removed node's key is deleted",
             lambda node=node: key not in node.run("wg", "show", "hostd0wg", "peers"),  # type: ignore[misc]
         )
-    removed.run("hostd", "down")
-    assert "hostd0wg" not in removed.run("ip", "link")
-    assert "wireguard-go" not in removed.run("ps", "-A", "-o", "comm")
+    removed_node.run("hostd", "down")
+    assert "hostd0wg" not in removed_node.run("ip", "link")
+    assert "wireguard-go" not in removed_node.run("ps", "-A", "-o", "comm")

@@ -12,12 +12,12 @@ from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
-LOSE_BLOBS = (
+DELETE_BLOBS = (
     "hostd exec $(hostd ps | grep -oE 'blobstore-web-[0-9a-f]+' | head -1) -- sh -c 'rm -r /data/blobs/sha256/*'"
 )
 
 
-def published(node: Machine) -> str:
+def published_problems(node: Machine) -> str:
     body = {"key": base64.b64encode(PROBLEMS_KEY.encode()).decode()}
     response = node.request("discovery/discovery.sock", "/v3/kv/range", dict[str, Any], body)
     return "".join(base64.b64decode(item["value"]).decode() for item in response.get("kvs", ()))
@@ -25,11 +25,11 @@ def published(node: Machine) -> str:
 
 def test_missing_blobs_are_named_with_their_app(node: Machine) -> None:
     node.run("hostd", "backup", "/root/complete.tar.zst")
-    node.run("sh", "-c", LOSE_BLOBS)
+    node.run("sh", "-c", DELETE_BLOBS)
     backup = node.try_run("hostd", "backup", "/root/incomplete.tar.zst")
     assert backup.status == 69, backup.text
-    wait_until("the controller reports the blobs", lambda: published(node), 90)
-    for report in (backup.text, published(node)):
+    wait_until("the controller reports the blobs", lambda: published_problems(node), 90)
+    for report in (backup.text, published_problems(node)):
         assert "the slug of app hello (sha256:" in report
         assert "the git repository of app hello (sha256:" in report
         assert "git push -o rebuild" in report

@@ -1,4 +1,4 @@
-"""A node is its ID: it survives an address change, stands down when it is removed or superseded, and can join again."""
+"""A node keeps its identity when its address changes, stops its jobs if it is removed or superseded, and can rejoin."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ VOLUME = "/var/lib/hostd/volumes/marker"
 def three_nodes(lab: Lab, node: Machine) -> None:
     for _ in range(2):
         lab.add_node()
-    wait_until("all nodes vote", partial(all_nodes_up, node, "abc"), 120)
+    wait_until("all nodes are voters", partial(all_nodes_up, node, "abc"), 120)
 
 
 @pytest.fixture(autouse=True)
@@ -47,11 +47,11 @@ def status(machine: Machine) -> HostStatus:
 
 def all_nodes_up(machine: Machine, names: str) -> bool:
     nodes = machine.request("api/hostd.sock", "/nodes", list[NodeStatus])
-    votes = len(names) < 3 or all(node.raft_role in ("leader", "voter") for node in nodes)
-    return "".join(node.id for node in nodes) == names and all(node.is_up for node in nodes) and votes
+    are_voters = len(names) < 3 or all(node.raft_role in ("leader", "voter") for node in nodes)
+    return "".join(node.id for node in nodes) == names and all(node.is_up for node in nodes) and are_voters
 
 
-def has_stood_down(machine: Machine, reason: str) -> bool:
+def is_deactivated(machine: Machine, reason: str) -> bool:
     host_status = status(machine)
     is_reported = any(
         condition.kind == "removed" and reason in condition.message for condition in host_status.conditions
@@ -63,7 +63,7 @@ def token(machine: Machine) -> dict[str, str]:
     return dict(json.loads(machine.run("hostd", "token", "--json")))
 
 
-def unverified() -> ssl.SSLContext:
+def unverified_tls_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
@@ -71,10 +71,10 @@ def unverified() -> ssl.SSLContext:
 
 def test_node_rejoins_after_an_address_change(lab: Lab) -> None:
     a, before = lab["a"], status(lab["a"])
-    cut_power([lab["c"]])  # so a's vote is needed, and c misses the change
+    cut_power([lab["c"]])  # the quorum now needs node a, and node c misses the change
     a.change_address()
     started_s = time.monotonic()
-    wait_until("a serves", partial(is_serving, a), 90)
+    wait_until("node a serves", partial(is_serving, a), 90)
     lab["c"].power_on()
     for machine in lab.machines():
         wait_until(f"{machine.name} sees all nodes", partial(all_nodes_up, machine, "abc"), 90)
@@ -85,10 +85,10 @@ def test_node_rejoins_after_an_address_change(lab: Lab) -> None:
     assert (status(a).cluster_id, status(a).generation) == (before.cluster_id, before.generation) != ("", "")
     assert a.address in lab["c"].run("curl", "-sf", "--unix-socket", "/run/hostd/api/nodes/a.sock", "http://a/status")
     with pytest.raises(ServiceError):  # a client without a node's key fails in the handshake
-        SyncHttpClient(f"https://{a.address}:1115", tls=unverified()).request("GET", "/ping")
+        SyncHttpClient(f"https://{a.address}:1115", tls=unverified_tls_context()).request("GET", "/ping")
 
 
-def test_removed_node_stands_down_and_joins_again_with_its_volumes(lab: Lab) -> None:
+def test_removed_node_stops_its_jobs_and_rejoins_with_its_volumes(lab: Lab) -> None:
     b, c, old_uuid = lab["b"], lab["c"], status(lab["c"]).uuid
     c.run("mkdir", VOLUME)
     assert "hostd rotate" in b.run("hostd", "remove", "c")
@@ -96,67 +96,69 @@ def test_removed_node_stands_down_and_joins_again_with_its_volumes(lab: Lab) -> 
     for service in ("hostd", "controller", "router"):
         instances = b.request("discovery/discovery.sock", f"/services/{service}/instances", list[Instance])
         assert c.address not in [instance.host for instance in instances]
-    wait_until("c stands down", partial(has_stood_down, c, "was removed"), 30)
-    print(f"stood down after {time.monotonic() - started_s:.1f} s")
+    wait_until("node c has stopped its jobs", partial(is_deactivated, c, "was removed"), 30)
+    print(f"stopped its jobs after {time.monotonic() - started_s:.1f} s")
     assert "was removed" in c.run("hostd", "status")
-    refused = c.try_run("hostd", "purge")
-    assert (refused.status, "marker" in refused.out) == (64, True)
+    refusal = c.try_run("hostd", "purge")
+    assert (refusal.status, "marker" in refusal.out) == (64, True)
     c.run("sh", stdin=token(b)["line"])
-    wait_until("c is back", partial(all_nodes_up, b, "abc"), 90)
-    wait_until("c serves", partial(is_serving, c), 90)
+    wait_until("node c has rejoined", partial(all_nodes_up, b, "abc"), 90)
+    wait_until("node c serves", partial(is_serving, c), 90)
     c.run("test", "-d", VOLUME)
     assert status(c).uuid != old_uuid
 
 
-def test_token_serves_one_machine_and_ends_with_its_removal(lab: Lab) -> None:
+def test_token_admits_one_machine_and_is_revoked_on_its_removal(lab: Lab) -> None:
     cut_power([lab["c"]])
     lab["b"].run("hostd", "remove", "c")
-    c, issued = lab.rebuild("c"), token(lab["b"])
-    c.run("sh", stdin=issued["line"])
+    c, join_token = lab.rebuild("c"), token(lab["b"])
+    c.run("sh", stdin=join_token["line"])
     wait_until("the rebuilt node is up", partial(all_nodes_up, lab["b"], "abc"), 90)
     roster = msgspec.json.decode(c.run("cat", "/var/lib/hostd/nodes.json"), type=Roster)
     first = roster.nodes["c"]
-    copy = JoinRequest(
+    cloned_request = JoinRequest(
         host_id="c", uuid=first.uuid, certificate=first.certificate, secret="0" * 32, address=first.address,
         mesh_key="A" * 43 + "=", mesh_port=51820,
     )  # fmt: skip
-    client = SyncHttpClient(issued["url"].removesuffix("/join"), key=issued["secret"], tls=unverified())
+    client = SyncHttpClient(
+        join_token["url"].removesuffix("/join"), key=join_token["secret"], tls=unverified_tls_context()
+    )
     with pytest.raises(Conflict, match="was used by c"):
-        client.request("POST", "/join", body=copy)
+        client.request("POST", "/join", body=cloned_request)
     cut_power([c])
     lab["b"].run("hostd", "remove", "c")
     with pytest.raises(ServiceError, match="has been removed"):
         client.request("GET", "/join")
     c.power_on()
-    wait_until("c learns of its removal when it boots", partial(has_stood_down, c, "was removed"), 60)
+    wait_until("node c detects its removal at boot", partial(is_deactivated, c, "was removed"), 60)
     c.run("sh", stdin=token(lab["b"])["line"])
-    wait_until("c is back", partial(all_nodes_up, c, "abc"), 90)
+    wait_until("node c has rejoined", partial(all_nodes_up, c, "abc"), 90)
 
 
-def test_old_majority_stands_down_after_force_new_cluster(lab: Lab) -> None:
+def test_old_majority_stops_its_jobs_after_force_new_cluster(lab: Lab) -> None:
     a, b, c = lab.machines()
     before = status(c)
     cut_power([a, b])
-    advice = c.run("hostd", "discovery", "force-new-cluster", "--accept-data-loss", "--ignore-leader")
-    assert "hostd remove" in advice
+    output = c.run("hostd", "discovery", "force-new-cluster", "--accept-data-loss", "--ignore-leader")
+    assert "hostd remove" in output
     assert status(c).cluster_id == before.cluster_id
     assert status(c).generation != before.generation
-    for old in (a, b):
-        old.power_on()
-    for old in (a, b):
-        wait_until(f"{old.name} stands down", partial(has_stood_down, old, "old generation"), 60)
+    for old_node in (a, b):
+        old_node.power_on()
+    for old_node in (a, b):
+        wait_until(f"{old_node.name} has stopped its jobs", partial(is_deactivated, old_node, "old generation"), 60)
     assert "hostd remove b" in b.try_run("sh", stdin=token(c)["line"]).text
     for name in "ab":
         c.run("hostd", "remove", "--force", name)  # a and b may have the only copies of a blob
     b.run("sh", stdin=token(c)["line"])
-    wait_until("b is back", partial(all_nodes_up, c, "bc"), 90)
+    wait_until("node b has rejoined", partial(all_nodes_up, c, "bc"), 90)
     assert status(b).generation == status(c).generation
 
 
 def test_purge_works_on_a_joined_node(lab: Lab) -> None:
     b = lab["b"]
     b.run("mkdir", "-p", VOLUME)
-    result = b.try_run("hostd", "purge", "--yes")  # the status is not 0: a lab's state directory is a mount point
+    result = b.try_run("hostd", "purge", "--yes")  # exits nonzero, because a lab's state directory is a mount point
     assert "marker" in result.out
     assert [path for path in (VOLUME, "/opt/hostd/venv") if (b.root / path[1:]).exists()] == [], result.text
     assert "hostd0" not in b.run("ip", "link")

@@ -32,44 +32,47 @@ LEASE_EXPIRY_S = 12.0
 
 @pytest.mark.parametrize("partition", PARTITIONS if os.environ.get("PARTITIONS") == "all" else DEFAULT_PARTITIONS)
 def test_minority_rejects_writes_and_cluster_recovers(lab: Lab, monitor: SingletonMonitor, partition: str) -> None:
-    cut, machines = PARTITIONS[partition], lab.machines()
-    linked = [{a, b} for a, b in combinations(NODES, 2) if not {(a, b), (b, a)} & {*cut}]
-    in_majority = set.intersection(*linked) if linked else set()  # regardless of which node leads
-    alone = {*NODES}.difference(*linked)
+    cut_directions, machines = PARTITIONS[partition], lab.machines()
+    linked_pairs = [{a, b} for a, b in combinations(NODES, 2) if not {(a, b), (b, a)} & {*cut_directions}]
+    majority_nodes = set.intersection(*linked_pairs) if linked_pairs else set()  # regardless of which node leads
+    isolated_nodes = {*NODES}.difference(*linked_pairs)
     apps = {machine.name: f"of-{machine.name}-{time.monotonic_ns()}" for machine in machines}
 
     with http_load("page", [machine.address for machine in machines]) as requests:
         wait_until("requests are served", lambda: len(requests) > 20)
-        for sender, receiver in cut:
+        for sender, receiver in cut_directions:
             lab.cut(sender, receiver, is_one_way=True)
-        cut_at = time.monotonic()
+        cut_at_s = time.monotonic()
         time.sleep(LEASE_EXPIRY_S)
-        leaderless = {
+        leaderless_nodes = {
             m.name for m in machines if not m.request("discovery/discovery.sock", "/status", StoreStatus).leader_id
         }
-        for name in in_majority:
+        for name in majority_nodes:
             wait_until(
                 "all jobs run in the majority",
-                lambda name=name: has_full_formation(lab[name], without=leaderless),  # type: ignore[misc]
+                lambda name=name: has_full_formation(lab[name], without=leaderless_nodes),  # type: ignore[misc]
                 60,
             )
         with ThreadPoolExecutor() as pool:
             results = list(pool.map(lambda machine: machine.try_run("flynn", "create", apps[machine.name]), machines))
-        assert monitor.is_silent() == (not in_majority)
+        assert monitor.is_silent() == (not majority_nodes)
         lab.heal()
-    healed_at = time.monotonic()
+    healed_at_s = time.monotonic()
     wait_until(
         "doctor finds no problems",
         lambda: all(m.run("hostd", "doctor") == "No problems found.\n" for m in machines),
         120,
     )
     wait_until("the formation is complete", lambda: has_full_formation(lab["a"]), 60)
-    print(f"{partition}: {leaderless or 'no node'} was leaderless, recovered in {time.monotonic() - healed_at:.1f} s")
+    print(
+        f"{partition}: {leaderless_nodes or 'no node'} was leaderless, "
+        f"recovered in {time.monotonic() - healed_at_s:.1f} s"
+    )
 
-    succeeded = {machine.name for machine, attempt in zip(machines, results, strict=True) if attempt.status == 0}
-    assert in_majority <= succeeded <= {*NODES} - alone, results
+    successful_nodes = {machine.name for machine, attempt in zip(machines, results, strict=True) if attempt.status == 0}
+    assert majority_nodes <= successful_nodes <= {*NODES} - isolated_nodes, results
     assert all("quorum" in attempt.text for attempt in results if attempt.status), results
-    existing = {app["name"] for app in json.loads(lab["a"].run("flynn", "apps", "--json"))}
-    assert succeeded == {name for name, app in apps.items() if app in existing}
-    assert not [request for request in requests if request.failure and request.at_s > cut_at]
+    existing_apps = {app["name"] for app in json.loads(lab["a"].run("flynn", "apps", "--json"))}
+    assert successful_nodes == {name for name, app in apps.items() if app in existing_apps}
+    assert not [request for request in requests if request.failure and request.started_s > cut_at_s]
     assert not monitor.overlaps()

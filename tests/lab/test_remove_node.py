@@ -58,13 +58,13 @@ def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
 
 
 def test_dead_node_needs_force_if_apps_lack_blobs(lab: Lab) -> None:
-    a, dead = lab["a"], lab.add_node()
-    cut_power([dead])
+    a, dead_node = lab["a"], lab.add_node()
+    cut_power([dead_node])
     (job_id,) = (instance.meta["job_id"] for instance in blob_stores(a) if instance.meta["host_id"] == a.name)
-    a.run("hostd", "blobstore", "evacuate", dead.name)  # succeeds while a has every blob
+    a.run("hostd", "blobstore", "evacuate", dead_node.name)  # succeeds while a has every blob
     a.run("hostd", "exec", job_id, "--", "sh", "-c", "rm -rf /data/blobs/sha256/*")
-    refused = a.try_run("hostd", "remove", dead.name)
-    assert refused.status == 75, refused.text
+    refusal = a.try_run("hostd", "remove", dead_node.name)
+    assert refusal.status == 75, refusal.text
     for app in APPS:
-        assert f"the git repository of app {app}" in refused.text
-    assert "was removed" in a.run("hostd", "remove", "--force", dead.name)
+        assert f"the git repository of app {app}" in refusal.text
+    assert "was removed" in a.run("hostd", "remove", "--force", dead_node.name)

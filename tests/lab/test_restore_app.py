@@ -15,9 +15,9 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
-FILE = "/root/cluster.tar.zst"
+BACKUP_FILE = "/root/cluster.tar.zst"
 FLYNN = ("flynn", "-a", "hello")
-RESTORE = ("hostd", "restore", "--app", "hello", FILE)
+RESTORE = ("hostd", "restore", "--app", "hello", BACKUP_FILE)
 SETUP = """
 set -e
 flynn -a hello scale web=1
@@ -39,30 +39,30 @@ echo Again >index.html
 EMAIL=me@lab.test git commit -qam Again
 git push -q flynn main
 """
-KILLED = """
-moment=$1; shift
+RUN_AND_KILL = """
+trigger=$1; shift
 mkfifo progress
 "$@" >progress 2>&1 &
 renice -n -19 $$ >/dev/null
 exec 3<progress; rm progress
 while read -r line <&3; do
   echo "$line"
-  case $line in *"$moment"*) kill -9 $!; exit;; esac
+  case $line in *"$trigger"*) kill -9 $!; exit;; esac
 done
 exit 1
 """
 
 
-def state(node: Machine) -> object:
+def app_state(node: Machine) -> object:
     """Return the app state that a restore must reproduce."""
 
-    def listed(command: str, *fields: str) -> list[list[object]]:
+    def list_fields(command: str, *fields: str) -> list[list[object]]:
         return [[item[field] for field in fields] for item in json.loads(node.run(*FLYNN, command, "list", "--json"))]
 
     return (
-        listed("release", "id", "number", "outcome"),
-        listed("route", "id", "domain", "port"),
-        listed("cron", "name", "times"),
+        list_fields("release", "id", "number", "outcome"),
+        list_fields("route", "id", "domain", "port"),
+        list_fields("cron", "name", "times"),
         node.run(*FLYNN, "env"),
         node.run(*FLYNN, "run", "--", "sh", "-c", "sha256sum -c /data/sum && cat /data/sum && ls /data"),
         node.run("git", "-C", "hello", "ls-remote", "flynn"),
@@ -74,19 +74,19 @@ def other_jobs(node: Machine) -> set[str]:
     return {id for id in ids if id.startswith(("other-web", "router-"))}
 
 
-def copies(machine: Machine) -> list[Path]:
+def volume_copies(machine: Machine) -> list[Path]:
     return list(Path(f"/proc/{machine.pid}/root/var/lib/hostd/volumes").glob("hello.data+*"))
 
 
 @pytest.fixture(scope="module")
-def saved(node: Machine) -> object:
+def saved_state(node: Machine) -> object:
     node.run("bash", "-c", SETUP)
-    node.run("hostd", "backup", FILE)
-    return state(node)
+    node.run("hostd", "backup", BACKUP_FILE)
+    return app_state(node)
 
 
 @pytest.fixture
-def undisturbed(node: Machine, saved: object) -> Iterator[None]:
+def other_jobs_unaffected(node: Machine, saved_state: object) -> Iterator[None]:
     """Check that the other app and the router were not restarted, and that the old key still works."""
     before = other_jobs(node)
     assert len(before) == 2
@@ -96,77 +96,83 @@ def undisturbed(node: Machine, saved: object) -> Iterator[None]:
     assert node.run("curl", "-s", "-H", "Host: other.flynn.test", "http://127.0.0.1") == "Hello\n"
 
 
-def check_restored(node: Machine, saved: object) -> None:
+def check_restored(node: Machine, saved_state: object) -> None:
     wait_until("the app serves", lambda: is_serving(node), 60)
-    assert state(node) == saved
-    wait_until("one copy of the volume is left", lambda: len(copies(node)) == 1)
+    assert app_state(node) == saved_state
+    wait_until("one copy of the volume remains", lambda: len(volume_copies(node)) == 1)
 
 
-@pytest.mark.usefixtures("undisturbed")
-def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, saved: object) -> None:
+@pytest.mark.usefixtures("other_jobs_unaffected")
+def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, saved_state: object) -> None:
     node.run("bash", "-c", PUSH)
     node.run(*FLYNN, "route", "add", "http", "new.hello.test")
     node.run(*FLYNN, "cron", "remove", "cleanup")
     node.run(*FLYNN, "run", "--", "touch", "/data/newer")
-    refused = node.try_run(*RESTORE)
-    assert (refused.status, "--overwrite" in refused.text) == (75, True), refused.text
-    unknown = node.try_run("hostd", "restore", "--app", "controller", FILE)
-    assert (unknown.status, "it contains: hello, other" in unknown.text) == (66, True), unknown.text
+    refusal = node.try_run(*RESTORE)
+    assert (refusal.status, "--overwrite" in refusal.text) == (75, True), refusal.text
+    unknown_app_restore = node.try_run("hostd", "restore", "--app", "controller", BACKUP_FILE)
+    assert (unknown_app_restore.status, "it contains: hello, other" in unknown_app_restore.text) == (66, True), (
+        unknown_app_restore.text
+    )
 
-    node.run("bash", "-c", KILLED, "-", "Copying volume", *RESTORE, "--overwrite")
+    node.run("bash", "-c", RUN_AND_KILL, "-", "Copying volume", *RESTORE, "--overwrite")
     assert node.run("curl", "-s", "-H", "Host: new.hello.test", "http://127.0.0.1") == "Again\n"
     node.run(*FLYNN, "run", "--", "ls", "/data/newer")
-    node.run("bash", "-c", KILLED, "-", "is in place", *RESTORE, "--overwrite")
+    node.run("bash", "-c", RUN_AND_KILL, "-", "is in place", *RESTORE, "--overwrite")
     assert "Resuming" in node.run(*RESTORE)
-    check_restored(node, saved)
+    check_restored(node, saved_state)
 
 
-@pytest.mark.usefixtures("undisturbed")
-def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Machine, saved: object) -> None:
+@pytest.mark.usefixtures("other_jobs_unaffected")
+def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Machine, saved_state: object) -> None:
     node.run(*FLYNN, "delete", "-y", "--with-volumes", cwd="/")
     for route_args, message in ((("http", "www.hello.test"), "www.hello.test"), (("tcp", "-p", "3306"), "port 3306")):
         node.run("flynn", "-a", "other", "route", "add", *route_args)
-        refused = node.try_run(*RESTORE)
-        assert (refused.status, f"{message} is now routed to app other" in refused.text) == (75, True), refused.text
-        node.run(*refused.text.rpartition("hint: ")[2].splitlines()[0].split())
+        refusal = node.try_run(*RESTORE)
+        assert (refusal.status, f"{message} is now routed to app other" in refusal.text) == (75, True), refusal.text
+        node.run(*refusal.text.rpartition("hint: ")[2].splitlines()[0].split())
     node.run("flynn", "create", "hello", cwd="/")
-    refused = node.try_run(*RESTORE, "--overwrite")
-    assert (refused.status, "belongs to another app" in refused.text) == (75, True), refused.text
+    refusal = node.try_run(*RESTORE, "--overwrite")
+    assert (refusal.status, "belongs to another app" in refusal.text) == (75, True), refusal.text
     node.run(*FLYNN, "delete", "-y", cwd="/")
     node.run(*RESTORE)
-    check_restored(node, saved)
+    check_restored(node, saved_state)
 
 
-def test_volume_that_was_lost_with_its_node_is_restored(lab: Lab, node: Machine, saved: object) -> None:
+def test_volume_that_was_lost_with_its_node_is_restored(lab: Lab, node: Machine, saved_state: object) -> None:
     second = lab.add_node()
     wait_until("the volume moves", lambda: node.try_run(*FLYNN, "volume", "move", "data", second.name).status == 0, 60)
     cut_power([second])
     node.run("hostd", "remove", "--force", second.name)
-    wait_until("ps names the command", lambda: "restore --app hello" in node.try_run(*FLYNN, "ps").text, 90)
+    wait_until(
+        "flynn ps suggests the restore command", lambda: "restore --app hello" in node.try_run(*FLYNN, "ps").text, 90
+    )
     assert node.try_run("hostd", "backup", "/root/incomplete").status == 69
-    partial = node.try_run("hostd", "restore", "--app", "hello", "--overwrite", "/root/incomplete")
-    assert (partial.status, "no copy of volume data" in partial.text) == (69, True), partial.text
+    partial_restore = node.try_run("hostd", "restore", "--app", "hello", "--overwrite", "/root/incomplete")
+    assert (partial_restore.status, "no copy of volume data" in partial_restore.text) == (69, True), (
+        partial_restore.text
+    )
     wait_until("the app still waits for its volume", lambda: "restore --app hello" in node.run(*FLYNN, "ps"))
     node.run(*RESTORE, "--overwrite")
-    check_restored(node, saved)
+    check_restored(node, saved_state)
 
 
-def test_app_is_restored_in_another_cluster(lab: Lab, node: Machine, saved: object, tmp_path: Path) -> None:
-    shutil.copy(f"/proc/{node.pid}/root{FILE}", tmp_path / "backup")
+def test_app_is_restored_in_another_cluster(lab: Lab, node: Machine, saved_state: object, tmp_path: Path) -> None:
+    shutil.copy(f"/proc/{node.pid}/root{BACKUP_FILE}", tmp_path / "backup")
     cut_power([node])
     for machine in lab.machines():
         shutil.rmtree(machine.directory)
-    fresh = lab.add_node()
-    shutil.copy(tmp_path / "backup", f"/proc/{fresh.pid}/root{FILE}")
-    fresh.run(*RESTORE)
-    wait_until("the app serves", lambda: is_serving(fresh), 60)
-    assert "other" not in fresh.run("flynn", "apps")
-    fresh.run(*FLYNN, "run", "--", "sha256sum", "-c", "/data/sum")
+    new_node = lab.add_node()
+    shutil.copy(tmp_path / "backup", f"/proc/{new_node.pid}/root{BACKUP_FILE}")
+    new_node.run(*RESTORE)
+    wait_until("the app serves", lambda: is_serving(new_node), 60)
+    assert "other" not in new_node.run("flynn", "apps")
+    new_node.run(*FLYNN, "run", "--", "sha256sum", "-c", "/data/sum")
     clone = """
         set -e
         ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
         flynn key-add
         GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' git clone -q ssh://git@127.0.0.1:2222/hello.git
     """
-    fresh.run("bash", "-c", clone)
-    assert fresh.run("cat", "hello/index.html") == "Hello\n"
+    new_node.run("bash", "-c", clone)
+    assert new_node.run("cat", "hello/index.html") == "Hello\n"

@@ -27,7 +27,7 @@ rm -f ~/.ssh/known_hosts
 GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' git push -q flynn main
 test "$(curl -s -H 'Host: hello.flynn.test' http://127.0.0.1/stamp.html)" = "$(cat stamp.html)"
 """
-KILLED = """
+ROTATE_AND_KILL = """
 hostd rotate >log 2>&1 &
 until grep -qF "$1" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
 sleep 0.3
@@ -65,7 +65,7 @@ def platform_jobs(machine: Machine) -> dict[str, Job]:
 
 
 def keys_of(machine: Machine) -> list[tuple[str, str, str]]:
-    """Return the cluster key, git-receive's key and the blob store key, each with a service and path that take it."""
+    """Return the cluster key, git-receive's key and the blob store key, each with a service and path that accept it."""
     env = {name: job.spec.env for name, job in platform_jobs(machine).items()}
     return [
         ("controller", "/apps/hello", env["controller"]["CONTROLLER_KEY"]),
@@ -93,7 +93,7 @@ def ports_accepting(machine: Machine, certificate: str) -> list[int]:
     return [port for host, port in listeners if machine.run("python3", "-c", HANDSHAKE, host, str(port)) == "True\n"]
 
 
-def test_rotation_under_load_refuses_everything_old(nodes: list[Machine]) -> None:
+def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[Machine]) -> None:
     a, b, c = nodes
     keys, member = keys_of(a), c.run("cat", f"{TLS}/member.pem")
     old_ca = Authority.parse(*(a.run("cat", f"{TLS}/{name}").encode() for name in ("ca.pem", "ca.key")))
@@ -105,11 +105,16 @@ def test_rotation_under_load_refuses_everything_old(nodes: list[Machine]) -> Non
     assert ports_accepting(a, member) == [1113, 1111, 4001]
 
     addresses, started_s = [machine.address for machine in nodes], time.monotonic()
-    with http_load("hello", addresses) as fresh, http_load("hello", addresses, keep_alive=True) as reused:
+    with (
+        http_load("hello", addresses) as new_connection_requests,
+        http_load("hello", addresses, keep_alive=True) as keep_alive_requests,
+    ):
         output = b.run("hostd", "rotate")
-    print(output, f"{len(fresh + reused)} requests in {time.monotonic() - started_s:.0f} s")
-    assert len(fresh) > 100
-    assert [request for request in fresh + reused if request.failure] == []
+    print(
+        output, f"{len(new_connection_requests + keep_alive_requests)} requests in {time.monotonic() - started_s:.0f} s"
+    )
+    assert len(new_connection_requests) > 100
+    assert [request for request in new_connection_requests + keep_alive_requests if request.failure] == []
 
     for machine in nodes:
         assert key_statuses(machine, keys) == ["401"] * 3
@@ -150,9 +155,9 @@ def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) 
     a, b, c = nodes
     keys = keys_of(a)
     with http_load("hello", [machine.address for machine in nodes]) as requests:
-        a.run("bash", "-c", KILLED, "-", "[2/7]")
+        a.run("bash", "-c", ROTATE_AND_KILL, "-", "[2/7]")
         assert "being replaced" in b.try_run("hostd", "token").text
-        b.run("bash", "-c", KILLED, "-", "[5/7]")
+        b.run("bash", "-c", ROTATE_AND_KILL, "-", "[5/7]")
         c.run("hostd", "rotate")
     assert [request for request in requests if request.failure] == []
     assert key_statuses(a, keys) == ["401"] * 3
@@ -163,6 +168,6 @@ def test_node_that_is_down_stops_the_rotation_before_any_change(nodes: list[Mach
     a, _, c = nodes
     before = a.run("cat", f"{TLS}/ca.pem")
     cut_power([c])
-    refused = a.try_run("hostd", "rotate")
-    assert (refused.status, f"hostd remove {c.name}" in refused.text) == (69, True), refused.text
+    refusal = a.try_run("hostd", "rotate")
+    assert (refusal.status, f"hostd remove {c.name}" in refusal.text) == (69, True), refusal.text
     assert a.run("cat", f"{TLS}/ca.pem") == before

@@ -29,11 +29,11 @@ def test_jobs_spread_and_every_node_serves(lab: Lab, monitor: SingletonMonitor) 
     assert not monitor.overlaps()
 
 
-@pytest.mark.parametrize("lost", ["the clock's node", "the first node"])
-def test_node_loss_fails_only_requests_in_flight(lab: Lab, monitor: SingletonMonitor, lost: str) -> None:
-    victim = lab["a" if "first" in lost else job_nodes(lab["a"])[1][0]]
-    others = [machine for machine in lab.machines() if machine != victim]
-    addresses = [machine.address for machine in others] * 4
+@pytest.mark.parametrize("lost_node", ["the clock's node", "the first node"])
+def test_node_loss_fails_only_requests_in_flight(lab: Lab, monitor: SingletonMonitor, lost_node: str) -> None:
+    victim = lab["a" if "first" in lost_node else job_nodes(lab["a"])[1][0]]
+    other_nodes = [machine for machine in lab.machines() if machine != victim]
+    addresses = [machine.address for machine in other_nodes] * 4
     with (
         http_load("page", addresses, "/slow") as requests,
         http_load("page", addresses, keep_alive=True) as keep_alive_requests,
@@ -44,17 +44,17 @@ def test_node_loss_fails_only_requests_in_flight(lab: Lab, monitor: SingletonMon
         started_s = time.monotonic()
         wait_until(
             "all jobs run on other nodes",
-            lambda: has_full_formation(others[0], without={victim.name}),
+            lambda: has_full_formation(other_nodes[0], without={victim.name}),
             FAILOVER_TIMEOUT_S,
         )
         elapsed_s = time.monotonic() - started_s
-    failed = [request for request in [*requests, *keep_alive_requests] if request.failure]
+    failed_requests = [request for request in [*requests, *keep_alive_requests] if request.failure]
     total = len(requests) + len(keep_alive_requests)
-    print(f"{lost}: replaced after {elapsed_s:.1f} s; {len(failed)} of {total} requests failed")
-    assert all(request.at_s < cut_at_s for request in failed), failed
+    print(f"{lost_node}: replaced after {elapsed_s:.1f} s; {len(failed_requests)} of {total} requests failed")
+    assert all(request.started_s < cut_at_s for request in failed_requests), failed_requests
     victim.power_on()
-    wait_until("the node runs a job again", lambda: job_nodes(others[0])[0] == ["a", "b", "c"], 90)
-    assert has_full_formation(others[0])
+    wait_until("the node runs a job again", lambda: job_nodes(other_nodes[0])[0] == ["a", "b", "c"], 90)
+    assert has_full_formation(other_nodes[0])
     assert not monitor.overlaps()
 
 

@@ -26,7 +26,7 @@ from vagrant.lab.sandbox import ROOT, ProcessResult
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 
 T = TypeVar("T")
-LIMIT_S = 90
+FAILURE_TIMEOUT_S = 90
 HOSTD, STORE = "hostd/daemon.py", "discovery/daemon.py"
 FAIL = "raise RuntimeError('planted failure')"
 FAIL_IF_JOINED = f"if os.uname().nodename != 'a': {FAIL}"
@@ -41,7 +41,7 @@ def cluster(lab: Lab, node: Machine) -> Sequence[Machine]:
     node.run("flynn", "-a", "hello", "scale", "web=3")
     wait_until("every node serves the app", lambda: all(map(is_serving, machines)), 240)
     wait_until(
-        "every node votes", lambda: all(member.raft_role in ("leader", "voter") for member in node_list(node)), 60
+        "every node is a voter", lambda: all(member.raft_role in ("leader", "voter") for member in node_list(node)), 60
     )
     wait_until("the scheduler has spread the app", lambda: len(set(app_jobs(node).values())) == 3, 120)
     return machines
@@ -84,7 +84,7 @@ def run(machine: Machine, *command: str) -> ProcessResult:
 
 
 def programs(machine: Machine) -> tuple[str, str, str]:
-    """Return the program of hostd, of the store's process, and the one that the node boots."""
+    """Return the program that hostd runs, the one that the store runs, and the one that the node boots."""
     status = request_daemon(machine, "api/hostd.sock", "/update", UpdateStatus)
     store = machine.run("pgrep", "-af", "discovery[.]daemon").split("/programs/")[1][:12]
     return status.running, store, status.boot
@@ -104,7 +104,7 @@ def app_jobs(machine: Machine) -> dict[str, str]:
 
 
 @contextmanager
-def app_undisturbed(cluster: Sequence[Machine], *, may_move: bool = False) -> Iterator[None]:
+def assert_app_unaffected(cluster: Sequence[Machine], *, may_move: bool = False) -> Iterator[None]:
     before = app_jobs(cluster[0])
     with http_load("hello", [machine.address for machine in cluster]) as requests:
         yield
@@ -121,82 +121,84 @@ def app_undisturbed(cluster: Sequence[Machine], *, may_move: bool = False) -> It
 @pytest.mark.parametrize("statement", [FAIL, FAIL_IF_JOINED], ids=["everywhere", "on-joined-nodes"])
 def test_broken_program_is_rolled_back_on_every_node(cluster: Sequence[Machine], path: str, statement: str) -> None:
     first = cluster[0]
-    old = programs(first)[0]
+    old_program = programs(first)[0]
     make_checkout(first, path, statement)
-    with app_undisturbed(cluster):
+    with assert_app_unaffected(cluster):
         started_s = time.monotonic()
         result = run(first, "make", "up")
         if statement == FAIL_IF_JOINED:
             assert result.status == 0
-            assert old not in programs(first)
+            assert old_program not in programs(first)
             started_s = time.monotonic()
             result = run(first, "hostd", "update")
         elapsed_s = time.monotonic() - started_s
     assert result.status != 0
     assert "planted failure" in result.err
     assert ("hostd did not start" if path == HOSTD else "the store exited") in result.err
-    assert_cluster_runs(cluster, old)
-    assert elapsed_s < LIMIT_S
+    assert_cluster_runs(cluster, old_program)
+    assert elapsed_s < FAILURE_TIMEOUT_S
 
 
 @pytest.mark.parametrize("path", [HOSTD, STORE])
 def test_program_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str) -> None:
     first = cluster[0]
-    old = programs(first)[0]
+    old_program = programs(first)[0]
     make_checkout(first, path, "signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()")
-    with app_undisturbed(cluster, may_move=path == STORE):  # without its store, the node's lease expires
+    with assert_app_unaffected(cluster, may_move=path == STORE):  # without its store, the node's lease expires
         started_s = time.monotonic()
         result = run(first, "make", "up")
         elapsed_s = time.monotonic() - started_s
     assert result.status != 0
     assert ("hostd did not start (timed out" if path == HOSTD else "the store is not healthy") in result.err
-    assert_cluster_runs(cluster, old)
-    assert elapsed_s < LIMIT_S
+    assert_cluster_runs(cluster, old_program)
+    assert elapsed_s < FAILURE_TIMEOUT_S
 
 
-def test_update_replaces_every_part_and_no_request_fails(cluster: Sequence[Machine]) -> None:
+def test_update_replaces_every_component_and_no_request_fails(cluster: Sequence[Machine]) -> None:
     first = cluster[0]
-    old = programs(first)[0]
+    old_program = programs(first)[0]
     make_checkout(first, STORE, "pass")
-    with app_undisturbed(cluster):
+    with assert_app_unaffected(cluster):
         assert run(first, "make", "up").status == 0
         result = run(first, "hostd", "update")
-    new = programs(first)[0]
+    new_program = programs(first)[0]
     assert result.status == 0
-    assert f"The cluster runs program {new}." in result.out
-    assert new != old
-    assert_cluster_runs(cluster, new)
+    assert f"The cluster runs program {new_program}." in result.out
+    assert new_program != old_program
+    assert_cluster_runs(cluster, new_program)
 
 
 def test_power_cut_during_an_update_boots_the_old_program(cluster: Sequence[Machine]) -> None:
     machine = cluster[0]
-    old = programs(machine)[0]
+    old_program = programs(machine)[0]
     make_checkout(machine, STORE, "signal.pause()")
     command = machine.command("make", "up", cwd=CHECKOUT)
     with subprocess.Popen(command, env=machine.environment(), stdout=subprocess.DEVNULL):
-        wait_until("the new store hangs", lambda: old not in programs(machine)[:2], 120)
+        wait_until("the new store hangs", lambda: old_program not in programs(machine)[:2], 120)
         cut_power([machine])
     machine.power_on()
-    wait_until("the cluster runs the old program", lambda: assert_cluster_runs(cluster, old) is None, 120)  # type: ignore[func-returns-value]
+    wait_until("the cluster runs the old program", lambda: assert_cluster_runs(cluster, old_program) is None, 120)  # type: ignore[func-returns-value]
 
 
 def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Sequence[Machine]) -> None:
-    first, second, down = cluster
-    old = programs(first)[0]
-    cut_power([down])
-    wait_until("c is down", lambda: not node_list(first)[2].is_up, 60)
+    first, second, down_node = cluster
+    old_program = programs(first)[0]
+    cut_power([down_node])
+    wait_until("node c is down", lambda: not node_list(first)[2].is_up, 60)
     make_checkout(first, HOSTD, "pass")
     assert run(first, "make", "up").status == 0
     result = run(first, "hostd", "update")
     assert result.status == 0
     assert "c is down and was skipped" in result.out
-    new = programs(first)[0]
-    assert new != old
-    assert programs(first) == programs(second) == (new, old, old), "a store restarted, and two of three were down"
-    down.power_on()
+    new_program = programs(first)[0]
+    assert new_program != old_program
+    assert programs(first) == programs(second) == (new_program, old_program, old_program), (
+        "a store restarted while a node was down"
+    )
+    down_node.power_on()
     for machine in reversed(cluster):
-        wait_until(f"{machine.name} is updated", partial(lambda m: programs(m) == (new,) * 3, machine), 240)
-    assert_cluster_runs(cluster, new)
+        wait_until(f"{machine.name} is updated", partial(lambda m: programs(m) == (new_program,) * 3, machine), 240)
+    assert_cluster_runs(cluster, new_program)
 
 
 def test_make_up_reports_a_store_without_quorum(cluster: Sequence[Machine]) -> None:
@@ -206,4 +208,4 @@ def test_make_up_reports_a_store_without_quorum(cluster: Sequence[Machine]) -> N
     result = run(cluster[0], "make", "up")
     assert result.status != 0
     assert "the store is down" in result.err
-    assert time.monotonic() - started_s < LIMIT_S
+    assert time.monotonic() - started_s < FAILURE_TIMEOUT_S

@@ -16,49 +16,49 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pyt
 FLYNN = ("flynn", "-a", "hello")
 
 
-def copies(machine: Machine) -> list[Path]:
+def volume_copies(machine: Machine) -> list[Path]:
     return list(Path(f"/proc/{machine.pid}/root/var/lib/hostd/volumes").glob("hello.data+*"))
 
 
-def in_app(node: Machine, script: str) -> str:
+def run_in_app(node: Machine, script: str) -> str:
     return node.run(*FLYNN, "run", "--", "sh", "-c", script)
 
 
 def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) -> None:
     node.run(*FLYNN, "volume", "add", "data:/data", "-s", "64M")
-    checksum = in_app(node, "head -c 8000000 /dev/urandom >/data/file; sha256sum /data/file")
+    checksum = run_in_app(node, "head -c 8000000 /dev/urandom >/data/file; sha256sum /data/file")
     assert ["hello"] == [
         v["app"] for v in json.loads(node.run("hostd", "volume", "list", "--json")) if ".data" in v["name"]
     ]
-    other = lab.add_node()
+    other_node = lab.add_node()
     wait_until(
         "the new node accepts the volume",
-        lambda: node.try_run(*FLYNN, "volume", "move", "data", other.name).status == 0,
+        lambda: node.try_run(*FLYNN, "volume", "move", "data", other_node.name).status == 0,
         60,
     )
-    assert in_app(node, "sha256sum /data/file") == checksum
-    wait_until("the original is deleted", lambda: not copies(node), 30)
+    assert run_in_app(node, "sha256sum /data/file") == checksum
+    wait_until("the original is deleted", lambda: not volume_copies(node), 30)
     wait_until("the app serves", lambda: is_serving(node), 60)
 
     node.run(*FLYNN, "scale", "web=0")
-    (path,) = copies(other)
+    (path,) = volume_copies(other_node)
     path.rename(path.with_name(".aside"))
     node.run(*FLYNN, "scale", "-n", "web=1")
     wait_until(
-        "the job waits for its volume", lambda: f"is missing from node {other.name}" in node.run(*FLYNN, "ps"), 30
+        "the job waits for its volume", lambda: f"is missing from node {other_node.name}" in node.run(*FLYNN, "ps"), 30
     )
-    assert not copies(other)
+    assert not volume_copies(other_node)
     path.with_name(".aside").rename(path)
     wait_until("the app serves", lambda: is_serving(node), 60)
     node.run("hostd", "backup", "/root/whole")
 
-    cut_power([other])
-    refused = node.try_run("hostd", "remove", other.name)
-    assert (refused.status, "data of app hello" in refused.text) == (75, True), refused.text
-    node.run("hostd", "remove", "--force", other.name)
+    cut_power([other_node])
+    refusal = node.try_run("hostd", "remove", other_node.name)
+    assert (refusal.status, "data of app hello" in refusal.text) == (75, True), refusal.text
+    node.run("hostd", "remove", "--force", other_node.name)
     wait_until(
         "flynn volume reports the removed node",
-        lambda: f"{other.name} (removed)" in node.try_run(*FLYNN, "volume").text,
+        lambda: f"{other_node.name} (removed)" in node.try_run(*FLYNN, "volume").text,
         90,
     )
     wait_until(
@@ -68,5 +68,5 @@ def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) ->
     )
     node.run(*FLYNN, "volume", "reset", "data", "-y")
     wait_until("the app serves", lambda: is_serving(node), 60)
-    assert in_app(node, "ls /data") == ""
+    assert run_in_app(node, "ls /data") == ""
     node.run("hostd", "backup", "/root/after-reset")

@@ -32,7 +32,7 @@ from tests.controller.client import ControllerClient
 from tests.controller.conftest import DiscoveryDaemon
 from tests.controller.fake_host import DIGEST, FakeHost
 
-APP, PLATFORM, DELETED = ("1" * 32), ("2" * 32), ("3" * 32)
+APP_ID, PLATFORM_APP_ID, DELETED_APP_ID = ("1" * 32), ("2" * 32), ("3" * 32)
 
 
 def item(key: str, value: bytes = b"", *, lease: int = 0) -> KeyValue:
@@ -42,29 +42,34 @@ def item(key: str, value: bytes = b"", *, lease: int = 0) -> KeyValue:
 def test_backup_excludes_node_state_system_apps_and_deleted_apps() -> None:
     included = [
         item("/bootstrap/controller-key", b'{"value":"key"}'),
-        item("/buildpack/repositories/" + APP, b"{}"),
-        item(keyspace.app(APP), b"{}"),
-        item(keyspace.deployment("a" * 32), APP.encode()),
+        item("/buildpack/repositories/" + APP_ID, b"{}"),
+        item(keyspace.app(APP_ID), b"{}"),
+        item(keyspace.deployment("a" * 32), APP_ID.encode()),
         item("/patroni/config", b"{}"),
     ]
     excluded = [
-        item("/bootstrap/app-controller", encode({"id": PLATFORM})),
-        item("/buildpack/pushes/" + APP, lease=7),
+        item("/bootstrap/app-controller", encode({"id": PLATFORM_APP_ID})),
+        item("/buildpack/pushes/" + APP_ID, lease=7),
         item("/discoverd/nodes/a", b"{}"),
-        item(keyspace.app_name("controller"), PLATFORM.encode()),
-        item(keyspace.release(PLATFORM, "b" * 32), b"{}"),
-        item(keyspace.deployment("c" * 32), PLATFORM.encode()),
+        item(keyspace.app_name("controller"), PLATFORM_APP_ID.encode()),
+        item(keyspace.release(PLATFORM_APP_ID, "b" * 32), b"{}"),
+        item(keyspace.deployment("c" * 32), PLATFORM_APP_ID.encode()),
         item(keyspace.deployment_events("c" * 32) + "1", b"{}"),
-        item(keyspace.deleted(DELETED), b"1"),
-        item(keyspace.volume(DELETED, "data"), b"{}"),
+        item(keyspace.deleted(DELETED_APP_ID), b"1"),
+        item(keyspace.volume(DELETED_APP_ID, "data"), b"{}"),
     ]
     assert portable_records([*excluded, *included]) == [BackupRecord(pair.key, pair.value) for pair in included]
 
 
 def test_volumes_are_named_by_app_and_exclude_build_caches_and_new_ones() -> None:
-    data = VolumeRecord(app_id=APP, app_name="shop", name="data", id="0" * 16, host_id="b", state="ready")
-    others = [msgspec.structs.replace(data, name="build-cache"), msgspec.structs.replace(data, name="x", state="new")]
-    records = [BackupRecord(keyspace.volume(APP, volume.name), encode(volume)) for volume in (data, *others)]
+    data = VolumeRecord(app_id=APP_ID, app_name="shop", name="data", id="0" * 16, host_id="b", state="ready")
+    excluded_volumes = [
+        msgspec.structs.replace(data, name="build-cache"),
+        msgspec.structs.replace(data, name="x", state="new"),
+    ]
+    records = [
+        BackupRecord(keyspace.volume(APP_ID, volume.name), encode(volume)) for volume in (data, *excluded_volumes)
+    ]
     assert volumes_of(records) == {"volumes/shop/data": data}
 
 
@@ -111,34 +116,37 @@ def test_unsupported_backup_format_is_refused(tmp_path: Path, fields: dict[str, 
         archive.verify(tmp_path / "backup")
 
 
-def test_corrupt_file_is_refused_unless_every_chunk_is_intact(backup: Path, tmp_path: Path) -> None:
-    intact, broken, chunks = backup.read_bytes(), tmp_path / "broken", archive.verify(backup).chunks
-    corrupt = [intact[:size] for size in range(len(intact))]
-    corrupt += [intact[:i] + bytes([intact[i] ^ 0x10]) + intact[i + 1 :] for i in range(len(intact))]
-    refused = 0
-    for content in corrupt:
-        broken.write_bytes(content)
+def test_corrupt_file_is_rejected_unless_every_chunk_is_intact(backup: Path, tmp_path: Path) -> None:
+    intact_content, corrupt_path, chunks = backup.read_bytes(), tmp_path / "broken", archive.verify(backup).chunks
+    corrupt_contents = [intact_content[:size] for size in range(len(intact_content))]
+    corrupt_contents += [
+        intact_content[:i] + bytes([intact_content[i] ^ 0x10]) + intact_content[i + 1 :]
+        for i in range(len(intact_content))
+    ]
+    rejection_count = 0
+    for content in corrupt_contents:
+        corrupt_path.write_bytes(content)
         try:
-            assert archive.verify(broken).chunks == chunks
+            assert archive.verify(corrupt_path).chunks == chunks
         except Invalid:
-            refused += 1
-    assert refused > 0.9 * len(corrupt)
+            rejection_count += 1
+    assert rejection_count > 0.9 * len(corrupt_contents)
 
 
 async def test_platform_image_artifacts_get_the_layers_of_the_local_images(
     discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore
 ) -> None:
-    old = (LayerRef(digest="sha256:" + "b" * 64, size_bytes=1),)
-    stack = Artifact(id="1" * 32, kind="image", layers=old, meta={"image": "stack"})
-    own = msgspec.structs.replace(stack, id="2" * 32)
+    old_layers = (LayerRef(digest="sha256:" + "b" * 64, size_bytes=1),)
+    stack = Artifact(id="1" * 32, kind="image", layers=old_layers, meta={"image": "stack"})
+    user_artifact = msgspec.structs.replace(stack, id="2" * 32)
     records = [
         BackupRecord("/bootstrap/artifact-x", encode({"id": stack.id})),
-        *(BackupRecord(keyspace.artifact(artifact.id), encode(artifact)) for artifact in (stack, own)),
+        *(BackupRecord(keyspace.artifact(artifact.id), encode(artifact)) for artifact in (stack, user_artifact)),
     ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
         await ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services)).write_records(records)
     assert [layer.digest for layer in (await store.artifact(stack.id)).layers] == [DIGEST]
-    assert await store.artifact(own.id) == own
+    assert await store.artifact(user_artifact.id) == user_artifact
 
 
 async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volumes(
@@ -150,17 +158,21 @@ async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volu
 ) -> None:
     monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
     app = await client.create_app(NewApp(name="shop"))
-    original = VolumeRecord(app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id=host.id, state="ready")
-    saved = msgspec.structs.replace(original, name="logs", id="1" * 16)
-    uploaded = msgspec.structs.replace(saved, id="2" * 16)
-    host.volumes |= {original.name_on_host, uploaded.name_on_host}
-    assert await store.swap_volumes((None, original), (None, uploaded))
+    original_volume = VolumeRecord(
+        app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id=host.id, state="ready"
+    )
+    saved_volume = msgspec.structs.replace(original_volume, name="logs", id="1" * 16)
+    uploaded_volume = msgspec.structs.replace(saved_volume, id="2" * 16)
+    host.volumes |= {original_volume.name_on_host, uploaded_volume.name_on_host}
+    assert await store.swap_volumes((None, original_volume), (None, uploaded_volume))
     await store.raw.put(IN_PROGRESS_KEY, b"backup")
-    records = [BackupRecord(keyspace.volume(app.id, volume.name), encode(volume)) for volume in (original, saved)]
+    records = [
+        BackupRecord(keyspace.volume(app.id, volume.name), encode(volume)) for volume in (original_volume, saved_volume)
+    ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
         cluster_restore = ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services))
         await asyncio.wait_for(cluster_restore.remove_apps("backup", records, may_remove=False), 60)
-    assert host.volumes == {original.name_on_host}
+    assert host.volumes == {original_volume.name_on_host}
 
 
 def age_key(path: Path) -> str:
@@ -169,24 +181,30 @@ def age_key(path: Path) -> str:
     return subprocess.check_output(["age-keygen", "-y", path], text=True).strip()
 
 
-async def test_encrypted_backup_needs_its_identity_and_every_byte(tmp_path: Path) -> None:
-    path, identity, other = (tmp_path / name for name in ("backup.age", "identity", "other"))
-    recipient, _, content = age_key(identity), age_key(other), os.urandom(300_000)
+async def test_encrypted_backup_needs_its_identity_and_detects_truncation(tmp_path: Path) -> None:
+    path, identity, other_identity = (tmp_path / name for name in ("backup.age", "identity", "other"))
+    recipient, _, content = age_key(identity), age_key(other_identity), os.urandom(300_000)
     with path.open("wb") as file, encrypting(file, [recipient]) as stream:
         writer = archive.BackupWriter(stream)
         await writer.add("store", as_stream(content))
         writer.finish()
-    intact = path.read_bytes()
-    assert content[1000:1032] not in intact  # zstd stores random bytes as they are
+    intact_content = path.read_bytes()
+    assert content[1000:1032] not in intact_content  # zstd stores random bytes as they are
     assert len(archive.verify(path, identity).chunks) == 1
     with archive.read_entries(path, identity) as entries:
         assert b"".join(next(entries)[1]) == content
     with pytest.raises(Invalid, match="is encrypted"):
         archive.verify(path)
     with pytest.raises(Invalid, match="cannot decrypt"):
-        archive.verify(path, other)
-    for corrupt in (b"", intact[:100], intact[:150_000], intact[:-1], intact + b"x"):
-        path.write_bytes(corrupt)
+        archive.verify(path, other_identity)
+    for corrupt_content in (
+        b"",
+        intact_content[:100],
+        intact_content[:150_000],
+        intact_content[:-1],
+        intact_content + b"x",
+    ):
+        path.write_bytes(corrupt_content)
         with pytest.raises(Invalid, match="cannot decrypt"):
             archive.verify(path, identity)
 

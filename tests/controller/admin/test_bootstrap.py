@@ -28,7 +28,7 @@ from tests.controller.conftest import DiscoveryDaemon
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
-LINE = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
+STEP_LINE = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def manifest() -> BootstrapManifest:
 @pytest.fixture
 async def bare_host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
     fake = FakeHost("one", discovery.directory, discovery.address, programs=["controller.daemon"])
-    async with fake.served(), fake.registered():
+    async with fake.serve(), fake.register():
         yield fake
 
 
@@ -53,7 +53,7 @@ def test_every_system_service_has_an_http_health_check_with_a_restart_timeout() 
     assert {port.check.kind for port in ports} == {"http", "https"}  # a TCP check passes even if the process hangs
 
 
-async def run(discovery: DiscoveryDaemon, manifest: BootstrapManifest, domain: str = "lab.test") -> None:
+async def run_bootstrap(discovery: DiscoveryDaemon, manifest: BootstrapManifest, domain: str = "lab.test") -> None:
     await bootstrap(discovery.directory, domain, StepPrinter(is_json=False), manifest=manifest)
 
 
@@ -65,15 +65,15 @@ async def controller_client(discovery: DiscoveryDaemon, key: str) -> ControllerC
 
 
 def running_jobs(host: FakeHost) -> dict[str, str]:
-    return {job.spec.labels["app_name"]: job.spec.id for job in host.up()}
+    return {job.spec.labels["app_name"]: job.spec.id for job in host.up_jobs()}
 
 
 async def test_bootstrap_creates_a_cluster_and_is_idempotent(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await run(discovery, manifest)
-    printed = capsys.readouterr().out
-    printed_steps = [match[1] + " " + match[2] for line in printed.splitlines() if (match := LINE.fullmatch(line))]
+    await run_bootstrap(discovery, manifest)
+    output = capsys.readouterr().out
+    printed_steps = [match[1] + " " + match[2] for line in output.splitlines() if (match := STEP_LINE.fullmatch(line))]
     order = [
         "gen-random controller-key",
         "run-app controller",
@@ -89,13 +89,13 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
         "log log-complete",
     ]
     assert [step for step in dict.fromkeys(printed_steps) if step in order] == order
-    key = re.search(r"gen-random controller-key ([0-9a-f]{32})", printed)
-    last = printed.splitlines()[-1]
+    key = re.search(r"gen-random controller-key ([0-9a-f]{32})", output)
+    last_line = output.splitlines()[-1]
     assert key is not None
-    assert re.findall(r"\b[0-9a-f]{32}\b", printed) == [key[1]] * 2  # no other key is shown
-    assert "PRIVATE KEY" not in printed
+    assert re.findall(r"\b[0-9a-f]{32}\b", output) == [key[1]] * 2  # no other key is shown
+    assert "PRIVATE KEY" not in output
     assert re.fullmatch(
-        rf"flynn cluster add -g 127.0.0.1:2222 -p \S{{44}} -a 127.0.0.1 default lab.test {key[1]}", last
+        rf"flynn cluster add -g 127.0.0.1:2222 -p \S{{44}} -a 127.0.0.1 default lab.test {key[1]}", last_line
     )
     assert set(running_jobs(bare_host)) == {"controller", "blobstore", "router", "gitreceive"}
 
@@ -110,16 +110,16 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
         (job,) = await client.jobs("controller")
         assert job.id == running_jobs(bare_host)["controller"]
 
-    (receive,) = [job.spec.env for job in bare_host.up() if job.spec.labels["app_name"] == "gitreceive"]
-    assert key[1] not in str(receive)
-    async with await controller_client(discovery, receive["CONTROLLER_KEY"]) as client:
+    (receive_env,) = [job.spec.env for job in bare_host.up_jobs() if job.spec.labels["app_name"] == "gitreceive"]
+    assert key[1] not in str(receive_env)
+    async with await controller_client(discovery, receive_env["CONTROLLER_KEY"]) as client:
         await client.cluster()
         with pytest.raises(Forbidden):
             await client.apps()
 
     before, starts = running_jobs(bare_host), len(bare_host.starts)
-    await run(discovery, manifest)
-    assert capsys.readouterr().out.splitlines()[-1] == last
+    await run_bootstrap(discovery, manifest)
+    assert capsys.readouterr().out.splitlines()[-1] == last_line
     assert (running_jobs(bare_host), len(bare_host.starts)) == (before, starts)
 
 
@@ -129,13 +129,15 @@ async def test_git_receive_and_its_route_share_a_token_after_every_run(
     async with Store(discovery.address) as store:
         routes = Routes(store)
         for _ in range(2):
-            await run(discovery, manifest)
-            (receive,) = [job for job in bare_host.up() if job.spec.labels["app_name"] == "gitreceive"]
+            await run_bootstrap(discovery, manifest)
+            (receive_job,) = [job for job in bare_host.up_jobs() if job.spec.labels["app_name"] == "gitreceive"]
             (route,) = [route for route in await routes.list() if route.port == 2222]
             assert len(route.proxy_token) == 32
-            assert route.proxy_token == receive.spec.env["ROUTER_TOKEN"]
+            assert route.proxy_token == receive_job.spec.env["ROUTER_TOKEN"]
             await routes.update(route.id, proxy_token="")
-    key = next(job for job in bare_host.up() if job.spec.labels["app_name"] == "controller").spec.env["CONTROLLER_KEY"]
+    key = next(job for job in bare_host.up_jobs() if job.spec.labels["app_name"] == "controller").spec.env[
+        "CONTROLLER_KEY"
+    ]
     async with await controller_client(discovery, key) as client:
         assert {route.proxy_token for route in await client.all_routes()} == {""}
 
@@ -143,15 +145,15 @@ async def test_git_receive_and_its_route_share_a_token_after_every_run(
 async def test_new_image_is_deployed_to_all_system_apps(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
-    await run(discovery, manifest)
+    await run_bootstrap(discovery, manifest)
     before = running_jobs(bare_host)
-    newer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
-    bare_host.images["system"] = msgspec.structs.replace(bare_host.images["system"], layers=(newer,))
-    await run(discovery, manifest)
+    new_layer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
+    bare_host.images["system"] = msgspec.structs.replace(bare_host.images["system"], layers=(new_layer,))
+    await run_bootstrap(discovery, manifest)
     after = running_jobs(bare_host)
     assert set(after) == set(before)
     assert not set(after.values()) & set(before.values())
-    assert all(job.spec.layers == (newer,) for job in bare_host.up())
+    assert all(job.spec.layers == (new_layer,) for job in bare_host.up_jobs())
 
 
 async def test_unhealthy_controller_with_an_older_image_is_replaced(
@@ -159,16 +161,16 @@ async def test_unhealthy_controller_with_an_older_image_is_replaced(
 ) -> None:
     monkeypatch.setattr(actions, "STABILITY_TIMEOUT_S", 0.3)
     monkeypatch.setattr(actions, "MIN_UPTIME_S", 0.05)
-    await run(discovery, manifest)
+    await run_bootstrap(discovery, manifest)
     before = running_jobs(bare_host)
-    newer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
-    bare_host.images["system"] = msgspec.structs.replace(bare_host.images["system"], layers=(newer,))
-    (broken,) = [job for job in bare_host.up() if job.spec.labels["app_name"] == "controller"]
-    bare_host.jobs[broken.spec.id] = msgspec.structs.replace(broken, is_up=False)
-    await run(discovery, manifest)
+    new_layer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
+    bare_host.images["system"] = msgspec.structs.replace(bare_host.images["system"], layers=(new_layer,))
+    (unhealthy_job,) = [job for job in bare_host.up_jobs() if job.spec.labels["app_name"] == "controller"]
+    bare_host.jobs[unhealthy_job.spec.id] = msgspec.structs.replace(unhealthy_job, is_up=False)
+    await run_bootstrap(discovery, manifest)
     await async_wait_until("all system apps are up", lambda: set(running_jobs(bare_host)) == set(before))
-    assert bare_host.jobs[broken.spec.id].status == "done"
-    assert all(job.spec.layers == (newer,) for job in bare_host.up())
+    assert bare_host.jobs[unhealthy_job.spec.id].status == "done"
+    assert all(job.spec.layers == (new_layer,) for job in bare_host.up_jobs())
 
 
 OLDER_CONTROLLER = """
@@ -189,18 +191,18 @@ async def test_controller_that_cannot_decode_the_new_release_is_replaced(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     def with_controller(args: tuple[str, ...], env: dict[str, str]) -> BootstrapManifest:
-        def changed(step: object) -> object:
+        def change_step(step: object) -> object:
             if not isinstance(step, RunApp):
                 return step
             process = msgspec.structs.replace(step.app.processes["web"], args=args)
             app = msgspec.structs.replace(step.app, env=step.app.env | env, processes={"web": process})
             return msgspec.structs.replace(step, app=app)
 
-        return BootstrapManifest(steps=tuple(map(changed, manifest.steps)))  # type: ignore[arg-type]
+        return BootstrapManifest(steps=tuple(map(change_step, manifest.steps)))  # type: ignore[arg-type]
 
-    await run(discovery, with_controller(("python3", "-c", OLDER_CONTROLLER, "controller.daemon"), {}))
+    await run_bootstrap(discovery, with_controller(("python3", "-c", OLDER_CONTROLLER, "controller.daemon"), {}))
     before = running_jobs(bare_host)
-    await run(discovery, with_controller(("python3", "-m", "controller.daemon"), {"NEW_FIELD": "1"}))
+    await run_bootstrap(discovery, with_controller(("python3", "-m", "controller.daemon"), {"NEW_FIELD": "1"}))
     after = running_jobs(bare_host)
     assert {app for app in after if after[app] != before[app]} == {"controller"}
 
@@ -208,7 +210,7 @@ async def test_controller_that_cannot_decode_the_new_release_is_replaced(
 async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
-    await run(discovery, manifest)
+    await run_bootstrap(discovery, manifest)
     before = running_jobs(bare_host)
     await bare_host.kill_processes()
     for id in list(bare_host.jobs):
@@ -217,7 +219,7 @@ async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
         for instance in await Services(discovery.address).instances("controller"):
             await Services(discovery.address).deregister("controller", instance.id)
         await store.delete("/controller/leader")
-    await run(discovery, manifest)
+    await run_bootstrap(discovery, manifest)
     await async_wait_until("all system apps are up", lambda: set(running_jobs(bare_host)) == set(before))
     assert not set(running_jobs(bare_host).values()) & set(before.values())
 
@@ -225,29 +227,31 @@ async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
 async def test_failed_step_is_reported_and_the_next_run_resumes(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    broken = msgspec.json.decode(
+    broken_manifest = msgspec.json.decode(
         msgspec.json.encode(manifest).replace(b'"controller.blobstore.daemon"', b'"x"'), type=BootstrapManifest
     )
-    text = msgspec.json.encode(broken).replace(b'["python3","-m","x"]', b'["fail"]')
+    text = msgspec.json.encode(broken_manifest).replace(b'["python3","-m","x"]', b'["fail"]')
     blobstore_index = [step.id for step in manifest.steps].index("blobstore")
-    await run(discovery, BootstrapManifest(steps=manifest.steps[:blobstore_index]))  # needs the normal timeout
+    await run_bootstrap(
+        discovery, BootstrapManifest(steps=manifest.steps[:blobstore_index])
+    )  # needs the normal timeout
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("controller.admin.bootstrap.actions.START_TIMEOUT_S", 2.0)
         with pytest.raises(StepFailed, match="blobstore was not up"):
-            await run(discovery, parse_manifest(text))
+            await run_bootstrap(discovery, parse_manifest(text))
     assert re.search(r"deploy-app blobstore error: blobstore was not up.*no layer", capsys.readouterr().out)
-    await run(discovery, manifest)
+    await run_bootstrap(discovery, manifest)
     assert set(running_jobs(bare_host)) == {"controller", "blobstore", "router", "gitreceive"}
 
 
 async def test_domain_is_stored_and_cannot_change(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
-    short = BootstrapManifest(steps=manifest.steps[:1])
-    await run(discovery, short, "one.test")
-    await run(discovery, short, "")
+    short_manifest = BootstrapManifest(steps=manifest.steps[:1])
+    await run_bootstrap(discovery, short_manifest, "one.test")
+    await run_bootstrap(discovery, short_manifest, "")
     with pytest.raises(DomainMismatch):
-        await run(discovery, short, "two.test")
+        await run_bootstrap(discovery, short_manifest, "two.test")
 
 
 def test_router_ports_are_read_from_the_manifest() -> None:
@@ -313,5 +317,5 @@ def test_help_and_argument_errors_work_without_hostd() -> None:
     command = [sys.executable, "-m", "controller.admin.bootstrap.command"]
     help_text = subprocess.run([*command, "--help"], capture_output=True, text=True, check=True).stdout
     assert "hostd bootstrap --domain example.test" in help_text
-    bad = subprocess.run([*command, "--domain", "a b"], capture_output=True, text=True, check=False)
-    assert (bad.returncode, bad.stdout) == (64, "")
+    invalid_run = subprocess.run([*command, "--domain", "a b"], capture_output=True, text=True, check=False)
+    assert (invalid_run.returncode, invalid_run.stdout) == (64, "")

@@ -1,4 +1,4 @@
-"""Restoring one app: nothing is replaced before the commit, and a run can be repeated or overtaken."""
+"""Restoring one app: nothing is replaced before the commit, and a run can be repeated or superseded."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class Backup:
     entries: tuple[str, ...] = ENTRIES
     domain: str = DOMAIN
 
-    def saved(self) -> SavedApp:
+    def saved_app(self) -> SavedApp:
         index = BackupIndex(created_at=0, chunks=[ArchiveChunk(f"{entry}/000000", 1, "") for entry in self.entries])
         return SavedApp("shop", self.records, index)
 
     def new_restore(self, *, may_overwrite: bool = True) -> AppRestore:
-        return AppRestore(self.clients, self.saved(), self.domain, may_overwrite=may_overwrite)
+        return AppRestore(self.clients, self.saved_app(), self.domain, may_overwrite=may_overwrite)
 
     def read_entries(self) -> Iterator[tuple[str, Iterator[bytes]]]:
         return ((entry, iter([b"x"])) for entry in self.entries)
@@ -56,17 +56,18 @@ class Backup:
 
 @pytest.fixture
 async def backup(
-    discovery: DiscoveryDaemon, host: FakeHost, raw: Store, client: ControllerClient
+    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store, client: ControllerClient
 ) -> AsyncIterator[Backup]:
-    await NodeRecords(raw).add(Node(id=host.id, address="127.0.0.1"))
-    await raw.put("/bootstrap/cluster", encode({"domain": DOMAIN}))
+    await NodeRecords(raw_store).add(Node(id=host.id, address="127.0.0.1"))
+    await raw_store.put("/bootstrap/cluster", encode({"domain": DOMAIN}))
     app = await client.create_app(NewApp(name="shop"))
     release = await new_release(client, app, processes=PROCESSES)
     deployment = await client.create_deployment("shop", NewDeployment(release_id=release.id, processes={"db": 1}))
     assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
         yield Backup(
-            RootClients(discovery.directory, hostd, raw, services), portable_records((await raw.range("")).items)
+            RootClients(discovery.directory, hostd, raw_store, services),
+            portable_records((await raw_store.range("")).items),
         )
 
 
@@ -76,55 +77,56 @@ def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
 
 
-def mounted(host: FakeHost) -> set[str]:
-    return {volume.name for job in host.up() for volume in job.spec.volumes}
+def mounted_volumes(host: FakeHost) -> set[str]:
+    return {volume.name for job in host.up_jobs() for volume in job.spec.volumes}
 
 
-async def wait_until_replaced(host: FakeHost, old: set[str]) -> None:
+async def wait_until_replaced(host: FakeHost, old_volumes: set[str]) -> None:
     await async_wait_until(
-        "only the restored volumes remain", lambda: mounted(host) == host.volumes and not host.volumes & old
+        "only the restored volumes remain",
+        lambda: mounted_volumes(host) == host.volumes and not host.volumes & old_volumes,
     )
     assert len(host.volumes) == 2
 
 
 async def test_failure_after_the_first_volume_changes_nothing(backup: Backup, host: FakeHost) -> None:
-    old = set(host.volumes)
+    old_volumes = set(host.volumes)
     with pytest.raises(Invalid, match="changed while it was being read"):
         await backup.new_restore().run(iter([next(backup.read_entries())]), NO_BLOBS)
-    assert (host.volumes, mounted(host), host.stops) == (old, old, [])
+    assert (host.volumes, mounted_volumes(host), host.stops) == (old_volumes, old_volumes, [])
 
 
 async def test_next_run_deletes_the_copies_of_a_killed_run(backup: Backup, host: FakeHost) -> None:
     class SimulatedKill(BaseException):
         pass
 
-    def killed() -> Iterator[tuple[str, Iterator[bytes]]]:
+    def entries_until_killed() -> Iterator[tuple[str, Iterator[bytes]]]:
         yield next(backup.read_entries())
         raise SimulatedKill
 
-    old = set(host.volumes)
+    old_volumes = set(host.volumes)
     with pytest.raises(SimulatedKill):
-        await backup.new_restore().run(killed(), NO_BLOBS)
-    assert (len(host.volumes), mounted(host)) == (3, old)
+        await backup.new_restore().run(entries_until_killed(), NO_BLOBS)
+    assert (len(host.volumes), mounted_volumes(host)) == (3, old_volumes)
     before = set(host.volumes)
     assert await backup.restore() == []
     await wait_until_replaced(host, before)
 
 
-async def test_overtaken_run_cannot_commit_copies_that_were_deleted(
+async def test_superseded_run_cannot_commit_copies_that_were_deleted(
     backup: Backup, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, slow = set(host.volumes), backup.new_restore()
-    stage = slow._stage
+    old_volumes, slow_restore = set(host.volumes), backup.new_restore()
+    stage = slow_restore._stage
 
-    async def overtaken(*arguments: object) -> None:
+    async def stage_then_restore_again(*arguments: object) -> None:
         await stage(*arguments)  # type: ignore[arg-type]
         await backup.restore()
 
-    monkeypatch.setattr(slow, "_stage", overtaken)
+    monkeypatch.setattr(slow_restore, "_stage", stage_then_restore_again)
     with pytest.raises(Conflict, match="another restore"):
-        await slow.run(backup.read_entries(), NO_BLOBS)
-    await wait_until_replaced(host, old)
+        await slow_restore.run(backup.read_entries(), NO_BLOBS)
+    await wait_until_replaced(host, old_volumes)
 
 
 async def test_volume_that_the_backup_lacks_is_kept(backup: Backup, host: FakeHost) -> None:
@@ -132,34 +134,36 @@ async def test_volume_that_the_backup_lacks_is_kept(backup: Backup, host: FakeHo
     backup.entries = ENTRIES[:1]
     assert await backup.restore() == ["the backup has no copy of volume files, so it was left as it is"]
     await async_wait_until(
-        "the app runs with the restored volume", lambda: files in mounted(host) and data not in host.volumes
+        "the app runs with the restored volume", lambda: files in mounted_volumes(host) and data not in host.volumes
     )
 
 
-async def test_deleted_app_is_restored_below_the_domain_of_this_cluster(
+async def test_deleted_app_is_restored_under_the_domain_of_this_cluster(
     backup: Backup, host: FakeHost, client: ControllerClient
 ) -> None:
-    old = set(host.volumes)
+    old_volumes = set(host.volumes)
     with pytest.raises(Conflict, match="app shop exists"):
         await backup.restore(may_overwrite=False)
     await ControllerStore(backup.clients.store).delete_app(await client.app("shop"))
     backup.domain = "elsewhere.test"
     await backup.restore(may_overwrite=False)
-    await wait_until_replaced(host, old)
+    await wait_until_replaced(host, old_volumes)
     assert [route.domain for route in await client.routes("shop")] == ["shop.elsewhere.test"]
 
 
-async def test_fixed_port_of_another_app_is_refused(backup: Backup, client: ControllerClient, raw: Store) -> None:
-    taken = ports.PortReservation(first=5432, last=5432, app_id=(await client.create_app(NewApp(name="other"))).id)
-    await raw.put(taken.key, encode(taken))
+async def test_fixed_port_of_another_app_is_refused(backup: Backup, client: ControllerClient, raw_store: Store) -> None:
+    reservation = ports.PortReservation(
+        first=5432, last=5432, app_id=(await client.create_app(NewApp(name="other"))).id
+    )
+    await raw_store.put(reservation.key, encode(reservation))
     with pytest.raises(Conflict, match="needs port 5432, which is now reserved for app other"):
         await backup.restore()
-    assert not (await raw.range(keyspace.RESTORING)).items
+    assert not (await raw_store.range(keyspace.RESTORING)).items
 
 
 async def test_backup_during_a_deployment_restores_the_counts_from_before_it(backup: Backup) -> None:
-    app = backup.saved().app
-    running = Deployment(
+    app = backup.saved_app().app
+    deployment = Deployment(
         id="d",
         app_id=app.id,
         old_release_id=app.release_id,
@@ -168,5 +172,5 @@ async def test_backup_during_a_deployment_restores_the_counts_from_before_it(bac
         timeout_s=1,
         old_processes={"db": 3},
     )
-    backup.records.append(BackupRecord(keyspace.deployment(running.id), encode(running)))
-    assert backup.saved().formation().processes == {"db": 3}
+    backup.records.append(BackupRecord(keyspace.deployment(deployment.id), encode(deployment)))
+    assert backup.saved_app().formation().processes == {"db": 3}

@@ -36,7 +36,7 @@ BODIES = {
 }
 """A well-formed body for each type with required fields. None of them is a request that a push would make."""
 
-ALL = {f"{endpoint.method} {endpoint.path}" for endpoint in api.ENDPOINTS}
+ALL_ENDPOINTS = {f"{endpoint.method} {endpoint.path}" for endpoint in api.ENDPOINTS}
 PUBLIC = {"GET /ping", "GET /openapi.json"}
 PUSH_ON_SYSTEM_APP = PUBLIC | {"GET /cluster", "GET /apps/{app}", "GET /artifacts", "GET /keys/{fingerprint}"}
 PUSH_ON_ORDINARY_APP = PUSH_ON_SYSTEM_APP | {
@@ -46,8 +46,10 @@ PUSH_ON_ORDINARY_APP = PUSH_ON_SYSTEM_APP | {
     "PUT /apps/{app}/reviews",
     "GET /deployments/{deployment}/events",
 }
-APP_CHANGES = {name for name in ALL if "{app}" in name and not name.startswith("GET ")}
-CLUSTER_ON_SYSTEM_APP = (ALL - APP_CHANGES - {"GET /apps/{app}/jobs/{job}/attach"}) | {"PUT /apps/{app}/scale"}
+APP_CHANGES = {name for name in ALL_ENDPOINTS if "{app}" in name and not name.startswith("GET ")}
+CLUSTER_ON_SYSTEM_APP = (ALL_ENDPOINTS - APP_CHANGES - {"GET /apps/{app}/jobs/{job}/attach"}) | {
+    "PUT /apps/{app}/scale"
+}
 
 
 @pytest.fixture
@@ -62,37 +64,37 @@ def fill_path(path: str, params: dict[str, str]) -> str:
     return re.sub(r"\{(\w+)\}", lambda match: params.get(match[1], "x"), path)
 
 
-async def request_status(caller: HttpClient, endpoint: ApiEndpoint, params: dict[str, str]) -> int:
+async def request_status(http: HttpClient, endpoint: ApiEndpoint, params: dict[str, str]) -> int:
     body = msgspec.json.encode(BODIES.get(endpoint.body_type.__name__, {})) if endpoint.body_type else b""
-    status, _ = await caller.exchange(endpoint.method, fill_path(endpoint.path, params), data=body, timeout_s=20)
+    status, _ = await http.exchange(endpoint.method, fill_path(endpoint.path, params), data=body, timeout_s=20)
     return status
 
 
 async def test_every_route_checks_the_permission_of_its_endpoint(
     controller: Controller, path_params: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    checked: list[Permission] = []
+    checked_permissions: list[Permission] = []
 
     def deny(principal: Principal, permission: Permission, app: App | None) -> None:
-        checked.append(permission)
+        checked_permissions.append(permission)
         raise Forbidden("denied by the test")
 
     monkeypatch.setattr(api, "check_permission", deny)
     endpoints = {(endpoint.method, endpoint.path): endpoint for endpoint in api.ENDPOINTS}
     assert len(endpoints) == len(api.ENDPOINTS), "two endpoints have the same method and path"
-    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as caller:
+    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
         for route in controller.application.router.routes:
             if isinstance(route, WebSocketRoute):
                 endpoint = endpoints["GET", route.path]
                 with pytest.raises(Forbidden):
-                    async with caller.websocket(fill_path(route.path, path_params)):
+                    async with http.websocket(fill_path(route.path, path_params)):
                         pass
             else:
                 assert isinstance(route, Route)
                 (method,) = set(route.methods or ()) - {"HEAD"}
                 endpoint = endpoints[method, route.path]
-                assert await request_status(caller, endpoint, path_params) == 403, (method, route.path)
-            assert checked.pop() is endpoint.permission
+                assert await request_status(http, endpoint, path_params) == 403, (method, route.path)
+            assert checked_permissions.pop() is endpoint.permission
     assert {endpoint.permission for endpoint in api.ENDPOINTS} == set(Permission)
 
 
@@ -103,7 +105,7 @@ async def test_every_route_checks_the_permission_of_its_endpoint(
         pytest.param("x" * 32, False, PUBLIC, 401, id="unknown-key"),
         pytest.param(PUSH_KEY, False, PUSH_ON_ORDINARY_APP, 403, id="push-key"),
         pytest.param(PUSH_KEY, True, PUSH_ON_SYSTEM_APP, 403, id="push-key-on-system-app"),
-        pytest.param(KEY, False, ALL, 403, id="cluster-key"),
+        pytest.param(KEY, False, ALL_ENDPOINTS, 403, id="cluster-key"),
         pytest.param(KEY, True, CLUSTER_ON_SYSTEM_APP, 403, id="cluster-key-on-system-app"),
     ],
 )
@@ -127,13 +129,13 @@ async def test_principal_reaches_exactly_the_expected_handlers(
     application = api.create_application(controller.backend, Authenticator([KEY], [PUSH_KEY]))
     async with (
         listen_tcp(application, "127.0.0.1", 0) as port,
-        HttpClient(f"http://127.0.0.1:{port}", key=key) as caller,
+        HttpClient(f"http://127.0.0.1:{port}", key=key) as http,
     ):
         statuses = {
-            f"{endpoint.method} {endpoint.path}": await request_status(caller, endpoint, path_params)
+            f"{endpoint.method} {endpoint.path}": await request_status(http, endpoint, path_params)
             for endpoint in api.ENDPOINTS
         }
-    assert statuses == {name: 204 if name in expected else denied_status for name in ALL}
+    assert statuses == {name: 204 if name in expected else denied_status for name in ALL_ENDPOINTS}
 
 
 @pytest.mark.parametrize(("key", "error"), [("", Unauthorized), ("x" * 32, Unauthorized), (PUSH_KEY, Forbidden)])
@@ -147,6 +149,6 @@ async def test_websocket_upgrade_requires_the_cluster_key(
 
 
 async def test_request_is_authenticated_before_its_body_and_app_are_examined(controller: Controller) -> None:
-    async with HttpClient(f"http://127.0.0.1:{controller.port}") as caller:
-        status, _ = await caller.exchange("POST", "/apps/nosuch/jobs", data=b"not JSON", timeout_s=20)
+    async with HttpClient(f"http://127.0.0.1:{controller.port}") as http:
+        status, _ = await http.exchange("POST", "/apps/nosuch/jobs", data=b"not JSON", timeout_s=20)
     assert status == 401

@@ -97,9 +97,9 @@ async def test_app_without_a_name_gets_a_random_one(client: ControllerClient) ->
 
 async def test_app_names_and_ids_cannot_collide(client: ControllerClient) -> None:
     first = await client.create_app(NewApp(name="example", id="e5b1a2"))
-    for new in (NewApp(name=first.id), NewApp(name="other", id=first.name)):
+    for request in (NewApp(name=first.id), NewApp(name="other", id=first.name)):
         with pytest.raises(AppExists):
-            await client.create_app(new)
+            await client.create_app(request)
     assert await client.app(first.id) == await client.app(first.name) == first
 
 
@@ -136,7 +136,7 @@ async def test_concurrent_releases_get_distinct_numbers(client: ControllerClient
 
 
 @pytest.mark.parametrize(
-    "new",
+    "request",
     [
         NewRelease(artifact_ids=(), processes={"../x": ProcessType()}),
         NewRelease(artifact_ids=(), env={"A=B": "c"}),
@@ -147,10 +147,10 @@ async def test_concurrent_releases_get_distinct_numbers(client: ControllerClient
         NewRelease(artifact_ids=(), processes={"web": ProcessType(has_host_network=True)}),
     ],
 )
-async def test_malformed_or_privileged_release_is_rejected(client: ControllerClient, new: NewRelease) -> None:
+async def test_malformed_or_privileged_release_is_rejected(client: ControllerClient, request: NewRelease) -> None:
     await client.create_app(NewApp(name="example"))
     with pytest.raises(Invalid):
-        await client.create_release("example", new)
+        await client.create_release("example", request)
     assert await client.releases("example") == []
 
 
@@ -183,20 +183,22 @@ async def test_scaling_keeps_the_counts_of_omitted_types(client: ControllerClien
     assert (await client.scale("example", Scale(processes={"clock": 1}))).processes == {"web": 2, "clock": 1}
 
 
-async def test_deleting_an_app_stops_its_jobs_and_removes_everything(
+async def test_deleting_an_app_stops_its_jobs_and_removes_its_routes_and_releases(
     client: ControllerClient, host: FakeHost, controller: Controller
 ) -> None:
     app = await running_app(client, host)
     one_off = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
-    await async_wait_until("the one-off job is up", lambda: one_off.id in {job.spec.id for job in host.up()})
-    deleted = await client.delete_app("example")
-    assert (deleted.app_id, deleted.routes, deleted.releases) == (app.id, 1, 1)
+    await async_wait_until("the one-off job is up", lambda: one_off.id in {job.spec.id for job in host.up_jobs()})
+    deletion = await client.delete_app("example")
+    assert (deletion.app_id, deletion.routes, deletion.releases) == (app.id, 1, 1)
     with pytest.raises(AppNotFound):
         await client.app("example")
-    await async_wait_until("all jobs of the app have ended", lambda: not host.running() and not host.running(""))
+    await async_wait_until(
+        "all jobs of the app have ended", lambda: not host.running_jobs() and not host.running_jobs("")
+    )
     assert await client.all_routes() == []
-    again = await client.create_app(NewApp(name="example"))
-    assert again.id != app.id
+    recreated_app = await client.create_app(NewApp(name="example"))
+    assert recreated_app.id != app.id
     assert await client.releases("example") == []
 
 
@@ -249,8 +251,8 @@ async def test_attach_relays_input_output_and_exit_status(client: ControllerClie
         await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"")))
         received = [frame async for frame in iter_frames(websocket)]
     assert received == [frames.Data(frames.STDOUT, b"HELLO"), frames.Exit(42)]
-    last = [update async for update in client.wait_job("example", job.id)][-1]
-    assert (last.state, last.exit_status) == ("crashed", 42)
+    last_update = [update async for update in client.wait_job("example", job.id)][-1]
+    assert (last_update.state, last_update.exit_status) == ("crashed", 42)
 
 
 async def test_attach_relays_frames_of_the_maximum_size(client: ControllerClient, host: FakeHost) -> None:
@@ -273,15 +275,15 @@ async def test_one_off_job_is_stopped_when_its_client_disconnects(client: Contro
             await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"hello")))
             await websocket.receive()
             websocket._writer.transport.abort()
-    last = [update async for update in client.wait_job("example", job.id)][-1]
-    assert (last.state, host.stops) == ("down", [job.id])
+    last_update = [update async for update in client.wait_job("example", job.id)][-1]
+    assert (last_update.state, host.stops) == ("down", [job.id])
 
 
 async def test_stopped_job_is_replaced_and_listed_as_ended(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host)
     victim = (await client.jobs("example"))[0]
     await client.stop_job("example", victim.id)
-    await async_wait_until("the replacement job is up", lambda: len(host.up()) == 2)
+    await async_wait_until("the replacement job is up", lambda: len(host.up_jobs()) == 2)
     assert victim.id not in {job.id for job in await client.jobs("example")}
     assert victim.id in {job.id for job in await client.jobs("example", include_ended=True)}
     with pytest.raises(AppJobNotFound):
@@ -298,7 +300,7 @@ async def test_job_of_another_app_is_not_found(client: ControllerClient, host: F
 
 async def test_log_merges_jobs_by_time_and_filters_by_type(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host)
-    first, second = host.up()
+    first, second = host.up_jobs()
     for text, job in (("a", first), ("b", second), ("c", first)):
         host.write(job.spec.id, text)
     assert [line.text async for line in client.log("example")] == ["a", "b", "c"]
@@ -309,7 +311,7 @@ async def test_log_merges_jobs_by_time_and_filters_by_type(client: ControllerCli
 
 async def test_following_the_log_streams_new_lines(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
-    job_id = host.up()[0].spec.id
+    job_id = host.up_jobs()[0].spec.id
     host.write(job_id, "before")
     texts = []
     async with asyncio.timeout(10):
@@ -326,22 +328,22 @@ async def test_log_includes_hosts_that_join(
     client: ControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon, tmp_path: Path
 ) -> None:
     await running_app(client, host, count=1)
-    (first,) = host.up()
-    other = FakeHost("two", discovery.directory / "two", discovery.address)
+    (first,) = host.up_jobs()
+    other_host = FakeHost("two", discovery.directory / "two", discovery.address)
     texts = []
-    async with other.served(), asyncio.timeout(20):
+    async with other_host.serve(), asyncio.timeout(20):
         host.write(first.spec.id, "from one")
         async for line in client.log("example", is_following=True):
             texts.append(line.text)
             if line.text == "from one":
-                async with other.registered():
+                async with other_host.register():
                     await client.scale("example", Scale(processes={"web": 2}))
-                    await async_wait_until("a job is up on the second host", lambda: other.up())
-                    other.write(other.up()[0].spec.id, "from two")
+                    await async_wait_until("a job is up on the second host", lambda: other_host.up_jobs())
+                    other_host.write(other_host.up_jobs()[0].spec.id, "from two")
                     break
         # Otherwise the wait below can be satisfied by the old registration, just before the controller drops it.
         await async_wait_until("the controller has dropped the second host", lambda: "two" not in controller.hosts.all)
-        async with other.registered():
+        async with other_host.register():
             await async_wait_until(
                 "the controller knows both hosts",
                 lambda: len(controller.hosts.all) == 2 and controller.hosts.is_known(0),
@@ -375,26 +377,34 @@ def renew_certificate(key: Path) -> str:
 async def test_route_certificate_is_replaced_in_place(client: ControllerClient, tmp_path: Path) -> None:
     await client.create_app(NewApp(name="example"))
     await client.create_app(NewApp(name="other"))
-    old, key = make_pair(tmp_path, *EC)
-    route = await client.add_route("example", NewRoute(domain="a.test", certificate=old, private_key=key))
-    renewed = renew_certificate(tmp_path / "key")
-    changed = await client.change_route("example", route.id, RouteChange(certificate=renewed))
-    assert (changed, renewed == old) == (msgspec.structs.replace(route, certificate=renewed), False)
-    other, other_key = make_pair(tmp_path, *EC)
+    old_certificate, key = make_pair(tmp_path, *EC)
+    route = await client.add_route("example", NewRoute(domain="a.test", certificate=old_certificate, private_key=key))
+    renewed_certificate = renew_certificate(tmp_path / "key")
+    changed_route = await client.change_route("example", route.id, RouteChange(certificate=renewed_certificate))
+    assert (changed_route, renewed_certificate == old_certificate) == (
+        msgspec.structs.replace(route, certificate=renewed_certificate),
+        False,
+    )
+    other_certificate, other_key = make_pair(tmp_path, *EC)
     with pytest.raises(InvalidCertificate, match="MISMATCH"):
-        await client.change_route("example", route.id, RouteChange(certificate=other))
+        await client.change_route("example", route.id, RouteChange(certificate=other_certificate))
     with pytest.raises(RouteNotFound):
-        await client.change_route("other", route.id, RouteChange(certificate=other, private_key=other_key))
+        await client.change_route("other", route.id, RouteChange(certificate=other_certificate, private_key=other_key))
     with pytest.raises(Invalid):
         await client.change_route("example", route.id, RouteChange(service="other-web"))
     await client.change_route(
-        "example", route.id, RouteChange(certificate=other, private_key=other_key, is_sticky=True)
+        "example", route.id, RouteChange(certificate=other_certificate, private_key=other_key, is_sticky=True)
     )
-    (listed,) = [listed for listed in await client.routes("example") if listed.id == route.id]
-    assert (listed.certificate, listed.is_sticky, listed.domain, listed.private_key) == (other, True, "a.test", "")
+    (listed_route,) = [listed_route for listed_route in await client.routes("example") if listed_route.id == route.id]
+    assert (listed_route.certificate, listed_route.is_sticky, listed_route.domain, listed_route.private_key) == (
+        other_certificate,
+        True,
+        "a.test",
+        "",
+    )
     tcp = await client.add_route("example", NewRoute(kind="tcp"))
     with pytest.raises(InvalidRoute, match="no certificate"):
-        await client.change_route("example", tcp.id, RouteChange(certificate=other))
+        await client.change_route("example", tcp.id, RouteChange(certificate=other_certificate))
 
 
 async def test_route_private_keys_are_never_returned(client: ControllerClient, tmp_path: Path) -> None:
@@ -489,5 +499,5 @@ async def test_new_client_sees_the_deployed_release(
     app = await client.create_app(NewApp(name="example"))
     release = await new_release(client, app)
     await client.create_deployment("example", NewDeployment(release_id=release.id))
-    async with ControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as another:
-        assert (await another.app("example")).release_id == release.id
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as other_client:
+        assert (await other_client.app("example")).release_id == release.id

@@ -61,27 +61,30 @@ async def test_key_deploys_code_and_keeps_the_settings(
     )
     assert (await client.current_release(app.id)).id == release.id
 
-    allowed = NewRelease(artifact_ids=release.artifact_ids, env=release.env, processes=release.processes)
+    allowed_release = NewRelease(artifact_ids=release.artifact_ids, env=release.env, processes=release.processes)
     changes: list[dict[str, Any]] = [
         {"volumes": ()},
         {"ports": (Port(number=5000, is_public=True),)},
         {"env": {"B": "c"}},
     ]
     changes += [{"volumes": (VolumeMount(name="other", path="/other"),)}]
-    for forbidden in (
-        replace(allowed, env={"A": "changed"}),
-        *(replace(allowed, processes={"web": replace(release.processes["web"], **change)}) for change in changes),
+    for forbidden_release in (
+        replace(allowed_release, env={"A": "changed"}),
+        *(
+            replace(allowed_release, processes={"web": replace(release.processes["web"], **change)})
+            for change in changes
+        ),
     ):
         with pytest.raises(Forbidden):
-            await pusher.create_release(app.id, forbidden)
-    unset = await client.create_release(app.id, replace(allowed, env={}))
-    for new in (
-        NewDeployment(release_id=unset.id, base_id=release.id),
+            await pusher.create_release(app.id, forbidden_release)
+    release_without_env = await client.create_release(app.id, replace(allowed_release, env={}))
+    for request in (
+        NewDeployment(release_id=release_without_env.id, base_id=release.id),
         NewDeployment(release_id=release.id),
         NewDeployment(release_id=release.id, base_id=release.id, processes={"web": 50}),
     ):
         with pytest.raises(Forbidden):
-            await pusher.create_deployment(app.id, new)
+            await pusher.create_deployment(app.id, request)
     with pytest.raises(Forbidden):
         await pusher.create_artifact(NewArtifact(id="chosen", kind="slug", layers=LAYERS))
 
@@ -99,11 +102,11 @@ async def test_key_runs_only_builds_and_release_commands(client: ControllerClien
     command = NewJob(args=RELEASE_COMMAND, release_id=release.id, is_detached=True, labels={"purpose": "release"})
     data = VolumeMount(name="data", path="/cache")
     changes: list[dict[str, Any]] = [{"args": ("sh",)}, {"volumes": (data,)}, {"labels": {}}]
-    for new in (builder, command):
+    for request in (builder, command):
         for change in changes:
             with pytest.raises(Forbidden):
-                await pusher.run_job(app.id, replace(new, **change))
-        await pusher.stop_job(app.id, (await pusher.run_job(app.id, new)).id)
+                await pusher.run_job(app.id, replace(request, **change))
+        await pusher.stop_job(app.id, (await pusher.run_job(app.id, request)).id)
 
 
 async def test_key_deletes_only_review_apps(client: ControllerClient, pusher: ControllerClient) -> None:

@@ -121,20 +121,20 @@ async def test_after_an_outage_only_the_latest_run_starts(
         running_controller(discovery) as first,
         ControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client,
     ):
-        added = await Schedules(first.store).add(await running_app(client, host, 0), HOURLY)
+        schedule = await Schedules(first.store).add(await running_app(client, host, 0), HOURLY)
     advance_hours(50)
     async with running_controller(discovery) as second:
-        late, missed = (await wait_for_runs(second, "done", "missed")).runs
-    assert (missed.due_at, late.due_at) == (added.due_at, added.due_at + 49 * 3600)
-    assert "the cluster was down" in missed.reason
+        late_run, missed_run = (await wait_for_runs(second, "done", "missed")).runs
+    assert (missed_run.due_at, late_run.due_at) == (schedule.due_at, schedule.due_at + 49 * 3600)
+    assert "the cluster was down" in missed_run.reason
     assert len(host.jobs) == 1
 
 
 async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
     advance_hours: AdvanceClock, controller: Controller, client: ControllerClient, host: FakeHost
 ) -> None:
-    hanging = replace(HOURLY, args=("serve",), timeout_s=4)
-    await Schedules(controller.store).add(await running_app(client, host, 0), hanging)
+    hanging_schedule = replace(HOURLY, args=("serve",), timeout_s=4)
+    await Schedules(controller.store).add(await running_app(client, host, 0), hanging_schedule)
     advance_hours(1)
     await wait_for_runs(controller, "running")
     advance_hours(1)
@@ -166,9 +166,9 @@ async def test_run_whose_job_is_lost_fails_and_is_not_repeated(
 ) -> None:
     await Schedules(controller.store).add(await running_app(client, host, 0), replace(HOURLY, args=("serve",)))
     advance_hours(1)
-    await async_wait_until("the job is up", host.up)
+    await async_wait_until("the job is up", host.up_jobs)
     monkeypatch.setattr(cron, "LOST_TIMEOUT_S", 0.2)
-    host.emit("removed", host.up()[0])
+    host.emit("removed", host.up_jobs()[0])
     assert "no node reports" in (await wait_for_runs(controller, "failed")).runs[0].reason
     assert len(host.jobs) == 1
 

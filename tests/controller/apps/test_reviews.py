@@ -23,12 +23,12 @@ def test_every_branch_maps_to_valid_app_names(parent: str, branch: str) -> None:
 
 async def test_review_app_never_reuses_another_app(client: ControllerClient) -> None:
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
-    other = await client.create_app(NewApp(name="shop-review-a-b"))
+    other_app = await client.create_app(NewApp(name="shop-review-a-b"))
     reviews = [await client.ensure_review(parent.id, branch) for branch in ("a-b", "a/b", "a-b")]
     assert reviews[0] == reviews[2]
-    assert len({other.id, reviews[0].id, reviews[1].id}) == 3
+    assert len({other_app.id, reviews[0].id, reviews[1].id}) == 3
     await client.delete_app(parent.id)
-    assert await client.apps() == [other]
+    assert await client.apps() == [other_app]
 
 
 async def test_review_apps_must_be_enabled_and_are_limited_in_number(client: ControllerClient) -> None:

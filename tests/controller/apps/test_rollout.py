@@ -52,7 +52,7 @@ def min_jobs_up(host: FakeHost, from_index: int, before: Sequence[str]) -> int:
     return minimum
 
 
-async def test_deployment_completes_immediately_if_nothing_is_running(client: ControllerClient) -> None:
+async def test_deployment_completes_immediately_if_no_job_is_running(client: ControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     release = await new_release(client, app)
     deployment = await client.create_deployment("example", NewDeployment(release_id=release.id))
@@ -69,7 +69,7 @@ async def test_first_release_becomes_current_only_if_it_comes_up(client: Control
         request = NewDeployment(release_id=release.id, processes={"web": 1})
         deployment, _ = await wait_finished(client, await client.create_deployment("example", request))
         assert deployment.status == status
-        await async_wait_until("the expected number of jobs is up", lambda count=count: len(host.up()) == count)  # type: ignore[misc]
+        await async_wait_until("the expected number of jobs is up", lambda count=count: len(host.up_jobs()) == count)  # type: ignore[misc]
         assert (await client.app("example")).release_id == (release.id if count else "")
     with pytest.raises(Invalid):
         await client.create_deployment("example", NewDeployment(release_id=release.id, processes={"nosuch": 1}))
@@ -77,16 +77,16 @@ async def test_first_release_becomes_current_only_if_it_comes_up(client: Control
 
 async def test_each_new_job_is_up_before_an_old_one_stops(client: ControllerClient, host: FakeHost) -> None:
     app = await running_app(client, host, count=3)
-    before, history_start = [job.spec.id for job in host.up()], len(host.history)
+    before, history_start = [job.spec.id for job in host.up_jobs()], len(host.history)
     release = await new_release(client, app, "late", "0.05")
     deployment, events = await wait_finished(
         client, await client.create_deployment("example", NewDeployment(release_id=release.id))
     )
     assert deployment.status == "complete"
     await async_wait_until(
-        "only the new release is up", lambda: {j.spec.labels["release"] for j in host.up()} == {release.id}
+        "only the new release is up", lambda: {j.spec.labels["release"] for j in host.up_jobs()} == {release.id}
     )
-    assert len(host.up()) == 3
+    assert len(host.up_jobs()) == 3
     assert min_jobs_up(host, history_start, before) == 3
     assert [f.release_id for f in await client.formations("example")] == [release.id]
     assert (await client.current_release("example")).id == release.id
@@ -99,7 +99,7 @@ async def test_crashing_release_is_rolled_back_and_its_log_is_reported(
     client: ControllerClient, host: FakeHost
 ) -> None:
     app = await running_app(client, host, count=2)
-    before, history_start = sorted(job.spec.id for job in host.up()), len(host.history)
+    before, history_start = sorted(job.spec.id for job in host.up_jobs()), len(host.history)
     release = await new_release(client, app, "crash", "7")
     deployment, _ = await wait_finished(
         client, await client.create_deployment("example", NewDeployment(release_id=release.id))
@@ -107,27 +107,27 @@ async def test_crashing_release_is_rolled_back_and_its_log_is_reported(
     assert deployment.status == "failed"
     assert "ended with status 7" in deployment.error
     assert "cannot find module express" in deployment.error
-    assert sorted(job.spec.id for job in host.up()) == before
+    assert sorted(job.spec.id for job in host.up_jobs()) == before
     assert min_jobs_up(host, history_start, before) == 2
     assert (await client.current_release("example")).id == app.release_id
     assert [f.release_id for f in await client.formations("example")] == [app.release_id]
-    fixed = await new_release(client, app)
-    repaired, _ = await wait_finished(
-        client, await client.create_deployment("example", NewDeployment(release_id=fixed.id))
+    fixed_release = await new_release(client, app)
+    fixed_deployment, _ = await wait_finished(
+        client, await client.create_deployment("example", NewDeployment(release_id=fixed_release.id))
     )
-    assert repaired.status == "complete"
+    assert fixed_deployment.status == "complete"
 
 
 async def test_crash_shortly_after_startup_stops_no_old_job(client: ControllerClient, host: FakeHost) -> None:
     app = await running_app(client, host, count=2)
-    before, history_start = sorted(job.spec.id for job in host.up()), len(host.history)
+    before, history_start = sorted(job.spec.id for job in host.up_jobs()), len(host.history)
     release = await new_release(client, app, "brief", "0.1")
     deployment, events = await wait_finished(
         client, await client.create_deployment("example", NewDeployment(release_id=release.id))
     )
     assert ("web", "up") in [(event.job_type, event.job_state) for event in events]
     assert (deployment.status, "ended with status 137" in deployment.error) == ("failed", True)
-    assert sorted(job.spec.id for job in host.up()) == before
+    assert sorted(job.spec.id for job in host.up_jobs()) == before
     assert min_jobs_up(host, history_start, before) == 2
 
 
@@ -135,18 +135,19 @@ async def test_rollback_restores_process_types_that_were_already_replaced(
     client: ControllerClient, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
-    healthy = {"clock": ProcessType(args=("serve",)), "web": ProcessType(args=("serve",))}
-    first = await new_release(client, app, processes=healthy)
+    healthy_processes = {"clock": ProcessType(args=("serve",)), "web": ProcessType(args=("serve",))}
+    first = await new_release(client, app, processes=healthy_processes)
     await client.create_deployment("example", NewDeployment(release_id=first.id))
     await client.scale("example", Scale(processes={"clock": 1, "web": 1}))
-    await async_wait_until("both jobs are up", lambda: len(host.up()) == 2)
-    second = await new_release(client, app, processes={**healthy, "web": ProcessType(args=("fail",))})
+    await async_wait_until("both jobs are up", lambda: len(host.up_jobs()) == 2)
+    second = await new_release(client, app, processes={**healthy_processes, "web": ProcessType(args=("fail",))})
     deployment, _ = await wait_finished(
         client, await client.create_deployment("example", NewDeployment(release_id=second.id))
     )
     assert (deployment.status, "no layer" in deployment.error) == ("failed", True)
     await async_wait_until(
-        "the old release is fully restored", lambda: [j.spec.labels["release"] for j in host.up()] == [first.id] * 2
+        "the old release is fully restored",
+        lambda: [j.spec.labels["release"] for j in host.up_jobs()] == [first.id] * 2,
     )
 
 
@@ -160,7 +161,7 @@ async def test_job_that_never_comes_up_fails_the_deployment_at_the_timeout(
     )
     assert deployment.status == "failed"
     assert "did not answer on $PORT within 1 s" in deployment.error
-    await async_wait_until("the new job has stopped", lambda: len(host.running()) == 1)
+    await async_wait_until("the new job has stopped", lambda: len(host.running_jobs()) == 1)
 
 
 async def test_start_timeout_of_a_type_can_exceed_the_deployment_timeout(
@@ -177,14 +178,14 @@ async def test_start_timeout_of_a_type_can_exceed_the_deployment_timeout(
 
 async def test_types_missing_from_the_new_release_are_stopped(client: ControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
-    both = {"clock": ProcessType(args=("serve",)), "web": ProcessType(args=("serve",))}
-    first = await new_release(client, app, processes=both)
+    processes = {"clock": ProcessType(args=("serve",)), "web": ProcessType(args=("serve",))}
+    first = await new_release(client, app, processes=processes)
     await client.create_deployment("example", NewDeployment(release_id=first.id))
     await client.scale("example", Scale(processes={"clock": 2, "web": 1}))
-    await async_wait_until("all jobs are up", lambda: len(host.up()) == 3)
+    await async_wait_until("all jobs are up", lambda: len(host.up_jobs()) == 3)
     second = await new_release(client, app)
     await wait_finished(client, await client.create_deployment("example", NewDeployment(release_id=second.id)))
-    await async_wait_until("only the web job is up", lambda: [j.spec.labels["type"] for j in host.up()] == ["web"])
+    await async_wait_until("only the web job is up", lambda: [j.spec.labels["type"] for j in host.up_jobs()] == ["web"])
 
 
 async def test_active_deployment_blocks_other_deployments_and_scaling(client: ControllerClient, host: FakeHost) -> None:
@@ -208,19 +209,21 @@ async def test_job_with_a_fixed_port_stops_before_its_replacement_starts(
     first = await new_release(client, app, processes={"web": process})
     await client.create_deployment("router", NewDeployment(release_id=first.id))
     await client.scale("router", Scale(processes={"web": 1}))
-    await async_wait_until("the job is up", lambda: len(host.up()) == 1)
+    await async_wait_until("the job is up", lambda: len(host.up_jobs()) == 1)
     second = await new_release(client, app, processes={"web": process})
     deployment, _ = await wait_finished(
         client, await client.create_deployment("router", NewDeployment(release_id=second.id))
     )
     assert deployment.status == "complete"
-    assert [job.spec.labels["release"] for job in host.up()] == [second.id]
-    broken = await new_release(client, app, processes={"web": ProcessType(args=("crash", "1"), ports=process.ports)})
+    assert [job.spec.labels["release"] for job in host.up_jobs()] == [second.id]
+    broken_release = await new_release(
+        client, app, processes={"web": ProcessType(args=("crash", "1"), ports=process.ports)}
+    )
     deployment, _ = await wait_finished(
-        client, await client.create_deployment("router", NewDeployment(release_id=broken.id))
+        client, await client.create_deployment("router", NewDeployment(release_id=broken_release.id))
     )
     assert deployment.status == "failed"
-    assert [job.spec.labels["release"] for job in host.up()] == [second.id]
+    assert [job.spec.labels["release"] for job in host.up_jobs()] == [second.id]
 
 
 async def test_deployment_continues_after_a_leader_election(
@@ -230,15 +233,15 @@ async def test_deployment_continues_after_a_leader_election(
     async with running_controller(discovery, "next") as successor:
         app = await running_app(client, host, count=3, name="other")
         release = await new_release(client, app, "late", "0.5")
-        before, history_start = [job.spec.id for job in host.up()], len(host.history)
+        before, history_start = [job.spec.id for job in host.up_jobs()], len(host.history)
         deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id))
         await async_wait_until(
-            "the first new job is up", lambda: any(j.spec.labels["release"] == release.id for j in host.up())
+            "the first new job is up", lambda: any(j.spec.labels["release"] == release.id for j in host.up_jobs())
         )
         await successor.store.raw.delete("/controller/leader")  # Force an election, which either can win.
-        async with ControllerClient(f"http://127.0.0.1:{successor.port}", KEY) as other:
-            ended, _ = await wait_finished(other, deployment)
-    assert ended.status == "complete"
+        async with ControllerClient(f"http://127.0.0.1:{successor.port}", KEY) as successor_client:
+            finished_deployment, _ = await wait_finished(successor_client, deployment)
+    assert finished_deployment.status == "complete"
     assert min_jobs_up(host, history_start, before) >= 3
 
 
@@ -246,9 +249,9 @@ async def test_deleting_the_app_ends_its_deployment(client: ControllerClient, ho
     app = await running_app(client, host, count=1)
     release = await new_release(client, app, "slow")
     await client.create_deployment("example", NewDeployment(release_id=release.id))
-    await async_wait_until("the new job is running", lambda: len(host.running()) == 2)
+    await async_wait_until("the new job is running", lambda: len(host.running_jobs()) == 2)
     await client.delete_app("example")
-    await async_wait_until("all jobs have stopped", lambda: not host.running())
+    await async_wait_until("all jobs have stopped", lambda: not host.running_jobs())
 
 
 async def test_empty_release_and_invalid_timeout_are_rejected(client: ControllerClient) -> None:
@@ -264,9 +267,9 @@ async def test_only_the_newest_deployments_are_kept(client: ControllerClient, co
     app = await client.create_app(NewApp(name="example"))
     for _ in range(25):
         release = await new_release(client, app)
-        last = await client.create_deployment("example", NewDeployment(release_id=release.id))
-    retained = await client.deployments("example")
-    assert (len(retained), retained[0].id) == (21, last.id)
+        last_deployment = await client.create_deployment("example", NewDeployment(release_id=release.id))
+    deployments = await client.deployments("example")
+    assert (len(deployments), deployments[0].id) == (21, last_deployment.id)
 
 
 counts = st.dictionaries(st.sampled_from(["web", "clock", "x-web"]), st.integers(0, 4))

@@ -13,16 +13,16 @@ ADDRESS = "http://blobstore.discoverd"
 
 
 class Stores:
-    """Named blob store instances, and a fake of the cluster's DNS. `registered` maps each name to its port."""
+    """Named blob store instances, and a fake of the cluster's DNS. `ports` maps each registered name to its port."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.registered: dict[str, int] = {}
+        self.ports: dict[str, int] = {}
         self._running: dict[str, AsyncExitStack] = {}
 
     async def resolve(self, service: str) -> list[tuple[str, int]]:
         assert service == "blobstore"
-        return [("127.0.0.1", port) for port in self.registered.values()]
+        return [("127.0.0.1", port) for port in self.ports.values()]
 
     async def start(
         self, name: str, *, directory: str = "", reserve_mib: int = 0, key: str = "key", bucket: str = ""
@@ -35,10 +35,10 @@ class Stores:
             "BLOBSTORE_BUCKET": bucket,
         }
         stack = self._running[name] = AsyncExitStack()
-        self.registered[name] = await stack.enter_async_context(daemon.running(environment, "127.0.0.1"))
+        self.ports[name] = await stack.enter_async_context(daemon.running(environment, "127.0.0.1"))
 
     async def stop(self, name: str) -> None:
-        del self.registered[name]
+        del self.ports[name]
         await self._running.pop(name).aclose()
 
     async def close(self) -> None:
@@ -52,13 +52,13 @@ class Stores:
         return f"/sha256/{digest[7:]}?ticket={token}"
 
     def url(self, name: str) -> str:
-        return f"http://127.0.0.1:{self.registered[name]}"
+        return f"http://127.0.0.1:{self.ports[name]}"
 
     def blob_path(self, name: str, digest: str) -> Path:
         return self.root / name / "sha256" / digest[7:9] / digest[7:]
 
     def instances_with(self, digest: str) -> set[str]:
-        return {name for name in self.registered if self.blob_path(name, digest).exists()}
+        return {name for name in self.ports if self.blob_path(name, digest).exists()}
 
 
 async def store_blob(url: str, content: bytes, name: str = "some-slug") -> str:

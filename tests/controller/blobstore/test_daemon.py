@@ -39,23 +39,23 @@ async def _body(raw: bytes) -> AsyncIterator[bytes]:
 
 
 async def test_store_read_list_and_delete_require_the_key(base_url: str) -> None:
-    async with HttpClient(base_url, key="old") as authorized, HttpClient(base_url) as anonymous:
+    async with HttpClient(base_url, key="old") as authorized_client, HttpClient(base_url) as anonymous_client:
         with pytest.raises(Unauthorized):
-            await anonymous.request("PUT", f"/sha256/{HEX}", data=_body(CONTENT))
+            await anonymous_client.request("PUT", f"/sha256/{HEX}", data=_body(CONTENT))
         with pytest.raises(BlobNotFound):
-            await authorized.request("GET", f"/sha256/{HEX}")
-        blob = await authorized.request("PUT", f"/sha256/{HEX}", into=Blob, data=_body(CONTENT))
+            await authorized_client.request("GET", f"/sha256/{HEX}")
+        blob = await authorized_client.request("PUT", f"/sha256/{HEX}", into=Blob, data=_body(CONTENT))
         assert blob == Blob(digest=f"sha256:{HEX}", size_bytes=len(CONTENT))
-        assert await authorized.request("GET", f"/sha256/{HEX}") == CONTENT
+        assert await authorized_client.request("GET", f"/sha256/{HEX}") == CONTENT
         with pytest.raises(Unauthorized):
-            await anonymous.request("GET", f"/sha256/{HEX}")
+            await anonymous_client.request("GET", f"/sha256/{HEX}")
         with pytest.raises(Unauthorized):
-            await anonymous.request("GET", "/sha256")
+            await anonymous_client.request("GET", "/sha256")
         with pytest.raises(Unauthorized):
-            await anonymous.request("DELETE", f"/sha256/{HEX}")
-        assert await authorized.request("GET", "/sha256", into=list[Blob]) == [blob]
-        await authorized.request("DELETE", f"/sha256/{HEX}")
-        assert await authorized.request("GET", "/sha256", into=list[Blob]) == []
+            await anonymous_client.request("DELETE", f"/sha256/{HEX}")
+        assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == [blob]
+        await authorized_client.request("DELETE", f"/sha256/{HEX}")
+        assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == []
 
 
 async def test_head_ranges_and_bearer_keys_work(base_url: str) -> None:
@@ -72,12 +72,12 @@ async def test_head_ranges_and_bearer_keys_work(base_url: str) -> None:
 
 
 async def test_digest_mismatch_is_refused(base_url: str) -> None:
-    async with HttpClient(base_url, key="new") as authorized:
+    async with HttpClient(base_url, key="new") as authorized_client:
         with pytest.raises(DigestMismatch):
-            await authorized.request("PUT", f"/sha256/{HEX}", data=_body(CONTENT[:-1]))
+            await authorized_client.request("PUT", f"/sha256/{HEX}", data=_body(CONTENT[:-1]))
         with pytest.raises(Invalid):
-            await authorized.request("PUT", "/sha256/xyz", data=_body(CONTENT))
-        assert await authorized.request("GET", "/sha256", into=list[Blob]) == []
+            await authorized_client.request("PUT", "/sha256/xyz", data=_body(CONTENT))
+        assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == []
 
 
 async def _request_with_ticket(method: str, url: str, data: bytes | None = None) -> tuple[int, bytes]:
@@ -98,15 +98,15 @@ async def test_read_ticket_is_single_use(base_url: str) -> None:
 @pytest.mark.parametrize("size_bytes", [10, 2 * CHUNK_BYTES, 2 * CHUNK_BYTES + 1])
 async def test_read_once_blob_is_deleted_before_its_last_chunk_is_sent(tmp_path: Path, size_bytes: int) -> None:
     (path := tmp_path / "blob").write_bytes(bytes(size_bytes))
-    existed = []
+    existed_at_chunk = []
 
     async def send(message: Message) -> None:
         if message.get("body"):
-            existed.append(path.exists())
+            existed_at_chunk.append(path.exists())
 
     await daemon._ReadOnceResponse(path)({"type": "http", "method": "GET", "headers": []}, asyncio.Future, send)
-    assert all(existed[:-1])
-    assert not existed[-1]
+    assert all(existed_at_chunk[:-1])
+    assert not existed_at_chunk[-1]
 
 
 async def test_upload_ticket_is_single_use_and_limited_in_size(base_url: str) -> None:
@@ -123,8 +123,8 @@ async def test_upload_ticket_is_single_use_and_limited_in_size(base_url: str) ->
     assert (await _request_with_ticket("DELETE", url))[0] == TicketRefused.http_status
     assert (await client.commit_temp(base_url, "some-slug")).digest == f"sha256:{HEX}"
     assert client.layer_url(f"sha256:{HEX}") == f"{base_url}/sha256/{HEX}"
-    async with HttpClient(base_url, key="new") as authorized:
-        assert await authorized.request("GET", f"/sha256/{HEX}") == CONTENT
+    async with HttpClient(base_url, key="new") as authorized_client:
+        assert await authorized_client.request("GET", f"/sha256/{HEX}") == CONTENT
     await client.delete_temp(base_url, "some-slug")
     with pytest.raises(BlobNotFound):
         await client.commit_temp(base_url, "some-slug")

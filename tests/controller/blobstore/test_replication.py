@@ -111,14 +111,14 @@ def _is_receiving(directory: Path) -> bool:
 
 async def test_upload_waits_for_another_replica_if_the_receiver_is_killed(stores: Stores, tmp_path: Path) -> None:
     await stores.start("one")
-    process, stores.registered["two"] = await _start_subprocess(tmp_path / "two")
+    process, stores.ports["two"] = await _start_subprocess(tmp_path / "two")
     upload = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
     await async_wait_until("the replica is being received", lambda: _is_receiving(tmp_path / "two"))
     process.send_signal(signal.SIGKILL)
     await process.wait()
-    await asyncio.sleep(1)  # give the upload time to finish wrongly
+    await asyncio.sleep(1)  # allow time for a premature completion
     assert not upload.done(), "the upload must wait while the killed instance is registered"
-    del stores.registered["two"]
+    del stores.ports["two"]
     await stores.start("three")
     assert await asyncio.wait_for(upload, 60) == DIGEST
     assert stores.instances_with(DIGEST) == {"one", "three"}
@@ -129,7 +129,7 @@ async def test_upload_waits_for_another_replica_if_the_receiver_is_killed(stores
 
 async def test_killed_sender_leaves_no_partial_replica(stores: Stores, tmp_path: Path) -> None:
     await stores.start("two")
-    process, stores.registered["one"] = await _start_subprocess(tmp_path / "one", stores.url("two"))
+    process, stores.ports["one"] = await _start_subprocess(tmp_path / "one", stores.url("two"))
     upload = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
     await async_wait_until("the replica is being received", lambda: _is_receiving(tmp_path / "two"))
     process.send_signal(signal.SIGKILL)
@@ -140,7 +140,7 @@ async def test_killed_sender_leaves_no_partial_replica(stores: Stores, tmp_path:
         "the partial replica is deleted", lambda: not list((tmp_path / "two" / "incoming").iterdir())
     )
     assert stores.instances_with(DIGEST) == {"one"}
-    del stores.registered["one"]
+    del stores.ports["one"]
     await stores.start("one")
     assert await store_blob(stores.url("one"), CONTENT) == DIGEST
     assert stores.instances_with(DIGEST) == {"one", "two"}

@@ -132,12 +132,12 @@ async def test_probe_reports_why_a_bucket_is_unusable(
     stores: Stores, s3: S3Server, overrides: dict[str, str], reason: str
 ) -> None:
     await stores.start("one")
-    changed = {name: value.replace("SERVER", s3.url) for name, value in overrides.items()}
+    access_fields = {name: value.replace("SERVER", s3.url) for name, value in overrides.items()}
     async with HttpClient(stores.url("one"), key="key") as http:
         await http.request("POST", "/bucket", body=s3.access())
         assert s3.objects() == {}
         with pytest.raises(Unavailable, match=f"cannot be used: .*{reason}"):
-            await http.request("POST", "/bucket", body=s3.access(**changed))
+            await http.request("POST", "/bucket", body=s3.access(**access_fields))
 
 
 async def test_download_from_the_bucket_is_resumed(stores: Stores, s3: S3Server, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The blob store's limits: read permissions over TLS, tickets, stalled clients, memory and app budgets."""
+"""The blob store's limits: read permissions over TLS, tickets, stalled clients, memory and app quotas."""
 
 from __future__ import annotations
 
@@ -69,8 +69,8 @@ async def server(tmp_path: Path) -> AsyncIterator[Daemon]:
     tls, port = node_tls(tmp_path / "tls"), free_port()
     environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "0"}
     environment |= {"PORT": str(port), **job_environment(tls, "blobstore")}
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     process = await asyncio.create_subprocess_exec(sys.executable, "-m", "controller.blobstore.daemon", env=environment)
     try:
         instance = Daemon(process.pid, port, tls)
@@ -91,16 +91,18 @@ async def server(tmp_path: Path) -> AsyncIterator[Daemon]:
 async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blob(
     server: Daemon, tmp_path: Path
 ) -> None:
-    right = await server.client.create_read_ticket([server.base_url], "some-lfs", [DIGEST], ttl_s=60)
-    wrong = await server.client.create_read_ticket([server.base_url], "other-lfs", [f"sha256:{'0' * 64}"], ttl_s=60)
+    valid_ticket = await server.client.create_read_ticket([server.base_url], "some-lfs", [DIGEST], ttl_s=60)
+    other_blob_ticket = await server.client.create_read_ticket(
+        [server.base_url], "other-lfs", [f"sha256:{'0' * 64}"], ttl_s=60
+    )
     async with HttpClient(server.base_url, peer=server.peer) as job:
-        for query in ({}, {"ticket": ""}, {"ticket": wrong}):
+        for query in ({}, {"ticket": ""}, {"ticket": other_blob_ticket}):
             with pytest.raises(Unauthorized):
                 await job.request("GET", PATH, query=query)
-        assert await job.request("GET", PATH, query={"ticket": right}) == CONTENT
+        assert await job.request("GET", PATH, query={"ticket": valid_ticket}) == CONTENT
         await server.client.delete_temp(server.base_url, "some-lfs")
         with pytest.raises(TicketRefused):
-            await job.request("GET", PATH, query={"ticket": right})
+            await job.request("GET", PATH, query={"ticket": valid_ticket})
 
     async def resolve(_: str) -> list[tuple[str, int]]:
         return [("127.0.0.1", server.port)]
@@ -125,11 +127,11 @@ async def test_1024_stalled_readers_stay_within_the_memory_limit(server: Daemon,
 
     def stall(stack: ExitStack) -> None:
         for _ in range(1024):
-            plain = socket.socket()
-            plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            plain.settimeout(30)
-            plain.connect(("127.0.0.1", server.port))
-            reader = stack.enter_context(context.wrap_socket(plain, server_hostname=server.peer.name))
+            plain_socket = socket.socket()
+            plain_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            plain_socket.settimeout(30)
+            plain_socket.connect(("127.0.0.1", server.port))
+            reader = stack.enter_context(context.wrap_socket(plain_socket, server_hostname=server.peer.name))
             with suppress(ConnectionError, ssl.SSLError):
                 reader.sendall(request.encode())
 
@@ -153,7 +155,7 @@ async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monk
     incoming = stores.root / "one" / "incoming"
     with ExitStack() as stack:
         reader, writer = (
-            stack.enter_context(socket.create_connection(("127.0.0.1", stores.registered["one"]))) for _ in range(2)
+            stack.enter_context(socket.create_connection(("127.0.0.1", stores.ports["one"]))) for _ in range(2)
         )
         reader.sendall(f"GET {PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n".encode())
         writer.sendall(b"PUT /temp/some-name HTTP/1.1\r\nAuthorization: Bearer key\r\nContent-Length: 9\r\n\r\nx")
@@ -184,17 +186,17 @@ async def test_ticket_permits_one_upload_at_one_instance(stores: Stores) -> None
         await upload(url, b"x")
 
 
-async def test_ticket_ends_with_its_build_even_during_an_upload(stores: Stores) -> None:
+async def test_ticket_is_revoked_with_its_build_even_during_an_upload(stores: Stores) -> None:
     await stores.start("one")
     client = BlobClient(base_url := stores.url("one"), "key")
 
-    async def slow() -> AsyncIterator[bytes]:
+    async def revoking_body() -> AsyncIterator[bytes]:
         yield b"x"
         await async_wait_until("the upload has started", lambda: any((stores.root / "one" / "incoming").iterdir()))
         await client.delete_temp(base_url, "some-slug")
 
     with pytest.raises(TicketRefused):
-        await upload(await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=10), slow())
+        await upload(await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=10), revoking_body())
     with pytest.raises(BlobNotFound):
         await client.commit_temp(base_url, "some-slug")
 
@@ -214,7 +216,7 @@ async def test_server_caps_lifetimes_and_dates(stores: Stores, monkeypatch: pyte
         await upload(await client.create_ticket(base_url, "PUT", "other-slug", ttl_s=86400, bytes_max=10), b"x")
 
 
-async def test_one_app_cannot_store_more_than_its_budget(tmp_path: Path) -> None:
+async def test_one_app_cannot_store_more_than_its_quota(tmp_path: Path) -> None:
     environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": "0"}
     async with daemon.running(environment | {"BLOBSTORE_APP_MIB": "15"}, "127.0.0.1") as port:
         client = BlobClient(base_url := f"http://127.0.0.1:{port}", "key")

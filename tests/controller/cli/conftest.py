@@ -29,14 +29,14 @@ class FlynnRunner:
     def __init__(self, capsys: pytest.CaptureFixture[str]) -> None:
         self.capsys = capsys
 
-    def __call__(self, *words: str) -> CommandResult:
+    def __call__(self, *args: str) -> CommandResult:
         self.capsys.readouterr()
-        code = main(list(words))
+        code = main(list(args))
         captured = self.capsys.readouterr()
         return CommandResult(code, captured.out, captured.err)
 
-    def ok(self, *words: str) -> str:
-        result = self(*words)
+    def ok(self, *args: str) -> str:
+        result = self(*args)
         assert result.code == 0, result
         return result.out
 
@@ -64,20 +64,20 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def bare(home: Path, capsys: pytest.CaptureFixture[str]) -> FlynnRunner:
+def bare_flynn(home: Path, capsys: pytest.CaptureFixture[str]) -> FlynnRunner:
     """A runner with no cluster configured."""
     return FlynnRunner(capsys)
 
 
 @pytest.fixture
-def flynn(bare: FlynnRunner, home: Path, url: str) -> FlynnRunner:
+def flynn(bare_flynn: FlynnRunner, home: Path, url: str) -> FlynnRunner:
     """A runner with the fake cluster configured."""
     (home / ".flynnrc").write_text(
         f'default = "default"\n\n[[cluster]]\nname = "default"\nurl = "{url}"\n'
         f'key = "{KEY}"\ngit_address = "git.example.test:2222"\n'
     )
     (home / ".flynnrc").chmod(0o600)
-    return bare
+    return bare_flynn
 
 
 @pytest.fixture

@@ -43,7 +43,7 @@ class FakeController:
         self.host_count = 1
         self.apps: dict[str, types.App] = {}
         self.releases: dict[str, list[types.Release]] = {}
-        self.scales: dict[str, dict[str, int]] = {}
+        self.process_counts: dict[str, dict[str, int]] = {}
         self.jobs: dict[str, types.AppJob] = {}
         self.deployments: list[types.Deployment] = []
         self.routes: list[Route] = []
@@ -69,7 +69,7 @@ class FakeController:
         app = types.App(id=self.new_id("app"), name=name, created_at=clock.now_s())
         self.apps[app.id] = app
         self.releases[app.id] = []
-        self.scales[app.id] = {}
+        self.process_counts[app.id] = {}
         return app
 
     def add_release(self, name: str, **fields: Any) -> types.Release:
@@ -126,7 +126,7 @@ class FakeController:
     async def create_app(self, call: server.RequestContext) -> types.App:
         name = call.body.name or self.new_id("generated-")
         if any(app.name == name for app in self.apps.values()):
-            raise AppExists(f"an app named {name!r} exists already")
+            raise AppExists(f"an app named {name!r} already exists")
         app = self.add_app(name)
         self.routes.append(
             Route(id=self.new_id("r"), kind="http", service=f"{name}-web", owner=app.id, domain=f"{name}.{DOMAIN}")
@@ -147,11 +147,11 @@ class FakeController:
     async def delete_app(self, call: server.RequestContext) -> types.AppDeleted:
         app = self.find(call.path["app"])
         del self.apps[app.id]
-        removed = [route for route in self.routes if route.owner == app.id]
+        removed_routes = [route for route in self.routes if route.owner == app.id]
         self.routes = [route for route in self.routes if route.owner != app.id]
         volumes = len(self.volumes.pop(app.id, [])) if call.query_flag("volumes") else 0
         return types.AppDeleted(
-            app_id=app.id, routes=len(removed), releases=len(self.releases[app.id]), volumes=volumes
+            app_id=app.id, routes=len(removed_routes), releases=len(self.releases[app.id]), volumes=volumes
         )
 
     async def list_releases(self, call: server.RequestContext) -> list[types.Release]:
@@ -189,7 +189,7 @@ class FakeController:
 
     async def formations(self, call: server.RequestContext) -> list[types.Formation]:
         app = self.find(call.path["app"])
-        return [types.Formation(app_id=app.id, release_id=app.release_id, processes=self.scales[app.id])]
+        return [types.Formation(app_id=app.id, release_id=app.release_id, processes=self.process_counts[app.id])]
 
     async def scale(self, call: server.RequestContext) -> types.Formation:
         release = await self.current_release(call)
@@ -198,8 +198,8 @@ class FakeController:
                 raise UnknownProcessType(
                     f"release v{release.number} has no process type {kind!r}", hint="it has: web, worker"
                 )
-        counts = self.scales[release.app_id] | call.body.processes
-        self.scales[release.app_id] = counts
+        counts = self.process_counts[release.app_id] | call.body.processes
+        self.process_counts[release.app_id] = counts
         if "restart_after_scale" in self.faults:
             self.faults |= {"unavailable", "waiting_unavailable"}
         return types.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
@@ -221,7 +221,7 @@ class FakeController:
             raise Unavailable("the controller is starting")
         return self.waiting
 
-    async def list_nothing(self, _: object) -> list[object]:
+    async def list_empty(self, _: object) -> list[object]:
         return []
 
     def _schedule(self, app: types.App) -> None:
@@ -231,16 +231,18 @@ class FakeController:
         steps: dict[str, types.JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
         if "crash" in self.faults:
             steps["starting"] = "crashed"
-        for kind, count in self.scales[app.id].items():
+        for kind, count in self.process_counts[app.id].items():
             jobs = [job for job in self.jobs.values() if job.app_id == app.id and job.type == kind]
             for job in jobs:
                 state = steps.get(job.state, job.state)
                 status = 1 if state == "crashed" else None
                 self.jobs[job.id] = msgspec.structs.replace(job, state=state, exit_status=status)
-            alive = [self.jobs[job.id] for job in jobs if self.jobs[job.id].state in ("pending", "starting", "up")]
-            for _ in range(count - len(alive)):
+            active_jobs = [
+                self.jobs[job.id] for job in jobs if self.jobs[job.id].state in ("pending", "starting", "up")
+            ]
+            for _ in range(count - len(active_jobs)):
                 self.add_job(app.name, kind, "pending")
-            for job in alive[count:]:
+            for job in active_jobs[count:]:
                 self.jobs[job.id] = msgspec.structs.replace(job, state="stopping")
 
     async def create_job(self, call: server.RequestContext) -> types.AppJob:
@@ -338,13 +340,13 @@ class FakeController:
 
     async def log(self, call: server.RequestContext) -> Any:
         async def lines() -> AsyncIterator[LogLine]:
-            matching = [
+            matching_lines = [
                 line
                 for line in self.lines
                 if call.query.get("type", line.labels["type"]) == line.labels["type"]
                 and call.query.get("job", line.job_id) == line.job_id
             ]
-            for index, line in enumerate(matching[-call.query_int("lines", 0) :]):
+            for index, line in enumerate(matching_lines[-call.query_int("lines", 0) :]):
                 if index == 1 and "disconnect" in self.faults:
                     self.faults.discard("disconnect")
                     await asyncio.sleep(self.delay_s)
@@ -363,11 +365,16 @@ class FakeController:
 
     async def add_route(self, call: server.RequestContext) -> Route:
         app = self.find(call.path["app"])
-        new: types.NewRoute = call.body
-        if new.kind == "http" and (new.domain, new.path) in {(route.domain, route.path) for route in self.routes}:
-            raise RouteExists(f"a route for {new.domain} exists already", hint="flynn route")
-        fields = msgspec.structs.asdict(new) | {"service": new.service or f"{app.name}-web", "port": new.port or 3000}
-        if new.kind == "http":
+        new_route: types.NewRoute = call.body
+        if new_route.kind == "http" and (new_route.domain, new_route.path) in {
+            (route.domain, route.path) for route in self.routes
+        }:
+            raise RouteExists(f"a route for {new_route.domain} exists already", hint="flynn route")
+        fields = msgspec.structs.asdict(new_route) | {
+            "service": new_route.service or f"{app.name}-web",
+            "port": new_route.port or 3000,
+        }
+        if new_route.kind == "http":
             fields["port"] = 0
         self.routes.append(Route(id=self.new_id("route"), owner=app.id, **fields))
         return self.routes[-1]
@@ -399,7 +406,7 @@ class FakeController:
             apps=tuple(self.find(app).id for app in call.body.apps),
         )
         if any(existing.fingerprint == key.fingerprint for existing in self.keys):
-            raise SshKeyExists(f"key {key.fingerprint} is registered already")
+            raise SshKeyExists(f"key {key.fingerprint} is already registered")
         self.keys.append(key)
         return key
 
@@ -453,8 +460,8 @@ class FakeController:
             ("POST", "/apps/{app}/routes", self.add_route, types.NewRoute),
             ("POST", "/apps/{app}/routes/{route}", self.change_route, types.RouteChange),
             ("DELETE", "/apps/{app}/routes/{route}", self.remove_route, None),
-            ("GET", "/apps/{app}/reviews", self.list_nothing, None),
-            ("GET", "/apps/{app}/schedules", self.list_nothing, None),
+            ("GET", "/apps/{app}/reviews", self.list_empty, None),
+            ("GET", "/apps/{app}/schedules", self.list_empty, None),
             ("GET", "/keys", self.list_keys, None),
             ("POST", "/keys", self.add_key, types.NewSshKey),
             ("DELETE", "/keys/{fingerprint}", self.remove_key, None),

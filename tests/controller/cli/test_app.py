@@ -75,7 +75,7 @@ def test_info_shows_addresses_release_and_scale(flynn: FlynnRunner, controller: 
     flynn.ok("create", "example")
     assert "none yet" in flynn.ok("-a", "example", "info")
     controller.add_release("example")
-    controller.scales[controller.find("example").id] = {"web": 3}
+    controller.process_counts[controller.find("example").id] = {"web": 3}
     text = flynn.ok("info", "-a", "example")
     assert text.splitlines() == [
         "=== example",
@@ -99,10 +99,10 @@ def test_delete_removes_app_and_remote(flynn: FlynnRunner, controller: FakeContr
 def test_delete_requires_an_option_to_remove_volumes(flynn: FlynnRunner, controller: FakeController) -> None:
     app = controller.add_app("example")
     controller.volumes[app.id] = [AppVolume(name="uploads", host_id="one")]
-    refused = flynn("-a", "example", "delete", "-y")
-    assert refused.code == 75
-    assert "volumes with data: uploads" in refused.err
-    assert "--with-volumes" in refused.err
+    refusal = flynn("-a", "example", "delete", "-y")
+    assert refusal.code == 75
+    assert "volumes with data: uploads" in refusal.err
+    assert "--with-volumes" in refusal.err
     assert controller.apps
     out = flynn.ok("-a", "example", "delete", "-y", "--with-volumes")
     assert out == "Deleted example (releases: 0, routes: 0, volumes: 1)\n"

@@ -20,56 +20,56 @@ from tests.discovery.wire.tls.test_services import node_tls
 PIN = "Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og="
 
 
-def test_add_checks_the_key_and_writes_a_private_file(bare: FlynnRunner, home: Path, url: str) -> None:
-    out = bare.ok("cluster", "add", "-g", "localhost:2222", "default", url, KEY)
+def test_add_checks_the_key_and_writes_a_private_file(bare_flynn: FlynnRunner, home: Path, url: str) -> None:
+    out = bare_flynn.ok("cluster", "add", "-g", "localhost:2222", "default", url, KEY)
     assert out == "Cluster 'default' added (default)\n"
     assert (home / ".flynnrc").stat().st_mode & 0o777 == 0o600
     assert config.load().find("") == ClusterProfile(name="default", url=url, key=KEY, git_address="localhost:2222")
     assert [path.name for path in home.iterdir()] == [".flynnrc"]
 
 
-def test_add_takes_the_git_address_from_the_cluster(bare: FlynnRunner, url: str) -> None:
-    bare.ok("cluster", "add", "default", url, KEY)
+def test_add_takes_the_git_address_from_the_cluster(bare_flynn: FlynnRunner, url: str) -> None:
+    bare_flynn.ok("cluster", "add", "default", url, KEY)
     assert config.load().find("").git_address == "git.example.test:2222"
 
 
-def test_key_can_be_read_from_stdin(bare: FlynnRunner, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_can_be_read_from_stdin(bare_flynn: FlynnRunner, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{KEY}\n"))
-    bare.ok("cluster", "add", "default", url, "-")
+    bare_flynn.ok("cluster", "add", "default", url, "-")
     assert config.load().find("").key == KEY
 
 
-def test_cluster_with_a_wrong_key_is_not_added(bare: FlynnRunner, home: Path, url: str) -> None:
-    result = bare("server-add", "default", url, "wrong")
+def test_cluster_with_a_wrong_key_is_not_added(bare_flynn: FlynnRunner, home: Path, url: str) -> None:
+    result = bare_flynn("server-add", "default", url, "wrong")
     assert result.code == 77
     assert not (home / ".flynnrc").exists()
 
 
-def test_unreachable_cluster_is_added_with_a_warning(bare: FlynnRunner) -> None:
-    result = bare("cluster", "add", "-p", PIN, "--address", "127.0.0.1", "later", "later.test:1", KEY)
+def test_unreachable_cluster_is_added_with_a_warning(bare_flynn: FlynnRunner) -> None:
+    result = bare_flynn("cluster", "add", "-p", PIN, "--address", "127.0.0.1", "later", "later.test:1", KEY)
     assert result.code == 0
     assert "the key was not verified" in result.err
     cluster = config.load().find("later")
     assert (cluster.url, cluster.pin) == ("https://controller.later.test:1", PIN)
 
 
-def test_domain_defaults_to_the_git_host(bare: FlynnRunner, monkeypatch: pytest.MonkeyPatch) -> None:
-    verified: list[ClusterProfile] = []
+def test_domain_defaults_to_the_git_host(bare_flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+    verified_clusters: list[ClusterProfile] = []
 
     def check(cluster: ClusterProfile, *, has_git: bool) -> ClusterProfile:
-        verified.append(cluster)
+        verified_clusters.append(cluster)
         return cluster
 
     monkeypatch.setattr("controller.cli.cluster._verify", check)
-    bare.ok("server-add", "-g", "localhost:2201", "-p", PIN, "default", KEY)
-    assert verified == [
+    bare_flynn.ok("server-add", "-g", "localhost:2201", "-p", PIN, "default", KEY)
+    assert verified_clusters == [
         ClusterProfile(
             name="default", url="https://controller.localhost", key=KEY, pin=PIN, git_address="localhost:2201"
         )
     ]
 
 
-def test_same_name_needs_force(flynn: FlynnRunner, url: str) -> None:
+def test_duplicate_cluster_name_requires_force(flynn: FlynnRunner, url: str) -> None:
     result = flynn("cluster", "add", "default", url, KEY)
     assert result.code == 73
     assert "-f" in result.err
@@ -77,7 +77,7 @@ def test_same_name_needs_force(flynn: FlynnRunner, url: str) -> None:
     assert len(config.load().clusters) == 1
 
 
-def test_list_default_remove(flynn: FlynnRunner, url: str) -> None:
+def test_clusters_can_be_listed_selected_and_removed(flynn: FlynnRunner, url: str) -> None:
     flynn.ok("cluster", "add", "second", url, KEY)
     lines = flynn.ok("cluster").splitlines()
     assert lines[0].split() == ["NAME", "CONTROLLER", "GIT"]
@@ -85,8 +85,8 @@ def test_list_default_remove(flynn: FlynnRunner, url: str) -> None:
     assert flynn.ok("cluster", "default") == "default\n"
     flynn.ok("cluster", "default", "second")
     assert flynn.ok("cluster", "default") == "second\n"
-    listed = json.loads(flynn.ok("cluster", "list", "--json"))
-    assert [(entry["name"], entry["is_default"]) for entry in listed] == [("default", False), ("second", True)]
+    clusters = json.loads(flynn.ok("cluster", "list", "--json"))
+    assert [(entry["name"], entry["is_default"]) for entry in clusters] == [("default", False), ("second", True)]
     assert KEY not in flynn.ok("cluster", "list", "--json")
     flynn.ok("cluster", "remove", "second")
     assert config.load().find("").name == "default"
@@ -120,24 +120,24 @@ def test_several_clusters_without_a_default_require_a_selection(flynn: FlynnRunn
         ["x", "http://127.0.0.1.example.test", KEY],
     ],
 )
-def test_invalid_arguments_are_rejected(bare: FlynnRunner, home: Path, arguments: list[str]) -> None:
-    result = bare("cluster", "add", *arguments)
+def test_invalid_arguments_are_rejected(bare_flynn: FlynnRunner, home: Path, arguments: list[str]) -> None:
+    result = bare_flynn("cluster", "add", *arguments)
     assert result.code == 64
     assert not (home / ".flynnrc").exists()
 
 
 @pytest.mark.parametrize("text", ["nonsense", '[[cluster]]\nname = "x"\n', 'defualt = "x"\n', "\udcff"])
-def test_error_names_the_invalid_config_file(bare: FlynnRunner, home: Path, text: str) -> None:
+def test_error_names_the_invalid_config_file(bare_flynn: FlynnRunner, home: Path, text: str) -> None:
     (home / ".flynnrc").write_bytes(text.encode("utf-8", "surrogateescape"))
-    result = bare("apps")
+    result = bare_flynn("apps")
     assert result.code == 64
     assert ".flynnrc" in result.err
 
 
 def test_config_round_trips(home: Path) -> None:
-    unusual = ClientConfig(default='a"b', clusters=(ClusterProfile(name='a"b', url="http://x", key="k\\ü\n"),))
-    config.save(unusual)
-    assert config.load() == unusual
+    unusual_config = ClientConfig(default='a"b', clusters=(ClusterProfile(name='a"b', url="http://x", key="k\\ü\n"),))
+    config.save(unusual_config)
+    assert config.load() == unusual_config
 
 
 def test_world_readable_config_causes_a_warning(flynn: FlynnRunner, home: Path) -> None:
@@ -155,19 +155,19 @@ def test_saving_preserves_a_symlink(flynn: FlynnRunner, home: Path, url: str) ->
 
 
 def test_flynnrc_variable_selects_the_config_file(
-    bare: FlynnRunner, home: Path, url: str, monkeypatch: pytest.MonkeyPatch
+    bare_flynn: FlynnRunner, home: Path, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FLYNNRC", str(home / "elsewhere"))
-    bare.ok("cluster", "add", "x", url, KEY)
+    bare_flynn.ok("cluster", "add", "x", url, KEY)
     assert (home / "elsewhere").exists()
     assert not (home / ".flynnrc").exists()
 
 
 def test_unwritable_config_is_reported(
-    bare: FlynnRunner, home: Path, url: str, monkeypatch: pytest.MonkeyPatch
+    bare_flynn: FlynnRunner, home: Path, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FLYNNRC", str(home / "no/such/directory"))
-    result = bare("cluster", "add", "x", url, KEY)
+    result = bare_flynn("cluster", "add", "x", url, KEY)
     assert result.code == 64
     assert "cannot write" in result.err
 
@@ -179,27 +179,27 @@ def test_request_is_retried_while_the_controller_is_unavailable(flynn: FlynnRunn
 
 
 async def test_local_controller_is_reached_without_the_router(
-    bare: FlynnRunner, controller: FakeController, short_dir: Path
+    bare_flynn: FlynnRunner, controller: FakeController, short_dir: Path
 ) -> None:
     host = FakeHost("entry", short_dir, "")
     spec = JobSpec(id="c", layers=(), args=("controller",), labels={"app_name": "controller"})
     tls = TlsFiles(node_tls(short_dir / "tls") / "ca.pem", short_dir / "tls/services/controller/cert.pem")
     add = ("cluster", "add", "-f", "--host-socket", str(host.socket), "default", "http://127.0.0.1:1", KEY)
-    assert "the key was not verified" in (await asyncio.to_thread(bare, *add)).err
-    async with host.served(), listen_tcp(controller.application(), "127.0.0.1", 0, context=tls.server_context) as port:
+    assert "the key was not verified" in (await asyncio.to_thread(bare_flynn, *add)).err
+    async with host.serve(), listen_tcp(controller.application(), "127.0.0.1", 0, context=tls.server_context) as port:
         host.jobs["c"] = Job(spec=spec, host_id="entry", status="running", is_up=True, ip="127.0.0.1", ports=(port,))
-        assert "the key was not verified" not in (await asyncio.to_thread(bare, *add)).err
-        assert (await asyncio.to_thread(bare, "apps")).code == 0
-    assert (await asyncio.to_thread(bare, "apps")).code == 69
+        assert "the key was not verified" not in (await asyncio.to_thread(bare_flynn, *add)).err
+        assert (await asyncio.to_thread(bare_flynn, "apps")).code == 0
+    assert (await asyncio.to_thread(bare_flynn, "apps")).code == 69
 
 
-def test_key_is_not_sent_over_remote_plain_http(bare: FlynnRunner, home: Path) -> None:
+def test_key_is_not_sent_over_remote_plain_http(bare_flynn: FlynnRunner, home: Path) -> None:
     (home / ".flynnrc").write_text('[[cluster]]\nname = "x"\nurl = "http://controller.example.test"\nkey = "k"\n')
-    result = bare("apps")
+    result = bare_flynn("apps")
     assert result.code == 64
     assert "unencrypted" in result.err
 
 
-def test_plain_http_on_loopback_causes_a_warning(bare: FlynnRunner, url: str) -> None:
+def test_plain_http_on_loopback_causes_a_warning(bare_flynn: FlynnRunner, url: str) -> None:
     assert url.startswith("http://127.0.0.1:")
-    assert "sends the key unencrypted" in bare("cluster", "add", "default", url, KEY).err
+    assert "sends the key unencrypted" in bare_flynn("cluster", "add", "default", url, KEY).err

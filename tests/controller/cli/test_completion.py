@@ -13,12 +13,12 @@ from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake import FakeController
 
 
-def complete(flynn: FlynnRunner, *words: str) -> list[str]:
+def complete(flynn: FlynnRunner, *args: str) -> list[str]:
     """Return the candidates that bash would get for the last word."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("_FLYNN_COMPLETE", "bash_complete")
-        patch.setenv("COMP_WORDS", shlex.join(["flynn", *words]))
-        patch.setenv("COMP_CWORD", str(len(words)))
+        patch.setenv("COMP_WORDS", shlex.join(["flynn", *args]))
+        patch.setenv("COMP_CWORD", str(len(args)))
         return sorted(line.removeprefix("plain,") for line in flynn.ok().split())
 
 
@@ -31,7 +31,7 @@ def app(controller: FakeController) -> str:
 
 
 @pytest.mark.parametrize(
-    ("typed", "candidates"),
+    ("args", "candidates"),
     [
         (["rel"], ["release"]),
         (["route", ""], ["add", "list", "remove", "update"]),
@@ -51,13 +51,15 @@ def app(controller: FakeController) -> str:
         (["-a", "nosuch", "kill", ""], []),
     ],
 )
-def test_candidates(flynn: FlynnRunner, app: str, typed: list[str], candidates: list[str]) -> None:
-    assert complete(flynn, *typed) == candidates
+def test_command_line_has_the_expected_candidates(
+    flynn: FlynnRunner, app: str, args: list[str], candidates: list[str]
+) -> None:
+    assert complete(flynn, *args) == candidates
 
 
-def test_there_are_no_candidates_without_a_cluster(bare: FlynnRunner) -> None:
-    assert complete(bare, "-a", "") == []
-    assert complete(bare, "kill", "") == []
+def test_there_are_no_candidates_without_a_cluster(bare_flynn: FlynnRunner) -> None:
+    assert complete(bare_flynn, "-a", "") == []
+    assert complete(bare_flynn, "kill", "") == []
 
 
 def test_bash_script_completes_a_process_type(flynn: FlynnRunner, app: str, home: Path) -> None:
@@ -76,7 +78,7 @@ def test_bash_script_completes_a_process_type(flynn: FlynnRunner, app: str, home
 
 
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
-def test_shell_parses_the_script(bare: FlynnRunner, shell: str) -> None:
+def test_shell_parses_the_script(bare_flynn: FlynnRunner, shell: str) -> None:
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
-    subprocess.run([shell, "-n"], input=bare.ok("completion", shell), text=True, check=True)
+    subprocess.run([shell, "-n"], input=bare_flynn.ok("completion", shell), text=True, check=True)

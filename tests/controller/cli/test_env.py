@@ -21,7 +21,7 @@ def latest_env(controller: FakeController) -> dict[str, str]:
     return controller.releases[controller.find("example").id][-1].env
 
 
-def test_list_and_get(flynn: FlynnRunner, app: str) -> None:
+def test_variables_can_be_listed_and_read(flynn: FlynnRunner, app: str) -> None:
     assert flynn.ok("env") == "A=1\nCOLOUR=blue\n"
     assert json.loads(flynn.ok("env", "--json")) == {"A": "1", "COLOUR": "blue"}
     assert flynn.ok("env", "get", "COLOUR") == "blue\n"
@@ -43,13 +43,13 @@ def test_set_creates_and_deploys_a_release(flynn: FlynnRunner, controller: FakeC
     )
 
 
-def test_unset(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_unset_removes_a_variable(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("env", "unset", "A")
     assert latest_env(controller) == {"COLOUR": "blue"}
     assert flynn("env", "unset", "NOPE").code == 66
 
 
-def test_set_for_one_process_type(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_variable_can_be_set_for_one_process_type(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("env", "set", "-t", "worker", "QUEUE=q")
     release = controller.releases[controller.find("example").id][-1]
     assert release.processes["worker"].env == {"QUEUE": "q"}
@@ -97,7 +97,9 @@ def test_controller_restart_repeats_no_line(flynn: FlynnRunner, controller: Fake
     assert [line.split()[-1] for line in lines[1:-1]] == ["starting", "up"]
 
 
-@pytest.mark.parametrize("word", ["X", "=1", "1X=1", "A B=1", "A-B=1", "PORT=abc", "PORT=65536"])
-def test_invalid_assignment_is_rejected(flynn: FlynnRunner, controller: FakeController, app: str, word: str) -> None:
-    assert flynn("env", "set", word).code == 64
+@pytest.mark.parametrize("assignment", ["X", "=1", "1X=1", "A B=1", "A-B=1", "PORT=abc", "PORT=65536"])
+def test_invalid_assignment_is_rejected(
+    flynn: FlynnRunner, controller: FakeController, app: str, assignment: str
+) -> None:
+    assert flynn("env", "set", assignment).code == 64
     assert controller.requests == []

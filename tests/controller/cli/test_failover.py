@@ -50,9 +50,9 @@ class Nodes:
             server.socket, self.port = context.wrap_socket(server.socket, server_side=True), server.server_port
             threading.Thread(target=server.serve_forever, args=(0.05,)).start()
 
-    def add(self, shell: FlynnRunner, git_port: int = 2222) -> None:
+    def add(self, flynn: FlynnRunner, git_port: int = 2222) -> None:
         url, pin = f"https://controller.example.test:{self.port}", self.certificate["pin"]
-        shell.ok("cluster", "add", "-f", "-p", pin, "-a", FIRST, "-g", f"{FIRST}:{git_port}", "lab", url, "k" * 16)
+        flynn.ok("cluster", "add", "-f", "-p", pin, "-a", FIRST, "-g", f"{FIRST}:{git_port}", "lab", url, "k" * 16)
 
     def freeze(self, address: str) -> None:
         """Stop serving. The kernel still accepts connections."""
@@ -68,25 +68,25 @@ def nodes(home: Path) -> Iterator[Nodes]:
         server.server_close()
 
 
-def test_client_learns_a_new_node_and_fails_over_to_it(bare: FlynnRunner, nodes: Nodes) -> None:
-    nodes.add(bare)
+def test_client_learns_a_new_node_and_fails_over_to_it(bare_flynn: FlynnRunner, nodes: Nodes) -> None:
+    nodes.add(bare_flynn)
     nodes.addresses.append(SECOND)
-    bare.ok("apps")
+    bare_flynn.ok("apps")
     nodes.freeze(FIRST)
     started_s = time.monotonic()
-    bare.ok("apps")
+    bare_flynn.ok("apps")
     assert time.monotonic() - started_s < 8
     assert config.load().find("lab").addresses == (SECOND, FIRST)
 
 
-def test_post_that_may_have_been_executed_is_not_repeated(bare: FlynnRunner, nodes: Nodes) -> None:
+def test_post_that_may_have_been_executed_is_not_repeated(bare_flynn: FlynnRunner, nodes: Nodes) -> None:
     nodes.addresses.append(SECOND)
-    nodes.add(bare)
-    assert bare("create", "site").code != 0
+    nodes.add(bare_flynn)
+    assert bare_flynn("create", "site").code != 0
     assert nodes.posts == ["/apps"]
 
 
-def test_ssh_fails_over_and_trusts_the_current_host_key(bare: FlynnRunner, nodes: Nodes, home: Path) -> None:
+def test_ssh_fails_over_and_trusts_the_current_host_key(bare_flynn: FlynnRunner, nodes: Nodes, home: Path) -> None:
     class NoAuthServer(asyncssh.SSHServer):
         def begin_auth(self, username: str) -> bool:
             return False
@@ -105,9 +105,9 @@ def test_ssh_fails_over_and_trusts_the_current_host_key(bare: FlynnRunner, nodes
 
     nodes.addresses.append(SECOND)
     with socket.create_server((SECOND, 0)) as listener:
-        nodes.add(bare, listener.getsockname()[1])
+        nodes.add(bare_flynn, listener.getsockname()[1])
         nodes.host_key = secrets.ssh_key()
-        nodes.add(bare, listener.getsockname()[1])
+        nodes.add(bare_flynn, listener.getsockname()[1])
         nodes.freeze(FIRST)
         result = asyncio.run(run_ssh(listener))
     assert result.returncode == 7, result.stderr

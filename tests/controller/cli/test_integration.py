@@ -25,21 +25,21 @@ Flynn = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture
-async def running(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[Controller]:
+async def real_controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[Controller]:
     async with running_controller(discovery) as controller:
         yield controller
 
 
 @pytest.fixture
-async def flynn(running: Controller, home: Path) -> Flynn:
+async def flynn(real_controller: Controller, home: Path) -> Flynn:
     """Run commands in a subprocess, while this process's event loop serves the controller."""
 
-    async def run(*words: str, code: int = 0, stdin: bytes = b"") -> CommandResult:
+    async def run(*args: str, code: int = 0, stdin: bytes = b"") -> CommandResult:
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
             "controller.cli.main",
-            *words,
+            *args,
             env={**os.environ, "FLYNN_APP": "example"},
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
@@ -47,15 +47,15 @@ async def flynn(running: Controller, home: Path) -> Flynn:
         )
         async with asyncio.timeout(60):
             out, err = await process.communicate(stdin)
-        assert process.returncode == code, (words, out, err)
+        assert process.returncode == code, (args, out, err)
         return CommandResult(process.returncode, out.decode(), err.decode())
 
-    await run("cluster", "add", "default", f"http://127.0.0.1:{running.port}", KEY)
+    await run("cluster", "add", "default", f"http://127.0.0.1:{real_controller.port}", KEY)
     return run
 
 
 async def test_app_lifecycle_from_create_to_delete(
-    flynn: Flynn, running: Controller, host: FakeHost, home: Path
+    flynn: Flynn, real_controller: Controller, host: FakeHost, home: Path
 ) -> None:
     (home / ".ssh").mkdir()
     keygen = ("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(home / ".ssh/id_ed25519"))
@@ -65,15 +65,15 @@ async def test_app_lifecycle_from_create_to_delete(
     assert (await flynn("create", "example")).out == "Created example\n"
     assert "git push flynn main" in (await flynn("scale", "web=1", code=75)).err
 
-    async with ControllerClient(f"http://127.0.0.1:{running.port}", KEY) as client:
+    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
         processes = {"web": ProcessType(args=("serve",)), "bad": ProcessType(args=("crash", "7"))}
         release = await new_release(client, app, processes=processes)
         await client.create_deployment(app.id, NewDeployment(release_id=release.id))
 
-    scaled = (await flynn("scale", "web=3")).out.splitlines()
-    assert scaled[0].startswith("scaling web: ")
-    assert scaled[-1].startswith("scale completed in ")
+    scale_lines = (await flynn("scale", "web=3")).out.splitlines()
+    assert scale_lines[0].startswith("scaling web: ")
+    assert scale_lines[-1].startswith("scale completed in ")
     table = (await flynn("ps")).out.splitlines()
     assert table[0].split() == ["ID", "TYPE", "STATE", "CREATED", "RELEASE"]
     assert [line.split()[1:3] for line in table[1:]] == [["web", "up"]] * 3
@@ -97,35 +97,37 @@ async def test_app_lifecycle_from_create_to_delete(
     assert (await flynn("apps")).out.split() == ["ID", "NAME"]
 
 
-async def test_environment_releases_and_rollback(flynn: Flynn, running: Controller, host: FakeHost) -> None:
+async def test_environment_releases_and_rollback(flynn: Flynn, real_controller: Controller, host: FakeHost) -> None:
     await flynn("create", "example")
     assert (await flynn("env", "set", "EARLY=1")).out == "Created release v1\n"
-    async with ControllerClient(f"http://127.0.0.1:{running.port}", KEY) as client:
+    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
         release = await new_release(client, app, "serve", env={"EARLY": "1"})
         await client.create_deployment(app.id, NewDeployment(release_id=release.id))
     await flynn("scale", "web=2")
-    changed = (await flynn("env", "set", "COLOUR=blue")).out.splitlines()
-    assert changed[0] == "Created release v3"
-    assert changed[-1].startswith("Deployed v3 in ")
-    assert any(line.endswith(" up") and " ==> web " in line for line in changed)
+    deploy_lines = (await flynn("env", "set", "COLOUR=blue")).out.splitlines()
+    assert deploy_lines[0] == "Created release v3"
+    assert deploy_lines[-1].startswith("Deployed v3 in ")
+    assert any(line.endswith(" up") and " ==> web " in line for line in deploy_lines)
     assert (await flynn("env")).out == "COLOUR=blue\nEARLY=1\n"
-    assert all(job.spec.env["COLOUR"] == "blue" for job in host.up())
+    assert all(job.spec.env["COLOUR"] == "blue" for job in host.up_jobs())
     assert "Deployed v4 in " in (await flynn("release", "rollback")).out
     assert (await flynn("env", "get", "COLOUR", code=66)).err
-    listed = (await flynn("deployment")).out.splitlines()
-    assert [line.split()[3] for line in listed[1:3]] == ["v4", "v3"]
+    deployment_lines = (await flynn("deployment")).out.splitlines()
+    assert [line.split()[3] for line in deployment_lines[1:3]] == ["v4", "v3"]
 
 
-async def test_rollback_skips_refused_releases_and_keeps_volumes_and_limits(flynn: Flynn, running: Controller) -> None:
-    async with ControllerClient(f"http://127.0.0.1:{running.port}", KEY) as client:
+async def test_rollback_skips_refused_releases_and_keeps_volumes_and_limits(
+    flynn: Flynn, real_controller: Controller
+) -> None:
+    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.create_app(NewApp(name="example"))
         first = await new_release(client, app, env={"OLD": "1"})
         await client.create_deployment(app.id, NewDeployment(release_id=first.id))
-        refused = await new_release(client, app)
+        refused_release = await new_release(client, app)
         # Only the leader records the outcome of a release.
-        await async_wait_until("the controller is the leader", lambda: running.hosts.listener is not None)
-        command = NewJob(args=("crash", "1"), release_id=refused.id, labels={"purpose": "release"})
+        await async_wait_until("the controller is the leader", lambda: real_controller.hosts.listener is not None)
+        command = NewJob(args=("crash", "1"), release_id=refused_release.id, labels={"purpose": "release"})
         await client.run_job(app.id, command)
         limits = Resources(pids_max=77)
         web = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),), resources=limits)
@@ -141,14 +143,14 @@ async def test_rollback_skips_refused_releases_and_keeps_volumes_and_limits(flyn
             )
             await client.create_deployment(app.id, NewDeployment(release_id=first.id))
     assert "never served" in (await flynn("release", "rollback", "v2", code=75)).err
-    listed = (await flynn("release")).out
-    assert "failed: the release command failed" in listed
-    assert "rollback to v1" in listed
+    release_table = (await flynn("release")).out
+    assert "failed: the release command failed" in release_table
+    assert "rollback to v1" in release_table
 
 
-async def test_crash_loop_is_reported(flynn: Flynn, running: Controller) -> None:
+async def test_crash_loop_is_reported(flynn: Flynn, real_controller: Controller) -> None:
     await flynn("create", "example")
-    async with ControllerClient(f"http://127.0.0.1:{running.port}", KEY) as client:
+    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
         release = await new_release(client, app, processes={"bad": ProcessType(args=("crash", "7"))})
         await client.create_deployment(app.id, NewDeployment(release_id=release.id))
@@ -158,17 +160,19 @@ async def test_crash_loop_is_reported(flynn: Flynn, running: Controller) -> None
     assert "cannot find module express" in (await flynn("log", "-t", "bad")).out
 
 
-async def test_one_off_jobs_run_detached_and_attached(flynn: Flynn, running: Controller, host: FakeHost) -> None:
+async def test_one_off_jobs_run_detached_and_attached(
+    flynn: Flynn, real_controller: Controller, host: FakeHost
+) -> None:
     await flynn("create", "example")
-    async with ControllerClient(f"http://127.0.0.1:{running.port}", KEY) as client:
+    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
         release = await new_release(client, app)
         await client.create_deployment(app.id, NewDeployment(release_id=release.id))
     job_id = (await flynn("run", "-d", "slow")).out.strip()
     assert job_id in (await flynn("ps", "-q")).out
     await flynn("run", "--", "refuse", code=64)
-    attached = await flynn("run", "slow", code=42, stdin=b"hello")
-    assert attached.out == "HELLO"
+    attached_run = await flynn("run", "slow", code=42, stdin=b"hello")
+    assert attached_run.out == "HELLO"
 
 
 async def test_schedule_stores_its_command_verbatim(flynn: Flynn) -> None:
@@ -182,21 +186,25 @@ async def test_schedule_stores_its_command_verbatim(flynn: Flynn) -> None:
     assert "no schedule 'one'" in (await flynn("cron", "history", "one", code=66)).err
 
 
-async def test_change_based_on_an_outdated_release_is_rejected(flynn: Flynn, running: Controller) -> None:
+async def test_change_based_on_an_outdated_release_is_rejected(flynn: Flynn, real_controller: Controller) -> None:
     await flynn("create", "example")
     await flynn("env", "set", "FIRST=1")
-    async with ControllerClient(f"http://127.0.0.1:{running.port}", KEY) as client:
-        late = await new_release(client, await client.app("example"))
+    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+        outdated_release = await new_release(client, await client.app("example"))
         with pytest.raises(ReleaseOutdated):
-            await client.create_deployment("example", NewDeployment(release_id=late.id, base_id=""))
+            await client.create_deployment("example", NewDeployment(release_id=outdated_release.id, base_id=""))
         with pytest.raises(ReleaseOutdated):
-            await client._request("PUT", "/apps/example/release", Release, ReleaseRef(release_id=late.id, base_id=""))
+            await client._request(
+                "PUT", "/apps/example/release", Release, ReleaseRef(release_id=outdated_release.id, base_id="")
+            )
     assert (await flynn("env")).out == "FIRST=1\n"
 
 
-async def test_crashing_app_accepts_variables_one_at_a_time(flynn: Flynn, running: Controller, host: FakeHost) -> None:
+async def test_crashing_app_accepts_variables_one_at_a_time(
+    flynn: Flynn, real_controller: Controller, host: FakeHost
+) -> None:
     await flynn("create", "example")
-    async with ControllerClient(f"http://127.0.0.1:{running.port}", KEY) as client:
+    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         release = await new_release(client, await client.app("example"), "crash", "1")
         await client.create_deployment("example", NewDeployment(release_id=release.id))
         await client.scale("example", Scale(processes={"web": 1}))

@@ -24,11 +24,11 @@ def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     return "example"
 
 
-def flynn_process(*words: str) -> list[str]:
-    return [sys.executable, "-m", "controller.cli.main", *words]
+def flynn_process(*args: str) -> list[str]:
+    return [sys.executable, "-m", "controller.cli.main", *args]
 
 
-def test_ps_is_a_table(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_ps_lists_jobs_in_a_table(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("ps") == "ID  TYPE  STATE  CREATED  RELEASE\n"
     controller.add_job(app)
     controller.add_job(app, "")
@@ -38,9 +38,9 @@ def test_ps_is_a_table(flynn: FlynnRunner, controller: FakeController, app: str)
     assert lines[1] == "job0004  run   up     2 minutes ago  v1"
     assert lines[2] == "job0003  web   up     2 minutes ago  v1"
     assert len(lines) == 3
-    everything = flynn.ok("ps", "-a", "-c").splitlines()
-    assert everything[0].split()[-2:] == ["EXIT", "COMMAND"]
-    assert everything[-1].endswith("crashed  2 minutes ago  v1       137   node 'a b.js'")
+    all_lines = flynn.ok("ps", "-a", "-c").splitlines()
+    assert all_lines[0].split()[-2:] == ["EXIT", "COMMAND"]
+    assert all_lines[-1].endswith("crashed  2 minutes ago  v1       137   node 'a b.js'")
     assert flynn.ok("ps", "-q", "-t", "run") == "job0004\n"
     assert [job["type"] for job in json.loads(flynn.ok("ps", "--json"))] == ["web", ""]
     assert flynn("ps", "--app", "nosuch").code == 66
@@ -89,8 +89,13 @@ def test_run_pipes_stdin(flynn: FlynnRunner, controller: FakeController, app: st
         check=False,
     )
     assert (result.returncode, result.stdout) == (3, b"hello")
-    new = controller.new_jobs[0]
-    assert (new.args, new.env, new.has_tty, new.has_log) == (("sh", "-c", "cat; exit 3"), {"A": "b"}, False, False)
+    new_job = controller.new_jobs[0]
+    assert (new_job.args, new_job.env, new_job.has_tty, new_job.has_log) == (
+        ("sh", "-c", "cat; exit 3"),
+        {"A": "b"},
+        False,
+        False,
+    )
 
 
 def test_run_works_without_any_stdin(flynn: FlynnRunner, app: str) -> None:
@@ -119,8 +124,8 @@ def test_run_from_a_terminal_requests_a_tty(flynn: FlynnRunner, controller: Fake
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
     os.close(master)
     assert b"hi" in received
-    new = controller.new_jobs[0]
-    assert (new.has_tty, new.env) == (True, {"TERM": "xterm-test"})
+    new_job = controller.new_jobs[0]
+    assert (new_job.has_tty, new_job.env) == (True, {"TERM": "xterm-test"})
     assert any(isinstance(frame, frames.Resize) for frame in controller.frames)
 
 
@@ -137,9 +142,9 @@ def test_run_passes_options_after_the_program_to_the_job(
     assert controller.new_jobs[0].release_id == "release0002"
 
 
-@pytest.mark.parametrize("words", [[], ["--"], ["-e", "nope", "x"], ["-e", "1=2", "x"]])
+@pytest.mark.parametrize("args", [[], ["--"], ["-e", "nope", "x"], ["-e", "1=2", "x"]])
 def test_run_rejects_invalid_arguments(
-    flynn: FlynnRunner, controller: FakeController, app: str, words: list[str]
+    flynn: FlynnRunner, controller: FakeController, app: str, args: list[str]
 ) -> None:
-    assert flynn("run", *words).code == 64
+    assert flynn("run", *args).code == 64
     assert controller.new_jobs == []

@@ -12,17 +12,17 @@ from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake import FakeController
 
 BLOB = base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(range(32))).decode()
-PUBLIC = f"ssh-ed25519 {BLOB} me@home"
+PUBLIC_KEY = f"ssh-ed25519 {BLOB} me@home"
 
 
 def fingerprint(controller: FakeController) -> str:
     return controller.keys[-1].fingerprint
 
 
-def test_add_takes_the_default_key(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
+def test_add_uses_the_default_key(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
     (home / ".ssh").mkdir()
     (home / ".ssh/id_rsa.pub").write_text("ssh-rsa AAAAB3 other\n")
-    (home / ".ssh/id_ed25519.pub").write_text(PUBLIC + "\n")
+    (home / ".ssh/id_ed25519.pub").write_text(PUBLIC_KEY + "\n")
     assert flynn.ok("key-add") == f"Key {fingerprint(controller)} added\n"
     assert len(fingerprint(controller).split(":")) == 16
     assert controller.keys[0].comment == "me@home"
@@ -31,22 +31,22 @@ def test_add_takes_the_default_key(flynn: FlynnRunner, controller: FakeControlle
 def test_fingerprint_matches_ssh_keygen(flynn: FlynnRunner, home: Path) -> None:
     (home / ".ssh").mkdir()
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(home / ".ssh/id_ed25519")], check=True)
-    shown = subprocess.run(
+    keygen_output = subprocess.run(
         ["ssh-keygen", "-l", "-E", "md5", "-f", str(home / ".ssh/id_ed25519.pub")],
         capture_output=True,
         text=True,
         check=True,
     ).stdout
-    assert flynn.ok("key", "add").split()[1] in shown
+    assert flynn.ok("key", "add").split()[1] in keygen_output
 
 
-def test_add_takes_a_file_or_stdin(
+def test_add_reads_a_file_or_stdin(
     flynn: FlynnRunner, controller: FakeController, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (home / "k.pub").write_text(f"# a comment\n{PUBLIC}\n")
+    (home / "k.pub").write_text(f"# a comment\n{PUBLIC_KEY}\n")
     flynn.ok("key", "add", "k.pub")
     controller.keys.clear()
-    monkeypatch.setattr("sys.stdin", io.StringIO(PUBLIC))
+    monkeypatch.setattr("sys.stdin", io.StringIO(PUBLIC_KEY))
     flynn.ok("key", "add", "-")
     assert controller.keys[0].public_key == f"ssh-ed25519 {BLOB}"
 
@@ -74,13 +74,13 @@ def test_file_without_a_public_key_is_rejected(flynn: FlynnRunner, home: Path) -
 
 
 def test_duplicate_key_is_rejected(flynn: FlynnRunner, home: Path) -> None:
-    (home / "k.pub").write_text(PUBLIC)
+    (home / "k.pub").write_text(PUBLIC_KEY)
     flynn.ok("key", "add", "k.pub")
     assert flynn("key", "add", "k.pub").code == 73
 
 
 def test_key_can_be_restricted_to_apps(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
-    (home / "k.pub").write_text(PUBLIC)
+    (home / "k.pub").write_text(PUBLIC_KEY)
     ids = tuple(controller.add_app(name).id for name in ("one", "two", "three"))
     assert flynn.ok("key", "add", "k.pub", "--app", "one", "-a", "two").endswith(" added for one, two\n")
     assert controller.keys[0].apps == ids[:2]
@@ -93,8 +93,10 @@ def test_key_can_be_restricted_to_apps(flynn: FlynnRunner, controller: FakeContr
     assert flynn("key", "add", "k.pub", "--app", "nosuch").code == 66
 
 
-def test_list_and_remove(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
-    (home / "k.pub").write_text(PUBLIC)
+def test_key_is_listed_and_can_be_removed_by_fingerprint_or_comment(
+    flynn: FlynnRunner, controller: FakeController, home: Path
+) -> None:
+    (home / "k.pub").write_text(PUBLIC_KEY)
     for name in ("fingerprint", "sha256", "comment"):
         flynn.ok("key", "add", "k.pub")
         lines = flynn.ok("key").splitlines()

@@ -17,7 +17,7 @@ WEB = ProcessType(args=("start", "web"), ports=(Port(service="example-web"),))
 
 
 @pytest.fixture
-def before(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> Release:
+def initial_release(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> Release:
     controller.add_app("example")
     monkeypatch.setenv("FLYNN_APP", "example")
     return controller.add_release("example", processes={"web": WEB, "worker": ProcessType(args=("start", "worker"))})
@@ -32,11 +32,11 @@ def test_size_round_trips(count: int, unit: str) -> None:
     assert parse_size(format_size(parse_size(f"{count}{unit}"))) == parse_size(f"{count}{unit}")
 
 
-def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeController, before: Release) -> None:
-    words = "memory=512M cpu=0.5 disk=2GiB shm=1g processes=7 files=9 stop-timeout=20".split()
-    flynn.ok("limit", "set", "web", *words)
+def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeController, initial_release: Release) -> None:
+    limits = "memory=512M cpu=0.5 disk=2GiB shm=1g processes=7 files=9 stop-timeout=20".split()
+    flynn.ok("limit", "set", "web", *limits)
     processes = latest_release(controller).processes
-    assert processes["worker"] == before.processes["worker"]
+    assert processes["worker"] == initial_release.processes["worker"]
     assert processes["web"].resources == Resources(
         memory_bytes=512 * MIB,
         cpu_quota_millis=500,
@@ -49,11 +49,13 @@ def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeControl
     assert flynn.ok("limit").splitlines()[1].split() == "web 512M 2G 1G 0.5 7 9 20 s".split()
 
 
-def test_health_check_is_set_and_reset(flynn: FlynnRunner, controller: FakeController, before: Release) -> None:
+def test_health_check_is_set_and_reset(
+    flynn: FlynnRunner, controller: FakeController, initial_release: Release
+) -> None:
     flynn.ok("healthcheck", "set", "web", "--path", "/health", "--start-timeout", "300")
     check = HealthCheck(kind="http", path="/health", start_timeout_s=300)
     assert latest_release(controller).processes["web"].ports == (Port(service="example-web", check=check),)
-    assert latest_release(controller).processes["worker"] == before.processes["worker"]
+    assert latest_release(controller).processes["worker"] == initial_release.processes["worker"]
     assert flynn.ok("healthcheck").splitlines()[1].split() == "web /health - <400 300 s".split()
     assert flynn.ok("healthcheck", "set", "web", "--path", "/health") == "nothing to change\n"
     flynn.ok("healthcheck", "set", "web", "--path", "", "--start-timeout", "30")
@@ -62,20 +64,22 @@ def test_health_check_is_set_and_reset(flynn: FlynnRunner, controller: FakeContr
 
 @pytest.mark.parametrize("options", ["", "--path health", "--start-timeout 0", "--status 99", "--host a/b"])
 def test_invalid_health_check_is_rejected(
-    flynn: FlynnRunner, controller: FakeController, before: Release, options: str
+    flynn: FlynnRunner, controller: FakeController, initial_release: Release, options: str
 ) -> None:
     assert flynn("healthcheck", "set", "web", *options.split()).code == 64
-    assert latest_release(controller) == before
+    assert latest_release(controller) == initial_release
 
 
-@pytest.mark.parametrize("word", ["memory", "memory=0", "memory=1.5G", "cpu=-1", "stop-timeout=x", "nosuch=1"])
-def test_invalid_limit_is_rejected(flynn: FlynnRunner, controller: FakeController, before: Release, word: str) -> None:
-    assert flynn("limit", "set", "web", word).code == 64
-    assert latest_release(controller) == before
+@pytest.mark.parametrize("assignment", ["memory", "memory=0", "memory=1.5G", "cpu=-1", "stop-timeout=x", "nosuch=1"])
+def test_invalid_limit_is_rejected(
+    flynn: FlynnRunner, controller: FakeController, initial_release: Release, assignment: str
+) -> None:
+    assert flynn("limit", "set", "web", assignment).code == 64
+    assert latest_release(controller) == initial_release
 
 
 def test_volume_is_mounted_in_all_types_until_removed(
-    flynn: FlynnRunner, controller: FakeController, before: Release
+    flynn: FlynnRunner, controller: FakeController, initial_release: Release
 ) -> None:
     flynn.ok("volume", "add", "data:/data", "-s", "20G")
     mount = VolumeMount(name="data", path="/data", size_bytes=20480 * MIB)
@@ -84,7 +88,7 @@ def test_volume_is_mounted_in_all_types_until_removed(
     assert flynn("volume", "add", "other:/data").code == 73
     assert flynn("volume", "remove", "nosuch").code == 66
     flynn.ok("volume", "remove", "data")
-    assert latest_release(controller).processes == before.processes
+    assert latest_release(controller).processes == initial_release.processes
 
 
 def test_limits_and_volumes_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeController) -> None:

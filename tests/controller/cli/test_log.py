@@ -37,7 +37,7 @@ def test_lines_have_a_timestamp_and_a_source(flynn: FlynnRunner, app: str) -> No
     ]
 
 
-def test_filters(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_log_is_filtered_by_job_type_and_line_count(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("log", "-r", "-j", "job2") == "done\n"
     assert flynn.ok("log", "-r", "-t", "web", "-n", "1") == "stopped\n"
     assert "GET /apps/example/log?type=web&lines=1" in controller.requests

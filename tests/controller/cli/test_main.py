@@ -35,39 +35,39 @@ def stub_callback(monkeypatch: pytest.MonkeyPatch, name: str, error: BaseExcepti
 
 @pytest.mark.parametrize("name", LEAF_COMMANDS)
 def test_help_has_a_summary_a_valid_example_and_the_exit_statuses(
-    bare: FlynnRunner, name: str, monkeypatch: pytest.MonkeyPatch
+    bare_flynn: FlynnRunner, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = LEAF_COMMANDS[name]
     assert isinstance(command, CliCommand)
-    text = bare.ok(*name.split(), "--help")
+    text = bare_flynn.ok(*name.split(), "--help")
     assert command.help
     assert command.help.splitlines()[0] in " ".join(text.split())
     assert command.example in text
     assert "Exit status:\n  0 success" in text
-    program, *words = shlex.split(command.example.removeprefix("source <(").removesuffix(")"))
+    program, *args = shlex.split(command.example.removeprefix("source <(").removesuffix(")"))
     assert program == "flynn"
     stub_callback(monkeypatch, name)
-    assert bare(*words).code == 42
+    assert bare_flynn(*args).code == 42
 
 
-def test_reading_commands_take_json() -> None:
-    reading = {"apps", "info", "ps", "log", "version", "scale", "env get", "release show", "deployment show"}
-    reading |= {name for name in LEAF_COMMANDS if name.endswith(" list")}
-    assert reading <= {
+def test_read_only_commands_accept_json() -> None:
+    read_only_commands = {"apps", "info", "ps", "log", "version", "scale", "env get", "release show", "deployment show"}
+    read_only_commands |= {name for name in LEAF_COMMANDS if name.endswith(" list")}
+    assert read_only_commands <= {
         name for name, command in LEAF_COMMANDS.items() if any("--json" in param.opts for param in command.params)
     }
 
 
-def test_overview_names_every_command(bare: FlynnRunner) -> None:
-    for words in ((), ("--help",), ("-h",), ("help",)):
-        text = bare.ok(*words)
+def test_overview_names_every_command(bare_flynn: FlynnRunner) -> None:
+    for args in ((), ("--help",), ("-h",), ("help",)):
+        text = bare_flynn.ok(*args)
         assert all(f"\n  {name.split()[0]} " in text for name in LEAF_COMMANDS)
 
 
-def test_group_help_lists_its_commands(bare: FlynnRunner) -> None:
-    text = bare.ok("route", "--help")
+def test_group_help_lists_its_commands(bare_flynn: FlynnRunner) -> None:
+    text = bare_flynn.ok("route", "--help")
     assert all(f"\n  {name} " in text for name in ("list", "add", "update", "remove"))
-    assert bare.ok("help", "route") == text
+    assert bare_flynn.ok("help", "route") == text
 
 
 @pytest.mark.parametrize(
@@ -82,12 +82,14 @@ def test_group_help_lists_its_commands(bare: FlynnRunner) -> None:
         ("routes --json", "route list"),
     ],
 )
-def test_dashed_spellings_and_aliases_select_the_same_command(bare: FlynnRunner, alias: str, canonical: str) -> None:
-    assert bare.ok(*alias.split(), "--help").startswith(f"Usage: flynn {canonical} ")
+def test_dashed_spellings_and_aliases_select_the_same_command(
+    bare_flynn: FlynnRunner, alias: str, canonical: str
+) -> None:
+    assert bare_flynn.ok(*alias.split(), "--help").startswith(f"Usage: flynn {canonical} ")
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "message"),
     [
         (["scael"], "did you mean `flynn scale`?"),
         (["xyzzy"], "`flynn --help` lists"),
@@ -99,8 +101,8 @@ def test_dashed_spellings_and_aliases_select_the_same_command(bare: FlynnRunner,
         (["route", "add", "http"], "DOMAIN"),
     ],
 )
-def test_usage_error_has_a_message_and_a_hint(bare: FlynnRunner, words: list[str], message: str) -> None:
-    result = bare(*words)
+def test_usage_error_has_a_message_and_a_hint(bare_flynn: FlynnRunner, args: list[str], message: str) -> None:
+    result = bare_flynn(*args)
     assert result.code == 64
     assert message in result.err
     assert result.err.startswith("flynn: ")
@@ -108,10 +110,10 @@ def test_usage_error_has_a_message_and_a_hint(bare: FlynnRunner, words: list[str
 
 
 def test_unexpected_exception_is_reported_without_a_traceback(
-    bare: FlynnRunner, monkeypatch: pytest.MonkeyPatch
+    bare_flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stub_callback(monkeypatch, "apps", RuntimeError("boom"))
-    result = bare("apps")
+    result = bare_flynn("apps")
     assert result.code == 70
     assert result.err.splitlines()[0] == "flynn: internal error: RuntimeError: boom"
     assert len(result.err.splitlines()) == 2
@@ -123,24 +125,26 @@ def test_internal_error_of_the_controller_is_reported(flynn: FlynnRunner, contro
     assert (result.code, result.err.splitlines()[0]) == (70, "flynn: internal error")
 
 
-def test_missing_cluster_suggests_cluster_add(bare: FlynnRunner) -> None:
-    result = bare("apps")
+def test_missing_cluster_suggests_cluster_add(bare_flynn: FlynnRunner) -> None:
+    result = bare_flynn("apps")
     assert result.code == 66
     assert "flynn cluster add" in result.err
 
 
-def test_a_cluster_that_is_down_is_unavailable(bare: FlynnRunner, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cluster_that_is_down_is_unavailable(
+    bare_flynn: FlynnRunner, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("controller.cli.session.RETRY_TIMEOUT_S", 0.0)
     (home / ".flynnrc").write_text('[[cluster]]\nname = "x"\nurl = "http://127.0.0.1:1"\nkey = "k"\n')
-    result = bare("apps")
+    result = bare_flynn("apps")
     assert result.code == 69
     assert "cannot be reached" in result.err
 
 
-def test_version(bare: FlynnRunner) -> None:
-    assert bare.ok("version").startswith("flynn ")
-    assert bare.ok("--version") == bare.ok("version")
-    assert '"version"' in bare.ok("version", "--json")
+def test_version_is_printed_as_text_or_json(bare_flynn: FlynnRunner) -> None:
+    assert bare_flynn.ok("version").startswith("flynn ")
+    assert bare_flynn.ok("--version") == bare_flynn.ok("version")
+    assert '"version"' in bare_flynn.ok("version", "--json")
 
 
 def test_interrupt_exits_with_130(flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -192,7 +196,7 @@ def test_unusual_streams_and_encodings_cause_no_traceback(
     assert len(result.stderr.splitlines()) <= 2
 
 
-def test_commands_import_nothing_heavy() -> None:
+def test_commands_import_no_heavy_modules() -> None:
     modules = ",".join(sorted({target.partition(":")[0] for target in cli.COMMANDS.values()}))
     script = f"import sys,controller.cli.main,{modules}; print([m for m in {HEAVY_MODULES!r} if m in sys.modules])"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)

@@ -24,7 +24,7 @@ from tests.controller.cli.fake import FakeController
         (86400 * 800, "2 years ago"),
     ],
 )
-def test_age(elapsed_s: int, text: str) -> None:
+def test_age_is_formatted_in_the_largest_unit(elapsed_s: int, text: str) -> None:
     assert output.age(clock.now_s() - elapsed_s) == text
 
 
@@ -32,7 +32,7 @@ def test_age_of_zero_is_empty() -> None:
     assert output.age(0) == ""
 
 
-def test_table_is_aligned_without_trailing_blanks(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_is_aligned_without_trailing_whitespace(capsys: pytest.CaptureFixture[str]) -> None:
     output.table(("A", "LONG", ""), [("xxx", "y", ""), ("", "", "z")])
     assert capsys.readouterr().out == "A    LONG\nxxx  y\n           z\n"
 

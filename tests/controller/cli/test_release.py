@@ -25,7 +25,7 @@ def test_list_is_newest_first(flynn: FlynnRunner, app: str) -> None:
     assert [release["number"] for release in json.loads(flynn.ok("releases", "--json"))] == [3, 2, 1]
 
 
-def test_show(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_show_prints_the_current_or_named_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     text = flynn.ok("release", "show")
     assert "Version:  v3" in text
     assert "Process:  web: start web" in text
@@ -45,7 +45,7 @@ def test_rollback_deploys_the_previous_release(flynn: FlynnRunner, controller: F
     assert flynn("release", "rollback", "v3").code == 75
 
 
-def test_deployments(flynn: FlynnRunner, app: str) -> None:
+def test_deployments_can_be_listed_and_shown(flynn: FlynnRunner, app: str) -> None:
     flynn.ok("release", "rollback")
     lines = flynn.ok("deployment").splitlines()
     assert lines[0].split() == ["ID", "STATUS", "FROM", "TO", "CREATED", "DURATION"]
@@ -57,7 +57,7 @@ def test_deployments(flynn: FlynnRunner, app: str) -> None:
     assert flynn("deployment", "show", "..").code == 64
 
 
-def test_deployment_timeout(flynn: FlynnRunner, app: str) -> None:
+def test_deployment_timeout_can_be_read_and_set(flynn: FlynnRunner, app: str) -> None:
     assert flynn.ok("deployment", "timeout") == "120\n"
     assert flynn.ok("deployment", "timeout", "180") == "180\n"
     assert json.loads(flynn.ok("deployment", "timeout", "--json")) == {"timeout_s": 180}

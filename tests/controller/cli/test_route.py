@@ -22,7 +22,9 @@ def test_route_add_http_adds_a_route(flynn: FlynnRunner, controller: FakeControl
     assert (route.domain, route.path, route.service) == ("www.example.test", "/", "example-web")
 
 
-def test_http_route_options(flynn: FlynnRunner, controller: FakeController, app: str, home: Path) -> None:
+def test_http_route_options_are_sent_to_the_controller(
+    flynn: FlynnRunner, controller: FakeController, app: str, home: Path
+) -> None:
     (home / "c.pem").write_text("CERT")
     (home / "k.pem").write_text("KEY")
     out = flynn.ok(
@@ -59,12 +61,12 @@ def test_duplicate_route_is_rejected(flynn: FlynnRunner, app: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "words", [["http://www.example.test"], [""], ["/x"], ["-c", "x", "d.test"], ["-k", "x", "d.test"]]
+    "args", [["http://www.example.test"], [""], ["/x"], ["-c", "x", "d.test"], ["-k", "x", "d.test"]]
 )
 def test_invalid_arguments_are_rejected(
-    flynn: FlynnRunner, controller: FakeController, app: str, words: list[str]
+    flynn: FlynnRunner, controller: FakeController, app: str, args: list[str]
 ) -> None:
-    assert flynn("route", "add", "http", *words).code == 64
+    assert flynn("route", "add", "http", *args).code == 64
     assert controller.requests == []
 
 
@@ -72,14 +74,14 @@ def test_missing_certificate_file_is_reported(flynn: FlynnRunner, app: str) -> N
     assert flynn("route", "add", "http", "-c", "no", "-k", "no", "d.test").code == 66
 
 
-def test_tcp(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_tcp_route_is_added_and_its_port_is_validated(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("route", "add", "tcp", "-s", "example-db") == "Route tcp port 3000 added (route0002)\n"
     assert "TCP URL:  tcp://git.example.test:3000\n" in flynn.ok("info")
     assert flynn("route", "add", "tcp", "-p", "70000").code == 64
     assert flynn("route", "add", "tcp", "-p", "x").code == 64
 
 
-def test_list(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_list_shows_routes_and_their_problems(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("route", "add", "http", "www.example.test")
     flynn.ok("route", "add", "tcp", "-p", "3306", "-s", "db")
     controller.problems["route0003"] = "not served: port 3306: Address already in use"
@@ -93,7 +95,7 @@ def test_list(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["route0002", "http/route0002", "d.test/a", "d.test/a/", "http:d.test/a/"])
-def test_remove_by_id_or_domain(flynn: FlynnRunner, controller: FakeController, app: str, name: str) -> None:
+def test_route_is_removed_by_id_or_domain(flynn: FlynnRunner, controller: FakeController, app: str, name: str) -> None:
     flynn.ok("route", "add", "http", "d.test/a")
     flynn.ok("route", "add", "http", "d.test")
     assert flynn.ok("route", "remove", name) == "Route http:d.test/a/ removed\n"

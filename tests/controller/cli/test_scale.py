@@ -8,7 +8,7 @@ import pytest
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake import FakeController
 
-LINE = re.compile(r"\d\d:\d\d:\d\d\.\d{3} ==> web job\d{4} (pending|starting|up|stopping|down|crashed)")
+STATE_LINE = re.compile(r"\d\d:\d\d:\d\d\.\d{3} ==> web job\d{4} (pending|starting|up|stopping|down|crashed)")
 
 
 @pytest.fixture
@@ -19,15 +19,15 @@ def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     return "example"
 
 
-def test_up_prints_every_change_until_reached(flynn: FlynnRunner, app: str) -> None:
+def test_scaling_up_prints_every_state_change(flynn: FlynnRunner, app: str) -> None:
     lines = flynn.ok("scale", "web=3").splitlines()
     assert lines[0] == "scaling web: 0=>3"
-    assert all(LINE.match(line) for line in lines[1:-1])
+    assert all(STATE_LINE.match(line) for line in lines[1:-1])
     assert [line.split()[-1] for line in lines[1:-1]].count("up") == 3
     assert re.fullmatch(r"scale completed in \d+\.\d\d s", lines[-1])
 
 
-def test_down_waits_until_the_jobs_are_gone(flynn: FlynnRunner, app: str) -> None:
+def test_scaling_down_waits_until_the_jobs_have_stopped(flynn: FlynnRunner, app: str) -> None:
     flynn.ok("scale", "web=3")
     lines = flynn.ok("scale", "web=1").splitlines()
     assert lines[0] == "scaling web: 3=>1"
@@ -46,12 +46,12 @@ def test_scale_is_shown_without_arguments(flynn: FlynnRunner, app: str) -> None:
     assert json.loads(flynn.ok("scale", "--json")) == {"web": 1, "worker": 2}
 
 
-def test_no_wait_returns_at_once(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_no_wait_returns_immediately(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.faults.add("stuck")
     assert flynn.ok("scale", "-n", "web=2") == "scaling web: 0=>2\n"
 
 
-def test_a_release_may_be_named(flynn: FlynnRunner, app: str) -> None:
+def test_release_can_be_selected(flynn: FlynnRunner, app: str) -> None:
     assert flynn("scale", "-r", "v1", "web=1").code == 0
     assert flynn("scale", "-r", "v9", "web=1").code == 66
 
@@ -68,7 +68,7 @@ def test_invalid_count_is_rejected_locally(
     assert controller.requests == []
 
 
-def test_a_type_named_twice_is_refused(flynn: FlynnRunner, app: str) -> None:
+def test_duplicate_process_type_is_rejected(flynn: FlynnRunner, app: str) -> None:
     assert flynn("scale", "web=1", "web=2").code == 64
 
 
@@ -92,7 +92,7 @@ def test_crash_loop_is_reported_and_ends_the_wait(flynn: FlynnRunner, controller
     assert "flynn log -t web" in result.err
 
 
-def test_unreached_scale_times_out(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_scaling_times_out_if_jobs_do_not_start(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.faults.add("stuck")
     result = flynn("scale", "--timeout", "0.3", "web=1")
     assert result.code == 69

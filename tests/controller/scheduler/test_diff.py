@@ -38,12 +38,12 @@ jobs = st.lists(
 
 
 def apply_plan(plan: ReconcilePlan, observed: list[ObservedJob]) -> list[ObservedJob]:
-    stopped = {stop.job_id for stop in plan.stops}
-    remaining = [job for job in observed if job.id not in stopped]
+    stopped_ids = {stop.job_id for stop in plan.stops}
+    remaining_jobs = [job for job in observed if job.id not in stopped_ids]
     for start in plan.starts:
         for number in range(start.count):
-            remaining.append(ObservedJob(f"new-{start.group}-{number}", start.group, "one", "pending", 1000))
-    return remaining
+            remaining_jobs.append(ObservedJob(f"new-{start.group}-{number}", start.group, "one", "pending", 1000))
+    return remaining_jobs
 
 
 def active_counts(observed: list[ObservedJob]) -> Counter[JobGroup]:
@@ -70,8 +70,8 @@ def test_a_group_never_has_both_starts_and_stops(desired: dict[JobGroup, int], o
 
 @given(desired_counts, jobs)
 def test_one_off_and_ended_jobs_are_not_stopped(desired: dict[JobGroup, int], observed: list[ObservedJob]) -> None:
-    exempt = {job.id for job in observed if not job.group.type or job.state not in ACTIVE_STATES}
-    assert not exempt & {stop.job_id for stop in diff(desired, observed).stops}
+    exempt_ids = {job.id for job in observed if not job.group.type or job.state not in ACTIVE_STATES}
+    assert not exempt_ids & {stop.job_id for stop in diff(desired, observed).stops}
 
 
 @given(desired_counts, jobs, st.sampled_from("ab"))
@@ -80,18 +80,18 @@ def test_deleted_app_stops_all_jobs_and_starts_none(
 ) -> None:
     plan = diff(desired, observed, deleted_apps={app})
     assert all(start.group.app_id != app for start in plan.starts)
-    stopped = {stop.job_id for stop in plan.stops}
-    assert all(job.id in stopped for job in observed if job.group.app_id == app and job.state in ACTIVE_STATES)
+    stopped_ids = {stop.job_id for stop in plan.stops}
+    assert all(job.id in stopped_ids for job in observed if job.group.app_id == app and job.state in ACTIVE_STATES)
 
 
 @given(desired_counts, jobs, st.sets(groups))
 def test_group_in_backoff_starts_nothing_but_reports_missing_jobs(
     desired: dict[JobGroup, int], observed: list[ObservedJob], backing_off: set[JobGroup]
 ) -> None:
-    unrestricted, plan = diff(desired, observed), diff(desired, observed, backing_off=backing_off)
+    unrestricted_plan, plan = diff(desired, observed), diff(desired, observed, backing_off=backing_off)
     assert not backing_off & {start.group for start in plan.starts}
-    assert plan.missing == unrestricted.missing
-    assert plan.stops == unrestricted.stops
+    assert plan.missing == unrestricted_plan.missing
+    assert plan.stops == unrestricted_plan.stops
 
 
 @given(jobs)
@@ -118,8 +118,8 @@ def test_bootstrap_job_is_kept_until_its_app_has_a_formation() -> None:
     assert diff({}, observed) == ReconcilePlan((), (), {})
     assert diff({web: 1}, observed) == ReconcilePlan((), (), {})
     assert diff({web: 2}, observed).starts == (StartAction(web, 1),)
-    newer = web._replace(release_id="2")
-    assert diff({newer: 1}, observed).stops == (StopAction("first", "one", "unwanted"),)
+    newer_group = web._replace(release_id="2")
+    assert diff({newer_group: 1}, observed).stops == (StopAction("first", "one", "unwanted"),)
 
 
 @given(desired_counts, jobs)
@@ -128,15 +128,15 @@ def test_evicted_jobs_stop_only_as_replacements_come_up(
 ) -> None:
     evicted = {job.id for job in observed if job.host_id == "two"}
     plan = diff(desired, observed, evicted=evicted)
-    stopped = {stop.job_id for stop in plan.stops}
+    stopped_ids = {stop.job_id for stop in plan.stops}
     for group, count in desired.items():
         active_jobs = [job for job in observed if job.group == group and job.state in ACTIVE_STATES]
-        staying = [job for job in active_jobs if job.id not in evicted]
-        started = sum(start.count for start in plan.starts if start.group == group)
-        assert started == max(0, count - len(staying))
-        serving = sum(job.state == "up" for job in active_jobs)
-        still_serving = sum(job.state == "up" and job.id not in stopped for job in active_jobs)
-        assert still_serving >= min(count, serving)
+        remaining_jobs = [job for job in active_jobs if job.id not in evicted]
+        start_count = sum(start.count for start in plan.starts if start.group == group)
+        assert start_count == max(0, count - len(remaining_jobs))
+        serving_before = sum(job.state == "up" for job in active_jobs)
+        serving_after = sum(job.state == "up" and job.id not in stopped_ids for job in active_jobs)
+        assert serving_after >= min(count, serving_before)
 
 
 @given(desired_counts, jobs)
@@ -153,9 +153,11 @@ def test_singleton_does_not_start_until_its_predecessor_has_ended(
 def test_global_group_runs_once_on_each_listed_host_only(observed: list[ObservedJob], hosts: set[str]) -> None:
     group = GROUPS[0]
     plan = diff({group: 1}, observed, global_hosts={group: hosts})
-    stopped = {stop.job_id for stop in plan.stops}
+    stopped_ids = {stop.job_id for stop in plan.stops}
     after = [
-        job.host_id for job in observed if job.group == group and job.state in ACTIVE_STATES and job.id not in stopped
+        job.host_id
+        for job in observed
+        if job.group == group and job.state in ACTIVE_STATES and job.id not in stopped_ids
     ]
     after += [start.host_id for start in plan.starts if start.group == group]
     assert sorted(after) == sorted(hosts)

@@ -44,7 +44,9 @@ async def app_with_volume(client: ControllerClient, host: FakeHost, name: str = 
     await client.scale(app.id, Scale(processes={"web": 1}))
     cache = VolumeMount(name="build-cache", path="/cache", size_bytes=64 * MIB)
     await client.run_job(app.id, NewJob(args=("exit",), is_detached=True, volumes=(cache,)))
-    await async_wait_until("the web job is up", lambda: [job for job in host.up() if job.spec.labels["app"] == app.id])
+    await async_wait_until(
+        "the web job is up", lambda: [job for job in host.up_jobs() if job.spec.labels["app"] == app.id]
+    )
     return app
 
 
@@ -71,7 +73,7 @@ async def test_next_controller_finishes_an_interrupted_cleanup(discovery: Discov
             app = await app_with_volume(client, host)
             host.has_stuck_volumes = True
             await client.delete_app("example", with_volumes=True)
-            await async_wait_until("the app's job has ended", lambda: not host.running())
+            await async_wait_until("the app's job has ended", lambda: not host.running_jobs())
             await asyncio.sleep(0.3)
             assert len(host.volumes) == 2
     host.has_stuck_volumes = False
@@ -84,8 +86,8 @@ async def test_next_controller_finishes_an_interrupted_cleanup(discovery: Discov
 async def test_key_restricted_to_a_deleted_app_gains_no_other_access(client: ControllerClient) -> None:
     example, other = [await client.create_app(NewApp(name=name)) for name in ("example", "other")]
     for apps in ((example.id,), (example.id, other.id), ()):
-        public = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
-        await client.add_key(NewSshKey(public_key=public, apps=apps))
+        public_key = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
+        await client.add_key(NewSshKey(public_key=public_key, apps=apps))
     await client.delete_app("example")
 
     async def are_keys_updated() -> bool:
@@ -98,16 +100,16 @@ async def test_key_restricted_to_a_deleted_app_gains_no_other_access(client: Con
 async def test_unused_slugs_are_deleted(client: ControllerClient, controller: Controller) -> None:
     app = await client.create_app(NewApp(name="example"))
     layers = (LayerRef(digest=DIGEST, size_bytes=1),)
-    used, unused = [await client.create_artifact(NewArtifact(kind="slug", layers=layers)) for _ in range(2)]
+    used_slug, unused_slug = [await client.create_artifact(NewArtifact(kind="slug", layers=layers)) for _ in range(2)]
     image = await client.create_artifact(NewArtifact(kind="image", layers=layers))
-    await client.create_release(app.id, NewRelease(artifact_ids=(used.id,)))
+    await client.create_release(app.id, NewRelease(artifact_ids=(used_slug.id,)))
     assert await controller.store.delete_unused_slugs(()) == 0  # too new
-    assert await controller.store.delete_unused_slugs({used.id, unused.id, image.id}) == 1
-    assert {artifact.id for artifact in await client.artifacts()} == {used.id, image.id}
+    assert await controller.store.delete_unused_slugs({used_slug.id, unused_slug.id, image.id}) == 1
+    assert {artifact.id for artifact in await client.artifacts()} == {used_slug.id, image.id}
     with pytest.raises(ArtifactNotFound):
-        await client.create_release(app.id, NewRelease(artifact_ids=(unused.id,)))
+        await client.create_release(app.id, NewRelease(artifact_ids=(unused_slug.id,)))
     await client.delete_app("example")
-    assert await controller.store.delete_unused_slugs({used.id, unused.id, image.id}) == 1
+    assert await controller.store.delete_unused_slugs({used_slug.id, unused_slug.id, image.id}) == 1
     assert {artifact.id for artifact in await client.artifacts()} == {image.id}
 
 
@@ -126,8 +128,10 @@ def test_newest_idle_slugs_are_kept_for_rollbacks(active: tuple[int, ...], max_i
         Release(id=f"r{number}", app_id="x", number=number, artifact_ids=("stack", slugs[number]))
         for number in sorted(slugs, reverse=True)
     ]
-    stale = gc.stale_releases(releases, {"a", "a2", "b", "c", "d"}, {f"r{number}" for number in active}, max_idle)
-    assert sorted(release.number for release in stale) == expected
+    stale_releases = gc.stale_releases(
+        releases, {"a", "a2", "b", "c", "d"}, {f"r{number}" for number in active}, max_idle
+    )
+    assert sorted(release.number for release in stale_releases) == expected
 
 
 async def test_old_releases_are_deleted_with_their_slugs(

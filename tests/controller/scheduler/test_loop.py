@@ -21,7 +21,7 @@ from tests.support.waiting import async_wait_until
 
 
 def up_job_ids(host: FakeHost) -> set[str]:
-    return {job.spec.id for job in host.up()}
+    return {job.spec.id for job in host.up_jobs()}
 
 
 async def deploy_app(client: ControllerClient, name: str, process: ProcessType, count: int = 1) -> None:
@@ -31,11 +31,11 @@ async def deploy_app(client: ControllerClient, name: str, process: ProcessType, 
     await client.scale(name, Scale(processes={"web": count}))
 
 
-async def test_scaling_up_and_down_keeps_the_oldest(client: ControllerClient, host: FakeHost) -> None:
+async def test_scaling_up_and_down_keeps_the_oldest_job(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
     first = up_job_ids(host)
     await client.scale("example", Scale(processes={"web": 4}))
-    await async_wait_until("four jobs are up", lambda: len(host.up()) == 4)
+    await async_wait_until("four jobs are up", lambda: len(host.up_jobs()) == 4)
     await client.scale("example", Scale(processes={"web": 1}))
     await async_wait_until("only the first job remains", lambda: up_job_ids(host) == first)
     assert len(host.starts) == 4
@@ -47,7 +47,7 @@ async def test_killed_job_is_replaced_immediately(client: ControllerClient, host
     victim = next(iter(up_job_ids(host)))
     started_s = clock.monotonic_s()
     host.end(victim)
-    await async_wait_until("two jobs are up again", lambda: len(host.up()) == 2)
+    await async_wait_until("two jobs are up again", lambda: len(host.up_jobs()) == 2)
     assert clock.monotonic_s() - started_s < 2
     assert len(host.starts) == 3
 
@@ -80,8 +80,8 @@ async def test_job_with_restart_always_is_restarted_by_its_host(
     release = await new_release(client, app, processes={"web": process})
     await client.create_deployment("router", NewDeployment(release_id=release.id))
     await client.scale("router", Scale(processes={"web": 1}))
-    await async_wait_until("the job is up", lambda: len(host.up()) == 1)
-    (victim,) = host.up()
+    await async_wait_until("the job is up", lambda: len(host.up_jobs()) == 1)
+    (victim,) = host.up_jobs()
     host.end(victim.spec.id)
     await asyncio.sleep(0.3)  # simulate hostd's restart delay
     assert len(host.starts) == 1
@@ -109,25 +109,25 @@ async def test_only_the_leader_schedules_and_the_standby_takes_over(discovery: D
             async with ControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
                 await running_app(client, host, count=2)
                 assert len(host.starts) == 2
-        # The remaining controller must lead now, whichever one led before.
+        # The remaining controller must now be the leader, regardless of which one was elected first.
         host.end(next(iter(up_job_ids(host))))
-        await async_wait_until("the job is replaced", lambda: len(host.up()) == 2)
+        await async_wait_until("the job is replaced", lambda: len(host.up_jobs()) == 2)
         assert len(host.starts) == 3
         assert second.desired.is_current
 
 
 async def test_leader_whose_job_ended_is_replaced_before_its_lease_expires(
-    discovery: DiscoveryDaemon, host: FakeHost, raw: Store
+    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
 ) -> None:
     async with running_controller(discovery, "second") as second:
         async with ControllerClient(f"http://127.0.0.1:{second.port}", KEY) as client:
             await running_app(client, host, count=1)
-    dead = host.up()[0].spec.id
-    lease = await raw.lease_grant(600)
-    await raw.put("/controller/leader", dead.encode(), lease=lease)
-    host.end(dead)
+    dead_job_id = host.up_jobs()[0].spec.id
+    lease = await raw_store.lease_grant(600)
+    await raw_store.put("/controller/leader", dead_job_id.encode(), lease=lease)
+    host.end(dead_job_id)
     async with running_controller(discovery, "third"):
-        await async_wait_until("the new leader replaces the job", lambda: len(host.up()) == 1)
+        await async_wait_until("the new leader replaces the job", lambda: len(host.up_jobs()) == 1)
 
 
 async def test_host_that_registers_again_keeps_its_jobs(
@@ -140,7 +140,9 @@ async def test_host_that_registers_again_keeps_its_jobs(
         await services.deregister("hostd", "one")
         await async_wait_until("the host has left", lambda: not controller.hosts.all)
         await services.register(instance, lease=host.lease)
-    await async_wait_until("the host has returned", lambda: controller.hosts.is_known(0) and controller.hosts.all)
+    await async_wait_until(
+        "the host has registered again", lambda: controller.hosts.is_known(0) and controller.hosts.all
+    )
     await asyncio.sleep(0.3)
     assert up_job_ids(host) == before
     assert len(host.starts) == 2
@@ -149,9 +151,9 @@ async def test_host_that_registers_again_keeps_its_jobs(
 async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
     client: ControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
 ) -> None:
-    other = FakeHost("two", discovery.directory / "two", discovery.address)
-    async with other.served():
-        async with other.registered():
+    other_host = FakeHost("two", discovery.directory / "two", discovery.address)
+    async with other_host.serve():
+        async with other_host.register():
             await async_wait_until(
                 "both hosts are known", lambda: len(controller.hosts.all) == 2 and controller.hosts.is_known(0)
             )
@@ -159,8 +161,10 @@ async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
             release = await new_release(client, app)
             await client.create_deployment("example", NewDeployment(release_id=release.id))
             await client.scale("example", Scale(processes={"web": 4}))
-            await async_wait_until("each host runs two jobs", lambda: (len(host.up()), len(other.up())) == (2, 2))
-        await async_wait_until("the remaining host runs all jobs", lambda: len(host.up()) == 4)
+            await async_wait_until(
+                "each host runs two jobs", lambda: (len(host.up_jobs()), len(other_host.up_jobs())) == (2, 2)
+            )
+        await async_wait_until("the remaining host runs all jobs", lambda: len(host.up_jobs()) == 4)
 
 
 async def test_jobs_survive_a_restart_of_discovery(
@@ -172,14 +176,14 @@ async def test_jobs_survive_a_restart_of_discovery(
     await asyncio.sleep(0.3)
     await discovery.start()
     await client.scale("example", Scale(processes={"web": 3}))
-    await async_wait_until("the third job is up", lambda: len(host.up()) == 3, 15)
+    await async_wait_until("the third job is up", lambda: len(host.up_jobs()) == 3, 15)
     assert before < up_job_ids(host)
 
 
 async def test_second_job_with_the_same_fixed_port_waits(client: ControllerClient, host: FakeHost) -> None:
     process = ProcessType(args=("serve",), ports=(Port(number=8080, service="example-web"),))
     await deploy_app(client, "example", process, count=2)
-    await async_wait_until("one job is up", lambda: len(host.up()) == 1)
+    await async_wait_until("one job is up", lambda: len(host.up_jobs()) == 1)
     await asyncio.sleep(0.3)
     assert len(host.starts) == 1
 
@@ -220,9 +224,9 @@ async def test_old_events_are_pruned(
 
 async def test_jobs_without_app_labels_are_ignored(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
-    (job,) = host.up()
-    unlabeled = msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, id="alien", labels={}))
-    host.emit("up", unlabeled)
+    (job,) = host.up_jobs()
+    unlabeled_job = msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, id="alien", labels={}))
+    host.emit("up", unlabeled_job)
     await client.scale("example", Scale(processes={"web": 2}))
-    await async_wait_until("two web jobs and the unlabeled job are up", lambda: len(host.up()) == 3)
+    await async_wait_until("two web jobs and the unlabeled job are up", lambda: len(host.up_jobs()) == 3)
     assert host.jobs["alien"].status not in ENDED

@@ -26,8 +26,8 @@ from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture
-async def nodes(raw: Store) -> NodeRecords:
-    nodes = NodeRecords(raw)
+async def nodes(raw_store: Store) -> NodeRecords:
+    nodes = NodeRecords(raw_store)
     for id in ("one", "two"):
         await nodes.add(Node(id=id, address="127.0.0.1"))
     return nodes
@@ -43,16 +43,16 @@ async def registration(
 
 
 @pytest.fixture
-async def other(
+async def other_host(
     controller: Controller, discovery: DiscoveryDaemon, registration: AsyncExitStack
 ) -> AsyncIterator[FakeHost]:
-    other = FakeHost("two", discovery.directory / "two", discovery.address)
-    async with other.served():
-        await registration.enter_async_context(other.registered())
+    other_host = FakeHost("two", discovery.directory / "two", discovery.address)
+    async with other_host.serve():
+        await registration.enter_async_context(other_host.register())
         await async_wait_until(
             "both hosts are reachable", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
         )
-        yield other
+        yield other_host
         await registration.aclose()
 
 
@@ -66,50 +66,50 @@ async def deploy_app(client: ControllerClient, name: str, count: int, **process_
 
 
 def up_counts(*hosts: FakeHost) -> tuple[int, ...]:
-    return tuple(len(host.up()) for host in hosts)
+    return tuple(len(host.up_jobs()) for host in hosts)
 
 
 async def test_draining_moves_jobs_without_reducing_capacity(
-    client: ControllerClient, host: FakeHost, other: FakeHost, nodes: NodeRecords
+    client: ControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords
 ) -> None:
     await deploy_app(client, "example", 4)
-    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other) == (2, 2))
-    stopped: list[int] = []
-    emit = other.emit
+    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other_host) == (2, 2))
+    up_counts_at_stop: list[int] = []
+    emit = other_host.emit
 
     def recording_emit(kind: str, job: object) -> None:
         if kind == "stopping":
-            stopped.append(len(host.up()))
+            up_counts_at_stop.append(len(host.up_jobs()))
         emit(kind, job)  # type: ignore[arg-type]
 
-    other.emit = recording_emit  # type: ignore[method-assign]
+    other_host.emit = recording_emit  # type: ignore[method-assign]
     await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=True))
-    await async_wait_until("host one runs all jobs", lambda: up_counts(host, other) == (4, 0))
-    assert [up + 1 - number for number, up in enumerate(stopped, 1)] >= [3, 3]
-    assert (len(host.starts), len(other.starts)) == (4, 2)
+    await async_wait_until("host one runs all jobs", lambda: up_counts(host, other_host) == (4, 0))
+    assert [up + 1 - number for number, up in enumerate(up_counts_at_stop, 1)] >= [3, 3]
+    assert (len(host.starts), len(other_host.starts)) == (4, 2)
     await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=False))
     await client.scale("example", Scale(processes={"job": 5}))
-    await async_wait_until("host two runs a job again", lambda: up_counts(host, other) == (4, 1))
+    await async_wait_until("host two runs a job again", lambda: up_counts(host, other_host) == (4, 1))
 
 
 async def test_jobs_with_a_volume_or_fixed_port_stay_on_a_drained_node(
-    client: ControllerClient, host: FakeHost, other: FakeHost, nodes: NodeRecords
+    client: ControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords
 ) -> None:
     await deploy_app(client, "data", 2, volumes=(VolumeMount(name="data", path="/data"),))
     await deploy_app(client, "port", 2, ports=(Port(number=8080),))
-    await async_wait_until("all jobs are up", lambda: sum(up_counts(host, other)) == 4)
-    before = up_counts(host, other)
+    await async_wait_until("all jobs are up", lambda: sum(up_counts(host, other_host)) == 4)
+    before = up_counts(host, other_host)
     for id in ("one", "two"):
         await nodes.change(id, lambda node: msgspec.structs.replace(node, is_draining=True))
     await asyncio.sleep(1.0)  # allow time for an unexpected move
-    assert up_counts(host, other) == before
-    assert host.stops == other.stops == []
+    assert up_counts(host, other_host) == before
+    assert host.stops == other_host.stops == []
 
 
 async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not(
     client: ControllerClient,
     host: FakeHost,
-    other: FakeHost,
+    other_host: FakeHost,
     nodes: NodeRecords,
     controller: Controller,
     registration: AsyncExitStack,
@@ -138,7 +138,7 @@ async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not
 
 
 async def test_job_waits_for_a_node_with_its_tags_and_reports_the_reason(
-    client: ControllerClient, host: FakeHost, other: FakeHost, nodes: NodeRecords, controller: Controller
+    client: ControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords, controller: Controller
 ) -> None:
     await deploy_app(client, "example", 2, tags={"ssd": "true"})
     await async_wait_until(
@@ -147,7 +147,7 @@ async def test_job_waits_for_a_node_with_its_tags_and_reports_the_reason(
     reasons = await async_wait_until("the reason is published", lambda: client.waiting("example"), 10)
     assert reasons == {"job": "no eligible node: has no tag ssd=true (one, two)"}
     await nodes.change("two", lambda node: msgspec.structs.replace(node, tags={"ssd": "true"}))
-    await async_wait_until("the tagged host runs both jobs", lambda: up_counts(host, other) == (0, 2))
+    await async_wait_until("the tagged host runs both jobs", lambda: up_counts(host, other_host) == (0, 2))
 
     async def is_reason_cleared() -> bool:
         return not await client.waiting("example")
@@ -156,73 +156,79 @@ async def test_job_waits_for_a_node_with_its_tags_and_reports_the_reason(
 
 
 async def test_global_type_runs_once_on_each_node_including_new_ones(
-    client: ControllerClient, host: FakeHost, other: FakeHost, discovery: DiscoveryDaemon
+    client: ControllerClient, host: FakeHost, other_host: FakeHost, discovery: DiscoveryDaemon
 ) -> None:
     app = await deploy_app(client, "agent", 1, is_global=True)
-    await async_wait_until("each host runs one job", lambda: up_counts(host, other) == (1, 1))
-    late = FakeHost("three", discovery.directory / "three", discovery.address)
-    async with late.served(), late.registered():
-        await async_wait_until("the new host also runs one job", lambda: up_counts(host, other, late) == (1, 1, 1))
+    await async_wait_until("each host runs one job", lambda: up_counts(host, other_host) == (1, 1))
+    new_host = FakeHost("three", discovery.directory / "three", discovery.address)
+    async with new_host.serve(), new_host.register():
+        await async_wait_until(
+            "the new host also runs one job", lambda: up_counts(host, other_host, new_host) == (1, 1, 1)
+        )
         process = ProcessType(args=("serve", "2"), is_global=True)
         release = await new_release(client, app, processes={"job": process})
         deployment = await client.create_deployment("agent", NewDeployment(release_id=release.id))
         async with asyncio.timeout(30):
             async for event in client.deployment_events(deployment.id):
                 assert event.status != "failed", event.error
-        assert {job.spec.labels["release"] for fake in (host, other, late) for job in fake.up()} == {release.id}
-        assert up_counts(host, other, late) == (1, 1, 1)
+        assert {job.spec.labels["release"] for fake in (host, other_host, new_host) for job in fake.up_jobs()} == {
+            release.id
+        }
+        assert up_counts(host, other_host, new_host) == (1, 1, 1)
     with pytest.raises(Invalid, match="once on each node"):
         await client.scale("agent", Scale(processes={"job": 2}))
     await client.scale("agent", Scale(processes={"job": 0}))
-    await async_wait_until("all jobs have stopped", lambda: up_counts(host, other) == (0, 0))
+    await async_wait_until("all jobs have stopped", lambda: up_counts(host, other_host) == (0, 0))
 
 
 @pytest.mark.timing
 async def test_singleton_of_a_lost_host_is_replaced_only_after_the_grace_period(
-    client: ControllerClient, host: FakeHost, other: FakeHost, registration: AsyncExitStack, nodes: NodeRecords
+    client: ControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack, nodes: NodeRecords
 ) -> None:
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
     await deploy_app(client, "clock", 1, is_singleton=True)
     await deploy_app(client, "plain", 1)
-    await async_wait_until("both jobs are up", lambda: up_counts(host, other) == (0, 2))
+    await async_wait_until("both jobs are up", lambda: up_counts(host, other_host) == (0, 2))
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=False))
     await registration.aclose()
-    lost_at = clock.monotonic_s()
+    lost_at_s = clock.monotonic_s()
     await async_wait_until("the ordinary job is replaced", lambda: up_counts(host) == (1,))
-    assert clock.monotonic_s() - lost_at < SINGLETON_GRACE_S / 2
+    assert clock.monotonic_s() - lost_at_s < SINGLETON_GRACE_S / 2
 
     async def is_singleton_waiting() -> bool:
         return "may still be running" in (await client.waiting("clock")).get("job", "")
 
     await async_wait_until("the singleton is reported as waiting", is_singleton_waiting, SINGLETON_GRACE_S)
     await async_wait_until("the singleton is replaced", lambda: up_counts(host) == (2,))
-    assert clock.monotonic_s() - lost_at > SINGLETON_GRACE_S - 0.5
+    assert clock.monotonic_s() - lost_at_s > SINGLETON_GRACE_S - 0.5
 
 
 async def test_singleton_is_not_replaced_while_it_is_stopping(
-    client: ControllerClient, host: FakeHost, other: FakeHost
+    client: ControllerClient, host: FakeHost, other_host: FakeHost
 ) -> None:
     await deploy_app(client, "clock", 1, is_singleton=True)
-    await async_wait_until("the job is up", lambda: sum(up_counts(host, other)) == 1)
-    first = (host.up() or other.up())[0]
-    host.stop_delay_s = other.stop_delay_s = 1.0
+    await async_wait_until("the job is up", lambda: sum(up_counts(host, other_host)) == 1)
+    first = (host.up_jobs() or other_host.up_jobs())[0]
+    host.stop_delay_s = other_host.stop_delay_s = 1.0
     await client.stop_job("clock", first.spec.id)
 
-    def alive() -> int:
-        return sum(job.status not in ENDED for fake in (host, other) for job in fake.jobs.values())
+    def count_active_jobs() -> int:
+        return sum(job.status not in ENDED for fake in (host, other_host) for job in fake.jobs.values())
 
-    max_alive = 0
+    max_active_jobs = 0
     async with asyncio.timeout(10):
-        while first.spec.id in {job.spec.id for job in (*host.up(), *other.up())} or not sum(up_counts(host, other)):
-            max_alive = max(max_alive, alive())
+        while first.spec.id in {job.spec.id for job in (*host.up_jobs(), *other_host.up_jobs())} or not sum(
+            up_counts(host, other_host)
+        ):
+            max_active_jobs = max(max_active_jobs, count_active_jobs())
             await asyncio.sleep(0.01)
-    assert max_alive == 1
+    assert max_active_jobs == 1
 
 
 async def test_unresponsive_host_does_not_delay_other_hosts(
-    client: ControllerClient, host: FakeHost, other: FakeHost, registration: AsyncExitStack
+    client: ControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
-    other.start_delay_s = 60.0
+    other_host.start_delay_s = 60.0
     await deploy_app(client, "example", 4)
     await async_wait_until("the responsive host runs its two jobs", lambda: up_counts(host) == (2,), 5)
     await deploy_app(client, "second", 1)
@@ -230,24 +236,24 @@ async def test_unresponsive_host_does_not_delay_other_hosts(
     await async_wait_until("the responsive host runs all jobs", lambda: up_counts(host) == (5,), 5)
 
 
-async def test_surplus_jobs_are_stopped_when_a_lost_host_returns(
-    client: ControllerClient, host: FakeHost, other: FakeHost, registration: AsyncExitStack
+async def test_surplus_jobs_are_stopped_when_a_lost_host_rejoins(
+    client: ControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
     await deploy_app(client, "example", 4)
-    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other) == (2, 2))
+    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other_host) == (2, 2))
     await registration.aclose()
     await async_wait_until("the remaining host runs all jobs", lambda: up_counts(host) == (4,))
-    assert up_counts(other) == (2,)
-    await registration.enter_async_context(other.registered())
-    await async_wait_until("four jobs remain", lambda: sum(up_counts(host, other)) == 4)
+    assert up_counts(other_host) == (2,)
+    await registration.enter_async_context(other_host.register())
+    await async_wait_until("four jobs remain", lambda: sum(up_counts(host, other_host)) == 4)
     await asyncio.sleep(0.3)
-    assert sum(up_counts(host, other)) == 4
+    assert sum(up_counts(host, other_host)) == 4
 
 
-async def test_jobs_are_spread_to_a_host_that_returns_empty(
+async def test_jobs_are_rebalanced_to_a_host_that_rejoins_without_jobs(
     client: ControllerClient,
     host: FakeHost,
-    other: FakeHost,
+    other_host: FakeHost,
     registration: AsyncExitStack,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -255,58 +261,62 @@ async def test_jobs_are_spread_to_a_host_that_returns_empty(
     monkeypatch.setattr(loop, "RESYNC_INTERVAL_S", 0.5)
     await registration.aclose()
     await deploy_app(client, "example", 4)
-    await async_wait_until("host one runs all jobs", lambda: up_counts(host, other) == (4, 0))
-    await registration.enter_async_context(other.registered())
-    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other) == (2, 2))
+    await async_wait_until("host one runs all jobs", lambda: up_counts(host, other_host) == (4, 0))
+    await registration.enter_async_context(other_host.register())
+    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other_host) == (2, 2))
     await asyncio.sleep(1.5)  # allow time for an unexpected move
-    assert up_counts(host, other) == (2, 2)
-    assert (len(host.starts), len(other.starts)) == (4, 2)
+    assert up_counts(host, other_host) == (2, 2)
+    assert (len(host.starts), len(other_host.starts)) == (4, 2)
 
 
 async def test_jobs_avoid_an_unhealthy_node_unless_all_are_unhealthy(
-    client: ControllerClient, host: FakeHost, other: FakeHost, controller: Controller
+    client: ControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
 ) -> None:
-    for fake, name, expected in ((host, "first", (0, 2)), (other, "second", (1, 3))):
+    for fake, name, expected in ((host, "first", (0, 2)), (other_host, "second", (1, 3))):
         await fake.report(Condition("disk", "the disk is full", blocks_placement=True))
         await async_wait_until(
             "the controller sees the condition",
             lambda id=fake.id: controller.hosts.all[id].conditions,  # type: ignore[misc]
         )
         await deploy_app(client, name, 2)
-        await async_wait_until("the jobs are up", lambda expected=expected: up_counts(host, other) == expected)  # type: ignore[misc]
+        await async_wait_until("the jobs are up", lambda expected=expected: up_counts(host, other_host) == expected)  # type: ignore[misc]
 
 
 async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app(
-    client: ControllerClient, host: FakeHost, other: FakeHost
+    client: ControllerClient, host: FakeHost, other_host: FakeHost
 ) -> None:
     host.is_full = True
     app = await deploy_app(client, "example", 2)
-    await async_wait_until("host two runs both jobs", lambda: up_counts(host, other) == (0, 2), 10)
+    await async_wait_until("host two runs both jobs", lambda: up_counts(host, other_host) == (0, 2), 10)
     assert (await client.run_job(app.id, NewJob(args=("exit",), is_detached=True))).host_id == "two"
     host.is_full = False
     await deploy_app(client, "second", 2)
-    await async_wait_until("another app uses both hosts", lambda: up_counts(host, other) == (1, 3))
+    await async_wait_until("another app uses both hosts", lambda: up_counts(host, other_host) == (1, 3))
 
 
 async def test_a_node_is_used_again_soon_after_a_single_failed_start(
-    client: ControllerClient, host: FakeHost, other: FakeHost, controller: Controller, monkeypatch: pytest.MonkeyPatch
+    client: ControllerClient,
+    host: FakeHost,
+    other_host: FakeHost,
+    controller: Controller,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     host.is_full = True
     app = await deploy_app(client, "example", 1)
-    await async_wait_until("host two runs the job", lambda: up_counts(host, other) == (0, 1), 10)
+    await async_wait_until("host two runs the job", lambda: up_counts(host, other_host) == (0, 1), 10)
     host.is_full = False
     monkeypatch.setattr("controller.scheduler.hosts.FAILURE_PENALTY_S", 1.0)
     await async_wait_until("the failure has expired", lambda: not controller.hosts.failures((app.id, "job")))
     await client.scale(app.id, Scale(processes={"job": 2}))
-    await async_wait_until("both hosts run a job", lambda: up_counts(host, other) == (1, 1), 10)
+    await async_wait_until("both hosts run a job", lambda: up_counts(host, other_host) == (1, 1), 10)
 
 
 async def test_failures_on_an_unhealthy_node_are_cleared_when_it_recovers(
-    client: ControllerClient, host: FakeHost, other: FakeHost, controller: Controller
+    client: ControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
 ) -> None:
     host.is_full = True
     app = await deploy_app(client, "example", 1)
-    await async_wait_until("host two runs the job", lambda: up_counts(host, other) == (0, 1), 10)
+    await async_wait_until("host two runs the job", lambda: up_counts(host, other_host) == (0, 1), 10)
     await host.report(Condition("disk", "the disk is full", blocks_placement=True))
     await async_wait_until("the controller sees the condition", lambda: controller.hosts.all["one"].conditions)
     assert controller.hosts.failures((app.id, "job"))
@@ -315,43 +325,43 @@ async def test_failures_on_an_unhealthy_node_are_cleared_when_it_recovers(
 
 
 async def test_a_reply_from_a_host_that_has_left_is_ignored(
-    controller: Controller, other: FakeHost, registration: AsyncExitStack
+    controller: Controller, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
     slots = controller.hosts.all["two"].start_slots = asyncio.Semaphore(0)
-    starting = asyncio.ensure_future(controller.hosts.start("two", JobSpec(id="late", layers=(), args=("slow",))))
+    start_task = asyncio.ensure_future(controller.hosts.start("two", JobSpec(id="late", layers=(), args=("slow",))))
     await registration.aclose()
     await async_wait_until("the host has left", lambda: "two" not in controller.hosts.all)
     slots.release()
-    await starting
+    await start_task
     assert "late" not in controller.hosts.fleet.jobs
 
 
 async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(client: ControllerClient, host: FakeHost) -> None:
     await deploy_app(client, "example", 1)
-    await async_wait_until("the job is up", host.up)
+    await async_wait_until("the job is up", host.up_jobs)
     ended_at = clock.now_s() + 2 * 86400
-    host.emit("ended", msgspec.structs.replace(host.up()[0], status="crashed", is_up=False, ended_at=ended_at))
-    await async_wait_until("the job is replaced", host.up, 10)
+    host.emit("ended", msgspec.structs.replace(host.up_jobs()[0], status="crashed", is_up=False, ended_at=ended_at))
+    await async_wait_until("the job is replaced", host.up_jobs, 10)
 
 
 async def test_an_app_with_a_volume_restarts_and_runs_commands_on_its_drained_node(
     client: ControllerClient, host: FakeHost, nodes: NodeRecords, controller: Controller
 ) -> None:
     app = await deploy_app(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
-    await async_wait_until("the job is up", host.up)
+    await async_wait_until("the job is up", host.up_jobs)
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
     await async_wait_until(
         "the controller sees the drain", lambda: controller.hosts.fleet.hosts["one"].info.is_draining
     )
-    host.end(host.up()[0].spec.id)
-    await async_wait_until("the job is replaced", host.up, 10)
+    host.end(host.up_jobs()[0].spec.id)
+    await async_wait_until("the job is replaced", host.up_jobs, 10)
     assert (await client.run_job(app.id, NewJob(args=("exit",), is_detached=True))).host_id == "one"
 
 
-async def test_apps_with_one_job_spread_over_a_node_that_returns(
+async def test_apps_with_one_job_are_rebalanced_to_a_node_that_rejoins(
     client: ControllerClient,
     host: FakeHost,
-    other: FakeHost,
+    other_host: FakeHost,
     registration: AsyncExitStack,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -361,12 +371,12 @@ async def test_apps_with_one_job_spread_over_a_node_that_returns(
     await deploy_app(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
     for number in range(7):
         await deploy_app(client, f"app{number}", 1)
-    await async_wait_until("host one runs all jobs", lambda: up_counts(host, other) == (8, 0))
-    await registration.enter_async_context(other.registered())
+    await async_wait_until("host one runs all jobs", lambda: up_counts(host, other_host) == (8, 0))
+    await registration.enter_async_context(other_host.register())
     async with asyncio.timeout(30):
-        while up_counts(host, other) != (5, 3):
-            assert sum(up_counts(host, other)) in (8, 9)
+        while up_counts(host, other_host) != (5, 3):
+            assert sum(up_counts(host, other_host)) in (8, 9)
             await asyncio.sleep(0.005)
     await asyncio.sleep(1.5)  # allow time for an unexpected move
-    assert (len(host.starts), len(other.starts)) == (8, 3)
-    assert not any(spec.volumes for spec in other.starts)
+    assert (len(host.starts), len(other_host.starts)) == (8, 3)
+    assert not any(spec.volumes for spec in other_host.starts)

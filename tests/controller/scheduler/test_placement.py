@@ -34,25 +34,25 @@ def choose_host(constraints: Constraints, hosts: list[HostLoad]) -> str | None:
 
 @given(host_lists)
 def test_host_with_the_fewest_jobs_of_the_workload_is_chosen(hosts: list[HostLoad]) -> None:
-    chosen = choose_host(Constraints(WORKLOAD), hosts)
+    chosen_host = choose_host(Constraints(WORKLOAD), hosts)
     if not hosts:
-        assert chosen is None
+        assert chosen_host is None
         return
-    fewest = min(host.jobs_by_workload.get(WORKLOAD, 0) for host in hosts)
-    assert next(host for host in hosts if host.id == chosen).jobs_by_workload.get(WORKLOAD, 0) == fewest
+    min_jobs = min(host.jobs_by_workload.get(WORKLOAD, 0) for host in hosts)
+    assert next(host for host in hosts if host.id == chosen_host).jobs_by_workload.get(WORKLOAD, 0) == min_jobs
 
 
 @given(host_lists, st.frozensets(st.integers(80, 83)))
 def test_job_with_a_fixed_port_is_placed_where_the_port_is_free(hosts: list[HostLoad], ports: frozenset[int]) -> None:
-    chosen = choose_host(Constraints(WORKLOAD, ResourceClaim(ports)), hosts)
-    free = {host.id for host in hosts if not host.ports.keys() & ports}
-    assert chosen in free if free else chosen is None
+    chosen_host = choose_host(Constraints(WORKLOAD, ResourceClaim(ports)), hosts)
+    free_hosts = {host.id for host in hosts if not host.ports.keys() & ports}
+    assert chosen_host in free_hosts if free_hosts else chosen_host is None
 
 
 @given(host_lists, st.text("abcdef", min_size=1, max_size=3))
 def test_volume_pins_a_job_to_its_host_even_if_the_host_is_absent(hosts: list[HostLoad], volume_host: str) -> None:
-    chosen = choose_host(Constraints(WORKLOAD, volume_hosts={"data": volume_host}), hosts)
-    assert chosen == (volume_host if volume_host in {host.id for host in hosts} else None)
+    chosen_host = choose_host(Constraints(WORKLOAD, volume_hosts={"data": volume_host}), hosts)
+    assert chosen_host == (volume_host if volume_host in {host.id for host in hosts} else None)
 
 
 @given(host_lists)
@@ -64,9 +64,9 @@ def test_the_order_of_hosts_does_not_matter(hosts: list[HostLoad]) -> None:
 def test_a_batch_spreads_evenly(host_count: int, jobs: int) -> None:
     fleet = Fleet(HostLoad(str(number)) for number in range(host_count))
     for number in range(jobs):
-        chosen = place(Constraints(WORKLOAD), fleet.by_load())
-        assert chosen is not None
-        fleet.put(ObservedJob(str(number), GROUP, chosen, "pending"))
+        chosen_host = place(Constraints(WORKLOAD), fleet.by_load())
+        assert chosen_host is not None
+        fleet.put(ObservedJob(str(number), GROUP, chosen_host, "pending"))
     counts = Counter({host.id: len(host.job_ids) for host in fleet.hosts.values()}).values()
     assert max(counts) - min(counts) <= 1
 
@@ -74,9 +74,9 @@ def test_a_batch_spreads_evenly(host_count: int, jobs: int) -> None:
 def test_a_host_with_more_cpus_gets_more_jobs() -> None:
     fleet = Fleet([HostLoad("large", HostInfo(cpus=6)), HostLoad("small", HostInfo(cpus=2))])
     for number in range(8):
-        chosen = place(Constraints((str(number), "web")), fleet.by_load())
-        assert chosen is not None
-        fleet.put(ObservedJob(str(number), JobGroup(str(number), "v1", "web"), chosen, "up"))
+        chosen_host = place(Constraints((str(number), "web")), fleet.by_load())
+        assert chosen_host is not None
+        fleet.put(ObservedJob(str(number), JobGroup(str(number), "v1", "web"), chosen_host, "up"))
     assert {host.id: len(host.job_ids) for host in fleet.hosts.values()} == {"large": 6, "small": 2}
 
 
@@ -89,9 +89,9 @@ def test_jobs_move_one_by_one_until_they_are_spread(counts: list[int]) -> None:
     moves = 0
     while job := job_to_spread(list(fleet.jobs.values()), Constraints(WORKLOAD), fleet.by_load()):
         fleet.remove(job.id)
-        chosen = place(Constraints(WORKLOAD), fleet.by_load())
-        assert chosen is not None
-        fleet.put(job._replace(host_id=chosen))
+        chosen_host = place(Constraints(WORKLOAD), fleet.by_load())
+        assert chosen_host is not None
+        fleet.put(job._replace(host_id=chosen_host))
         moves += 1
         assert moves <= sum(counts)
     final_counts = [len(host.job_ids) for host in fleet.hosts.values()]
@@ -127,21 +127,21 @@ def test_rejection_reason_names_the_failed_constraint(constraints: Constraints, 
 
 
 def test_rejection_reasons_are_grouped() -> None:
-    draining = [HostLoad(f"n{number}", HostInfo(is_draining=True)) for number in range(5)]
-    hosts = [*draining, HostLoad("far", HostInfo(is_reachable=False))]
+    draining_hosts = [HostLoad(f"n{number}", HostInfo(is_draining=True)) for number in range(5)]
+    hosts = [*draining_hosts, HostLoad("far", HostInfo(is_reachable=False))]
     expected = "no eligible node: is being drained (n0, n1, n2 and 2 more); is unreachable (far)"
     assert explain_unplaceable(Constraints(WORKLOAD), hosts) == expected
     assert explain_unplaceable(Constraints(WORKLOAD), []) == "no nodes are available"
 
 
 def test_only_explicit_memory_limits_count() -> None:
-    explicit = Resources(memory_bytes=512 * MIB)
-    assert claim_of((), (), explicit).memory_bytes == 512 * MIB
+    explicit_limit = Resources(memory_bytes=512 * MIB)
+    assert claim_of((), (), explicit_limit).memory_bytes == 512 * MIB
     assert claim_of((), (), Resources()).memory_bytes == 0
-    assert claim_of((), (), explicit, is_platform=True).memory_bytes == 0
+    assert claim_of((), (), explicit_limit, is_platform=True).memory_bytes == 0
     assert claim_of((), (), Resources(memory_bytes=2048 * MIB, is_batch=True)).memory_bytes == 0
     ports = (Port(number=80), Port(number=81, is_shared=True), Port())
-    assert claim_of(ports, (), explicit).ports == {80}
+    assert claim_of(ports, (), explicit_limit).ports == {80}
 
 
 claims = st.builds(ResourceClaim, st.frozensets(st.integers(80, 82)), memory_bytes=st.integers(0, 9))
@@ -158,11 +158,11 @@ def test_incremental_totals_match_a_full_recount(changes: list[tuple[str, str, R
             fleet.put(ObservedJob(job_id, GROUP, host_id, "up", claim=claim))
         else:
             fleet.remove(job_id)
-    fresh = Fleet(HostLoad(id) for id in ("one", "two", "three"))
+    recounted_fleet = Fleet(HostLoad(id) for id in ("one", "two", "three"))
     for job in fleet.jobs.values():
-        fresh.put(job)
-    assert fleet.hosts == fresh.hosts
-    assert list(fleet.by_load()) == list(fresh.by_load())
+        recounted_fleet.put(job)
+    assert fleet.hosts == recounted_fleet.hosts
+    assert list(fleet.by_load()) == list(recounted_fleet.by_load())
     fleet.remove_host("two")
     assert {job.host_id for job in fleet.jobs_of("app")} <= {"one", "three"}
-    assert [host.id for host in fleet.by_load()] == [host.id for host in fresh.by_load() if host.id != "two"]
+    assert [host.id for host in fleet.by_load()] == [host.id for host in recounted_fleet.by_load() if host.id != "two"]

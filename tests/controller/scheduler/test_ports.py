@@ -36,13 +36,13 @@ async def test_apps_get_disjoint_ports_that_grow_with_their_scale(client: Contro
     small = await running_app(client, host, 1, "small")
     large = await running_app(client, host, 1, "large")
     await client.scale(large.id, Scale(processes={"web": 20}))
-    await async_wait_until("all jobs are up", lambda: len(host.up()) == 21)
-    allowed: dict[str, set[int]] = {small.id: set(), large.id: set()}
+    await async_wait_until("all jobs are up", lambda: len(host.up_jobs()) == 21)
+    ports_by_app: dict[str, set[int]] = {small.id: set(), large.id: set()}
     for spec in host.starts:
-        allowed[spec.labels["app"]] |= numbers_of(spec)
-    assert allowed[small.id]
-    assert len(allowed[large.id]) >= 20
-    assert allowed[small.id].isdisjoint(allowed[large.id])
+        ports_by_app[spec.labels["app"]] |= numbers_of(spec)
+    assert ports_by_app[small.id]
+    assert len(ports_by_app[large.id]) >= 20
+    assert ports_by_app[small.id].isdisjoint(ports_by_app[large.id])
 
 
 async def test_an_app_cannot_choose_ports_in_the_assigned_ranges(client: ControllerClient) -> None:
@@ -52,17 +52,17 @@ async def test_an_app_cannot_choose_ports_in_the_assigned_ranges(client: Control
             await new_release(client, app, processes={"web": ProcessType(args=("serve",), ports=(port,))})
 
 
-async def test_successive_and_concurrent_leaders_agree_on_reservations(raw: Store) -> None:
-    old, new = PortReservations(raw), PortReservations(raw)
-    first = numbers_of(await old.assign(job("first"), 1))
-    assert numbers_of(await new.assign(job("first"), 1)) == first
-    second = numbers_of(await new.assign(job("second"), 1))
-    third = numbers_of(await old.assign(job("third"), 1))
+async def test_successive_and_concurrent_leaders_agree_on_reservations(raw_store: Store) -> None:
+    old_leader, new_leader = PortReservations(raw_store), PortReservations(raw_store)
+    first = numbers_of(await old_leader.assign(job("first"), 1))
+    assert numbers_of(await new_leader.assign(job("first"), 1)) == first
+    second = numbers_of(await new_leader.assign(job("second"), 1))
+    third = numbers_of(await old_leader.assign(job("third"), 1))
     assert len(first | second | third) == 3 * ports.BLOCK_PORTS
 
 
-async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw: Store) -> None:
-    reservations = PortReservations(raw)
+async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw_store: Store) -> None:
+    reservations = PortReservations(raw_store)
     for _ in range(2):
         await reservations.assign(job("first", 5432), 1)
     with pytest.raises(Conflict, match="port 5432 is reserved for another app"):
@@ -71,17 +71,19 @@ async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw: Store) ->
 
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
 async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped_them(
-    raw: Store, discovery: DiscoveryDaemon, short_dir: Path, monkeypatch: pytest.MonkeyPatch
+    raw_store: Store, discovery: DiscoveryDaemon, short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.BLOCK_PORTS))
-    reservations = PortReservations(raw)
+    reservations = PortReservations(raw_store)
     only_block = numbers_of(await reservations.assign(job("deleted"), 1))
 
     async def is_reusable(*node_addresses: str) -> bool:
         await reservations.release_unused({"new"}, node_addresses)
 
         async def is_replied_or_released() -> bool:
-            return not await raw.get(ports.PREFIX + "57000") or bool(await raw.get(PORTS_REPLIES + "127.0.0.1"))
+            return not await raw_store.get(ports.PREFIX + "57000") or bool(
+                await raw_store.get(PORTS_REPLIES + "127.0.0.1")
+            )
 
         await async_wait_until("the router has replied or the block is released", is_replied_or_released, 20)
         await reservations.release_unused({"new"}, node_addresses)
@@ -95,11 +97,11 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
     )
     async with Services(discovery.address) as services, asyncio.TaskGroup() as group:
         await services.register(Instance(id="one", service="deleted-web", host="127.0.0.1", port=57003))
-        router = Router(settings, raw, services, "127.0.0.1")
-        running = group.create_task(router.run())
+        router = Router(settings, raw_store, services, "127.0.0.1")
+        router_task = group.create_task(router.run())
         assert not await is_reusable("127.0.0.1"), "the router still has an instance on a reserved port"
         await services.deregister("deleted-web", "one")
         await async_wait_until("the router has dropped the instance", lambda: not router._instances)
         assert not await is_reusable("127.0.0.1", "192.0.2.9"), "the router of another node has not replied"
         assert await is_reusable("127.0.0.1")
-        running.cancel()
+        router_task.cancel()

@@ -50,9 +50,9 @@ def spec(process: ProcessType, type: str = "web", artifacts: tuple[Artifact, ...
 
 
 def test_layers_are_stacked_and_the_later_environment_wins() -> None:
-    built = spec(ProcessType(args=("a",), env={"A": "process", "FLYNN_APP_ID": "forged"}))
-    assert [layer.digest[-1] for layer in built.layers] == ["1", "2"]
-    assert built.env == {
+    result = spec(ProcessType(args=("a",), env={"A": "process", "FLYNN_APP_ID": "forged"}))
+    assert [layer.digest[-1] for layer in result.layers] == ["1", "2"]
+    assert result.env == {
         "PATH": "/bin",
         "LANG": "de",
         "HOME": "/app",
@@ -62,8 +62,8 @@ def test_layers_are_stacked_and_the_later_environment_wins() -> None:
         "FLYNN_RELEASE_ID": "r1",
         "FLYNN_PROCESS_TYPE": "web",
     }
-    assert built.working_dir == "/app"
-    assert built.labels == {"app": "app1", "app_name": "example", "release": "r1", "type": "web"}
+    assert result.working_dir == "/app"
+    assert result.labels == {"app": "app1", "app_name": "example", "release": "r1", "type": "web"}
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_ports_of_the_process_type_are_kept() -> None:
     assert ports_of("router", "web", ProcessType(ports=ports)) == ports
 
 
-def test_web_check_defaults_to_answer_unless_overridden_or_tcp_routed() -> None:
+def test_web_check_accepts_any_http_response_unless_overridden_or_tcp_routed() -> None:
     def kind(process: ProcessType, *tcp_services: str, type: str = "web") -> str:
         return ports_of("example", type, process, tcp_services=tcp_services)[0].check.kind
 
@@ -101,12 +101,12 @@ def test_web_check_defaults_to_answer_unless_overridden_or_tcp_routed() -> None:
 
 
 def test_grant_mounts_the_host_directory_at_the_same_path() -> None:
-    built = spec(ProcessType(args=("a",), grants=("discovery", "hostd")))
-    assert built.mounts == (
+    result = spec(ProcessType(args=("a",), grants=("discovery", "hostd")))
+    assert result.mounts == (
         BindMount(source="/run/lab/discovery", path="/run/lab/discovery"),
         BindMount(source="/run/lab/api", path="/run/lab/api"),
     )
-    assert built.env["DISCOVERD"] == "unix:///run/lab/discovery/discovery.sock"
+    assert result.env["DISCOVERD"] == "unix:///run/lab/discovery/discovery.sock"
     assert "DISCOVERD" not in spec(ProcessType(args=("a",))).env
 
 
@@ -124,10 +124,10 @@ def test_a_slug_runs_through_its_runner() -> None:
     assert spec(ProcessType()).args == ("/bin/sh", "/app/.hostd/start", "web")
     assert spec(ProcessType(args=("node",))).args == ("node",)
     release = Release(id="r1", app_id="app1", number=1, artifact_ids=())
-    built = one_off_spec(
+    result = one_off_spec(
         app=APP, release=release, new=NewJob(args=("ls",)), artifacts=[STACK, SLUG], host=HOST, id="job-1"
     )
-    assert built.args == ("/bin/sh", "/app/.hostd/start", "--", "ls")
+    assert result.args == ("/bin/sh", "/app/.hostd/start", "--", "ls")
 
 
 def test_an_app_has_30_s_to_stop() -> None:
@@ -136,18 +136,18 @@ def test_an_app_has_30_s_to_stop() -> None:
 
 def test_dockerfile_image_runs_without_the_slug_runner() -> None:
     image = Artifact(id="i", kind="slug", layers=SLUG.layers, config=ImageDefaults(cmd=("serve",), user="5:6"))
-    new = NewJob(args=("id",), has_own_mounts=True)
-    built = one_off_spec(app=APP, release=None, new=new, artifacts=[image], host=HOST, id="job-1")
-    assert (built.args, built.user, built.has_own_mounts) == (("id",), "5:6", True)
+    new_job = NewJob(args=("id",), has_own_mounts=True)
+    result = one_off_spec(app=APP, release=None, new=new_job, artifacts=[image], host=HOST, id="job-1")
+    assert (result.args, result.user, result.has_own_mounts) == (("id",), "5:6", True)
 
 
-def test_a_one_off_waits_for_its_client_unless_detached_and_cannot_forge_labels() -> None:
-    new = NewJob(args=("bash",), has_tty=True, rows=50, columns=100, labels={"app": "other", "why": "x"})
-    built = one_off_spec(app=APP, release=None, new=new, artifacts=[STACK], host=HOST, id="job-1")
-    assert (built.has_stdin, built.has_tty, built.rows, built.columns) == (True, True, 50, 100)
-    assert built.env["TERM"] == "xterm-256color"
-    assert built.labels == {"app": "app1", "app_name": "example", "release": "", "type": "", "why": "x"}
-    assert built.args == ("bash",)
+def test_one_off_job_waits_for_its_client_unless_detached_and_cannot_forge_labels() -> None:
+    new_job = NewJob(args=("bash",), has_tty=True, rows=50, columns=100, labels={"app": "other", "why": "x"})
+    result = one_off_spec(app=APP, release=None, new=new_job, artifacts=[STACK], host=HOST, id="job-1")
+    assert (result.has_stdin, result.has_tty, result.rows, result.columns) == (True, True, 50, 100)
+    assert result.env["TERM"] == "xterm-256color"
+    assert result.labels == {"app": "app1", "app_name": "example", "release": "", "type": "", "why": "x"}
+    assert result.args == ("bash",)
 
 
 def test_run_directory_is_read_from_the_host_registration() -> None:

@@ -41,20 +41,22 @@ class FakeCluster:
         self.registration = AsyncExitStack()
 
     async def start_two(self) -> None:
-        await self.registration.enter_async_context(self.two.registered())
+        await self.registration.enter_async_context(self.two.register())
 
     async def stop_two(self) -> None:
         await self.registration.aclose()
-        for job in self.two.up():
+        for job in self.two.up_jobs():
             self.two.end(job.spec.id)
 
 
 @pytest.fixture
-async def cluster(discovery: DiscoveryDaemon, host: FakeHost, raw: Store) -> AsyncIterator[FakeCluster]:
-    two_nodes = FakeCluster(host, FakeHost("two", discovery.directory / "two", discovery.address), NodeRecords(raw))
+async def cluster(discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store) -> AsyncIterator[FakeCluster]:
+    two_nodes = FakeCluster(
+        host, FakeHost("two", discovery.directory / "two", discovery.address), NodeRecords(raw_store)
+    )
     for id in ("one", "two"):
         await two_nodes.nodes.add(Node(id=id, address="127.0.0.1"))
-    async with two_nodes.two.served(), two_nodes.registration:
+    async with two_nodes.two.serve(), two_nodes.registration:
         await two_nodes.start_two()
         yield two_nodes
 
@@ -66,7 +68,7 @@ async def deploy_shop(client: ControllerClient, cluster: FakeCluster, processes:
         release = await new_release(client, app, processes=process_types)
         deployment = await client.create_deployment(name, NewDeployment(release_id=release.id, processes={"web": 1}))
         assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
-        assert host.up()
+        assert host.up_jobs()
     return app
 
 
@@ -75,11 +77,11 @@ async def shop(cluster: FakeCluster, client: ControllerClient) -> App:
     return await deploy_shop(client, cluster)
 
 
-def mounted(host: FakeHost) -> list[str]:
-    return [volume.name for job in host.up() for volume in job.spec.volumes]
+def mounted_volumes(host: FakeHost) -> list[str]:
+    return [volume.name for job in host.up_jobs() for volume in job.spec.volumes]
 
 
-async def until_volume(client: ControllerClient, predicate: Callable[[AppVolume], object]) -> AppVolume:
+async def wait_for_volume(client: ControllerClient, predicate: Callable[[AppVolume], object]) -> AppVolume:
     async def probe() -> AppVolume | None:
         volume = (await client.volumes("shop"))[0]
         return volume if predicate(volume) else None
@@ -88,7 +90,7 @@ async def until_volume(client: ControllerClient, predicate: Callable[[AppVolume]
     return volume
 
 
-async def until_waiting(client: ControllerClient, text: str) -> str:
+async def wait_for_reason(client: ControllerClient, text: str) -> str:
     async def probe() -> str:
         reason = (await client.waiting("shop")).get("web", "")
         return reason if text in reason else ""
@@ -101,10 +103,10 @@ async def test_app_waits_when_its_node_returns_without_the_volume(
 ) -> None:
     (original,) = cluster.two.volumes
     await cluster.stop_two()
-    await until_waiting(client, "volume data of app shop is on node two, which is down")
+    await wait_for_reason(client, "volume data of app shop is on node two, which is down")
     cluster.two.volumes.clear()
     await cluster.start_two()
-    reason = await until_waiting(client, "volume data of app shop is missing from node two")
+    reason = await wait_for_reason(client, "volume data of app shop is missing from node two")
     assert "flynn -a shop volume reset data" in reason
     assert "hostd restore --app shop --overwrite FILE" in reason
     release = await new_release(client, shop, processes=WEB)
@@ -114,7 +116,7 @@ async def test_app_waits_when_its_node_returns_without_the_volume(
         await client.run_job("shop", NewJob(args=("serve",)))
     assert (cluster.one.volumes, cluster.two.volumes, len(cluster.two.starts)) == (set(), set(), 1)
     cluster.two.volumes.add(original)
-    await async_wait_until("the app runs on the original", lambda: mounted(cluster.two) == [original])
+    await async_wait_until("the app runs on the original", lambda: mounted_volumes(cluster.two) == [original])
 
 
 async def test_volume_is_adopted_on_another_node_only_after_its_node_was_removed(
@@ -122,11 +124,13 @@ async def test_volume_is_adopted_on_another_node_only_after_its_node_was_removed
 ) -> None:
     await cluster.stop_two()
     cluster.one.volumes |= cluster.two.volumes
-    await until_waiting(client, "which is down")
+    await wait_for_reason(client, "which is down")
     await asyncio.sleep(3 * volume_manager.INVENTORY_INTERVAL_S)  # allow time for an unexpected adoption
-    assert mounted(cluster.one) == []
+    assert mounted_volumes(cluster.one) == []
     await cluster.nodes.remove("two")
-    await async_wait_until("the app runs on node one", lambda: mounted(cluster.one) == list(cluster.two.volumes))
+    await async_wait_until(
+        "the app runs on node one", lambda: mounted_volumes(cluster.one) == list(cluster.two.volumes)
+    )
 
 
 async def test_removing_a_node_that_is_down_names_its_volumes(
@@ -144,13 +148,15 @@ async def test_old_copy_is_neither_used_nor_deleted_when_it_returns_after_a_rese
     (original,) = cluster.two.volumes
     await cluster.registration.aclose()  # a partition: its job keeps running
     await cluster.nodes.remove("two")
-    await until_waiting(client, "was on node two, which was removed")
+    await wait_for_reason(client, "was on node two, which was removed")
     assert (await client.volumes("shop"))[0].node_state == "removed"
     await client.reset_volume("shop", "data")
-    await async_wait_until("the app runs on a new volume", lambda: mounted(cluster.one))
+    await async_wait_until("the app runs on a new volume", lambda: mounted_volumes(cluster.one))
     await cluster.start_two()
-    await async_wait_until("only the new volume is used", lambda: not mounted(cluster.two) and mounted(cluster.one))
-    assert original not in mounted(cluster.one)
+    await async_wait_until(
+        "only the new volume is used", lambda: not mounted_volumes(cluster.two) and mounted_volumes(cluster.one)
+    )
+    assert original not in mounted_volumes(cluster.one)
     assert cluster.two.volumes == {original}
 
 
@@ -161,19 +167,23 @@ async def test_reset_restarts_the_app_and_deletes_reachable_data(
     with pytest.raises(VolumeNotFound):
         await client.reset_volume("shop", "other")
     await client.reset_volume("shop", "data")
-    await async_wait_until("the old data is gone", lambda: original not in cluster.two.volumes)
-    await async_wait_until("the app runs again", lambda: len(mounted(cluster.one) + mounted(cluster.two)) == 1)
+    await async_wait_until("the old data is deleted", lambda: original not in cluster.two.volumes)
+    await async_wait_until(
+        "the app runs again", lambda: len(mounted_volumes(cluster.one) + mounted_volumes(cluster.two)) == 1
+    )
 
 
 async def test_interrupted_creation_is_finished_on_another_node(
     cluster: FakeCluster, client: ControllerClient, store: ControllerStore
 ) -> None:
     app = await client.create_app(NewApp(name="shop"))
-    unfinished = VolumeRecord(app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id="lost")
-    assert await store.swap_volumes((None, unfinished))
+    unfinished_volume = VolumeRecord(app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id="lost")
+    assert await store.swap_volumes((None, unfinished_volume))
     release = await new_release(client, app, processes=WEB)
     await client.create_deployment("shop", NewDeployment(release_id=release.id, processes={"web": 3}))
-    await async_wait_until("all jobs are up", lambda: len(mounted(cluster.one) + mounted(cluster.two)) == 3)
+    await async_wait_until(
+        "all jobs are up", lambda: len(mounted_volumes(cluster.one) + mounted_volumes(cluster.two)) == 3
+    )
     assert len(cluster.one.volumes | cluster.two.volumes) == 1
 
 
@@ -183,7 +193,7 @@ async def test_move_includes_the_other_volumes_of_the_process(cluster: FakeClust
     with pytest.raises(NotFound):
         await client.move_volume("shop", "data", "nosuch")
     assert [volume.name for volume in await client.move_volume("shop", "data", "one")] == ["data", "logs"]
-    await async_wait_until("the app runs on node one", lambda: len(mounted(cluster.one)) == 2)
+    await async_wait_until("the app runs on node one", lambda: len(mounted_volumes(cluster.one)) == 2)
     await async_wait_until("the originals are deleted", lambda: not cluster.two.volumes)
 
 
@@ -194,13 +204,13 @@ async def test_next_controller_finishes_a_move(discovery: DiscoveryDaemon, clust
             await deploy_shop(client, cluster)
             await client.move_volume("shop", "data", "one")
             await async_wait_until("the volume is being copied", lambda: cluster.one.pulls)
-            await until_waiting(client, "is being moved from node two to one")
+            await wait_for_reason(client, "is being moved from node two to one")
             with pytest.raises(Conflict, match="being moved"):
                 await client.reset_volume("shop", "data")
-    assert (mounted(cluster.two), len(cluster.two.volumes)) == ([], 1)
+    assert (mounted_volumes(cluster.two), len(cluster.two.volumes)) == ([], 1)
     cluster.one.pull_can_finish.set()
     async with running_controller(discovery, "successor"):
-        await async_wait_until("the app runs on node one", lambda: mounted(cluster.one))
+        await async_wait_until("the app runs on node one", lambda: mounted_volumes(cluster.one))
         await async_wait_until("the original is deleted", lambda: not cluster.two.volumes)
 
 
@@ -213,11 +223,11 @@ async def test_unfinished_move_leaves_the_original_in_use(
     await client.move_volume("shop", "data", "one")
     await async_wait_until("the volume is being copied", lambda: cluster.one.pulls)
     await (cluster.stop_two() if "down" in error else client.move_volume("shop", "data", "two"))
-    volume = await until_volume(client, lambda volume: not volume.moving_to)
+    volume = await wait_for_volume(client, lambda volume: not volume.moving_to)
     assert (volume.host_id, volume.error) == ("two", error)
     if "down" in error:
         await cluster.start_two()
-    await async_wait_until("the app runs on the original", lambda: mounted(cluster.two) == [original])
+    await async_wait_until("the app runs on the original", lambda: mounted_volumes(cluster.two) == [original])
 
 
 async def test_process_type_with_data_cannot_become_global(client: ControllerClient, shop: App) -> None:
@@ -238,7 +248,7 @@ async def test_deleting_an_app_does_not_wait_for_a_removed_node(
     await async_wait_until("the volume records are deleted", are_records_deleted)
 
 
-async def test_copy_of_an_abandoned_move_is_kept_until_the_original_is_back(
+async def test_copy_of_an_abandoned_move_is_kept_until_the_original_is_reachable(
     cluster: FakeCluster, client: ControllerClient, shop: App
 ) -> None:
     (original,) = cluster.two.volumes
@@ -248,11 +258,11 @@ async def test_copy_of_an_abandoned_move_is_kept_until_the_original_is_back(
     copy = "shop.data+" + cluster.one.pulls[0].name.rpartition(".")[2]
     cluster.one.volumes.add(copy)  # the copy is complete, but the source fails before the switch
     await cluster.stop_two()
-    await until_volume(client, lambda volume: not volume.moving_to)
+    await wait_for_volume(client, lambda volume: not volume.moving_to)
     await asyncio.sleep(5 * volume_manager.INVENTORY_INTERVAL_S)  # allow time for an unexpected deletion
     assert cluster.one.volumes == {copy}
     await cluster.start_two()
-    await async_wait_until("the app runs on the original", lambda: mounted(cluster.two) == [original])
+    await async_wait_until("the app runs on the original", lambda: mounted_volumes(cluster.two) == [original])
     await async_wait_until("the copy is deleted", lambda: not cluster.one.volumes)
 
 
@@ -260,19 +270,19 @@ async def test_original_is_kept_if_the_target_is_lost_right_after_a_move(
     cluster: FakeCluster, client: ControllerClient, shop: App
 ) -> None:
     await client.move_volume("shop", "data", "one")
-    await async_wait_until("the app runs on node one", lambda: mounted(cluster.one))
+    await async_wait_until("the app runs on node one", lambda: mounted_volumes(cluster.one))
     await async_wait_until("the original is deleted", lambda: not cluster.two.volumes)
     cluster.two.pull_can_finish.clear()
     await client.move_volume("shop", "data", "two")
     await async_wait_until("the volume is being copied back", lambda: cluster.two.pulls)
     cluster.one.has_stuck_volumes = True
     cluster.two.pull_can_finish.set()
-    await until_volume(client, lambda volume: volume.host_id == "two")
+    await wait_for_volume(client, lambda volume: volume.host_id == "two")
     await cluster.stop_two()
-    await until_waiting(client, "which is down")
+    await wait_for_reason(client, "which is down")
     cluster.one.has_stuck_volumes = False
     await client.reset_volume("shop", "data")
-    await async_wait_until("the app runs on a new volume", lambda: mounted(cluster.one))
+    await async_wait_until("the app runs on a new volume", lambda: mounted_volumes(cluster.one))
     await asyncio.sleep(5 * volume_manager.INVENTORY_INTERVAL_S)
     assert cluster.two.pulls[0].name in cluster.one.volumes
 
@@ -290,26 +300,28 @@ async def test_rollback_to_a_release_with_a_global_process_type_keeps_the_data(
 ) -> None:
     app = await client.create_app(NewApp(name="shop"))
     agent = ProcessType(args=("serve",), volumes=agent_volumes, is_global=True)
-    old = await new_release(client, app, processes={"web": ProcessType(args=("serve",)), "agent": agent})
-    current = await new_release(client, app, processes=WEB)
+    old_release = await new_release(client, app, processes={"web": ProcessType(args=("serve",)), "agent": agent})
+    current_release = await new_release(client, app, processes=WEB)
 
-    async def deploy(new: NewDeployment) -> None:
-        deployment = await client.create_deployment("shop", new)
+    async def deploy(request: NewDeployment) -> None:
+        deployment = await client.create_deployment("shop", request)
         assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
 
-    await deploy(NewDeployment(release_id=current.id, processes={"web": 1}))
-    (original,) = mounted(host)
+    await deploy(NewDeployment(release_id=current_release.id, processes={"web": 1}))
+    (original,) = mounted_volumes(host)
     if agent_volumes:
         with pytest.raises(Invalid, match="would start empty"):
-            await deploy(NewDeployment(release_id=old.id))
+            await deploy(NewDeployment(release_id=old_release.id))
     else:
-        await deploy(NewDeployment(release_id=old.id))
-    assert set(mounted(host)) == {original}
+        await deploy(NewDeployment(release_id=old_release.id))
+    assert set(mounted_volumes(host)) == {original}
 
 
-async def test_volume_deleted_under_a_running_job_is_reported(cluster: FakeCluster, shop: App, raw: Store) -> None:
+async def test_volume_deleted_under_a_running_job_is_reported(
+    cluster: FakeCluster, shop: App, raw_store: Store
+) -> None:
     async def is_reported() -> bool:
-        report = await raw.get(problems.KEY)
+        report = await raw_store.get(problems.KEY)
         return report is not None and b"of app shop is missing from node two" in report.value
 
     async def is_cleared() -> bool:
@@ -317,6 +329,6 @@ async def test_volume_deleted_under_a_running_job_is_reported(cluster: FakeClust
 
     original = cluster.two.volumes.pop()
     await async_wait_until("the missing volume is reported", is_reported, 20)
-    assert cluster.two.up()
+    assert cluster.two.up_jobs()
     cluster.two.volumes.add(original)
     await async_wait_until("the report is cleared", is_cleared, 20)

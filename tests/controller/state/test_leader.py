@@ -31,22 +31,22 @@ async def leading(store: Store, holder: str = "old", reason_to_defer: str = "") 
         yield term
 
 
-async def until_leader_is(raw: Store, holder: str) -> None:
+async def wait_for_leader(raw_store: Store, holder: str) -> None:
     async def is_leader() -> bool:
-        entry = await raw.get(keyspace.LEADER)
+        entry = await raw_store.get(keyspace.LEADER)
         return entry is not None and entry.value.decode() == holder
 
     await async_wait_until(f"{holder} is the leader", is_leader)
 
 
 async def test_host_unaware_of_the_new_leader_rejects_the_old_one(
-    discovery: DiscoveryDaemon, host: FakeHost, raw: Store
+    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
 ) -> None:
     host.volumes.add("data")
-    async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client, leading(raw) as term:
+    async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client, leading(raw_store) as term:
         await client.start(SPEC)
-        await raw.put(keyspace.LEADER, b"new", lease=await raw.lease_grant(60))
-        term.valid_until_s += 3600  # as in a paused virtual machine, whose clock stood still
+        await raw_store.put(keyspace.LEADER, b"new", lease=await raw_store.lease_grant(60))
+        term.valid_until_s += 3600  # as in a paused virtual machine, whose clock did not advance
         with pytest.raises(StaleLeader, match="node one rejected"):
             await client.stop("job")
         with pytest.raises(StaleLeader):
@@ -57,36 +57,36 @@ async def test_host_unaware_of_the_new_leader_rejects_the_old_one(
 
 
 async def test_a_store_that_lost_its_history_does_not_lock_out_the_next_leader(
-    discovery: DiscoveryDaemon, host: FakeHost, raw: Store
+    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
 ) -> None:
     async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client:
         for _ in range(20):
-            await raw.put("/filler", b"")
-        async with leading(raw):
+            await raw_store.put("/filler", b"")
+        async with leading(raw_store):
             await client.start(SPEC)
             discovery.kill()
             with pytest.raises(Unavailable, match="node one cannot reach the store"):
                 await client.stop("job")
             (discovery.directory / "state").rename(discovery.directory / "lost")
             await discovery.start()
-        async with leading(raw, "new"):
+        async with leading(raw_store, "new"):
             await client.stop("job")
     assert host.stops == ["job"]
 
 
-async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: DiscoveryDaemon, raw: Store) -> None:
+async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: DiscoveryDaemon, raw_store: Store) -> None:
     async with FencedStore(discovery.address) as store:
         async with leading(store) as term:
             await store.put("/key", b"during the term")
-            await raw.put(keyspace.LEADER, b"new", lease=await raw.lease_grant(60))
+            await raw_store.put(keyspace.LEADER, b"new", lease=await raw_store.lease_grant(60))
             with pytest.raises(StaleLeader):
                 await store.delete("/key")
             assert term.lost.is_set()
         assert await store.delete("/key")  # the API of the same controller is not fenced
 
 
-async def test_a_leader_sends_nothing_once_its_lease_may_have_expired(raw: Store) -> None:
-    async with leading(raw) as term:
+async def test_a_leader_sends_nothing_once_its_lease_may_have_expired(raw_store: Store) -> None:
+    async with leading(raw_store) as term:
         assert fencing_token() == term.lease
         term.valid_until_s = clock.monotonic_s()
         with pytest.raises(StaleLeader):
@@ -94,7 +94,7 @@ async def test_a_leader_sends_nothing_once_its_lease_may_have_expired(raw: Store
         assert term.lost.is_set()
 
 
-class _ReadOnly(Store):
+class _ReadOnlyStore(Store):
     """A store whose writes fail on demand while reads and lease renewals work. A real local store cannot do this."""
 
     is_read_only = False
@@ -105,12 +105,12 @@ class _ReadOnly(Store):
         return await super().txn(compares, then)
 
 
-class _FencedReadOnly(FencedStore, _ReadOnly):
+class _FencedReadOnlyStore(FencedStore, _ReadOnlyStore):
     pass
 
 
 async def test_a_leader_that_cannot_write_steps_down_until_it_can(
-    discovery: DiscoveryDaemon, raw: Store, monkeypatch: pytest.MonkeyPatch
+    discovery: DiscoveryDaemon, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader, "RENEW_INTERVAL_S", 0.1)
     monkeypatch.setattr(leader, "TERM_VALIDITY_S", 2.0)
@@ -119,7 +119,7 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
         async with leading(store):
             assert not store.is_read_only
 
-    async with _FencedReadOnly(discovery.address) as store:
+    async with _FencedReadOnlyStore(discovery.address) as store:
         async with leading(store) as term:
             store.is_read_only = True
             with pytest.raises(Unavailable):
@@ -127,24 +127,24 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
             await async_wait_until("the leader steps down", term.lost.is_set, 10)
         next_campaign = asyncio.ensure_future(campaign())
         assert not (await asyncio.wait([next_campaign], timeout=1.0))[0]
-        assert await raw.get(keyspace.LEADER) is None
+        assert await raw_store.get(keyspace.LEADER) is None
         store.is_read_only = False
         await asyncio.wait_for(next_campaign, 10)
 
 
 @pytest.mark.parametrize("condition", [Condition("clock", "2 days ahead"), Condition("disk", "full", "", True)])
 async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
-    discovery: DiscoveryDaemon, host: FakeHost, raw: Store, condition: Condition, monkeypatch: pytest.MonkeyPatch
+    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store, condition: Condition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader, "DEFER_DELAY_S", 2.0)
-    other = FakeHost("two", discovery.directory / "two", discovery.address)
-    for fake in (host, other):
+    other_host = FakeHost("two", discovery.directory / "two", discovery.address)
+    for fake in (host, other_host):
         labels = {"app": "controller", "type": "web", "origin": "bootstrap"}
         spec = JobSpec(id=f"on-{fake.id}", layers=(), args=("serve",), labels=labels)
         fake.emit("up", Job(spec=spec, host_id=fake.id, status="running", is_up=True))
-    async with other.served(), other.registered(), running_controller(discovery, "on-one"):
-        await until_leader_is(raw, "on-one")
+    async with other_host.serve(), other_host.register(), running_controller(discovery, "on-one"):
+        await wait_for_leader(raw_store, "on-one")
         async with running_controller(discovery, "on-two"):
             await host.report(condition)
-            await until_leader_is(raw, "on-two")
-        await until_leader_is(raw, "on-one")
+            await wait_for_leader(raw_store, "on-two")
+        await wait_for_leader(raw_store, "on-one")

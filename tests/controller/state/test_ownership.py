@@ -104,8 +104,8 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/routes/{route}"): None,
     }
     table = [endpoint for endpoint in ENDPOINTS if "{app}" in endpoint.path]
-    mutating = [endpoint for endpoint in table if endpoint.method != "GET" or endpoint.kind == "websocket"]
-    assert {(endpoint.method, endpoint.path) for endpoint in mutating} == bodies.keys()
+    mutating_endpoints = [endpoint for endpoint in table if endpoint.method != "GET" or endpoint.kind == "websocket"]
+    assert {(endpoint.method, endpoint.path) for endpoint in mutating_endpoints} == bodies.keys()
     async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
@@ -118,11 +118,11 @@ async def test_system_app_can_be_scaled_only_above_zero_and_in_its_current_relea
     client: ControllerClient, host: FakeHost, system_app: App
 ) -> None:
     await client.scale("router", Scale(processes={"web": 2}))
-    await async_wait_until("both jobs are up", lambda: len(host.up()) == 2)
+    await async_wait_until("both jobs are up", lambda: len(host.up_jobs()) == 2)
     for scale in (Scale(processes={"web": 0}), Scale(processes={"web": 1}, release_id="old")):
         with pytest.raises(AppProtected):
             await client.scale("router", scale)
-    assert len(host.up()) == 2
+    assert len(host.up_jobs()) == 2
 
 
 async def test_environment_of_system_apps_is_hidden(client: ControllerClient, system_app: App) -> None:
@@ -148,8 +148,8 @@ async def test_app_cannot_mount_another_apps_volume(client: ControllerClient, ho
     owner, other = await two_apps(client)
     original = await new_release(client, owner, processes=with_volume("data"))
     assert volumes(original) == [f"{owner.id}.data"]
-    copied = NewRelease(artifact_ids=original.artifact_ids, processes=original.processes)
-    assert volumes(await client.create_release(owner.id, copied)) == volumes(original)
+    copied_release = NewRelease(artifact_ids=original.artifact_ids, processes=original.processes)
+    assert volumes(await client.create_release(owner.id, copied_release)) == volumes(original)
     for name in ("data", f"{owner.id}.data", "gitreceive"):
         release = await new_release(client, other, processes=with_volume(name))
         assert volumes(release) == [f"{other.id}.{name}"]
@@ -189,9 +189,9 @@ async def test_bare_service_name_stays_with_the_app_that_already_has_it(
     assert (volumes(second_release), second_release.processes["web"].ports) == ([f"{owner.id}.data"], web.ports)
     assert volumes(await new_release(client, other, processes=with_volume("data"))) == [f"{other.id}.data"]
     assert (await client.add_route("owner", NewRoute(domain="a.test", service="postgres"))).service == "postgres"
-    for rejected in (with_service("postgres"), {"web": web}):
+    for rejected_processes in (with_service("postgres"), {"web": web}):
         with pytest.raises(Invalid):
-            await new_release(client, other, processes=rejected)
+            await new_release(client, other, processes=rejected_processes)
 
 
 # Routes
@@ -213,18 +213,20 @@ async def test_owner_of_a_domain_owns_all_its_paths(client: ControllerClient) ->
 async def test_concurrent_claims_of_overlapping_domains_have_one_winner(client: ControllerClient) -> None:
     await two_apps(client)
     claims = [("owner", "*.a.test"), ("other", "x.a.test"), ("owner", "y.a.test"), ("other", "*.x.a.test")]
-    adds = (client.add_route(app, NewRoute(domain=domain)) for app, domain in claims)
-    results = await asyncio.gather(*adds, return_exceptions=True)
+    requests = (client.add_route(app, NewRoute(domain=domain)) for app, domain in claims)
+    results = await asyncio.gather(*requests, return_exceptions=True)
     assert {type(result) for result in results} <= {RouteExists, type(results[0]), type(results[1])}
     owners = {route.owner for route in await client.all_routes() if route.domain.endswith("a.test")}
     assert len(owners) == 1
 
 
-async def test_domain_already_shared_by_two_apps_stays_usable_by_both(client: ControllerClient, raw: Store) -> None:
+async def test_domain_already_shared_by_two_apps_stays_usable_by_both(
+    client: ControllerClient, raw_store: Store
+) -> None:
     owner, other = await two_apps(client)
     for app, path in ((owner, "/"), (other, "/api/")):
         route = validation.route(NewRoute(domain="a.test", path=path), app, 1)
-        await raw.put(f"/router/routes/http/a.test{path}", msgspec.json.encode(route))
+        await raw_store.put(f"/router/routes/http/a.test{path}", msgspec.json.encode(route))
     for app in (owner, other):
         await client.add_route(app.id, NewRoute(domain="a.test", path=app.name))
     await client.create_app(NewApp(name="third"))
@@ -233,24 +235,24 @@ async def test_domain_already_shared_by_two_apps_stays_usable_by_both(client: Co
 
 
 async def test_existing_wildcard_of_the_cluster_domain_does_not_block_new_apps(
-    client: ControllerClient, raw: Store
+    client: ControllerClient, raw_store: Store
 ) -> None:
     owner, _ = await two_apps(client)
     route = validation.route(NewRoute(domain=f"*.{DOMAIN}"), owner, 1)
-    await raw.put(f"/router/routes/http/*.{DOMAIN}/", msgspec.json.encode(route))
+    await raw_store.put(f"/router/routes/http/*.{DOMAIN}/", msgspec.json.encode(route))
     await client.create_app(NewApp(name="third"))
     await client.add_route("third", NewRoute(domain=f"third.{DOMAIN}", path="/more"))
     assert len(await client.routes("third")) == 2
 
 
 async def test_platform_domains_ports_and_services_are_reserved(
-    client: ControllerClient, raw: Store, system_app: App
+    client: ControllerClient, raw_store: Store, system_app: App
 ) -> None:
     await two_apps(client)
-    await Routes(raw).add(
+    await Routes(raw_store).add(
         validation.route(NewRoute(domain=f"controller.{DOMAIN}", service="controller"), system_app, 1)
     )
-    await Routes(raw).add(validation.route(NewRoute(kind="tcp", port=2222, service="gitreceive"), system_app, 1))
+    await Routes(raw_store).add(validation.route(NewRoute(kind="tcp", port=2222, service="gitreceive"), system_app, 1))
     for domain in (f"controller.{DOMAIN}", f"*.{DOMAIN}", f"router.{DOMAIN}", f"owner.{DOMAIN}", f"x.owner.{DOMAIN}"):
         with pytest.raises(RouteExists):
             await client.add_route("other", NewRoute(domain=domain, path="/x"))

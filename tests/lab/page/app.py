@@ -1,4 +1,4 @@
-"""The plug test's app: a web page, a durable append-only diary, and a singleton clock process."""
+"""The plug test's app: a web page, a durable append-only journal, and a singleton clock process."""
 
 import os
 import socket
@@ -7,16 +7,16 @@ import time
 import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-DIARY = "/data/diary"
+JOURNAL = "/data/journal"
 
 
 class Page(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
-        """Respond with the deployed and the pushed version, or with the diary."""
-        if self.path == "/diary":
-            with open(DIARY) as file:
+        """Respond with the deployed and the pushed version, or with the journal."""
+        if self.path == "/journal":
+            with open(JOURNAL) as file:
                 self.respond(file.read())
         else:
             if self.path == "/slow":
@@ -25,8 +25,8 @@ class Page(BaseHTTPRequestHandler):
                 self.respond(f"{os.environ.get('VERSION', '0')} {file.read().strip()}")
 
     def do_POST(self) -> None:
-        """Append the path to the diary, and respond after it is synced to disk."""
-        with open(DIARY, "a") as file:
+        """Append the path to the journal, and respond after it is synced to disk."""
+        with open(JOURNAL, "a") as file:
             file.write(self.path[1:] + "\n")
             file.flush()
             os.fsync(file.fileno())
@@ -56,7 +56,7 @@ def tick() -> None:
 if sys.argv[1:] == ["clock"]:
     tick()
 if os.path.isdir("/data"):
-    open(DIARY, "a").close()
+    open(JOURNAL, "a").close()
     os.sync()
 ThreadingHTTPServer.request_queue_size = 128
 ThreadingHTTPServer(("", int(os.environ["PORT"])), Page).serve_forever()

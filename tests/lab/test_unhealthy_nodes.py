@@ -1,4 +1,4 @@
-"""Three real nodes: the leading controller's node freezes, fills its disk, and gets a wrong clock."""
+"""Faults on three real nodes: the leading controller's node freezes, fills its disk, and gets a wrong clock."""
 
 from __future__ import annotations
 
@@ -26,9 +26,11 @@ def three_nodes(lab: Lab, node: Machine) -> None:
     for _ in range(2):
         lab.add_node()
     apps = ("controller", "blobstore", "router", "gitreceive")
-    wait_until("c has its layers", lambda: all(any(j.is_up for j in jobs_on(lab["c"], app)) for app in apps), 120)
-    first, *others = lab.machines()
-    wait_until("the blobs are replicated", lambda: blobs_on(first) <= set().union(*map(blobs_on, others)), 30)
+    wait_until(
+        "the platform runs on node c", lambda: all(any(j.is_up for j in jobs_on(lab["c"], app)) for app in apps), 120
+    )
+    first, *other_nodes = lab.machines()
+    wait_until("the blobs are replicated", lambda: blobs_on(first) <= set().union(*map(blobs_on, other_nodes)), 30)
     lab["c"].install_clock()
     for machine in lab.machines():
         wait_until("the node serves", lambda machine=machine: is_serving(machine), 90)  # type: ignore[misc]
@@ -59,52 +61,56 @@ def web_jobs(machine: Machine) -> dict[str, str]:
 
 
 def test_thawed_leader_does_not_stop_newer_jobs(lab: Lab) -> None:
-    wait_until("a controller leads", lambda: leader(lab.machines()), 30)
-    frozen = leader(lab.machines())
-    assert frozen is not None
-    others = [machine for machine in lab.machines() if machine != frozen]
-    frozen.freeze()
+    wait_until("a controller is the leader", lambda: leader(lab.machines()), 30)
+    frozen_node = leader(lab.machines())
+    assert frozen_node is not None
+    other_nodes = [machine for machine in lab.machines() if machine != frozen_node]
+    frozen_node.freeze()
     try:
-        wait_until("another controller leads", lambda: leader(others), 60)
+        wait_until("another controller is the leader", lambda: leader(other_nodes), 60)
         deploy = ("flynn", "-a", "hello", "env", "set", "V=2")
-        wait_until("the release is deployed", lambda: others[0].try_run(*deploy, timeout_s=60).status == 0, 90)
-        deployed = web_jobs(others[0])
+        wait_until("the release is deployed", lambda: other_nodes[0].try_run(*deploy, timeout_s=60).status == 0, 90)
+        deployed_jobs = web_jobs(other_nodes[0])
     finally:
-        frozen.thaw()
-    wait_until("the thawed node's old jobs are stopped", lambda: not jobs_on(frozen, "hello"), 60)
-    wait_until("the thawed node serves", lambda: is_serving(frozen), 60)
-    assert len(deployed) == 2
-    assert web_jobs(others[0]) == deployed
+        frozen_node.thaw()
+    wait_until("the thawed node's old jobs are stopped", lambda: not jobs_on(frozen_node, "hello"), 60)
+    wait_until("the thawed node serves", lambda: is_serving(frozen_node), 60)
+    assert len(deployed_jobs) == 2
+    assert web_jobs(other_nodes[0]) == deployed_jobs
 
 
 def test_deploys_scaling_and_pushes_work_while_one_disk_is_full(lab: Lab, node: Machine) -> None:
-    full = leader(lab.machines()[1:]) or lab["b"]
-    full.fill_disk()
+    full_node = leader(lab.machines()[1:]) or lab["b"]
+    full_node.fill_disk()
     try:
         wait_until(
-            "a healthy node leads", lambda: leader([machine for machine in lab.machines() if machine != full]), 60
+            "the leader is on a healthy node",
+            lambda: leader([machine for machine in lab.machines() if machine != full_node]),
+            60,
         )
         node.run("flynn", "-a", "hello", "scale", "web=3", timeout_s=60)
         node.run("flynn", "-a", "hello", "env", "set", "V=3", timeout_s=90)
         for _ in range(3):
             node.run("bash", "-c", PUSH, timeout_s=120)
-        assert full.name not in web_jobs(node).values()
+        assert full_node.name not in web_jobs(node).values()
     finally:
-        full.free_disk()
+        full_node.free_disk()
     try:
-        wait_until("the node runs a job again", lambda: full.name in web_jobs(node).values(), 120)
+        wait_until("the node runs a job again", lambda: full_node.name in web_jobs(node).values(), 120)
     finally:
-        print(full.name, node.try_run("hostd", "nodes").text, node.try_run("flynn", "-a", "hello", "ps", "-a").text)
+        print(
+            full_node.name, node.try_run("hostd", "nodes").text, node.try_run("flynn", "-a", "hello", "ps", "-a").text
+        )
 
 
 def test_wrong_clock_does_not_delay_restarts_or_deploys(lab: Lab, node: Machine) -> None:
-    wait_until("c has a job", lambda: "c" in web_jobs(node).values(), 120)
+    wait_until("node c has a job", lambda: "c" in web_jobs(node).values(), 120)
     lab["c"].set_clock_offset(2 * 86400)
     try:
         victim = jobs_on(lab["c"], "hello")[0]
         lab["c"].run("kill", "-KILL", str(victim.pid))
         wait_until("the job is replaced", lambda: len(web_jobs(node).keys() - {victim.spec.id}) == 3, 30)
-        wait_until("another node leads", lambda: leader(lab.machines()[:2]), 60)
+        wait_until("the leader is on another node", lambda: leader(lab.machines()[:2]), 60)
     finally:
         lab["c"].set_clock_offset(0)
     node.run("flynn", "-a", "hello", "env", "set", "V=4", timeout_s=90)
