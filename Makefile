@@ -34,12 +34,10 @@ images: deps # fills the shared image cache, so that no test waits for mmdebstra
 # Most tests wait more than they compute, so five files run in parallel. Tests marked `timing` run afterwards, one at a
 # time and without the overhead of coverage. Only tests marked `flaky` are retried.
 test: images ## Install what the tests need and run them (root)
-	@status=0; \
-	$(PYTEST) -n 5 --dist loadfile --no-loadscope-reorder -p tests.support.watchdog -m "not timing and not scenario" \
-		--cov --cov-report= || status=$$?; \
-	$(PYTEST) -m "timing and not scenario" || status=$$?; \
-	echo "Line coverage: $$($(VENV)/bin/coverage report --format=total)% (details: $(VENV)/bin/coverage report)"; \
-	exit $$status
+	@$(PYTEST) -n 5 --dist loadfile --no-loadscope-reorder -p tests.support.watchdog -m "not timing and not scenario" \
+		--cov --cov-report=
+	@$(PYTEST) -m "timing and not scenario"
+	@echo "Line coverage: $$($(VENV)/bin/coverage report --format=total)% (details: $(VENV)/bin/coverage report)"
 
 apps: images ## Deploy about thirty sample apps and check that each serves (root, an hour; APP="flask next" or BROKEN=50)
 	@$(VENV)/bin/python -m tests.e2e.apps $(APP) --broken $(or $(BROKEN),0)

@@ -15,7 +15,7 @@ from controller.cli.limit import get_process_type, update_process_type
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.types import App, is_web, service_name
-from discovery.wire.cli import CliGroup
+from discovery.wire.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
 from hostd.types import HealthCheck, Port
 
@@ -55,7 +55,7 @@ def _columns(check: HealthCheck) -> tuple[str, ...]:
     "--start-timeout",
     "start_timeout_s",
     metavar="SECONDS",
-    type=click.IntRange(1, 9999),
+    type=WholeNumber(1, 9999),
     help="Time that a new job has to become healthy, if it needs longer than the deployment timeout.",
 )
 @with_app

@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 from contextlib import suppress
+from itertools import pairwise
 
 import click
 
@@ -16,11 +17,21 @@ from controller.cli.options import app_option, job_args, json_option, with_app, 
 from controller.cli.session import Session
 from controller.types import AppJob, ClusterInfo, NewJob, Release
 from discovery.wire.cli import CliCommand
-from discovery.wire.errors import ServiceError, Unavailable
+from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from hostd.types import parse_job_id
 
 
-@click.command("ps", cls=CliCommand, example="flynn ps")
+class _PsCommand(CliCommand):
+    """`flynn ps`, where `-a` means `--all` as it does in Flynn. In other commands it selects the app."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        for option, value in pairwise(args):
+            if option == "-a" and not value.startswith("-") and not ctx.resilient_parsing:
+                raise Invalid("for `flynn ps`, -a means --all", hint=f"to select an app, run `flynn -a {value} ps`")
+        return super().parse_args(ctx, args)
+
+
+@click.command("ps", cls=_PsCommand, example="flynn ps")
 @click.option("-a", "--all", "show_all", is_flag=True, help="Include finished jobs and their exit status.")
 @click.option("-c", "--command", "show_command", is_flag=True, help="Show each job's command.")
 @click.option("-q", "--quiet", "is_quiet", is_flag=True, help="Print only job IDs.")

@@ -14,7 +14,7 @@ from controller.cli import completion, output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from discovery.wire import clock
-from discovery.wire.cli import CliCommand
+from discovery.wire.cli import CliCommand, WholeNumber
 from discovery.wire.errors import Unavailable
 from hostd.types import LogLine
 
@@ -29,7 +29,7 @@ STDERR = 2
     "-n",
     "--lines",
     metavar="N",
-    type=click.IntRange(min=0),
+    type=WholeNumber(0),
     help=f"Only the last N lines. Default: all, or {DEFAULT_FOLLOW_LINES} with -f.",
 )
 @click.option("-r", "--raw", "is_raw", is_flag=True, help="Omit the timestamp and the job.")

@@ -13,7 +13,7 @@ from controller.cli.app import route_url
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.types import NewRoute, RouteChange
-from discovery.wire.cli import CliGroup
+from discovery.wire.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid, NotFound
 from router.types import Route, RouteStatus
 
@@ -81,7 +81,7 @@ def add_http(session: Session, location: str, service: str, cert: str | None, ke
 
 @add.command("tcp", example="flynn route add tcp -s example--db -p 3306")
 @click.option(
-    "-p", "--port", metavar="PORT", type=click.IntRange(0, 65535), default=0, help="Public port. Default: a free port."
+    "-p", "--port", metavar="PORT", type=WholeNumber(0, 65535), default=0, help="Public port. Default: a free port."
 )
 @_service_option
 @with_app

@@ -41,6 +41,25 @@ class CommandFailed(Exception):
         self.hint = hint
 
 
+class WholeNumber(click.ParamType[int]):
+    """An integer from `minimum` to `maximum`, inclusive. Unlike `click.IntRange`, it describes the range in words."""
+
+    name = "number"
+
+    def __init__(self, minimum: int, maximum: int | None = None) -> None:
+        self.minimum = minimum
+        self.maximum = maximum
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Return the number. Raises `click.BadParameter` if it is malformed or out of range."""
+        with suppress(ValueError):
+            number = int(value)
+            if number >= self.minimum and (self.maximum is None or number <= self.maximum):
+                return number
+        bounds = f"of at least {self.minimum}" if self.maximum is None else f"from {self.minimum} to {self.maximum}"
+        self.fail(f"{value!r} is not a whole number {bounds}", param, ctx)
+
+
 class CliCommand(click.Command):
     """A command whose help ends with an example and the exit statuses."""
 

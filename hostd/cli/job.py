@@ -27,11 +27,15 @@ _jobs_argument = click.argument("job_ids", nargs=-1, required=True, metavar="JOB
 
 
 def parse_signal(text: str) -> int:
-    """Return the number of a signal, given as a number or as a name with or without `SIG`. Raises `Invalid`."""
-    if text.isdecimal():
-        return int(text)
+    """Return the number of a signal, given as a number or as a name with or without `SIG`.
+
+    A leading dash is accepted, as in kill(1). Raises `Invalid` for an unknown name.
+    """
+    name = text.removeprefix("-").upper()
+    if name.isdecimal():
+        return int(name)
     try:
-        return signal.Signals["SIG" + text.upper().removeprefix("SIG")].value
+        return signal.Signals["SIG" + name.removeprefix("SIG")].value
     except KeyError:
         raise Invalid(f"unknown signal {text!r}", hint="use a number, or a name such as HUP") from None
 
@@ -97,7 +101,12 @@ def stop_jobs(target: DaemonTarget, job_ids: Sequence[str]) -> None:
         print(f"{job_id} stopped")
 
 
-@click.command("signal", cls=CliCommand, example="hostd signal run-0123456789ab HUP")
+@click.command(
+    "signal",
+    cls=CliCommand,
+    context_settings={"ignore_unknown_options": True},  # so that `-9` is read as the signal
+    example="hostd signal run-0123456789ab HUP",
+)
 @job_argument
 @click.argument("signum", type=parse_signal, metavar="SIGNAL", help="Signal name or number.")
 @click.pass_obj

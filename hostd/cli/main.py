@@ -12,7 +12,6 @@ from typing import Any
 import click
 
 from discovery.wire.cli import CliGroup, completion_command, run_cli
-from discovery.wire.errors import Invalid, NotFound
 from hostd.cli.external import ADMIN_COMMANDS, ExternalCommand, find_program
 from hostd.cli.target import DaemonTarget
 
@@ -62,14 +61,6 @@ class _HostdGroup(CliGroup):
         if command := super().get_command(ctx, cmd_name):
             return command
         return ExternalCommand(cmd_name) if find_program(cmd_name) else None
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        try:
-            return super().resolve_command(ctx, args)
-        except Invalid as error:  # the name may be that of a program that is not installed
-            raise NotFound(error.message, hint=error.hint) from None
 
 
 @click.group(

@@ -10,7 +10,7 @@ from itertools import pairwise
 import click
 import msgspec
 
-from discovery.wire.cli import CliCommand
+from discovery.wire.cli import CliCommand, WholeNumber
 from discovery.wire.errors import NotFound
 from discovery.wire.sanitize import write_unescaped
 from hostd.cli.options import complete_job_id, json_option
@@ -24,7 +24,7 @@ _CLEAR_SCREEN, _CURSOR_HOME, _CLEAR_LINE, _CLEAR_BELOW = "\x1b[2J", "\x1b[H", "\
 _interval_option = click.option(
     "--interval",
     "interval_s",
-    type=click.IntRange(1, 60),
+    type=WholeNumber(1, 60),
     default=1,
     show_default=True,
     metavar="SECONDS",

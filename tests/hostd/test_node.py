@@ -172,7 +172,7 @@ def test_signals_reach_the_program(node: LabNode) -> None:
         node.spec("listener", "/bin/sh", "-c", "trap 'echo got it' HUP; echo ready; while :; do sleep 0.1; done")
     )
     wait_until("the job is ready", lambda: node.log("listener") == ["ready"])
-    assert node.hostd("signal", "listener", "HUP").returncode == 0
+    assert node.hostd("signal", "listener", "-HUP").returncode == 0
     wait_until("the job has handled the signal", lambda: node.log("listener") == ["ready", "got it"])
     node.stop("listener")
     with pytest.raises(JobNotRunning):

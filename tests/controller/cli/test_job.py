@@ -46,6 +46,12 @@ def test_ps_lists_jobs_in_a_table(flynn: FlynnRunner, controller: FakeController
     assert flynn("ps", "--app", "nosuch").code == 66
 
 
+def test_ps_explains_that_dash_a_does_not_select_the_app(flynn: FlynnRunner, app: str) -> None:
+    result = flynn("ps", "-a", "shop")
+    assert result.code == 64
+    assert "run `flynn -a shop ps`" in result.err
+
+
 def test_ps_names_the_nodes_if_there_are_several(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     first, second = controller.add_job(app), controller.add_job(app)
     controller.host_count = 2

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from discovery.wire.cli import CliGroup, CommandFailed, markdown_reference, run_cli
+from discovery.wire.cli import CliGroup, CommandFailed, WholeNumber, markdown_reference, run_cli
 from discovery.wire.errors import NotFound
 
 
@@ -88,3 +88,21 @@ def test_short_option_accepts_an_equals_sign_and_job_arguments_are_unchanged(arg
 def test_unknown_option_after_a_job_command_suggests_the_separator(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_cli(job_program([]), ["add", "python", "-V"]) == 64
     assert "put -- before COMMAND" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("maximum", "text", "problem"),
+    [
+        (None, "1", ""),
+        (9, "9", ""),
+        (None, "-5", "'-5' is not a whole number of at least 1"),
+        (9, "10", "'10' is not a whole number from 1 to 9"),
+        (9, "1.5", "'1.5' is not a whole number from 1 to 9"),
+    ],
+)
+def test_number_outside_its_range_is_explained_in_words(
+    capsys: pytest.CaptureFixture[str], maximum: int | None, text: str, problem: str
+) -> None:
+    command = click.Command("tool", params=[click.Option(["-n"], type=WholeNumber(1, maximum))])
+    assert run_cli(command, ["-n", text]) == (64 if problem else 0)
+    assert problem in capsys.readouterr().err

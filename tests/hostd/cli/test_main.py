@@ -134,13 +134,13 @@ def test_admin_command_refuses_a_remote_host(tmp_path: Path) -> None:
     assert (result.returncode, result.stdout) == (64, "")
 
 
-def test_unknown_command_without_a_program_exits_66() -> None:
+def test_unknown_command_without_a_program_exits_64() -> None:
     result = run("nosuchword")
-    assert result.returncode == 66
+    assert result.returncode == 64
     assert "nosuchword" in result.stderr
 
 
-@pytest.mark.parametrize("name", ["HUP", "SIGHUP", "1", "hup"])
+@pytest.mark.parametrize("name", ["HUP", "SIGHUP", "1", "hup", "-1", "-HUP"])
 def test_signals_are_accepted_by_name_or_number(name: str) -> None:
     assert parse_signal(name) == 1
 
