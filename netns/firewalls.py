@@ -97,10 +97,8 @@ class Firewalls:
         for variant in self._variants():
             try:
                 saved_table = await _run(f"iptables-{variant}-save", "-t", "filter")
-                desired, tagged_rules = (
-                    desired_rules(saved_table),
-                    [rule for rule in _rules(saved_table) if _is_tagged(rule, self._name)],
-                )
+                desired = desired_rules(saved_table)
+                tagged_rules = [rule for rule in _rules(saved_table) if _is_tagged(rule, self._name)]
                 changes = [f"-D {rule}" for rule in tagged_rules if rule not in desired]
                 changes += [f"-I {rule}" for rule in desired if rule not in tagged_rules]
                 if changes:

@@ -79,9 +79,8 @@ def _request(
     while True:
         try:
             connection.connect()
-            with suppress(
-                *_DISCONNECT_ERRORS
-            ):  # a server that rejects an upload sends its response before it disconnects
+            # A server that rejects an upload sends its response before it disconnects.
+            with suppress(*_DISCONNECT_ERRORS):
                 connection.request(method, target, content, headers)
             return connection.getresponse()
         except _DISCONNECT_ERRORS:

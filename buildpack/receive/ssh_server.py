@@ -219,18 +219,16 @@ class SshAuthenticator(asyncssh.SSHServer):
         return True
 
     def auth_completed(self) -> None:
-        self.connection.fingerprint = (
-            self._offered_fingerprint
-        )  # the key last offered is the one whose signature was verified
+        # The key that was offered last is the one whose signature was verified.
+        self.connection.fingerprint = self._offered_fingerprint
 
     def public_key_auth_supported(self) -> bool:
         return True
 
     async def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
         fingerprint = key.get_fingerprint("sha256")
-        if (
-            username == USER and fingerprint == self._offered_fingerprint
-        ):  # clients offer a key first, then sign with it
+        # Clients offer a key first, then sign with it.
+        if username == USER and fingerprint == self._offered_fingerprint:
             return True
         text = f"Log in as {USER}, not as {username[:40]!r}"
         if username == USER:

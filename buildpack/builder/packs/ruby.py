@@ -50,12 +50,8 @@ def compile(ctx: context.BuildContext) -> None:
         BUNDLE_SILENCE_ROOT_WARNING="1",
     )
     output.step("Installing gems")
-    local_install = [
-        "bundle",
-        "install",
-        "--local",
-        "--quiet",
-    ]  # succeeds if the cache or an Aptfile provides every gem
+    # This succeeds if the cache or an Aptfile provides every gem.
+    local_install = ["bundle", "install", "--local", "--quiet"]
     quiet_environment = {**tools.environment, "BUNDLE_SILENT": "1"}
     if output.run(local_install, cwd=ctx.app, environment=quiet_environment, prefix="", silent=True):
         tools.run(
