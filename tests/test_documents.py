@@ -119,7 +119,7 @@ def test_index_links_to_every_guide() -> None:
     assert {name for name in guides() if not name.endswith("README.md")} <= linked
 
 
-def test_pages_that_the_code_mentions_exist() -> None:
+def test_pages_mentioned_in_the_code_exist() -> None:
     sources = tracked_files(*PACKAGES, "vagrant", "bench", "Makefile", "*.md")
     mentions = {
         (name, page) for name in sources for page in re.findall(r"\bdocs/(?:reference/)?[\w-]+\.md", read(name))

@@ -1,4 +1,4 @@
-"""Checks of vocabulary and structure that ruff and mypy cannot make."""
+"""Vocabulary and structure checks that ruff and mypy do not cover."""
 
 from __future__ import annotations
 

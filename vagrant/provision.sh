@@ -327,7 +327,7 @@ run_up_steps() {
     announce Done
 }
 
-# Print the end of the failed step's output, which has the reason. $1 is the step's exit status.
+# Print the end of the failed step's output, which contains the cause. $1 is the step's exit status.
 report_failure() {
     local title
     if [ "$1" = 130 ]; then # SIGINT
@@ -391,7 +391,7 @@ up() {
     print_next_steps
 }
 
-# Download the libraries from the cluster, atomically. This does nothing if the cluster has a different Python.
+# Download the libraries from the cluster, atomically. This does nothing if the cluster uses a different Python version.
 download_libraries() {
     local abi new=$prefix/libraries.new
     abi=$($python -c "import platform, sys; print('%d.%d-%s-$prefix' % (*sys.version_info[:2], platform.machine()))")
@@ -419,7 +419,7 @@ join() {
     "$venv/bin/hostd" nodes || true  # the node has joined, even if it is too busy unpacking images to respond
 }
 
-# The new program installs itself, because the running one may not know what it needs.
+# The new program installs itself, because the running one may not know the new one's requirements.
 install_for_update() {
     require_debian
     require_root install

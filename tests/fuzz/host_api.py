@@ -40,7 +40,7 @@ def spec(**overrides: object) -> JobSpec:
 
 
 class JobSpecs:
-    """Decode, admit and translate a job spec. It must produce a spawn request or a typed error."""
+    """Decode, admit and translate a job spec. The result must be a spawn request or a typed error."""
 
     def open(self) -> None:
         self._kernel = mounts.probe()

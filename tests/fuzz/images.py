@@ -228,7 +228,7 @@ def _files_of(data: bytes) -> ociimages.Files:
 
 
 class Documents:
-    """Parse manifests, indexes, configs and references. Each must return a value or raise a typed error."""
+    """Parse manifests, indexes, configs and references. Each parser must return a value or raise a typed error."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...

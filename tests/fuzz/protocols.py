@@ -42,7 +42,7 @@ class PeerMessages:
             RpcRequest(4, MembershipChange("add", "b", "127.0.0.1:4002")),
             RpcResponse(1, OkReply(5)),
             RpcResponse(2, LeaseTtls([10, 0])),
-            RpcResponse(3, ErrorReply("not_leader", "b leads")),
+            RpcResponse(3, ErrorReply("not_leader", "b is the leader")),
         ]
         for message in samples:
             yield messages.encode(message)[messages.LENGTH.size :]
@@ -68,7 +68,7 @@ class PeerMessages:
 
 
 class Streams:
-    """Split a JSON stream. It must be lossless and independent of chunking, or raise `RequestRefused`."""
+    """Split a JSON stream. The result must be lossless and independent of chunking, unless the input is refused."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...

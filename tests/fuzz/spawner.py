@@ -1,6 +1,6 @@
 """Fuzz target for the spawner protocol, which sends messages to a real spawner as root.
 
-An input is a JSON list of messages, or raw bytes otherwise, sent on one connection. Afterwards the spawner must still
+An input is a JSON list of messages, or else raw bytes, and is sent on one connection. Afterwards the spawner must still
 respond. Once its processes are killed and acknowledged and its namespaces are dropped, it must not leak any process,
 namespace or file descriptor.
 
@@ -178,7 +178,7 @@ class SpawnerMessages:
         return False
 
     def _clean_up(self) -> None:
-        """Clean up everything that the input started, and check for leaks."""
+        """Remove the processes and namespaces that the input created, and check for leaks."""
         end = time.monotonic() + _DEADLINE_S
         while time.monotonic() < end:
             (listing,) = self._request([{"n": 0, "op": "list"}])

@@ -13,7 +13,7 @@ from tests.fuzz.harness import CORPUS, replay
 
 @pytest.mark.needs_root
 @pytest.mark.parametrize("name", sorted(set(TARGETS) - {"spawner"}))
-def test_replay(name: str) -> None:
+def test_corpus_replays_without_findings(name: str) -> None:
     target = load_target(name)
     target.open()
     try:
@@ -23,7 +23,7 @@ def test_replay(name: str) -> None:
 
 
 @pytest.mark.needs_root
-def test_replay_to_a_real_spawner() -> None:
+def test_spawner_corpus_replays_without_findings() -> None:
     assert shutil.which("unshare")
     command = [sys.executable, "-m", "tests.fuzz", "spawner", "--replay"]
     run = subprocess.run(command, capture_output=True, text=True, timeout=200, env=dict(os.environ))

@@ -1,4 +1,4 @@
-"""Small file systems for tests of a full disk."""
+"""Small file systems for tests that fill a disk."""
 
 from __future__ import annotations
 

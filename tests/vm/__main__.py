@@ -32,7 +32,7 @@ CACHE = Path("/var/cache/hostd/vm")
 IMAGES = Path("/var/cache/hostd/images")
 EXIT_VM_ERROR = 70
 SLOWNESS_ENV = {"HOSTD_TEST_SLOWNESS": "3"}
-"""Stretch the tests' deadlines, because every instruction is emulated."""
+"""Extend the tests' deadlines, because every instruction is emulated."""
 KERNEL_TESTS = (
     "tests/hostd",
     "tests/netns",
@@ -93,7 +93,7 @@ def build() -> Path:
     """Build the root disk, kernel and initrd unless they are cached, and return their directory.
 
     Raises:
-        VmError: mmdebstrap or mkfs failed. The message has the end of its output.
+        VmError: mmdebstrap or mkfs failed. The message includes the end of its output.
     """
     cached = CACHE / cache_key()
     if cached.exists():
@@ -212,7 +212,7 @@ def boot(directory: Path, root: Path, disk: Path, memory_mib: int, monitor: str)
     if status == _POWER_CUT:
         status = _watch(command)
     if status is None or status == _POWER_CUT:
-        raise VmError("the virtual machine ended without a result")
+        raise VmError("the virtual machine stopped without reporting an exit status")
     return status
 
 

@@ -27,8 +27,8 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.skipif(not BOOT, reason="needs a machine that may be reset: make test-vm"),
 ]
-first_boot = pytest.mark.skipif(BOOT != "1", reason="happens before the power is cut")
-second_boot = pytest.mark.skipif(BOOT != "2", reason="happens after the power was cut")
+first_boot = pytest.mark.skipif(BOOT != "1", reason="runs before the power cut")
+second_boot = pytest.mark.skipif(BOOT != "2", reason="runs after the power cut")
 
 
 @dataclass
@@ -63,7 +63,7 @@ class SystemdNode(LabNode):
             return False
 
     def wait_serving(self) -> None:
-        wait_until("hostd serves", self.is_serving)
+        wait_until("hostd serves requests", self.is_serving)
 
     def running(self) -> list[Job]:
         return [job for job in self.jobs(active="") if job.status == "running"]
@@ -131,12 +131,12 @@ def test_basic_operator_commands_work(machine: SystemdNode) -> None:
 
 
 @first_boot
-def test_systemd_never_gives_up_restarting_hostd(machine: SystemdNode) -> None:
-    for _ in range(7):  # by default, systemd gives up after five starts in ten seconds
+def test_systemd_restarts_hostd_without_limit(machine: SystemdNode) -> None:
+    for _ in range(7):  # by default, systemd stops retrying after five starts in ten seconds
         pid = wait_until("systemd starts hostd", lambda: machine.main_pid)
         os.kill(pid, 9)
         wait_until("hostd has exited", lambda pid=pid: machine.main_pid != pid)  # type: ignore[misc]
-    wait_until("hostd serves again", machine.is_serving)
+    wait_until("hostd serves requests again", machine.is_serving)
 
 
 @first_boot

@@ -17,12 +17,13 @@ COMMANDS = """
   status                  show the state of each machine, its hostd and its store
   shell A [COMMAND...]    open a shell on machine A, or run one command
   kill A                  send SIGKILL to hostd, which is then restarted automatically
-  power-off A...|all      cut the power: all processes die at once, and the disks are kept
+  power-off A...|all      cut the power: kill all processes at once and keep the disks
   power-on A...|all       boot again
-  cut A B                 drop all packets between two machines; with `one-way` only those from A to B
+  cut A B                 drop all packets between two machines; with `one-way`, only those from A to B
   cut-store A             drop only the store's packets to and from a machine
   freeze A, thaw A        stop and resume every process of a machine
-  fill-disk A, free-disk A
+  fill-disk A             use up all free space on a machine's disk
+  free-disk A             undo fill-disk
   clock A SECONDS         shift a machine's wall clock; 0 corrects it (the first use reboots the machine)
   change-address A        reboot with another IP address
   rebuild A               replace a machine with a fresh one of the same name
@@ -64,9 +65,9 @@ def main() -> int:
         prog="python -m vagrant.lab", description=COMMANDS, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("command")
-    parser.add_argument("words", nargs=argparse.REMAINDER)
+    parser.add_argument("operands", nargs=argparse.REMAINDER)
     arguments = parser.parse_args()
-    lab, words = Lab(), arguments.words
+    lab, words = Lab(), arguments.operands
     all_machines = lab.machines() if words == ["all"] else None
     match arguments.command, words:
         case "up", [count]:

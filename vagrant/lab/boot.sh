@@ -4,7 +4,7 @@
 set -eu
 directory=$1 name=$2 link=$3 checkout=$4
 read -r pid _ </proc/self/stat  # /proc is still the host's, so this is the host PID
-trees=$(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts)
+hierarchies=$(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts)
 exec 3>"$directory/pid"
 
 hostname "$name"
@@ -19,7 +19,7 @@ mkdir -p disk/images disk/images-work
 mount -t overlay -o lowerdir=base/images,upperdir=disk/images,workdir=disk/images-work "$name" root/var/lib/hostd/images
 for layer in base/layers/*.ready; do  # bind mounts, because jobs mount overlays on these layers
     [ -e "$layer" ] || break
-    [ ! -d "${layer%.ready}/opt/hostd/code" ] || continue # hostd unpacks this one, so `install_clock` can write to it
+    [ ! -d "${layer%.ready}/opt/hostd/code" ] || continue # hostd unpacks this layer itself, so `install_clock` can write to it
     cp "$layer" disk/state/layers
     layer=$(basename "$layer" .ready)
     mkdir -p "disk/state/layers/$layer"
@@ -30,12 +30,12 @@ mount -o ro,bind "$checkout" "./$checkout"
 mount --rbind /dev dev
 mount -t sysfs sysfs sys
 mount --rbind /sys/fs/cgroup sys/fs/cgroup
-for tree in $trees; do  # the machine sees its own subdirectory as the root of each hierarchy
-    mkdir "$tree/$link"
+for hierarchy in $hierarchies; do  # the machine sees its own subdirectory as the root of each hierarchy
+    mkdir "$hierarchy/$link"
     for file in cpuset.cpus cpuset.mems; do  # no process can join the cgroup while these are empty
-        [ ! -e "$tree/$file" ] || cat "$tree/$file" >"$tree/$link/$file"
+        [ ! -e "$hierarchy/$file" ] || cat "$hierarchy/$file" >"$hierarchy/$link/$file"
     done
-    mount --bind "$tree/$link" ".$tree"
+    mount --bind "$hierarchy/$link" ".$hierarchy"
 done
 mount -t proc proc proc
 mount --bind "$directory/boot_id" proc/sys/kernel/random/boot_id

@@ -110,7 +110,7 @@ class Lab:
         return machine
 
     def rebuild(self, name: str) -> Machine:
-        """Replace a machine with a fresh one that has its host name and its first address, and is not a node."""
+        """Replace a machine with a fresh one that has the same host name and original address, but is not a node."""
         cut_power([self[name]])
         shutil.rmtree(self[name].directory)
         return self.add(name=name)
@@ -142,7 +142,7 @@ class Lab:
 
 
 def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, node: Machine | None = None) -> None:
-    """Create the base image for machines: opaque directories that hide the host's, and the installation of `node`."""
+    """Create the machines' base image: opaque directories that hide the host's, and `node`'s installation."""
     with tempfile.TemporaryDirectory(dir=image.parent, prefix="lab-") as directory:
         draft, tree = Path(directory) / "img", Path(directory) / "base"
         for name in hidden_dirs:

@@ -133,7 +133,7 @@ class Machine:
         self.run("sh", "-c", f"rm -f {FILLER} {FILLER}-rest; sync -f /var/lib/hostd")
 
     def install_clock(self) -> bool:
-        """Make the wall clock of the daemons and the platform's jobs adjustable; return whether that took a reboot."""
+        """Make the wall clock of the daemons and the platform's jobs adjustable. Return whether a reboot was needed."""
         if not (missing := [root for root in self._clock_roots() if not (root / CLOCK_OFFSET).exists()]):
             return False
         for root in missing:
@@ -146,7 +146,7 @@ class Machine:
         return True
 
     def set_clock_offset(self, offset_s: int) -> None:
-        """Shift the machine's wall clock; 0 corrects it. The offset survives a reboot. Calls `install_clock`."""
+        """Shift the machine's wall clock, calling `install_clock` first. The offset survives a reboot; 0 resets it."""
         self.install_clock()
         for root in self._clock_roots():
             with (root / CLOCK_OFFSET).open("r+b", buffering=0) as file:  # in place: processes have it mapped
@@ -210,7 +210,7 @@ def cut_power(machines: Iterable[Machine]) -> None:
     machines = list(machines)
     running = {machine: machine.pid for machine in machines if machine.pid}
     disks = [os.open(f"/proc/{pid}/root/var/lib/hostd", os.O_RDONLY) for pid in running.values()]
-    for machine in running:  # first, or the kernel would close the TCP connections cleanly
+    for machine in running:  # do this first, or the kernel would close the TCP connections cleanly
         sh("ip", "-n", machine.switch, "link", "set", machine.link, "down")
     for pid in running.values():
         os.kill(pid, signal.SIGKILL)
@@ -218,7 +218,7 @@ def cut_power(machines: Iterable[Machine]) -> None:
         fcntl.ioctl(disk, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH)
         os.close(disk)
     for machine in machines:
-        wait_until(f"{machine.name} is dead", machine.is_dead)
+        wait_until(f"{machine.name} has released its disk", machine.is_dead)
         sh("ip", "-n", machine.switch, "link", "del", machine.link, check=False)
         sh("ip", "netns", "del", machine.link, check=False)
         for path in reversed(cgroups()):  # the deepest first

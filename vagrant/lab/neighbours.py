@@ -1,4 +1,4 @@
-"""Hostile jobs with default limits, a well-behaved service next to them, and a client that measures it."""
+"""Noisy-neighbour workloads: hostile jobs, a well-behaved service, and a client that measures its latency."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ asyncio.run(main())
 
 HOG = """
 import os, sys, time
-end = time.monotonic() + float(sys.argv[1])
-while time.monotonic() < end:  # children first: the job survives those kills
+deadline_s = time.monotonic() + float(sys.argv[1])
+while time.monotonic() < deadline_s:  # allocate in child processes first, because the job survives their OOM kills
     if not (child := os.fork()):
-        held = []
-        while True: held.append(bytearray(os.urandom(4096)) * 1024)
+        blocks = []
+        while True: blocks.append(bytearray(os.urandom(4096)) * 1024)
     os.waitpid(child, 0)
-held = []
-while True: held.append(bytearray(os.urandom(4096)) * 1024)
+blocks = []
+while True: blocks.append(bytearray(os.urandom(4096)) * 1024)
 """
 
 BOMB = """
@@ -50,7 +50,7 @@ while True:
 
 FILLER = """
 import os, sys, time
-end = time.monotonic() + float(sys.argv[1])
+deadline_s = time.monotonic() + float(sys.argv[1])
 block = os.urandom(1 << 20)
 while True:
     fd = os.open("/big", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
@@ -58,21 +58,21 @@ while True:
         while True:
             if os.write(fd, block) < len(block): os.write(fd, b"x" * (1 << 20))
     except OSError:
-        if time.monotonic() > end: raise
+        if time.monotonic() > deadline_s: raise
     finally:
         os.close(fd)
 """
 
 OPENER = """
 import os, sys, time
-end = time.monotonic() + float(sys.argv[1])
+deadline_s = time.monotonic() + float(sys.argv[1])
 while True:
-    held = []
+    fds = []
     try:
-        while True: held.append(os.open("/etc/passwd", os.O_RDONLY))
+        while True: fds.append(os.open("/etc/passwd", os.O_RDONLY))
     except OSError:
-        if time.monotonic() > end: raise
-    for fd in held: os.close(fd)
+        if time.monotonic() > deadline_s: raise
+    for fd in fds: os.close(fd)
 """
 
 FLOODER = """
@@ -83,33 +83,34 @@ while True: os.write(1, line)
 
 CLIENT = """
 import json, socket, sys, time
-host, port, seconds, rate = sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4])
+host, port, duration_s, requests_per_s = sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4])
 connection = socket.create_connection((host, port), timeout=30)
 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-latencies, failed = [], 0
-start = time.monotonic()
-for number in range(int(seconds * rate)):
-    due = start + number / rate
-    if (pause := due - time.monotonic()) > 0: time.sleep(pause)
-    sent = time.monotonic()
+latencies_s, failed = [], 0
+start_s = time.monotonic()
+for number in range(int(duration_s * requests_per_s)):
+    due_s = start_s + number / requests_per_s
+    if (pause_s := due_s - time.monotonic()) > 0: time.sleep(pause_s)
+    sent_s = time.monotonic()
     connection.sendall(b"GET / HTTP/1.1\\r\\nHost: x\\r\\n\\r\\n")
     response = b""
-    while not response.endswith(b"x" * 1024): response += connection.recv(65536) or sys.exit("closed")
+    while not response.endswith(b"x" * 1024): response += connection.recv(65536) or sys.exit("connection closed")
     failed += not response.startswith(b"HTTP/1.1 200 ")
-    latencies.append(time.monotonic() - sent)
-print(json.dumps({"took_ms": [1000 * t for t in latencies], "failed": failed}))
+    latencies_s.append(time.monotonic() - sent_s)
+print(json.dumps({"samples_ms": [1000 * latency_s for latency_s in latencies_s], "failed": failed}))
 """
-"""Send `rate` requests per second on one connection. A delay counts only toward the slow request, not later ones."""
+"""Sends requests at a fixed rate on one connection. A delay counts only toward the slow request, not later ones."""
 
 
 @dataclass(frozen=True)
 class Latencies:
-    """The client's latencies and its number of failed requests."""
+    """The latency of each request, and the number of requests that failed."""
 
     took_ms: tuple[float, ...]
     failed: int
 
     def percentile(self, percent: float) -> float:
+        """Return the nearest-rank percentile in milliseconds. `percent` is from 0 to 100."""
         return sorted(self.took_ms)[max(0, math.ceil(len(self.took_ms) * percent / 100) - 1)]
 
 
@@ -120,13 +121,18 @@ def spec(node: LabNode, job_id: str, script: str, *args: str, **options: object)
 
 
 def start_service(node: LabNode) -> Job:
+    """Start the well-behaved service, and wait until it is up."""
     node.start(spec(node, "service", SERVICE, ports=(Port(service="service"),)))
-    wait_until("the service runs", lambda: node.job("service").status == "running", 180)
+    wait_until("the service is running", lambda: node.job("service").status == "running", 180)
     return node.wait_up("service")
 
 
 def hostile(node: LabNode, seconds: float, resources: Resources | None = None, *, prefix: str = "") -> list[JobSpec]:
-    """Return the hostile jobs. The hog, filler and opener fail at their limits after `seconds`; the rest never exit."""
+    """Return the specs of the five hostile jobs.
+
+    The memory hog, the disk filler and the file opener keep hitting their limits for `duration_s`, and then fail. The
+    fork bomb and the log flooder never exit.
+    """
     options = {"resources": resources or Resources()}
     return [
         spec(node, f"{prefix}hog", HOG, str(seconds), **options),
@@ -138,7 +144,7 @@ def hostile(node: LabNode, seconds: float, resources: Resources | None = None, *
 
 
 def measure_outside(node: LabNode, service: Job, seconds: float, rate: float = 100.0) -> Latencies:
-    """Measure the service's latency from a host process, at `rate` requests per second.
+    """Measure the service's latency from a host process.
 
     Raises:
         AssertionError: The service closed the connection or did not respond within 30 s.
@@ -147,11 +153,11 @@ def measure_outside(node: LabNode, service: Job, seconds: float, rate: float = 1
     result = node.python("-c", CLIENT, *args, timeout_s=seconds * 5 + 120)
     assert result.returncode == 0, result.stderr
     report = json.loads(result.stdout)
-    return Latencies(tuple(report["took_ms"]), report["failed"])
+    return Latencies(tuple(report["samples_ms"]), report["failed"])
 
 
 def measure(node: LabNode, service: Job, seconds: float, rate: float = 100.0) -> Latencies:
-    """Measure the service's latency from another job, as the router would see it, at `rate` requests per second.
+    """Measure the service's latency from another job, as the router would observe it.
 
     Raises:
         AssertionError: The service closed the connection or did not respond within 30 s.
@@ -160,8 +166,8 @@ def measure(node: LabNode, service: Job, seconds: float, rate: float = 100.0) ->
     args = (service.host_ip, str(service.ports[0]), str(seconds), str(rate))
     node.start(spec(node, job_id, CLIENT, *args))
     time.sleep(seconds)  # polling hostd would take CPU time from the measured jobs
-    wait_until("the client is done", lambda: node.wait_ended(job_id).ended_at, seconds * 5 + 120)
+    wait_until("the client has exited", lambda: node.wait_ended(job_id).ended_at, seconds * 5 + 120)
     log_lines = node.log(job_id)
     assert node.job(job_id).exit_status == 0, log_lines
     report = json.loads(log_lines[-1])
-    return Latencies(tuple(report["took_ms"]), report["failed"])
+    return Latencies(tuple(report["samples_ms"]), report["failed"])

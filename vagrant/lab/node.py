@@ -102,7 +102,7 @@ class LabNode:
         """Send SIGKILL to hostd only, and wait for it to exit."""
         pid = self.pid
         os.kill(pid, signal.SIGKILL)
-        wait_until("hostd is dead", lambda: is_dead(pid))
+        wait_until("hostd has exited", lambda: is_dead(pid))
 
     def client(self) -> SyncHttpClient:
         return SyncHttpClient(f"unix://{self.run_dir}/api/hostd.sock", timeout_s=DEADLINE_S)

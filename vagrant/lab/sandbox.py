@@ -151,10 +151,10 @@ def cgroups() -> list[Path]:
 
 
 def host_state(marks: Sequence[str]) -> dict[str, str]:
-    """Return the host's named network namespaces, mounts and cgroups, and the processes that contain one of `marks`."""
+    """Return the host's named network namespaces, mounts and cgroups, and the processes that match `markers`."""
 
     def without_other_labs(text: str) -> str:
-        """Drop the lines of other tests and labs, which come and go on a shared host."""
+        """Drop the lines of other tests and labs, which start and stop at any time on a shared host."""
         others = re.compile(r"hostd[-_](?:e2e|test|bench)[-_]|\bhte[-\d]")
 
         def is_ours(line: str) -> bool:

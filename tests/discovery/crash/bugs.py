@@ -92,7 +92,7 @@ def false_refusals() -> None:
 
 
 def early_watches() -> None:
-    """Send changes from before a watch's start revision when the member lags behind that revision."""
+    """Deliver changes from before a watch's start revision if the member has not reached that revision yet."""
     real_init = Watch.__init__
 
     def early_init(self: Watch, state: State, key: bytes, end: bytes, first: int, *rest: asyncio.Event | None) -> None:

@@ -41,7 +41,7 @@ class ConsistencyError(AssertionError):
 
 
 class FailingDisk(DiskIO):
-    """A real disk whose `at`-th modifying operation fails. With `is_permanent`, all later ones fail too."""
+    """A real disk that fails its `fail_at`-th modifying operation. With `is_permanent`, all later ones fail too."""
 
     def __init__(self, at: int, error: int, *, is_permanent: bool) -> None:
         self._remaining = at
@@ -200,7 +200,7 @@ class DamageRig:
         return True
 
     async def check_disk_error(self, at: int, error: int, *, is_permanent: bool) -> bool:
-        """Write while the disk fails its `at`-th operation. Return whether that operation was reached."""
+        """Write while the disk fails its `fail_at`-th operation. Return whether that operation was reached."""
         self.restore()
         disk = FailingDisk(10**9, error, is_permanent=is_permanent)
         self.cluster.errors.pop(VICTIM, None)
@@ -274,7 +274,7 @@ def _sample(population: list[int], count: int, rng: random.Random) -> list[int]:
 
 
 async def run(work_dir: Path, seed: int, *, flips: int, tears_count: int, disk_errors: int) -> Counter[str]:
-    """Run all fault cases and count the outcomes. For `tears_count` and `disk_errors`, 0 means every case.
+    """Run all fault cases and count the outcomes. For `truncations` and `disk_errors`, 0 means every case.
 
     Raises:
         ConsistencyError: A member stores or reports incorrect data.

@@ -55,7 +55,7 @@ class Faults:
         while time.monotonic() < deadline:
             for member in members:
                 if await self._is_leader(member):
-                    self.events.append(f"{member.name} leads")
+                    self.events.append(f"{member.name} is the leader")
                     return
             await asyncio.sleep(0.05)
 
@@ -66,8 +66,8 @@ class Faults:
     async def kill(self, *members: Member, power_cut_rate: float = 0.5, mid_io_rate: float = 0.5) -> None:
         """Kill members simultaneously.
 
-        `power_cut_rate` is the probability of a power cut.
-        `mid_io_rate` is the probability that a member dies during disk I/O.
+        `power_cut_rate` is the probability of a power cut, and `mid_io_rate` the probability that a member is killed
+        during disk I/O.
         """
         cut = random.Random(self.rng.random()) if self.rng.random() < power_cut_rate else None
         is_total = self.rng.random() < 0.5

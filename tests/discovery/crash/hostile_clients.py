@@ -1,8 +1,8 @@
 """Measure how hostile clients at a member's Raft port affect latency, memory and state.
 
-Run `make hostile-clients`. While a legitimate client writes and reads, another network namespace sends a port scan,
-random bytes, TLS records and frames with oversized lengths, idle connections, and certificates that are expired, have
-the wrong role or come from another CA.
+Run `make hostile-clients`. While a legitimate client writes and reads, an attacker in another network namespace scans
+the ports, sends random bytes, sends TLS records and frames with oversized lengths, and holds idle connections. It also
+presents certificates that have expired, have the wrong role or were issued by another CA.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ async def _exchange(address: tuple[str, int], context: ssl.SSLContext, raw: byte
 
 
 async def _oversized(address: tuple[str, int], end_s: float, work_dir: Path) -> int:
-    """Send oversized TLS records, and frames that announce 4 GiB using a valid member certificate."""
+    """Send oversized TLS records. With a valid member certificate, also send frames that declare 4 GiB."""
     count = 0
     while time.monotonic() < end_s:
         await _exchange(address, _context(work_dir, "z"), b"\xff\xff\xff\xff" + bytes(100_000))
@@ -201,7 +201,7 @@ async def run(seconds: float, idle: int, kinds: Sequence[str] = ATTACKS) -> list
             output, _ = await attacker
             count, during_s = int(output), statistics.median(samples_s)
             lines.append(
-                f"{kind}: {count}; a write and a read {before_s * 1000:.1f} ms before, {during_s * 1000:.1f} ms during "
+                f"{kind}: {count}; write and read latency {before_s * 1000:.1f} ms before, {during_s * 1000:.1f} ms during "
                 f"({during_s / before_s:.2f}x, at worst {max(samples_s) / before_s:.2f}x in {len(samples_s)} samples); "
                 f"memory {growth_bytes / 2**20:+.1f} MiB"
             )

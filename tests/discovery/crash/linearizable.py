@@ -39,18 +39,18 @@ class Undecided(Exception):
 
 @dataclass(frozen=True)
 class Violation:
-    """A key whose history is not linearizable. `stuck` lists the operations near the deepest point of the search."""
+    """A key whose history is not linearizable, with the operations near the deepest point of the search."""
 
     key: str
     stuck: list[Operation]
 
     def __str__(self) -> str:
         lines = "\n".join(f"    {_format(operation)}" for operation in self.stuck)
-        return f"key {self.key} is not linearizable; no order gets past:\n{lines}"
+        return f"key {self.key} is not linearizable; no valid order exists for these operations:\n{lines}"
 
 
 def check(history: Iterable[Operation], initial: dict[str, State] | None = None) -> list[Violation]:
-    """Return one violation for each key that is not linearizable. `initial` has the keys that exist at the start.
+    """Return one violation for each key that is not linearizable. `initial` holds the keys' initial states.
 
     Raises:
         Undecided: The search for a key took more than `STEPS_MAX` steps.

@@ -27,7 +27,7 @@ LOG_EVENTS = {
 }
 """Log events to count. A run in which they never occur proves little."""
 STARTS_MAX = 3
-"""How often to restart a member that exits unexpectedly, as hostd would."""
+"""How many times to restart a member that exits unexpectedly, as hostd would."""
 ERROR_PATTERN = r" (ERROR|CRITICAL) |^Traceback|Task exception was never retrieved"
 READY_TIMEOUT_S = 60.0
 """A member that is not ready this long after the faults are healed has failed to recover."""
@@ -105,7 +105,7 @@ class Member:
                 self.cuts += 1
 
     def arm_crash(self) -> None:
-        """Make the process die during one of its next disk operations, if supported. `kill` must be called next."""
+        """Arrange for the process to crash during one of its next disk operations, if supported. Call `kill` next."""
         if self._process is not None and self._target.is_traced:
             self._is_crash_armed = True
             os.kill(self._process.pid, signal.SIGUSR1)

@@ -5,8 +5,8 @@ the state directory. A sync is recorded before it returns.
 
 In the driver's process, `DiskModel` replays the trace to determine what is durable: the contents of each file and the
 entries of the directory as of their last syncs. `cut` decides the rest at random. Each later write is kept, lost or
-torn at a sector boundary. Each later create, rename or unlink is kept or lost independently of the others. This is all
-that POSIX guarantees, although ext4 guarantees more.
+torn at a sector boundary. Each later create, rename or unlink is kept or lost independently of the others. POSIX
+guarantees no more than this, although ext4 does.
 
 If a process is killed without a power cut, the page cache survives. `DiskModel.reconcile` then accepts the directory as
 it is, but remembers which changes are still unsynced.
@@ -25,7 +25,7 @@ from tests.discovery.crash.io_trace import OPEN, RENAME, SYNC, SYNC_NAMES, TRUNC
 T = TypeVar("T")
 SECTOR_BYTES = 512
 IGNORED = frozenset({"lock"})
-"""Files without contents, used only for `flock`."""
+"""Empty files that are used only for `flock`."""
 
 
 @dataclass
@@ -96,7 +96,7 @@ class DiskModel:
         trace.unlink(missing_ok=True)
 
     def reconcile(self) -> list[str]:
-        """Adopt changes that the process made but died before recording. Return the affected file names."""
+        """Adopt the changes that the process had not yet recorded when it died. Return the affected file names."""
         self._step += 1
         names = self._view()
         on_disk = {path.name: path.read_bytes() for path in self._directory.iterdir() if path.is_file()}
@@ -202,11 +202,11 @@ def _move(names: dict[str, _File], move: _DirectoryChange) -> None:
 
 def _choose_survivors(pending: list[T], rng: random.Random) -> list[T]:
     """Choose which unsynced changes survive: none, all, a prefix, a suffix or a random subset."""
-    mode = rng.choice(["none", "all", "beginning", "end", "any", "any"])
+    mode = rng.choice(["none", "all", "prefix", "suffix", "any", "any"])
     split = rng.randint(0, len(pending))
     if mode == "any":
         return [change for change in pending if rng.random() < 0.5]
-    return {"none": [], "all": pending, "beginning": pending[:split], "end": pending[split:]}[mode]
+    return {"none": [], "all": pending, "prefix": pending[:split], "suffix": pending[split:]}[mode]
 
 
 def _sectors(change: _Change) -> list[_Change]:

@@ -1,7 +1,7 @@
 """The crash test: run rounds of faults under client load, and check the history of each round.
 
 In each round, clients run while a fault scenario is injected. The faults are then healed, and every member must recover
-unaided within `members.READY_TIMEOUT_S`. The round passes if:
+without intervention within `members.READY_TIMEOUT_S`. The round passes if:
 
 - The history is linearizable and revisions are consistent with real time.
 - Every acknowledged write is present with the right version, and no refused write is.
@@ -267,7 +267,7 @@ class Report:
             f"{count['rounds']} rounds: {count['ok']} operations succeeded, {count['unknown']} unknown, "
             f"{count['refused']} refused; {count['starts']} starts, {count['cuts']} power cuts that undid "
             f"{count['undone']} steps; slowest recovery {self.slowest_s:.1f} s\n"
-            f"{count['watched']} changes watched, leases kept alive {count['kept alive']} times\n"
+            f"{count['watched']} changes watched, {count['lease renewals']} lease renewals\n"
             + "".join(f"{number} {event}, " for event, number in self.log_events.items()).rstrip(", ")
             + "\n"
             f"violations {len(self.verdict.violations)}, acknowledged writes lost {len(self.verdict.lost)}, "
@@ -313,7 +313,7 @@ async def _run_round(cluster: Cluster, round: Round, report: Report, out: Path) 
     report.counts.update(outcomes)
     report.counts["rounds"] += 1
     report.counts["watched"] += sum(len(watcher.received) for watcher in round.watchers)
-    report.counts["kept alive"] += sum(holder.renewals for holder in round.holders)
+    report.counts["lease renewals"] += sum(holder.renewals for holder in round.holders)
     report.slowest_s = max(report.slowest_s, round.recovery_s)
     report.verdict.add(verdict)
     print(

@@ -1,8 +1,9 @@
-"""A store member built on stock pysyncobj, which the crash test is expected to fail.
+"""A store member built on stock pysyncobj, which is expected to fail the crash test.
 
 It serves a small versioned key-value store through the subset of the etcd gateway that the test client uses. The
-library is used as its documentation recommends. Only its own options are set. A failure is reported as unknown unless
-it is documented to mean that the command was not applied. Reads go through the log unless `--reads leader` is given.
+library is used as its documentation recommends, and is configured only through its own options. A failure is reported
+as unknown unless it is documented to mean that the command was not applied. Reads go through the log unless
+`--reads leader` is given.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ def is_linearizable(*operations: Operation) -> bool:
     return not check(operations)
 
 
-def test_textbook_cases() -> None:
+def test_checker_classifies_textbook_histories() -> None:
     assert is_linearizable(put(0, 1, "a"), get(2, 3, "a"))
     assert not is_linearizable(put(0, 1, "a"), get(2, 3, None))
     assert is_linearizable(put(0, 5, "a"), get(1, 2, None), get(3, 4, "a"))
@@ -71,7 +71,7 @@ def test_version_reveals_write_applied_twice() -> None:
     assert not is_linearizable(put(0, 1, "a"), unknown(put(0, 1, "b")), get(4, 5, "a", 3))
 
 
-def test_compare_and_swap() -> None:
+def test_checker_validates_compare_and_swap() -> None:
     swap = Operation(client=0, kind="cas", key=KEY, start_s=2, end_s=3, expected="a", value="b")
     failed = msgspec.structs.replace(swap, succeeded=False, seen=Observation("a", 1))
     assert is_linearizable(put(0, 1, "a"), swap, get(4, 5, "b", 2))
@@ -138,7 +138,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
 
 @given(small_histories())
 @settings(max_examples=500, deadline=None)
-def test_agrees_with_brute_force(operations: list[Operation]) -> None:
+def test_checker_agrees_with_brute_force(operations: list[Operation]) -> None:
     assert (not check(operations)) == brute_force(operations)
 
 
@@ -283,7 +283,7 @@ def test_swapped_responses_are_detected() -> None:
 
 
 @pytest.mark.timing
-def test_checks_thousands_of_operations_in_seconds() -> None:
+def test_checker_handles_thousands_of_operations_in_seconds() -> None:
     history = Register(1, unknown_share=0.05).history(6000, keys=6, clients=16)
     start_s = time.monotonic()
     assert check(history) == []

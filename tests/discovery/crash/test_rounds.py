@@ -14,7 +14,7 @@ from tests.discovery.crash.targets import DaemonTarget, StockTarget
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 
-async def test_stock_pysyncobj_fails(tmp_path: Path) -> None:
+async def test_stock_pysyncobj_fails_the_crash_test(tmp_path: Path) -> None:
     report = await rounds.run(StockTarget(), 40, 1, tmp_path, Report(), stop_at=1, scenario="kill all")
     assert report.verdict.lost or report.verdict.violations, report.summary()
     assert (tmp_path / f"seed-1-round-{report.failed[0]}" / "history.jsonl").exists()

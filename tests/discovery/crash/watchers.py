@@ -1,8 +1,8 @@
 """Watchers, which check that every change is delivered exactly once and in order, despite faults.
 
-Each watches all keys from the start of the round. It switches to a random member after a random time or when its
-connection ends, and resumes after the last revision received. `differences` then compares what each watcher received
-with what the healed cluster reports for the same revisions.
+Each watcher watches all keys from the start of the round. It switches to a random member after a random time or when
+its connection closes, and resumes after the last revision received. `differences` then compares each watcher's events
+with the events that the healed cluster reports for the same revisions.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ async def changes(store: GatewayClient, first: int) -> AsyncGenerator[list[Chang
         async for line in lines:
             result = line.get("result", {})
             if result.get("canceled") or not result:
-                raise RequestFailed("unknown", f"a watch from {first} got {line}", is_invalid=True)
+                raise RequestFailed("unknown", f"a watch from revision {first} received {line}", is_invalid=True)
             if group := [_change(event) for event in result.get("events", [])]:
                 yield group
 
@@ -123,7 +123,7 @@ def differences(watchers: Iterable[Watcher], expected: list[Change], history: It
                 [c for c in received if c not in set(expected)],
             )
             violations.append(
-                f"watcher {number} saw {len(received)} changes of {len(expected)}: missed {missed[:3]},"
+                f"watcher {number} received {len(received)} of {len(expected)} changes: missed {missed[:3]},"
                 f" spurious {spurious[:3]}"
             )
     delivered = {(change.revision, change.key) for change in expected}

@@ -331,7 +331,7 @@ def test_range_must_be_within_a_granted_prefix(key: bytes, end: bytes, is_allowe
                 JOB.check_operation(operation)
 
 
-def test_roles_of_certificates() -> None:
+def test_role_is_derived_from_the_certificate() -> None:
     assert role_of(None) is CONTROLLER
     assert role_of({}) is NO_ACCESS
     assert role_of(certificate("root")) is NO_ACCESS

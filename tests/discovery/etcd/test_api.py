@@ -58,7 +58,7 @@ async def test_replies_use_etcds_json_format(raw: RawClient) -> None:
     assert (reply["deleted"], reply["prev_kvs"]) == ("1", [expected])
 
 
-async def test_numbers_may_be_strings_and_names_camel_case(raw: RawClient) -> None:
+async def test_numbers_may_be_strings_and_names_may_be_camel_case(raw: RawClient) -> None:
     for limit in (1, "1"):
         await raw("/v3/kv/range", {"key": b64("a"), "rangeEnd": b64("b"), "limit": limit, "sortOrder": "DESCEND"})
     txn = {
@@ -95,7 +95,7 @@ async def test_errors_have_grpc_codes(raw: RawClient, path: str, body: object, s
     assert reply["error"] == reply["message"]
 
 
-async def test_the_value_limit_is_a_mebibyte(raw: RawClient) -> None:
+async def test_values_are_limited_to_one_mebibyte(raw: RawClient) -> None:
     value = base64.b64encode(bytes(1024 * 1024)).decode()
     await raw("/v3/kv/put", {"key": b64("a"), "value": value})
     status, reply = await raw.post(
@@ -148,7 +148,7 @@ async def test_watch_replays_events_from_its_start_revision(raw: RawClient) -> N
         assert [event["kv"]["key"] for event in line["events"]] == [b64("w/b")]
 
 
-async def test_a_watch_from_before_the_compaction_is_cancelled(raw: RawClient) -> None:
+async def test_watch_from_a_compacted_revision_is_cancelled(raw: RawClient) -> None:
     for _ in range(5):
         await raw("/v3/kv/put", {"key": b64("a")})
     await raw("/v3/kv/compaction", {"revision": "5"})
@@ -159,7 +159,7 @@ async def test_a_watch_from_before_the_compaction_is_cancelled(raw: RawClient) -
     assert (last["canceled"], last["compact_revision"]) == (True, "5")
 
 
-async def test_watch_filters(raw: RawClient) -> None:
+async def test_watch_filter_omits_put_events(raw: RawClient) -> None:
     body = json.dumps({"create_request": {"key": b64("a"), "filters": ["NOPUT"]}})
     async with raw.session.post("http://unix/v3/watch", data=body.encode()) as response:
         await response.line()
@@ -200,7 +200,7 @@ async def test_watch_is_removed_when_its_client_disconnects(raw: RawClient, daem
     await async_wait_until("the watch is removed", lambda: not daemon.watches._by_key, DEADLINE_S)
 
 
-async def test_status_version_and_members(raw: RawClient) -> None:
+async def test_status_version_and_member_endpoints_describe_the_member(raw: RawClient) -> None:
     status = await raw("/v3/maintenance/status", {})
     assert status["leader"] == status["header"]["member_id"]
     assert int(status["raftTerm"]) >= 1
@@ -211,14 +211,14 @@ async def test_status_version_and_members(raw: RawClient) -> None:
         assert (await response.json()) == {"health": "true"}
 
 
-async def test_etcd3gw_unmodified(daemon: Daemon) -> None:
+async def test_unmodified_etcd3gw_client_works(daemon: Daemon) -> None:
     etcd3gw = pytest.importorskip("etcd3gw", reason="the client under test: pip install etcd3gw")
     async with server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
         await asyncio.to_thread(use_etcd3gw, etcd3gw.client(host="127.0.0.1", port=port))
 
 
 def use_etcd3gw(etcd: Any) -> None:
-    """Make the client's main calls, as its own documentation shows them."""
+    """Exercise the client's main methods as its documentation shows them."""
     assert etcd.status()["version"]
     assert etcd.members()[0]["name"] == "test"
     assert etcd.put("foo", "bar") is True
@@ -253,7 +253,7 @@ def use_etcd3gw(etcd: Any) -> None:
     cancel()
 
 
-async def test_transactions_of_our_client_reach_the_same_keys(address: str, raw: RawClient) -> None:
+async def test_store_client_and_raw_requests_share_one_keyspace(address: str, raw: RawClient) -> None:
     async with client.Store(address) as store:
         await store.txn([client.compare_missing("ä")], [Put("ä", b"\x00\xff")])
     (record,) = (await raw("/v3/kv/range", {"key": b64("ä")}))["kvs"]

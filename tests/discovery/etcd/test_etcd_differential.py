@@ -1,4 +1,4 @@
-"""Send the same requests to our gateway and to a real etcd, and require the same status and reply.
+"""Send the same requests to the gateway and to a real etcd, and require the same status and reply.
 
 Values that must differ are removed first: cluster, member and lease IDs, the term, sizes, and the text of JSON parse
 errors.
@@ -27,7 +27,7 @@ from tests.support.web import Session
 Json = dict[str, Any]
 Request = tuple[str, Any]
 ACCEPTED_BY_ETCD_35 = ("'YQ'", "'UP'", "/v3/maintenance/alarm")
-"""Substrings of requests that etcd 3.5 (Debian 13) accepts, but etcd 3.4 and our gateway reject."""
+"""Substrings of requests that etcd 3.5 (Debian 13) accepts, but etcd 3.4 and the gateway reject."""
 
 
 def b64(text: str) -> str:
@@ -138,7 +138,7 @@ class Side:
 
 @pytest.fixture
 async def sides(etcd: str, tmp_path: Path) -> AsyncIterator[tuple[Side, Side]]:
-    """Yield our store and etcd at the same revision. etcd outlives each test, so it is never behind."""
+    """Yield the gateway and etcd at the same revision. etcd outlives each test, so it is never behind."""
     async with (
         running_daemon(tmp_path / "state") as daemon,
         server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port,
@@ -165,7 +165,7 @@ def is_etcd_34() -> bool:
 
 
 def as_etcd_34(status: int, reply: Any) -> tuple[int, Any]:
-    """Convert an error from etcd 3.5 (Debian 13) to the format of etcd 3.4 and our gateway."""
+    """Convert an error from etcd 3.5 (Debian 13) to the format of etcd 3.4 and the gateway."""
     if isinstance(reply, list) and "code" in reply[0] and "error" not in reply[0]:
         reply[0]["error"] = reply[0]["message"]
         status = 412 if reply[0]["code"] == 9 else status
@@ -186,7 +186,7 @@ async def assert_same_replies(sides: tuple[Side, Side], requests: list[Request])
 A, B, AA, ALL = b64("a"), b64("b"), b64("aa"), "AA=="
 
 
-async def test_puts_and_deletes(sides: tuple[Side, Side]) -> None:
+async def test_puts_and_deletes_match_etcd(sides: tuple[Side, Side]) -> None:
     await assert_same_replies(sides, [("/v3/kv/put", body) for body in (
         {"key": A, "value": b64("1")}, {"key": A}, {}, b"", b"[1]", b"{", b"nonsense",
         {"key": "not base64!"}, {"key": "YQ"}, {"key": A, "colour": 1}, {"key": A, "colour": {"deep": [1]}},
@@ -203,7 +203,7 @@ async def test_puts_and_deletes(sides: tuple[Side, Side]) -> None:
     )])  # fmt: skip
 
 
-async def test_ranges(sides: tuple[Side, Side]) -> None:
+async def test_ranges_match_etcd(sides: tuple[Side, Side]) -> None:
     for number, name in enumerate(("a", "ab", "abc", "ac", "b", "ä")):
         await assert_same_replies(sides, [("/v3/kv/put", {"key": b64(name), "value": b64(name[::-1] * (6 - number))})])
     await assert_same_replies(
@@ -235,7 +235,7 @@ def compare(**clause: Any) -> Json:
     return {"compare": [{"key": A} | clause], "failure": [{"request_range": {"key": A}}]}
 
 
-async def test_transactions(sides: tuple[Side, Side]) -> None:
+async def test_transactions_match_etcd(sides: tuple[Side, Side]) -> None:
     put, get, delete = {"request_put": {"key": A}}, {"request_range": {"key": A}}, {"request_delete_range": {"key": A}}
     inner = {"request_txn": {"success": [get, {"request_put": {"key": AA}}, {"request_txn": compare(version="9")}]}}
     bodies: tuple[Json, ...] = (
@@ -265,7 +265,7 @@ async def test_transactions(sides: tuple[Side, Side]) -> None:
     await assert_same_replies(sides, [("/v3/kv/txn", body) for body in bodies])
 
 
-async def test_compaction(sides: tuple[Side, Side]) -> None:
+async def test_compaction_matches_etcd(sides: tuple[Side, Side]) -> None:
     for _ in range(6):
         await assert_same_replies(sides, [("/v3/kv/put", {"key": A})])
     revision = await sides[0].revision()
@@ -278,7 +278,7 @@ async def test_compaction(sides: tuple[Side, Side]) -> None:
     ])  # fmt: skip
 
 
-async def test_leases(sides: tuple[Side, Side]) -> None:
+async def test_leases_match_etcd(sides: tuple[Side, Side]) -> None:
     await assert_same_replies(sides, [
         ("/v3/lease/grant", {"TTL": "600"}), ("/v3/lease/grant", {"TTL": 6000, "ID": "77"}),
         ("/v3/lease/grant", {"TTL": "60", "ID": 77}), ("/v3/lease/grant", {"TTL": "9000000001"}),
@@ -297,7 +297,7 @@ async def test_leases(sides: tuple[Side, Side]) -> None:
     ])  # fmt: skip
 
 
-async def test_time_to_live(sides: tuple[Side, Side]) -> None:
+async def test_time_to_live_matches_etcd(sides: tuple[Side, Side]) -> None:
     """The remaining TTL may change between the two requests, so it is checked separately."""
     lease = {"ID": "78", "keys": True}
     for side in sides:
@@ -311,7 +311,7 @@ async def test_time_to_live(sides: tuple[Side, Side]) -> None:
         assert replies[0] == replies[1]
 
 
-async def test_cluster_maintenance_and_auth_endpoints(sides: tuple[Side, Side]) -> None:
+async def test_cluster_maintenance_and_auth_endpoints_match_etcd(sides: tuple[Side, Side]) -> None:
     await assert_same_replies(sides, [
         ("/v3/cluster/member/add", {}), ("/v3/cluster/member/add", {"peerURLs": ["bad"]}),
         ("/v3/cluster/member/remove", {"ID": "4"}), ("/v3/cluster/member/promote", {"ID": "4"}),
@@ -381,14 +381,14 @@ async def follow(side: Side, streams: list[list[Any]], changes: list[Request]) -
     return [by_watch(task.result()) for task in watch_tasks]
 
 
-async def test_watches(sides: tuple[Side, Side]) -> None:
+async def test_watches_match_etcd(sides: tuple[Side, Side]) -> None:
     """Lines are compared per watch, because a server may batch any number of events in a line."""
     ours, theirs = await asyncio.gather(*(follow(side, STREAMS, WATCHED_CHANGES) for side in sides))
     for messages, our_lines, their_lines in zip(STREAMS, ours, theirs, strict=True):
         assert our_lines == their_lines, messages
 
 
-async def test_watches_from_past_revisions(sides: tuple[Side, Side]) -> None:
+async def test_watches_from_past_revisions_match_etcd(sides: tuple[Side, Side]) -> None:
     start = await sides[0].revision() + 1
     await assert_same_replies(sides, [*WATCHED_CHANGES, ("/v3/kv/compaction", {"revision": start + 1})])
     streams: list[list[Any]] = [

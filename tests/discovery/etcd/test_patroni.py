@@ -1,4 +1,4 @@
-"""Unmodified Patroni manages two PostgreSQL servers through our etcd API, and fails over.
+"""Unmodified Patroni manages two PostgreSQL servers through the store's etcd API, and fails over.
 
 Nothing is faked. The test runs Debian's PostgreSQL, two Patroni processes as an unprivileged user, and three store
 members with TLS. Patroni uses a job certificate that only grants `/service/`, as it would when run as a job.

@@ -148,7 +148,7 @@ class CoreNode:
         self.core.receive(sender, incarnation, message)
 
     def step(self) -> None:
-        """Run one turn, as `Member` would."""
+        """Run one iteration of the main loop, as `Member` would."""
         self.core.step()
         self.wal.sync_now()
         self.sent += self.core.outbox

@@ -307,7 +307,7 @@ def test_gap_is_rejected_with_the_next_expected_index(node: CoreNode) -> None:
 # Commands
 
 
-def test_upstream_never_gets_past_a_command_that_raises(upstream: UpstreamNode) -> None:
+def test_upstream_is_blocked_forever_by_a_command_that_raises(upstream: UpstreamNode) -> None:
     entries = [(upstream.command(value), index, 1) for index, value in enumerate(["raise", "after"], 2)]
     upstream.receive("b", type="append_entries", term=1, commit_index=3, entries=entries, prevLogIdx=1, prevLogTerm=0)
     for _ in range(5):

@@ -203,7 +203,7 @@ class _Killed(BaseException):
 
 
 class _DyingDisk(DiskIO):
-    """A real disk that simulates a kill after a number of write operations."""
+    """A real disk that simulates a kill after a given number of write operations."""
 
     def __init__(self, changes: int) -> None:
         self.remaining = changes

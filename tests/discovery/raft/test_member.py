@@ -428,4 +428,4 @@ async def test_snapshot_is_not_installed_during_a_sync(tmp_path: Path) -> None:
 
 async def _propose_ignoring_errors(member: Member) -> None:
     with contextlib.suppress(ServiceError):
-        await member.propose(put("overtaken"))
+        await member.propose(put("superseded"))

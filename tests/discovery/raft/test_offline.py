@@ -55,7 +55,7 @@ def run(*args: str) -> int:
     return cli.main(["discovery", *args])
 
 
-async def test_save_and_restore_through_the_command(
+async def test_snapshot_commands_save_and_restore_the_store(
     node: DaemonProcess, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await write(node, "a", "b")
@@ -109,7 +109,7 @@ async def test_running_daemon_switches_to_the_restored_store_on_restart(node: Da
     assert "switched to the staged store" in node.log
 
 
-async def test_status_and_members(node: DaemonProcess, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_status_members_and_metrics_describe_the_store(node: DaemonProcess, capsys: pytest.CaptureFixture[str]) -> None:
     await write(node, "a")
     assert run("status", "--json") == 0
     status = json.loads(capsys.readouterr().out)
@@ -123,7 +123,7 @@ async def test_status_and_members(node: DaemonProcess, capsys: pytest.CaptureFix
     assert "discovery_is_leader 1.0\n" in text
     assert "discovery_proposals_total 1.0\n" in text
     samples = dict(line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#"))
-    assert len(samples) == sum(not line.startswith("#") for line in text.splitlines()), "no name twice"
+    assert len(samples) == sum(not line.startswith("#") for line in text.splitlines()), "duplicate sample names"
     assert float(samples["discovery_log_sync_seconds_count"]) >= 2
     assert samples['discovery_log_sync_seconds_bucket{le="+Inf"}'] == samples["discovery_log_sync_seconds_count"]
     assert float(samples["discovery_log_sync_seconds_sum"]) > 0

@@ -16,7 +16,7 @@ from discovery.wire import clock
 
 
 async def test_reads_complete_after_a_response_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The follower's own connection stays open, so no disconnect tells it to repeat the request."""
+    """The follower's own connection stays open, so no disconnect triggers a retry of the request."""
     monkeypatch.setattr(read_index, "_RESPONSE_TIMEOUT_S", 0.05)
     requests: list[Message] = []
 

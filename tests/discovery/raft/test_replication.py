@@ -414,6 +414,6 @@ async def test_leader_with_a_failed_disk_is_replaced(tmp_path: Path) -> None:
         assert await read_value(other, "a") == b"v"
         await other.propose(put("d"))
         failure = cluster.errors[id]
-        if isinstance(failure, ExceptionGroup):  # Python before 3.11.4 wraps what `except*` raises
+        if isinstance(failure, ExceptionGroup):  # Python before 3.11.4 wraps an exception raised in `except*`
             (failure,) = failure.exceptions
         assert isinstance(failure, OSError)

@@ -83,7 +83,7 @@ async def test_connection_is_reusable_after_a_file_response(tmp_path: Path, capl
 
 @pytest.mark.timing
 async def test_busy_connection_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This holds for a slow handler, and also while the response is still being flushed."""
+    """A connection is busy while its handler runs, and also while the response is still being flushed."""
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 4)
     monkeypatch.setattr(server, "FIRST_REQUEST_TIMEOUT_S", 0.05)
     release = asyncio.Event()

@@ -136,7 +136,7 @@ def invalid_certificate(server: Server, kind: str) -> Path:
 
 
 @pytest.mark.parametrize("kind", ["other CA", "expired", "not yet valid", "server certificate"])
-def test_a_wrong_certificate_is_refused(server: Server, kind: str) -> None:
+def test_invalid_certificate_is_rejected(server: Server, kind: str) -> None:
     with pytest.raises((Unauthorized, Unavailable)) as caught:
         server.request(invalid_certificate(server, kind))
     assert "certificate" in caught.value.hint
@@ -144,14 +144,14 @@ def test_a_wrong_certificate_is_refused(server: Server, kind: str) -> None:
     server.request(server.bundle())
 
 
-def test_no_certificate_is_refused(server: Server) -> None:
+def test_client_without_a_certificate_is_rejected(server: Server) -> None:
     context = ssl.create_default_context(cadata=server.authority.certificate.public_bytes(Encoding.PEM).decode())
     with pytest.raises((Unauthorized, Unavailable)):
         SyncHttpClient(f"https://127.0.0.1:{server.port}", timeout_s=10, tls=context).request("GET", "/resource")
     assert server.names == []
 
 
-def test_old_protocols_are_refused(server: Server) -> None:
+def test_old_tls_versions_are_rejected(server: Server) -> None:
     context = client_context(
         str(bundle := server.bundle()), str(bundle), server.authority.certificate.public_bytes(Encoding.PEM).decode()
     )

@@ -17,7 +17,7 @@ from discovery.wire.sanitize import escape_controls
     [
         ("plain\ttext, ünïcode 🚀\r\n", "plain\ttext, ünïcode 🚀\r\n"),
         ("\x1b[1;31mred\x1b[0m\n", "\x1b[1;31mred\x1b[0m\x1b[0m\n"),
-        ("\x1b[8mhides what follows\nnext\n", "\x1b[8mhides what follows\x1b[0m\nnext\n"),
+        ("\x1b[8mhidden text\nnext\n", "\x1b[8mhidden text\x1b[0m\nnext\n"),
         ("\x1b]0;title\x07", "^[]0;title^G"),
         ("\x1b]52;c;ZXZpbA==\x1b\\", "^[]52;c;ZXZpbA==^[\\"),
         ("\x1b[2J\x1b[1A", "^[[2J^[[1A"),

@@ -47,7 +47,7 @@ DEADLINE_S = 20.0
 
 
 class Server:
-    """Serves attach requests by running programs, and records what the client sent."""
+    """Serves attach requests by running programs, and records the client's frames and headers."""
 
     def __init__(self) -> None:
         self.frames: list[frames.Frame] = []
@@ -55,7 +55,7 @@ class Server:
         self.pids: list[int] = []
 
     async def run(self, ctx: http_server.RequestContext) -> Any:
-        """Run `sh -c` of `?sh=` with pipes, or on a pty with `?tty=1`, speaking attach frames."""
+        """Run the `sh` query parameter with `sh -c` and relay attach frames. Use a pty if `tty` is set, else pipes."""
         self.headers = ctx.raw.headers
         has_tty = ctx.query_flag("tty")
         async with http_server.open_websocket(ctx) as websocket:
@@ -124,7 +124,7 @@ class Server:
 
     async def fail(self, ctx: http_server.RequestContext) -> Any:
         async with http_server.open_websocket(ctx):
-            raise Conflict("the job went away")
+            raise Conflict("the job has exited")
 
     async def hang_up(self, ctx: http_server.RequestContext) -> Any:
         async with http_server.open_websocket(ctx) as websocket:
@@ -180,7 +180,7 @@ def serving(listen: Callable[[http_server.Application], AbstractAsyncContextMana
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[tuple[Server, str]]:
-    """A server on a unix socket."""
+    """Run a server on a Unix socket, and yield it with its address."""
     path = tmp_path / "s.sock"
     with serving(lambda app: http_server.listen_unix(app, path)) as attach_server:
         yield attach_server, f"unix://{path}"
@@ -305,7 +305,7 @@ def test_stdin_and_its_eof_are_forwarded(server: tuple[Server, str]) -> None:
     assert result.stdout == payload
 
 
-def test_over_tls_with_a_pin_and_an_address(tls_server: tuple[str, str]) -> None:
+def test_attach_works_over_tls_with_a_pin_and_an_explicit_address(tls_server: tuple[str, str]) -> None:
     address, pin = tls_server
     payload = os.urandom(3_000_000)
     command = [*client_command(address, run_path("cat; exit 4")), pin]
@@ -324,30 +324,30 @@ def test_death_by_signal_exits_with_128_plus_its_number(server: tuple[Server, st
     assert run_piped(server[1], "kill -9 $$").returncode in (137, 265 & 0xFF)
 
 
-def test_refusal_before_the_upgrade_keeps_its_class(server: tuple[Server, str]) -> None:
+def test_error_before_the_upgrade_keeps_its_class(server: tuple[Server, str]) -> None:
     result = subprocess.run(client_command(server[1], "/refuse"), capture_output=True, timeout=DEADLINE_S, check=False)
     assert (result.returncode, result.stderr) == (NotFound.exit_code, b"NotFound: no such job\n")
 
 
 def test_error_frame_keeps_its_class(server: tuple[Server, str]) -> None:
     result = subprocess.run(client_command(server[1], "/fail"), capture_output=True, timeout=DEADLINE_S, check=False)
-    assert (result.returncode, result.stderr) == (Conflict.exit_code, b"Conflict: the job went away\n")
+    assert (result.returncode, result.stderr) == (Conflict.exit_code, b"Conflict: the job has exited\n")
 
 
-def test_connection_that_ends_without_status_is_unavailable(server: tuple[Server, str]) -> None:
+def test_connection_closed_without_an_exit_status_is_reported_as_unavailable(server: tuple[Server, str]) -> None:
     result = subprocess.run(client_command(server[1], "/hang"), capture_output=True, timeout=DEADLINE_S, check=False)
     assert result.returncode == 69
     assert result.stdout == b"half"
 
 
-def test_missing_server_is_unavailable(tmp_path: Path) -> None:
+def test_missing_server_is_reported_as_unavailable(tmp_path: Path) -> None:
     result = subprocess.run(
         client_command(f"unix://{tmp_path}/no", "/x"), capture_output=True, timeout=DEADLINE_S, check=False
     )
     assert result.returncode == 69
 
 
-def test_output_that_comes_with_the_handshake_is_not_lost(server: tuple[Server, str]) -> None:
+def test_output_that_arrives_with_the_handshake_is_not_lost(server: tuple[Server, str]) -> None:
     for _ in range(5):
         result = subprocess.run(
             client_command(server[1], "/instant"), capture_output=True, timeout=DEADLINE_S, check=False
@@ -385,7 +385,7 @@ def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Server
     os.killpg(_process_group(server[0].pids[0]), signal.SIGKILL)
 
 
-def test_closed_stdout_hangs_up_the_job(server: tuple[Server, str]) -> None:
+def test_closed_stdout_sends_sighup_to_the_job(server: tuple[Server, str]) -> None:
     process = subprocess.Popen(
         client_command(server[1], run_path("exec yes")), stdout=subprocess.PIPE, stdin=subprocess.DEVNULL
     )
@@ -396,7 +396,7 @@ def test_closed_stdout_hangs_up_the_job(server: tuple[Server, str]) -> None:
         assert process.wait(DEADLINE_S) == 128 + signal.SIGHUP
 
 
-def test_watching_leaves_stdin_open(server: tuple[Server, str]) -> None:
+def test_output_only_attach_leaves_stdin_open(server: tuple[Server, str]) -> None:
     script = "echo ready; read line; echo closed; exit 3"
     process = subprocess.Popen(
         client_command(server[1], run_path(script), "watch"), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
@@ -422,7 +422,7 @@ def test_terminal_forwards_input_and_restores_its_mode(
     assert terminal.mode() == before
 
 
-def test_control_c_reaches_the_job_as_a_key(
+def test_control_c_reaches_the_job_as_input(
     server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
     script = "trap 'echo interrupted; exit 6' INT; echo ready; while :; do sleep 0.05; done"
@@ -434,7 +434,7 @@ def test_control_c_reaches_the_job_as_a_key(
     assert not any(isinstance(frame, frames.Signal) for frame in server[0].frames)
 
 
-def test_control_c_stops_a_flood(server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]) -> None:
+def test_control_c_stops_a_job_that_floods_the_terminal(server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]) -> None:
     terminal = start_terminal(
         client_command(server[1], run_path("trap 'echo; echo stopped; exit 8' INT; yes; :", tty="1"), "tty")
     )
@@ -463,7 +463,7 @@ def test_lost_connection_restores_the_terminal_mode(
     assert terminal.mode() == before
 
 
-def test_a_terminal_that_closes_hangs_up_the_job(
+def test_closed_terminal_sends_sighup_to_the_job(
     server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
     terminal = start_terminal(

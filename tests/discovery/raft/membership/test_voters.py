@@ -61,7 +61,7 @@ def changes(current: Membership, ready: str, lost: str = "", leader: str = "a") 
         ("abcdefg", "", "bcdefg", "", "-g -f"),  # more voters than the limit
     ],
 )
-def test_sequence_of_voter_changes(voters: str, learners: str, ready: str, lost: str, expected: str) -> None:
+def test_voter_changes_follow_the_expected_sequence(voters: str, learners: str, ready: str, lost: str, expected: str) -> None:
     steps, _ = changes(membership(voters, learners), ready, lost)
     assert " ".join(steps) == expected
 
@@ -76,7 +76,7 @@ def test_changes_preserve_the_quorum_and_terminate(data: st.DataObject) -> None:
     ids = "abcdefghi"[: data.draw(st.integers(1, 9))]
     leader = data.draw(st.sampled_from(ids))
     roles = {id: "voter" if id == leader else data.draw(st.sampled_from(["voter", "learner", "demoted"])) for id in ids}
-    states = {id: "ready" if id == leader else data.draw(st.sampled_from(["ready", "silent", "lost"])) for id in ids}
+    states = {id: "ready" if id == leader else data.draw(st.sampled_from(["ready", "unresponsive", "lost"])) for id in ids}
     current = Membership(7, tuple(Peer(id, f"{id}:1", 1, roles[id] == "voter", roles[id] != "demoted") for id in ids))
     ready = {id for id in ids if states[id] == "ready"}
     lost = {id for id in ids if states[id] == "lost"}

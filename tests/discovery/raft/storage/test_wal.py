@@ -23,7 +23,7 @@ def no_preallocation(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def fill(directory: Path, count: int, *, synced: bool = True) -> list[Entry]:
     wal = WriteAheadLog(directory)
-    wal.set_term(1, "me")
+    wal.set_term(1, "a")
     entries = []
     for index in range(1, count + 1):
         entry = (b"command %d" % index, index, 1)
@@ -52,7 +52,7 @@ def test_entries_term_and_vote_survive_reopening(tmp_path: Path) -> None:
     entries = fill(tmp_path, 50)
     wal = WriteAheadLog(tmp_path)
     assert wal.entries == entries
-    assert (wal.term, wal.vote) == (1, "me")
+    assert (wal.term, wal.vote) == (1, "a")
     wal.close()
 
 
@@ -112,7 +112,7 @@ def test_trailing_garbage_is_truncated(tmp_path: Path) -> None:
 
 
 def test_flipped_bit_never_changes_the_recovered_entries(tmp_path: Path) -> None:
-    """It is reported as corruption, unless it hits the final `synced` record, which is truncated."""
+    """A flip is reported as corruption, unless it is in the final `synced` record, which is truncated."""
     entries = fill(tmp_path, 20)
     original = segment(tmp_path).read_bytes()
     rng = random.Random(7)
@@ -130,7 +130,7 @@ def test_flipped_bit_never_changes_the_recovered_entries(tmp_path: Path) -> None
 
 
 def test_unsynced_group_may_be_torn_in_the_middle(tmp_path: Path) -> None:
-    """A power failure may persist the later sectors of a group but not the earlier ones. None was acknowledged."""
+    """A power failure may persist a group's later sectors but not its earlier ones. The group was unacknowledged."""
     fill(tmp_path, 20, synced=False)
     raw = bytearray(segment(tmp_path).read_bytes()[: -wal_module._SYNCED_BYTES])
     offset = raw.find(b"command 5")
@@ -205,11 +205,11 @@ def test_missing_segment_is_detected_without_later_entries(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("is_emptied", [False, True])
 def test_missing_last_segment_is_detected(tmp_path: Path, *, is_emptied: bool) -> None:
-    """It holds the latest acknowledged entries, and the log would look complete without it."""
+    """The last segment holds the latest acknowledged entries, and the log would appear complete without it."""
     fill(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
     wal.rotate()
-    wal.set_term(7, "them")
+    wal.set_term(7, "b")
     wal.append(b"acknowledged", 4, 7)
     wal.sync_now()
     wal.close()
@@ -258,7 +258,7 @@ def test_truncation_survives_reopening(tmp_path: Path) -> None:
 
 
 def test_entries_after_the_snapshot_survive_reopening(tmp_path: Path) -> None:
-    """pysyncobj's own journal discards them. In one measurement it lost 50 of 50 acknowledged writes."""
+    """pysyncobj's own journal discards these entries. In one measurement it lost 50 of 50 acknowledged writes."""
     entries = fill(tmp_path, 10)
     assert read(tmp_path, snapshot_index=6, snapshot_term=1)[1:] == entries[6:]
     assert read(tmp_path, snapshot_index=10, snapshot_term=1)[1:] == []
@@ -280,14 +280,14 @@ def test_compaction_deletes_only_covered_segments(tmp_path: Path) -> None:
 
 def test_term_and_vote_survive_rotation_and_compaction(tmp_path: Path) -> None:
     wal = WriteAheadLog(tmp_path)
-    wal.set_term(7, "them")
+    wal.set_term(7, "b")
     wal.append(b"x", 1, 7)
     wal.sync_now()
     wal.rotate()
     wal.compact(1)
     wal.close()
     reopened = WriteAheadLog(tmp_path, snapshot_index=1, snapshot_term=7)
-    assert (reopened.term, reopened.vote) == (7, "them")
+    assert (reopened.term, reopened.vote) == (7, "b")
     reopened.close()
 
 

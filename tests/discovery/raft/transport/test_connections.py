@@ -270,7 +270,7 @@ async def test_dropping_a_ca_closes_its_connections(tmp_path: Path) -> None:
         await async_wait_until("a reconnects to b", lambda: handler_a.connected == ["b", "b"])
 
 
-async def test_log_names_the_clock_when_a_certificate_is_out_of_date(
+async def test_log_suggests_checking_the_clock_when_a_certificate_is_not_yet_valid(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     authority, addresses = Authority.create(), two_addresses()

@@ -1,4 +1,4 @@
-"""File ranges in a streamed response: with sendfile and over TLS, truncated files, and client disconnects."""
+"""File ranges in streamed responses: sendfile, TLS, truncated files and client disconnects."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ def job_environment(directory: Path, service: str) -> dict[str, str]:
 
 @asynccontextmanager
 async def serving(directory: Path, service: str, auth_headers: list[str] | None = None) -> AsyncIterator[int]:
-    """Serve with a service's certificate and yield the port; `auth_headers` collects the Authorization headers."""
+    """Serve with a service's certificate and yield the port. `auth_headers` collects the Authorization headers."""
 
     async def handle(ctx: RequestContext) -> str:
         if auth_headers is not None:
@@ -43,7 +43,7 @@ async def serving(directory: Path, service: str, auth_headers: list[str] | None 
 
     files = TlsFiles.from_environment(job_environment(directory, service), is_server=True)
     assert files is not None
-    app = application("test", "1", [Endpoint("GET", "/", handle, "Name the service")])
+    app = application("test", "1", [Endpoint("GET", "/", handle, "Return the service's name")])
     async with listen_tcp(app, "127.0.0.1", 0, context=files.server_context) as port:
         yield port
 
@@ -54,7 +54,7 @@ async def request(port: int, peer: ServicePeer | None) -> str:
 
 
 async def test_key_is_not_sent_to_another_service_or_another_cluster(tmp_path: Path) -> None:
-    ours, theirs = node_tls(tmp_path / "ours"), node_tls(tmp_path / "theirs")
+    ours, theirs = node_tls(tmp_path / "local"), node_tls(tmp_path / "foreign")
     peer, auth_headers = ServicePeer.from_environment("controller", job_environment(ours, "gitreceive")), list[str]()
     for directory, service in ((ours, "blobstore"), (theirs, "controller")):
         async with serving(directory, service, auth_headers) as port:
@@ -99,7 +99,7 @@ def test_service_directory_has_no_ca_key_and_no_client_certificate(tmp_path: Pat
     assert list(extensions.get_extension_for_class(x509.ExtendedKeyUsage).value) == [ExtendedKeyUsageOID.SERVER_AUTH]
 
 
-async def test_https_health_check_sees_the_status(tmp_path: Path) -> None:
+async def test_https_health_check_reports_the_http_status(tmp_path: Path) -> None:
     async with serving(node_tls(tmp_path), "controller") as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="https", path="/ping")) == ""
         assert "404" in await probe("127.0.0.1", port, HealthCheck(kind="https", path="/nothing"))
