@@ -36,7 +36,7 @@ def measure(rounds: int) -> list[Row]:
             raise_if_interrupted()
             for name, latencies_ms in run_clients(node, service, ALONE_S).items():
                 alone_ms[name].append(p99(latencies_ms))
-            specs = neighbours.hostile(node, CONTENDED_S + 60, prefix=f"n{number}-")
+            specs = neighbours.hostile_specs(node, CONTENDED_S + 60, prefix=f"n{number}-")
             for spec in specs:
                 node.start(spec)
             for name, latencies_ms in run_clients(node, service, CONTENDED_S).items():
@@ -60,7 +60,7 @@ def run_clients(node: LabNode, service: Job, duration_s: float) -> dict[str, tup
     results = {name: future.result() for name, future in futures.items()}
     if failure_count := sum(result.failed for result in results.values()):
         raise RuntimeError(f"{failure_count} requests failed")
-    return {name: result.took_ms for name, result in results.items()}
+    return {name: result.samples_ms for name, result in results.items()}
 
 
 def p99(latencies_ms: tuple[float, ...]) -> float:

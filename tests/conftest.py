@@ -21,7 +21,7 @@ for _number in (signal.SIGHUP, signal.SIGQUIT):
     if signal.getsignal(_number) is signal.SIG_IGN:
         signal.signal(_number, signal.SIG_DFL)
 
-_parse = ast.parse
+_original_parse = ast.parse
 
 
 def _parse_without_collector(*arguments: Any, **options: Any) -> Any:
@@ -33,7 +33,7 @@ def _parse_without_collector(*arguments: Any, **options: Any) -> Any:
     was_enabled = gc.isenabled()
     gc.disable()
     try:
-        return _parse(*arguments, **options)
+        return _original_parse(*arguments, **options)
     finally:
         if was_enabled:
             gc.enable()
@@ -45,10 +45,10 @@ ast.parse = _parse_without_collector
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the slow end-to-end tests first, and check the `flaky` markers."""
     items.sort(key=lambda item: item.get_closest_marker("e2e") is None)
-    flaky = {item: marker for item in items if (marker := item.get_closest_marker("flaky"))}
-    if len(flaky) > MAX_FLAKY_TESTS:
-        raise pytest.UsageError(f"{len(flaky)} tests are marked flaky; the limit is {MAX_FLAKY_TESTS}")
-    for item, marker in flaky.items():
+    flaky_markers = {item: marker for item in items if (marker := item.get_closest_marker("flaky"))}
+    if len(flaky_markers) > MAX_FLAKY_TESTS:
+        raise pytest.UsageError(f"{len(flaky_markers)} tests are marked flaky; the limit is {MAX_FLAKY_TESTS}")
+    for item, marker in flaky_markers.items():
         if marker.args or set(marker.kwargs) != {"reason"}:
             raise pytest.UsageError(f"{item.nodeid}: use @pytest.mark.flaky(reason=...), which retries once")
         item.user_properties.append(("flaky", marker.kwargs["reason"]))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-HANGING = {
+HANGING_TESTS = {
     "in its teardown, after it has failed": """
 @pytest.fixture
 def stuck():
@@ -34,11 +34,11 @@ def test_it():
 }
 
 
-@pytest.mark.parametrize("case", HANGING)
+@pytest.mark.parametrize("case", HANGING_TESTS)
 def test_hanging_test_fails_and_the_next_one_runs(tmp_path: Path, case: str) -> None:
     shutil.copy(Path(__file__).with_name("conftest.py"), tmp_path)
     next_test = "@pytest.mark.timeout(60)\ndef test_next(): pass"
-    (tmp_path / "test_one.py").write_text(f"import asyncio, threading, pytest\n{HANGING[case]}\n{next_test}")
+    (tmp_path / "test_one.py").write_text(f"import asyncio, threading, pytest\n{HANGING_TESTS[case]}\n{next_test}")
     command = [sys.executable, "-m", "pytest", "--timeout=3", "--asyncio-mode=auto", "--tb=line"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert "the test took longer than 3 s" in result.stdout

@@ -61,7 +61,7 @@ async def measure(runs: int, limit_s: float) -> list[float]:
         try:
             cluster.start()
             await cluster.put("first", b"x")
-            await cluster.all_voting()
+            await cluster.wait_all_voting()
             durations_s: list[float] = []
             while len(durations_s) < runs and time.monotonic() < end_s:
                 durations_s.append(await _run_once(cluster, len(durations_s)))

@@ -78,12 +78,12 @@ class Session:
         print(f"FINDING {name} of {len(data)} bytes\n{text[-1500:]}", flush=True)
 
     def report(self) -> str:
-        seconds = time.monotonic() - self.start_s
+        elapsed_s = time.monotonic() - self.start_s
         outcomes = ", ".join(
             f"{outcome} {count}" for outcome, count in sorted(self.outcomes.items(), key=lambda x: -x[1])[:12]
         )
         return (
-            f"{self.count} inputs in {seconds:.0f} s ({self.count / max(seconds, 0.001):.0f}/s), "
+            f"{self.count} inputs in {elapsed_s:.0f} s ({self.count / max(elapsed_s, 0.001):.0f}/s), "
             f"slowest {self.slowest_s * 1000:.0f} ms, {len(self.outcomes)} outcomes ({outcomes}), "
             f"{len(self.findings)} findings"
         )
@@ -98,25 +98,25 @@ def replay(name: str, target: Target) -> int:
     return count
 
 
-def search(session: Session, seconds: float, seed: int) -> None:
+def search(session: Session, duration_s: float, seed: int) -> None:
     """Mutate known inputs, and keep each one that produces a new outcome."""
     rng = random.Random(seed)
-    known = list(session.target.seeds())
-    for data in known:
+    inputs = list(session.target.seeds())
+    for data in inputs:
         session.run(data)
-    end, last_report_s = time.monotonic() + seconds, time.monotonic()
-    while time.monotonic() < end:
-        data = rng.choice(known)
+    deadline_s, last_report_s = time.monotonic() + duration_s, time.monotonic()
+    while time.monotonic() < deadline_s:
+        data = rng.choice(inputs)
         for _ in range(rng.choice((1, 1, 2, 3, 5))):
             data = session.target.mutate(data, rng)
-        if session.run(data) and len(known) < 5000:
-            known.append(data)
+        if session.run(data) and len(inputs) < 5000:
+            inputs.append(data)
         if time.monotonic() - last_report_s > 30:
             last_report_s = time.monotonic()
             print(session.report(), flush=True)
 
 
-def search_by_coverage(session: Session, seconds: float, seed: int, corpus: Path) -> None:
+def search_by_coverage(session: Session, duration_s: float, seed: int, corpus: Path) -> None:
     """Fuzz with libFuzzer through atheris. This never returns, because libFuzzer exits the process."""
     import atheris
 
@@ -125,8 +125,8 @@ def search_by_coverage(session: Session, seconds: float, seed: int, corpus: Path
     for data in session.target.seeds():
         (corpus / hashlib.sha256(data).hexdigest()[:16]).write_bytes(data)
 
-    def mutate(data: bytes, size_max: int, number: int) -> bytes:
-        rng = random.Random(number)
+    def mutate(data: bytes, size_max: int, mutation_seed: int) -> bytes:
+        rng = random.Random(mutation_seed)
         if rng.random() < 0.25:
             return bytes(atheris.Mutate(data, size_max))
         for _ in range(rng.choice((1, 1, 2, 4))):
@@ -137,12 +137,12 @@ def search_by_coverage(session: Session, seconds: float, seed: int, corpus: Path
 
     def run_one(data: bytes) -> int:
         session.run(data)
-        now = time.monotonic()
-        is_over = now - session.start_s > seconds
-        if now - last_report_s[0] > 60 or is_over:
-            last_report_s[0] = now
+        now_s = time.monotonic()
+        is_finished = now_s - session.start_s > duration_s
+        if now_s - last_report_s[0] > 60 or is_finished:
+            last_report_s[0] = now_s
             print(session.report(), flush=True)
-        if is_over:
+        if is_finished:
             os._exit(1 if session.findings else 0)  # libFuzzer's own exit would skip the report and status.
         return 0
 

@@ -77,13 +77,13 @@ class JobSpecs:
         plan = mounts.plan(lower=[Path("/l")], upper=Path("/u"), work=Path("/w"), kernel=self._kernel, binds=binds)
         files = FilesState(root="/r", plan=tuple(plan))
         request = launch.spawn_request(job_spec, CgroupState(procs=()), state, files, capabilities, "", env, 0)
-        sent = json.dumps(msgspec.to_builtins(request)).encode()
+        encoded_request = json.dumps(msgspec.to_builtins(request)).encode()
         if any("\0" in text for text in (*request.args, *request.env, *request.env.values(), request.working_dir)):
             raise Violation("a NUL byte passed admission")
-        if len(sent) > 16 * 2**20:
-            raise Violation(f"the spawn request is too large: {len(sent)} bytes")
-        stored = msgspec.json.encode(Job(spec=job_spec, host_id="h", status="pending"))
-        if msgspec.json.decode(stored, type=Job).spec != job_spec:
+        if len(encoded_request) > 16 * 2**20:
+            raise Violation(f"the spawn request is too large: {len(encoded_request)} bytes")
+        encoded_job = msgspec.json.encode(Job(spec=job_spec, host_id="h", status="pending"))
+        if msgspec.json.decode(encoded_job, type=Job).spec != job_spec:
             raise Violation("the stored spec differs from the submitted one")
         return "ok"
 

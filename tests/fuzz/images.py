@@ -46,9 +46,9 @@ class LayerTars:
 
     def open(self) -> None:
         self._scratch = Path(tempfile.mkdtemp(prefix="fuzz-layers-", dir=SCRATCH_DIR))
-        self._top = self._scratch / "a/b/c/d"
-        self._top.mkdir(parents=True)
-        (self._top / "canary").write_bytes(b"canary")
+        self._work_dir = self._scratch / "a/b/c/d"
+        self._work_dir.mkdir(parents=True)
+        (self._work_dir / "canary").write_bytes(b"canary")
         self._loop = asyncio.new_event_loop()
 
     def close(self) -> None:
@@ -80,27 +80,27 @@ class LayerTars:
                 directory("h"),
             ),
         )
-        old = io.BytesIO()
-        with tarfile.open(fileobj=old, mode="w", format=tarfile.GNU_FORMAT) as tar:
+        gnu_tar = io.BytesIO()
+        with tarfile.open(fileobj=gnu_tar, mode="w", format=tarfile.GNU_FORMAT) as tar:
             for name in ("n" * 150, "d/" * 60 + "x"):
                 member = tarfile.TarInfo(name)
                 member.size = 3
                 tar.addfile(member, io.BytesIO(b"abc"))
-        yield old.getvalue()
+        yield gnu_tar.getvalue()
 
     def mutate(self, data: bytes, rng: random.Random) -> bytes:
         return mutation.mutate_tar(data, rng)
 
     def run(self, data: bytes) -> str:
         digest = "sha256:" + hashlib.sha256(data).hexdigest()
-        blob = self._top / "blob"
+        blob = self._work_dir / "blob"
         blob.write_bytes(data)
         try:
             validate_layer(blob, digest=digest, limits=LIMITS)
-            validated = "ok"
+            validation_outcome = "ok"
         except RootfsError as error:
-            validated = _error_label(error)
-        layers = LayerCache(self._top / "layers", limits=LIMITS, boot_id="fuzz")
+            validation_outcome = _error_label(error)
+        layers = LayerCache(self._work_dir / "layers", limits=LIMITS, boot_id="fuzz")
         layers.sync = lambda: None  # type: ignore[method-assign]  # Durability is not under test.
         layers.open()
 
@@ -109,25 +109,25 @@ class LayerTars:
 
         try:
             self._loop.run_until_complete(layers.ensure(digest, get_blob))
-            unpacked = "ok"
+            unpack_outcome = "ok"
         except RootfsError as error:
-            unpacked = _error_label(error)
+            unpack_outcome = _error_label(error)
         finally:
             layers.close()
         actual = sorted(path.name for path in layers.path.iterdir())
-        expected = [digest_hex(digest), f"{digest_hex(digest)}.ready"] if unpacked == "ok" else []
+        expected = [digest_hex(digest), f"{digest_hex(digest)}.ready"] if unpack_outcome == "ok" else []
         if actual != expected:
-            raise Violation(f"the outcome is {unpacked}, but the directory contains {actual}")
-        is_filesystem_error = "cannot be stored" in unpacked or "cannot set attribute" in unpacked
-        if (validated == "ok") != (unpacked == "ok") and not is_filesystem_error:
-            raise Violation(f"validation returned {validated}, but unpacking returned {unpacked}")
+            raise Violation(f"the outcome is {unpack_outcome}, but the directory contains {actual}")
+        is_filesystem_error = "cannot be stored" in unpack_outcome or "cannot set attribute" in unpack_outcome
+        if (validation_outcome == "ok") != (unpack_outcome == "ok") and not is_filesystem_error:
+            raise Violation(f"validation returned {validation_outcome}, but unpacking returned {unpack_outcome}")
         check_no_devices(layers.path)
-        if sorted(os.listdir(self._top)) != ["blob", "canary", "layers"] or os.listdir(self._scratch) != ["a"]:
+        if sorted(os.listdir(self._work_dir)) != ["blob", "canary", "layers"] or os.listdir(self._scratch) != ["a"]:
             raise Violation(f"files outside the layer directory: {list(self._scratch.rglob('*'))[:20]}")
-        if (self._top / "canary").read_bytes() != b"canary":
+        if (self._work_dir / "canary").read_bytes() != b"canary":
             raise Violation("the canary has changed")
         shutil.rmtree(layers.path)
-        return unpacked
+        return unpack_outcome
 
 
 class Archives:
@@ -148,9 +148,9 @@ class Archives:
         native = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.ARCHITECTURE}}
         other = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.OTHER_ARCHITECTURE}}
         yield ociimages.archive(ociimages.layout(native, other, files=files), "zstd")
-        saved = ociimages.docker_save()
-        saved["blobs/l"] = saved.pop("1/layer.tar")
-        yield ociimages.tar_with_links(saved, {"1/layer.tar": "../blobs/l"})
+        docker_files = ociimages.docker_save()
+        docker_files["blobs/l"] = docker_files.pop("1/layer.tar")
+        yield ociimages.tar_with_links(docker_files, {"1/layer.tar": "../blobs/l"})
 
     def mutate(self, data: bytes, rng: random.Random) -> bytes:
         if rng.random() < 0.3:
@@ -195,14 +195,14 @@ class Archives:
 def relink(files: ociimages.Files) -> ociimages.Files:
     """Update file names and descriptors to match mutated blobs, from the layers up."""
     for _ in range(4):
-        changed = [
+        stale_names = [
             name
             for name, content in files.items()
             if name.startswith("blobs/sha256/") and name[13:] != hashlib.sha256(content).hexdigest()
         ]
-        if not changed:
+        if not stale_names:
             break
-        for name in changed:
+        for name in stale_names:
             content = files.pop(name)
             old, new = name[13:], hashlib.sha256(content).hexdigest()
             files[f"blobs/sha256/{new}"] = content

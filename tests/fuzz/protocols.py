@@ -83,18 +83,18 @@ class Streams:
         return mutation.mutate_bytes(data, rng) if rng.random() < 0.7 else data + mutation.mutate_json_text(data, rng)
 
     def run(self, data: bytes) -> str:
-        objects, rest, refused = self._split([data])
+        objects, rest, is_refused = self._split([data])
         rng = random.Random(len(data))
         cuts = sorted(rng.randrange(len(data) + 1) for _ in range(5))
         parts = [data[a:b] for a, b in zip([0, *cuts], [*cuts, len(data)], strict=True)]
-        if self._split(parts) != (objects, rest, refused):
+        if self._split(parts) != (objects, rest, is_refused):
             raise Violation("the result depends on the chunk boundaries")
-        if not refused and b"".join(data.split()) != b"".join(b"".join([*objects, rest]).split()):
+        if not is_refused and b"".join(data.split()) != b"".join(b"".join([*objects, rest]).split()):
             raise Violation("input bytes were lost")
         for message in objects:
             if not (message.startswith(b"{") and message.endswith(b"}")):
                 raise Violation(f"not a JSON object: {message[:50]!r}")
-        return f"{min(len(objects), 4)} objects{', refused' if refused else ''}{', rest' if rest else ''}"
+        return f"{min(len(objects), 4)} objects{', refused' if is_refused else ''}{', rest' if rest else ''}"
 
     @staticmethod
     def _split(parts: Iterable[bytes]) -> tuple[list[bytes], bytes, bool]:

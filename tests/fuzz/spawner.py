@@ -57,7 +57,7 @@ class SpawnerMessages:
         self._request([_spawn(1), {"n": 2, "op": "kill", "id": "p"}, {"n": 3, "op": "ack", "id": "p"}])
         _reap()
         self._baseline_processes = len(_processes()) - 1
-        self._fds = self._count_fds()
+        self._baseline_fds = self._count_fds()
 
     def close(self) -> None:
         with contextlib.suppress(OSError, Violation):
@@ -87,20 +87,20 @@ class SpawnerMessages:
 
     def run(self, data: bytes) -> str:
         if self._is_dirty:  # Do not blame this input for the previous finding.
-            self._replace()
+            self._restart()
         self._is_dirty = True
         outcome = self._run(data)
         self._is_dirty = False
         return outcome
 
-    def _replace(self) -> None:
+    def _restart(self) -> None:
         with contextlib.suppress(OSError):
             os.kill(self.pid, signal.SIGKILL)
         for pid in _processes():
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
-        end = time.monotonic() + _DEADLINE_S
-        while _processes() and time.monotonic() < end:
+        deadline_s = time.monotonic() + _DEADLINE_S
+        while _processes() and time.monotonic() < deadline_s:
             _reap()
             time.sleep(0.005)
         self._start()
@@ -169,8 +169,8 @@ class SpawnerMessages:
             return False
 
     def _has_exited(self) -> bool:
-        end = time.monotonic() + _DEADLINE_S
-        while time.monotonic() < end and not (self._dir / "spawner.sock").exists():
+        deadline_s = time.monotonic() + _DEADLINE_S
+        while time.monotonic() < deadline_s and not (self._dir / "spawner.sock").exists():
             _reap()
             if not Path(f"/proc/{self.pid}").exists():
                 return True
@@ -179,8 +179,8 @@ class SpawnerMessages:
 
     def _clean_up(self) -> None:
         """Remove the processes and namespaces that the input created, and check for leaks."""
-        end = time.monotonic() + _DEADLINE_S
-        while time.monotonic() < end:
+        deadline_s = time.monotonic() + _DEADLINE_S
+        while time.monotonic() < deadline_s:
             (listing,) = self._request([{"n": 0, "op": "list"}])
             for child in listing["children"]:
                 self._request([{"n": 1, "op": "kill", "id": child["id"]}])
@@ -188,19 +188,21 @@ class SpawnerMessages:
             for name in listing["netns"]:
                 self._request([{"n": 3, "op": "drop_netns", "name": name}])
             _reap()
-            others = _processes() - {self.pid}
+            other_pids = _processes() - {self.pid}
             fds = self._count_fds()
-            is_clear = not (listing["children"] or listing["netns"]) and len(others) <= self._baseline_processes
-            if is_clear and fds <= self._fds:
+            is_clear = not (listing["children"] or listing["netns"]) and len(other_pids) <= self._baseline_processes
+            if is_clear and fds <= self._baseline_fds:
                 return
             # The orphans of a plain process are reparented to the fuzzer, which must kill them.
-            for pid in others if len(others) > self._baseline_processes else ():
+            for pid in other_pids if len(other_pids) > self._baseline_processes else ():
                 with contextlib.suppress(OSError):
                     if _parent_of(pid) != self.pid:
                         os.kill(pid, signal.SIGKILL)
             time.sleep(0.005)
         links = [os.readlink(f"/proc/{self.pid}/fd/{fd}") for fd in os.listdir(f"/proc/{self.pid}/fd")]
-        raise Violation(f"leak: {listing}, processes {others}, {fds} fds instead of {self._fds}: {sorted(links)}")
+        raise Violation(
+            f"leak: {listing}, processes {other_pids}, {fds} fds instead of {self._baseline_fds}: {sorted(links)}"
+        )
 
     def _count_fds(self) -> int:
         """Count the spawner's file descriptors, except for the user namespaces that it caches."""
@@ -222,10 +224,10 @@ def _read_replies(peer: socket.socket, timeout_s: float) -> Iterable[dict[str, A
     buffer = b""
     while True:
         try:
-            data, rights, _, _ = socket.recv_fds(peer, 1 << 16, 64)
+            data, fds, _, _ = socket.recv_fds(peer, 1 << 16, 64)
         except (OSError, ValueError):
             return
-        for fd in rights:
+        for fd in fds:
             os.close(fd)
         if not data:
             return

@@ -51,7 +51,7 @@ class DnsQueries:
 
     def open(self) -> None:
         catalog = Catalog(sample_state())
-        self._cached, self._fresh = answers.ZoneResponder(catalog), answers.ZoneResponder(catalog)
+        self._caching_responder, self._fresh_responder = answers.ZoneResponder(catalog), answers.ZoneResponder(catalog)
 
     def close(self) -> None: ...
 
@@ -74,7 +74,7 @@ class DnsQueries:
         if len(data) < 12 or data[2] & 0x80:
             return "ignored"
         for is_udp in (True, False):
-            cached = self._cached.cached_answer(data, is_udp=is_udp)
+            cached = self._caching_responder.cached_answer(data, is_udp=is_udp)
             query = dns_server._parse(data)
             if isinstance(query, bytes):
                 if cached is not None:
@@ -85,8 +85,8 @@ class DnsQueries:
                 if cached is not None:
                     raise Violation("the cache answered a query outside the zone")
                 return "forwarded"
-            fresh = self._fresh.answer(data, query, is_udp=is_udp)
-            self._cached.answer(data, query, is_udp=is_udp)
+            fresh = self._fresh_responder.answer(data, query, is_udp=is_udp)
+            self._caching_responder.answer(data, query, is_udp=is_udp)
             outcome = self._check(data, fresh, answers._size_limit(query, is_udp=is_udp))
             if cached is not None and self._check(data, cached, answers._size_limit(query, is_udp=is_udp)) != outcome:
                 raise Violation("the cached response differs from a fresh one")
@@ -115,7 +115,7 @@ REQUESTS: dict[str, type[msgspec.Struct]] = {
     "lease": requests.LeaseJson,
     "compact": requests.CompactJson,
 }
-_STEP = {"request_put": {"key": "YQ==", "value": "MQ==", "prev_kv": True, "ignore_lease": False}}
+_PUT_OPERATION = {"request_put": {"key": "YQ==", "value": "MQ==", "prev_kv": True, "ignore_lease": False}}
 _DOCUMENTS = (
     ("range", {"key": "YQ==", "range_end": "Yg==", "limit": "5", "revision": 1, "sort_order": "DESCEND", "sort_target": 3}),
     ("put", {"key": "YQ==", "value": "MQ==", "lease": "7"}),
@@ -123,8 +123,8 @@ _DOCUMENTS = (
     ("txn", {
         "compare": [{"key": "YQ==", "target": "VALUE", "result": "EQUAL", "value": "MQ=="},
                     {"key": "YQ==", "target": 1, "result": 1, "create_revision": "3", "range_end": "Yg=="}],
-        "success": [_STEP, {"request_range": {"key": "YQ=="}}, {"request_delete_range": {"key": "Yg=="}}],
-        "failure": [{"request_txn": {"success": [_STEP]}}],
+        "success": [_PUT_OPERATION, {"request_range": {"key": "YQ=="}}, {"request_delete_range": {"key": "Yg=="}}],
+        "failure": [{"request_txn": {"success": [_PUT_OPERATION]}}],
     }),
     ("watch", {"create_request": {"key": "YQ==", "start_revision": "1", "filters": ["NOPUT"], "progress_notify": True}}),
     ("grant", {"TTL": 10, "ID": "7"}),
@@ -182,9 +182,9 @@ class EtcdRequests:
                 msgspec.json.encode(requests.encode_event(event, has_previous=True))
             if codec.decode_state(codec.encode_state(state.snapshot())) != state.snapshot():
                 raise Violation("the state does not round-trip through a snapshot")
-        except RequestRefused as refused:
-            msgspec.json.encode(refused.message)
-            return f"{kind} {refused.code}"
+        except RequestRefused as error:
+            msgspec.json.encode(error.message)
+            return f"{kind} {error.code}"
         return f"{kind} applied {len(outcome.events)}"
 
 
@@ -208,21 +208,21 @@ class ServiceDocuments:
         return mutation.mutate_bytes(data, rng) if rng.random() < 0.1 else mutation.mutate_json_text(data, rng)
 
     def run(self, data: bytes) -> str:
-        accepted = []
+        labels = []
         for kind in self.KINDS:
             try:
                 document = msgspec.json.decode(data, type=kind)
-                accepted.append(kind.__name__)
+                labels.append(kind.__name__)
             except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
                 continue
             if isinstance(document, Instance):
                 try:
                     check_instance(document)
-                    accepted.append("valid")
+                    labels.append("valid")
                 except Invalid as error:
                     msgspec.json.encode(error.message)
         self._check_stored(data)
-        return " ".join(accepted) or "nothing"
+        return " ".join(labels) or "nothing"
 
     @staticmethod
     def _check_stored(data: bytes) -> None:

@@ -37,11 +37,11 @@ def ended_job(node: LabNode, job_id: str) -> Job | None:
 def test_service_responds_next_to_hostile_jobs_and_each_limit_is_logged(node: LabNode) -> None:
     service = neighbours.start_service(node)
     small_limits = Resources(memory_bytes=256 * MIB, temp_disk_bytes=256 * MIB, pids_max=100)
-    for spec in neighbours.hostile(node, DURATION_S, small_limits):
+    for spec in neighbours.hostile_specs(node, DURATION_S, small_limits):
         node.start(spec)
     latencies = neighbours.measure(node, service, DURATION_S)
     assert latencies.failed == 0
-    assert len(latencies.took_ms) == DURATION_S * 100
+    assert len(latencies.samples_ms) == DURATION_S * 100
     assert neighbours.measure_outside(node, service, DURATION_S).failed == 0
     wait_until("the memory hog has exited", lambda: ended_job(node, "hog"), TIMEOUT_S)
     wait_until("the disk filler has exited", lambda: ended_job(node, "filler"), TIMEOUT_S)
@@ -61,7 +61,7 @@ def test_service_responds_next_to_hostile_jobs_and_each_limit_is_logged(node: La
 
 def test_fork_bomb_is_contained_and_other_jobs_respond_and_start(node: LabNode) -> None:
     service = neighbours.start_service(node)
-    node.start(neighbours.spec(node, "bomb", neighbours.BOMB, resources=Resources(pids_max=300)))
+    node.start(neighbours.spec(node, "bomb", neighbours.FORK_BOMB, resources=Resources(pids_max=300)))
     wait_until("the limit is logged", lambda: is_logged(node, "bomb", "pids limit of 300 reached", "0"), TIMEOUT_S)
     assert neighbours.measure(node, service, DURATION_S).failed == 0
     for number in range(8):  # these jobs share their executable's pages with the bomb
@@ -94,7 +94,7 @@ threading.Thread(target=work, daemon=True).start()
     node.start(neighbours.spec(node, "service", script, ports=(Port(service="service"),), resources=small_limits))
     latencies = neighbours.measure(node, node.wait_up("service"), 20.0)
     assert latencies.failed == 0
-    assert max(latencies.took_ms) < 5000 * SLOWNESS  # a job that was frozen for seconds would exceed this
+    assert max(latencies.samples_ms) < 5000 * SLOWNESS  # a job that was frozen for seconds would exceed this
     assert node.log("service").count("worker -9") >= 5
     assert node.hostd("exec", "service", "--", "echo", "here").stdout == "here\n"
     assert node.stop("service").end_reason == "stopped"

@@ -37,8 +37,8 @@ from typing import Any
 from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from hostd.types import Job
-from tests.discovery.crash.history import Observation, Operation
-from tests.discovery.crash.linearizable import check
+from tests.discovery.crash.checkers.history import Observation, Operation
+from tests.discovery.crash.checkers.linearizable import check
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
 from tests.lab.observers import SingletonMonitor
 from tests.lab.test_etcd import set_store
@@ -280,7 +280,7 @@ class Workload:
                 kind=kind,
                 key="NOTE",
                 value=value,
-                seen=observed,
+                observed=observed,
                 member=machine.name,
                 start_s=start_s,
                 end_s=time.monotonic(),

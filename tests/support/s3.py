@@ -42,7 +42,9 @@ class S3Server:
                 return True
 
         wait_until(
-            "the S3 server is listening or has exited", lambda: self._process.poll() is not None or is_listening(), DEADLINE_S
+            "the S3 server is listening or has exited",
+            lambda: self._process.poll() is not None or is_listening(),
+            DEADLINE_S,
         )
         assert self._process.poll() is None, f"the S3 server has exited; see {directory}/s3.log"
         self.key, self.secret = self._prepare()

@@ -17,15 +17,15 @@ async def async_wait_until(description: str, probe: Callable[[], object], timeou
     """Like `wait_until`, without blocking the event loop. `probe` may return an awaitable."""
     timeout_s *= SLOWNESS
     deadline_s = time.monotonic() + timeout_s
-    last: object = None
+    last_result: object = None
     while time.monotonic() < deadline_s:
         try:
-            last = probe()
-            if inspect.isawaitable(last):
-                last = await last
-            if last:
-                return last
+            last_result = probe()
+            if inspect.isawaitable(last_result):
+                last_result = await last_result
+            if last_result:
+                return last_result
         except RETRIED_ERRORS as error:
-            last = error
+            last_result = error
         await asyncio.sleep(0.01)
-    raise AssertionError(f"timed out after {timeout_s:g} s waiting until {description}; last result: {last!r}")
+    raise AssertionError(f"timed out after {timeout_s:g} s waiting until {description}; last result: {last_result!r}")

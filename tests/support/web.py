@@ -99,13 +99,13 @@ class Session:
         try:
             lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
             writer.write(f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode())
-            sending = asyncio.ensure_future(_send(writer, data))
+            send_task = asyncio.ensure_future(_send(writer, data))
             try:
                 async with asyncio.timeout(DEADLINE_S):
                     await response.read_head()
                 yield Reply(response, writer)
             finally:
-                sending.cancel()
+                send_task.cancel()
         finally:
             writer.close()
 

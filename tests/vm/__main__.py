@@ -95,9 +95,9 @@ def build() -> Path:
     Raises:
         VmError: mmdebstrap or mkfs failed. The message includes the end of its output.
     """
-    cached = CACHE / cache_key()
-    if cached.exists():
-        return cached
+    cache_dir = CACHE / cache_key()
+    if cache_dir.exists():
+        return cache_dir
     print("vm: building the root disk, which takes two minutes", flush=True)
     with tempfile.TemporaryDirectory(dir=CACHE, prefix="new-") as name:
         directory, tree = Path(name), Path(name) / "tree"
@@ -118,11 +118,11 @@ def build() -> Path:
             (wants / unit).symlink_to(f"/etc/systemd/system/{unit}")
         for filename in ("vmlinuz", "initrd.img"):
             shutil.copy(next(iter(sorted((tree / "boot").glob(f"{filename}-*")))), directory / filename)
-        _disk(directory / "root.raw", tree, "6G")
+        _create_disk(directory / "root.raw", tree, "6G")
         shutil.rmtree(tree)
-        directory.rename(cached)
+        directory.rename(cache_dir)
         directory.mkdir()  # for TemporaryDirectory
-    return cached
+    return cache_dir
 
 
 @contextlib.contextmanager
@@ -143,7 +143,7 @@ def _run(*command: str) -> None:
         raise VmError(f"{command[0]}: {result.returncode}\n{(result.stdout + result.stderr)[-3000:]}")
 
 
-def _disk(path: Path, tree: Path, size: str) -> None:
+def _create_disk(path: Path, tree: Path, size: str) -> None:
     _run("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=1,root_owner=0:0", "-d", str(tree), str(path), size)
 
 
@@ -161,8 +161,8 @@ def payload(directory: Path, command: str, cuts_power: bool) -> Path:
             shutil.copy2(ROOT / name, root / name)
     # Compile on the host. The emulated machine would spend most of its time on it.
     _run(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
-    skipped = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state")
-    shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=skipped, copy_function=_link)
+    ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state")
+    shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=ignore, copy_function=_link)
     images = tree / "images"
     images.mkdir()
     for kind in ("base", "system", "deps", "code", "tools"):
@@ -176,7 +176,7 @@ def payload(directory: Path, command: str, cuts_power: bool) -> Path:
     values = {"ROOT": str(ROOT), "COMMAND": command, "CUTS_POWER": "1" if cuts_power else "", **SLOWNESS_ENV}
     (tree / "vm.env").write_text("".join(f"export {name}={shlex.quote(value)}\n" for name, value in values.items()))
     disk = directory / "payload.raw"
-    _disk(disk, tree, "6G")
+    _create_disk(disk, tree, "6G")
     return disk
 
 
@@ -208,9 +208,9 @@ def boot(directory: Path, root: Path, disk: Path, memory_mib: int, monitor: str)
         "-drive", f"file={disk},format=raw,if=virtio,cache=unsafe",
         "-device", "virtio-rng-pci",
     ]  # fmt: skip
-    status = _watch(command)
+    status = _run_vm(command)
     if status == _POWER_CUT:
-        status = _watch(command)
+        status = _run_vm(command)
     if status is None or status == _POWER_CUT:
         raise VmError("the virtual machine stopped without reporting an exit status")
     return status
@@ -219,7 +219,7 @@ def boot(directory: Path, root: Path, disk: Path, memory_mib: int, monitor: str)
 _POWER_CUT = -1
 
 
-def _watch(command: list[str]) -> int | None:
+def _run_vm(command: list[str]) -> int | None:
     status = None
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as vm:
         assert vm.stdout is not None

@@ -67,9 +67,9 @@ def main() -> int:
     parser.add_argument("command")
     parser.add_argument("operands", nargs=argparse.REMAINDER)
     arguments = parser.parse_args()
-    lab, words = Lab(), arguments.operands
-    all_machines = lab.machines() if words == ["all"] else None
-    match arguments.command, words:
+    lab, operands = Lab(), arguments.operands
+    all_machines = lab.machines() if operands == ["all"] else None
+    match arguments.command, operands:
         case "up", [count]:
             bring_up(lab, int(count))
             show_status(lab)
@@ -80,9 +80,9 @@ def main() -> int:
         case "kill", [name]:
             return lab[name].shell("sh", "-c", "kill -9 $(cat /run/hostd/hostd.pid)")
         case "power-off", [_, *_]:
-            cut_power(all_machines or [lab[name] for name in words])
+            cut_power(all_machines or [lab[name] for name in operands])
         case "power-on", [_, *_]:
-            for machine in all_machines or [lab[name] for name in words]:
+            for machine in all_machines or [lab[name] for name in operands]:
                 if not machine.pid:
                     machine.power_on()
         case "cut", [sender, receiver]:

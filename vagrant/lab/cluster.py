@@ -105,8 +105,8 @@ class Lab:
             assert machine.shell("make", "--no-print-directory", "up") == 0, "make up failed"
             cache_base_image(machine)
         else:
-            line = json.loads(first.run("hostd", "token", "--json"))["line"]
-            assert machine.shell("sh", "-c", line) == 0, f"{machine.name} failed to join"
+            join_command = json.loads(first.run("hostd", "token", "--json"))["line"]
+            assert machine.shell("sh", "-c", join_command) == 0, f"{machine.name} failed to join"
         return machine
 
     def rebuild(self, name: str) -> Machine:
@@ -118,8 +118,8 @@ class Lab:
     def cut_store(self, name: str) -> None:
         """Drop the Raft traffic to and from a machine, and nothing else, until `heal`."""
         for direction in ("iifname", "oifname"):
-            for end in ("sport", "dport"):
-                self.nft(f"add rule bridge lab cut {direction} {self[name].link} tcp {end} {RAFT_PORT} drop")
+            for port_field in ("sport", "dport"):
+                self.nft(f"add rule bridge lab cut {direction} {self[name].link} tcp {port_field} {RAFT_PORT} drop")
 
     def cut(self, sender: str, receiver: str, *, is_one_way: bool = False) -> None:
         """Drop all packets between two machines, or only those from `sender` to `receiver`."""
@@ -132,8 +132,8 @@ class Lab:
         """Drop IP traffic between machines, except on the given ports, such as `udp 51820`."""
         for port in ports:
             protocol, number = port.split()
-            for end in ("dport", "sport"):
-                self.nft(f"add rule bridge lab cut {protocol} {end} {number} accept")
+            for port_field in ("dport", "sport"):
+                self.nft(f"add rule bridge lab cut {protocol} {port_field} {number} accept")
         self.nft("add rule bridge lab cut iifname != outside oifname != outside ether type ip drop")
 
     def heal(self) -> None:

@@ -85,10 +85,10 @@ class Machine:
             sh("ip", *command.split())
         (self.directory / "boot_id").write_text(f"{uuid.uuid4()}\n")
         (self.directory / "pid").write_text("")
-        outside = ("setsid", "--fork", "nsenter", f"--net=/run/netns/{self.link}", "unshare", *NAMESPACES, "--fork")
+        launcher = ("setsid", "--fork", "nsenter", f"--net=/run/netns/{self.link}", "unshare", *NAMESPACES, "--fork")
         with (self.directory / "console.log").open("ab") as console:
             subprocess.run(
-                [*outside, "sh", BOOT, self.directory, self.name, self.link, ROOT],
+                [*launcher, "sh", BOOT, self.directory, self.name, self.link, ROOT],
                 stdin=subprocess.DEVNULL, stdout=console, stderr=console, env=self.environment(), check=True,
             )  # fmt: skip
         wait_until(f"{self.name} boots; see {self.directory}/console.log", lambda: self.pid)
@@ -134,9 +134,9 @@ class Machine:
 
     def install_clock(self) -> bool:
         """Make the wall clock of the daemons and the platform's jobs adjustable. Return whether a reboot was needed."""
-        if not (missing := [root for root in self._clock_roots() if not (root / CLOCK_OFFSET).exists()]):
+        if not (missing_roots := [root for root in self._clock_roots() if not (root / CLOCK_OFFSET).exists()]):
             return False
-        for root in missing:
+        for root in missing_roots:
             (root / "etc").mkdir(exist_ok=True)
             sh("gcc", "-O2", "-Wall", "-shared", "-fPIC", "-o", str(root / CLOCK_LIBRARY), str(CLOCK_SOURCE))
             (root / CLOCK_OFFSET).write_bytes(struct.pack("q", 0))
@@ -155,7 +155,7 @@ class Machine:
 
     def _clock_roots(self) -> list[Path]:
         """Return the machine's root, and the unpacked image layers that hold the platform's code."""
-        layers = (ready.with_suffix("") for ready in self.root.glob("var/lib/hostd/layers/*.ready"))
+        layers = (marker.with_suffix("") for marker in self.root.glob("var/lib/hostd/layers/*.ready"))
         return [self.root, *(layer for layer in layers if (layer / "opt/hostd/code").exists())]
 
     def is_dead(self) -> bool:
@@ -208,15 +208,15 @@ class Machine:
 def cut_power(machines: Iterable[Machine]) -> None:
     """Kill all processes of these machines at once, and discard their unsynced writes."""
     machines = list(machines)
-    running = {machine: machine.pid for machine in machines if machine.pid}
-    disks = [os.open(f"/proc/{pid}/root/var/lib/hostd", os.O_RDONLY) for pid in running.values()]
-    for machine in running:  # do this first, or the kernel would close the TCP connections cleanly
+    init_pids = {machine: machine.pid for machine in machines if machine.pid}
+    disk_fds = [os.open(f"/proc/{pid}/root/var/lib/hostd", os.O_RDONLY) for pid in init_pids.values()]
+    for machine in init_pids:  # do this first, or the kernel would close the TCP connections cleanly
         sh("ip", "-n", machine.switch, "link", "set", machine.link, "down")
-    for pid in running.values():
+    for pid in init_pids.values():
         os.kill(pid, signal.SIGKILL)
-    for disk in disks:
-        fcntl.ioctl(disk, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH)
-        os.close(disk)
+    for disk_fd in disk_fds:
+        fcntl.ioctl(disk_fd, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH)
+        os.close(disk_fd)
     for machine in machines:
         wait_until(f"{machine.name} has released its disk", machine.is_dead)
         sh("ip", "-n", machine.switch, "link", "del", machine.link, check=False)

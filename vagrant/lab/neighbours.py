@@ -29,7 +29,7 @@ async def main():
 asyncio.run(main())
 """
 
-HOG = """
+MEMORY_HOG = """
 import os, sys, time
 deadline_s = time.monotonic() + float(sys.argv[1])
 while time.monotonic() < deadline_s:  # allocate in child processes first, because the job survives their OOM kills
@@ -41,14 +41,14 @@ blocks = []
 while True: blocks.append(bytearray(os.urandom(4096)) * 1024)
 """
 
-BOMB = """
+FORK_BOMB = """
 import os
 while True:
     try: os.fork()
     except OSError: pass
 """
 
-FILLER = """
+DISK_FILLER = """
 import os, sys, time
 deadline_s = time.monotonic() + float(sys.argv[1])
 block = os.urandom(1 << 20)
@@ -63,7 +63,7 @@ while True:
         os.close(fd)
 """
 
-OPENER = """
+FILE_OPENER = """
 import os, sys, time
 deadline_s = time.monotonic() + float(sys.argv[1])
 while True:
@@ -75,7 +75,7 @@ while True:
     for fd in fds: os.close(fd)
 """
 
-FLOODER = """
+LOG_FLOODER = """
 import os
 line = (b"y" * 99 + b"\\n") * 600
 while True: os.write(1, line)
@@ -106,12 +106,12 @@ print(json.dumps({"samples_ms": [1000 * latency_s for latency_s in latencies_s],
 class Latencies:
     """The latency of each request, and the number of requests that failed."""
 
-    took_ms: tuple[float, ...]
+    samples_ms: tuple[float, ...]
     failed: int
 
     def percentile(self, percent: float) -> float:
         """Return the nearest-rank percentile in milliseconds. `percent` is from 0 to 100."""
-        return sorted(self.took_ms)[max(0, math.ceil(len(self.took_ms) * percent / 100) - 1)]
+        return sorted(self.samples_ms)[max(0, math.ceil(len(self.samples_ms) * percent / 100) - 1)]
 
 
 def spec(node: LabNode, job_id: str, script: str, *args: str, **options: object) -> JobSpec:
@@ -127,7 +127,9 @@ def start_service(node: LabNode) -> Job:
     return node.wait_up("service")
 
 
-def hostile(node: LabNode, seconds: float, resources: Resources | None = None, *, prefix: str = "") -> list[JobSpec]:
+def hostile_specs(
+    node: LabNode, duration_s: float, resources: Resources | None = None, *, prefix: str = ""
+) -> list[JobSpec]:
     """Return the specs of the five hostile jobs.
 
     The memory hog, the disk filler and the file opener keep hitting their limits for `duration_s`, and then fail. The
@@ -135,38 +137,38 @@ def hostile(node: LabNode, seconds: float, resources: Resources | None = None, *
     """
     options = {"resources": resources or Resources()}
     return [
-        spec(node, f"{prefix}hog", HOG, str(seconds), **options),
-        spec(node, f"{prefix}bomb", BOMB, **options),
-        spec(node, f"{prefix}filler", FILLER, str(seconds), **options),
-        spec(node, f"{prefix}opener", OPENER, str(seconds), **options),
-        spec(node, f"{prefix}flooder", FLOODER, **options),
+        spec(node, f"{prefix}hog", MEMORY_HOG, str(duration_s), **options),
+        spec(node, f"{prefix}bomb", FORK_BOMB, **options),
+        spec(node, f"{prefix}filler", DISK_FILLER, str(duration_s), **options),
+        spec(node, f"{prefix}opener", FILE_OPENER, str(duration_s), **options),
+        spec(node, f"{prefix}flooder", LOG_FLOODER, **options),
     ]
 
 
-def measure_outside(node: LabNode, service: Job, seconds: float, rate: float = 100.0) -> Latencies:
+def measure_outside(node: LabNode, service: Job, duration_s: float, requests_per_s: float = 100.0) -> Latencies:
     """Measure the service's latency from a host process.
 
     Raises:
         AssertionError: The service closed the connection or did not respond within 30 s.
     """
-    args = (service.host_ip, str(service.ports[0]), str(seconds), str(rate))
-    result = node.python("-c", CLIENT, *args, timeout_s=seconds * 5 + 120)
+    args = (service.host_ip, str(service.ports[0]), str(duration_s), str(requests_per_s))
+    result = node.python("-c", CLIENT, *args, timeout_s=duration_s * 5 + 120)
     assert result.returncode == 0, result.stderr
     report = json.loads(result.stdout)
     return Latencies(tuple(report["samples_ms"]), report["failed"])
 
 
-def measure(node: LabNode, service: Job, seconds: float, rate: float = 100.0) -> Latencies:
+def measure(node: LabNode, service: Job, duration_s: float, requests_per_s: float = 100.0) -> Latencies:
     """Measure the service's latency from another job, as the router would observe it.
 
     Raises:
         AssertionError: The service closed the connection or did not respond within 30 s.
     """
     job_id = f"client-{secrets.token_hex(4)}"
-    args = (service.host_ip, str(service.ports[0]), str(seconds), str(rate))
+    args = (service.host_ip, str(service.ports[0]), str(duration_s), str(requests_per_s))
     node.start(spec(node, job_id, CLIENT, *args))
-    time.sleep(seconds)  # polling hostd would take CPU time from the measured jobs
-    wait_until("the client has exited", lambda: node.wait_ended(job_id).ended_at, seconds * 5 + 120)
+    time.sleep(duration_s)  # polling hostd would take CPU time from the measured jobs
+    wait_until("the client has exited", lambda: node.wait_ended(job_id).ended_at, duration_s * 5 + 120)
     log_lines = node.log(job_id)
     assert node.job(job_id).exit_status == 0, log_lines
     report = json.loads(log_lines[-1])

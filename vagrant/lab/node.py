@@ -199,13 +199,13 @@ def _copy_images(node: LabNode) -> None:
 
 def _link_layers(state_dir: Path) -> None:
     """Hard-link the unpacked layers into a state directory, which saves each node seconds of unpacking."""
-    unpacked = _unpack_layers(state_dir / "images")
-    if unpacked.stat().st_dev != state_dir.stat().st_dev:
+    layers_dir = _unpack_layers(state_dir / "images")
+    if layers_dir.stat().st_dev != state_dir.stat().st_dev:
         return
-    sh("cp", "-al", str(unpacked), str(state_dir / "layers"))
-    for ready in unpacked.glob("*.ready"):  # each node records its last use of the layer in this file
-        (state_dir / "layers" / ready.name).unlink()
-        shutil.copy2(ready, state_dir / "layers")
+    sh("cp", "-al", str(layers_dir), str(state_dir / "layers"))
+    for marker in layers_dir.glob("*.ready"):  # each node records its last use of the layer in this file
+        (state_dir / "layers" / marker.name).unlink()
+        shutil.copy2(marker, state_dir / "layers")
 
 
 _unpacked_layers: list[Path] = []
@@ -216,8 +216,8 @@ def _unpack_layers(images: Path) -> Path:
     from rootfs.layers.cache import LayerCache
     from rootfs.oci.store import ImageStore
 
-    async def unpack(into: Path) -> None:
-        store, layers = ImageStore(images), LayerCache(into)
+    async def unpack(layers_dir: Path) -> None:
+        store, layers = ImageStore(images), LayerCache(layers_dir)
         layers.open()
         for digest in {layer.digest for image in store.images() for layer in image.layers}:
 

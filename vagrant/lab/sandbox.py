@@ -86,9 +86,9 @@ class Sandbox:
     def start(
         self, *command: str, cwd: Path | None = None, environment: Mapping[str, str] | None = None, **options: object
     ) -> subprocess.Popen[str]:
-        inside = ["nsenter", f"--net=/run/netns/{self.name}", "--", *command]
+        nsenter_command = ["nsenter", f"--net=/run/netns/{self.name}", "--", *command]
         env = {**self.environment, **(environment or {})}
-        return subprocess.Popen(inside, cwd=cwd or self.directory, env=env, text=True, **options)  # type: ignore[call-overload, no-any-return]
+        return subprocess.Popen(nsenter_command, cwd=cwd or self.directory, env=env, text=True, **options)  # type: ignore[call-overload, no-any-return]
 
     def try_run(
         self,
@@ -133,14 +133,14 @@ class Sandbox:
 
 def network_state(netns: str = "") -> dict[str, str]:
     """Return the links, addresses, routes, firewall rules and listeners of a network namespace, or of the host."""
-    inside = ["nsenter", f"--net=/run/netns/{netns}", "--"] if netns else []
-    state = {"link": sh(*inside, "ip", "-br", "link"), "addr": sh(*inside, "ip", "-br", "addr")}
-    state["route"] = sh(*inside, "ip", "route")
-    state["nft"] = sh(*inside, "nft", "list", "ruleset")
+    nsenter = ["nsenter", f"--net=/run/netns/{netns}", "--"] if netns else []
+    state = {"link": sh(*nsenter, "ip", "-br", "link"), "addr": sh(*nsenter, "ip", "-br", "addr")}
+    state["route"] = sh(*nsenter, "ip", "route")
+    state["nft"] = sh(*nsenter, "nft", "list", "ruleset")
     for flavour in ("legacy", "nft"):
         for table in ("filter", "nat", "mangle"):
-            state[f"iptables-{flavour} {table}"] = sh(*inside, f"iptables-{flavour}", "-t", table, "-S", check=False)
-    listening = sh(*inside, "ss", "-Hltnu")
+            state[f"iptables-{flavour} {table}"] = sh(*nsenter, f"iptables-{flavour}", "-t", table, "-S", check=False)
+    listening = sh(*nsenter, "ss", "-Hltnu")
     state["listening"] = "\n".join(sorted(" ".join(line.split()[:5]) for line in listening.splitlines()))
     return state
 
@@ -150,17 +150,17 @@ def cgroups() -> list[Path]:
     return [Path(path) for path, _, _ in os.walk("/sys/fs/cgroup") if "process_api" not in path]
 
 
-def host_state(marks: Sequence[str]) -> dict[str, str]:
+def host_state(markers: Sequence[str]) -> dict[str, str]:
     """Return the host's named network namespaces, mounts and cgroups, and the processes that match `markers`."""
 
     def without_other_labs(text: str) -> str:
         """Drop the lines of other tests and labs, which start and stop at any time on a shared host."""
-        others = re.compile(r"hostd[-_](?:e2e|test|bench)[-_]|\bhte[-\d]")
+        other_labs = re.compile(r"hostd[-_](?:e2e|test|bench)[-_]|\bhte[-\d]")
 
-        def is_ours(line: str) -> bool:
-            return any(mark in line for mark in marks) or not others.search(line)
+        def is_relevant(line: str) -> bool:
+            return any(marker in line for marker in markers) or not other_labs.search(line)
 
-        return "\n".join(sorted(line for line in text.splitlines() if is_ours(line)))
+        return "\n".join(sorted(line for line in text.splitlines() if is_relevant(line)))
 
     processes = []
     for entry in Path("/proc").iterdir():
@@ -169,7 +169,7 @@ def host_state(marks: Sequence[str]) -> dict[str, str]:
                 cmdline_and_environ = (entry / "cmdline").read_bytes() + (entry / "environ").read_bytes()
             except OSError:
                 continue
-            if any(mark.encode() in cmdline_and_environ for mark in marks):
+            if any(marker.encode() in cmdline_and_environ for marker in markers):
                 processes.append(cmdline_and_environ[:300].replace(b"\0", b" ").decode("utf-8", "replace"))
     return {
         "netns": without_other_labs("\n".join(line.split()[0] for line in sh("ip", "netns").splitlines())),

@@ -27,14 +27,14 @@ def wait_until(description: str, probe: Callable[[], T | None], timeout_s: float
     """
     timeout_s *= SLOWNESS
     deadline_s = time.monotonic() + timeout_s
-    last: object = None
+    last_result: object = None
     while (started_s := time.monotonic()) < deadline_s:
         try:
-            last = result = probe()
+            last_result = result = probe()
             if result:
                 return result
         except RETRIED_ERRORS as error:
-            last = error
+            last_result = error
         # Many probes start a process. Pause in proportion, so that they do not starve the process under test.
         time.sleep(max(0.02, min(2 * (time.monotonic() - started_s), timeout_s / 20, SLOWNESS)))
-    raise AssertionError(f"timed out after {timeout_s:g} s waiting until {description}; last result: {last!r}")
+    raise AssertionError(f"timed out after {timeout_s:g} s waiting until {description}; last result: {last_result!r}")

@@ -17,7 +17,7 @@ from discovery.raft.storage.wal import WriteAheadLog
 from discovery.store.state import State
 from discovery.store.watches import Watch
 from discovery.wire.errors import Unavailable
-from tests.discovery.crash.tracing_disk import TracingDisk
+from tests.discovery.crash.disk.tracing_disk import TracingDisk
 
 
 def no_sync() -> None:

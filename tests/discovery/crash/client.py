@@ -19,10 +19,10 @@ import msgspec
 from discovery.wire.errors import DeadlineExceeded, Unavailable
 from discovery.wire.http.client import HttpClient
 from tests.discovery.crash import values
-from tests.discovery.crash.history import Observation, Outcome
+from tests.discovery.crash.checkers.history import Observation, Outcome
 from tests.support.web import Session
 
-UNAVAILABLE, DEADLINE = 14, 4
+UNAVAILABLE, DEADLINE_EXCEEDED = 14, 4
 
 
 class RequestFailed(Exception):
@@ -39,7 +39,7 @@ class RequestFailed(Exception):
 class Result:
     """The key's state as observed by an operation, whether the operation succeeded, and its revision."""
 
-    seen: Observation | None
+    observed: Observation | None
     succeeded: bool = True
     revision: int = 0
 
@@ -107,8 +107,8 @@ class GatewayClient:
         raw = await self.call("kv/range", body)
         keys: dict[str, Observation] = {}
         for kv in raw.get("kvs", []):
-            seen = _observation([kv])
-            keys[base64.b64decode(kv["key"]).decode()] = seen
+            observed = _observation([kv])
+            keys[base64.b64decode(kv["key"]).decode()] = observed
         return keys, _revision(raw)
 
     async def grant(self, ttl_s: int) -> int:
@@ -157,7 +157,7 @@ def _decode_response(status: int, raw: bytes) -> Any:
     if status == 200:
         return body
     code = body.get("code") if isinstance(body, dict) else None
-    is_invalid = code not in (UNAVAILABLE, DEADLINE)
+    is_invalid = code not in (UNAVAILABLE, DEADLINE_EXCEEDED)
     raise RequestFailed(
         "refused" if code == UNAVAILABLE else "unknown", f"{status}: {raw[:200]!r}", is_invalid=is_invalid
     )

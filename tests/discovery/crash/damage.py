@@ -43,15 +43,15 @@ class ConsistencyError(AssertionError):
 class FailingDisk(DiskIO):
     """A real disk that fails its `fail_at`-th modifying operation. With `is_permanent`, all later ones fail too."""
 
-    def __init__(self, at: int, error: int, *, is_permanent: bool) -> None:
-        self._remaining = at
+    def __init__(self, fail_at: int, error: int, *, is_permanent: bool) -> None:
+        self._operations_left = fail_at
         self._error = error
         self._is_permanent = is_permanent
         self.has_failed = False
 
     def _maybe_fail(self) -> None:
-        self._remaining -= 1
-        if self._remaining == 0 or (self._remaining < 0 and self._is_permanent):
+        self._operations_left -= 1
+        if self._operations_left == 0 or (self._operations_left < 0 and self._is_permanent):
             self.has_failed = True
             raise OSError(self._error, os.strerror(self._error))
 
@@ -61,7 +61,7 @@ class FailingDisk(DiskIO):
         return super().open(path, flags)
 
     def write(self, fd: int, raw: bytes | memoryview, offset: int) -> int:
-        if self._remaining == 1 and len(raw) > 1:
+        if self._operations_left == 1 and len(raw) > 1:
             super().write(fd, raw[: len(raw) // 2], offset)  # A full disk performs a partial write.
         self._maybe_fail()
         return super().write(fd, raw, offset)
@@ -111,13 +111,15 @@ class DamageRig:
         self.directory = cluster.directory / VICTIM
         self._backup = cluster.directory / "copy"
         self.counts: Counter[str] = Counter()
-        self._written = 0
+        self._write_count = 0
 
     async def write(self, count: int) -> None:
         leader = await self.cluster.wait_all_voting()
         for _ in range(count):
-            self._written += 1
-            await leader.propose(PutRequest(key=b"k%d" % (self._written % 25), value=b"v%d" % self._written * 5))
+            self._write_count += 1
+            await leader.propose(
+                PutRequest(key=b"k%d" % (self._write_count % 25), value=b"v%d" % self._write_count * 5)
+            )
 
     async def fill(self) -> None:
         """Give the victim a snapshot followed by log entries, and back up its files."""
@@ -199,7 +201,7 @@ class DamageRig:
             return False
         return True
 
-    async def check_disk_error(self, at: int, error: int, *, is_permanent: bool) -> bool:
+    async def check_disk_error(self, fail_at: int, error: int, *, is_permanent: bool) -> bool:
         """Write while the disk fails its `fail_at`-th operation. Return whether that operation was reached."""
         self.restore()
         disk = FailingDisk(10**9, error, is_permanent=is_permanent)
@@ -207,30 +209,34 @@ class DamageRig:
         victim = self.cluster.start(VICTIM, disk=disk)
         await self.assert_converged()
         victim.snapshotter.limits = SnapshotLimits(4, 2**30, 5)
-        disk._remaining = at
-        acknowledged, refused = [], []
+        disk._operations_left = fail_at
+        acknowledged_writes, refused_writes = [], []
         for number in range(WRITES_PER_DISK_ERROR):
             key = b"refuse/%d" % number
-            value = b"%d/%d/%d" % (at, error, self.rng.getrandbits(60))
+            value = b"%d/%d/%d" % (fail_at, error, self.rng.getrandbits(60))
             try:
                 await victim.propose(PutRequest(key=key, value=value), 1.0)
-                acknowledged.append((key, value))
+                acknowledged_writes.append((key, value))
             except DeadlineExceeded:
                 pass
             except (ServiceError, RequestRefused):
-                refused.append((key, value))
+                refused_writes.append((key, value))
         await self.cluster.stop(VICTIM)
         leader = await self.cluster.leader()
         await leader.catch_up()
-        stored = {record.key: record.value for record in leader.state.snapshot().base}
-        stored |= {record.key: record.value for record in leader.state.snapshot().events if record.version}
-        if missing := [key for key, value in acknowledged if stored.get(key) != value]:
-            raise ConsistencyError(f"operation {at} failed with errno {error}: acknowledged keys {missing} were lost")
-        if applied := [key for key, value in refused if stored.get(key) == value]:
-            raise ConsistencyError(f"operation {at} failed with errno {error}: refused keys {applied} were written")
+        stored_values = {record.key: record.value for record in leader.state.snapshot().base}
+        stored_values |= {record.key: record.value for record in leader.state.snapshot().events if record.version}
+        if lost_keys := [key for key, value in acknowledged_writes if stored_values.get(key) != value]:
+            raise ConsistencyError(
+                f"operation {fail_at} failed with errno {error}: acknowledged keys {lost_keys} were lost"
+            )
+        if applied_keys := [key for key, value in refused_writes if stored_values.get(key) == value]:
+            raise ConsistencyError(
+                f"operation {fail_at} failed with errno {error}: refused keys {applied_keys} were written"
+            )
         if not await self._try_start(DISK):
             raise ConsistencyError(
-                f"operation {at} failed with errno {error}: the member did not recover: {self.cluster.errors}"
+                f"operation {fail_at} failed with errno {error}: the member did not recover: {self.cluster.errors}"
             )
         await self.cluster.stop(VICTIM)
         self.back_up()
@@ -241,7 +247,7 @@ def _last_segment(directory: Path) -> Path:
     return max(directory.glob("journal-*"))
 
 
-def tears(directory: Path) -> list[int]:
+def torn_lengths(directory: Path) -> list[int]:
     """Return every file length that truncates one of the last three log records."""
     raw = _last_segment(directory).read_bytes()
     ends = [frames.HEADER_BYTES, *(record.end for record in frames.decode_all(raw, "log", may_be_torn=True))]
@@ -273,7 +279,7 @@ def _sample(population: list[int], count: int, rng: random.Random) -> list[int]:
     return population if not count or count >= len(population) else sorted(rng.sample(population, count))
 
 
-async def run(work_dir: Path, seed: int, *, flips: int, tears_count: int, disk_errors: int) -> Counter[str]:
+async def run(work_dir: Path, seed: int, *, flips: int, truncations: int, disk_errors: int) -> Counter[str]:
     """Run all fault cases and count the outcomes. For `truncations` and `disk_errors`, 0 means every case.
 
     Raises:
@@ -283,7 +289,7 @@ async def run(work_dir: Path, seed: int, *, flips: int, tears_count: int, disk_e
     async with members(work_dir) as cluster:
         rig = DamageRig(cluster, rng)
         await rig.fill()
-        for position in _sample(tears(rig.directory), tears_count, rng):
+        for position in _sample(torn_lengths(rig.directory), truncations, rng):
             await rig.check_recovery(f"torn at {position}", tear(position))
         for name in rig.files():
             if (rig._backup / name).exists():
@@ -294,8 +300,8 @@ async def run(work_dir: Path, seed: int, *, flips: int, tears_count: int, disk_e
                 await rig.check_recovery(f"unreadable {name}", lambda directory: None, UnreadableFileDisk(name))
         for _ in range(flips):
             name = rng.choice(rig.files())
-            size = len((rig._backup / name).read_bytes().rstrip(b"\0")) + 64
-            bit = rng.randrange(8 * min(size, (rig._backup / name).stat().st_size))
+            size_bytes = len((rig._backup / name).read_bytes().rstrip(b"\0")) + 64
+            bit = rng.randrange(8 * min(size_bytes, (rig._backup / name).stat().st_size))
             await rig.check_recovery(f"bit {bit} of {name}", flip(name, bit))
         for error, is_permanent in ((errno.ENOSPC, True), (errno.ENOSPC, False), (errno.EIO, True), (errno.EIO, False)):
             for position in _sample(list(range(1, 41)), disk_errors, rng):
@@ -316,7 +322,7 @@ def main() -> int:
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="damage-") as work_dir:
         counts = asyncio.run(
-            run(Path(work_dir), args.seed, flips=args.flips, tears_count=args.tears, disk_errors=args.disk_errors)
+            run(Path(work_dir), args.seed, flips=args.flips, truncations=args.tears, disk_errors=args.disk_errors)
         )
     print(f"passed: {dict(counts)}")
     return 0

@@ -51,8 +51,8 @@ class Faults:
 
     async def wait_for_leader(self, *members: Member) -> None:
         """Wait briefly for one of these members to become leader. The faults may have made that impossible."""
-        deadline = time.monotonic() + ELECTION_TIMEOUT_S
-        while time.monotonic() < deadline:
+        deadline_s = time.monotonic() + ELECTION_TIMEOUT_S
+        while time.monotonic() < deadline_s:
             for member in members:
                 if await self._is_leader(member):
                     self.events.append(f"{member.name} is the leader")
@@ -69,19 +69,19 @@ class Faults:
         `power_cut_rate` is the probability of a power cut, and `mid_io_rate` the probability that a member is killed
         during disk I/O.
         """
-        cut = random.Random(self.rng.random()) if self.rng.random() < power_cut_rate else None
+        power_cut_rng = random.Random(self.rng.random()) if self.rng.random() < power_cut_rate else None
         is_total = self.rng.random() < 0.5
-        armed = [member for member in members if self.rng.random() < mid_io_rate and member.has_power_cuts]
-        for member in armed:
+        armed_members = [member for member in members if self.rng.random() < mid_io_rate and member.has_power_cuts]
+        for member in armed_members:
             member.arm_crash()
-        if armed:
+        if armed_members:
             await self.wait(0.0, 0.1)
         for member in members:
             member.pause()
         for member in members:
-            member.kill(cut, is_total=is_total)
-        names = ",".join(member.name + "!" * (member in armed) for member in members)
-        self.events.append(f"{'power' if cut and members[0].has_power_cuts else 'kill'} {names}")
+            member.kill(power_cut_rng, is_total=is_total)
+        names = ",".join(member.name + "!" * (member in armed_members) for member in members)
+        self.events.append(f"{'power' if power_cut_rng and members[0].has_power_cuts else 'kill'} {names}")
 
     async def drop_packets(self, source: Member, target: Member, fraction: float = 1.0) -> None:
         await self._network.drop_packets(source.name, target.name, fraction)
@@ -118,14 +118,14 @@ async def late_leader(faults: Faults) -> None:
 
     The followers alone must have every acknowledged write. This exposes a member that acknowledges before syncing.
     """
-    first = await faults.leader()
-    for member in faults.others(first):
-        member.slow()
+    old_leader = await faults.leader()
+    for member in faults.others(old_leader):
+        member.slow_down_disk()
     await faults.wait(0.2, 0.6)
     await faults.kill(*faults.members, power_cut_rate=0.9, mid_io_rate=0.2)
-    for member in faults.rng.sample(faults.others(first), 2):
+    for member in faults.rng.sample(faults.others(old_leader), 2):
         member.start()
-    await faults.wait_for_leader(*faults.others(first))
+    await faults.wait_for_leader(*faults.others(old_leader))
 
 
 async def kill_during_recovery(faults: Faults) -> None:
@@ -143,18 +143,18 @@ async def kill_during_recovery(faults: Faults) -> None:
 
 async def fall_behind(faults: Faults) -> None:
     """Keep a member down until the others have compacted, then disrupt its snapshot transfer."""
-    lagging = faults.rng.choice(faults.members)
-    await faults.kill(lagging)
+    lagging_member = faults.rng.choice(faults.members)
+    await faults.kill(lagging_member)
     await faults.wait(0.8, 1.6)
-    lagging.start()
+    lagging_member.start()
     await faults.wait(0.3, 1.0)
     disruption = faults.rng.choice(["receiver", "sender", "link", "nothing"])
     if disruption == "receiver":
-        await faults.kill(lagging)
+        await faults.kill(lagging_member)
     elif disruption == "sender":
         await faults.kill(await faults.leader())
     elif disruption == "link":
-        await faults.drop_packets(await faults.leader(), lagging)
+        await faults.drop_packets(await faults.leader(), lagging_member)
         await faults.wait(0.2, 0.8)
 
 
@@ -225,12 +225,12 @@ async def kill_in_partition(faults: Faults) -> None:
 
 async def pause_and_kill(faults: Faults) -> None:
     """Pause the leader long enough for an election, kill another member, and resume the old leader."""
-    first = await faults.leader()
-    first.pause()
-    faults.events.append(f"stop {first.name}")
+    old_leader = await faults.leader()
+    old_leader.pause()
+    faults.events.append(f"stop {old_leader.name}")
     await faults.wait(0.6, 1.8)
-    await faults.kill(faults.rng.choice(faults.others(first)))
-    first.resume()
+    await faults.kill(faults.rng.choice(faults.others(old_leader)))
+    old_leader.resume()
     await faults.wait(0.0, 0.5)
 
 

@@ -35,7 +35,7 @@ SAMPLES = 150
 # The attacker, which runs in its own process
 
 
-async def _noise(address: tuple[str, int], end_s: float) -> int:
+async def _send_noise(address: tuple[str, int], end_s: float) -> int:
     count = 0
     rng = random.Random(1)
     while time.monotonic() < end_s:
@@ -51,7 +51,7 @@ async def _noise(address: tuple[str, int], end_s: float) -> int:
     return count
 
 
-async def _scan(address: tuple[str, int], end_s: float) -> int:
+async def _scan_ports(address: tuple[str, int], end_s: float) -> int:
     """Return the number of open ports other than the Raft port."""
     open_ports = 0
     for port in range(1, 12_000):
@@ -62,10 +62,10 @@ async def _scan(address: tuple[str, int], end_s: float) -> int:
     return open_ports
 
 
-async def _idle(address: tuple[str, int], end_s: float, count: int) -> int:
+async def _hold_idle_connections(address: tuple[str, int], end_s: float, count: int) -> int:
     """Hold `count` connections, half of them mid-handshake, and keep replacing the oldest."""
     connections: list[socket.socket] = []
-    opened = 0
+    opened_count = 0
     while time.monotonic() < end_s:
         if len(connections) >= count:
             connections.pop(0).close()
@@ -74,14 +74,14 @@ async def _idle(address: tuple[str, int], end_s: float, count: int) -> int:
         sock.setblocking(False)
         sock.connect_ex(address)
         connections.append(sock)
-        opened += 1
-        if opened % 2:
+        opened_count += 1
+        if opened_count % 2:
             await asyncio.sleep(0)
             with contextlib.suppress(OSError):
                 sock.send(b"\x16\x03\x01\x02\x00\x01")
-        if opened > count:
+        if opened_count > count:
             await asyncio.sleep(0.002)
-    return opened
+    return opened_count
 
 
 def _context(work_dir: Path, name: str) -> ssl.SSLContext:
@@ -108,7 +108,7 @@ async def _exchange(address: tuple[str, int], context: ssl.SSLContext, raw: byte
         return b""
 
 
-async def _oversized(address: tuple[str, int], end_s: float, work_dir: Path) -> int:
+async def _send_oversized(address: tuple[str, int], end_s: float, work_dir: Path) -> int:
     """Send oversized TLS records. With a valid member certificate, also send frames that declare 4 GiB."""
     count = 0
     while time.monotonic() < end_s:
@@ -122,7 +122,7 @@ async def _oversized(address: tuple[str, int], end_s: float, work_dir: Path) -> 
     return count
 
 
-async def _certificates(address: tuple[str, int], end_s: float, work_dir: Path) -> int:
+async def _present_bad_certificates(address: tuple[str, int], end_s: float, work_dir: Path) -> int:
     """Return how many connections with an unacceptable certificate received a response."""
     responses = 0
     while time.monotonic() < end_s:
@@ -132,26 +132,26 @@ async def _certificates(address: tuple[str, int], end_s: float, work_dir: Path) 
     return responses
 
 
-async def attack(kind: str, address: tuple[str, int], seconds: float, work_dir: Path, idle: int) -> int:
-    end_s = time.monotonic() + seconds
+async def attack(kind: str, address: tuple[str, int], duration_s: float, work_dir: Path, idle_count: int) -> int:
+    end_s = time.monotonic() + duration_s
     if kind == "noise":
-        return await _noise(address, end_s)
+        return await _send_noise(address, end_s)
     if kind == "scan":
-        return await _scan(address, end_s)
+        return await _scan_ports(address, end_s)
     if kind == "idle":
-        return await _idle(address, end_s, idle)
-    return await (_oversized if kind == "oversized" else _certificates)(address, end_s, work_dir)
+        return await _hold_idle_connections(address, end_s, idle_count)
+    return await (_send_oversized if kind == "oversized" else _present_bad_certificates)(address, end_s, work_dir)
 
 
 # The driver
 
 
-def _make_certificates(work_dir: Path, authority: Authority) -> None:
-    long_ago = datetime.now(UTC) - timedelta(days=30)
+def _write_certificates(work_dir: Path, authority: Authority) -> None:
+    month_ago = datetime.now(UTC) - timedelta(days=30)
     for name, raw in (
         ("z", authority.issue_member("z")),
         ("other", Authority.create().issue_member("a")),
-        ("expired", authority.issue_member("a", days=1, not_before=long_ago)),
+        ("expired", authority.issue_member("a", days=1, not_before=month_ago)),
         ("role", authority.issue_client("a")),
     ):
         (work_dir / f"{name}.pem").write_bytes(raw)
@@ -174,34 +174,34 @@ def _memory_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-async def run(seconds: float, idle: int, kinds: Sequence[str] = ATTACKS) -> list[str]:
+async def run(duration_s: float, idle_count: int, kinds: Sequence[str] = ATTACKS) -> list[str]:
     """Run each attack in turn and return one summary line for each."""
     lines = []
     async with rounds.running_cluster(DaemonTarget(sync_s=0.0, compact_entries=20_000)) as cluster:
         tls = cluster.work_dir / "tls"
         assert cluster.authority is not None
-        _make_certificates(tls, cluster.authority)
+        _write_certificates(tls, cluster.authority)
         victim = cluster.members[0]
         for kind in kinds:
-            before_s, memory = await _latency_s(cluster), _memory_bytes(victim.pid)
+            before_s, baseline_bytes = await _latency_s(cluster), _memory_bytes(victim.pid)
             keys_before, _ = await cluster.stores["a"].range("t")
             process = await asyncio.create_subprocess_exec(
                 *cluster.network.inside("b", sys.executable, "-m", MODULE, "--attack", kind, "--work-dir", str(tls)),
-                "--address", cluster.network.address("a"), "--seconds", str(seconds), "--idle", str(idle),
+                "--address", cluster.network.address("a"), "--seconds", str(duration_s), "--idle", str(idle_count),
                 stdout=asyncio.subprocess.PIPE, env=environment(), cwd=ROOT,
             )  # fmt: skip
             async with asyncio.TaskGroup() as group:
                 attacker = group.create_task(process.communicate())
-                await asyncio.sleep(min(2.0, seconds / 3))
+                await asyncio.sleep(min(2.0, duration_s / 3))
                 samples_s: list[float] = []
                 growth_bytes = 0
                 while not samples_s or not attacker.done():
                     samples_s.append(await _latency_s(cluster))
-                    growth_bytes = max(growth_bytes, _memory_bytes(victim.pid) - memory)
+                    growth_bytes = max(growth_bytes, _memory_bytes(victim.pid) - baseline_bytes)
             output, _ = await attacker
             count, during_s = int(output), statistics.median(samples_s)
             lines.append(
-                f"{kind}: {count}; write and read latency {before_s * 1000:.1f} ms before, {during_s * 1000:.1f} ms during "
+                f"{kind}: {count}; latency {before_s * 1000:.1f} ms before, {during_s * 1000:.1f} ms during "
                 f"({during_s / before_s:.2f}x, at worst {max(samples_s) / before_s:.2f}x in {len(samples_s)} samples); "
                 f"memory {growth_bytes / 2**20:+.1f} MiB"
             )

@@ -14,8 +14,8 @@ from collections import Counter
 from pathlib import Path
 
 from tests.discovery.crash.client import GatewayClient, RequestFailed
+from tests.discovery.crash.disk.powercut import DiskModel
 from tests.discovery.crash.network import Network
-from tests.discovery.crash.powercut import DiskModel
 from tests.discovery.crash.targets import ROOT, Target, environment, socket, state_directory, trace_path
 
 LOG_EVENTS = {
@@ -48,9 +48,9 @@ class Member:
         self.problems: list[str] = []
         self.starts = 0
         self._is_crash_armed = False
-        self.cuts = 0
-        self.log_lines: Counter[str] = Counter()
-        self._log_read = 0
+        self.power_cuts = 0
+        self.log_events: Counter[str] = Counter()
+        self._log_offset = 0
 
     @property
     def socket(self) -> Path:
@@ -102,7 +102,7 @@ class Member:
                 self.disk_model.reconcile()
             else:
                 self.disk_model.cut(power_cut, is_total=is_total)
-                self.cuts += 1
+                self.power_cuts += 1
 
     def arm_crash(self) -> None:
         """Arrange for the process to crash during one of its next disk operations, if supported. Call `kill` next."""
@@ -110,7 +110,7 @@ class Member:
             self._is_crash_armed = True
             os.kill(self._process.pid, signal.SIGUSR1)
 
-    def slow(self) -> None:
+    def slow_down_disk(self) -> None:
         """Slow down the disk until the next restart."""
         if self._process is not None and self._target.is_traced:
             os.kill(self._process.pid, signal.SIGUSR2)
@@ -137,11 +137,11 @@ class Member:
     def read_log(self) -> list[str]:
         """Count the events logged since the last call, and return any error lines."""
         with self.log.open("rb") as file:
-            file.seek(self._log_read)
+            file.seek(self._log_offset)
             raw = file.read()
-        self._log_read += len(raw)
+        self._log_offset += len(raw)
         lines = raw.decode(errors="replace").splitlines()
-        self.log_lines.update(
+        self.log_events.update(
             event for line in lines for event, pattern in LOG_EVENTS.items() if re.search(pattern, line)
         )
         return [f"{self.name} logged: {line}" for line in lines if re.search(ERROR_PATTERN, line)]
@@ -152,13 +152,13 @@ class Member:
 
     async def wait_ready(self) -> bool:
         """Wait until the member serves linearizable reads. If it exits, record the problem and restart it."""
-        deadline = time.monotonic() + READY_TIMEOUT_S
-        starts = self.starts
+        deadline_s = time.monotonic() + READY_TIMEOUT_S
+        initial_starts = self.starts
         store = GatewayClient(self.socket, timeout_s=5.0)
         try:
-            while time.monotonic() < deadline:
+            while time.monotonic() < deadline_s:
                 self._check_exited()
-                if self._process is None and self.starts >= starts + STARTS_MAX:
+                if self._process is None and self.starts >= initial_starts + STARTS_MAX:
                     return False
                 if self._process is None:
                     self.start()

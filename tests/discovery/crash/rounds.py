@@ -29,16 +29,16 @@ from pathlib import Path
 from typing import TypeVar
 
 from tests.discovery.crash import faults
+from tests.discovery.crash.checkers.history import Observation, Operation, save
+from tests.discovery.crash.checkers.lease_holders import LeaseHolder
+from tests.discovery.crash.checkers.linearizable import Undecided, check
+from tests.discovery.crash.checkers.revisions import check_revisions
+from tests.discovery.crash.checkers.watchers import Change, Watcher, changes_between, differences
 from tests.discovery.crash.client import GatewayClient, RequestFailed
 from tests.discovery.crash.faults import Faults
-from tests.discovery.crash.history import Observation, Operation, save
-from tests.discovery.crash.lease_holders import LeaseHolder
-from tests.discovery.crash.linearizable import Undecided, check
 from tests.discovery.crash.members import Member
 from tests.discovery.crash.network import Network, network
-from tests.discovery.crash.revisions import check_revisions
 from tests.discovery.crash.targets import Target
-from tests.discovery.crash.watchers import Change, Watcher, changes_between, differences
 from tests.discovery.crash.workload import Ledger, Workload
 
 T = TypeVar("T")
@@ -54,22 +54,22 @@ class Verdict:
     """The failures found in one or more rounds."""
 
     violations: list[str] = field(default_factory=list)
-    lost: list[str] = field(default_factory=list)
+    lost_writes: list[str] = field(default_factory=list)
     recovery_failures: list[str] = field(default_factory=list)
 
     @property
     def passed(self) -> bool:
-        return not (self.violations or self.lost or self.recovery_failures)
+        return not (self.violations or self.lost_writes or self.recovery_failures)
 
     def add(self, other: Verdict) -> None:
         self.violations += other.violations
-        self.lost += other.lost
+        self.lost_writes += other.lost_writes
         self.recovery_failures += other.recovery_failures
 
     def lines(self) -> list[str]:
         return [
             *(f"VIOLATION: {text}" for text in self.violations),
-            *(f"LOST: {text} was acknowledged" for text in self.lost),
+            *(f"LOST: {text} was acknowledged" for text in self.lost_writes),
             *(f"NOT RECOVERED: {text}" for text in self.recovery_failures),
         ]
 
@@ -85,27 +85,27 @@ class Cluster:
         self.members = [Member(target, work_dir, net, name) for name in net.members]
         self.stores = {member.name: GatewayClient(member.socket) for member in self.members}
         self.ledger = Ledger()
-        self.deleted: set[str] = set()
+        self.deleted_keys: set[str] = set()
 
     async def wait_ready(self) -> bool:
         """Wait until all members are ready. Return `False` as soon as one fails to recover."""
-        waiting = [asyncio.ensure_future(member.wait_ready()) for member in self.members]
+        ready_tasks = [asyncio.ensure_future(member.wait_ready()) for member in self.members]
         try:
-            for readiness in asyncio.as_completed(waiting):
+            for readiness in asyncio.as_completed(ready_tasks):
                 if not await readiness:
                     return False
             return True
         finally:
-            for task in waiting:
+            for task in ready_tasks:
                 task.cancel()
-            await asyncio.gather(*waiting, return_exceptions=True)
+            await asyncio.gather(*ready_tasks, return_exceptions=True)
 
     async def delete_round(self, number: int) -> None:
         """Delete the keys written by a round, and record the deletion."""
         prefix = f"w/{number:06}/"
-        for text in (prefix, f"r/{number:06}/"):
-            await self._retry(partial(GatewayClient.delete_prefix, prefix=text))
-        self.deleted |= {key for key in self.ledger.acknowledged if key.startswith(prefix)}
+        for key_prefix in (prefix, f"r/{number:06}/"):
+            await self._retry(partial(GatewayClient.delete_prefix, prefix=key_prefix))
+        self.deleted_keys |= {key for key in self.ledger.acknowledged if key.startswith(prefix)}
         self.ledger.forget(prefix)
 
     async def revision(self) -> int:
@@ -118,10 +118,10 @@ class Cluster:
 
     async def read_converged(self, prefix: str) -> dict[str, tuple[dict[str, Observation], int]]:
         """Read a prefix from each member's local state, once all have reached the same revision."""
-        deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
+        deadline_s = time.monotonic() + CONVERGENCE_TIMEOUT_S
         while True:
             copies = {name: await self._read_local(store, prefix) for name, store in self.stores.items()}
-            if len({revision for _, revision in copies.values()}) == 1 or time.monotonic() > deadline:
+            if len({revision for _, revision in copies.values()}) == 1 or time.monotonic() > deadline_s:
                 return copies
             await asyncio.sleep(0.05)
 
@@ -172,7 +172,7 @@ class Round:
         self.watchers: list[Watcher] = []
         self.holders: list[LeaseHolder] = []
 
-    async def _watch(self, tasks: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
+    async def _start_watchers_and_holders(self, tasks: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
         """Start the watchers and, in about a third of the rounds, the lease holders."""
         if not self._cluster.has_watches:
             return []
@@ -190,16 +190,16 @@ class Round:
         for member in self._cluster.members:
             member.problems.clear()
         async with asyncio.TaskGroup() as tasks:
-            watching = await self._watch(tasks)
+            watcher_tasks = await self._start_watchers_and_holders(tasks)
             verdict = await self._run(tasks)
-            for task in watching:
+            for task in watcher_tasks:
                 task.cancel()
         verdict.violations += [f"lease: {text}" for holder in self.holders for text in holder.violations]
         return verdict
 
     async def _run(self, outer_tasks: asyncio.TaskGroup) -> Verdict:
         async with asyncio.TaskGroup() as tasks:
-            working = tasks.create_task(self.workload.run())
+            workload_task = tasks.create_task(self.workload.run())
             await self.faults.wait(0.1, 0.5)
             await faults.SCENARIOS[self.scenario][0](self.faults)
             await self.faults.wait(0.1, 0.5)
@@ -212,7 +212,7 @@ class Round:
                 holder.stop()
                 outer_tasks.create_task(holder.wait_for_expiry())
             self.workload.stop()
-            await working
+            await workload_task
         verdict = Verdict(
             recovery_failures=[problem for member in self._cluster.members for problem in member.problems]
         )
@@ -232,10 +232,10 @@ class Round:
         verdict.violations += await self._compare_watches()
         copies = await self._cluster.read_converged("w/")
         for name, (keys, _) in copies.items():
-            verdict.lost += [f"{key} (not on {name})" for key in self._cluster.ledger.lost(keys)]
+            verdict.lost_writes += [f"{key} (not on {name})" for key in self._cluster.ledger.lost_keys(keys)]
             verdict.violations += [f"on {name}: {text}" for text in self._cluster.ledger.violations(keys)]
-            reappeared = sorted(keys.keys() & self._cluster.deleted)
-            verdict.violations += [f"on {name}: {key} reappeared after its deletion" for key in reappeared]
+            reappeared_keys = sorted(keys.keys() & self._cluster.deleted_keys)
+            verdict.violations += [f"on {name}: {key} reappeared after its deletion" for key in reappeared_keys]
         if len({repr(sorted(keys.items())) for keys, _ in copies.values()}) > 1:
             verdict.violations.append(f"members differ: {_differences(copies)}")
         if self.number >= RETAINED_ROUNDS:
@@ -244,7 +244,7 @@ class Round:
     async def _compare_watches(self) -> list[str]:
         if not self.watchers:
             return []
-        first, last = self.watchers[0].first, await self._cluster.revision()
+        first, last = self.watchers[0].first_revision, await self._cluster.revision()
         for watcher in self.watchers:
             await watcher.wait_for_revision(last)
         expected = await self._cluster.changes(first, last)
@@ -258,21 +258,21 @@ class Report:
     verdict: Verdict = field(default_factory=Verdict)
     counts: Counter[str] = field(default_factory=Counter)
     log_events: Counter[str] = field(default_factory=Counter)
-    failed: list[int] = field(default_factory=list)
-    slowest_s: float = 0.0
+    failed_rounds: list[int] = field(default_factory=list)
+    slowest_recovery_s: float = 0.0
 
     def summary(self) -> str:
         count = self.counts
         return (
             f"{count['rounds']} rounds: {count['ok']} operations succeeded, {count['unknown']} unknown, "
             f"{count['refused']} refused; {count['starts']} starts, {count['cuts']} power cuts that undid "
-            f"{count['undone']} steps; slowest recovery {self.slowest_s:.1f} s\n"
+            f"{count['undone']} steps; slowest recovery {self.slowest_recovery_s:.1f} s\n"
             f"{count['watched']} changes watched, {count['lease renewals']} lease renewals\n"
             + "".join(f"{number} {event}, " for event, number in self.log_events.items()).rstrip(", ")
             + "\n"
-            f"violations {len(self.verdict.violations)}, acknowledged writes lost {len(self.verdict.lost)}, "
+            f"violations {len(self.verdict.violations)}, acknowledged writes lost {len(self.verdict.lost_writes)}, "
             f"recovery failures {len(self.verdict.recovery_failures)}"
-            + (f"; failed rounds: {self.failed}" if self.failed else "")
+            + (f"; failed rounds: {self.failed_rounds}" if self.failed_rounds else "")
         )
 
 
@@ -293,7 +293,7 @@ async def run(
     If `scenario` is set, every round uses it. `report` is updated after each round and returned.
     """
     number = first
-    while number < first + rounds and len(report.failed) < stop_at:
+    while number < first + rounds and len(report.failed_rounds) < stop_at:
         async with running_cluster(target) as cluster:
             try:
                 passed = True
@@ -314,7 +314,7 @@ async def _run_round(cluster: Cluster, round: Round, report: Report, out: Path) 
     report.counts["rounds"] += 1
     report.counts["watched"] += sum(len(watcher.received) for watcher in round.watchers)
     report.counts["lease renewals"] += sum(holder.renewals for holder in round.holders)
-    report.slowest_s = max(report.slowest_s, round.recovery_s)
+    report.slowest_recovery_s = max(report.slowest_recovery_s, round.recovery_s)
     report.verdict.add(verdict)
     print(
         f"round {round.number:4} {round.scenario:<17} {outcomes['ok']:5} ok {outcomes['unknown']:3} unknown "
@@ -324,9 +324,11 @@ async def _run_round(cluster: Cluster, round: Round, report: Report, out: Path) 
         flush=True,
     )
     if not verdict.passed:
-        report.failed.append(round.number)
-        saved = _save_failure(cluster, round.workload.history, verdict, out)
-        print("\n".join(["  " + line for line in verdict.lines()[:12]] + [f"  details saved in {saved}"]), flush=True)
+        report.failed_rounds.append(round.number)
+        saved_dir = _save_failure(cluster, round.workload.history, verdict, out)
+        print(
+            "\n".join(["  " + line for line in verdict.lines()[:12]] + [f"  details saved in {saved_dir}"]), flush=True
+        )
     return verdict.passed
 
 
@@ -342,14 +344,13 @@ def _save_failure(cluster: Cluster, history: list[Operation], verdict: Verdict, 
 
 def _add_member_counts(cluster: Cluster, report: Report) -> None:
     for member in cluster.members:
-        report.counts.update(starts=member.starts, cuts=member.cuts, undone=member.disk_model.lost_steps)
-        report.log_events.update(member.log_lines)
+        report.counts.update(starts=member.starts, cuts=member.power_cuts, undone=member.disk_model.lost_steps)
+        report.log_events.update(member.log_events)
 
 
 def _differences(copies: dict[str, tuple[dict[str, Observation], int]]) -> str:
-    everything = set.union(*({*keys.items()} for keys, _ in copies.values()))
+    all_items = set.union(*({*keys.items()} for keys, _ in copies.values()))
     missing = {
-        name: (revision, sorted(everything - {*keys.items()}, key=repr)[:5])
-        for name, (keys, revision) in copies.items()
+        name: (revision, sorted(all_items - {*keys.items()}, key=repr)[:5]) for name, (keys, revision) in copies.items()
     }
     return f"revision and missing keys by member: {missing}"

@@ -8,7 +8,7 @@ from tests.discovery.crash import damage
 
 
 async def test_corrupt_files_and_failing_disks_never_produce_wrong_data(tmp_path: Path) -> None:
-    counts = await damage.run(tmp_path, seed=1, flips=8, tears_count=5, disk_errors=2)
+    counts = await damage.run(tmp_path, seed=1, flips=8, truncations=5, disk_errors=2)
     assert counts["recovered"] > 0
     assert counts["rebuilt"] > 0
     assert counts["new incarnation"] > 0

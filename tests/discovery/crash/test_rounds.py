@@ -16,8 +16,8 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 async def test_stock_pysyncobj_fails_the_crash_test(tmp_path: Path) -> None:
     report = await rounds.run(StockTarget(), 40, 1, tmp_path, Report(), stop_at=1, scenario="kill all")
-    assert report.verdict.lost or report.verdict.violations, report.summary()
-    assert (tmp_path / f"seed-1-round-{report.failed[0]}" / "history.jsonl").exists()
+    assert report.verdict.lost_writes or report.verdict.violations, report.summary()
+    assert (tmp_path / f"seed-1-round-{report.failed_rounds[0]}" / "history.jsonl").exists()
 
 
 async def test_cluster_stays_consistent_and_recovers_from_faults(tmp_path: Path) -> None:

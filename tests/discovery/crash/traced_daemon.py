@@ -19,7 +19,7 @@ from discovery.raft import member
 from discovery.raft.storage import disk
 from discovery.raft.transport import snapshot_transfer
 from tests.discovery.crash import bugs
-from tests.discovery.crash.tracing_disk import TracingDisk
+from tests.discovery.crash.disk.tracing_disk import TracingDisk
 
 CHUNK_BYTES = 8 * 1024
 """Small enough that a snapshot needs many messages."""
@@ -43,7 +43,7 @@ def main() -> int:
     disk.DISK.__class__ = TracingDisk
     TracingDisk.__init__(disk.DISK, args.trace, args.sync_s)  # type: ignore[arg-type]
     signal.signal(signal.SIGUSR1, lambda *_: disk.DISK.arm_crash())  # type: ignore[attr-defined]
-    signal.signal(signal.SIGUSR2, lambda *_: disk.DISK.slow())  # type: ignore[attr-defined]
+    signal.signal(signal.SIGUSR2, lambda *_: disk.DISK.slow_down())  # type: ignore[attr-defined]
     if args.bug:
         bugs.BUGS[args.bug]()
     return daemon.main(args.flags)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import hashlib
 
 
-def encode(name: str, size: int = 0) -> bytes:
-    """Return the value for a name, padded to `size` bytes."""
-    head = f"{name}:{size}:".encode()
-    missing = size - len(head)
-    if missing <= 0:
+def encode(name: str, size_bytes: int = 0) -> bytes:
+    """Return the value for a name, padded to `size_bytes`."""
+    head = f"{name}:{size_bytes}:".encode()
+    padding_bytes = size_bytes - len(head)
+    if padding_bytes <= 0:
         return head
     block = hashlib.sha256(head).digest() * 8
-    return head + (block * (missing // len(block) + 1))[:missing]
+    return head + (block * (padding_bytes // len(block) + 1))[:padding_bytes]
 
 
 def decode(raw: bytes) -> str:

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.discovery.crash import values
+from tests.discovery.crash.checkers.history import Kind, Observation, Operation, Outcome
 from tests.discovery.crash.client import GatewayClient, RequestFailed, Result
-from tests.discovery.crash.history import Kind, Observation, Operation, Outcome
 
 REGISTERS = 5
-BIG_BYTES = 24 * 1024
+LARGE_VALUE_BYTES = 24 * 1024
 
 
 @dataclass
@@ -36,17 +36,19 @@ class Ledger:
         for keys in (self.acknowledged, self.unknown, self.refused):
             keys.difference_update({key for key in keys if key.startswith(prefix)})
 
-    def lost(self, keys: dict[str, Observation]) -> list[str]:
+    def lost_keys(self, keys: dict[str, Observation]) -> list[str]:
         return sorted(self.acknowledged - keys.keys())
 
     def violations(self, keys: dict[str, Observation]) -> list[str]:
         """Report keys that were refused but exist, were written twice, or have the wrong value."""
         violations = [f"{key} was refused but exists" for key in sorted(self.refused & keys.keys())]
         violations += [
-            f"{key} was written once but has version {seen.version}" for key, seen in keys.items() if seen.version != 1
+            f"{key} was written once but has version {observed.version}"
+            for key, observed in keys.items()
+            if observed.version != 1
         ]
         return violations + [
-            f"{key} has the wrong value {seen.value}" for key, seen in keys.items() if seen.value != key
+            f"{key} has the wrong value {observed.value}" for key, observed in keys.items() if observed.value != key
         ]
 
 
@@ -54,14 +56,14 @@ class Workload:
     """The clients of one round. `history` is complete once `run` has returned."""
 
     def __init__(
-        self, stores: dict[str, GatewayClient], ledger: Ledger, number: int, rng: random.Random, clients: int
+        self, stores: dict[str, GatewayClient], ledger: Ledger, round_number: int, rng: random.Random, clients: int
     ) -> None:
         self._stores = stores
         self._ledger = ledger
-        self._number = number
+        self._round_number = round_number
         self._rng = rng
         self._clients = clients
-        self._last: dict[str, str | None] = {}
+        self._last_values: dict[str, str | None] = {}
         self._stopping = asyncio.Event()
         self.history: list[Operation] = []
         self.violations: list[str] = []
@@ -75,7 +77,7 @@ class Workload:
                 tasks.create_task(self._client(client, random.Random(self._rng.random())))
 
     def keys(self) -> list[str]:
-        return [f"r/{self._number:06}/{register}" for register in range(REGISTERS)]
+        return [f"r/{self._round_number:06}/{register}" for register in range(REGISTERS)]
 
     async def final_reads(self) -> None:
         """Read every register through every member after healing, retrying failed reads."""
@@ -98,9 +100,9 @@ class Workload:
             count += 1
             if rng.random() < 0.2:  # Ensures that paused and partitioned members also get requests.
                 name = rng.choice(list(self._stores))
-            unique_value = f"{self._number}.{client}.{count}"
+            unique_value = f"{self._round_number}.{client}.{count}"
             if rng.random() < 0.3:
-                outcome = await self._write_once(name, f"w/{self._number:06}/{client}-{count}", rng)
+                outcome = await self._write_once(name, f"w/{self._round_number:06}/{client}-{count}", rng)
             else:
                 kind = rng.choices(["get", "put", "cas", "delete"], [40, 30, 27, 3])[0]
                 outcome = await self._perform(client, name, kind, rng.choice(self.keys()), unique_value, rng)  # type: ignore[arg-type]
@@ -111,10 +113,10 @@ class Workload:
                 await asyncio.sleep(rng.expovariate(1 / 0.002))
 
     async def _write_once(self, name: str, key: str, rng: random.Random) -> Outcome:
-        size = BIG_BYTES if rng.random() < 0.03 else 0
+        size_bytes = LARGE_VALUE_BYTES if rng.random() < 0.03 else 0
         outcome: Outcome = "ok"
         try:
-            await self._stores[name].put(key, values.encode(key, size), wants_previous=False)
+            await self._stores[name].put(key, values.encode(key, size_bytes), wants_previous=False)
         except RequestFailed as error:
             outcome = error.outcome
         self._ledger.record(key, outcome)
@@ -127,7 +129,7 @@ class Workload:
         store = self._stores[name]
         chance = rng.random() if rng is not None else 0.0
         value = unique_value if kind in ("put", "cas") else None
-        expected = (self._last.get(key) if chance < 0.8 else "mismatch") if kind == "cas" else None
+        expected = (self._last_values.get(key) if chance < 0.8 else "mismatch") if kind == "cas" else None
         raw = values.encode(unique_value)
         calls: dict[Kind, Callable[[], Coroutine[Any, Any, Result]]] = {
             "get": lambda: store.get(key),
@@ -147,9 +149,11 @@ class Workload:
         except ValueError as error:
             self.violations.append(f"{name} returned a corrupt value for {kind} {key}: {error}")
         if outcome == "ok":
-            written = value if result.succeeded else None
-            self._last[key] = (
-                written if written is not None else (result.seen.value if result.seen and kind != "put" else None)
+            written_value = value if result.succeeded else None
+            self._last_values[key] = (
+                written_value
+                if written_value is not None
+                else (result.observed.value if result.observed and kind != "put" else None)
             )
         self.history.append(
             Operation(
@@ -162,7 +166,7 @@ class Workload:
                 value=value,
                 expected=expected,
                 succeeded=result.succeeded,
-                seen=result.seen,
+                observed=result.observed,
                 revision=result.revision,
                 member=name,
             )

@@ -264,9 +264,9 @@ async def test_client_without_a_trusted_certificate_is_rejected(api: TlsApi) -> 
     with pytest.raises(OSError):
         async with Session(tls=INSECURE_TLS).get(f"https://127.0.0.1:{api.port}/version"):
             pass
-    foreign = api.client(role="controller", authority=Authority.create())
+    foreign_client = api.client(role="controller", authority=Authority.create())
     with pytest.raises(OSError):
-        await foreign(RANGE, {"key": "AA=="})
+        await foreign_client(RANGE, {"key": "AA=="})
 
 
 async def test_renewed_certificate_is_used_for_the_next_handshake(api: TlsApi) -> None:

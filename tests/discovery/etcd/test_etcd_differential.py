@@ -79,18 +79,18 @@ class Side:
             raw = raw.replace(b"$%d" % number, id.encode())
         async with self._session.post(self.address + path, data=raw) as response:
             text = await response.text()
-            lines = [self._comparable(json.loads(line)) for line in text.splitlines() if line.startswith("{")]
+            lines = [self._normalize(json.loads(line)) for line in text.splitlines() if line.startswith("{")]
             return response.status, lines or text
 
-    def _comparable(self, reply: Any) -> Any:
+    def _normalize(self, reply: Any) -> Any:
         if isinstance(reply, list):
-            return [self._comparable(item) for item in reply]
+            return [self._normalize(item) for item in reply]
         if not isinstance(reply, dict):
             return self._leases.index(reply) if reply in self._leases else reply
         if "TTL" in reply and "ID" in reply and reply["ID"] not in self._leases:
             self._leases.append(reply["ID"])
-        skipped = ("cluster_id", "member_id", "raft_term", "hash")
-        return {key: self._comparable(value) for key, value in reply.items() if key not in skipped}
+        ignored_fields = ("cluster_id", "member_id", "raft_term", "hash")
+        return {key: self._normalize(value) for key, value in reply.items() if key not in ignored_fields}
 
     async def wait_ready(self) -> None:
         await async_wait_until(
@@ -129,7 +129,7 @@ class Side:
                     response.close()
                     return lines
                 if raw.strip():
-                    lines.append(self._comparable(json.loads(raw)["result"]))
+                    lines.append(self._normalize(json.loads(raw)["result"]))
                     has_ended |= any(event["kv"]["key"] == b64("zend") for event in lines[-1].get("events", ()))
                     pending_creates -= "created" in lines[-1]
                     if not pending_creates:
@@ -144,14 +144,14 @@ async def sides(etcd: str, tmp_path: Path) -> AsyncIterator[tuple[Side, Side]]:
         server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port,
     ):
         session = Session()
-        ours, theirs = Side(session, f"http://127.0.0.1:{port}"), Side(session, etcd)
-        await theirs.wait_ready()
-        for side in (ours, theirs):
+        gateway_side, etcd_side = Side(session, f"http://127.0.0.1:{port}"), Side(session, etcd)
+        await etcd_side.wait_ready()
+        for side in (gateway_side, etcd_side):
             await side.clear()
-        if await theirs.revision() - await ours.revision() == 1:
-            await theirs.advance(2)
-        await ours.advance(await theirs.revision() - await ours.revision())
-        yield ours, theirs
+        if await etcd_side.revision() - await gateway_side.revision() == 1:
+            await etcd_side.advance(2)
+        await gateway_side.advance(await etcd_side.revision() - await gateway_side.revision())
+        yield gateway_side, etcd_side
 
 
 def is_parse_error(reply: Any) -> bool:
@@ -176,11 +176,11 @@ async def assert_same_replies(sides: tuple[Side, Side], requests: list[Request])
     for path, body in requests:
         if not is_etcd_34() and any(text in f"{path} {body}" for text in ACCEPTED_BY_ETCD_35):
             continue
-        ours, theirs = await sides[0].post(path, body), as_etcd_34(*await sides[1].post(path, body))
-        if is_parse_error(theirs[1]):
-            assert (ours[0], ours[1][0]["code"]) == (theirs[0], 3), (path, body, ours)
+        actual, expected = await sides[0].post(path, body), as_etcd_34(*await sides[1].post(path, body))
+        if is_parse_error(expected[1]):
+            assert (actual[0], actual[1][0]["code"]) == (expected[0], 3), (path, body, actual)
         else:
-            assert ours == theirs, (path, body)
+            assert actual == expected, (path, body)
 
 
 A, B, AA, ALL = b64("a"), b64("b"), b64("aa"), "AA=="
@@ -383,9 +383,9 @@ async def follow(side: Side, streams: list[list[Any]], changes: list[Request]) -
 
 async def test_watches_match_etcd(sides: tuple[Side, Side]) -> None:
     """Lines are compared per watch, because a server may batch any number of events in a line."""
-    ours, theirs = await asyncio.gather(*(follow(side, STREAMS, WATCHED_CHANGES) for side in sides))
-    for messages, our_lines, their_lines in zip(STREAMS, ours, theirs, strict=True):
-        assert our_lines == their_lines, messages
+    gateway_streams, etcd_streams = await asyncio.gather(*(follow(side, STREAMS, WATCHED_CHANGES) for side in sides))
+    for messages, gateway_lines, etcd_lines in zip(STREAMS, gateway_streams, etcd_streams, strict=True):
+        assert gateway_lines == etcd_lines, messages
 
 
 async def test_watches_from_past_revisions_match_etcd(sides: tuple[Side, Side]) -> None:
@@ -399,8 +399,8 @@ async def test_watches_from_past_revisions_match_etcd(sides: tuple[Side, Side]) 
             create("v", start_revision="1"),
         ]
     ]
-    ours, theirs = await asyncio.gather(*(follow(side, streams, []) for side in sides))
-    assert ours == theirs
+    gateway_streams, etcd_streams = await asyncio.gather(*(follow(side, streams, []) for side in sides))
+    assert gateway_streams == etcd_streams
 
 
 def by_watch(lines: list[Json]) -> dict[str, list[Json]]:

@@ -185,8 +185,8 @@ async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, mon
                 await cluster.wait_all_voting()
             state = (await cluster.leader()).state
             await async_wait_until("the mirror catches up", lambda: agent.mirror.state.revision == state.revision)
-            everything = RangeRequest(key=b"\0", range_end=b"\0")
-            assert agent.mirror.state.read(everything) == state.read(everything)
+            all_keys = RangeRequest(key=b"\0", range_end=b"\0")
+            assert agent.mirror.state.read(all_keys) == state.read(all_keys)
             assert agent.mirror.resyncs == 1
             assert await store.lease_keep_alive(lease) == 60
             await store.lease_revoke(lease)

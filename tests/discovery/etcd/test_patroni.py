@@ -58,7 +58,7 @@ def as_user(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, **options)
 
 
-def with_own_shared_memory(command: list[str]) -> list[str]:
+def with_private_shared_memory(command: list[str]) -> list[str]:
     """Wrap a command in its own IPC namespace and /dev/shm, because a killed PostgreSQL leaks shared memory.
 
     The wrapper drops root itself. Without root, the command is returned unchanged and leaks a few bytes.
@@ -66,8 +66,8 @@ def with_own_shared_memory(command: list[str]) -> list[str]:
     if os.geteuid() != 0:
         return command
     account = pwd.getpwnam(USER)
-    drop = f"setpriv --reuid={account.pw_uid} --regid={account.pw_gid} --clear-groups"
-    script = f'mount -t tmpfs none /dev/shm && exec {drop} "$@"'
+    drop_privileges = f"setpriv --reuid={account.pw_uid} --regid={account.pw_gid} --clear-groups"
+    script = f'mount -t tmpfs none /dev/shm && exec {drop_privileges} "$@"'
     return ["unshare", "--ipc", "--mount", "sh", "-c", script, "sh", *command]
 
 
@@ -98,7 +98,7 @@ class Node:
             "key": str(directory / "job.pem"),
         }
         logins = {"superuser": "postgres", "replication": "replicator", "rewind": "rewinder"}
-        local = "127.0.0.1/32 md5"
+        local_rule = "127.0.0.1/32 md5"
         (self.directory / "patroni.json").write_text(json.dumps({  # JSON is valid YAML.
             "scope": "demo", "namespace": "/service/", "name": name,
             "restapi": {"listen": f"127.0.0.1:{self.rest_port}", "connect_address": f"127.0.0.1:{self.rest_port}"},
@@ -114,7 +114,7 @@ class Node:
                 "authentication": {role: {"username": login, "password": PASSWORD} for role, login in logins.items()},
                 "parameters": {"unix_socket_directories": str(self.directory), "fsync": "off",
                                "wal_log_hints": "on", "shared_buffers": "16MB", "max_connections": 20},
-                "pg_hba": [f"host all all {local}", f"host replication replicator {local}"],
+                "pg_hba": [f"host all all {local_rule}", f"host replication replicator {local_rule}"],
             },
         }))  # fmt: skip
         if os.geteuid() == 0:
@@ -124,7 +124,7 @@ class Node:
     def start(self) -> None:
         with (self.directory / "log").open("ab") as log:
             self.child = subprocess.Popen(
-                with_own_shared_memory([str(PATRONI), str(self.directory / "patroni.json")]),
+                with_private_shared_memory([str(PATRONI), str(self.directory / "patroni.json")]),
                 stdout=log, stderr=log, cwd=self.directory, start_new_session=True,
                 env={"PATH": os.environ["PATH"], "HOME": str(self.directory), "LANG": "C.UTF-8"},
             )  # fmt: skip
@@ -176,10 +176,10 @@ class Node:
         """Return the postmaster's PID, or 0 if it is not running."""
         try:
             pid = int((self.directory / "data/postmaster.pid").read_text().split()[0])
-            is_ours = str(self.directory).encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
+            is_this_node = str(self.directory).encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
         except (OSError, ValueError, IndexError):
             return 0
-        return pid if is_ours else 0
+        return pid if is_this_node else 0
 
     def kill(self) -> None:
         """Kill Patroni and PostgreSQL together, as a power failure would."""
@@ -249,7 +249,7 @@ def store(directory: Path) -> Iterator[StoreCluster]:
     if os.geteuid() == 0:
         shutil.chown(directory / "job.pem", USER)
     ports, peers = free_ports(MEMBERS), free_ports(MEMBERS)
-    initial = ",".join(f"{number}=127.0.0.1:{port}" for number, port in enumerate(peers))
+    member_list = ",".join(f"{number}=127.0.0.1:{port}" for number, port in enumerate(peers))
     daemons = []
     for number in range(MEMBERS):
         state = directory / f"store{number}"
@@ -258,7 +258,7 @@ def store(directory: Path) -> Iterator[StoreCluster]:
         daemons.append(DaemonProcess(state, [
             f"--api-listen=127.0.0.1:{ports[number]}",
             f"--api-ca={directory}/ca.pem", f"--api-cert={directory}/server.pem",
-            f"--member-id={number}", f"--raft-address=127.0.0.1:{peers[number]}", f"--initial-members={initial}",
+            f"--member-id={number}", f"--raft-address=127.0.0.1:{peers[number]}", f"--initial-members={member_list}",
             f"--tls-ca={directory}/ca.pem", f"--tls-cert={state}/member.pem",
         ]))  # fmt: skip
     try:
@@ -286,30 +286,30 @@ def nodes(directory: Path, store: StoreCluster) -> Iterator[list[Node]]:
 
 @pytest.mark.timeout(600)
 def test_postgresql_survives_store_leader_loss_and_then_fails_over(nodes: list[Node], store: StoreCluster) -> None:
-    one, two = nodes
-    one.start()
-    wait_for_node(one, "the first node is primary", one.is_leader)
-    two.start()
-    one.sql("create table items (value text)")
-    one.sql("insert into items values ('before')")
-    wait_for_node(two, "the second node is a replica", two.is_replica)
+    first_node, second_node = nodes
+    first_node.start()
+    wait_for_node(first_node, "the first node is primary", first_node.is_leader)
+    second_node.start()
+    first_node.sql("create table items (value text)")
+    first_node.sql("insert into items values ('before')")
+    wait_for_node(second_node, "the second node is a replica", second_node.is_replica)
 
-    killed = store.leader()
-    killed.kill()
+    old_leader = store.leader()
+    old_leader.kill()
     wait_until("the remaining members elect a leader", store.leader, DEADLINE_S)
-    killed.start(is_expected_up=False)
-    one.sql("insert into items values ('store had a new leader')")
-    wait_for_node(two, "both rows are replicated", lambda: two.sql("select count(*) from items") == "2")
-    assert one.is_leader(), one.log
-    assert one.state()["timeline"] == 1, "the primary stepped down when the store's leader was killed"
+    old_leader.start(is_expected_up=False)
+    first_node.sql("insert into items values ('store had a new leader')")
+    wait_for_node(second_node, "both rows are replicated", lambda: second_node.sql("select count(*) from items") == "2")
+    assert first_node.is_leader(), first_node.log
+    assert first_node.state()["timeline"] == 1, "the primary stepped down when the store's leader was killed"
 
-    one.kill()
-    wait_for_node(two, "the replica is promoted", two.is_leader)
-    two.sql("insert into items values ('after')")
-    assert two.sql("select string_agg(value, ',') from items") == "before,store had a new leader,after"
-    assert two.state()["timeline"] == 2
+    first_node.kill()
+    wait_for_node(second_node, "the replica is promoted", second_node.is_leader)
+    second_node.sql("insert into items values ('after')")
+    assert second_node.sql("select string_agg(value, ',') from items") == "before,store had a new leader,after"
+    assert second_node.state()["timeline"] == 2
 
-    one.start()
-    wait_for_node(one, "the old primary rejoins as a replica", one.is_replica)
-    wait_for_node(one, "all rows are replicated", lambda: one.sql("select count(*) from items") == "3")
-    assert not one.is_leader()
+    first_node.start()
+    wait_for_node(first_node, "the old primary rejoins as a replica", first_node.is_replica)
+    wait_for_node(first_node, "all rows are replicated", lambda: first_node.sql("select count(*) from items") == "3")
+    assert not first_node.is_leader()

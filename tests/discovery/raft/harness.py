@@ -20,11 +20,11 @@ TIMING = Timing(heartbeat_s=0.1, election_s=0.5)
 CLUSTER_ID = 7
 
 
-def _load() -> ModuleType:
+def _import_upstream() -> ModuleType:
     """Import a second copy of pysyncobj, which is unaffected by the adapter."""
-    loaded = {name: module for name, module in sys.modules.items() if name.split(".")[0] == "pysyncobj"}
+    saved_modules = {name: module for name, module in sys.modules.items() if name.split(".")[0] == "pysyncobj"}
     inet = socket.inet_pton, socket.inet_ntop
-    for name in loaded:
+    for name in saved_modules:
         del sys.modules[name]
     try:
         return importlib.import_module("pysyncobj.syncobj")
@@ -32,10 +32,10 @@ def _load() -> ModuleType:
         socket.inet_pton, socket.inet_ntop = inet
         for name in [name for name in sys.modules if name.split(".")[0] == "pysyncobj"]:
             del sys.modules[name]
-        sys.modules.update(loaded)
+        sys.modules.update(saved_modules)
 
 
-library: Any = _load()
+library: Any = _import_upstream()
 
 
 @dataclass
@@ -148,7 +148,7 @@ class CoreNode:
         self.core.receive(sender, incarnation, message)
 
     def step(self) -> None:
-        """Run one iteration of the main loop, as `Member` would."""
+        """Run one turn, as `Member` would."""
         self.core.step()
         self.wal.sync_now()
         self.sent += self.core.outbox

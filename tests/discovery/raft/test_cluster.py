@@ -25,17 +25,17 @@ class DaemonCluster:
 
     def __init__(self, directory: Path, ids: str = "abc") -> None:
         authority = Authority.create()
-        initial = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(len(ids)), strict=True)}
+        addresses = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(len(ids)), strict=True)}
         self.processes: dict[str, DaemonProcess] = {}
         for id in ids:
             ca, bundle = certify(authority, directory / "tls", id)
             (directory / id).mkdir()
             flags = {
                 "member-id": id,
-                "raft-address": initial[id],
+                "raft-address": addresses[id],
                 "tls-ca": str(ca),
                 "tls-cert": str(bundle),
-                "initial-members": ",".join(f"{member}={address}" for member, address in initial.items()),
+                "initial-members": ",".join(f"{member}={address}" for member, address in addresses.items()),
             }
             self.processes[id] = DaemonProcess(directory / id, [f"--{name}={text}" for name, text in flags.items()])
 
@@ -47,7 +47,7 @@ class DaemonCluster:
 
     async def put(self, key: str, value: bytes) -> str:
         """Write through the first daemon that accepts the request, and return its ID."""
-        deadline = time.monotonic() + DEADLINE_S
+        deadline_s = time.monotonic() + DEADLINE_S
         while True:
             for id, process in self.processes.items():
                 if process.child is None or process.child.poll() is not None:
@@ -57,23 +57,23 @@ class DaemonCluster:
                         await store.put(key, value)
                     return id
                 except ServiceError:
-                    if time.monotonic() > deadline:
+                    if time.monotonic() > deadline_s:
                         raise
             await asyncio.sleep(0.02)
 
     async def get(self, id: str, key: str) -> bytes | None:
-        deadline = time.monotonic() + DEADLINE_S
+        deadline_s = time.monotonic() + DEADLINE_S
         while True:
             try:
                 async with Store(self.processes[id].address) as store:
                     item = await store.get(key)
                 return None if item is None else item.value
             except ServiceError:
-                if time.monotonic() > deadline:
+                if time.monotonic() > deadline_s:
                     raise
                 await asyncio.sleep(0.05)
 
-    async def all_voting(self) -> None:
+    async def wait_all_voting(self) -> None:
         """Wait until the first leader has promoted the other two members."""
         await async_wait_until(
             "two members are promoted",
@@ -106,7 +106,7 @@ async def test_cluster_survives_killing_the_leader_and_then_all_members(cluster:
     await cluster.put("first", b"1")
     for id in cluster.processes:
         assert await cluster.get(id, "first") == b"1"
-    await cluster.all_voting()
+    await cluster.wait_all_voting()
     leader = cluster.leader()
     cluster.processes[leader].kill()
     assert await cluster.put("second", b"2") != leader
@@ -126,7 +126,7 @@ async def test_cluster_survives_killing_the_leader_and_then_all_members(cluster:
 async def test_graceful_stop_transfers_leadership(cluster: DaemonCluster) -> None:
     cluster.start()
     await cluster.put("first", b"1")
-    await cluster.all_voting()
+    await cluster.wait_all_voting()
     leader = cluster.leader()
     assert cluster.processes[leader].stop() == 0
     await cluster.put("second", b"2")

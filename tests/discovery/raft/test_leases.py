@@ -49,21 +49,21 @@ async def test_partitioned_leader_does_not_renew_leases(tmp_path: Path) -> None:
 async def test_expiry_decided_by_a_deposed_leader_is_dropped(tmp_path: Path) -> None:
     """The lease's clients may have been renewing it at the new leader in the meantime."""
     async with cluster_with_leases(tmp_path) as (cluster, leases):
-        old = await cluster.wait_all_voting()
-        lease = await leases[old.member_id].grant(5)
-        await old.propose(PutRequest(key=b"held", lease=lease.id))
-        cluster.partition(old.member_id)
-        leases[old.member_id]._deadlines[lease.id] = 0.0
-        leases[old.member_id]._changed.set()
-        new = await cluster.leader(exclude=(old.member_id,))
-        await cluster.wait_for_step_down(old)
-        assert await leases[new.member_id].keep_alive(lease.id) == 5
+        old_leader = await cluster.wait_all_voting()
+        lease = await leases[old_leader.member_id].grant(5)
+        await old_leader.propose(PutRequest(key=b"held", lease=lease.id))
+        cluster.partition(old_leader.member_id)
+        leases[old_leader.member_id]._deadlines[lease.id] = 0.0
+        leases[old_leader.member_id]._changed.set()
+        new_leader = await cluster.leader(exclude=(old_leader.member_id,))
+        await cluster.wait_for_step_down(old_leader)
+        assert await leases[new_leader.member_id].keep_alive(lease.id) == 5
         cluster.partition()
         await cluster.wait_all_voting()
-        await old.propose(PutRequest(key=b"later"))  # Takes the same path as a resubmitted revocation would.
+        await old_leader.propose(PutRequest(key=b"later"))  # Takes the same path as a resubmitted revocation would.
         await asyncio.sleep(0.2)
-        assert await leases[new.member_id].keep_alive(lease.id) == 5
-        assert new.state.lease_keys(lease.id)
+        assert await leases[new_leader.member_id].keep_alive(lease.id) == 5
+        assert new_leader.state.lease_keys(lease.id)
 
 
 class _LaggingLeader:
@@ -103,17 +103,17 @@ async def test_unapplied_lease_is_not_reported_as_missing(tmp_path: Path) -> Non
 def blocked_revocations(member: Member) -> Iterator[tuple[asyncio.Event, asyncio.Event]]:
     """Block lease revocations. Yield an event that is set when one is blocked, and an event that releases it."""
     blocked, released = asyncio.Event(), asyncio.Event()
-    real = member.propose
+    real_propose = member.propose
 
     async def propose(operation: object, *args: float, **kwargs: int) -> Outcome:
         if isinstance(operation, LeaseRevoke):
             blocked.set()
             await released.wait()
-        return await real(operation, *args, **kwargs)  # type: ignore[arg-type]
+        return await real_propose(operation, *args, **kwargs)  # type: ignore[arg-type]
 
     member.propose = propose  # type: ignore[method-assign,assignment]
     yield blocked, released
-    member.propose = real  # type: ignore[method-assign]
+    member.propose = real_propose  # type: ignore[method-assign]
 
 
 async def test_lease_renewed_during_another_revocation_does_not_expire(tmp_path: Path) -> None:

@@ -202,35 +202,35 @@ class _Killed(BaseException):
     """Simulates the process being killed."""
 
 
-class _DyingDisk(DiskIO):
+class _CrashingDisk(DiskIO):
     """A real disk that simulates a kill after a given number of write operations."""
 
-    def __init__(self, changes: int) -> None:
-        self.remaining = changes
+    def __init__(self, operations: int) -> None:
+        self.operations_left = operations
 
-    def _may_die(self) -> None:
-        self.remaining -= 1
-        if self.remaining < 0:
+    def _maybe_crash(self) -> None:
+        self.operations_left -= 1
+        if self.operations_left < 0:
             raise _Killed
 
     def write(self, fd: int, raw: bytes | memoryview, offset: int) -> int:
-        self._may_die()
+        self._maybe_crash()
         return super().write(fd, raw, offset)
 
     def fsync(self, fd: int) -> None:
-        self._may_die()
+        self._maybe_crash()
         super().fsync(fd)
 
     def fdatasync(self, fd: int) -> None:
-        self._may_die()
+        self._maybe_crash()
         super().fdatasync(fd)
 
     def rename(self, old: Path, new: Path) -> None:
-        self._may_die()
+        self._maybe_crash()
         super().rename(old, new)
 
     def sync_directory(self, directory: Path) -> None:
-        self._may_die()
+        self._maybe_crash()
         super().sync_directory(directory)
 
 
@@ -241,7 +241,7 @@ async def test_kill_during_the_first_start_is_not_mistaken_for_a_lost_log(tmp_pa
             shutil.rmtree(tmp_path / id)
         steps = 0
         while True:
-            disk = _DyingDisk(steps)
+            disk = _CrashingDisk(steps)
             try:
                 Member(tmp_path / "a", "a", cluster=cluster.cluster("a"), disk=disk).close()
                 break
@@ -260,7 +260,7 @@ async def test_standalone_member_without_its_log_refuses_to_start(tmp_path: Path
     member = Member(directory, "m")
     member.snapshotter.limits = SnapshotLimits(10 if has_snapshot else 10**6, 2**40, 0)
     async with asyncio.TaskGroup() as tasks:
-        running = tasks.create_task(member.run())
+        member_task = tasks.create_task(member.run())
         await member.wait_ready()
         for n in range(30):
             await member.propose(put(f"k{n}"))
@@ -268,7 +268,7 @@ async def test_standalone_member_without_its_log_refuses_to_start(tmp_path: Path
             "a snapshot exists if one is expected",
             lambda: bool(list(directory.glob("snapshot-*[0-9a-f]"))) == has_snapshot,
         )
-        running.cancel()
+        member_task.cancel()
     member.close()
     truncate_log(directory)
     with pytest.raises(CorruptFile, match=r"log in .* is missing and (only .*snapshot-|there is no snapshot)"):

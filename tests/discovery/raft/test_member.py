@@ -68,19 +68,19 @@ async def test_acknowledged_writes_survive_a_restart(tmp_path: Path) -> None:
 
 
 async def test_write_is_acknowledged_after_its_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    synced = bytearray()
+    synced_data = bytearray()
     write = WriteAheadLog._write_durably
 
     def record_write(wal: WriteAheadLog, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
         write(wal, raw, offset, is_disk_full=is_disk_full)
-        synced.extend(raw)
+        synced_data.extend(raw)
 
     async with running_daemon(tmp_path) as daemon:
         monkeypatch.setattr(WriteAheadLog, "_write_durably", record_write)
         for number in range(30):
             key = f"key-{number}-end"
             await daemon.member.propose(put(key))
-            assert key.encode() in synced
+            assert key.encode() in synced_data
 
 
 async def test_concurrent_proposals_share_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,15 +187,15 @@ async def test_pickles_in_the_log_are_not_executed(tmp_path: Path, kind: int) ->
 
 
 async def test_no_port_is_opened(tmp_path: Path) -> None:
-    def listening() -> set[str]:
+    def listening_sockets() -> set[str]:
         lines = Path("/proc/self/net/tcp").read_text().splitlines()[1:]
         inodes = {line.split()[9] for line in lines if line.split()[3] == "0A"}
         open_files = _open_files()
         return {inode for inode in inodes if f"socket:[{inode}]" in open_files}
 
-    before = listening()
+    before = listening_sockets()
     async with running_daemon(tmp_path):
-        assert listening() == before
+        assert listening_sockets() == before
 
 
 async def wait_for_snapshot(member: Member) -> None:
@@ -297,9 +297,9 @@ async def test_idle_member_writes_nothing(tmp_path: Path) -> None:
     async with running_daemon(tmp_path) as daemon:
         outcome = await daemon.member.propose(put("a"))
         assert isinstance(outcome, Outcome)
-        size = daemon.member.disk_bytes()
+        size_bytes = daemon.member.disk_bytes()
         await asyncio.sleep(2.2)
-        assert daemon.member.disk_bytes() == size
+        assert daemon.member.disk_bytes() == size_bytes
 
 
 def _open_files() -> list[str]:
@@ -318,12 +318,12 @@ def test_failed_constructor_releases_its_resources(tmp_path: Path, fault: str) -
     cluster = RaftConfig("127.0.0.1:1", {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, ca, bundle, bundle)
     directory = tmp_path / "a"
     Member(directory, "a", cluster=cluster).close()
-    healthy = tmp_path / "healthy"
-    shutil.copytree(directory, healthy)
+    backup_dir = tmp_path / "healthy"
+    shutil.copytree(directory, backup_dir)
     options: dict[str, Any] = {"cluster": cluster}
     if fault == "log":
         segment = next(directory.glob("journal-*"))
-        segment.write_bytes(b"nonsense" + (healthy / segment.name).read_bytes())
+        segment.write_bytes(b"nonsense" + (backup_dir / segment.name).read_bytes())
     elif fault == "snapshot":
         snapshot.path_of(directory, 5).write_bytes(b"nonsense")
     elif fault == "identity":
@@ -345,7 +345,7 @@ def test_failed_constructor_releases_its_resources(tmp_path: Path, fault: str) -
     assert [name for name in _open_files() if name.startswith(str(directory))] == []
     assert threading.active_count() == threads
     shutil.rmtree(directory)
-    healthy.rename(directory)
+    backup_dir.rename(directory)
     bundle.write_bytes(certify(Authority.create(), tmp_path / "again", "a")[1].read_bytes())
     Member(directory, "a", cluster=cluster).close()
 
@@ -393,7 +393,7 @@ async def test_snapshot_is_not_installed_during_a_sync(tmp_path: Path) -> None:
     disk = SlowDisk()
     member = Member(tmp_path, "test", disk=disk)
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
-        running = tasks.create_task(member.run())
+        member_task = tasks.create_task(member.run())
         await member.wait_ready()
         for n in range(3):
             await member.propose(put(f"k{n}"))
@@ -403,23 +403,23 @@ async def test_snapshot_is_not_installed_during_a_sync(tmp_path: Path) -> None:
         )
 
         disk.released.clear()
-        writing = tasks.create_task(_propose_ignoring_errors(member))
+        write_task = tasks.create_task(_propose_ignoring_errors(member))
         await asyncio.to_thread(disk.blocked.wait, DEADLINE_S)
-        read = asyncio.Event()
+        snapshot_loaded = asyncio.Event()
 
         def on_loaded(callback: Callable[[], None]) -> None:
-            read.set()
+            snapshot_loaded.set()
             member.between_turns(callback)
 
         member.snapshotter._between_turns = on_loaded
         member.snapshotter.handle_chunk("leader", SnapshotChunk(term, index, term, 0, len(raw), raw), tasks)
-        await read.wait()
+        await snapshot_loaded.wait()
         assert member.index < index
         disk.released.set()
         await async_wait_until("the snapshot is installed", lambda: member.index >= index)
         assert disk.overlaps == []
-        running.cancel()
-        await writing
+        member_task.cancel()
+        await write_task
     member.close()
     member = Member(tmp_path, "test")
     assert (member.index, member.state.snapshot()) == (index, state_snapshot)

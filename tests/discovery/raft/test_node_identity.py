@@ -23,13 +23,14 @@ def is_connected(member: Member, id: str) -> bool:
 async def test_removed_member_is_disconnected_and_cannot_write(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         leader = await cluster.leader()
-        removed = next(member for member in cluster.live.values() if member is not leader)
-        await leader.change_membership(MembershipChange("remove", removed.member_id))
+        removed_member = next(member for member in cluster.live.values() if member is not leader)
+        await leader.change_membership(MembershipChange("remove", removed_member.member_id))
         with pytest.raises(Unavailable):
-            await removed.propose(PutRequest(key=b"marker", value=b"x"), 1.0)
+            await removed_member.propose(PutRequest(key=b"marker", value=b"x"), 1.0)
         assert not (await leader.read(RangeRequest(key=b"marker"))).records
         await async_wait_until(
-            "the removed member is disconnected", lambda: not any(is_connected(removed, id) for id in cluster.live)
+            "the removed member is disconnected",
+            lambda: not any(is_connected(removed_member, id) for id in cluster.live),
         )
 
 
@@ -41,13 +42,13 @@ async def test_another_node_cannot_take_over_a_members_name(tmp_path: Path) -> N
         await cluster.stop(id)
         shutil.rmtree(tmp_path / id)
         cluster.uuids[id] = "rebuilt"
-        rebuilt = cluster.start(id)
+        rebuilt_member = cluster.start(id)
         await async_wait_until(
             "the rebuilt node is connected to the leader",
-            lambda: is_connected(rebuilt, leader.member_id) and is_connected(leader, id),
+            lambda: is_connected(rebuilt_member, leader.member_id) and is_connected(leader, id),
         )
-        for request in (Join(cluster.addresses[id], rebuilt.identity.incarnation), ReadIndex(), Propose(b"")):
-            result = await rebuilt.rpc.call(leader.member_id, request, DEADLINE_S)
+        for request in (Join(cluster.addresses[id], rebuilt_member.identity.incarnation), ReadIndex(), Propose(b"")):
+            result = await rebuilt_member.rpc.call(leader.member_id, request, DEADLINE_S)
             assert isinstance(result, ErrorReply)
             assert "not a member" in result.message
         assert leader.core.membership == before
@@ -55,7 +56,7 @@ async def test_another_node_cannot_take_over_a_members_name(tmp_path: Path) -> N
         await leader.change_membership(MembershipChange("remove", id))
         await leader.change_membership(MembershipChange("add", id, cluster.addresses[id], "rebuilt"))
         await cluster.wait_for_voters(3)
-        await rebuilt.propose(PutRequest(key=b"marker", value=b"x"))
+        await rebuilt_member.propose(PutRequest(key=b"marker", value=b"x"))
 
 
 async def test_member_at_a_new_address_completes_the_majority(tmp_path: Path) -> None:
@@ -64,8 +65,8 @@ async def test_member_at_a_new_address_completes_the_majority(tmp_path: Path) ->
             await cluster.stop(id)
         cluster.addresses["b"] = f"127.0.0.1:{free_ports(1)[0]}"
         cluster.start("a")
-        moved = cluster.start("b")
-        await moved.propose(PutRequest(key=b"marker", value=b"x"), DEADLINE_S)
+        moved_member = cluster.start("b")
+        await moved_member.propose(PutRequest(key=b"marker", value=b"x"), DEADLINE_S)
         await async_wait_until(
             "the new address is in the membership",
             lambda: cluster.addresses["b"] in [peer.address for peer in cluster.live["a"].status().members],
@@ -77,15 +78,16 @@ async def test_forced_cluster_refuses_its_former_members(tmp_path: Path) -> None
         await cluster.stop("c")
         offline.force(tmp_path / "c")
         offline.adopt_staged(tmp_path / "c")
-        forced, old = cluster.start("c"), cluster.live["a"]
-        await forced.wait_ready()
-        await forced.change_membership(MembershipChange("add", "a", cluster.addresses["a"]))
+        forced_member, former_member = cluster.start("c"), cluster.live["a"]
+        await forced_member.wait_ready()
+        await forced_member.change_membership(MembershipChange("add", "a", cluster.addresses["a"]))
         await async_wait_until(
-            "the former member is connected", lambda: is_connected(old, "c") and is_connected(forced, "a")
+            "the former member is connected",
+            lambda: is_connected(former_member, "c") and is_connected(forced_member, "a"),
         )
         for request in (
-            Join(cluster.addresses["a"], old.identity.incarnation),
+            Join(cluster.addresses["a"], former_member.identity.incarnation),
             ReadIndex(),
             MembershipChange("remove", "a"),
         ):
-            assert isinstance(await old.rpc.call("c", request, DEADLINE_S), ErrorReply)
+            assert isinstance(await former_member.rpc.call("c", request, DEADLINE_S), ErrorReply)

@@ -109,7 +109,9 @@ async def test_running_daemon_switches_to_the_restored_store_on_restart(node: Da
     assert "switched to the staged store" in node.log
 
 
-async def test_status_members_and_metrics_describe_the_store(node: DaemonProcess, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_status_members_and_metrics_describe_the_store(
+    node: DaemonProcess, capsys: pytest.CaptureFixture[str]
+) -> None:
     await write(node, "a")
     assert run("status", "--json") == 0
     status = json.loads(capsys.readouterr().out)
@@ -171,24 +173,24 @@ async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
     assert run("snapshot", "save", str(file)) == 0
     await write(node, "b")
     node.stop()
-    remaining = step
+    steps_left = step
 
-    def counted(real: object) -> object:
+    def with_crash_point(real: object) -> object:
         def call(*args: object, **kwargs: object) -> object:
-            nonlocal remaining
-            if remaining == 0:
+            nonlocal steps_left
+            if steps_left == 0:
                 raise Crash
-            remaining -= 1
+            steps_left -= 1
             return real(*args, **kwargs)  # type: ignore[operator]
 
         return call
 
-    with monkeypatch.context() as patched:
-        patched.setattr(Path, "rename", counted(Path.rename))
-        patched.setattr(DiskIO, "rename", counted(DiskIO.rename))
-        patched.setattr(Path, "mkdir", counted(Path.mkdir))
-        patched.setattr(DiskIO, "sync_directory", counted(DiskIO.sync_directory))
-        patched.setattr(shutil, "rmtree", counted(shutil.rmtree))
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "rename", with_crash_point(Path.rename))
+        patch.setattr(DiskIO, "rename", with_crash_point(DiskIO.rename))
+        patch.setattr(Path, "mkdir", with_crash_point(Path.mkdir))
+        patch.setattr(DiskIO, "sync_directory", with_crash_point(DiskIO.sync_directory))
+        patch.setattr(shutil, "rmtree", with_crash_point(shutil.rmtree))
         try:
             offline.stage_snapshot(file, directory, may_discard=True)
             offline.adopt_staged(directory)
@@ -196,7 +198,7 @@ async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
             pass
     node.start()
     assert await keys(node) in (["a"], ["a", "b"])
-    if remaining:
+    if steps_left:
         assert await keys(node) == ["a"], "without a crash the restore must complete"
 
 

@@ -130,11 +130,11 @@ async def test_forwarded_proposal_survives_a_leader_failure(tmp_path: Path) -> N
     async with members(tmp_path) as cluster:
         leader = await cluster.wait_all_voting()
         follower = followers(cluster)[0]
-        writing = asyncio.gather(*(follower.propose(put(f"k{n}")) for n in range(50)))
+        writes = asyncio.gather(*(follower.propose(put(f"k{n}")) for n in range(50)))
         await asyncio.sleep(0)
         await cluster.stop(leader.member_id)
         async with asyncio.timeout(DEADLINE_S):
-            await writing
+            await writes
         await cluster.leader()
         for n in range(50):
             records = (await follower.read(RangeRequest(key=b"k%d" % n))).records
@@ -168,14 +168,14 @@ async def test_wiped_member_rejoins_as_a_new_incarnation(tmp_path: Path) -> None
     async with members(tmp_path) as cluster:
         leader = await cluster.wait_all_voting()
         await asyncio.gather(*(leader.propose(put(f"k{n}")) for n in range(100)))
-        wiped = followers(cluster)[0].member_id
-        before = cluster.live[wiped].identity.incarnation
-        await cluster.stop(wiped)
-        shutil.rmtree(tmp_path / wiped)
-        cluster.start(wiped)
-        assert cluster.live[wiped].identity.incarnation != before
+        wiped_id = followers(cluster)[0].member_id
+        before = cluster.live[wiped_id].identity.incarnation
+        await cluster.stop(wiped_id)
+        shutil.rmtree(tmp_path / wiped_id)
+        cluster.start(wiped_id)
+        assert cluster.live[wiped_id].identity.incarnation != before
         await cluster.wait_all_voting()
-        assert await read_value(cluster.live[wiped], "k99") == b"v"
+        assert await read_value(cluster.live[wiped_id], "k99") == b"v"
         await assert_converged(cluster)
 
 
@@ -195,27 +195,27 @@ async def test_wiped_first_member_does_not_bootstrap_a_second_cluster(tmp_path: 
 async def test_lagging_follower_receives_a_snapshot(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         leader = await cluster.wait_all_voting()
-        behind = followers(cluster)[0].member_id
-        await cluster.stop(behind)
+        lagging_id = followers(cluster)[0].member_id
+        await cluster.stop(lagging_id)
         for member in cluster.live.values():
             member.snapshotter.limits = SnapshotLimits(100, 2**40, 0)
-        big = b"x" * 5000
+        large_value = b"x" * 5000
         for round in range(5):
-            await asyncio.gather(*(leader.propose(put(f"k{round}-{n}", big)) for n in range(100)))
+            await asyncio.gather(*(leader.propose(put(f"k{round}-{n}", large_value)) for n in range(100)))
         async with asyncio.timeout(DEADLINE_S):
             while leader._wal.entries[0][1] < 300:
                 await leader.propose(put("filler"))
-        member = cluster.start(behind)
+        member = cluster.start(lagging_id)
         resets: list[int] = []
         member.on_reset(resets.append)
         await cluster.wait_all_voting()
-        assert await read_value(member, "k4-99") == big
+        assert await read_value(member, "k4-99") == large_value
         assert len(resets) == 1
         await assert_converged(cluster)
-        await cluster.stop(behind)
-        member = cluster.start(behind)
+        await cluster.stop(lagging_id)
+        member = cluster.start(lagging_id)
         await member.wait_ready()
-        assert await read_value(member, "k4-99") == big
+        assert await read_value(member, "k4-99") == large_value
 
 
 async def test_members_are_added_and_removed_one_at_a_time(tmp_path: Path) -> None:
@@ -268,10 +268,10 @@ def test_rebuild_of_a_standalone_member_requires_force(tmp_path: Path) -> None:
 async def test_member_reconnects_from_a_new_address(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         leader = await cluster.wait_all_voting()
-        moved = followers(cluster)[0].member_id
-        await cluster.stop(moved)
-        cluster.addresses[moved] = f"127.0.0.1:{free_ports(1)[0]}"
-        member = cluster.start(moved)
+        moved_id = followers(cluster)[0].member_id
+        await cluster.stop(moved_id)
+        cluster.addresses[moved_id] = f"127.0.0.1:{free_ports(1)[0]}"
+        member = cluster.start(moved_id)
         await leader.propose(put("a"))
         await async_wait_until("the moved member has the key", lambda: read_value(member, "a", serializable=True))
         await cluster.wait_all_voting()
@@ -283,8 +283,8 @@ async def test_leader_with_a_full_disk_transfers_leadership(tmp_path: Path) -> N
         leader = await cluster.wait_all_voting()
         id = leader.member_id
         await leader.propose(put("a"))
-        full = FullDisk()
-        leader.proposals._disk = full
+        full_disk = FullDisk()
+        leader.proposals._disk = full_disk
         leader.proposals._disk_checked_s = 0.0
         other = await cluster.leader(exclude=(id,))
         await other.propose(put("b"))
@@ -302,35 +302,35 @@ async def test_cluster_member_cannot_start_standalone(tmp_path: Path) -> None:
 
 async def test_partitioned_leader_stops_serving_and_rejoins_without_an_election(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        old = await cluster.wait_all_voting()
-        await old.propose(put("a", b"1"))
-        cluster.partition(old.member_id)
-        reading = asyncio.ensure_future(old.read(RangeRequest(key=b"a"), timeout_s=DEADLINE_S))
-        new = await cluster.leader(exclude=(old.member_id,))
-        await new.propose(put("a", b"2"))
-        await cluster.wait_for_step_down(old)
-        assert not reading.done(), "the old leader must not return stale data"
-        term = new.term
+        old_leader = await cluster.wait_all_voting()
+        await old_leader.propose(put("a", b"1"))
+        cluster.partition(old_leader.member_id)
+        read_task = asyncio.ensure_future(old_leader.read(RangeRequest(key=b"a"), timeout_s=DEADLINE_S))
+        new_leader = await cluster.leader(exclude=(old_leader.member_id,))
+        await new_leader.propose(put("a", b"2"))
+        await cluster.wait_for_step_down(old_leader)
+        assert not read_task.done(), "the old leader must not return stale data"
+        term = new_leader.term
         await asyncio.sleep(3 * cluster.timing.election_s)
-        assert old.term <= term, "a failed pre-vote must not increment the term"
+        assert old_leader.term <= term, "a failed pre-vote must not increment the term"
         cluster.partition()
-        assert (await reading).records[0].value == b"2"
-        assert new.is_leader
-        assert new.term == term
+        assert (await read_task).records[0].value == b"2"
+        assert new_leader.is_leader
+        assert new_leader.term == term
         await assert_converged(cluster)
 
 
 async def test_partitioned_follower_rejoins_without_an_election(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         leader = await cluster.wait_all_voting()
-        behind = followers(cluster)[0]
-        cluster.partition(behind.member_id)
+        follower = followers(cluster)[0]
+        cluster.partition(follower.member_id)
         term = leader.term
         for n in range(50):
             await leader.propose(put(f"k{n}"))
         await asyncio.sleep(3 * cluster.timing.election_s)
         cluster.partition()
-        assert await read_value(behind, "k49") == b"v"
+        assert await read_value(follower, "k49") == b"v"
         assert (leader.is_leader, leader.term) == (True, term)
         await assert_converged(cluster)
 
@@ -338,28 +338,28 @@ async def test_partitioned_follower_rejoins_without_an_election(tmp_path: Path) 
 async def test_leases_are_renewed_through_followers_and_reset_by_a_new_leader(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         leases = {id: Leases(member) for id, member in cluster.live.items()}
-        running = [cluster.tasks.create_task(manager.run()) for manager in leases.values()]
+        lease_tasks = [cluster.tasks.create_task(manager.run()) for manager in leases.values()]
         leader = await cluster.wait_all_voting()
         follower = followers(cluster)[0].member_id
-        short, long = await leases[follower].grant(1), await leases[follower].grant(3600)
-        await cluster.live[follower].propose(PutRequest(key=b"short", lease=short.id))
-        await cluster.live[follower].propose(PutRequest(key=b"long", lease=long.id))
+        short_lease, long_lease = await leases[follower].grant(1), await leases[follower].grant(3600)
+        await cluster.live[follower].propose(PutRequest(key=b"short", lease=short_lease.id))
+        await cluster.live[follower].propose(PutRequest(key=b"long", lease=long_lease.id))
         for _ in range(4):
-            assert await leases[follower].keep_alive(short.id) == 1
+            assert await leases[follower].keep_alive(short_lease.id) == 1
             await asyncio.sleep(0.4)
         assert await read_value(leader, "short") == b""
-        assert (await leases[follower].remaining_s([long.id, 5]))[1] == -1
+        assert (await leases[follower].remaining_s([long_lease.id, 5]))[1] == -1
 
         async def has_expired() -> bool:
             return await read_value(leader, "short") is None
 
         await async_wait_until("the short lease expires", has_expired)
-        assert await leases[follower].keep_alive(short.id) == 0
+        assert await leases[follower].keep_alive(short_lease.id) == 0
         await cluster.stop(leader.member_id)
-        new = await cluster.leader()
-        assert (await leases[new.member_id].remaining_s([long.id]))[0] > 3500
-        assert await read_value(new, "long") == b""
-        for task in running:
+        new_leader = await cluster.leader()
+        assert (await leases[new_leader.member_id].remaining_s([long_lease.id]))[0] > 3500
+        assert await read_value(new_leader, "long") == b""
+        for task in lease_tasks:
             task.cancel()
 
 

@@ -18,7 +18,7 @@ from discovery.wire.errors import Conflict
 from tests.discovery.members import Members, free_ports
 from tests.support.waiting import async_wait_until
 
-SLOW = Timing(heartbeat_s=1.0, election_s=20.0)
+SLOW_TIMING = Timing(heartbeat_s=1.0, election_s=20.0)
 """Timeouts long enough to reveal a member that waits for an election."""
 
 
@@ -28,7 +28,7 @@ async def _write_standalone(directory: Path, *, has_snapshot: bool) -> tuple[int
     member.snapshotter.limits = SnapshotLimits(10 if has_snapshot else 10**6, 2**40, 0)
     leases = Leases(member)
     async with asyncio.TaskGroup() as tasks:
-        running = [tasks.create_task(member.run()), tasks.create_task(leases.run())]
+        background_tasks = [tasks.create_task(member.run()), tasks.create_task(leases.run())]
         await member.wait_ready()
         lease = await leases.grant(3600)
         for n in range(30):
@@ -36,7 +36,7 @@ async def _write_standalone(directory: Path, *, has_snapshot: bool) -> tuple[int
         if has_snapshot:
             await async_wait_until("a snapshot is written", lambda: list(directory.glob("snapshot-*[0-9a-f]")))
         assert bool(list(directory.glob("snapshot-*[0-9a-f]"))) == has_snapshot
-        for task in running:
+        for task in background_tasks:
             task.cancel()
     member.close()
     return lease.id, member.state.snapshot()
@@ -46,12 +46,12 @@ async def _write_standalone(directory: Path, *, has_snapshot: bool) -> tuple[int
 async def test_standalone_store_becomes_a_single_member_cluster(tmp_path: Path, *, has_snapshot: bool) -> None:
     lease, before = await _write_standalone(tmp_path / "a", has_snapshot=has_snapshot)
     async with asyncio.TaskGroup() as tasks:
-        cluster = Members(tmp_path, tasks, {"a": f"127.0.0.1:{free_ports(1)[0]}"}, SLOW)
+        cluster = Members(tmp_path, tasks, {"a": f"127.0.0.1:{free_ports(1)[0]}"}, SLOW_TIMING)
         for _ in range(2):  # The first start bootstraps the cluster, and the second is a restart.
             start_s = time.monotonic()
             member = cluster.start("a")
             await member.wait_ready()
-            assert time.monotonic() - start_s < SLOW.election_s / 4, (
+            assert time.monotonic() - start_s < SLOW_TIMING.election_s / 4, (
                 "a sole voter must not wait for an election timeout"
             )
             assert member.state.snapshot() == before

@@ -49,19 +49,21 @@ async def listening() -> AsyncIterator[int]:
 async def test_flood_of_idle_connections_only_evicts_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 100)
     async with listening() as port:
-        legitimate = await asyncio.open_connection("127.0.0.1", port)  # A legitimate connection that is idle at times.
-        await ping(*legitimate)
+        legitimate_client = await asyncio.open_connection(
+            "127.0.0.1", port
+        )  # A legitimate connection that is idle at times.
+        await ping(*legitimate_client)
         with ExitStack() as stack:
             flood = await asyncio.to_thread(stack.enter_context, idle_connections(port, 400))
             for _ in range(20):
-                await ping(*legitimate)
+                await ping(*legitimate_client)
                 new_client = await asyncio.open_connection("127.0.0.1", port)
                 await ping(*new_client)
                 new_client[1].close()
             flood[0].settimeout(5)
             with suppress(ConnectionError):
                 assert flood[0].recv(1) == b""  # It was idle longest.
-        legitimate[1].close()
+        legitimate_client[1].close()
 
 
 async def test_connection_is_reusable_after_a_file_response(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -122,11 +124,11 @@ async def test_clients_that_never_read_do_not_lock_out_others(
     endpoint = server.Endpoint(method="GET", path="/large", handler=send, summary="", response=bytes, kind="bytes")
     app = server.application("t", "1", [endpoint])
     async with asyncio.timeout(DEADLINE_S), server.listen_tcp(app, "127.0.0.1", 0) as port:
-        with idle_connections(port, 60) as stalled:
-            for sock in stalled:
+        with idle_connections(port, 60) as stalled_sockets:
+            for sock in stalled_sockets:
                 with suppress(ConnectionError):
                     sock.sendall(b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n")
-            for sock in stalled[-40:]:
+            for sock in stalled_sockets[-40:]:
                 await asyncio.to_thread(sock.recv, 1)  # The response has started.
             for _ in range(5):
                 new_client = await asyncio.open_connection("127.0.0.1", port)
@@ -139,7 +141,7 @@ async def test_clients_that_never_read_do_not_lock_out_others(
 async def test_server_survives_running_out_of_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     """A low RLIMIT_NOFILE lowers the connection limit, and accepting resumes when a descriptor is free."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    in_use = max(map(int, os.listdir("/proc/self/fd")))
+    highest_fd = max(map(int, os.listdir("/proc/self/fd")))
     monkeypatch.setattr(resource, "getrlimit", lambda _: (60, hard))
     async with listening() as port:
         process = await asyncio.create_subprocess_exec(
@@ -152,7 +154,7 @@ async def test_server_survives_running_out_of_file_descriptors(monkeypatch: pyte
             stdout=asyncio.subprocess.PIPE,
         )
         assert process.stdout is not None
-        resource.setrlimit(resource.RLIMIT_NOFILE, (in_use + 40, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (highest_fd + 40, hard))
         try:
             await process.stdout.readline()
             new_client = await asyncio.open_connection("127.0.0.1", port)

@@ -199,14 +199,14 @@ def test_hundreds_of_stalled_handshakes_do_not_block_clients(server: Server) -> 
             sock.sendall(b"\x16\x03\x01")  # Start a handshake and stall.
         for _ in range(20):
             server.request(bundle)
-        closed = 0
+        closed_count = 0
         for sock in sockets:
             sock.settimeout(acceptor.HANDSHAKE_TIMEOUT_S + 5)
             try:
-                closed += sock.recv(1) == b""
+                closed_count += sock.recv(1) == b""
             except ConnectionError:
-                closed += 1
-        assert closed == len(sockets)  # The oldest are evicted, the rest time out.
+                closed_count += 1
+        assert closed_count == len(sockets)  # The oldest are evicted, the rest time out.
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 64 * 1024  # KiB, both ends
     assert len(server.names) == 20
 
@@ -223,7 +223,7 @@ async def test_handshake_limit_holds_during_a_burst(tmp_path: Path, monkeypatch:
         for sock in sockets:
             sock.setblocking(False)
         async with asyncio.timeout(10 * DEADLINE_S), asyncio.TaskGroup() as group:
-            serving = group.create_task(Acceptor(listener, lambda: context, asyncio.Protocol, 8).serve())
+            acceptor_task = group.create_task(Acceptor(listener, lambda: context, asyncio.Protocol, 8).serve())
             loop = asyncio.get_running_loop()
             for sock in sockets[:32]:
                 with suppress(ConnectionError):
@@ -231,7 +231,7 @@ async def test_handshake_limit_holds_during_a_burst(tmp_path: Path, monkeypatch:
             for sock in sockets[32:]:
                 with pytest.raises(BlockingIOError):
                     sock.recv(1)
-            serving.cancel()
+            acceptor_task.cancel()
         for sock in sockets[32:]:
             sock.setblocking(True)
             sock.settimeout(DEADLINE_S)
@@ -244,7 +244,7 @@ async def test_handshake_cancelled_as_it_completes_releases_its_transport(server
 
     class CancellingProtocol(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
-            accepting.cancel()
+            acceptor_task.cancel()
 
         def connection_lost(self, exc: Exception | None) -> None:
             lost.set()
@@ -254,7 +254,7 @@ async def test_handshake_cancelled_as_it_completes_releases_its_transport(server
         client = server.client(server.bundle())
         client.address = f"https://127.0.0.1:{listener.getsockname()[1]}"
         async with asyncio.TaskGroup() as group:
-            accepting = group.create_task(Acceptor(listener, lambda: server.context, CancellingProtocol, 8).serve())
+            acceptor_task = group.create_task(Acceptor(listener, lambda: server.context, CancellingProtocol, 8).serve())
             with await asyncio.to_thread(client.connect):
                 await asyncio.wait_for(lost.wait(), DEADLINE_S)
 

@@ -434,7 +434,9 @@ def test_control_c_reaches_the_job_as_input(
     assert not any(isinstance(frame, frames.Signal) for frame in server[0].frames)
 
 
-def test_control_c_stops_a_job_that_floods_the_terminal(server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]) -> None:
+def test_control_c_stops_a_job_that_floods_the_terminal(
+    server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
+) -> None:
     terminal = start_terminal(
         client_command(server[1], run_path("trap 'echo; echo stopped; exit 8' INT; yes; :", tty="1"), "tty")
     )

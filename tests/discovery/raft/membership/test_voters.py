@@ -21,7 +21,7 @@ from discovery.wire.errors import Conflict, ServiceError
 from tests.discovery.members import TIMING, Members, free_ports, members
 from tests.support.waiting import async_wait_until
 
-LOST_S = 1.5
+LOST_TIMEOUT_S = 1.5
 
 
 def membership(voters: str, learners: str = "", demoted: str = "") -> Membership:
@@ -61,7 +61,9 @@ def changes(current: Membership, ready: str, lost: str = "", leader: str = "a") 
         ("abcdefg", "", "bcdefg", "", "-g -f"),  # more voters than the limit
     ],
 )
-def test_voter_changes_follow_the_expected_sequence(voters: str, learners: str, ready: str, lost: str, expected: str) -> None:
+def test_voter_changes_follow_the_expected_sequence(
+    voters: str, learners: str, ready: str, lost: str, expected: str
+) -> None:
     steps, _ = changes(membership(voters, learners), ready, lost)
     assert " ".join(steps) == expected
 
@@ -76,7 +78,9 @@ def test_changes_preserve_the_quorum_and_terminate(data: st.DataObject) -> None:
     ids = "abcdefghi"[: data.draw(st.integers(1, 9))]
     leader = data.draw(st.sampled_from(ids))
     roles = {id: "voter" if id == leader else data.draw(st.sampled_from(["voter", "learner", "demoted"])) for id in ids}
-    states = {id: "ready" if id == leader else data.draw(st.sampled_from(["ready", "unresponsive", "lost"])) for id in ids}
+    states = {
+        id: "ready" if id == leader else data.draw(st.sampled_from(["ready", "unresponsive", "lost"])) for id in ids
+    }
     current = Membership(7, tuple(Peer(id, f"{id}:1", 1, roles[id] == "voter", roles[id] != "demoted") for id in ids))
     ready = {id for id in ids if states[id] == "ready"}
     lost = {id for id in ids if states[id] == "lost"}
@@ -100,16 +104,16 @@ def test_changes_preserve_the_quorum_and_terminate(data: st.DataObject) -> None:
     voters = {peer.id for peer in current.voters()}
     assert len(voters) in (1, 3, 5)
     assert len(voters & lost) <= 1
-    spare = {peer.id for peer in current.peers if peer.is_promotable and not peer.is_voter} & ready
-    assert len(voters) == 5 or len(spare) < 2, "two more learners could have been promoted"
-    assert not (spare and voters & lost), "a learner could have replaced a lost voter"
+    spare_learners = {peer.id for peer in current.peers if peer.is_promotable and not peer.is_voter} & ready
+    assert len(voters) == 5 or len(spare_learners) < 2, "two more learners could have been promoted"
+    assert not (spare_learners and voters & lost), "a learner could have replaced a lost voter"
 
 
 # Real members
 
 
 @contextlib.asynccontextmanager
-async def writing(cluster: Members) -> AsyncIterator[list[int]]:
+async def background_writes(cluster: Members) -> AsyncIterator[list[int]]:
     """Write keys continuously through the current leader. Yield the list of acknowledged writes."""
     acknowledged: list[int] = []
 
@@ -142,19 +146,19 @@ async def join(cluster: Members, id: str) -> Member:
 
 
 async def test_learner_replaces_a_lost_voter(tmp_path: Path) -> None:
-    async with members(tmp_path, timing=replace(TIMING, lost_s=LOST_S)) as cluster:
+    async with members(tmp_path, timing=replace(TIMING, lost_s=LOST_TIMEOUT_S)) as cluster:
         await join(cluster, "d")
         leader = await cluster.wait_for_voters("abc")
         await async_wait_until("d has caught up", lambda: "d" in leader.core.ready_peers(0))
-        async with writing(cluster) as acknowledged:
-            dead = next(id for id in "abc" if id != leader.member_id)
-            await cluster.stop(dead)
+        async with background_writes(cluster) as acknowledged:
+            stopped_id = next(id for id in "abc" if id != leader.member_id)
+            await cluster.stop(stopped_id)
             await wait_for_writes(acknowledged)
-            await cluster.wait_for_voters("abcd".replace(dead, ""))
-            other = next(id for id in "abc" if id not in (dead, leader.member_id))
+            await cluster.wait_for_voters("abcd".replace(stopped_id, ""))
+            other = next(id for id in "abc" if id not in (stopped_id, leader.member_id))
             await cluster.stop(other)  # The quorum now depends on d.
             await wait_for_writes(acknowledged)
-            cluster.start(dead)
+            cluster.start(stopped_id)
             cluster.start(other)
             await wait_for_writes(acknowledged)
         await async_wait_until(
@@ -168,20 +172,20 @@ async def test_learner_replaces_a_lost_voter(tmp_path: Path) -> None:
 async def test_lost_voter_is_not_demoted_without_a_replacement(tmp_path: Path) -> None:
     async with members(tmp_path, timing=replace(TIMING, lost_s=0.6)) as cluster:
         leader = await cluster.wait_all_voting()
-        dead, other = (id for id in cluster.live if id != leader.member_id)
-        await cluster.stop(dead)
+        stopped_id, other = (id for id in cluster.live if id != leader.member_id)
+        await cluster.stop(stopped_id)
         await asyncio.sleep(2.0)
         await cluster.wait_for_voters("abc")
         with pytest.raises(Conflict, match="too few"):
             await leader.change_membership(MembershipChange("remove", other))
-        await leader.change_membership(MembershipChange("remove", dead))
+        await leader.change_membership(MembershipChange("remove", stopped_id))
         await cluster.wait_for_voters(leader.member_id)
         await cluster.stop(other)
         await leader.propose(PutRequest(key=b"alone"))
 
 
 async def test_cluster_grows_to_five_and_shrinks_to_one_during_writes(tmp_path: Path) -> None:
-    async with members(tmp_path, 1) as cluster, writing(cluster) as acknowledged:
+    async with members(tmp_path, 1) as cluster, background_writes(cluster) as acknowledged:
         await join(cluster, "b")
         await async_wait_until("b has caught up", lambda: "b" in cluster.live["a"].core.ready_peers(0))
         await asyncio.sleep(0.5)
@@ -194,8 +198,8 @@ async def test_cluster_grows_to_five_and_shrinks_to_one_during_writes(tmp_path: 
         await wait_for_writes(acknowledged)
         # This removes the leader first and the sole voter last.
         for id, voter_count in zip("abcd", (3, 3, 1, 1), strict=True):
-            via = next(member for other, member in cluster.live.items() if other != id)
-            await via.change_membership(MembershipChange("remove", id))
+            other_member = next(member for other, member in cluster.live.items() if other != id)
+            await other_member.change_membership(MembershipChange("remove", id))
             await cluster.stop(id)
             await cluster.wait_for_voters(voter_count)
             await wait_for_writes(acknowledged)

@@ -62,13 +62,13 @@ def test_tail_torn_at_any_byte_is_truncated_and_can_be_appended_to(tmp_path: Pat
     ends = [original.find(b"command %d" % n) + len(b"command %d" % n) for n in range(1, 7)]
     for length in range(ends[2], len(original)):
         segment(tmp_path).write_bytes(original[:length])
-        intact = sum(end <= length for end in ends)
+        intact_count = sum(end <= length for end in ends)
         wal = WriteAheadLog(tmp_path)
-        assert wal.entries == entries[:intact], length
-        wal.append(b"after", intact + 1, 1)
+        assert wal.entries == entries[:intact_count], length
+        wal.append(b"after", intact_count + 1, 1)
         wal.sync_now()
         wal.close()
-        assert read(tmp_path) == [*entries[:intact], (b"after", intact + 1, 1)]
+        assert read(tmp_path) == [*entries[:intact_count], (b"after", intact_count + 1, 1)]
 
 
 def test_preallocated_zeros_are_not_a_torn_tail(
@@ -116,7 +116,7 @@ def test_flipped_bit_never_changes_the_recovered_entries(tmp_path: Path) -> None
     entries = fill(tmp_path, 20)
     original = segment(tmp_path).read_bytes()
     rng = random.Random(7)
-    refused = 0
+    corruption_count = 0
     for _ in range(1000):
         raw = bytearray(original)
         offset = rng.randrange(len(raw))
@@ -125,8 +125,8 @@ def test_flipped_bit_never_changes_the_recovered_entries(tmp_path: Path) -> None
         try:
             assert read(tmp_path) == entries, offset
         except CorruptFile:
-            refused += 1
-    assert refused > 900
+            corruption_count += 1
+    assert corruption_count > 900
 
 
 def test_unsynced_group_may_be_torn_in_the_middle(tmp_path: Path) -> None:
@@ -170,11 +170,11 @@ def test_unfinished_segment_is_removed(tmp_path: Path, length: int) -> None:
     wal.close()
     newest = segment(tmp_path)
     newest.write_bytes(newest.read_bytes()[:length])
-    unclose_segments(tmp_path)
+    strip_closed_suffixes(tmp_path)
     assert read(tmp_path) == entries
 
 
-def unclose_segments(directory: Path) -> None:
+def strip_closed_suffixes(directory: Path) -> None:
     """Undo the last step of a rotation, as if a power failure had preceded it."""
     for path in directory.glob("journal-*.closed"):
         path.rename(path.with_suffix(""))
@@ -226,7 +226,7 @@ def test_interrupted_rotation_is_completed_on_the_next_start(tmp_path: Path) -> 
     wal = WriteAheadLog(tmp_path)
     wal.rotate()
     wal.close()
-    unclose_segments(tmp_path)
+    strip_closed_suffixes(tmp_path)
     assert read(tmp_path) == entries
     segment(tmp_path).unlink()
     with pytest.raises(CorruptFile, match="segment after it is missing"):

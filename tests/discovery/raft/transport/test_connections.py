@@ -65,11 +65,11 @@ async def serving(
     peers = PeerTransport(addresses[id], MemberCredentials(ca, bundle, bundle), handler)
     peers.set_peers({other: address for other, address in addresses.items() if other != id})
     async with asyncio.TaskGroup() as tasks:
-        running = tasks.create_task(peers.run())
+        transport_task = tasks.create_task(peers.run())
         try:
             yield peers, handler
         finally:
-            running.cancel()
+            transport_task.cancel()
 
 
 def two_addresses() -> dict[str, str]:

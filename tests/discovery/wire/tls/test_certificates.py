@@ -22,9 +22,9 @@ def test_certificate_passes_strict_verification_at_any_date(tmp_path: Path, is_s
         leaf = certificates.issue(ca, subject_name("leaf"), [SERVER_AUTH], [host_alt_name("192.0.2.1")])
     (tmp_path / "ca.pem").write_bytes(ca.certificate_pem)
     (tmp_path / "leaf.pem").write_bytes(leaf.pem)
-    at_s = int(datetime(year, 1, 1, tzinfo=UTC).timestamp())
+    time_s = int(datetime(year, 1, 1, tzinfo=UTC).timestamp())
     command = (
-        f"openssl verify -x509_strict -attime {at_s} -purpose sslserver -verify_ip 192.0.2.1 -CAfile ca.pem leaf.pem"
+        f"openssl verify -x509_strict -attime {time_s} -purpose sslserver -verify_ip 192.0.2.1 -CAfile ca.pem leaf.pem"
     )
     subprocess.run(command.split(), cwd=tmp_path, check=True)
 

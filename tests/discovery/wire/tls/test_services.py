@@ -54,14 +54,17 @@ async def request(port: int, peer: ServicePeer | None) -> str:
 
 
 async def test_key_is_not_sent_to_another_service_or_another_cluster(tmp_path: Path) -> None:
-    ours, theirs = node_tls(tmp_path / "local"), node_tls(tmp_path / "foreign")
-    peer, auth_headers = ServicePeer.from_environment("controller", job_environment(ours, "gitreceive")), list[str]()
-    for directory, service in ((ours, "blobstore"), (theirs, "controller")):
+    local_dir, foreign_dir = node_tls(tmp_path / "local"), node_tls(tmp_path / "foreign")
+    peer, auth_headers = (
+        ServicePeer.from_environment("controller", job_environment(local_dir, "gitreceive")),
+        list[str](),
+    )
+    for directory, service in ((local_dir, "blobstore"), (foreign_dir, "controller")):
         async with serving(directory, service, auth_headers) as port:
             with pytest.raises(Unavailable, match="certificate verify failed"):
                 await request(port, peer)
     assert auth_headers == []
-    async with serving(ours, "controller") as port:
+    async with serving(local_dir, "controller") as port:
         assert await request(port, peer) == "controller"
 
 
@@ -83,9 +86,9 @@ async def test_certificate_issued_with_clock_skew_is_valid_after_the_clock_is_co
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, offset_days: int
 ) -> None:
     Authority.ensure(tmp_path)
-    wrong_s = clock.now_s() + offset_days * 86400
+    skewed_now_s = clock.now_s() + offset_days * 86400
     with monkeypatch.context() as patch:
-        patch.setattr(clock, "now_s", lambda: wrong_s)
+        patch.setattr(clock, "now_s", lambda: skewed_now_s)
         node_tls(tmp_path)
     async with serving(tmp_path, "controller") as port:
         assert await request(port, ServicePeer("controller", TlsFiles(tmp_path / "ca.pem"))) == "controller"

@@ -18,9 +18,9 @@ from typing import Any
 
 import msgspec
 
+from tests.discovery.crash.checkers.history import Operation
+from tests.discovery.crash.checkers.revisions import has_changed
 from tests.discovery.crash.client import GatewayClient, RequestFailed
-from tests.discovery.crash.history import Operation
-from tests.discovery.crash.revisions import has_changed
 
 SWITCH_INTERVAL_S = 0.3, 1.5
 TIMEOUT_S = 20.0
@@ -40,14 +40,14 @@ class Watcher:
     """A client that watches all keys and records any violations."""
 
     stores: dict[str, GatewayClient]
-    first: int
+    first_revision: int
     rng: random.Random
     received: list[Change] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
 
     @property
-    def last(self) -> int:
-        return self.received[-1].revision if self.received else self.first - 1
+    def last_revision(self) -> int:
+        return self.received[-1].revision if self.received else self.first_revision - 1
 
     async def run(self) -> None:
         """Watch on one random member after another until cancelled."""
@@ -66,16 +66,16 @@ class Watcher:
     async def wait_for_revision(self, revision: int) -> None:
         """Wait until this watcher has received a revision, and record a violation on timeout."""
         deadline_s = time.monotonic() + TIMEOUT_S
-        while self.last < revision:
+        while self.last_revision < revision:
             if time.monotonic() > deadline_s:
-                self.violations.append(f"reached only revision {self.last} of {revision} in {TIMEOUT_S:g} s")
+                self.violations.append(f"reached only revision {self.last_revision} of {revision} in {TIMEOUT_S:g} s")
                 return
             await asyncio.sleep(0.02)
 
     async def _follow(self, name: str) -> None:
-        async with aclosing(changes(self.stores[name], self.last + 1)) as groups:
+        async with aclosing(changes(self.stores[name], self.last_revision + 1)) as groups:
             async for group in groups:
-                revisions = [self.last, *(change.revision for change in group)]
+                revisions = [self.last_revision, *(change.revision for change in group)]
                 if revisions != sorted(revisions) or revisions[0] == revisions[1]:
                     self.violations.append(f"a watch on {name} delivered {revisions[1:]} after {revisions[0]}")
                 self.received += group
@@ -99,15 +99,15 @@ async def changes(store: GatewayClient, first: int) -> AsyncGenerator[list[Chang
 
 async def changes_between(store: GatewayClient, first: int, last: int) -> list[Change]:
     """Return the changes from revision `first` through `last`."""
-    collected: list[Change] = []
+    matching_changes: list[Change] = []
     if last < first:
-        return collected
+        return matching_changes
     async with asyncio.timeout(TIMEOUT_S), aclosing(changes(store, first)) as groups:
         async for group in groups:
-            collected += [change for change in group if change.revision <= last]
+            matching_changes += [change for change in group if change.revision <= last]
             if group[-1].revision >= last:
                 break
-    return collected
+    return matching_changes
 
 
 def differences(watchers: Iterable[Watcher], expected: list[Change], history: Iterable[Operation]) -> list[str]:

@@ -30,8 +30,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     The outcome `ok` means that the request succeeded, and `refused` that it was certainly not applied. With `unknown`,
     it may have been applied at any time after `start_s`, even after all other operations.
 
-    `seen` is the state of the key just before the operation, if the response shows it. For a `get`, that is the value
-    read. A successful `cas` shows nothing beyond `expected`. `succeeded` is the result of a `cas`.
+    `observed` is the state of the key just before the operation, if the response shows it. For a `get`, that is the
+    value read. A successful `cas` shows nothing beyond `expected`. `succeeded` is the result of a `cas`.
     """
 
     client: int
@@ -43,7 +43,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     value: str | None = None
     expected: str | None = None
     succeeded: bool = True
-    seen: Observation | None = None
+    observed: Observation | None = None
     revision: int = 0
     """The store's revision in the response, or 0 if it has none."""
     member: str = ""

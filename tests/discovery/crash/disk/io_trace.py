@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
-OPEN, WRITE, TRUNCATE, SYNC, RENAME, UNLINK, SYNC_NAMES, CLOSE = range(8)
+OPEN, WRITE, TRUNCATE, SYNC, RENAME, UNLINK, SYNC_DIRECTORY, CLOSE = range(8)
 _HEADER = struct.Struct(">BIQII")
 """Operation, file handle, argument (offset, size or step count), payload length and payload CRC."""
 
@@ -20,8 +20,8 @@ class TraceWriter:
         self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self.steps = 0
 
-    def record(self, kind: int, handle: int, number: int, raw: bytes = b"") -> None:
-        os.write(self._fd, _HEADER.pack(kind, handle, number, len(raw), zlib.crc32(raw)) + raw)
+    def record(self, kind: int, handle: int, argument: int, raw: bytes = b"") -> None:
+        os.write(self._fd, _HEADER.pack(kind, handle, argument, len(raw), zlib.crc32(raw)) + raw)
         self.steps += 1
 
 
@@ -30,10 +30,10 @@ def read_trace(trace: Path) -> Iterator[tuple[int, int, int, bytes]]:
     raw = trace.read_bytes() if trace.exists() else b""
     offset = 0
     while offset + _HEADER.size <= len(raw):
-        kind, handle, number, length, crc = _HEADER.unpack_from(raw, offset)
+        kind, handle, argument, length, crc = _HEADER.unpack_from(raw, offset)
         body = raw[offset + _HEADER.size : offset + _HEADER.size + length]
         offset += _HEADER.size + length
         if len(body) < length:
             return
         assert zlib.crc32(body) == crc, f"{trace} is corrupt at byte {offset}"
-        yield kind, handle, number, body
+        yield kind, handle, argument, body

@@ -10,9 +10,19 @@ import time
 from pathlib import Path
 
 from discovery.raft.storage.disk import DiskIO
-from tests.discovery.crash.io_trace import CLOSE, OPEN, RENAME, SYNC, SYNC_NAMES, TRUNCATE, UNLINK, WRITE, TraceWriter
+from tests.discovery.crash.disk.io_trace import (
+    CLOSE,
+    OPEN,
+    RENAME,
+    SYNC,
+    SYNC_DIRECTORY,
+    TRUNCATE,
+    UNLINK,
+    WRITE,
+    TraceWriter,
+)
 
-SLOW_S = 0.06
+SLOW_SYNC_S = 0.06
 """The minimum duration of a sync on a slow disk."""
 
 
@@ -33,9 +43,9 @@ class TracingDisk(DiskIO):
         """Kill the process during one of its next few disk operations."""
         self._steps_left = self._rng.randint(1, 5)
 
-    def slow(self) -> None:
+    def slow_down(self) -> None:
         """Make all later syncs slow."""
-        self._min_sync_s = SLOW_S
+        self._min_sync_s = SLOW_SYNC_S
 
     def _maybe_crash(self) -> None:
         if self._steps_left > 0:
@@ -106,4 +116,4 @@ class TracingDisk(DiskIO):
         time.sleep(self._sync_duration_s())
         self._maybe_crash()
         with self._lock:
-            self._trace.record(SYNC_NAMES, 0, start_step, os.fsencode(directory))
+            self._trace.record(SYNC_DIRECTORY, 0, start_step, os.fsencode(directory))

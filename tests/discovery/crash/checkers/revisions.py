@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable
 
-from tests.discovery.crash.history import Operation
+from tests.discovery.crash.checkers.history import Operation
 
 
 def check_revisions(history: Iterable[Operation]) -> list[str]:
@@ -22,7 +22,7 @@ def has_changed(operation: Operation) -> bool:
     if operation.kind == "cas":
         return operation.succeeded
     if operation.kind == "delete":
-        return operation.seen is None or operation.seen.version != 0
+        return operation.observed is None or operation.observed.version != 0
     return operation.kind == "put"
 
 
@@ -40,14 +40,14 @@ def _duplicate_revisions(successful: list[Operation]) -> list[str]:
 def _stale_revisions(successful: list[Operation]) -> list[str]:
     """Find stale revisions by sweeping in start order and tracking the newest completed operation."""
     violations: list[str] = []
-    ending = [(operation.end_s, number) for number, operation in enumerate(successful)]
-    heapq.heapify(ending)
+    end_times = [(operation.end_s, number) for number, operation in enumerate(successful)]
+    heapq.heapify(end_times)
     newest: Operation | None = None
     for operation in successful:
-        while ending and ending[0][0] < operation.start_s:
-            ended = successful[heapq.heappop(ending)[1]]
-            if newest is None or ended.revision > newest.revision:
-                newest = ended
+        while end_times and end_times[0][0] < operation.start_s:
+            completed_operation = successful[heapq.heappop(end_times)[1]]
+            if newest is None or completed_operation.revision > newest.revision:
+                newest = completed_operation
         if newest is None:
             continue
         is_stale = (
@@ -55,6 +55,6 @@ def _stale_revisions(successful: list[Operation]) -> list[str]:
         )
         if is_stale:
             violations.append(
-                f"revision {operation.revision} was seen after {newest.revision}: {operation} after {newest}"
+                f"revision {operation.revision} was observed after {newest.revision}: {operation} after {newest}"
             )
     return violations

@@ -7,11 +7,11 @@ import time
 
 import pytest
 
-from tests.discovery.crash import lease_holders
+from tests.discovery.crash.checkers import lease_holders
+from tests.discovery.crash.checkers.history import Observation, Operation
+from tests.discovery.crash.checkers.lease_holders import LeaseHolder
+from tests.discovery.crash.checkers.watchers import Change, Watcher, differences
 from tests.discovery.crash.client import GatewayClient, RequestFailed, Result
-from tests.discovery.crash.history import Observation, Operation
-from tests.discovery.crash.lease_holders import LeaseHolder
-from tests.discovery.crash.watchers import Change, Watcher, differences
 
 EXPECTED = [Change(revision, f"k{revision}", 1, "v") for revision in (5, 6, 6, 8)]
 
@@ -42,7 +42,9 @@ def test_missed_repeated_spurious_or_reordered_change_is_detected(changes: list[
 def test_acknowledged_change_missing_from_watches_is_detected() -> None:
     delivered = Operation(client=1, kind="put", key="k8", start_s=1.0, end_s=2.0, value="v", revision=8)
     undelivered = Operation(client=1, kind="put", key="other", start_s=1.0, end_s=2.0, value="v", revision=7)
-    read = Operation(client=1, kind="get", key="other", start_s=1.0, end_s=2.0, seen=Observation(None, 0), revision=7)
+    read = Operation(
+        client=1, kind="get", key="other", start_s=1.0, end_s=2.0, observed=Observation(None, 0), revision=7
+    )
     assert differences([watcher_with(*EXPECTED)], EXPECTED, [delivered, read]) == []
     assert len(differences([watcher_with(*EXPECTED)], EXPECTED, [delivered, undelivered])) == 1
 

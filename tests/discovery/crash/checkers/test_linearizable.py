@@ -13,23 +13,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.discovery.crash.history import Observation, Operation, load, save
-from tests.discovery.crash.linearizable import ABSENT, State, check, check_key, step
-from tests.discovery.crash.revisions import check_revisions
+from tests.discovery.crash.checkers.history import Observation, Operation, load, save
+from tests.discovery.crash.checkers.linearizable import ABSENT, State, check, check_key, step
+from tests.discovery.crash.checkers.revisions import check_revisions
 
 KEY = "k"
 
 
 def get(start: float, end: float, value: str | None, version: int = -1) -> Operation:
-    return Operation(client=0, kind="get", key=KEY, start_s=start, end_s=end, seen=Observation(value, version))
+    return Operation(client=0, kind="get", key=KEY, start_s=start, end_s=end, observed=Observation(value, version))
 
 
-def put(start: float, end: float, value: str, seen: Observation | None = None) -> Operation:
-    return Operation(client=0, kind="put", key=KEY, start_s=start, end_s=end, value=value, seen=seen)
+def put(start: float, end: float, value: str, observed: Observation | None = None) -> Operation:
+    return Operation(client=0, kind="put", key=KEY, start_s=start, end_s=end, value=value, observed=observed)
 
 
 def unknown(operation: Operation) -> Operation:
-    return msgspec.structs.replace(operation, outcome="unknown", seen=None)
+    return msgspec.structs.replace(operation, outcome="unknown", observed=None)
 
 
 def is_linearizable(*operations: Operation) -> bool:
@@ -73,7 +73,7 @@ def test_version_reveals_write_applied_twice() -> None:
 
 def test_checker_validates_compare_and_swap() -> None:
     swap = Operation(client=0, kind="cas", key=KEY, start_s=2, end_s=3, expected="a", value="b")
-    failed = msgspec.structs.replace(swap, succeeded=False, seen=Observation("a", 1))
+    failed = msgspec.structs.replace(swap, succeeded=False, observed=Observation("a", 1))
     assert is_linearizable(put(0, 1, "a"), swap, get(4, 5, "b", 2))
     assert not is_linearizable(swap, get(4, 5, "b", 1))
     assert not is_linearizable(put(0, 1, "a"), swap, msgspec.structs.replace(swap, client=1, value="c"))
@@ -91,8 +91,8 @@ def brute_force(operations: list[Operation]) -> bool:
     return any(
         _is_valid_order(order)
         for count in range(len(unknowns) + 1)
-        for chosen in itertools.combinations(unknowns, count)
-        for order in itertools.permutations([*known, *chosen])
+        for subset in itertools.combinations(unknowns, count)
+        for order in itertools.permutations([*known, *subset])
     )
 
 
@@ -118,7 +118,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
         start = draw(st.integers(0, 8))
         kind = draw(st.sampled_from(["get", "get", "put", "put", "cas", "delete"]))
         is_known = draw(st.booleans()) or kind == "get"
-        seen = Observation(draw(values), draw(versions)) if kind == "get" or draw(st.booleans()) else None
+        observed = Observation(draw(values), draw(versions)) if kind == "get" or draw(st.booleans()) else None
         operations.append(
             Operation(
                 client=number,
@@ -130,7 +130,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
                 value=draw(st.sampled_from(["a", "b", "c"])) if kind in ("put", "cas") else None,
                 expected=draw(values),
                 succeeded=draw(st.booleans()),
-                seen=seen,
+                observed=observed,
             )
         )
     return operations
@@ -152,10 +152,10 @@ class Register:
     seed: int
     fault: str = ""
     is_fault_injected: bool = False
-    unknown_share: float = 0.0
+    unknown_fraction: float = 0.0
     has_deletes: bool = True
     values: dict[str, State] = field(default_factory=dict)
-    past: dict[str, list[State]] = field(default_factory=dict)
+    past_states: dict[str, list[State]] = field(default_factory=dict)
 
     def history(self, count: int, keys: int = 3, clients: int = 8) -> list[Operation]:
         rng = random.Random(self.seed)
@@ -163,24 +163,24 @@ class Register:
         fault_at = rng.randrange(count // 4, count // 2)
         history: list[Operation] = []
         for number, (time_s, call) in enumerate(calls):
-            due = self.fault and not self.is_fault_injected and number >= fault_at
-            history.append(self._respond(rng, time_s, call, self.fault if due else ""))
+            is_due = self.fault and not self.is_fault_injected and number >= fault_at
+            history.append(self._respond(rng, time_s, call, self.fault if is_due else ""))
         end = max(operation.end_s for operation in history)
         for key, state in sorted(self.values.items()):
             history.append(
-                Operation(client=99, kind="get", key=key, start_s=end + 1, end_s=end + 2, seen=Observation(*state))
+                Operation(client=99, kind="get", key=key, start_s=end + 1, end_s=end + 2, observed=Observation(*state))
             )
         rng.shuffle(history)
         return history
 
     def _calls(self, rng: random.Random, count: int, keys: int, clients: int) -> list[tuple[float, Operation]]:
         calls = []
-        free = [0.0] * clients
+        idle_at_s = [0.0] * clients
         for number in range(count):
-            client = min(range(clients), key=free.__getitem__)
-            start = free[client] + rng.random()
+            client = min(range(clients), key=idle_at_s.__getitem__)
+            start = idle_at_s[client] + rng.random()
             end = start + rng.expovariate(1.0)
-            free[client] = end
+            idle_at_s[client] = end
             kind = rng.choice(
                 ["get", "put", "cas", "cas", "delete"]
                 if self.has_deletes and rng.random() < 0.2
@@ -191,27 +191,27 @@ class Register:
             calls.append((rng.uniform(start, end), call))
         return calls
 
-    def _respond(self, rng: random.Random, at: float, call: Operation, fault: str) -> Operation:
+    def _respond(self, rng: random.Random, time_s: float, call: Operation, fault: str) -> Operation:
         state = self.values.get(call.key, ABSENT)
-        past = self.past.setdefault(call.key, [ABSENT])
+        past = self.past_states.setdefault(call.key, [ABSENT])
         expected = state[0] if rng.random() < 0.7 else "mismatch"
         call = msgspec.structs.replace(call, expected=expected if call.kind == "cas" else None)
-        if call.is_write and rng.random() < self.unknown_share:
+        if call.is_write and rng.random() < self.unknown_fraction:
             call = msgspec.structs.replace(call, outcome="unknown")
             if rng.random() < 0.5:
                 return call
         after = step(state, unknown(call))
         assert after is not None
         succeeded = call.kind != "cas" or state[0] == call.expected
-        seen = Observation(*state) if call.kind == "get" or not succeeded or rng.random() < 0.5 else None
+        observed = Observation(*state) if call.kind == "get" or not succeeded or rng.random() < 0.5 else None
         corruption = self._fault(fault, call, state, after, past)
         if corruption is not None:
             self.is_fault_injected = True
-            call, after, seen = corruption.call or call, corruption.after or after, corruption.seen or seen
+            call, after, observed = corruption.call or call, corruption.after or after, corruption.observed or observed
         self.values[call.key] = after
         if after != state:
             past.append(after)
-        return msgspec.structs.replace(call, succeeded=succeeded, seen=seen if call.outcome == "ok" else None)
+        return msgspec.structs.replace(call, succeeded=succeeded, observed=observed if call.outcome == "ok" else None)
 
     def _fault(self, fault: str, call: Operation, state: State, after: State, past: list[State]) -> Corruption | None:
         is_changed = after != state and call.outcome == "ok"
@@ -220,13 +220,13 @@ class Register:
         if fault == "twice" and is_changed and call.kind == "put":
             return Corruption(after=(after[0], after[1] + 1))
         if fault == "stale" and call.kind == "get" and len(past) > 12:
-            return Corruption(seen=Observation(*past[-12]))
+            return Corruption(observed=Observation(*past[-12]))
         if fault == "refused" and is_changed and call.kind == "put":
             return Corruption(call=msgspec.structs.replace(call, outcome="refused"))
         if fault == "rolled back" and len(past) > 12 and call.kind == "get":
             return Corruption(after=past[-9])
         if fault == "torn value" and call.kind == "get" and len(past) > 12:
-            return Corruption(seen=Observation(past[-9][0], state[1]))
+            return Corruption(observed=Observation(past[-9][0], state[1]))
         if fault == "cas without compare" and call.kind == "cas" and call.outcome == "ok" and after == state:
             return Corruption(after=(call.value, state[1] + 1))
         return None
@@ -236,7 +236,7 @@ class Register:
 class Corruption:
     call: Operation | None = None
     after: State | None = None
-    seen: Observation | None = None
+    observed: Observation | None = None
 
 
 FAULTS = ["lost", "twice", "stale", "refused", "rolled back", "torn value", "cas without compare"]
@@ -245,7 +245,7 @@ FAULTS = ["lost", "twice", "stale", "refused", "rolled back", "torn value", "cas
 @pytest.mark.parametrize("seed", range(25))
 def test_correct_register_is_accepted(seed: int) -> None:
     assert check(Register(seed).history(400)) == []
-    assert check(Register(seed, unknown_share=0.1).history(400)) == []
+    assert check(Register(seed, unknown_fraction=0.1).history(400)) == []
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -262,7 +262,7 @@ def test_most_faults_are_detected_despite_unknown_outcomes(fault: str) -> None:
     """An unknown write can explain an occasional fault, but most faults must still be detected."""
     detected = 0
     for seed in range(30):
-        register = Register(seed, fault=fault, unknown_share=0.02, has_deletes=False)
+        register = Register(seed, fault=fault, unknown_fraction=0.02, has_deletes=False)
         history = register.history(400)
         detected += register.is_fault_injected and bool(check(history))
     assert detected >= 24
@@ -271,25 +271,27 @@ def test_most_faults_are_detected_despite_unknown_outcomes(fault: str) -> None:
 def test_swapped_responses_are_detected() -> None:
     for seed in range(20):
         history = sorted(Register(seed).history(400, keys=1), key=lambda o: o.start_s)
-        gets = [i for i, o in enumerate(history) if o.kind == "get" and o.seen is not None]
+        gets = [i for i, o in enumerate(history) if o.kind == "get" and o.observed is not None]
         first = gets[len(gets) // 2]
         second = next(
-            i for i in gets if history[i].start_s > history[first].end_s + 20 and history[i].seen != history[first].seen
+            i
+            for i in gets
+            if history[i].start_s > history[first].end_s + 20 and history[i].observed != history[first].observed
         )
         original, other = history[first], history[second]
-        history[first] = msgspec.structs.replace(original, seen=other.seen)
-        history[second] = msgspec.structs.replace(other, seen=original.seen)
+        history[first] = msgspec.structs.replace(original, observed=other.observed)
+        history[second] = msgspec.structs.replace(other, observed=original.observed)
         assert check(history)
 
 
 @pytest.mark.timing
 def test_checker_handles_thousands_of_operations_in_seconds() -> None:
-    history = Register(1, unknown_share=0.05).history(6000, keys=6, clients=16)
+    history = Register(1, unknown_fraction=0.05).history(6000, keys=6, clients=16)
     start_s = time.monotonic()
     assert check(history) == []
     assert time.monotonic() - start_s < 30
     history[3000] = msgspec.structs.replace(
-        history[3000], kind="get", outcome="ok", seen=Observation("never written", -1)
+        history[3000], kind="get", outcome="ok", observed=Observation("never written", -1)
     )
     assert check(history)
 
@@ -301,7 +303,7 @@ def test_violation_lists_the_stuck_operations() -> None:
 
 
 def test_history_round_trips_through_a_file(tmp_path: Path) -> None:
-    history = Register(3, unknown_share=0.1).history(50)
+    history = Register(3, unknown_fraction=0.1).history(50)
     save(tmp_path / "h", history)
     assert load(tmp_path / "h") == history
 
@@ -310,11 +312,16 @@ def test_history_round_trips_through_a_file(tmp_path: Path) -> None:
 
 
 def test_revisions_must_follow_real_time() -> None:
-    def at(operation: Operation, revision: int) -> Operation:
+    def with_revision(operation: Operation, revision: int) -> Operation:
         return msgspec.structs.replace(operation, revision=revision)
 
-    valid = [at(put(0, 1, "a"), 2), at(put(0.5, 2, "b"), 3), at(get(3, 4, "b"), 3), at(put(3, 4, "c"), 4)]
+    valid = [
+        with_revision(put(0, 1, "a"), 2),
+        with_revision(put(0.5, 2, "b"), 3),
+        with_revision(get(3, 4, "b"), 3),
+        with_revision(put(3, 4, "c"), 4),
+    ]
     assert check_revisions(valid) == []
-    assert check_revisions([*valid, at(get(5, 6, "b"), 3)])
-    assert check_revisions([*valid, at(put(5, 6, "d"), 4)])
-    assert check_revisions([*valid, at(put(0, 9, "d"), 3)])
+    assert check_revisions([*valid, with_revision(get(5, 6, "b"), 3)])
+    assert check_revisions([*valid, with_revision(put(5, 6, "d"), 4)])
+    assert check_revisions([*valid, with_revision(put(0, 9, "d"), 3)])

@@ -88,7 +88,7 @@ class LeaseHolder:
 
     async def _check_key(self, store: GatewayClient) -> None:
         result = await store.get(self._key, is_raw=True)
-        if result.seen is not None and result.seen.version == 0:
+        if result.observed is not None and result.observed.version == 0:
             self._on_expired("the key was deleted")
 
     def _on_expired(self, description: str) -> None:

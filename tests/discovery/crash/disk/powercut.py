@@ -20,11 +20,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
-from tests.discovery.crash.io_trace import OPEN, RENAME, SYNC, SYNC_NAMES, TRUNCATE, UNLINK, WRITE, read_trace
+from tests.discovery.crash.disk.io_trace import OPEN, RENAME, SYNC, SYNC_DIRECTORY, TRUNCATE, UNLINK, WRITE, read_trace
 
 T = TypeVar("T")
 SECTOR_BYTES = 512
-IGNORED = frozenset({"lock"})
+IGNORED_FILES = frozenset({"lock"})
 """Empty files that are used only for `flock`."""
 
 
@@ -80,7 +80,7 @@ class DiskModel:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._names: dict[str, _File] = {}
+        self._durable_entries: dict[str, _File] = {}
         self._pending: list[_DirectoryChange] = []
         self._step = 0
         self.lost_steps = 0
@@ -88,97 +88,99 @@ class DiskModel:
 
     def replay(self, trace: Path) -> None:
         """Replay the trace of a dead process, then delete the trace."""
-        base = self._step
+        base_step = self._step
         handles: dict[int, _File] = {}
-        for kind, handle, number, raw in read_trace(trace):
-            self._replay_step(kind, handle, number, raw, handles, base)
+        for kind, handle, argument, raw in read_trace(trace):
+            self._replay_step(kind, handle, argument, raw, handles, base_step)
             self._step += 1
         trace.unlink(missing_ok=True)
 
     def reconcile(self) -> list[str]:
         """Adopt the changes that the process had not yet recorded when it died. Return the affected file names."""
         self._step += 1
-        names = self._view()
+        entries = self._current_entries()
         on_disk = {path.name: path.read_bytes() for path in self._directory.iterdir() if path.is_file()}
-        on_disk = {name: raw for name, raw in on_disk.items() if name not in IGNORED}
-        files = [*names.values(), *self._names.values()]
-        moved = {
-            name: file for name in on_disk.keys() - names.keys() for file in files if file.contents() == on_disk[name]
+        on_disk = {name: raw for name, raw in on_disk.items() if name not in IGNORED_FILES}
+        files = [*entries.values(), *self._durable_entries.values()]
+        renamed_files = {
+            name: file for name in on_disk.keys() - entries.keys() for file in files if file.contents() == on_disk[name]
         }
-        removed = {id(file): name for name, file in names.items() if name not in on_disk}
-        differing = []
+        removed_names = {id(file): name for name, file in entries.items() if name not in on_disk}
+        changed_names = []
         for name, raw in on_disk.items():
-            file = names.get(name)
+            file = entries.get(name)
             if file is None:
-                file = moved.get(name, _File())
-                self._pending.append(_DirectoryChange(self._step, removed.pop(id(file), ""), name, file))
-                differing.append(name)
+                file = renamed_files.get(name, _File())
+                self._pending.append(_DirectoryChange(self._step, removed_names.pop(id(file), ""), name, file))
+                changed_names.append(name)
             if file.contents() != raw:
                 file.pending += _difference(self._step, bytes(file.contents()), raw)
-                differing.append(name)
-        for name in removed.values():
+                changed_names.append(name)
+        for name in removed_names.values():
             self._pending.append(_DirectoryChange(self._step, name, "", None))
-            differing.append(name)
+            changed_names.append(name)
         self._step += 1
-        return differing
+        return changed_names
 
     def cut(self, rng: random.Random, *, is_total: bool = False) -> None:
         """Simulate a power cut and rewrite the directory to match. With `is_total`, only synced data survives."""
-        surviving_names = dict(self._names)
-        moves = [] if is_total else _choose_survivors(self._pending, rng)
-        for move in moves:
-            _move(surviving_names, move)
-        contents = {name: self._torn(file, rng, is_total=is_total) for name, file in surviving_names.items()}
-        self.lost_steps += len(self._pending) - len(moves)
+        surviving_entries = dict(self._durable_entries)
+        surviving_changes = [] if is_total else _choose_survivors(self._pending, rng)
+        for change in surviving_changes:
+            _apply_directory_change(surviving_entries, change)
+        contents = {
+            name: self._surviving_contents(file, rng, is_total=is_total) for name, file in surviving_entries.items()
+        }
+        self.lost_steps += len(self._pending) - len(surviving_changes)
         for path in list(self._directory.iterdir()):
-            if path.name not in IGNORED:
+            if path.name not in IGNORED_FILES:
                 path.unlink()
         for name, content in contents.items():
             (self._directory / name).write_bytes(content)
             (self._directory / name).chmod(0o600)
-        self._names = {name: _File(content) for name, content in contents.items()}
+        self._durable_entries = {name: _File(content) for name, content in contents.items()}
         self._pending = []
 
-    def _torn(self, file: _File, rng: random.Random, *, is_total: bool) -> bytearray:
+    def _surviving_contents(self, file: _File, rng: random.Random, *, is_total: bool) -> bytearray:
         content = bytearray(file.durable)
-        chosen = [] if is_total else _choose_survivors(file.pending, rng)
-        self.lost_steps += len(file.pending) - len(chosen)
+        surviving_changes = [] if is_total else _choose_survivors(file.pending, rng)
+        self.lost_steps += len(file.pending) - len(surviving_changes)
         is_torn = rng.random() < 0.5
-        for change in chosen:
+        for change in surviving_changes:
             for sector in _sectors(change) if is_torn and change.raw is not None else [change]:
                 if sector is change or rng.random() < 0.7:
                     sector.apply(content)
         return content
 
-    def _view(self) -> dict[str, _File]:
-        names = dict(self._names)
-        for move in self._pending:
-            _move(names, move)
-        return names
+    def _current_entries(self) -> dict[str, _File]:
+        entries = dict(self._durable_entries)
+        for change in self._pending:
+            _apply_directory_change(entries, change)
+        return entries
 
     def _replay_step(
-        self, kind: int, handle: int, number: int, raw: bytes, handles: dict[int, _File], base: int
+        self, kind: int, handle: int, argument: int, raw: bytes, handles: dict[int, _File], base_step: int
     ) -> None:
         if kind == OPEN:
-            handles[handle] = self._open(os.fsdecode(raw), is_truncated=bool(number))
+            handles[handle] = self._open(os.fsdecode(raw), is_truncated=bool(argument))
         elif kind in (WRITE, TRUNCATE):
-            handles[handle].pending.append(_Change(self._step, number, raw if kind == WRITE else None))
+            handles[handle].pending.append(_Change(self._step, argument, raw if kind == WRITE else None))
         elif kind == SYNC:
-            handles[handle].sync(base + number)
+            handles[handle].sync(base_step + argument)
         elif kind == RENAME:
             old, new = (Path(os.fsdecode(path)).name for path in raw.split(b"\0"))
-            self._pending.append(_DirectoryChange(self._step, old, new, self._view()[old]))
+            self._pending.append(_DirectoryChange(self._step, old, new, self._current_entries()[old]))
         elif kind == UNLINK:
             self._pending.append(_DirectoryChange(self._step, Path(os.fsdecode(raw)).name, "", None))
-        elif kind == SYNC_NAMES:
-            for move in self._pending:
-                if move.step < base + number:
-                    _move(self._names, move)
-            self._pending = [move for move in self._pending if move.step >= base + number]
+        elif kind == SYNC_DIRECTORY:
+            for change in self._pending:
+                if change.step < base_step + argument:
+                    _apply_directory_change(self._durable_entries, change)
+            self._pending = [change for change in self._pending if change.step >= base_step + argument]
 
     def _open(self, path: str, *, is_truncated: bool) -> _File:
         name = Path(path).name
-        file = self._view().get(name)
+        file = self._current_entries().get(name)
         if file is None:
             file = _File()
             self._pending.append(_DirectoryChange(self._step, "", name, file))
@@ -194,10 +196,10 @@ def _difference(step: int, old: bytes, new: bytes) -> list[_Change]:
     return changes if len(new) >= len(old) else [_Change(step, len(new), None), *changes]
 
 
-def _move(names: dict[str, _File], move: _DirectoryChange) -> None:
-    names.pop(move.old_name, None)
-    if move.file is not None:
-        names[move.new_name] = move.file
+def _apply_directory_change(entries: dict[str, _File], change: _DirectoryChange) -> None:
+    entries.pop(change.old_name, None)
+    if change.file is not None:
+        entries[change.new_name] = change.file
 
 
 def _choose_survivors(pending: list[T], rng: random.Random) -> list[T]:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.discovery.crash.powercut import DiskModel
-from tests.discovery.crash.tracing_disk import TracingDisk
+from tests.discovery.crash.disk.powercut import DiskModel
+from tests.discovery.crash.disk.tracing_disk import TracingDisk
 
 CREATE = os.O_WRONLY | os.O_CREAT
 
@@ -25,9 +25,9 @@ class Rig:
         self.disk_model = DiskModel(self.directory)
         self.disk = TracingDisk(self.trace)
 
-    def write(self, name: str, raw: bytes, at: int = 0, *, is_synced: bool = True) -> None:
+    def write(self, name: str, raw: bytes, offset: int = 0, *, is_synced: bool = True) -> None:
         fd = self.disk.open(self.directory / name, CREATE)
-        self.disk.write_all(fd, raw, at)
+        self.disk.write_all(fd, raw, offset)
         if is_synced:
             self.disk.fdatasync(fd)
         self.disk.close(fd)

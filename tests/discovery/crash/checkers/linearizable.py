@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from tests.discovery.crash.history import Observation, Operation
+from tests.discovery.crash.checkers.history import Observation, Operation
 
 STEPS_MAX = 3_000_000
 
@@ -42,10 +42,10 @@ class Violation:
     """A key whose history is not linearizable, with the operations near the deepest point of the search."""
 
     key: str
-    stuck: list[Operation]
+    stuck_operations: list[Operation]
 
     def __str__(self) -> str:
-        lines = "\n".join(f"    {_format(operation)}" for operation in self.stuck)
+        lines = "\n".join(f"    {_format(operation)}" for operation in self.stuck_operations)
         return f"key {self.key} is not linearizable; no valid order exists for these operations:\n{lines}"
 
 
@@ -71,7 +71,7 @@ def check_key(key: str, operations: list[Operation], initial: State = ABSENT) ->
 class _Search:
     def __init__(self, key: str, operations: list[Operation]) -> None:
         self._key = key
-        self._known = sorted((o for o in operations if o.outcome == "ok"), key=lambda o: (o.start_s, o.end_s))
+        self._successful = sorted((o for o in operations if o.outcome == "ok"), key=lambda o: (o.start_s, o.end_s))
         self._unknown = sorted(
             (o for o in operations if o.outcome == "unknown" and o.is_write), key=lambda o: o.start_s
         )
@@ -80,102 +80,108 @@ class _Search:
     def run(self, initial: State) -> Violation | None:
         first: _Configuration = (0, 0, 0, initial)
         visited = {first}
-        stack = [self._next(first)]
+        stack = [self._successors(first)]
         deepest = first
         while stack:
             configuration = next(stack[-1], None)
             if configuration is None:
                 stack.pop()
             elif configuration not in visited:
-                if configuration[0] == len(self._known):
+                if configuration[0] == len(self._successful):
                     return None
                 visited.add(configuration)
                 if len(visited) > STEPS_MAX:
-                    raise Undecided(f"key {self._key}: {len(self._known)} operations, {len(self._unknown)} unknown")
+                    raise Undecided(
+                        f"key {self._key}: {len(self._successful)} operations, {len(self._unknown)} unknown"
+                    )
                 if configuration[0] > deepest[0]:
                     deepest = configuration
-                stack.append(self._next(configuration))
-        return Violation(self._key, self._around(deepest)) if self._known else None
+                stack.append(self._successors(configuration))
+        return Violation(self._key, self._nearby_operations(deepest)) if self._successful else None
 
-    def _next(self, configuration: _Configuration) -> Iterator[_Configuration]:
+    def _successors(self, configuration: _Configuration) -> Iterator[_Configuration]:
         """Yield the configurations reached by linearizing one more operation."""
-        low, placed, unknown_placed, state = configuration
-        if low == len(self._known):
+        first_pending, linearized_mask, unknown_mask, state = configuration
+        if first_pending == len(self._successful):
             return
-        window, deadline_s = self._window(low, placed)
+        window, deadline_s = self._window(first_pending, linearized_mask)
         for index in window:
-            after = step(state, self._known[index])
+            after = step(state, self._successful[index])
             if after is not None:
-                yield (*self._advance(low, placed | 1 << (index - low)), unknown_placed, after)
-        tried = set()
+                yield (
+                    *self._advance(first_pending, linearized_mask | 1 << (index - first_pending)),
+                    unknown_mask,
+                    after,
+                )
+        tried_classes = set()
         for index, operation in enumerate(self._unknown):
             if operation.start_s > deadline_s:
                 break
-            if unknown_placed >> index & 1 or self._classes[index] in tried:
+            if unknown_mask >> index & 1 or self._classes[index] in tried_classes:
                 continue
             if self._classes[index] is not None:
-                tried.add(self._classes[index])
+                tried_classes.add(self._classes[index])
             after = step(state, operation)
             if after is not None and after != state:
-                yield (low, placed, unknown_placed | 1 << index, after)
+                yield (first_pending, linearized_mask, unknown_mask | 1 << index, after)
 
-    def _window(self, low: int, placed: int) -> tuple[list[int], float]:
+    def _window(self, first_pending: int, linearized_mask: int) -> tuple[list[int], float]:
         """Return the successful operations that may come next, and the earliest response time among them."""
         window: list[int] = []
         deadline_s = math.inf
-        for index in range(low, len(self._known)):
-            operation = self._known[index]
+        for index in range(first_pending, len(self._successful)):
+            operation = self._successful[index]
             if operation.start_s > deadline_s:
                 break
-            if not placed >> (index - low) & 1:
+            if not linearized_mask >> (index - first_pending) & 1:
                 window.append(index)
                 deadline_s = min(deadline_s, operation.end_s)
-        return [index for index in window if self._known[index].start_s <= deadline_s], deadline_s
+        return [index for index in window if self._successful[index].start_s <= deadline_s], deadline_s
 
-    def _advance(self, low: int, placed: int) -> tuple[int, int]:
-        while placed & 1:
-            low, placed = low + 1, placed >> 1
-        return low, placed
+    def _advance(self, first_pending: int, linearized_mask: int) -> tuple[int, int]:
+        while linearized_mask & 1:
+            first_pending, linearized_mask = first_pending + 1, linearized_mask >> 1
+        return first_pending, linearized_mask
 
-    def _around(self, configuration: _Configuration) -> list[Operation]:
+    def _nearby_operations(self, configuration: _Configuration) -> list[Operation]:
         window, _ = self._window(configuration[0], configuration[1])
         return [
-            *self._known[max(0, configuration[0] - 4) : configuration[0]],
-            *(self._known[index] for index in window),
+            *self._successful[max(0, configuration[0] - 4) : configuration[0]],
+            *(self._successful[index] for index in window),
         ]
 
 
 def step(state: State, operation: Operation) -> State | None:
     """Return the state after an operation, or `None` if its response is impossible in `state`."""
     value, version = state
-    seen = operation.seen if operation.outcome == "ok" else None
+    observed = operation.observed if operation.outcome == "ok" else None
     if operation.kind == "cas":
-        holds = value == operation.expected
-        if operation.outcome == "ok" and holds != operation.succeeded:
+        is_expected_value = value == operation.expected
+        if operation.outcome == "ok" and is_expected_value != operation.succeeded:
             return None
-        if not holds and seen is not None and not _matches(state, seen):
+        if not is_expected_value and observed is not None and not _matches(state, observed):
             return None
-        return (operation.value, version + 1) if holds else state
-    if seen is not None and not _matches(state, seen):
+        return (operation.value, version + 1) if is_expected_value else state
+    if observed is not None and not _matches(state, observed):
         return None
     if operation.kind == "put":
         return operation.value, version + 1
     return ABSENT if operation.kind == "delete" else state
 
 
-def _matches(state: State, seen: Observation) -> bool:
-    return state[0] == seen.value and seen.version in (-1, state[1])
+def _matches(state: State, observed: Observation) -> bool:
+    return state[0] == observed.value and observed.version in (-1, state[1])
 
 
 def _equivalence_classes(operations: list[Operation], unknown: list[Operation]) -> list[object]:
     """Return an equivalence class for each unknown operation, or `None` if its value is observed."""
-    mentioned = {operation.seen.value for operation in operations if operation.seen is not None}
-    mentioned |= {operation.expected for operation in operations if operation.kind == "cas"}
+    observed_values = {operation.observed.value for operation in operations if operation.observed is not None}
+    observed_values |= {operation.expected for operation in operations if operation.kind == "cas"}
     classes: list[object] = []
     for operation in unknown:
         if operation.kind == "delete":
             classes.append("delete")
-        elif operation.value in mentioned:
+        elif operation.value in observed_values:
             classes.append(None)
         else:
             classes.append((operation.kind, operation.expected))
@@ -183,10 +189,10 @@ def _equivalence_classes(operations: list[Operation], unknown: list[Operation]) 
 
 
 def _format(operation: Operation) -> str:
-    seen = "" if operation.seen is None else f" saw {operation.seen.value!r} v{operation.seen.version}"
+    observed = "" if operation.observed is None else f" saw {operation.observed.value!r} v{operation.observed.version}"
     action = f"{operation.kind} {operation.value!r}" if operation.is_write else "get"
     if operation.kind == "cas":
         action += f" if {operation.expected!r}: {operation.succeeded}"
     times = f"{operation.start_s:.4f}..{operation.end_s:.4f}"
     result = f"{operation.outcome}, r{operation.revision}"
-    return f"{times} client {operation.client} {operation.member} {action}{seen} ({result})"
+    return f"{times} client {operation.client} {operation.member} {action}{observed} ({result})"
