@@ -48,7 +48,7 @@ USERNS_ID_COUNT = 65536
 """The number of user IDs in a job's user namespace."""
 RESERVED_IDS = frozenset({"discovery", "spawner", "hostd"})
 VOLUME_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,127}")
-_EXEC_MARK = ".exec-"
+_EXEC_INFIX = ".exec-"
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
 _SERVICE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _USER = re.compile(r"(\d{1,10})(?::(\d{1,10})((?:,\d{1,10}){0,64}))?")
@@ -67,7 +67,7 @@ _RANGES = {
     "io_weight": (1, 1000, "1 to 1000 (the default is 100)"),
     "open_files_max": (16, 1_000_000, "16 to 1000000"),
 }
-_RANGES_OR_0 = {
+_OPTIONAL_RANGES = {
     "cpu_quota_millis": (10, 1_024_000),
     "io_read_bytes_per_s": (2, 2**50),
     "io_write_bytes_per_s": (2, 2**50),
@@ -93,8 +93,8 @@ def check(spec: JobSpec) -> None:
     if spec.hostname and not _NAME.fullmatch(spec.hostname):
         raise _invalid_field("hostname", spec.hostname, "1 to 63 letters, digits, dots and dashes")
     _check_store(spec.store_prefixes)
-    granted = STORE_FILES.values() if spec.store_prefixes else ()
-    check_secrets((*spec.secrets, *(SecretFile(path=path) for path in granted)))
+    store_paths = STORE_FILES.values() if spec.store_prefixes else ()
+    check_secrets((*spec.secrets, *(SecretFile(path=path) for path in store_paths)))
     _check_ports(spec.ports, has_host_network=spec.has_host_network)
     _check_resources(spec.resources)
     if not 1 <= spec.stop_signal <= 64:
@@ -168,11 +168,11 @@ def check_volume_name(name: str) -> str:
 
 def capabilities_of(spec: JobSpec) -> tuple[str, ...]:
     """Return the job's capability bounding set, as names without `CAP_`. Raises `InvalidSpec`."""
-    added = [name.upper().removeprefix("CAP_") for name in spec.capabilities_add]
-    for name in added:
+    added_names = [name.upper().removeprefix("CAP_") for name in spec.capabilities_add]
+    for name in added_names:
         if name not in CAPABILITIES:
             raise InvalidSpec(f"unknown capability {name!r}", hint="use a name from capabilities(7), such as NET_ADMIN")
-    return tuple(sorted({*DEFAULT_CAPABILITIES, *added}))
+    return tuple(sorted({*DEFAULT_CAPABILITIES, *added_names}))
 
 
 def user_of(spec: JobSpec | ExecSpec) -> tuple[int, int]:
@@ -209,7 +209,7 @@ def check_secrets(secrets: Sequence[SecretFile]) -> None:
     """Validate a job's secrets. Raises `InvalidSpec`, whose message never includes a secret's content."""
     if len(secrets) > _SECRETS_MAX:
         raise InvalidSpec(f"too many secrets: {len(secrets)}", hint=f"the limit is {_SECRETS_MAX}", field="secrets")
-    total, paths = 0, set()
+    total_bytes, paths = 0, set()
     for secret in secrets:
         try:
             path = check_target(secret_path(secret))
@@ -222,9 +222,11 @@ def check_secrets(secrets: Sequence[SecretFile]) -> None:
             raise _invalid_secret(secret, "set content or content_base64, not both")
         if not (0 <= secret.mode <= 0o777 and 0 <= secret.uid < USERNS_ID_COUNT and 0 <= secret.gid < USERNS_ID_COUNT):
             raise _invalid_secret(secret, "mode must be at most 0777, and uid and gid at most 65535")
-        total += len(secret_content(secret))
-    if total > _SECRET_BYTES_MAX:
-        raise InvalidSpec(f"secrets total {total} bytes", hint=f"the limit is {_SECRET_BYTES_MAX}", field="secrets")
+        total_bytes += len(secret_content(secret))
+    if total_bytes > _SECRET_BYTES_MAX:
+        raise InvalidSpec(
+            f"secrets total {total_bytes} bytes", hint=f"the limit is {_SECRET_BYTES_MAX}", field="secrets"
+        )
     for path in paths:
         if any(other.startswith(path + "/") for other in paths):
             raise InvalidSpec(f"secret {path!r} is also the parent directory of another secret", field="secrets.path")
@@ -232,12 +234,12 @@ def check_secrets(secrets: Sequence[SecretFile]) -> None:
 
 def exec_id(job_id: str, token: str) -> str:
     """Return the spawner's process ID for an exec. It contains a dot, so it cannot collide with a job ID."""
-    return f"{job_id}{_EXEC_MARK}{token}"
+    return f"{job_id}{_EXEC_INFIX}{token}"
 
 
 def is_exec(process_id: str) -> bool:
     """Return whether a process ID of the spawner belongs to an exec."""
-    return _EXEC_MARK in process_id
+    return _EXEC_INFIX in process_id
 
 
 def is_job(process_id: str) -> bool:
@@ -258,19 +260,19 @@ def _check_path(field: str, path: str, length_max: int = 4096) -> None:
         raise _invalid_field(field, path, "an absolute path without ..")
 
 
-def _check_duration(field: str, seconds: float, low: float = 0.0) -> None:
-    if not math.isfinite(seconds) or not low <= seconds <= _DURATION_MAX_S:
-        raise _invalid_field(field, seconds, f"{low:g} to {_DURATION_MAX_S:g} seconds")
+def _check_duration(field: str, seconds: float, minimum_s: float = 0.0) -> None:
+    if not math.isfinite(seconds) or not minimum_s <= seconds <= _DURATION_MAX_S:
+        raise _invalid_field(field, seconds, f"{minimum_s:g} to {_DURATION_MAX_S:g} seconds")
 
 
 def _check_strings(field: str, texts: Iterable[str]) -> None:
-    total = 0
+    total_bytes = 0
     for text in texts:
-        total += len(text.encode("utf-8", "surrogatepass")) + 1
+        total_bytes += len(text.encode("utf-8", "surrogatepass")) + 1
         if "\0" in text:
             raise _invalid_field(field, text, "text without NUL bytes")
-    if total > _TEXT_BYTES_MAX:
-        raise InvalidSpec(f"{field}: {total} bytes in total", hint=f"the limit is {_TEXT_BYTES_MAX}", field=field)
+    if total_bytes > _TEXT_BYTES_MAX:
+        raise InvalidSpec(f"{field}: {total_bytes} bytes in total", hint=f"the limit is {_TEXT_BYTES_MAX}", field=field)
 
 
 def _check_env(env: Mapping[str, str]) -> None:
@@ -294,9 +296,9 @@ def _check_terminal(rows: int, columns: int) -> None:
 def _check_ports(ports: tuple[Port, ...], *, has_host_network: bool) -> None:
     for port in ports:
         _check_port(port, has_host_network=has_host_network)
-    fixed = [(port.protocol, port.number) for port in ports if port.number]
-    if len(fixed) != len(set(fixed)):
-        raise _invalid_field("ports", fixed, "no duplicate port numbers")
+    fixed_ports = [(port.protocol, port.number) for port in ports if port.number]
+    if len(fixed_ports) != len(set(fixed_ports)):
+        raise _invalid_field("ports", fixed_ports, "no duplicate port numbers")
     if len(ports) > 64:
         raise _invalid_field("ports", len(ports), "at most 64 ports")
 
@@ -331,8 +333,13 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
         raise _invalid_field("ports.check.host", port.check.host, "a host name, such as example.com")
     if not port.check.path.startswith("/") or any(ord(char) < 33 for char in port.check.path):
         raise _invalid_field("ports.check.path", port.check.path, "a path that starts with / and has no spaces")
-    for name, low in (("interval_s", 0.1), ("timeout_s", 0.05), ("start_timeout_s", 0.0), ("down_timeout_s", 0.0)):
-        _check_duration(f"ports.check.{name}", getattr(port.check, name), low)
+    for name, minimum_s in (
+        ("interval_s", 0.1),
+        ("timeout_s", 0.05),
+        ("start_timeout_s", 0.0),
+        ("down_timeout_s", 0.0),
+    ):
+        _check_duration(f"ports.check.{name}", getattr(port.check, name), minimum_s)
     if not 1 <= port.check.failures_until_down <= 1000:
         raise _invalid_field("ports.check.failures_until_down", port.check.failures_until_down, "1 to 1000")
 
@@ -341,7 +348,7 @@ def _check_resources(resources: Resources) -> None:
     for name, (low, high, hint) in _RANGES.items():
         if not low <= (value := getattr(resources, name)) <= high:
             raise _invalid_field(f"resources.{name}", value, hint)
-    for name, (low, high) in _RANGES_OR_0.items():
+    for name, (low, high) in _OPTIONAL_RANGES.items():
         if (value := getattr(resources, name)) and not low <= value <= high:
             raise _invalid_field(f"resources.{name}", value, f"0 (no limit) or {low} to {high}")
 

@@ -98,13 +98,15 @@ class LogStart(TypedDict):
     """The query parameters that select where to start reading a log."""
 
     since: int
-    at: float
+    start_time_s: float
     lines: int | None
 
 
 def _query_start(request: RequestContext) -> LogStart:
     return LogStart(
-        since=request.query_int("since", 0), at=request.query_int("since_ms", 0) / 1000, lines=_query_lines(request)
+        since=request.query_int("since", 0),
+        start_time_s=request.query_int("since_ms", 0) / 1000,
+        lines=_query_lines(request),
     )
 
 
@@ -174,13 +176,13 @@ class HostApi:
         )
 
     async def log(self, request: RequestContext) -> Response:
-        merged = MergedLog(self._jobs, _query_labels(request), _query_lines(request), _query_stream(request))
+        merged_log = MergedLog(self._jobs, _query_labels(request), _query_lines(request), _query_stream(request))
         if not request.query_flag("follow"):
-            return await server.send_events(request, merged.read())
+            return await server.send_events(request, merged_log.read())
         async with asyncio.TaskGroup() as group:
-            watcher = group.create_task(merged.watch())
+            watcher = group.create_task(merged_log.watch())
             try:
-                return await server.send_events(request, merged.read(is_following=True))
+                return await server.send_events(request, merged_log.read(is_following=True))
             finally:
                 watcher.cancel()
 
@@ -299,7 +301,7 @@ class HostApi:
 
     def _job_endpoints(self) -> list[Endpoint]:
         jobs = self._jobs
-        wait = {"wait": "respond only once the job has ended"}
+        wait = {"wait": "wait until the job has ended before responding"}
         return [
             Endpoint(
                 "GET", "/jobs", self.list_jobs, "List jobs", list[Job],
@@ -386,7 +388,7 @@ class HostApi:
                     "pressure": "act as if the disk were full: ignore age, and also delete unused images",
                 },
             ),
-            Endpoint("GET", "/programs/{id}", self_update.send, "Download an installed program", bytes, kind="bytes"),
+            Endpoint("GET", "/programs/{id}", self_update.send, "Download a program's source", bytes, kind="bytes"),
             Endpoint(
                 "GET", "/update", lambda _: updates.status(host.config), "Get this node's programs and last update",
                 updates.UpdateStatus,
@@ -440,7 +442,7 @@ class HostApi:
                 query={"force": "remove it even if it holds app data"},
             ),
             Endpoint(
-                "POST", "/mesh", lambda _: host.enter_mesh(), "Enable the WireGuard mesh for this and all future nodes",
+                "POST", "/mesh", lambda _: host.enable_mesh(), "Enable the WireGuard mesh for the cluster",
             ),
             Endpoint(
                 "POST", "/tokens", lambda request: host.join_server.issue(request.body.valid_s),
@@ -491,7 +493,7 @@ class HostApi:
             ),
             Endpoint(
                 "POST", "/volumes/{name}/resize", self.resize_volume,
-                "Grow an unused volume, or give it a size limit", Volume,
+                "Grow an unused volume, or set its size limit", Volume,
                 query={"size_bytes": "the new size; volumes never shrink"},
             ),
         ]  # fmt: skip
@@ -526,7 +528,7 @@ async def _follow_job(jobs: JobManager, job_id: str, read: Callable[[], T]) -> A
 
 
 async def _wait_for_log(jobs: JobManager, job_id: str) -> bool:
-    """Wait until the job has been launched or has ended. Return whether its log had yet to be opened."""
+    """Wait until the job has been launched or has ended. Return whether its log was not yet open at the call."""
     has_waited = False
     while job_id in jobs.records and jobs.records.get(job_id).job.status not in ENDED:
         run = jobs.run_of(job_id)
@@ -570,15 +572,19 @@ class MergedLog:
     def _matches_stream(self, line: LogLine) -> bool:
         return self._stream is None or line.stream == self._stream
 
-    def _merged(self) -> Iterator[LogLine]:
+    def _merged_lines(self) -> Iterator[LogLine]:
         readers = self._readers.values()
-        # A line from the future was written under a wrong clock. Key 0 keeps it behind its job's previous line.
-        horizon = clock.now_s() + 10
+        # A timestamp in the future came from a wrong clock. Sort key 0 emits that line right after its job's previous
+        # line.
+        horizon_s = clock.now_s() + 10
         lines = heapq.merge(
-            *(reader.iterate() for reader in readers), key=lambda line: line.at if line.at < horizon else 0
+            *(reader.iterate() for reader in readers),
+            key=lambda line: line.timestamp if line.timestamp < horizon_s else 0,
         )
-        matching = filter(self._matches_stream, lines)
-        return matching if self._lines is None else iter(list(matching)[-self._lines :] if self._lines else [])
+        matching_lines = filter(self._matches_stream, lines)
+        return (
+            matching_lines if self._lines is None else iter(list(matching_lines)[-self._lines :] if self._lines else [])
+        )
 
     async def read(self, *, is_following: bool = False) -> AsyncIterator[list[LogLine]]:
         """Yield the existing lines in batches, then new ones if `is_following`.
@@ -587,8 +593,8 @@ class MergedLog:
         """
         try:
             self._open()
-            merged = self._merged()
-            async for batch in _read_batches(lambda: list(islice(merged, _LINES_PER_BATCH))):
+            merged_lines = self._merged_lines()
+            async for batch in _read_batches(lambda: list(islice(merged_lines, _LINES_PER_BATCH))):
                 yield batch
             self._opened.set()
             while is_following:
@@ -622,5 +628,5 @@ class MergedLog:
     async def _forward(self, reader: LogReader) -> None:
         with closing(reader):
             async for lines in _follow_job(self._jobs, reader.job_id, reader.read):
-                if matching := [line for line in lines if self._matches_stream(line)]:
-                    await self._queue.put(matching)
+                if matching_lines := [line for line in lines if self._matches_stream(line)]:
+                    await self._queue.put(matching_lines)

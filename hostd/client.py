@@ -167,7 +167,7 @@ class HostClient:
         return await self._http.request("GET", "/conditions", into=list[Condition], timeout_s=timeout_s)
 
     async def time_s(self, *, timeout_s: float) -> float:
-        """Return the host's wall clock, in seconds since the epoch."""
+        """Return the host's wall-clock time, in seconds since the epoch."""
         return await self._http.request("GET", "/time", into=float, timeout_s=timeout_s)
 
     async def forget(self, job_id: str) -> None:
@@ -175,19 +175,19 @@ class HostClient:
         await self._http.request("DELETE", _job_path(job_id), timeout_s=5.0)
 
     async def report(self, *, timeout_s: float) -> NodeReport:
-        """Return the host's description of itself and of the store."""
+        """Return the host's report on its own state and on the store."""
         return await self._http.request("GET", "/report", into=NodeReport, timeout_s=timeout_s)
 
     async def generate_authority(self) -> NewAuthority:
         """Return a new CA with its key. The host stores neither."""
         return await self._http.request("POST", "/authority", into=NewAuthority, timeout_s=_ROTATION_TIMEOUT_S)
 
-    async def change_authority(self, step: str, new: NewAuthority) -> None:
+    async def change_authority(self, step: str, authority: NewAuthority) -> None:
         """Run one step of replacing the CA: `trust`, `switch`, `drop` or `verify`.
 
         Raises `Conflict` if the host has not run the previous step, or fails the verification.
         """
-        await self._http.request("POST", f"/authority/{step}", body=new, timeout_s=_ROTATION_TIMEOUT_S)
+        await self._http.request("POST", f"/authority/{step}", body=authority, timeout_s=_ROTATION_TIMEOUT_S)
 
     async def configure_cli(self) -> None:
         """Write the cluster's current key and pin to root's `flynn` configuration on the host."""
@@ -302,8 +302,8 @@ class NodeRecords:
                     writes[NODES + id] = Put(NODES + id, msgspec.json.encode(node))
             if after.cluster != before.cluster:
                 writes[ROSTER] = Put(ROSTER, msgspec.json.encode(after.cluster))
-            unchanged = [Compare(key, "MOD", "EQUAL", revisions.get(key, 0)) for key in {ROSTER, *writes}]
-            result = await self._store.txn(unchanged, [*writes.values()])
+            comparisons = [Compare(key, "MOD", "EQUAL", revisions.get(key, 0)) for key in {ROSTER, *writes}]
+            result = await self._store.txn(comparisons, [*writes.values()])
             if result.succeeded:
                 return msgspec.structs.replace(after, revision=result.revision)
 
@@ -317,18 +317,18 @@ class NodeRecords:
             await self._store.create(NODES + node.id, msgspec.json.encode(node))
         except TransactionFailed:
             raise Conflict(
-                f"the cluster already has a node named {node.id}", hint=f"if it is gone, run `hostd remove {node.id}`"
+                f"the cluster already has a node named {node.id}", hint=f"if it is lost, run `hostd remove {node.id}`"
             ) from None
 
     async def change(self, id: str, transform: Callable[[Node], Node]) -> Node:
         """Replace a node with `transform(node)`, retrying after conflicts, and return the result. Raises `NotFound`."""
         while True:
-            stored = await self._store.get(NODES + id)
-            if stored is None:
+            item = await self._store.get(NODES + id)
+            if item is None:
                 raise NotFound(f"node {id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")
-            node = transform(_decode_node(stored.value))
+            node = transform(_decode_node(item.value))
             try:
-                await self._store.replace(NODES + id, msgspec.json.encode(node), mod_revision=stored.mod_revision)
+                await self._store.replace(NODES + id, msgspec.json.encode(node), mod_revision=item.mod_revision)
             except TransactionFailed:
                 continue
             return node
@@ -346,7 +346,7 @@ class NodeRecords:
             raise NodeHasVolumes(
                 f"node {id} has volumes that would be lost: {names}",
                 hint="while it is up, move each with `flynn -a APP volume move NAME NODE`; "
-                f"`hostd remove --force {id}` removes it anyway, and these apps wait for `hostd restore --app` "
+                f"`hostd remove --force {id}` removes it anyway, and these apps stay down until `hostd restore --app` "
                 "or `flynn volume reset`",
             )
 

@@ -55,16 +55,16 @@ class Conditions:
     async def publish(self, instance: Instance, register: Callable[[Instance], None]) -> None:
         """Keep the serious conditions in the metadata of this host's service instance, until cancelled.
 
-        Controllers and routers already watch that instance. A message that merely changes causes no write.
+        Controllers and routers already watch that instance. A change to the message alone does not cause a write.
         """
-        published: list[tuple[str, bool]] = []
+        published_kinds: list[tuple[str, bool]] = []
         while await self._updated.wait():
             self._updated.clear()
-            serious = [item for item in self.current() if item.blocks_placement or item.kind == "clock"]
-            if (kinds := [(item.kind, item.blocks_placement) for item in serious]) != published:
-                meta = instance.meta | {"conditions": msgspec.json.encode(serious).decode()}
+            serious_conditions = [item for item in self.current() if item.blocks_placement or item.kind == "clock"]
+            if (kinds := [(item.kind, item.blocks_placement) for item in serious_conditions]) != published_kinds:
+                meta = instance.meta | {"conditions": msgspec.json.encode(serious_conditions).decode()}
                 register(msgspec.structs.replace(instance, meta=meta))
-                published = kinds
+                published_kinds = kinds
 
 
 def clock_condition(
@@ -81,12 +81,14 @@ def clock_condition(
 
     if node not in offsets_s or 2 * len(agreeing_with(node)) > len(offsets_s):
         return None
-    largest = max(map(agreeing_with, offsets_s), key=len)
-    has_majority = 2 * len(largest) > len(offsets_s)
-    others = sorted(set(largest if has_majority else offsets_s) - set(agreeing_with(node)))
-    skew_s = offsets_s[node] - statistics.median_low(offsets_s[name] for name in others)
+    largest_group = max(map(agreeing_with, offsets_s), key=len)
+    has_majority = 2 * len(largest_group) > len(offsets_s)
+    reference_nodes = sorted(set(largest_group if has_majority else offsets_s) - set(agreeing_with(node)))
+    skew_s = offsets_s[node] - statistics.median_low(offsets_s[name] for name in reference_nodes)
     amount = f"{abs(skew_s) / 86400:.1f} days" if abs(skew_s) >= 86400 else f"{abs(skew_s):.0f} s"
-    message = f"The clock of node {node} is {amount} {'ahead of' if skew_s > 0 else 'behind'} {', '.join(others)}."
+    message = (
+        f"The clock of node {node} is {amount} {'ahead of' if skew_s > 0 else 'behind'} {', '.join(reference_nodes)}."
+    )
     if has_majority:
         hint = f"Correct the clock on {node} and enable time synchronization: `timedatectl set-ntp true`."
     else:
@@ -98,6 +100,8 @@ def version_condition(node: str, versions: Mapping[str, str]) -> Condition | Non
     """Return a condition unless `node` runs the same program as a majority of the nodes in `versions`."""
     if 2 * Counter(versions.values())[versions[node]] > len(versions):
         return None
-    others = ", ".join(f"{name} runs {other}" for name, other in sorted(versions.items()) if other != versions[node])
+    mismatches = ", ".join(
+        f"{name} runs {version}" for name, version in sorted(versions.items()) if version != versions[node]
+    )
     hint = "Run `hostd update` on a node that has the version you want."
-    return Condition("version", f"Node {node} runs hostd {versions[node]}, but {others}.", hint)
+    return Condition("version", f"Node {node} runs hostd {versions[node]}, but {mismatches}.", hint)

@@ -146,7 +146,12 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("mesh_port", 51820, _PORT, "UDP port of the WireGuard mesh (`hostd token --mesh`)"),
     Setting("mesh_mtu", 0, _mtu, "MTU of the mesh in bytes; 0 uses the default route's MTU minus 80"),
     Setting("port_low", 55000, _PORT, "lowest port that is allocated automatically to a job"),
-    Setting("port_high", APP_PORTS.start - 1, _PORT, "highest such port; ports above 56999 are reserved for apps"),
+    Setting(
+        "port_high",
+        APP_PORTS.start - 1,
+        _PORT,
+        "highest automatically allocated port; ports above 56999 are reserved for apps",
+    ),
     Setting("default_registry", "", str, "registry for image references that do not name one"),
     Setting("raft_address", "host:4001", _listen, "listen address for Raft traffic between the store's members"),
     Setting("store", "", _urls, "comma-separated https URLs of an etcd (3.4 or later) to replace the built-in store"),
@@ -230,7 +235,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     gc_layer_keep_s: float
     gc_disk_high_percent: int
     gc_disk_low_percent: int
-    outside_ip: str = ""
+    external_ip: str = ""
     """The address at which external clients reach this host. It equals `host_ip`, except on a mesh."""
 
     api_socket = _Subpath("run_dir", "api/hostd.sock")
@@ -381,18 +386,18 @@ def machine_host_id() -> str:
 
 
 def with_host_ip(settings: Config) -> Config:
-    """Return the settings with `host_ip` and `outside_ip` filled in.
+    """Return the settings with `host_ip` and `external_ip` filled in.
 
-    `outside_ip` is the configured `host_ip`, or else the source address of the default route. `host_ip` is the same,
+    `external_ip` is the configured `host_ip`, or else the source address of the default route. `host_ip` is the same,
     except on a mesh, where it is the mesh address.
 
     Raises:
         Unavailable: `host_ip` is not configured and there is no default route.
     """
-    outside_ip = settings.host_ip or _source_address()
+    external_ip = settings.host_ip or _source_address()
     mesh_address = stored_mesh_address(settings.state_dir)
     return msgspec.structs.replace(
-        settings, host_ip=str(mesh_address.ip) if mesh_address else outside_ip, outside_ip=outside_ip
+        settings, host_ip=str(mesh_address.ip) if mesh_address else external_ip, external_ip=external_ip
     )
 
 

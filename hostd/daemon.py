@@ -135,10 +135,10 @@ class HostDaemon:
             group.create_task(context.registry.run())
         if context.cluster is not None and context.join_server is not None:
             group.create_task(context.cluster.run())
-            group.create_task(context.cluster.follow_routed(context.network.set_route_ports))
+            group.create_task(context.cluster.follow_route_ports(context.network.set_route_ports))
             group.create_task(context.join_server.run())
             group.create_task(updates.catch_up(context.config))
-            group.create_task(self.host.images.copy_from(context.cluster.others))
+            group.create_task(self.host.images.copy_from(context.cluster.peer_addresses))
 
     def _jobs_with_grants(self) -> set[str]:
         return {record.job.spec.id for record in self._context.records.active() if record.job.spec.store_prefixes}
@@ -229,7 +229,7 @@ def _create_files_step(config: Config, clients: _DiscoveryClients) -> FilesStep:
         config.state_dir,
         resolve=_resolver(clients.services),
         service_tls=TlsFiles(config.tls_dir / CA_FILE, config.member_pem).client_context,
-        peer_addresses=clients.cluster.others if clients.cluster else tuple,
+        peer_addresses=clients.cluster.peer_addresses if clients.cluster else tuple,
         disk_pool=config.temp_disk_pool,
     )
 
@@ -363,8 +363,8 @@ async def resolve_network_config(settings: Config) -> Config:
     config = with_host_ip(settings)
     await mesh.ensure(config, read_nodes(config))
     async with open_links() as links:
-        chosen = await subnet.select_at_startup(links, config.bridge, config.subnet, config.subnet_file)
-    return msgspec.structs.replace(config, subnet=str(chosen))
+        selected_subnet = await subnet.select_at_startup(links, config.bridge, config.subnet, config.subnet_file)
+    return msgspec.structs.replace(config, subnet=str(selected_subnet))
 
 
 async def run(settings: Config) -> None:
@@ -394,7 +394,7 @@ async def run(settings: Config) -> None:
             if await serve_node(config, stop, on_ready, must_reopen):
                 dirs.remove_run_dirs(config)
             elif not stop.is_set() and (must_reopen() or with_host_ip(settings).host_ip != config.host_ip):
-                continue  # host_ip also changes when the node enters a mesh
+                continue  # host_ip also changes when the node joins a mesh
             notifier.notify(systemd.STOPPING)
             return
         except Exception as error:
@@ -419,8 +419,8 @@ def main(config: Config) -> int:
     """Run the daemon and return its exit status."""
     wire_logging.configure()
     os.umask(0o077)
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each job needs about six file descriptors
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # each job needs about six file descriptors
     if os.geteuid() != 0:
         raise Unauthorized("hostd must run as root", hint="run `sudo hostd up`")
     state_format.initialize(config.state_dir)

@@ -37,7 +37,8 @@ class Fence:
     def __init__(self, host_id: str, store_address: str) -> None:
         self._host_id = host_id
         self._store = Store(store_address)
-        # Checks finish in the order of their reads, so no old command is admitted after one of the new leader.
+        # Checks finish in the order of their reads, so an old leader's command is never admitted after the new
+        # leader's.
         self._in_order = asyncio.Lock()
 
     async def close(self) -> None:
@@ -75,7 +76,7 @@ class Fence:
         except (TimeoutError, Unavailable) as error:
             raise Unavailable(
                 f"node {self._host_id} cannot reach the store to check the controller's leadership",
-                hint="run hostd doctor",
+                hint="run `hostd doctor`",
             ) from error
         if leader is None or leader.lease != token:
             log.warning("rejected %s from a controller that is no longer the leader", command)

@@ -86,7 +86,9 @@ def labels(config: ImageDefaults) -> dict[str, str]:
     return job_labels
 
 
-def unmounted_volumes(config: ImageDefaults, mounted: Sequence[str]) -> tuple[str, ...]:
+def unmounted_volumes(config: ImageDefaults, mount_paths: Sequence[str]) -> tuple[str, ...]:
     """Return the image's volume paths that no mount covers. Data written there is deleted with the job."""
     paths = [posixpath.normpath("/" + path.lstrip("/")) for path in config.volumes]
-    return tuple(path for path in paths if not any(path == mount or path.startswith(mount + "/") for mount in mounted))
+    return tuple(
+        path for path in paths if not any(path == mount or path.startswith(mount + "/") for mount in mount_paths)
+    )

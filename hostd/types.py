@@ -75,8 +75,8 @@ class HealthCheck(Strict, frozen=True, kw_only=True):
     - `http`: healthy if a request for `path` returns a status below 400, or exactly `status` if that is set. `host` is
       the Host header and defaults to the job's address.
     - `https`: like `http`, over TLS. The check sends no secret, so it does not verify the certificate.
-    - `http-any`: comes up when a request for `path` gets any HTTP response within `start_timeout_s`, then acts as
-    `tcp`.
+    - `http-any`: healthy once a request for `path` gets any HTTP response within `start_timeout_s`. After that, it
+      behaves like `tcp`.
     - `command`: runs inside the job as the job's user. Healthy if it exits 0 within `timeout_s`.
     - `none`: always healthy.
 
@@ -456,9 +456,9 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stats(msgspec.Struct, frozen=True, kw_only=True):
-    """A sample of the machine and its jobs. Rates are computed from two samples."""
+    """A sample of the machine and its jobs, taken at `timestamp` (Unix time). Rates are computed from two samples."""
 
-    at: float
+    timestamp: float
     node: NodeStats
     jobs: tuple[JobStats, ...]
 
@@ -470,21 +470,25 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A change to a job, with the job's new state.
 
     A stream begins with one `snapshot` event per job, followed by `current`. `sequence` increases by one for each
-    event on this host.
+    event on this host. `timestamp` is in seconds since the epoch.
     """
 
     sequence: int
     kind: EventKind
-    at: float
+    timestamp: float
     job: Job | None = None
 
 
 class LogLine(msgspec.Struct, frozen=True, kw_only=True):
-    """One line of a job's log. `stream` is 1 for stdout, 2 for stderr and 0 for hostd. `sequence` is per job."""
+    """One line of a job's log.
+
+    `stream` is 1 for stdout, 2 for stderr and 0 for hostd. `sequence` is the log position after the line. `timestamp`
+    is in seconds since the epoch.
+    """
 
     job_id: str
     sequence: int
-    at: float
+    timestamp: float
     stream: int
     text: str
     labels: dict[str, str] = {}
@@ -523,9 +527,9 @@ def serious_conditions(meta: dict[str, str]) -> tuple[Condition, ...]:
 class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a host.
 
-    Other nodes reach the host at `host_ip`, and external clients at `outside_ip`. The two differ only on a mesh.
+    Other nodes reach the host at `host_ip`, and external clients at `external_ip`. The two differ only on a mesh.
     `network_problems` describes host settings that interfere with the jobs' network, each with a remedy.
-    `program` distinguishes builds of the same version. It is empty if hostd runs from a checkout.
+    `program_id` distinguishes builds of the same version. It is empty if hostd runs from a checkout.
 
     `uuid` is the node's random ID. `cluster_id` never changes. `generation` is an opaque string that changes when the
     cluster has a forced recovery or a restore. Both are empty until a new cluster's store has started.
@@ -536,9 +540,9 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str = ""
     generation: str = ""
     version: str
-    program: str = ""
+    program_id: str = ""
     host_ip: str
-    outside_ip: str = ""
+    external_ip: str = ""
     subnet: str
     bridge: str
     nat_backend: str
@@ -561,7 +565,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
 
     `id` is the readable name, which a later machine may reuse. `uuid` is the random identity, which is never reused.
     `certificate` is the PEM of the node's own key. `address_serial` counts its address changes. A node that
-    `is_superseded` was left behind by a new generation: it is listed until it is removed, but is not a member.
+    `is_superseded` belongs to an earlier generation. It is listed until it is removed, but is not a member.
     """
 
     id: str
@@ -603,7 +607,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
         return {name: node for name, node in self.nodes.items() if not node.is_superseded}
 
 
-Standing = Literal["member", "removed", "superseded", "replaced", "unknown"]
+MembershipStatus = Literal["member", "removed", "superseded", "replaced", "unknown"]
 """A node's membership status in a cluster. `replaced` means that another node now has its name."""
 
 
@@ -618,9 +622,9 @@ class Greeting(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GreetingReply(msgspec.Struct, frozen=True, kw_only=True):
-    """The caller's standing and, for a member only, the peer's roster."""
+    """The caller's membership status and, for a member only, the peer's roster."""
 
-    standing: Standing
+    membership_status: MembershipStatus
     roster: Roster | None = None
 
 
@@ -649,10 +653,10 @@ class StoreView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's description of itself.
+    """A node's report on its own state.
 
-    `clock_offsets_s` is how far the clock of each node that responds to probes is ahead of this node's.
-    `store` is `None` if the node runs no discovery or cannot read the store. `store_error` then has the reason.
+    `clock_offsets_s` is how far the clock of each node that responds to probes is ahead of this node's. `store` is
+    `None` if the node runs no discovery or cannot read the store. `store_error` then has the reason.
     """
 
     host_id: str
@@ -677,14 +681,14 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
     reports: dict[str, NodeReport]
 
     @property
-    def own(self) -> NodeReport:
+    def local_report(self) -> NodeReport:
         """The report of the node that collected the others."""
         return self.reports[self.host_id]
 
     @property
     def store(self) -> StoreView | None:
         """The store as this node sees it, or else as any other node does."""
-        return next((report.store for report in (self.own, *self.reports.values()) if report.store), None)
+        return next((report.store for report in (self.local_report, *self.reports.values()) if report.store), None)
 
 
 class JoinTokenRequest(Strict, frozen=True, kw_only=True):

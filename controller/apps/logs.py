@@ -27,7 +27,7 @@ _HOST_POLL_INTERVAL_S = 2.0
 def missing_node_warning(node: str) -> LogLine:
     """Return a warning that a node's lines are missing. The line has no job ID."""
     text = f"Warning: node {node} is not responding, so its log lines are missing. Run `hostd doctor`."
-    return LogLine(job_id="", sequence=0, at=clock.now_s(), stream=0, text=text)
+    return LogLine(job_id="", sequence=0, timestamp=clock.now_s(), stream=0, text=text)
 
 
 def merge(sources: Sequence[tuple[float, Sequence[LogLine]]]) -> list[LogLine]:
@@ -42,7 +42,7 @@ def merge(sources: Sequence[tuple[float, Sequence[LogLine]]]) -> list[LogLine]:
         skew_s = time_s - now_s if abs(time_s - now_s) > _HOST_TIMEOUT_S else 0.0
         latest: dict[str, float] = {}
         for line in lines:
-            candidates = (line.at - skew_s, line.at)
+            candidates = (line.timestamp - skew_s, line.timestamp)
             timestamp = next((value for value in candidates if value <= now_s + _FUTURE_TOLERANCE_S), 0.0)
             latest[line.job_id] = max(timestamp, latest.get(line.job_id, 0.0))
             sortable_lines.append((latest[line.job_id], line))

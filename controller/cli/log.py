@@ -94,4 +94,4 @@ def _prefix(line: LogLine) -> str:
     source = "app" if line.stream else "flynn"
     process_type = line.labels.get("type")
     job = line.job_id if process_type is None else f"{process_type or 'run'}.{line.job_id}"
-    return f"{output.utc(line.at)} {source}[{job}]:"
+    return f"{output.utc(line.timestamp)} {source}[{job}]:"

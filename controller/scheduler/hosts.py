@@ -361,7 +361,7 @@ class HostTracker:
                         self._remove_job(host, event.job.spec.id)
                     elif event.job is not None:
                         missing.discard(event.job.spec.id)
-                        self._record_job(host, event.job, is_live=host.was_current, host_now_s=event.at)
+                        self._record_job(host, event.job, is_live=host.was_current, host_now_s=event.timestamp)
                 reason = "closed by the host"
             except ServiceError as error:
                 reason = error.message

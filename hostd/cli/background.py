@@ -2,7 +2,7 @@
 
 `up` is idempotent. It runs the daemon under a small shell supervisor, which restarts the daemon if it is killed,
 because the host's lease expires after ten seconds without a daemon. `down` asks the daemon to stop the jobs, discovery
-and the spawner, and then removes whatever is left in the kernel by name. It refuses to touch a node whose daemon is
+and the spawner, and then removes the remaining kernel objects by name. It refuses to touch a node whose daemon is
 running but does not respond.
 """
 
@@ -175,7 +175,7 @@ def daemon_pid(config: Config) -> int:
 def stop_daemon(config: Config, grace_s: float) -> None:
     """Stop the daemon and its supervisor, and leave the jobs running.
 
-    The supervisor's pid file stays, because it also records that the node is meant to be up.
+    The supervisor's pid file is kept, because it also records that the node should be running.
     """
     if supervisor := _supervisor_pid(config):
         terminate(supervisor, grace_s)

@@ -56,7 +56,7 @@ def _pin_reason(spec: JobSpec) -> str:
     if spec.labels.get("scope") == "global" or spec.labels.get("origin") == "bootstrap":
         return "runs on every node"
     if not spec.labels.get("type"):
-        return "one-off job, runs until it ends"
+        return "one-off job, runs to completion"
     if spec.volumes:
         return f"its volume at {spec.volumes[0].path} is on this node"
     fixed_ports = [port.number for port in spec.ports if port.number and not port.is_shared]
@@ -94,8 +94,8 @@ def tag(target: DaemonTarget, node_id: str, tags: KeyValuePairs) -> None:
     """
 
     def apply_tags(node: Node) -> Node:
-        merged = node.tags | dict(tags)
-        return msgspec.structs.replace(node, tags={key: value for key, value in merged.items() if value})
+        merged_tags = node.tags | dict(tags)
+        return msgspec.structs.replace(node, tags={key: value for key, value in merged_tags.items() if value})
 
     node = _update_node(target.local_config(), node_id, apply_tags)
     print(" ".join(f"{key}={value}" for key, value in sorted(node.tags.items())) or f"{node.id} has no tags")
@@ -114,12 +114,12 @@ def remove_node(target: DaemonTarget, node_id: str, force: bool) -> None:
             raise
         print(f"hostd: {error.message}; continuing because of --force", file=sys.stderr)
     target.client().request("DELETE", "/nodes/" + quote(node_id, safe=""), query={"force": "1"} if force else None)
-    print(f"{node_id} was removed. If it is on, or boots later, it stops its jobs and keeps its volumes.")
+    print(f"{node_id} was removed. If it is running or boots later, it stops its jobs and keeps its volumes.")
     print(f"{node_id} still has the cluster's keys. Replace them with `hostd rotate`.")
 
 
 def _evacuate_blobs(target: DaemonTarget, node_id: str) -> None:
-    """Copy the blobs that only the node has to other nodes. Raises `ServiceError` if its removal could lose any."""
+    """Copy the blobs that exist only on the node to other nodes. Raises `ServiceError` if any could be lost."""
     hint = f"`hostd remove --force {node_id}` removes it anyway, and may lose slugs and git repositories"
     if target.is_remote:
         raise Invalid("blobs cannot be copied through --host", hint=f"run this command on a node; {hint}")

@@ -103,7 +103,7 @@ def demote_member(target: DaemonTarget, member: str, remove: bool) -> None:
     A learner keeps replicating the store, but does not vote.
     """
     _change_member(target, member, "remove" if remove else "demote")
-    print(f"{member} is no longer a member" if remove else f"{member} has no vote until it is promoted")
+    print(f"{member} is no longer a member" if remove else f"{member} does not vote until it is promoted")
 
 
 def _change_member(target: DaemonTarget, member: str, action: str, query: dict[str, str] | None = None) -> None:
@@ -113,11 +113,11 @@ def _change_member(target: DaemonTarget, member: str, action: str, query: dict[s
 
 
 @discovery_group.command("force-new-cluster", example="hostd discovery force-new-cluster --accept-data-loss")
-@click.option("--accept-data-loss", is_flag=True, help="Confirm that writes which only other members have are lost.")
+@click.option("--accept-data-loss", is_flag=True, help="Accept the loss of writes that this member has not received.")
 @click.option("--ignore-leader", is_flag=True, help="Proceed even if the store has a leader.")
 @click.pass_obj
 def force_new_cluster(target: DaemonTarget, accept_data_loss: bool, ignore_leader: bool) -> None:
-    """Continue with this member alone after losing quorum.
+    """Restart as a single-member cluster after losing quorum.
 
     Use this only if most members are permanently lost. The new cluster has all of this member's data. The previous
     store is renamed, not deleted.
@@ -140,7 +140,7 @@ def force_new_cluster(target: DaemonTarget, accept_data_loss: bool, ignore_leade
         )
     if not accept_data_loss:
         raise Invalid(
-            "forcing a new cluster loses the writes that only other members have",
+            "forcing a new cluster loses the writes that this member has not received",
             hint="run this on the member with the highest revision, and pass --accept-data-loss",
         )
     if pid:
@@ -149,10 +149,14 @@ def force_new_cluster(target: DaemonTarget, accept_data_loss: bool, ignore_leade
         _wait_for_new_generation(config, old_roster.cluster.generation)
     else:
         _run_offline("force", "--state-dir", str(config.discovery_state_dir))
-    print(f"{config.host_id} continues alone, as a new generation of the cluster.")
-    if others := sorted(old_roster.nodes.keys() - {config.host_id}):
-        print(f"Superseded: {', '.join(others)}. If one of them returns, it stops its jobs and keeps its volumes.")
-        print("Run `hostd remove NODE` for each. To add a machine again, run the line from `hostd token` on it.")
+    print(f"{config.host_id} is now the only member of a new generation of the cluster.")
+    if superseded_ids := sorted(old_roster.nodes.keys() - {config.host_id}):
+        print(
+            f"Superseded: {', '.join(superseded_ids)}. If one of them returns, it stops its jobs and keeps its volumes."
+        )
+        print(
+            "Run `hostd remove NODE` for each. To add a machine again, run the join command from `hostd token` on it."
+        )
 
 
 def _wait_for_new_generation(config: Config, old_generation: str) -> None:

@@ -32,8 +32,8 @@ def show_disk_usage(target: DaemonTarget, as_json: bool) -> None:
 def collect_garbage(target: DaemonTarget, dry_run: bool, pressure: bool, as_json: bool) -> None:
     """Remove unused data to free disk space."""
     query = {name: "" for name, is_set in (("dry_run", dry_run), ("pressure", pressure)) if is_set}
-    removed = target.client(SLOW_TIMEOUT_S).request("POST", "/gc", into=list[RemovedObject], query=query)
-    rows = [(item.kind, item.name, format_mib(item.size_bytes)) for item in removed]
-    print_list(removed, ("KIND", "NAME", "SIZE"), rows, as_json=as_json)
+    removed_objects = target.client(SLOW_TIMEOUT_S).request("POST", "/gc", into=list[RemovedObject], query=query)
+    rows = [(item.kind, item.name, format_mib(item.size_bytes)) for item in removed_objects]
+    print_list(removed_objects, ("KIND", "NAME", "SIZE"), rows, as_json=as_json)
     if not as_json:
-        print(format_mib(sum(item.size_bytes for item in removed)), "would be freed" if dry_run else "freed")
+        print(format_mib(sum(item.size_bytes for item in removed_objects)), "would be freed" if dry_run else "freed")

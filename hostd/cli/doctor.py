@@ -20,21 +20,23 @@ TIMEOUT_S = 15.0
 
 def diagnose(cluster: ClusterReport) -> list[Condition]:
     """Return all findings: first those about nodes, then the store, the platform's services and the apps."""
-    if removed := [condition for condition in cluster.own.conditions if condition.kind == "removed"]:
-        return removed  # this node has no cluster to examine
+    if removal_conditions := [
+        condition for condition in cluster.local_report.conditions if condition.kind == "removed"
+    ]:
+        return removal_conditions  # this node has no cluster to examine
     findings: list[Condition] = []
     store = cluster.store
     for node in cluster.nodes:
         report = cluster.reports.get(node.id)
         node_findings = list(_diagnose_reachable(cluster, report) if report else _diagnose_unreachable(cluster, node))
         # A wrong clock breaks TLS, so the node may be unable to report it. This node's measurement does not need TLS.
-        skew = clock_condition(node.id, cluster.own.clock_offsets_s)
+        skew = clock_condition(node.id, cluster.local_report.clock_offsets_s)
         if skew and not any(finding.kind == "clock" for finding in node_findings):
             node_findings.insert(0, skew)
         findings += [msgspec.structs.replace(finding, node=node.id) for finding in node_findings]
     if store:
         findings += [*_diagnose_platform(store), *store.problems]
-    elif cluster.own.store_error:
+    elif cluster.local_report.store_error:
         findings.append(_store_unavailable(cluster))
     return findings
 
@@ -42,21 +44,21 @@ def diagnose(cluster: ClusterReport) -> list[Condition]:
 def _diagnose_reachable(cluster: ClusterReport, report: NodeReport) -> Iterator[Condition]:
     name, store = report.host_id, cluster.store
     kinds = {condition.kind for condition in report.conditions}
-    # If no node has the store, one finding covers all of them.
+    # If the store is unavailable on every node, one finding covers all of them.
     yield from (condition for condition in report.conditions if store or condition.kind != "store")
     for problem in report.network_problems:
-        yield Condition("network", f"Node {name}: {problem}", f"`hostd status` on {name} checks this again.")
+        yield Condition("network", f"Node {name}: {problem}", f"Run `hostd status` on {name} to check again.")
     if store and "store" not in kinds:
-        hint = f"Check that {name} and the other nodes reach each other on TCP port 4001, and discovery.log on {name}."
+        hint = f"Check TCP port 4001 between {name} and the other nodes, and see discovery.log on {name}."
         if report.store_error:
             yield Condition("store", f"Node {name} cannot use the store: {report.store_error}.", hint)
         elif name not in store.services["hostd"]:
             yield Condition("store", f"Node {name} responds, but is not registered in the store.", hint)
-    if cluster.own.clock_offsets_s and name not in cluster.own.clock_offsets_s:
+    if cluster.local_report.clock_offsets_s and name not in cluster.local_report.clock_offsets_s:
         yield Condition(
             "network",
             f"Node {name} does not respond to the clock probes of node {cluster.host_id}, so its clock is not checked.",
-            "Allow UDP between the nodes on the port of `api_listen` (1113 by default), unless a node just started.",
+            "Unless a node has just started, allow UDP between the nodes on the `api_listen` port (1113 by default).",
         )
 
 
@@ -65,10 +67,10 @@ def _diagnose_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condit
     if node.is_superseded:
         yield Condition(
             "node-superseded",
-            f"{subject} belongs to an earlier generation of the cluster and cannot rejoin by itself.",
+            f"{subject} belongs to an earlier generation of the cluster and cannot rejoin automatically.",
             f"Run `hostd remove {node.id}`. To use the machine again, join it with `hostd token`.",
         )
-    elif node.id in cluster.own.clock_offsets_s:
+    elif node.id in cluster.local_report.clock_offsets_s:
         yield Condition(
             "node-unreachable",
             f"{subject} does not respond to API requests from node {cluster.host_id}, but replied to a "
@@ -79,37 +81,38 @@ def _diagnose_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condit
         yield Condition(
             "node-down",
             f"{subject} is down.",
-            "Start the machine; it rejoins by itself. If it is on, run `hostd doctor` there. "
+            "Start the machine; it rejoins automatically. If it is running, run `hostd doctor` there. "
             f"If it is permanently lost, run `hostd remove {node.id}`.",
         )
     else:
         yield Condition(
             "node-unreachable",
             f"{subject} does not respond to node {cluster.host_id}.",
-            f"Check that it is running, and the network between the two. Run `hostd doctor` on {node.id}.",
+            f"Check that it is running, and check the network between them. Run `hostd doctor` on {node.id}.",
         )
 
 
 def _store_unavailable(cluster: ClusterReport) -> Condition:
-    """Report that no reachable node has the store.
+    """Report that the store is unavailable on every reachable node.
 
     One node cannot know that a majority is lost: it may itself be cut off, removed or at a new address. Forcing a new
     cluster in those cases splits the cluster, so the hint lists what to check and never names that command.
     """
-    unreachable = [node.id for node in cluster.nodes if node.id not in cluster.reports]
+    unreachable_ids = [node.id for node in cluster.nodes if node.id not in cluster.reports]
     message = (
-        f"The store is unavailable on {', '.join(sorted(cluster.reports))} ({cluster.own.store_error}). "
+        f"The store is unavailable on {', '.join(sorted(cluster.reports))} ({cluster.local_report.store_error}). "
         "Apps keep running, but nothing can be changed from there."
     )
-    if unreachable:
+    if unreachable_ids:
         hint = (
-            f"The cluster may be healthy without this node. Run `hostd doctor` on {', '.join(unreachable)}, and check "
-            "this node's network, address and clock. Start any node that is off. Only if you have confirmed that most "
-            'nodes are permanently lost, follow "Recover from quorum loss" in docs/backup-and-recovery.md.'
+            f"The cluster may be healthy without this node. Run `hostd doctor` on {', '.join(unreachable_ids)}, "
+            "and check this node's network, address and clock. Start any node that is down. Only if you have "
+            'confirmed that most nodes are permanently lost, follow "Recover from quorum loss" in '
+            "docs/backup-and-recovery.md."
         )
     elif len(cluster.nodes) == 1:
         hint = (
-            "See discovery.log in the state directory. This node knows no other node. If its cluster has others, "
+            "See discovery.log in the state directory. This node lists no peers. If its cluster has other nodes, "
             "nodes.json and its backup in that directory are both damaged: run `hostd down`, copy nodes.json from "
             "another node, and run `hostd up`."
         )
@@ -122,7 +125,7 @@ def _store_unavailable(cluster: ClusterReport) -> Condition:
 
 
 def _diagnose_platform(store: StoreView) -> Iterator[Condition]:
-    hint = "`hostd ps -a` shows its jobs on a node, and `hostd log JOB` their output."
+    hint = "Run `hostd ps -a` on a node to list its jobs, and `hostd log JOB` to see their output."
     for service, consequence in PLATFORM_SERVICES.items():
         if not store.services[service]:
             yield Condition("service", f"No {service} is up, so {consequence}.", hint, app=service)
@@ -145,7 +148,7 @@ def doctor(target: DaemonTarget, as_json: bool) -> int:
         if target.is_remote:
             raise
         config = target.local_config()
-        hint = f"`hostd up` starts it, and {config.daemon_log} has its log. Also run `hostd doctor` on another node."
+        hint = f"Start it with `hostd up`, and see {config.daemon_log}. Also run `hostd doctor` on another node."
         findings = [Condition("node-down", f"hostd does not respond: {error.message}.", hint, node=config.host_id)]
     if as_json:
         print_json(findings)

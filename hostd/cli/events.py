@@ -29,7 +29,7 @@ def show_events(target: DaemonTarget, labels: KeyValuePairs, snapshot: bool, as_
 
 
 def _format_event(event: JobEvent) -> str:
-    timestamp = datetime.fromtimestamp(event.at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
+    timestamp = datetime.fromtimestamp(event.timestamp, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
     fields = [timestamp, event.kind]
     if job := event.job:
         fields += [job.spec.id, job.status]

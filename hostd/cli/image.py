@@ -194,11 +194,11 @@ def remove_images(target: DaemonTarget, names: Sequence[str]) -> None:
 @click.pass_obj
 def prune_images(target: DaemonTarget, as_json: bool) -> None:
     """Remove unused layers and the leftovers of pulls."""
-    pruned = target.client(SLOW_TIMEOUT_S).request("POST", "/images/prune", into=PruneResult)
+    result = target.client(SLOW_TIMEOUT_S).request("POST", "/images/prune", into=PruneResult)
     if as_json:
-        print_json(pruned)
+        print_json(result)
     else:
-        print(f"{format_mib(pruned.freed_bytes)} freed, {pruned.layers} layers removed")
+        print(f"{format_mib(result.freed_bytes)} freed, {result.layers} layers removed")
 
 
 def _print_progress(text: str) -> None:

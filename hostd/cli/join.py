@@ -69,8 +69,10 @@ def print_token(target: DaemonTarget, valid_s: int, mesh: bool, cloud_init: bool
         _enable_mesh(client, SyncHttpClient(f"unix://{config.discovery_socket}"))
     token = client.request("POST", "/tokens", into=JoinToken, body=JoinTokenRequest(valid_s=valid_s))
     # echo is a shell builtin, so the token appears in no process's arguments.
-    fetch = f"echo user=join:{token.secret} | curl -sSfk -K - --pinnedpubkey '{_public_key_pin(config)}' {token.url}"
-    line = f"({fetch} || echo exit 1) | sh"
+    fetch_command = (
+        f"echo user=join:{token.secret} | curl -sSfk -K - --pinnedpubkey '{_public_key_pin(config)}' {token.url}"
+    )
+    line = f"({fetch_command} || echo exit 1) | sh"
     if as_json:
         print_json({"line": line, "url": token.url, "secret": token.secret, "expires_at": token.expires_at})
     elif cloud_init:
@@ -143,7 +145,7 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     if not is_retired and config.discovery_state_dir.exists():
         raise Conflict(
             "this machine is already a node of a cluster",
-            hint="`hostd leave` stops its jobs and keeps its volumes; then run this line again",
+            hint="run `hostd leave`, which stops its jobs and keeps its volumes, then run the join command again",
         )
     state_format.initialize(config.state_dir)
     # The new identity is staged in its own directory, so that a refused join leaves the machine unchanged.
@@ -175,7 +177,7 @@ def _join_request(config: Config, staging: Config) -> JoinRequest:
         uuid=identity.node_uuid(staging),
         certificate=certificate,
         secret=secret_file.read_text(),
-        address=config.outside_ip,
+        address=config.external_ip,
         mesh_key=asyncio.run(mesh.public_key(staging)),
         mesh_port=config.mesh_port,
         previous_uuid=identity.node_uuid(config) if config.uuid_file.exists() else "",
@@ -208,7 +210,7 @@ def _install_identity(config: Config, staging: Config, response: JoinResponse) -
 
 
 def _discard_previous_cluster(config: Config) -> None:
-    """Stop a retired node and delete its jobs and certificates. Volumes stay, and the old store is renamed."""
+    """Stop a retired node and delete its jobs and certificates. Keep its volumes, and rename the old store."""
     from hostd.cli import background
     from hostd.node import identity
 
@@ -230,6 +232,8 @@ def _configure_external_store(store_urls: str, config: Config) -> None:
 
     path, tls_dir = settings_file(), config.tls_dir
     path.parent.mkdir(parents=True, exist_ok=True)
-    existing = path.read_text() if path.exists() else ""
-    added = f'\nstore = "{store_urls}"\nstore_ca = "{tls_dir}/store-ca.pem"\nstore_cert = "{tls_dir}/store.pem"\n'
-    write_durably(path, (existing + added).encode())
+    old_text = path.read_text() if path.exists() else ""
+    store_settings = (
+        f'\nstore = "{store_urls}"\nstore_ca = "{tls_dir}/store-ca.pem"\nstore_cert = "{tls_dir}/store.pem"\n'
+    )
+    write_durably(path, (old_text + store_settings).encode())

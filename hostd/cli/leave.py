@@ -19,7 +19,7 @@ _yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for con
 
 
 def _confirm(config: Config) -> None:
-    """Have the operator type the node's name. Raises `Invalid` for any other input, or without a terminal."""
+    """Prompt for the node's name. Raises `Invalid` for any other input, or without a terminal."""
     with contextlib.suppress(EOFError):
         if sys.stdin.isatty() and input(f"Type the node's name ({config.host_id}) to continue: ") == config.host_id:
             return
@@ -32,7 +32,7 @@ def _confirm(config: Config) -> None:
 def leave(target: DaemonTarget, yes: bool) -> None:
     """Leave the cluster, keeping this node's volumes.
 
-    Use this if the cluster is gone or unreachable. Otherwise, run `hostd remove` on another node.
+    Use this if the cluster no longer exists or is unreachable. Otherwise, run `hostd remove` on another node.
     """
     from hostd.cli import background
     from hostd.node import identity
@@ -44,12 +44,12 @@ def leave(target: DaemonTarget, yes: bool) -> None:
         status = SyncHttpClient(f"unix://{config.discovery_socket}").request("GET", "/status", into=StoreStatus)
     if status.leader_id and status.role != "learner" and len(status.members) > 1:
         raise Conflict(
-            f"{config.host_id} has a vote in a working cluster",
+            f"{config.host_id} is a voting member of a working cluster",
             hint=f"run `hostd remove {config.host_id}` on another node instead",
         )
     print(f"This stops every job and the store on {config.host_id}. Its volumes stay on disk.")
     if [member.id for member in status.members] == [config.host_id]:
-        print(f"{config.host_id} is the only node, so this ends the cluster and its apps. Run `hostd backup` first.")
+        print(f"{config.host_id} is the only node, so this stops the cluster and its apps. Run `hostd backup` first.")
     if not yes:
         _confirm(config)
     identity.retire(config, "left")

@@ -36,11 +36,11 @@ def _parse_since(text: str) -> dict[str, str]:
         since_s = clock.now_s() - int(text[:-1]) * _UNITS_S[text[-1]]
     else:
         try:
-            parsed = datetime.fromisoformat(text)
+            start_time = datetime.fromisoformat(text)
         except ValueError as error:
             hint = "use a sequence number, a duration such as 90s, 15m, 2h or 3d, or an ISO 8601 timestamp"
             raise Invalid(f"invalid value for --since: {text!r}", hint=hint) from error
-        since_s = parsed.replace(tzinfo=parsed.tzinfo or UTC).timestamp()
+        since_s = start_time.replace(tzinfo=start_time.tzinfo or UTC).timestamp()
     return {"since_ms": str(max(int(since_s * 1000), 0))}
 
 
@@ -127,7 +127,7 @@ class _LogPrinter:
         from hostd.logs.segments import OUTPUT
 
         if self._raw:
-            # Stream 0 has hostd's own messages, which raw mode prints only on request.
+            # Stream 0 carries hostd's own messages, which raw mode prints only on request.
             if (
                 fragment.kind == OUTPUT
                 and self._is_selected(fragment.stream)
@@ -147,11 +147,11 @@ class _LogPrinter:
         fd = 2 if stream == 2 else 1
         if decoder := self._tty_decoders.get(fd):
             buffers = [escape_controls(decoder.decode(b"".join(buffers))).encode()]
-        written, size = os.writev(fd, buffers), sum(map(len, buffers))
-        if written < size:
+        written_bytes, total_bytes = os.writev(fd, buffers), sum(map(len, buffers))
+        if written_bytes < total_bytes:
             data = memoryview(b"".join(buffers))
-            while written < size:
-                written += os.write(fd, data[written:])
+            while written_bytes < total_bytes:
+                written_bytes += os.write(fd, data[written_bytes:])
 
 
 def _format_block(block: Block, *, timestamps: bool) -> list[bytes | memoryview]:
@@ -161,7 +161,7 @@ def _format_block(block: Block, *, timestamps: bool) -> list[bytes | memoryview]
         data = data.replace(b"\r\n", b"\n")
     buffers: list[bytes | memoryview] = [data]
     if timestamps:
-        prefix = datetime.fromtimestamp(block.at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ ").encode()
+        prefix = datetime.fromtimestamp(block.timestamp, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ ").encode()
         text = memoryview(data.replace(b"\n", b"\n" + prefix))
         buffers = [prefix, text[: -len(prefix)] if data.endswith(b"\n") else text]
     if not data.endswith(b"\n"):

@@ -59,16 +59,16 @@ def fault_tolerance(cluster: ClusterReport) -> str:
     if store is None:
         return "The store is unavailable, so this list may be out of date. Run `hostd doctor`."
     if store.is_external:
-        return "The store is external (setting `store`), so no node has a vote."
+        return "The store is external (setting `store`), so no node is a voter."
     if len(cluster.nodes) == 1:
         return "With one node there is no redundancy. `hostd token` prints a command that adds another."
     voters = [member.id for member in store.members if member.is_voter]
     if len(voters) == 1:
         return f"Node {voters[0]} has the only vote and is a single point of failure. High availability needs 3 nodes."
-    working = [name for name in voters if _can_vote(cluster.reports.get(name))]
-    spare = len(working) - (len(voters) // 2 + 1)
-    outlook = f"{spare} more may fail" if spare > 0 else "no more may fail"
-    return f"{len(working)} of {len(voters)} voting nodes are working: {outlook}."
+    healthy_voters = [name for name in voters if _can_vote(cluster.reports.get(name))]
+    tolerated_failures = len(healthy_voters) - (len(voters) // 2 + 1)
+    summary = f"{tolerated_failures} more may fail" if tolerated_failures > 0 else "no more may fail"
+    return f"{len(healthy_voters)} of {len(voters)} voting nodes are working: {summary}."
 
 
 def _can_vote(report: NodeReport | None) -> bool:

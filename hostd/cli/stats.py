@@ -32,18 +32,18 @@ _interval_option = click.option(
 )
 
 
-def format_bytes(size: float) -> str:
+def format_bytes(size_bytes: float) -> str:
     """Format a number of bytes compactly, with a binary unit such as `K` or `M`."""
     for unit in ("B", "K", "M", "G", "T"):
-        if size < 1000 or unit == "T":
+        if size_bytes < 1000 or unit == "T":
             break
-        size /= 1024
-    return f"{size:.0f}{unit}" if unit == "B" or size >= 100 else f"{size:.1f}{unit}"
+        size_bytes /= 1024
+    return f"{size_bytes:.0f}{unit}" if unit == "B" or size_bytes >= 100 else f"{size_bytes:.1f}{unit}"
 
 
 def cpu_percentages(previous: Stats, current: Stats) -> dict[str, float]:
     """Return the CPU usage between two samples by job ID, in percent of one core. The key `""` is the whole node."""
-    elapsed_s = max(0.001, current.at - previous.at)
+    elapsed_s = max(0.001, current.timestamp - previous.timestamp)
     previous_cpu_s = {job.id: job.usage.cpu_s for job in previous.jobs}
     used_s = {job.id: job.usage.cpu_s - previous_cpu_s.get(job.id, job.usage.cpu_s) for job in current.jobs}
     used_s[""] = current.node.cpu_s - previous.node.cpu_s

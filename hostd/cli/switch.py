@@ -79,7 +79,7 @@ async def _run_command(failure: str, *command: str | Path, timeout_s: float) -> 
 
 
 async def retry_check(failure: str, check: Check, timeout_s: float) -> None:
-    """Repeat a check until it passes. Raises `Internal`, with `failure` and the last failure."""
+    """Repeat a check until it passes. Raises `Internal`, with `failure` and the last error."""
     reason = "no response"
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
@@ -103,7 +103,7 @@ async def _succeeds(check: Check) -> bool:
 
 @contextlib.asynccontextmanager
 async def background_task(work: Coroutine[None, None, None]) -> AsyncIterator[asyncio.Task[None]]:
-    """Run `work` until the block ends. A `ServiceError` of the block is raised as it is, not in a group."""
+    """Run `work` until the block ends. A `ServiceError` from the block is not wrapped in an exception group."""
     block_error = None
     async with asyncio.TaskGroup() as group:
         task = group.create_task(work)
@@ -130,7 +130,7 @@ class ProgramSwitch:
     def __init__(self, config: Config, store: Store) -> None:
         self._config, self._store = config, store
         self._attempt = updates.last_attempt(config)
-        self._target, self._boot = self._attempt.program, self_update.boot_program()
+        self._target, self._boot = self._attempt.program_id, self_update.boot_program()
         self._has_systemd = not os.environ.get("HOSTD_NO_SYSTEMD") and Path("/run/systemd/system").is_dir()
         self._had_store = False
         self._checks: dict[str, Check] = {}
@@ -141,15 +141,15 @@ class ProgramSwitch:
         _log(step)
 
     async def run(self) -> None:
-        """Carry out the update and publish its outcome."""
+        """Run the update and publish its outcome."""
         outcome: updates.Outcome
         try:
             await self._install()
             async with self._cluster_lock():
                 outcome, error = await self._try_program()
-        except Exception as unexpected:  # noqa: BLE001 — every failure must reach the operator
+        except Exception as exception:  # noqa: BLE001 — every failure must reach the operator
             _log(traceback.format_exc())
-            outcome, error = "failed", str(unexpected)
+            outcome, error = "failed", str(exception)
         updates.save_attempt(self._config, msgspec.structs.replace(self._attempt, outcome=outcome, error=error))
 
     async def _install(self) -> None:
@@ -157,8 +157,8 @@ class ProgramSwitch:
             self._report(f"installing program {self._target}")
             with tempfile.TemporaryDirectory(dir=self._config.run_dir) as directory:
                 await self._download(Path(directory, "source.tar.zst"))
-                unpack = ("tar", "--zstd", "-xf", f"{directory}/source.tar.zst", "-C", directory)
-                await _run_command("cannot unpack the program", *unpack, timeout_s=60)
+                unpack_command = ("tar", "--zstd", "-xf", f"{directory}/source.tar.zst", "-C", directory)
+                await _run_command("cannot unpack the program", *unpack_command, timeout_s=60)
                 script = f"{directory}/source/vagrant/provision.sh"
                 await _run_command("cannot install the program", "bash", script, "install", timeout_s=INSTALL_TIMEOUT_S)
             if not self_update.is_installed(self._target):
@@ -179,7 +179,7 @@ class ProgramSwitch:
 
     @contextlib.asynccontextmanager
     async def _cluster_lock(self) -> AsyncIterator[None]:
-        """Keep other nodes from restarting, and this node registered. Without a working store there is no lock."""
+        """Hold the cluster's update lock and keep this node registered. Do neither if the store is unavailable."""
         with contextlib.suppress(Internal):
             await retry_check("no store", lambda: updates.check_store(self._config), 2 * updates.PROBE_TIMEOUT_S)
             self._had_store = True
@@ -202,10 +202,12 @@ class ProgramSwitch:
             await _succeeds(lambda: self._store.lease_keep_alive(lease))
 
     async def _lock(self, lease: int) -> None:
-        owner, held = self._config.host_id.encode(), await self._store.get(updates.LOCK)
-        if held and held.value != owner:  # this node's lock is left over from a power cut
-            raise Conflict(f"node {held.value.decode()} is being updated")
-        await self._store.replace(updates.LOCK, owner, mod_revision=held.mod_revision if held else 0, lease=lease)
+        owner, current_lock = self._config.host_id.encode(), await self._store.get(updates.LOCK)
+        if current_lock and current_lock.value != owner:  # this node's lock is left over from a power cut
+            raise Conflict(f"node {current_lock.value.decode()} is being updated")
+        await self._store.replace(
+            updates.LOCK, owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
+        )
 
     async def _try_program(self) -> tuple[updates.Outcome, str]:
         # A check that already fails, on a full disk for example, cannot be blamed on the new program.
@@ -223,7 +225,7 @@ class ProgramSwitch:
             if self._config.has_discovery and self._store_program() != self._target:
                 if blockers := await updates.quorum_blockers(self._config):
                     await self._verify()
-                    self._report(f"the store restarts when {', '.join(blockers)} is back, to keep the quorum")
+                    self._report(f"to keep the quorum, the store's restart waits for {', '.join(blockers)}")
                     return "postponed", ""
                 self._report("restarting the store")
                 self_update.store_trial_file(self._config).write_text(self._target)
@@ -263,7 +265,7 @@ class ProgramSwitch:
         if self_update.boot_program() != self._boot:
             await self._activate(self._boot)
         if self._config.has_discovery and self._store_program() != self._boot:
-            # The store goes first, so that hostd can register again. If this fails, the old hostd starts the store.
+            # Restart the store first, so that hostd can register again. If this fails, the old hostd starts the store.
             await _succeeds(lambda: self._restart_store(self._boot, STORE_START_TIMEOUT_S / 2))
         await self._restart_hostd(self._boot)
         self._set_systemd_program(None)
@@ -281,7 +283,7 @@ class ProgramSwitch:
 
     async def _running_program(self) -> str:
         try:
-            return (await self._status()).program
+            return (await self._status()).program_id
         except ServiceError:
             return ""
 
@@ -292,8 +294,8 @@ class ProgramSwitch:
         offset = _file_size(self._config.daemon_log)
 
         async def check() -> None:
-            if (running := (await self._status()).program) != program:
-                raise Unavailable(f"it runs program {running}")
+            if (running_program := (await self._status()).program_id) != program:
+                raise Unavailable(f"it runs program {running_program}")
             if self._had_store and await updates.host_lease(self._store, self._config.host_id) in (0, old_lease):
                 raise Unavailable("it has not registered in the store")
 
@@ -313,7 +315,7 @@ class ProgramSwitch:
             self._set_systemd_program(program)
             await self._reload_systemd()
             await _run_command("hostd did not stop", "systemctl", "stop", "hostd", timeout_s=HOSTD_START_TIMEOUT_S)
-        # Also under systemd, because `hostd up` starts a daemon outside the unit.
+        # This is also needed under systemd, because `hostd up` starts a daemon outside the unit.
         await asyncio.to_thread(background.stop_daemon, self._config, _STOP_GRACE_S)
         if self._has_systemd:
             await _run_command(
@@ -366,7 +368,7 @@ class ProgramSwitch:
     # the store
 
     def _store_program(self) -> str:
-        return self_update.of_process(discovery_process.find_pid(self._config))
+        return self_update.program_of_process(discovery_process.find_pid(self._config))
 
     async def _restart_store(self, program: str, timeout_s: float) -> None:
         """Stop the store's process, and wait until hostd has started a working one from `program`."""
@@ -379,7 +381,7 @@ class ProgramSwitch:
             pid = discovery_process.find_pid(self._config)
             if first_pid and pid != first_pid:
                 raise Internal(f"the store exited after it started{_log_since(path, offset)}")
-            if self_update.of_process(pid) == program:
+            if self_update.program_of_process(pid) == program:
                 first_pid = pid
                 try:
                     return await self._check_store()
@@ -404,7 +406,7 @@ async def _main(config: Config) -> None:
 @click.command()
 @setting_options(SETTINGS)
 def main(**settings: str | None) -> None:
-    """Carry out the update that `hostd.node.updates.start` has recorded."""
+    """Run the update that `hostd.node.updates.start` has recorded."""
     os.umask(0o022)
     os.environ.setdefault("HOME", "/root")
     for name in ("PROVISION_HAS_LOCK", "JOIN_URL"):  # inherited from the command that started hostd

@@ -17,7 +17,7 @@ from hostd.types import API_VERSION
 
 DEFAULT_TIMEOUT_S = 30.0
 SLOW_TIMEOUT_S = 600.0
-"""For requests that wait for a job to stop, or that read or delete many files."""
+"""The timeout for requests that wait for a job to stop, or that read or delete many files."""
 
 
 @dataclass(frozen=True, kw_only=True)

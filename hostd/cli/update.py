@@ -42,45 +42,50 @@ class ClusterUpdate:
 
     def __init__(self, config: Config, store: Store) -> None:
         self._config, self._store = config, store
-        self._own_id = config.host_id
+        self._local_id = config.host_id
         self._uuids = {node_id: node.uuid for node_id, node in read_nodes(config).items()} | {
-            self._own_id: node_uuid(config)
+            self._local_id: node_uuid(config)
         }
-        self._peer_ids = sorted(self._uuids.keys() - {self._own_id})
+        self._peer_ids = sorted(self._uuids.keys() - {self._local_id})
         self._platform_changed = False
 
     async def update_cluster(self, node_ids: Sequence[str]) -> None:
         """Update the named nodes (default: all) to this node's program. Raises `ServiceError`."""
-        if unknown := set(node_ids) - {self._own_id, *self._peer_ids}:
-            raise NotFound(f"node {sorted(unknown)[0][:80]!r} not found", hint="`hostd nodes` lists the nodes")
+        if unknown_ids := set(node_ids) - {self._local_id, *self._peer_ids}:
+            raise NotFound(f"node {sorted(unknown_ids)[0][:80]!r} not found", hint="`hostd nodes` lists the nodes")
         await self._wait_for_store()
-        target, old = (await self._get_status(self._own_id)).running, await self._cluster_program()
+        target, old_program = (await self._get_status(self._local_id)).running, await self._cluster_program()
         try:
-            for node_id in (self._own_id, *(peer for peer in self._peer_ids if peer in (node_ids or self._peer_ids))):
+            for node_id in (self._local_id, *(peer for peer in self._peer_ids if peer in (node_ids or self._peer_ids))):
                 await self._update_node(node_id, target)
-            if target != old:
+            if target != old_program:
                 await self._finish(target)
         except ServiceError as error:
-            raise await self._roll_back(error, target, old) from error
+            raise await self._roll_back(error, target, old_program) from error
 
-    async def update_own_node(self, target: str) -> None:
-        """Switch this node to an installed program, also while hostd or the store is down. Raises `ServiceError`."""
+    async def update_local_node(self, target: str) -> None:
+        """Switch this node to an installed program, even if hostd or the store is down. Raises `ServiceError`."""
         config, attempt = self._config, None
-        if self_update.of_process(background.daemon_pid(config)) != target or self_update.boot_program() != target:
-            request = UpdateRequest(id=secrets.token_hex(8), program=target)
+        if (
+            self_update.program_of_process(background.daemon_pid(config)) != target
+            or self_update.boot_program() != target
+        ):
+            request = UpdateRequest(id=secrets.token_hex(8), program_id=target)
             await updates.start(config, request)
-            attempt = await self._follow(self._own_id, request, lambda: asyncio.to_thread(updates.last_attempt, config))
+            attempt = await self._follow(
+                self._local_id, request, lambda: asyncio.to_thread(updates.last_attempt, config)
+            )
         await self._wait_for_store()
-        await self._set_pending(self._own_id, target if attempt and attempt.outcome == "postponed" else "")
-        old = await self._cluster_program()
+        await self._set_pending(self._local_id, target if attempt and attempt.outcome == "postponed" else "")
+        old_program = await self._cluster_program()
         try:
-            await self._finish(target, is_rerun=target == old)
+            await self._finish(target, is_rerun=target == old_program)
         except ServiceError as error:
-            raise await self._roll_back(error, target, old) from error
+            raise await self._roll_back(error, target, old_program) from error
 
     async def _wait_for_store(self) -> None:
-        if retired := retirement(self._config):
-            raise Unavailable(retired.message, hint=retired.hint)
+        if condition := retirement(self._config):
+            raise Unavailable(condition.message, hint=condition.hint)
         try:
             await switch.retry_check("the store is down", lambda: updates.check_store(self._config), STORE_TIMEOUT_S)
         except Internal as error:
@@ -88,16 +93,16 @@ class ClusterUpdate:
             raise Unavailable(error.message, hint=hint) from error
 
     async def _cluster_program(self) -> str:
-        stored = await self._store.get(updates.CLUSTER_PROGRAM)
-        return stored.value.decode() if stored else self_update.boot_program()
+        item = await self._store.get(updates.CLUSTER_PROGRAM)
+        return item.value.decode() if item else self_update.boot_program()
 
     async def _get_status(self, node_id: str) -> UpdateStatus:
         async with HttpClient(self._address(node_id), timeout_s=10) as node:
             return await node.request("GET", "/update", into=UpdateStatus)
 
     def _address(self, node_id: str) -> str:
-        is_own = node_id == self._own_id
-        return f"unix://{self._config.api_socket}" if is_own else updates.node_address(self._config, node_id)
+        is_local = node_id == self._local_id
+        return f"unix://{self._config.api_socket}" if is_local else updates.node_address(self._config, node_id)
 
     async def _try_get_status(self, node_id: str) -> UpdateStatus | None:
         try:
@@ -107,7 +112,7 @@ class ClusterUpdate:
 
     async def _set_pending(self, node_id: str, target: str) -> None:
         """Record the program that a node must switch to later. An empty `target` clears the record."""
-        key = updates.PENDING + self._uuids[node_id]  # a new machine may get the name of a removed node
+        key = updates.PENDING + self._uuids[node_id]  # a new machine may reuse the name of a removed node
         await switch.retry_check(
             "cannot write to the store",
             lambda: self._store.put(key, target.encode()) if target else self._store.delete(key),
@@ -125,7 +130,7 @@ class ClusterUpdate:
         if status.running == status.boot == target and status.last.outcome != "running":
             _print_progress(f"{node_id} has program {target}")
             return
-        request = UpdateRequest(id=secrets.token_hex(8), program=target)
+        request = UpdateRequest(id=secrets.token_hex(8), program_id=target)
 
         async def start() -> None:
             async with HttpClient(self._address(node_id), timeout_s=10) as node:
@@ -136,8 +141,8 @@ class ClusterUpdate:
 
         # The node may be busy with a pending update. The request's ID makes it safe to repeat.
         await switch.retry_check(f"the update of {node_id} has not started", start, _UNREACHABLE_TIMEOUT_S)
-        async with switch.background_task(updates.keep_registered(self._store, node_id)) as renewing:
-            attempt = await self._follow(node_id, request, poll, on_unreachable=renewing.cancel)
+        async with switch.background_task(updates.keep_registered(self._store, node_id)) as renewal_task:
+            attempt = await self._follow(node_id, request, poll, on_unreachable=renewal_task.cancel)
         if attempt.outcome == "postponed":
             await self._set_pending(node_id, target)
 
@@ -152,7 +157,7 @@ class ClusterUpdate:
         printed_steps, last_response_s, failure = (
             0,
             clock.monotonic_s(),
-            f"the update of {node_id} to program {request.program} failed",
+            f"the update of {node_id} to program {request.program_id} failed",
         )
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -188,9 +193,9 @@ class ClusterUpdate:
         statuses = dict(
             zip(self._peer_ids, await asyncio.gather(*map(self._try_get_status, self._peer_ids)), strict=True)
         )
-        if behind := [node_id for node_id, status in statuses.items() if status and status.running != target]:
+        if outdated_ids := [node_id for node_id, status in statuses.items() if status and status.running != target]:
             _print_progress(
-                f"Not updated yet: {', '.join(behind)} and the platform's apps. Run `hostd update` on this node."
+                f"Not updated yet: {', '.join(outdated_ids)} and the platform's apps. Run `hostd update` on this node."
             )
             return
         for node_id, status in statuses.items():
@@ -213,25 +218,27 @@ class ClusterUpdate:
                 f"the platform's apps of program {program} were not deployed", hint="the reason is printed above"
             )
 
-    async def _roll_back(self, error: ServiceError, target: str, old: str) -> ServiceError:
+    async def _roll_back(self, error: ServiceError, target: str, old_program: str) -> ServiceError:
         """Return every node to the cluster's last complete program, and return the error to report."""
-        if target == old:  # a late node failed; the rest of the cluster has run this program since its rollout
+        if (
+            target == old_program
+        ):  # A node that was catching up failed. The rest of the cluster already runs this program.
             return error
-        _print_progress(f"{error.message.splitlines()[0]}\nRolling the cluster back to program {old}.")
+        _print_progress(f"{error.message.splitlines()[0]}\nRolling the cluster back to program {old_program}.")
         problems = []
-        for node_id in (*reversed(self._peer_ids), self._own_id):
+        for node_id in (*reversed(self._peer_ids), self._local_id):
             try:
-                await self._update_node(node_id, old)
+                await self._update_node(node_id, old_program)
             except ServiceError as rollback_error:
                 problems.append(rollback_error.message)
         if self._platform_changed:
             try:
-                await self._deploy_platform(old)
+                await self._deploy_platform(old_program)
             except ServiceError as rollback_error:
                 problems.append(rollback_error.message)
-        result = f"The cluster was rolled back to program {old}."
+        result = f"The cluster was rolled back to program {old_program}."
         if problems:
-            result = f"The rollback to program {old} is incomplete; run `hostd doctor`: {'; '.join(problems)}"
+            result = f"The rollback to program {old_program} is incomplete; run `hostd doctor`: {'; '.join(problems)}"
         return Internal(f"{error.message}\n{result}", hint=error.hint)
 
 
@@ -262,7 +269,7 @@ def update(target: DaemonTarget, node_ids: Sequence[str], program: str | None) -
         async with updates.open_store(config) as store:
             rollout = ClusterUpdate(config, store)
             if program:
-                await rollout.update_own_node(program)
+                await rollout.update_local_node(program)
             else:
                 await rollout.update_cluster(node_ids)
 

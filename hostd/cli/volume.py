@@ -72,13 +72,13 @@ def remove_volume(target: DaemonTarget, volume: str) -> None:
 @click.argument("size_mib", type=int, metavar="MIB")
 @click.pass_obj
 def resize_volume(target: DaemonTarget, volume: str, size_mib: int) -> None:
-    """Grow an unused volume, or give it a size limit."""
+    """Grow an unused volume, or set its size limit."""
     if not VOLUME_BYTES_MIN <= size_mib * MIB <= VOLUME_BYTES_MAX:
         hint = f"use {VOLUME_BYTES_MIN // MIB} to {VOLUME_BYTES_MAX // MIB} MiB"
         raise Invalid(f"invalid volume size {size_mib} MiB", hint=hint)
     path, query = _volume_path(volume) + "/resize", {"size_bytes": str(size_mib * MIB)}
-    resized = target.client(_COPY_TIMEOUT_S).request("POST", path, into=Volume, query=query)
-    print(f"volume {resized.name} resized to {format_mib(resized.size_bytes)}")
+    resized_volume = target.client(_COPY_TIMEOUT_S).request("POST", path, into=Volume, query=query)
+    print(f"volume {resized_volume.name} resized to {format_mib(resized_volume.size_bytes)}")
 
 
 @volume_group.command("snapshots", example="hostd volume snapshots data")
@@ -101,9 +101,9 @@ def list_snapshots(target: DaemonTarget, volume: str | None, as_json: bool) -> N
 def create_snapshot(target: DaemonTarget, volume: str, snapshot: str, freeze: bool) -> None:
     """Take a snapshot of a volume."""
     path, query = _snapshot_path(volume, snapshot), {"freeze": ""} if freeze else None
-    created = target.client(_COPY_TIMEOUT_S).request("PUT", path, into=VolumeSnapshot, query=query)
-    frozen = f" ({', '.join(created.frozen)} frozen during the copy)" if created.frozen else ""
-    print(f"snapshot {created.name} of volume {created.volume} created{frozen}")
+    new_snapshot = target.client(_COPY_TIMEOUT_S).request("PUT", path, into=VolumeSnapshot, query=query)
+    frozen_note = f" ({', '.join(new_snapshot.frozen)} frozen during the copy)" if new_snapshot.frozen else ""
+    print(f"snapshot {new_snapshot.name} of volume {new_snapshot.volume} created{frozen_note}")
 
 
 @volume_group.command("restore", example="hostd volume restore data before-upgrade")

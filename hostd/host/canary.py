@@ -74,7 +74,8 @@ class Canary:
             reason = await self._start_canary()
         except HostFull as error:
             reason = error.message
-        except (ServiceError, TimeoutError):  # no base image yet, shutting down, or merely slow: no verdict
+        # The result is inconclusive: there is no base image yet, or the host is shutting down or slow.
+        except (ServiceError, TimeoutError):
             return
         if reason:
             message = f"Node {self._node} cannot start jobs: {reason}."

@@ -55,35 +55,40 @@ class DiskCollector:
 
     async def df(self) -> list[DiskUse]:
         """Return disk usage by category. `reclaimable_bytes` is what `gc` would free now."""
-        reclaimable: dict[str, int] = {}
+        reclaimable_bytes: dict[str, int] = {}
         for removed in await self.gc(is_dry_run=True):
-            reclaimable[removed.kind] = reclaimable.get(removed.kind, 0) + removed.size_bytes
-        state, volumes = self._config.state_dir, self._files.volumes
+            reclaimable_bytes[removed.kind] = reclaimable_bytes.get(removed.kind, 0) + removed.size_bytes
+        state_dir, volumes = self._config.state_dir, self._files.volumes
         rows = []
         for kind, directory, count in (
             ("images", self._files.images.path, len(await asyncio.to_thread(self._files.images.images))),
             ("layers", self._files.layers.path, len(self._files.layers.digests())),
-            ("snapshots", state / "snapshots", len(volumes.snapshots())),
+            ("snapshots", state_dir / "snapshots", len(volumes.snapshots())),
             ("logs", self._config.logs_dir, len(self._jobs.logs.job_ids())),
-            ("downloads", state / "downloads", 0),
+            ("downloads", state_dir / "downloads", 0),
             ("image cache", self._config.cache_dir, 0),
         ):
-            size = await asyncio.to_thread(tree_bytes, directory)
-            rows.append(DiskUse(kind=kind, count=count, size_bytes=size, reclaimable_bytes=reclaimable.get(kind, 0)))
-        active = self._jobs.records.active()
-        usages = [usage for record in active if (usage := self._files.usage(record.job.spec.id)) is not None]
-        used = sum(usage.used_bytes for usage in usages)
-        rows[2:2] = [DiskUse(kind="temp disks", count=len(usages), size_bytes=used), *await self._volumes_by_kind()]
+            size_bytes = await asyncio.to_thread(tree_bytes, directory)
+            rows.append(
+                DiskUse(kind=kind, count=count, size_bytes=size_bytes, reclaimable_bytes=reclaimable_bytes.get(kind, 0))
+            )
+        active_records = self._jobs.records.active()
+        usages = [usage for record in active_records if (usage := self._files.usage(record.job.spec.id)) is not None]
+        used_bytes = sum(usage.used_bytes for usage in usages)
+        rows[2:2] = [
+            DiskUse(kind="temp disks", count=len(usages), size_bytes=used_bytes),
+            *await self._volumes_by_kind(),
+        ]
         return rows
 
     async def _volumes_by_kind(self) -> list[DiskUse]:
-        """Measure volumes, separating app data from the volumes that pushes fill."""
+        """Measure volumes, separating app data from slugs, git repositories and build caches."""
         store = self._files.volumes
         sizes: dict[str, list[int]] = {"volumes": [], "slugs and git": [], "build caches": []}
         for name in store.names():
             kind = "build caches" if name.partition("+")[0].endswith(".build-cache") else "volumes"
-            size = await asyncio.to_thread(tree_bytes, store.path / name)
-            sizes["slugs and git" if name in _PUSH_VOLUMES else kind].append(size)
+            size_bytes = await asyncio.to_thread(tree_bytes, store.path / name)
+            sizes["slugs and git" if name in _PUSH_VOLUMES else kind].append(size_bytes)
         return [DiskUse(kind=kind, count=len(values), size_bytes=sum(values)) for kind, values in sizes.items()]
 
     async def df_volumes(self) -> list[DiskUse]:
@@ -117,12 +122,12 @@ class DiskCollector:
         keep_count, keep_s = (
             (0, PRESSURE_KEEP_S) if has_disk_pressure else (self._config.ended_keep_count, self._config.ended_keep_s)
         )
-        expired = expired_job_ids(self._jobs.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
+        expired_ids = expired_job_ids(self._jobs.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
         removed = [
             RemovedObject(kind="logs", name=job_id, size_bytes=tree_bytes(self._jobs.logs.directory(job_id)))
-            for job_id in expired
+            for job_id in expired_ids
         ]
-        if not is_dry_run and expired:
+        if not is_dry_run and expired_ids:
             await self._jobs.remove_expired(keep_count=keep_count, keep_s=keep_s)
         return removed
 
@@ -134,32 +139,34 @@ class DiskCollector:
     async def _gc_layers(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
         layers, images = self._files.layers, await asyncio.to_thread(self._files.images.images)
         keep_s = 0.0 if has_disk_pressure else self._config.gc_layer_keep_s
-        stored = {layer.digest for image in images for layer in image.layers}
-        unneeded = set(layers.digests()) - stored - self._needed_layers()
-        old = [digest for digest in sorted(unneeded) if clock.now_s() - layers.last_used_s(digest) >= keep_s]
-        sizes = {digest: await asyncio.to_thread(tree_bytes, layers.path_of(digest)) for digest in old}
+        image_digests = {layer.digest for image in images for layer in image.layers}
+        unneeded_digests = set(layers.digests()) - image_digests - self._needed_layers()
+        expired_digests = [
+            digest for digest in sorted(unneeded_digests) if clock.now_s() - layers.last_used_s(digest) >= keep_s
+        ]
+        sizes = {digest: await asyncio.to_thread(tree_bytes, layers.path_of(digest)) for digest in expired_digests}
         if not is_dry_run:  # Measuring took time, so check again which layers are in use.
-            keep = {digest for digest in layers.digests() if digest not in sizes} | self._needed_layers()
-            sizes = {digest: size for digest, size in sizes.items() if digest not in keep}
-            await layers.collect(keep)
+            keep_digests = {digest for digest in layers.digests() if digest not in sizes} | self._needed_layers()
+            sizes = {digest: size for digest, size in sizes.items() if digest not in keep_digests}
+            await layers.collect(keep_digests)
         return [RemovedObject(kind="layers", name=digest, size_bytes=size) for digest, size in sizes.items()]
 
     async def _gc_blobs(self, *, is_dry_run: bool) -> list[RemovedObject]:
         store = self._files.images
         try:
-            freed = await asyncio.to_thread(
+            freed_bytes = await asyncio.to_thread(
                 store.collect, self._needed_layers(), unused_for_s=BLOB_KEEP_S, is_dry_run=is_dry_run
             )
         except StoreBusy:  # An image is being imported. The next collection tries again.
             return []
-        return [RemovedObject(kind="images", name="unreferenced blobs", size_bytes=freed)] if freed else []
+        return [RemovedObject(kind="images", name="unreferenced blobs", size_bytes=freed_bytes)] if freed_bytes else []
 
     async def _gc_images(self, *, is_dry_run: bool) -> list[RemovedObject]:
         """Remove unused images, least recently used first, until usage is below the low watermark."""
         removed: list[RemovedObject] = []
-        to_free = excess_bytes(self._config.state_dir, self._config.gc_disk_low_percent)
+        bytes_to_free = excess_bytes(self._config.state_dir, self._config.gc_disk_low_percent)
         for image in self._unused_images(await asyncio.to_thread(self._files.images.images)):
-            if sum(item.size_bytes for item in removed) >= to_free:
+            if sum(item.size_bytes for item in removed) >= bytes_to_free:
                 break
             if image.layers[-1].digest in self._needed_layers():  # A job has started using it in the meantime.
                 continue
@@ -167,36 +174,36 @@ class DiskCollector:
         return removed
 
     def _unused_images(self, images: Iterable[StoredImage]) -> list[StoredImage]:
-        needed = self._needed_layers()
-        unused = [
+        needed_digests = self._needed_layers()
+        unused_images = [
             image
             for image in images
-            if image.name not in PLATFORM_IMAGES and image.layers and image.layers[-1].digest not in needed
+            if image.name not in PLATFORM_IMAGES and image.layers and image.layers[-1].digest not in needed_digests
         ]
-        return sorted(unused, key=lambda image: self._files.layers.last_used_s(image.layers[-1].digest))
+        return sorted(unused_images, key=lambda image: self._files.layers.last_used_s(image.layers[-1].digest))
 
     async def _remove_image(self, image: StoredImage, *, is_dry_run: bool) -> RemovedObject:
         store, layers = self._files.images, self._files.layers
-        shared = {
+        shared_digests = {
             layer.digest
             for other in await asyncio.to_thread(store.images)
             if other.name != image.name
             for layer in other.layers
         }
-        exclusive = [layer for layer in image.layers if layer.digest not in shared]
-        size = sum(layer.size_bytes for layer in exclusive)
-        for layer in exclusive:
+        exclusive_layers = [layer for layer in image.layers if layer.digest not in shared_digests]
+        size_bytes = sum(layer.size_bytes for layer in exclusive_layers)
+        for layer in exclusive_layers:
             if layers.has(layer.digest):
-                size += await asyncio.to_thread(tree_bytes, layers.path_of(layer.digest))
+                size_bytes += await asyncio.to_thread(tree_bytes, layers.path_of(layer.digest))
         if not is_dry_run:
             log.info("removing unused image %s to free disk space", image.name)
             await asyncio.to_thread(store.remove_image, image.name)
-            needed = self._needed_layers()
-            unneeded = {layer.digest for layer in exclusive} - needed
-            await layers.collect({*layers.digests()} - unneeded)
-            for digest in unneeded:
+            needed_digests = self._needed_layers()
+            unneeded_digests = {layer.digest for layer in exclusive_layers} - needed_digests
+            await layers.collect({*layers.digests()} - unneeded_digests)
+            for digest in unneeded_digests:
                 await asyncio.to_thread(store.remove_blob, digest)
-        return RemovedObject(kind="images", name=image.name, size_bytes=size)
+        return RemovedObject(kind="images", name=image.name, size_bytes=size_bytes)
 
     # Periodic collection
 
@@ -214,26 +221,26 @@ class DiskCollector:
         has_disk_pressure = excess_bytes(self._config.state_dir, self._config.gc_disk_high_percent) > 0
         removed = await self.gc(has_disk_pressure=has_disk_pressure)
         if removed:
-            freed = sum(item.size_bytes for item in removed)
-            log.info("garbage collection removed %d objects (%d MiB)", len(removed), freed >> 20)
+            freed_bytes = sum(item.size_bytes for item in removed)
+            log.info("garbage collection removed %d objects (%d MiB)", len(removed), freed_bytes >> 20)
         return removed
 
 
 def excess_bytes(path: Path, percent: int) -> int:
     """Return by how many bytes a file system's usage exceeds `percent`, or 0. Usage is computed as in df(1)."""
     stats = os.statvfs(path)
-    used = stats.f_blocks - stats.f_bfree
-    return max(0, used - (used + stats.f_bavail) * percent // 100) * stats.f_frsize
+    used_blocks = stats.f_blocks - stats.f_bfree
+    return max(0, used_blocks - (used_blocks + stats.f_bavail) * percent // 100) * stats.f_frsize
 
 
 def tree_bytes(path: Path) -> int:
     """Return the bytes allocated to a file or tree. Hard links count once, and files that vanish are skipped."""
     if path.is_file():
         return path.stat().st_blocks * _BLOCK_BYTES
-    total, inodes, pending = 0, set(), [str(path)]
-    while pending:
+    total_bytes, inodes, pending_dirs = 0, set(), [str(path)]
+    while pending_dirs:
         try:
-            with os.scandir(pending.pop()) as entries:
+            with os.scandir(pending_dirs.pop()) as entries:
                 for entry in entries:
                     try:
                         stat = entry.stat(follow_symlinks=False)
@@ -243,12 +250,12 @@ def tree_bytes(path: Path) -> int:
                         if (stat.st_dev, stat.st_ino) in inodes:
                             continue
                         inodes.add((stat.st_dev, stat.st_ino))
-                    total += stat.st_blocks * _BLOCK_BYTES
+                    total_bytes += stat.st_blocks * _BLOCK_BYTES
                     if entry.is_dir(follow_symlinks=False):
-                        pending.append(entry.path)
+                        pending_dirs.append(entry.path)
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
             if error.errno != errno.ENAMETOOLONG:  # A job can nest directories beyond PATH_MAX.
                 raise
-    return total
+    return total_bytes

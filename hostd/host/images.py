@@ -31,17 +31,17 @@ class ImageService:
 
     async def list(self) -> list[HostImage]:
         """Return all stored images."""
-        stored = await asyncio.to_thread(self._files.images.images)
-        return [msgspec.convert(image, HostImage, from_attributes=True) for image in stored]
+        stored_images = await asyncio.to_thread(self._files.images.images)
+        return [msgspec.convert(image, HostImage, from_attributes=True) for image in stored_images]
 
     async def get(self, name: str) -> HostImage:
         """Return one image. Raises `ImageNotFound`."""
         try:
-            stored = await asyncio.to_thread(self._files.images.image, name)
+            stored_image = await asyncio.to_thread(self._files.images.image, name)
         except RootfsError as error:
             hint = "list images with `hostd image list`, or build them with `hostd image build`"
             raise ImageNotFound(f"no image {name[:80]!r}", hint=hint) from error
-        return msgspec.convert(stored, HostImage, from_attributes=True)
+        return msgspec.convert(stored_image, HostImage, from_attributes=True)
 
     def blob(self, digest: str) -> Path:
         """Return the path of a layer's blob. Raises `ImageNotFound`."""
@@ -56,15 +56,15 @@ class ImageService:
         builds them instead.
         """
         store = self._files.images
-        while missing := PLATFORM_IMAGES - {image.name for image in await asyncio.to_thread(store.images)}:
+        while missing_names := PLATFORM_IMAGES - {image.name for image in await asyncio.to_thread(store.images)}:
             for address in list(peer_addresses()):
                 try:
                     with store.prevent_gc():
                         async with HostClient(address) as host:
                             for image in await host.images():
-                                if image.name in missing:
+                                if image.name in missing_names:
                                     await self._copy(image)
-                                    missing -= {image.name}
+                                    missing_names -= {image.name}
                 except (ServiceError, RootfsError) as error:
                     log.warning("failed to copy images from another host, will retry: %s", error)
             await asyncio.sleep(_COPY_RETRY_S)

@@ -81,7 +81,7 @@ class JobCounters:
             if job.spec.id in records and records.get(job.spec.id).root != job.spec.id:
                 self.restarts.inc()
         elif event.kind == "started":
-            self.launch_seconds.observe(max(0.0, event.at - job.created_at))
+            self.launch_seconds.observe(max(0.0, event.timestamp - job.created_at))
         elif event.kind == "ended":
             self.ended.labels(job.end_reason or "unknown").inc()
 

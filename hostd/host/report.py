@@ -65,7 +65,7 @@ async def node_report(context: HostContext) -> NodeReport:
 async def _store_view(address: str) -> StoreView:
     """Read the store. Raises `Unavailable` if this node cannot reach a quorum."""
     async with Store(address) as store, Services(address) as services, HttpClient(address) as client:
-        leader = await store.get(CONTROLLER_LEADER)  # linearizable, so what follows is current
+        leader = await store.get(CONTROLLER_LEADER)  # linearizable, so the following reads are current
         status = await client.request("GET", "/status", into=StoreStatus)
         if not status.is_connected:  # An agent serves reads from its cache.
             raise ServiceError(f"the external store at {status.follows} is not responding")
@@ -76,8 +76,8 @@ async def _store_view(address: str) -> StoreView:
         is_external=status.role == "agent",
         members=tuple(status.members),
         services={
-            name: tuple(entry.meta.get("host_id", entry.id) for entry in registered)
-            for name, registered in instances.items()
+            name: tuple(entry.meta.get("host_id", entry.id) for entry in service_instances)
+            for name, service_instances in instances.items()
         },
         controller_leader=next(
             (

@@ -52,7 +52,7 @@ class HostService:
         assert self._context.join_server
         return self._context.join_server
 
-    async def enter_mesh(self) -> None:
+    async def enable_mesh(self) -> None:
         """Move a single-node cluster onto a mesh. hostd then reopens its components with its mesh address.
 
         Raises `Conflict` if the cluster has other nodes, or `Unavailable`.
@@ -99,9 +99,9 @@ class HostService:
             cluster_id=context.cluster.cluster_id if context.cluster else "",
             generation=context.cluster.generation if context.cluster else "",
             version=VERSION,
-            program=self_update.fingerprint(),
+            program_id=self_update.current_program(),
             host_ip=config.host_ip,
-            outside_ip=config.outside_ip,
+            external_ip=config.external_ip,
             subnet=config.subnet,
             bridge=config.bridge,
             nat_backend=context.network.backend,
@@ -125,5 +125,5 @@ class HostService:
         }
         if discovery is not None:
             features["discovery"] = f"pid {discovery.pid}" if discovery.pid else "not running"
-        features["store for jobs"] = self.config.store_url or "no"
+        features["store URL for jobs"] = self.config.store_url or "none"
         return features

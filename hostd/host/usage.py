@@ -32,7 +32,7 @@ async def measure(context: HostContext, limit_events: Callable[[str], LimitEvent
         jobs.append(_job_stats(context, record, limit_events(record.job.spec.id), links, has_pressure=has_pressure))
         if count % _JOBS_PER_BATCH == 0:
             await asyncio.sleep(0)
-    return Stats(at=clock.now_s(), node=_node_stats(context), jobs=tuple(jobs))
+    return Stats(timestamp=clock.now_s(), node=_node_stats(context), jobs=tuple(jobs))
 
 
 def _job_stats(
@@ -45,7 +45,7 @@ def _job_stats(
 ) -> JobStats:
     spec = record.job.spec
     name = record.network.netns_name if record.network is not None else None
-    sent, received = links.get(name or "", (0, 0))  # The host's end receives what the job sends.
+    sent_bytes, received_bytes = links.get(name or "", (0, 0))  # The host's end receives what the job sends.
     log, disk = context.logs.get_open(spec.id), context.files.usage(spec.id)
     usage = context.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millis > 0)
     return JobStats(
@@ -57,8 +57,8 @@ def _job_stats(
         pids_limit=spec.resources.pids_max,
         started_at=record.job.started_at,
         restarts=record.restarts,
-        network_received_bytes=received,
-        network_sent_bytes=sent,
+        network_received_bytes=received_bytes,
+        network_sent_bytes=sent_bytes,
         log_bytes=0 if log is None else log.position,
         log_dropped_bytes=0 if log is None else log.bytes_dropped,
         temp_disk_bytes=0 if disk is None else disk.used_bytes,
@@ -70,8 +70,8 @@ def _job_stats(
 def _node_stats(context: HostContext) -> NodeStats:
     memory = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
     disk = os.statvfs(context.config.state_dir)
-    hostd_memory, hostd_cpu_s = process_usage(os.getpid())
-    spawner_memory, spawner_cpu_s = process_usage(context.spawner.pid)
+    hostd_memory_bytes, hostd_cpu_s = process_usage(os.getpid())
+    spawner_memory_bytes, spawner_cpu_s = process_usage(context.spawner.pid)
     return NodeStats(
         cpus=os.cpu_count() or 1,
         cpu_s=busy_s(read_file("/proc/stat")),
@@ -81,9 +81,9 @@ def _node_stats(context: HostContext) -> NodeStats:
         disk_free_bytes=disk.f_bavail * disk.f_frsize,
         networks_ready=context.network.pool_size,
         networks_target=context.config.netns_pool,
-        hostd_memory_bytes=hostd_memory,
+        hostd_memory_bytes=hostd_memory_bytes,
         hostd_cpu_s=hostd_cpu_s,
-        spawner_memory_bytes=spawner_memory,
+        spawner_memory_bytes=spawner_memory_bytes,
         spawner_cpu_s=spawner_cpu_s,
         pressure=read_pressure("/proc/pressure"),
     )

@@ -26,8 +26,8 @@ from hostd.types import Volume, VolumeSnapshot, parse_volume_name
 from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
 
-_TAR = ("--sparse", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
-MOVE_STALL_S = 30
+_TAR_OPTIONS = ("--sparse", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+MOVE_STALL_TIMEOUT_S = 30
 """How long the node that receives a volume may accept no data before the transfer is aborted."""
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -51,8 +51,8 @@ class VolumeService:
 
     def get(self, name: str) -> Volume:
         """Return one volume. Raises `NotFound`."""
-        size_bytes, parsed = self.store.size_bytes(name), parse_volume_name(name)
-        path, app = str(self.store.path_of(name)), parsed.app if parsed else ""
+        size_bytes, parsed_name = self.store.size_bytes(name), parse_volume_name(name)
+        path, app = str(self.store.path_of(name)), parsed_name.app if parsed_name else ""
         return Volume(name=name, path=path, used_by=self.store.users(name), size_bytes=size_bytes, app=app)
 
     async def resize(self, name: str, size_bytes: int) -> Volume:
@@ -76,38 +76,39 @@ class VolumeService:
         try:
             for job_id in users:
                 await self._cgroups.freeze(job_id)
-            created = await _run_to_completion(self.store.snapshot, name, snapshot)
+            new_snapshot = await _run_to_completion(self.store.snapshot, name, snapshot)
         finally:
             for job_id in users:
                 self._cgroups.thaw(job_id)
-        return msgspec.structs.replace(created, frozen=users)
+        return msgspec.structs.replace(new_snapshot, frozen=users)
 
-    async def send(self, ctx: RequestContext, name: str) -> Response:
+    async def send(self, request: RequestContext, name: str) -> Response:
         """Respond with a tar archive that has the volume's contents under `data`.
 
         Jobs that use the volume are frozen while a temporary snapshot is taken.
         """
-        if ctx.query_flag("unused"):  # needs no snapshot, so a volume can leave a full disk
-            # The app is stopped until this ends. Without a limit, a receiver that lost power holds it for 15 minutes.
-            limit_retransmission(ctx.transport.get_extra_info("socket"), MOVE_STALL_S)
+        if request.query_flag("unused"):  # needs no snapshot, so a volume can leave a full disk
+            # The app is stopped during the transfer. Without this timeout, a receiver that loses power would keep it
+            # stopped for 15 minutes.
+            limit_retransmission(request.transport.get_extra_info("socket"), MOVE_STALL_TIMEOUT_S)
             with self.store.unused(name) as path:
-                return await tarstream.send(ctx, path.parent, name, *_TAR, f"--transform=s,^[^/]*,{DATA},S")
-        copy = f"{EXPORT_PREFIX}{secrets.token_hex(4)}"
+                return await tarstream.send(request, path.parent, name, *_TAR_OPTIONS, f"--transform=s,^[^/]*,{DATA},S")
+        snapshot_name = f"{EXPORT_PREFIX}{secrets.token_hex(4)}"
         try:
-            await self.snapshot(name, copy, may_freeze=True)
-            return await tarstream.send(ctx, self.store.path_of(name, copy).parent, DATA, *_TAR)
+            await self.snapshot(name, snapshot_name, may_freeze=True)
+            return await tarstream.send(request, self.store.path_of(name, snapshot_name).parent, DATA, *_TAR_OPTIONS)
         finally:
             with contextlib.suppress(NotFound):  # The snapshot was never created.
-                await _run_to_completion(self.store.remove_snapshot, name, copy)
+                await _run_to_completion(self.store.remove_snapshot, name, snapshot_name)
 
-    async def receive(self, ctx: RequestContext, name: str) -> None:
+    async def receive(self, request: RequestContext, name: str) -> None:
         """Store an archive from `send` as the volume `name`.
 
         Raises `Invalid` if the archive is malformed or truncated, or `VolumeInUse`.
         """
         staging = self.store.stage()
         try:
-            await _extract(name, iter_body(ctx), staging)
+            await _extract(name, iter_body(request), staging)
             await _run_to_completion(self.store.put, name, staging)
         finally:
             await _run_to_completion(remove_tree, staging)
@@ -120,12 +121,11 @@ class VolumeService:
     async def pull(self, name: str, source: HostClient, source_name: str) -> None:
         """Copy an unused volume from another host. It appears as `name` only once it is verified and on disk.
 
-        Does nothing if `name` exists. Raises `Internal` if the copy differs, or what the other host raised.
+        Does nothing if `name` exists. Raises `Internal` if the copy differs, or the other host's error.
         """
         if check_volume_name(name) in self.store.names():
-            await _run_to_completion(
-                sync_dir, self.store.path
-            )  # the call that created it may have been killed before this
+            # The call that created the volume may have been killed before it synced the directory.
+            await _run_to_completion(sync_dir, self.store.path)
             return
         staging = self.store.stage()
         try:
@@ -142,25 +142,25 @@ class VolumeService:
 async def _extract(name: str, content: AsyncIterator[bytes], staging: Path) -> None:
     """Unpack a volume's tar into `staging`. Raises `Invalid`."""
     tar = await asyncio.create_subprocess_exec(
-        "tar", "-C", str(staging), *_TAR, "-xpf", "-", DATA,
+        "tar", "-C", str(staging), *_TAR_OPTIONS, "-xpf", "-", DATA,
         stdin=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     assert tar.stdin is not None
     assert tar.stderr is not None
     # Read while writing: on a full disk tar reports every file, and would block on a full pipe.
-    reading = asyncio.ensure_future(tar.stderr.read())
+    stderr_task = asyncio.ensure_future(tar.stderr.read())
     try:
         async for part in content:
             try:
                 tar.stdin.write(part)
                 await tar.stdin.drain()
-            except ConnectionError:  # tar has exited, and its message says why
+            except ConnectionError:  # tar has exited, and reports the reason on stderr
                 break
         tar.stdin.close()
-        stderr = await reading
+        stderr = await stderr_task
         await tar.wait()
     finally:
-        reading.cancel()
+        stderr_task.cancel()
         if tar.returncode is None:
             tar.kill()
             await tar.wait()
@@ -170,9 +170,9 @@ async def _extract(name: str, content: AsyncIterator[bytes], staging: Path) -> N
 
 async def _run_to_completion(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a function in a thread. If the caller is cancelled, wait for the function before propagating that."""
-    running = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))
+    task = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))
     try:
-        return await asyncio.shield(running)
+        return await asyncio.shield(task)
     except asyncio.CancelledError:
-        await asyncio.wait({running})
+        await asyncio.wait({task})
         raise

@@ -67,12 +67,12 @@ async def _capture_error(operation: Awaitable[None]) -> ServiceError | None:
 async def _run_duplex(receive: Awaitable[None], send: Awaitable[None]) -> None:
     """Run both directions until one finishes, because the process has ended or the client has disconnected."""
     async with asyncio.TaskGroup() as group:
-        receiving = group.create_task(_capture_error(receive))
-        sending = group.create_task(_capture_error(send))
-        await asyncio.wait({receiving, sending}, return_when=asyncio.FIRST_COMPLETED)
-        receiving.cancel()
-        sending.cancel()
-    for task in (receiving, sending):
+        receive_task = group.create_task(_capture_error(receive))
+        send_task = group.create_task(_capture_error(send))
+        await asyncio.wait({receive_task, send_task}, return_when=asyncio.FIRST_COMPLETED)
+        receive_task.cancel()
+        send_task.cancel()
+    for task in (receive_task, send_task):
         if not task.cancelled() and (error := task.result()) is not None:
             raise error
 
@@ -126,11 +126,11 @@ async def _serve(jobs: JobManager, run: JobRun, websocket: WebSocket, *, replay_
     await _run_duplex(receive(), send_all())
 
 
-async def attach_client(jobs: JobManager, ctx: server.RequestContext) -> Response:
+async def attach_client(jobs: JobManager, request: server.RequestContext) -> Response:
     """Handle `GET /jobs/{id}/attach`."""
-    job_id, replay_log = ctx.path["id"], ctx.query_flag("logs")
+    job_id, replay_log = request.path["id"], request.query_flag("logs")
     run = jobs.run_of(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
-    async with server.open_websocket(ctx) as websocket:
+    async with server.open_websocket(request) as websocket:
         if run is not None:
             await _serve(jobs, run, websocket, replay_log=replay_log)
         else:
@@ -141,11 +141,11 @@ async def attach_client(jobs: JobManager, ctx: server.RequestContext) -> Respons
     return server.SENT
 
 
-async def exec_client(execs: ExecManager, ctx: server.RequestContext) -> Response:
+async def exec_client(execs: ExecManager, request: server.RequestContext) -> Response:
     """Handle `GET /jobs/{id}/exec`: run the `ExecSpec` in the first message while the client stays connected."""
-    job_id = ctx.path["id"]
+    job_id = request.path["id"]
     execs.check(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
-    async with server.open_websocket(ctx) as websocket:
+    async with server.open_websocket(request) as websocket:
         spec = await _receive_exec_spec(websocket)
         run = await execs.start(job_id, spec)
         try:

@@ -83,9 +83,9 @@ class Exec:
     async def supervise(self) -> None:
         """Wait for the process to exit and release its resources. Carries out `terminate` in the meantime."""
         async with asyncio.TaskGroup() as group:
-            terminating = group.create_task(self._terminate_on_request())
+            terminate_task = group.create_task(self._terminate_on_request())
             await asyncio.wait({self.exited})
-            terminating.cancel()
+            terminate_task.cancel()
         self.output.finish()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(OUTPUT_EOF_TIMEOUT_S):
@@ -187,6 +187,6 @@ class ExecManager:
     def _start_error(self, job_id: str, error: ServiceError) -> ServiceError:
         try:
             self.check(job_id)  # The job may have ended in the meantime.
-        except ServiceError as ended:
-            return ended
+        except ServiceError as job_error:
+            return job_error
         return error

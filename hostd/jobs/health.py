@@ -36,7 +36,7 @@ MIN_PROBE_DELAY_S = 0.005
 _REFUSED_BACKOFF_FRACTION = 0.05
 """The delay after a refused connection, as a fraction of the time waited so far."""
 _FIRST_REPORT_S = 8.0
-"""The delay before a failing port is reported in the job's log. A deployment may give up before `start_timeout_s`."""
+"""The delay before a failing port is reported in the job's log. A deployment may fail before `start_timeout_s`."""
 _KILL_TIMEOUT_S = 5.0
 _READ_BYTES = 65536
 _OUTPUT_TAIL_BYTES = 500
@@ -120,28 +120,28 @@ class ExecProbe:
     def __init__(self, execs: ExecManager, job_id: str) -> None:
         self._execs = execs
         self._job_id = job_id
-        self._last: Exec | None = None
+        self._last_exec: Exec | None = None
 
     async def __call__(self, check: HealthCheck) -> str:
         """Probe once. Return the reason for the failure, or an empty string if the job is healthy."""
-        if self._last is not None and not self._last.ended.is_set():
+        if self._last_exec is not None and not self._last_exec.ended.is_set():
             return "the previous command was killed but has not exited"
         try:
-            self._last = await self._execs.start(self._job_id, ExecSpec(args=check.command))
+            self._last_exec = await self._execs.start(self._job_id, ExecSpec(args=check.command))
         except ServiceError as error:
             return error.message
         try:
             async with asyncio.timeout(check.timeout_s):
-                output = await self._last_output_line(self._last)
+                output = await self._last_output_line(self._last_exec)
         except TimeoutError:
-            self._last.terminate(is_graceful=False)
+            self._last_exec.terminate(is_graceful=False)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_KILL_TIMEOUT_S):
-                    await self._last.ended.wait()
+                    await self._last_exec.ended.wait()
             return f"the command was killed after {check.timeout_s:g} s"
         finally:
-            self._last.terminate(is_graceful=False)
-        status = self._last.status
+            self._last_exec.terminate(is_graceful=False)
+        status = self._last_exec.status
         return (
             "" if status == 0 else f"exit status {'unknown' if status is None else status}" + (output and f": {output}")
         )
@@ -178,10 +178,10 @@ class HealthChecker:
             self.on_change(True, "")
             return
         if not self.is_up:
-            await self._until_up(has_been_up=False)
+            await self._wait_until_up(has_been_up=False)
         while True:
-            await self._until_down()
-            await self._until_up()
+            await self._wait_until_down()
+            await self._wait_until_up()
 
     async def _probe(self, check: HealthCheck) -> str:
         """Probe once. On a shared port another job could respond, so first check that this job listens."""
@@ -196,18 +196,18 @@ class HealthChecker:
         peers = [peer for peer in instances if peer.id != self.instance.id][:_PEERS_MAX]
         return "" in [await probe(peer.host, peer.port, self.check) for peer in peers]
 
-    async def _until_up(self, *, has_been_up: bool = True) -> None:
+    async def _wait_until_up(self, *, has_been_up: bool = True) -> None:
         started_s = clock.monotonic_s()
-        report_s, has_reported_timeout, status_500_since = _FIRST_REPORT_S, False, 0.0
+        report_s, has_reported_timeout, status_500_since_s = _FIRST_REPORT_S, False, 0.0
         while problem := await self._probe(self.check):
-            now = clock.monotonic_s()
-            waited_s = now - started_s
+            now_s = clock.monotonic_s()
+            waited_s = now_s - started_s
             if problem == _STATUS_500:
                 if not await self._has_healthy_peer():
                     break
-                status_500_since = status_500_since or now
-                if now - status_500_since > _STATUS_500_GRACE_S and not has_been_up:
-                    status_500_since = now
+                status_500_since_s = status_500_since_s or now_s
+                if now_s - status_500_since_s > _STATUS_500_GRACE_S and not has_been_up:
+                    status_500_since_s = now_s
                     self.on_change(False, f"{problem}, unlike other instances of {self.instance.service}")
                     self.on_timeout("start-timeout")
             if waited_s > self.check.start_timeout_s and not has_reported_timeout:
@@ -226,7 +226,7 @@ class HealthChecker:
         await self.registry.register(self.instance)
         self.on_change(True, "")
 
-    async def _until_down(self) -> None:
+    async def _wait_until_down(self) -> None:
         check = msgspec.structs.replace(self.check, kind="tcp") if self.check.kind == "http-any" else self.check
         failures = 0
         while failures < self.check.failures_until_down:

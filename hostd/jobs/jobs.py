@@ -79,9 +79,9 @@ def successor_id(record: JobRecord, token: str) -> str:
 
 def expired_job_ids(records: Iterable[JobRecord], *, now: float, keep_count: int, keep_s: float) -> list[str]:
     """Return the IDs of ended jobs that are neither among the newest `keep_count` nor younger than `keep_s`."""
-    ended = [record for record in records if record.job.status in ENDED and not needs_restart(record)]
-    ended.sort(key=lambda record: record.job.ended_at, reverse=True)
-    return [record.job.spec.id for record in ended[keep_count:] if now - record.job.ended_at > keep_s]
+    ended_records = [record for record in records if record.job.status in ENDED and not needs_restart(record)]
+    ended_records.sort(key=lambda record: record.job.ended_at, reverse=True)
+    return [record.job.spec.id for record in ended_records[keep_count:] if now - record.job.ended_at > keep_s]
 
 
 class JobManager:
@@ -94,7 +94,7 @@ class JobManager:
         self._execs = execs
         self._group = group
         self._runs: dict[str, JobRun] = {}
-        self._recording: dict[str, asyncio.Future[Job]] = {}
+        self._pending_saves: dict[str, asyncio.Future[Job]] = {}
         self._is_open = False
         self._is_closing = False
         self._closing_reason = "this host is shutting down"
@@ -109,15 +109,16 @@ class JobManager:
         for record in self.records.active():
             job_id = record.job.spec.id
             allocation = self._allocation_of(record)
-            if record.job.spec.is_singleton:  # It was not fenced in the meantime, so it must end.
+            # No spawner enforced its fence in the meantime, so it must not keep running.
+            if record.job.spec.is_singleton:
                 continue
             if job_id in child_ids or allocation is None or (handle := self._context.launcher.find(job_id)) is None:
                 continue
             names = ("stdout", "stderr", "stdin") if record.job.spec.has_stdin else ("stdout", "stderr")
-            adopted = await self._context.launcher.adopt(job_id, handle, *allocation, names)
-            if adopted.stdout_fd < 0 and record.job.spec.has_log and not record.job.spec.has_tty:
+            fds = await self._context.launcher.adopt(job_id, handle, *allocation, names)
+            if fds.stdout_fd < 0 and record.job.spec.has_log and not record.job.spec.has_tty:
                 self.logs.write_message(job_id, _LOST_OUTPUT)
-            adopted.close()
+            fds.close()
 
     def allocations(self, child_ids: Collection[str]) -> dict[str, tuple[NetworkState, int]]:
         """Return the network state and UID base of each active job in `child_ids`."""
@@ -270,23 +271,23 @@ class JobManager:
             status="pending",
             created_at=clock.now_s(),
         )
-        recorded: asyncio.Future[Job] = asyncio.get_running_loop().create_future()
-        self._recording[spec.id] = recorded
-        recorded.add_done_callback(lambda _: self._recording.pop(spec.id, None))
+        save_result: asyncio.Future[Job] = asyncio.get_running_loop().create_future()
+        self._pending_saves[spec.id] = save_result
+        save_result.add_done_callback(lambda _: self._pending_saves.pop(spec.id, None))
 
         async def record_and_run(run: JobRun) -> None:
             try:
                 record = await self.records.add(job, predecessor=predecessor, restarts=restarts)
             except ServiceError as error:
                 self._runs.pop(spec.id, None)
-                recorded.set_exception(error)
+                save_result.set_exception(error)
                 return
-            recorded.set_result(record.job)
+            save_result.set_result(record.job)
             await self._supervise(run)
 
         # Record in a separate task, so that cancelling the caller cannot leave a partly recorded job.
         self._group.create_task(record_and_run(self._create_run(spec)))
-        return await asyncio.shield(recorded)
+        return await asyncio.shield(save_result)
 
     # API operations
 
@@ -313,12 +314,12 @@ class JobManager:
         admission.check(spec)
         if spec.is_singleton:
             await self._context.registry.fence()
-        while spec.id in self._recording:  # Wait until a concurrent request for the same ID is on disk.
-            await asyncio.wait({self._recording[spec.id]})
+        while spec.id in self._pending_saves:  # Wait until a concurrent request for the same ID is on disk.
+            await asyncio.wait({self._pending_saves[spec.id]})
         if spec.id in self.records:
-            existing = self.records.get(spec.id)
-            if existing.full_spec() == spec:
-                return existing.job
+            existing_record = self.records.get(spec.id)
+            if existing_record.full_spec() == spec:
+                return existing_record.job
             raise JobExists(f"job {spec.id} already exists with a different spec", hint="choose another ID")
         return await self._start(spec)
 
@@ -394,10 +395,10 @@ class JobManager:
 
     async def remove_expired(self, *, keep_count: int, keep_s: float) -> None:
         """Remove the jobs selected by `expired_job_ids`, and their logs."""
-        expired = expired_job_ids(self.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
-        for job_id in expired:
+        expired_ids = expired_job_ids(self.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
+        for job_id in expired_ids:
             self.logs.remove(job_id)
-        await self.records.remove(expired)
+        await self.records.remove(expired_ids)
 
     def refuse_all(self, reason: str) -> None:
         """Stop starting and restarting jobs. Further requests fail with `reason`."""

@@ -39,7 +39,7 @@ _SIGKILL_STATUS = 128 + 9
 
 
 class JobRun:
-    """Drives one active job to its end."""
+    """Runs one job, from its launch to its cleanup."""
 
     def __init__(self, context: HostContext, execs: ExecManager, spec: JobSpec) -> None:
         self.spec = spec
@@ -51,7 +51,7 @@ class JobRun:
         self.stopping_or_ended = asyncio.Event()
         self._context = context
         self._execs = execs
-        self._launched: Spawned | None = None
+        self._fds: Spawned | None = None
         self._network: NetworkState | None = None
         self._uid_base = 0
         self._is_waiting = False
@@ -67,12 +67,12 @@ class JobRun:
         self._monitor_tasks = asyncio.TaskGroup()
         self._exited: asyncio.Future[Exited] = asyncio.get_running_loop().create_future()
         self._error: ErrorBody | None = None
-        self._recording: asyncio.Future[None] | None = None
+        self._pending_save: asyncio.Future[None] | None = None
         self.limit_events = LimitEvents()
         """The counts as of the last call to `poll_limits`."""
         self._is_disk_full = False
-        self._up: dict[int, bool] = {}
-        self._health: asyncio.Queue[tuple[int, bool, str] | None] = asyncio.Queue()
+        self._is_port_up: dict[int, bool] = {}
+        self._health_changes: asyncio.Queue[tuple[int, bool, str] | None] = asyncio.Queue()
 
     @property
     def _job(self) -> Job:
@@ -85,7 +85,7 @@ class JobRun:
         """Take over a process that the spawner kept while hostd was down."""
         self._network, self._uid_base = network, uid_base
         self.limit_events = self._context.cgroups.limit_events(self.spec.id)
-        self._launched, self._is_waiting, self._is_adopted = fds, is_waiting, True
+        self._fds, self._is_waiting, self._is_adopted = fds, is_waiting, True
         if self._job.is_up:
             for index, port in self._service_ports():
                 self._context.registry.register_nowait(self.instance(index, port))
@@ -101,12 +101,12 @@ class JobRun:
         Returns `None` if the process was still waiting for its release, because it then died with the old spawner. Its
         command has not run, so the job is launched again.
         """
-        if self._launched is None:
+        if self._fds is None:
             return AdoptionInfo()
         if self._is_waiting and not self._is_released:
             self._needs_relaunch.set()
             return None
-        streams = self._launched.by_name()
+        streams = self._fds.by_name()
         if self.output is not None and self.input is not None:
             streams = self.output.fds() | self.input.fds()
         netns = "" if self._network is None else self._network.netns_name or ""
@@ -117,7 +117,7 @@ class JobRun:
         self._has_client.set()
 
     def request_stop(self, *, is_final: bool = True, drain_s: float | None = None) -> None:
-        """Request that the job is deregistered, drained and stopped.
+        """Request that the job be deregistered, drained and stopped.
 
         `is_final` prevents a restart. `drain_s` can only shorten the job's drain timeout.
         """
@@ -139,10 +139,10 @@ class JobRun:
         """Run the job until its end has been recorded."""
         try:
             while True:
-                if self._launched is None and not await self._launch():
+                if self._fds is None and not await self._launch():
                     return
                 self._open_pipes()
-                await self._until_released()
+                await self._wait_for_release()
                 if not self._needs_relaunch.is_set():
                     break
                 await self._discard_launch()
@@ -157,7 +157,7 @@ class JobRun:
         log.warning("job %s was waiting when the spawner died: launching it again", self.spec.id)
         self.close_pipes()
         await undo(self._context.launcher, self.spec.id)
-        self._launched = self._network = self.output = self.input = None
+        self._fds = self._network = self.output = self.input = None
         self._needs_relaunch.clear()
 
     async def _launch(self) -> bool:
@@ -169,9 +169,10 @@ class JobRun:
             if isinstance(outcome, ServiceError):
                 await self._fail(outcome)
                 return False
-            self._launched, self._is_waiting = outcome.fds, outcome.is_waiting
+            self._fds, self._is_waiting = outcome.fds, outcome.is_waiting
             self._network, self._uid_base = outcome.network, outcome.uid_base
-        if self._is_waiting:  # It may wait a long time. Other jobs are recorded as running a moment later.
+        # It may wait a long time, so save its state now. Other jobs are saved as running a moment later.
+        if self._is_waiting:
             await self._context.records.change(self.spec.id, None, record=self._record_fields(), **self._job_fields())
         return True
 
@@ -185,14 +186,14 @@ class JobRun:
         self._context.records.change_in_memory(self.spec.id, status="starting")
         self._started_at = clock.now_s()
         async with asyncio.TaskGroup() as group:
-            launching = group.create_task(self._try_launch())
-            stopping = group.create_task(self._stop.wait())
-            await asyncio.wait({launching, stopping}, return_when=asyncio.FIRST_COMPLETED)
-            stopping.cancel()
-            if not launching.done():
-                await asyncio.wait({launching}, timeout=_LAUNCH_GRACE_S)
-                launching.cancel()
-        return None if launching.cancelled() else launching.result()
+            launch_task = group.create_task(self._try_launch())
+            stop_task = group.create_task(self._stop.wait())
+            await asyncio.wait({launch_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
+            stop_task.cancel()
+            if not launch_task.done():
+                await asyncio.wait({launch_task}, timeout=_LAUNCH_GRACE_S)
+                launch_task.cancel()
+        return None if launch_task.cancelled() else launch_task.result()
 
     async def _try_launch(self) -> Launched | ServiceError:
         try:
@@ -213,10 +214,10 @@ class JobRun:
         return {} if self._network is None else {"network": self._network, "uid_base": self._uid_base}
 
     def _job_fields(self) -> dict[str, Any]:
-        if self._network is None or self._launched is None:
+        if self._network is None or self._fds is None:
             return {}
         return {
-            "pid": self._launched.pid,
+            "pid": self._fds.pid,
             "host_ip": self._context.config.host_ip,
             "ip": self._network.ip,
             "ports": self._network.host_ports,
@@ -230,17 +231,17 @@ class JobRun:
         await self._end("failed", None, "start-failed")
 
     def _open_pipes(self) -> None:
-        assert self._launched is not None
+        assert self._fds is not None
         job_log = self._context.logs.open(self.spec.id) if self.spec.has_log else None
-        self.output = Output(self._launched, job_log)
-        self.input = Input(self._launched)
+        self.output = Output(self._fds, job_log)
+        self.input = Input(self._fds)
         self.launched_or_ended.set()
 
     async def close_stdin(self) -> None:
         """Close the spawner's copy of stdin, so that the job reads end of file."""
         await self._context.spawner.close_stdin(self.spec.id)
 
-    async def _until_released(self) -> None:
+    async def _wait_for_release(self) -> None:
         if not self._is_waiting:
             return
         waits = [self._has_client.wait(), self._stop.wait(), self._needs_relaunch.wait(), self._wait_for_exit()]
@@ -262,7 +263,7 @@ class JobRun:
             return  # The previous hostd recorded the start.
         for name in self._context.cgroups.unenforced(self.spec.resources):
             self._log(f"not enforced on this machine: {name}")
-        self._recording = self._context.records.change_nowait(  # The job may end before this is saved.
+        self._pending_save = self._context.records.change_nowait(  # The job may end before this is saved.
             self.spec.id,
             "started",
             record=self._record_fields(),
@@ -303,26 +304,26 @@ class JobRun:
             monitors = [group.create_task(self._stop_on_request(tasks)), *tasks]
             if tasks:  # A job without service ports has no health state.
                 group.create_task(self._record_health_changes())
-            await self._until_exited()
+            await self._wait_for_exit_or_save_error()
             for task in monitors:
                 task.cancel()
             await asyncio.wait(monitors)
-            self._health.put_nowait(None)
+            self._health_changes.put_nowait(None)
 
-    async def _until_exited(self) -> None:
+    async def _wait_for_exit_or_save_error(self) -> None:
         """Wait for the process to exit. Raises if saving the `running` state fails in the meantime."""
-        if self._recording is not None:
-            waits: set[asyncio.Future[Any]] = {self._exited, self._recording}
+        if self._pending_save is not None:
+            waits: set[asyncio.Future[Any]] = {self._exited, self._pending_save}
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            if self._recording.done():
-                self._recording.result()
+            if self._pending_save.done():
+                self._pending_save.result()
         if not self._exited.done():
             await asyncio.wait({self._exited})
 
     # Health
 
     def instance(self, index: int, port: Port) -> Instance:
-        """Return the discovery instance for the job's port number `index`."""
+        """Return the discovery instance for the port at `index` in the job's spec."""
         number = self._job.ports[index]
         return Instance(
             id=f"{self._context.config.host_id}-{number}"
@@ -338,7 +339,7 @@ class JobRun:
         job = self._job
         if job.status != "running":
             return []
-        self._up = {index: job.is_up for index, _ in self._service_ports()}
+        self._is_port_up = {index: job.is_up for index, _ in self._service_ports()}
         return [self._health_checker(job, index, port) for index, port in self._service_ports()]
 
     def _health_checker(self, job: Job, index: int, port: Port) -> HealthChecker:
@@ -348,7 +349,7 @@ class JobRun:
             check=port.check,
             instance=self.instance(index, port),
             registry=self._context.registry,
-            on_change=lambda is_up, reason: self._health.put_nowait((index, is_up, reason)),
+            on_change=lambda is_up, reason: self._health_changes.put_nowait((index, is_up, reason)),
             is_up=job.is_up,
             is_listening=lambda: (
                 not port.is_shared or drain.is_listening(self._context.cgroups.pids(self.spec.id), port.number)
@@ -358,16 +359,16 @@ class JobRun:
         )
 
     async def _record_health_changes(self) -> None:
-        while (item := await self._health.get()) is not None:
+        while (item := await self._health_changes.get()) is not None:
             index, is_up, reason = item
-            if self._up[index] and not is_up:
+            if self._is_port_up[index] and not is_up:
                 self._log(f"port {self._target_port(index)} is down: {reason}")
             elif not is_up:
                 self._log(f"port {self._target_port(index)}: {reason}{self._listening_hint()}")
-            self._up[index] = is_up
-            now_up = all(self._up.values())
-            if self._job.status == "running" and (self._job.is_up != now_up or not is_up):
-                await self._context.records.change(self.spec.id, "up" if now_up else "down", is_up=now_up)
+            self._is_port_up[index] = is_up
+            all_ports_up = all(self._is_port_up.values())
+            if self._job.status == "running" and (self._job.is_up != all_ports_up or not is_up):
+                await self._context.records.change(self.spec.id, "up" if all_ports_up else "down", is_up=all_ports_up)
 
     def _target_port(self, index: int) -> int:
         return self.spec.ports[index].target or self._job.ports[index]
@@ -395,15 +396,15 @@ class JobRun:
         for checker in checkers:
             checker.cancel()
         await self._deregister()
-        was_up = [
+        up_indexes = [
             index
             for index, port in self._service_ports()
             # A shared port receives connections for as long as the job listens, so the job must drain it itself.
-            if port.protocol == "tcp" and not port.is_shared and self._up.get(index)
+            if port.protocol == "tcp" and not port.is_shared and self._is_port_up.get(index)
         ]
-        numbers = [self._target_port(index) for index in was_up]
-        if was_running and numbers:
-            remaining = await drain.drain(job.pid, numbers, self._drain_s)
+        port_numbers = [self._target_port(index) for index in up_indexes]
+        if was_running and port_numbers:
+            remaining = await drain.drain(job.pid, port_numbers, self._drain_s)
             if remaining:
                 self._log(f"{remaining} connections were still open after {self._drain_s:g} s")
         if was_running:
@@ -478,15 +479,15 @@ class JobRun:
             self._log(f"ended with {cause}")
 
     def poll_limits(self) -> None:
-        """Write to the job's log which limits it has hit since the last poll.
+        """Log the limits that the job has hit since the last poll.
 
         The kernel enforces the limits. The job itself only sees that a fork or a write failed.
         """
         events = self._context.cgroups.limit_events(self.spec.id)
         kills = events.oom_kills - self.limit_events.oom_kills
         if kills > 0:
-            limit = f"for the memory limit of {self.spec.resources.memory_bytes // 2**20} MiB"
-            reason = "because the host has no memory left" if events.is_host_oom else limit
+            limit = f"for exceeding the memory limit of {self.spec.resources.memory_bytes // 2**20} MiB"
+            reason = "because the host ran out of memory" if events.is_host_oom else limit
             self._log(f"{kills} {'process was' if kills == 1 else 'processes were'} killed {reason}")
             if events.is_host_oom:
                 self._context.checks.record_host_oom_kill()
@@ -505,8 +506,8 @@ class JobRun:
     async def _end(self, status: str, exited: Exited | None, reason: str) -> None:
         """Release the job's resources, record its end and acknowledge the exit to the spawner."""
         # `undo` removes the launch record. If the start were not saved first, a crash here would run the job twice.
-        if self._recording is not None:
-            await self._recording
+        if self._pending_save is not None:
+            await self._pending_save
         await undo(self._context.launcher, self.spec.id)
         await self._context.records.change(
             self.spec.id,

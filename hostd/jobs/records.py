@@ -1,7 +1,7 @@
 """The job records of this host, cached in memory and published as events.
 
 A change is saved before its event is published. The exception is a full disk, where the write is deferred. Event
-sequence numbers increase by one, also across restarts.
+sequence numbers increase by one, even across restarts.
 """
 
 from __future__ import annotations
@@ -73,17 +73,17 @@ class JobRecords:
             order = predecessor.order or predecessor.number
         secrets = job.spec.secrets
         if secrets:
-            redacted = msgspec.structs.replace(job.spec, secrets=redact_secrets(secrets))
-            job = msgspec.structs.replace(job, spec=redacted)
+            redacted_spec = msgspec.structs.replace(job.spec, secrets=redact_secrets(secrets))
+            job = msgspec.structs.replace(job, spec=redacted_spec)
         record = JobRecord(job=job, number=self._number, restarts=restarts, root=root, order=order, secrets=secrets)
-        changed = [record]
+        changed_records = [record]
         self._records[job.spec.id] = record
         if predecessor is not None:
-            linked = msgspec.structs.replace(self.get(predecessor.job.spec.id), successor=job.spec.id)
-            self._records[linked.job.spec.id] = linked
-            changed.append(linked)
+            updated_predecessor = msgspec.structs.replace(self.get(predecessor.job.spec.id), successor=job.spec.id)
+            self._records[updated_predecessor.job.spec.id] = updated_predecessor
+            changed_records.append(updated_predecessor)
         try:
-            await asyncio.shield(self._save(changed, "created", job, may_defer=predecessor is not None))
+            await asyncio.shield(self._save(changed_records, "created", job, may_defer=predecessor is not None))
         except Unavailable:
             del self._records[job.spec.id]  # No event was published.
             raise
@@ -122,9 +122,9 @@ class JobRecords:
         if not records:
             return
         events = [self._event("removed", record.job) for record in records]
-        removed = [record.job.spec.id for record in records]
-        saving = self._store.save(metadata=self._metadata(), removed=removed, may_defer=True)
-        await asyncio.shield(self._publish_when_saved(saving, events))
+        removed_ids = [record.job.spec.id for record in records]
+        pending_save = self._store.save(metadata=self._metadata(), removed=removed_ids, may_defer=True)
+        await asyncio.shield(self._publish_when_saved(pending_save, events))
 
     def _save(
         self, records: list[JobRecord], kind: EventKind | None, job: Job, *, may_defer: bool
@@ -134,7 +134,7 @@ class JobRecords:
             self._store.save(records, metadata=self._metadata(), may_defer=may_defer), events
         )
 
-    def _publish_when_saved(self, saving: asyncio.Future[None], events: list[JobEvent]) -> asyncio.Future[None]:
+    def _publish_when_saved(self, pending_save: asyncio.Future[None], events: list[JobEvent]) -> asyncio.Future[None]:
         """Publish `events` once the write succeeds, even if the shielded caller has been cancelled."""
 
         def publish(done: asyncio.Future[None]) -> None:
@@ -142,15 +142,15 @@ class JobRecords:
                 for event in events:
                     self._publish(event)
 
-        saving.add_done_callback(publish)
-        return saving
+        pending_save.add_done_callback(publish)
+        return pending_save
 
     def _metadata(self) -> dict[str, str]:
         return {_SEQUENCE: str(self._sequence)}
 
     def _event(self, kind: EventKind, job: Job) -> JobEvent:
         self._sequence += 1
-        return JobEvent(sequence=self._sequence, kind=kind, at=clock.now_s(), job=job)
+        return JobEvent(sequence=self._sequence, kind=kind, timestamp=clock.now_s(), job=job)
 
     def _publish(self, event: JobEvent) -> None:
         for queue in list(self._subscribers):
@@ -171,8 +171,8 @@ class JobRecords:
             sequence, now_s = self._sequence, clock.now_s()
             jobs = [record.job for record in self._records.values() if has_labels(record.job, labels)]
             for job in jobs:
-                yield JobEvent(sequence=sequence, kind="snapshot", at=now_s, job=job)
-            yield JobEvent(sequence=sequence, kind="current", at=now_s)
+                yield JobEvent(sequence=sequence, kind="snapshot", timestamp=now_s, job=job)
+            yield JobEvent(sequence=sequence, kind="current", timestamp=now_s)
             while True:
                 event = await queue.get()
                 if event is None:

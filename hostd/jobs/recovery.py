@@ -66,8 +66,8 @@ class Recovery:
 
     def leftovers(self) -> Iterable[str]:
         """Return the IDs that own a cgroup or files but have no active job."""
-        active = {record.job.spec.id for record in self._context.records.active()}
-        return [*(set(self._context.cgroups.list()) - active), *self._context.files.orphans(active)]
+        active_ids = {record.job.spec.id for record in self._context.records.active()}
+        return [*(set(self._context.cgroups.list()) - active_ids), *self._context.files.orphans(active_ids)]
 
     async def run(self) -> None:
         """Dispatch process exits until cancelled. Raises `SpawnerUnavailable` if no spawner can be started."""

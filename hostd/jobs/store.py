@@ -182,10 +182,10 @@ class JobStore:
         jobs: dict[str, tuple[int, bytes] | None] = dict.fromkeys(removed)
         jobs |= {record.job.spec.id: (record.number, msgspec.msgpack.encode(record)) for record in records}
         loop = asyncio.get_running_loop()
-        pending = _Save(_Rows(jobs, dict(metadata or {})), may_defer, loop.create_future())
-        self._queue.append(pending)
+        pending_save = _Save(_Rows(jobs, dict(metadata or {})), may_defer, loop.create_future())
+        self._queue.append(pending_save)
         self._thread.submit(self._write_queued, loop)
-        return pending.done
+        return pending_save.done
 
     def _write_queued(self, loop: asyncio.AbstractEventLoop) -> None:
         """Write all queued saves together. If that fails, write them one by one so that each gets its own result."""
@@ -223,17 +223,17 @@ class JobStore:
 
     def _write(self, rows: _Rows) -> None:
         """Write `rows` and all deferred rows in one transaction."""
-        merged = self._deferred | rows
-        if not merged:
+        all_rows = self._deferred | rows
+        if not all_rows:
             return
-        saved = [(job_id, *row) for job_id, row in merged.jobs.items() if row is not None]
-        deleted = [(job_id,) for job_id, row in merged.jobs.items() if row is None]
+        upserts = [(job_id, *row) for job_id, row in all_rows.jobs.items() if row is not None]
+        deletions = [(job_id,) for job_id, row in all_rows.jobs.items() if row is None]
         database = self._open_database()
         database.execute("BEGIN")
         try:
-            database.executemany("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?)", saved)
-            database.executemany("INSERT OR REPLACE INTO metadata VALUES (?, ?)", merged.metadata.items())
-            database.executemany("DELETE FROM jobs WHERE id = ?", deleted)
+            database.executemany("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?)", upserts)
+            database.executemany("INSERT OR REPLACE INTO metadata VALUES (?, ?)", all_rows.metadata.items())
+            database.executemany("DELETE FROM jobs WHERE id = ?", deletions)
             database.execute("COMMIT")
         except sqlite3.Error:
             if database.in_transaction:

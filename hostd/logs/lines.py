@@ -18,13 +18,13 @@ LINE_BYTES_MAX = 1024 * 1024
 class LogFragment(NamedTuple):
     """A contiguous range of one stream's bytes, or a marker.
 
-    `start` and `end` are log positions, and `at` is in seconds since the epoch. `hostd.logs.segments` defines the
-    kinds.
+    `start` and `end` are log positions, and `timestamp` is in seconds since the epoch. `hostd.logs.segments` defines
+    the kinds.
     """
 
     stream: int
     kind: int
-    at: float
+    timestamp: float
     start: int
     end: int
     data: bytes
@@ -34,7 +34,7 @@ class Block(NamedTuple):
     """Complete lines with the same stream and timestamp, or one part of an overlong line, without a newline."""
 
     stream: int
-    at: float
+    timestamp: float
     end: int
     data: bytes
 
@@ -43,9 +43,10 @@ class LineAssembler:
     """Turns a sequence of fragments into blocks of lines, buffering each stream's unfinished line."""
 
     def __init__(self) -> None:
-        self._carried: dict[int, list[bytes]] = {}
-        self._carried_bytes: dict[int, int] = {}
-        self._skipped_bytes: dict[int, int] = {}  # Per stream, the bytes skipped of a line whose start was dropped.
+        self._partial_lines: dict[int, list[bytes]] = {}
+        self._partial_bytes: dict[int, int] = {}
+        # Per stream, the number of bytes skipped in a line whose start was dropped.
+        self._skipped_bytes: dict[int, int] = {}
 
     def feed(self, fragment: LogFragment) -> Iterator[Block]:
         """Yield the lines that `fragment` completes. Fragments must be fed in order."""
@@ -54,37 +55,37 @@ class LineAssembler:
             if data:
                 yield from self._complete_lines(fragment, data)
         elif fragment.kind == CARRIED:
-            self._carry(fragment.stream, fragment.data)
+            self._buffer(fragment.stream, fragment.data)
         elif fragment.kind in (MIDLINE, SKIPPED):
             self._skipped_bytes[fragment.stream] = fragment.end - fragment.start
         elif fragment.kind == DROPPED:
-            self._carried.clear()
+            self._partial_lines.clear()
             self._skipped_bytes.clear()
             text = b"hostd: %d bytes dropped by rotation (a job's log keeps its newest part)\n"
-            yield Block(0, fragment.at, fragment.end, text % (fragment.end - fragment.start))
+            yield Block(0, fragment.timestamp, fragment.end, text % (fragment.end - fragment.start))
 
     def _skip_partial_line(self, stream: int, data: bytes) -> bytes:
-        skipped = self._skipped_bytes.get(stream)
-        if skipped is None:
+        skipped_bytes = self._skipped_bytes.get(stream)
+        if skipped_bytes is None:
             return data
         newline = data.find(b"\n")
-        if 0 <= newline <= LINE_BYTES_MAX - skipped:
+        if 0 <= newline <= LINE_BYTES_MAX - skipped_bytes:
             del self._skipped_bytes[stream]
             return data[newline + 1 :]
-        if skipped + len(data) > LINE_BYTES_MAX:
+        if skipped_bytes + len(data) > LINE_BYTES_MAX:
             del self._skipped_bytes[stream]
-            return data[LINE_BYTES_MAX - skipped :]
-        self._skipped_bytes[stream] = skipped + len(data)
+            return data[LINE_BYTES_MAX - skipped_bytes :]
+        self._skipped_bytes[stream] = skipped_bytes + len(data)
         return b""
 
     def _complete_lines(self, fragment: LogFragment, data: bytes) -> Iterator[Block]:
         """Yield the complete lines in `data`, and buffer the rest."""
-        stream, time_s, end = fragment.stream, fragment.at, fragment.end
-        if stream in self._carried:
-            if b"\n" not in data and self._carried_bytes[stream] + len(data) <= LINE_BYTES_MAX:
-                self._carry(stream, data)
+        stream, time_s, end = fragment.stream, fragment.timestamp, fragment.end
+        if stream in self._partial_lines:
+            if b"\n" not in data and self._partial_bytes[stream] + len(data) <= LINE_BYTES_MAX:
+                self._buffer(stream, data)
                 return
-            data = b"".join([*self._carried.pop(stream), data])
+            data = b"".join([*self._partial_lines.pop(stream), data])
         while (data.find(b"\n", 0, LINE_BYTES_MAX + 1)) < 0 and len(data) > LINE_BYTES_MAX:
             # Only the next byte shows that no newline follows, so the block's position includes that byte.
             yield Block(stream, time_s, end - len(data) + LINE_BYTES_MAX + 1, data[:LINE_BYTES_MAX])
@@ -93,10 +94,10 @@ class LineAssembler:
         if complete_bytes:
             yield Block(stream, time_s, end - len(data) + complete_bytes, data[:complete_bytes])
         if complete_bytes < len(data):
-            self._carry(stream, data[complete_bytes:])
+            self._buffer(stream, data[complete_bytes:])
 
-    def _carry(self, stream: int, data: bytes) -> None:
-        if stream not in self._carried:
-            self._carried[stream], self._carried_bytes[stream] = [], 0
-        self._carried[stream].append(data)
-        self._carried_bytes[stream] += len(data)
+    def _buffer(self, stream: int, data: bytes) -> None:
+        if stream not in self._partial_lines:
+            self._partial_lines[stream], self._partial_bytes[stream] = [], 0
+        self._partial_lines[stream].append(data)
+        self._partial_bytes[stream] += len(data)

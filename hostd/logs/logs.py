@@ -20,7 +20,7 @@ class LogManager:
     def __init__(self, root: Path, *, segment_bytes: int = SEGMENT_BYTES) -> None:
         self.root = root
         self.segment_bytes = segment_bytes
-        self._open: dict[str, JobLog] = {}
+        self._open_logs: dict[str, JobLog] = {}
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     def directory(self, job_id: str) -> Path:
@@ -29,28 +29,28 @@ class LogManager:
 
     def open(self, job_id: str) -> JobLog:
         """Open a job's log for appending. All callers share one `JobLog` per job."""
-        job_log = self._open.get(job_id)
+        job_log = self._open_logs.get(job_id)
         if job_log is None or job_log.is_ended:
-            job_log = self._open[job_id] = JobLog(self.directory(job_id), segment_bytes=self.segment_bytes)
+            job_log = self._open_logs[job_id] = JobLog(self.directory(job_id), segment_bytes=self.segment_bytes)
         return job_log
 
     def get_open(self, job_id: str) -> JobLog | None:
         """Return a job's log if it is open for appending."""
-        return self._open.get(job_id)
+        return self._open_logs.get(job_id)
 
     def position(self, job_id: str) -> int:
         """Return the position of the next byte of an open log, or a position beyond any log if it is not open."""
-        job_log = self._open.get(job_id)
+        job_log = self._open_logs.get(job_id)
         return 2**62 if job_log is None else job_log.position
 
     def end(self, job_id: str) -> None:
         """End a job's log, which also ends its followers."""
-        if job_log := self._open.pop(job_id, None):
+        if job_log := self._open_logs.pop(job_id, None):
             job_log.end()
 
     def write_message(self, job_id: str, text: str) -> None:
         """Append a message from hostd to a job's log, whether or not the log is open."""
-        if job_log := self._open.get(job_id):
+        if job_log := self._open_logs.get(job_id):
             job_log.write_message(text)
             return
         self.open(job_id).write_message(text)
@@ -67,25 +67,31 @@ class LogManager:
 
     def close(self) -> None:
         """Close all files without ending the logs, so that the next hostd can continue them."""
-        for job_log in self._open.values():
+        for job_log in self._open_logs.values():
             job_log.close()
-        self._open.clear()
+        self._open_logs.clear()
 
     def start_position(
-        self, job_id: str, *, since: int = 0, at: float = 0.0, lines: int | None = None, stream: int | None = None
+        self,
+        job_id: str,
+        *,
+        since: int = 0,
+        start_time_s: float = 0.0,
+        lines: int | None = None,
+        stream: int | None = None,
     ) -> int:
         """Return the position at which to start reading. The latest of the given bounds applies.
 
         Args:
             job_id: The job.
             since: A log position.
-            at: A time in seconds since the epoch, or 0 for no bound.
+            start_time_s: A time in seconds since the epoch, or 0 for no bound.
             lines: The number of lines from the end, or `None` for all.
             stream: Count only this stream's lines.
         """
         directory = self.directory(job_id)
-        if at > 0:
-            since = max(since, start_at_time(directory, at))
+        if start_time_s > 0:
+            since = max(since, start_at_time(directory, start_time_s))
         if lines is not None:
             since = max(since, start_of_tail(directory, lines, stream))
         return since
@@ -96,22 +102,22 @@ class LogManager:
         labels: Mapping[str, str],
         *,
         since: int = 0,
-        at: float = 0.0,
+        start_time_s: float = 0.0,
         lines: int | None = None,
         stream: int | None = None,
     ) -> LogReader:
         """Return a line reader that starts at `start_position`."""
-        position = self.start_position(job_id, since=since, at=at, lines=lines, stream=stream)
+        position = self.start_position(job_id, since=since, start_time_s=start_time_s, lines=lines, stream=stream)
         return LogReader(self.directory(job_id), job_id, labels, since=position)
 
     async def follow(self, job_id: str, read: Callable[[], T]) -> AsyncIterator[T]:
         """Yield the non-empty results of `read`, waiting for new output between them, until the log ends."""
         while True:
-            current = self._open.get(job_id)
-            changed = None if current is None else current.changed
+            job_log = self._open_logs.get(job_id)
+            changed = None if job_log is None else job_log.changed
             while batch := read():
                 yield batch
-                await asyncio.sleep(0)  # A job that writes faster than we read must not starve the event loop.
-            if current is None or changed is None or current.is_ended:
+                await asyncio.sleep(0)  # A job that writes faster than hostd reads must not starve the event loop.
+            if job_log is None or changed is None or job_log.is_ended:
                 return
             await changed.wait()

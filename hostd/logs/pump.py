@@ -61,7 +61,7 @@ class Output:
         self._subscribers: set[OutputSubscriber] = set()
         self._is_paused = False
         self._may_pause = True
-        self._open: dict[int, int] = {}
+        self._streams_by_fd: dict[int, int] = {}
         self._has_tty = fds.pty_fd >= 0
         self.finished = asyncio.Event()
         for fd, stream in ((fds.stdout_fd, STDOUT), (fds.stderr_fd, STDERR), (fds.pty_fd, STDOUT)):
@@ -71,18 +71,18 @@ class Output:
                 os.set_blocking(owned_fd, False)
                 with contextlib.suppress(OSError):  # Fails for a terminal, or over the pipe buffer quota.
                     fcntl.fcntl(owned_fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-                self._open[owned_fd] = stream
+                self._streams_by_fd[owned_fd] = stream
         self._loop = asyncio.get_running_loop()
         self._watch()
 
     def _watch(self) -> None:
-        for fd in self._open:
+        for fd in self._streams_by_fd:
             self._loop.add_reader(fd, self._read, fd)
-        if not self._open:
+        if not self._streams_by_fd:
             self.finished.set()
 
     def _read(self, fd: int) -> None:
-        stream = self._open[fd]
+        stream = self._streams_by_fd[fd]
         try:
             count, data = self._consume(stream, fd)
         except BlockingIOError:
@@ -108,12 +108,12 @@ class Output:
     def _end(self, fd: int, stream: int) -> None:
         self._loop.remove_reader(fd)
         os.close(fd)
-        del self._open[fd]
+        del self._streams_by_fd[fd]
         if self._log is not None:
             self._log.end_stream(stream)
         for subscriber in self._subscribers:
             subscriber.put(stream, b"")
-        if not self._open:
+        if not self._streams_by_fd:
             for subscriber in self._subscribers:
                 subscriber.end()
             self.finished.set()
@@ -121,7 +121,7 @@ class Output:
     def _pause_if_behind(self) -> None:
         if self._may_pause and any(subscriber.queued_bytes > _SUBSCRIBER_BYTES_MAX for subscriber in self._subscribers):
             self._is_paused = True
-            for fd in self._open:
+            for fd in self._streams_by_fd:
                 self._loop.remove_reader(fd)
 
     def resume(self) -> None:
@@ -132,13 +132,13 @@ class Output:
             subscriber.queued_bytes <= _SUBSCRIBER_BYTES_MAX // 2 for subscriber in self._subscribers
         ):
             self._is_paused = False
-            for fd in self._open:
+            for fd in self._streams_by_fd:
                 self._loop.add_reader(fd, self._read, fd)
 
     def fds(self) -> dict[str, int]:
         """Return the open pipes, keyed by the spawner's stream names. `Input.fds` reports the terminal."""
         names = {STDOUT: "stdout", STDERR: "stderr"}
-        return {} if self._has_tty else {names[stream]: fd for fd, stream in self._open.items()}
+        return {} if self._has_tty else {names[stream]: fd for fd, stream in self._streams_by_fd.items()}
 
     def finish(self) -> None:
         """Disable backpressure after the job has ended. The remaining output is bounded by the pipe size."""
@@ -160,10 +160,10 @@ class Output:
 
     def close(self) -> None:
         """Stop reading. Unread output stays in the pipes for the next hostd."""
-        for fd in self._open:
+        for fd in self._streams_by_fd:
             self._loop.remove_reader(fd)
             os.close(fd)
-        self._open.clear()
+        self._streams_by_fd.clear()
         for subscriber in self._subscribers:
             subscriber.end()
         self.finished.set()

@@ -33,7 +33,7 @@ _BLOCK_BYTES = 32 * 1024
 
 
 def _header(fragment: LogFragment, length: int) -> bytes:
-    return _HEADER.pack(fragment.kind, fragment.stream, length, fragment.end, round(fragment.at * 1e6))
+    return _HEADER.pack(fragment.kind, fragment.stream, length, fragment.end, round(fragment.timestamp * 1e6))
 
 
 def encode(fragment: LogFragment) -> bytes:
@@ -61,7 +61,7 @@ class FrameReader:
             while (file_range := self._cursor.next_range(_SENDFILE_MIN_BYTES, _SENDFILE_MAX_BYTES)) is not None:
                 if self._is_selected(file_range.fragment):
                     return self._file_part(file_range)
-            if not (fragments := self._cursor.read(size=_BLOCK_BYTES)):
+            if not (fragments := self._cursor.read(max_bytes=_BLOCK_BYTES)):
                 return b""
             if frames := b"".join(map(encode, filter(self._is_selected, fragments))):
                 return frames
@@ -70,12 +70,14 @@ class FrameReader:
         return self._stream is None or fragment.stream == self._stream or fragment.kind in _MARKERS
 
     def _file_part(self, file_range: FileRange) -> FilePart:
-        def trailer(sent: int) -> bytes:
-            if sent < file_range.size:  # The file was truncated. Rewind, so that the cursor reports the gap.
-                self._cursor.position = file_range.fragment.start + sent
-            return bytes(file_range.size - sent) + _TRAILER.pack(sent)
+        def trailer(sent_bytes: int) -> bytes:
+            if (
+                sent_bytes < file_range.size_bytes
+            ):  # The file was truncated. Rewind, so that the cursor reports the gap.
+                self._cursor.position = file_range.fragment.start + sent_bytes
+            return bytes(file_range.size_bytes - sent_bytes) + _TRAILER.pack(sent_bytes)
 
-        size = file_range.size
+        size = file_range.size_bytes
         return FilePart(
             _header(file_range.fragment, size), file_range.file, file_range.offset, size, _TRAILER.size, trailer
         )
@@ -98,14 +100,18 @@ def decode(parts: Iterable[bytes]) -> Iterator[LogFragment]:
             continue
         start = 0
         while len(pending) - start >= (needed_bytes := _HEADER.size):
-            kind, stream, length, end, at_us = _HEADER.unpack_from(pending, start)
+            kind, stream, length, end, timestamp_us = _HEADER.unpack_from(pending, start)
             needed_bytes += length + _TRAILER.size
             if len(pending) - start < needed_bytes:
                 break
             payload_start = start + _HEADER.size
-            (valid,) = _TRAILER.unpack_from(pending, payload_start + length)
+            (valid_bytes,) = _TRAILER.unpack_from(pending, payload_start + length)
             yield _decode_fragment(
-                kind, stream, end - length + valid, at_us, bytes(pending[payload_start : payload_start + valid])
+                kind,
+                stream,
+                end - length + valid_bytes,
+                timestamp_us,
+                bytes(pending[payload_start : payload_start + valid_bytes]),
             )
             start += needed_bytes
         del pending[:start]
@@ -113,8 +119,8 @@ def decode(parts: Iterable[bytes]) -> Iterator[LogFragment]:
         raise Internal("the log stream ended in the middle of a frame", hint="try again")
 
 
-def _decode_fragment(kind: int, stream: int, end: int, at_us: int, data: bytes) -> LogFragment:
+def _decode_fragment(kind: int, stream: int, end: int, timestamp_us: int, data: bytes) -> LogFragment:
     if kind in _MARKERS:
-        return LogFragment(stream, kind, at_us / 1e6, _START.unpack(data)[0], end, b"")
+        return LogFragment(stream, kind, timestamp_us / 1e6, _START.unpack(data)[0], end, b"")
     start = end - len(data) if kind in (OUTPUT, NEWLINE) else end
-    return LogFragment(stream, kind, at_us / 1e6, start, end, data)
+    return LogFragment(stream, kind, timestamp_us / 1e6, start, end, data)

@@ -36,12 +36,12 @@ _END_OF_LOG = 2**62
 
 
 class FileRange(NamedTuple):
-    """An unread fragment: `size` bytes at `offset` in `file`. The file stays open until the cursor advances."""
+    """An unread fragment of `size_bytes` at `offset` in `file`. The file stays open until the cursor advances."""
 
     fragment: LogFragment
     file: FileIO
     offset: int
-    size: int
+    size_bytes: int
 
 
 class Cursor:
@@ -62,7 +62,7 @@ class Cursor:
             self._segment = None
 
     def next_range(self, min_bytes: int, max_bytes: int) -> FileRange | None:
-        """Return the next fragment unread, or `None` if it is shorter than `min_bytes`. Use `read` in that case.
+        """Return the next fragment's file range, or `None` if it is shorter than `min_bytes`. Then use `read`.
 
         If rotation truncates the file before the caller has read it, the caller must set `position` back to the first
         missing byte.
@@ -74,11 +74,11 @@ class Cursor:
         if begin != start or end - begin < min_bytes:
             return None
         self.position, self._number = end, number
-        fragment = LogFragment(record.stream, record.kind, record.at_us / 1e6, begin, end, b"")
+        fragment = LogFragment(record.stream, record.kind, record.timestamp_us / 1e6, begin, end, b"")
         return FileRange(fragment, segment.data_file(), begin - segment.first, end - begin)
 
-    def read(self, until: int = _END_OF_LOG, size: int = READ_BYTES) -> list[LogFragment]:
-        """Return fragments with up to `size` bytes, or none at the end of the log or at position `until`.
+    def read(self, until: int = _END_OF_LOG, max_bytes: int = READ_BYTES) -> list[LogFragment]:
+        """Return fragments with up to `max_bytes` bytes, or none at the end of the log or at position `until`.
 
         The files are closed at the end of the log, because a node may have thousands of idle followers.
         """
@@ -87,7 +87,7 @@ class Cursor:
             if self._segment is None and not self._open_next(fragments):
                 break
             assert self._segment is not None
-            stop = min(self._segment.end, self.position + size, until)
+            stop = min(self._segment.end, self.position + max_bytes, until)
             if stop > self.position:
                 fragments += self._read_fragments(self._segment, stop)
             elif self._has_next(self._segment):
@@ -107,7 +107,7 @@ class Cursor:
         self.position = stop
         for number, (begin, end, record) in chunks:
             text = data if end - begin == len(data) else data[begin - start : end - start]
-            yield LogFragment(record.stream, record.kind, record.at_us / 1e6, begin, end, text)
+            yield LogFragment(record.stream, record.kind, record.timestamp_us / 1e6, begin, end, text)
             self._number = number
 
     def _has_next(self, segment: Segment) -> bool:
@@ -121,23 +121,24 @@ class Cursor:
                 self._segment = Segment.open(self._directory, resume_segment)
                 return True
         while True:
-            later = [first for first in segments(self._directory) if first > self._last_opened]
-            if not later:
+            later_starts = [first for first in segments(self._directory) if first > self._last_opened]
+            if not later_starts:
                 return False
-            chosen = max((first for first in later if first <= self.position), default=later[0])
+            segment_start = max((first for first in later_starts if first <= self.position), default=later_starts[0])
             try:
-                self._segment = Segment.open(self._directory, chosen)
+                self._segment = Segment.open(self._directory, segment_start)
             except FileNotFoundError:  # dropped between listing and opening
                 continue
             break
-        self._last_opened = chosen
-        if chosen > self.position:
+        self._last_opened = segment_start
+        if segment_start > self.position:
             now = clock.now_s()
-            fragments.append(LogFragment(0, DROPPED, now, self.position, chosen, b""))
+            fragments.append(LogFragment(0, DROPPED, now, self.position, segment_start, b""))
             fragments += [
-                LogFragment(stream, MIDLINE, now, chosen, chosen, b"") for stream in sorted(self._segment.midline())
+                LogFragment(stream, MIDLINE, now, segment_start, segment_start, b"")
+                for stream in sorted(self._segment.midline_streams())
             ]
-            self.position = chosen
+            self.position = segment_start
         self._number = self._segment.find(self.position)
         return True
 
@@ -189,7 +190,7 @@ class LogReader:
             yield LogLine(
                 job_id=job_id,
                 sequence=position,
-                at=time_s,
+                timestamp=time_s,
                 stream=stream,
                 text=text.decode("utf-8", "replace").rstrip("\r"),
                 labels=labels,
@@ -200,15 +201,15 @@ def unfinished_lines(directory: Path, position: int) -> Iterator[LogFragment]:
     """Yield a `CARRIED` or `SKIPPED` fragment for each stream that is in the middle of a line at `position`."""
     for stream in (0, 1, 2):
         texts, has_start = _unfinished_line(directory, position, stream)
-        size = sum(map(len, texts))
-        if not has_start and size <= LINE_BYTES_MAX:
-            yield LogFragment(stream, SKIPPED, 0.0, position - size, position, b"")
+        size_bytes = sum(map(len, texts))
+        if not has_start and size_bytes <= LINE_BYTES_MAX:
+            yield LogFragment(stream, SKIPPED, 0.0, position - size_bytes, position, b"")
             continue
-        size -= 0 if has_start else LINE_BYTES_MAX
-        if size:
+        size_bytes -= 0 if has_start else LINE_BYTES_MAX
+        if size_bytes:
             text = b"".join(texts)
             yield LogFragment(
-                stream, CARRIED, 0.0, position, position, text[len(text) - ((size - 1) % LINE_BYTES_MAX + 1) :]
+                stream, CARRIED, 0.0, position, position, text[len(text) - ((size_bytes - 1) % LINE_BYTES_MAX + 1) :]
             )
 
 
@@ -237,7 +238,7 @@ def _unfinished_line(directory: Path, position: int, stream: int) -> tuple[list[
                 texts.append(block[newline + 1 :])
                 if newline >= 0:
                     return texts[::-1], True
-        has_start = stream not in segment.midline()
+        has_start = stream not in segment.midline_streams()
         if has_start:
             break
     return texts[::-1], has_start
@@ -256,19 +257,19 @@ def start_of_tail(directory: Path, lines: int, stream: int | None = None) -> int
 
     With `stream`, only that stream's lines are counted.
     """
-    missing = lines + 1
+    newlines_needed = lines + 1
     for segment in _segments_before(directory, _END_OF_LOG):
         end = segment.end
-        everything = DataChunk(segment.first, end, IndexRecord(0, segment.first, 0, OUTPUT, 0))
-        for chunk in [everything] if stream is None else segment.chunks_reversed(end):
+        whole_segment = DataChunk(segment.first, end, IndexRecord(0, segment.first, 0, OUTPUT, 0))
+        for chunk in [whole_segment] if stream is None else segment.chunks_reversed(end):
             if stream is not None and chunk.record.stream != stream:
                 continue
             position = chunk.end
             for block in _blocks_reversed(segment, chunk):
                 count = block.count(b"\n")
-                if count >= missing:
-                    return position - len(block) + _newline_from_end(block, missing) + 1
-                missing -= count
+                if count >= newlines_needed:
+                    return position - len(block) + _newline_from_end(block, newlines_needed) + 1
+                newlines_needed -= count
                 position -= len(block)
     return 0
 
@@ -280,17 +281,17 @@ def _newline_from_end(block: bytes, count: int) -> int:
     return offset
 
 
-def start_at_time(directory: Path, at: float) -> int:
-    """Return the position of the first byte logged at or after `at` (seconds since the epoch), or the log's end."""
-    at_us, end = int(at * 1_000_000), 0
+def start_at_time(directory: Path, start_time_s: float) -> int:
+    """Return the position of the first byte logged at or after a Unix time, or else the end of the log."""
+    start_time_us, end = int(start_time_s * 1_000_000), 0
     for first in segments(directory):
         try:
             segment = Segment.open(directory, first)
         except FileNotFoundError:
             continue
         with contextlib.closing(segment):
-            for record in segment.read_records(segment.find(0, at_us=at_us), 2):
-                if record.at_us >= at_us:
+            for record in segment.read_records(segment.find(0, timestamp_us=start_time_us), 2):
+                if record.timestamp_us >= start_time_us:
                     return record.position
             end = segment.end
     return end

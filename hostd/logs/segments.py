@@ -48,7 +48,7 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 class IndexRecord(NamedTuple):
     """One entry of a segment's index."""
 
-    at_us: int
+    timestamp_us: int
     position: int
     stream: int
     kind: int
@@ -76,8 +76,8 @@ def boot_hash() -> int:
 
 def _decode_records(block: bytes) -> Iterator[tuple[int, IndexRecord]]:
     """Yield (number within the block, record) for a block of an index, skipping torn records."""
-    whole = block[: len(block) // RECORD_BYTES * RECORD_BYTES]
-    for offset, (*fields, checksum) in enumerate(_RECORD.iter_unpack(whole)):
+    complete_records = block[: len(block) // RECORD_BYTES * RECORD_BYTES]
+    for offset, (*fields, checksum) in enumerate(_RECORD.iter_unpack(complete_records)):
         start = offset * RECORD_BYTES
         if crc32(block[start : start + _RECORD_BODY.size]) == checksum:
             yield offset, IndexRecord(*fields)
@@ -152,19 +152,21 @@ class Segment:
         """Return the bytes from position `start` to `end`, or fewer if the segment has been dropped."""
         return os.pread(self._data_fd, end - start, start - self.first)
 
-    def find(self, position: int, *, at_us: int | None = None) -> int:
-        """Return the number of the last record at or before `position` (or before the time `at_us`), 0 if none is."""
+    def find(self, position: int, *, timestamp_us: int | None = None) -> int:
+        """Return the number of the last record at or before `position`, or before `timestamp_us`. Defaults to 0."""
         low, high = 0, self.record_count
         while low < high:
             middle = (low + high) // 2
             records = self.read_records(middle)
             if not records:  # A torn record stops the search. Starting from 0 is always correct.
                 return 0
-            is_before = records[0].position <= position if at_us is None else records[0].at_us < at_us
+            is_before = (
+                records[0].position <= position if timestamp_us is None else records[0].timestamp_us < timestamp_us
+            )
             low, high = (middle + 1, high) if is_before else (low, middle)
         return max(low - 1, 0)
 
-    def midline(self) -> set[int]:
+    def midline_streams(self) -> set[int]:
         """Return the streams whose first bytes in this segment continue a line from an earlier one."""
         return {record.stream for record in self.read_records(0, 3) if record.kind == MIDLINE}
 
@@ -173,7 +175,7 @@ class Segment:
         previous: tuple[int, IndexRecord] | None = None
         count = _RECORDS_FIRST_READ
         while block := os.pread(self._index_fd, count * RECORD_BYTES, number * RECORD_BYTES):
-            whole = len(block) // RECORD_BYTES
+            records_read = len(block) // RECORD_BYTES
             for offset, record in _decode_records(block):
                 if previous is not None:
                     begin, end = max(previous[1].position, start), min(record.position, stop)
@@ -182,9 +184,9 @@ class Segment:
                 if record.position >= stop:
                     return
                 previous = number + offset, record
-            if whole < count:
+            if records_read < count:
                 break
-            number, count = number + whole, _RECORDS_PER_READ
+            number, count = number + records_read, _RECORDS_PER_READ
         if previous is not None and stop > (begin := max(previous[1].position, start)):
             yield previous[0], DataChunk(begin, stop, previous[1])
 

@@ -4,7 +4,7 @@ Output is moved from the pipe to the log file with splice(2), in one system call
 hostd is killed, no bytes are lost and the next hostd repeats none. A terminal cannot be spliced, and output that was
 read from one but not yet written is lost in that case.
 
-A log keeps its two newest segments, and notes when a job writes fast enough to rotate them within seconds. On a full
+A log keeps its two newest segments, and warns when a job writes fast enough to rotate them within seconds. On a full
 disk, output is discarded so that the job does not block. The log reports the amount once it is writable again.
 """
 
@@ -60,10 +60,10 @@ class JobLog:
         self._changed: asyncio.Event | None = None
         self._data_fd = self._index_fd = -1
         self._first = self._position = 0
-        self._records = 0
-        self._last = _NO_RECORD
-        self._ends: dict[int, int] = {}  # the end of each stream's last chunk in this segment
-        self._midline: set[int] = set()  # streams that entered this segment in the middle of a line
+        self._record_count = 0
+        self._last_record = _NO_RECORD
+        self._stream_ends: dict[int, int] = {}  # the end of each stream's last chunk in this segment
+        self._midline_streams: set[int] = set()  # streams that entered this segment in the middle of a line
         self._segment_created_at = 0.0
         self._flood_reported_at = -_FLOOD_REPORT_INTERVAL_S
         self._lost_bytes = 0
@@ -98,9 +98,9 @@ class JobLog:
             if error.errno == errno.EINVAL:  # Not a pipe, or the file system does not support splice.
                 self._has_splice = False
                 return self._copy(stream, fd)
-            dropped = os.read(fd, READ_BYTES)
-            self._count_lost(len(dropped), error)
-            return len(dropped), dropped
+            discarded_data = os.read(fd, READ_BYTES)
+            self._count_lost(len(discarded_data), error)
+            return len(discarded_data), discarded_data
         if count:
             self._advance(stream, count)
         return count, os.pread(self._data_fd, count, offset) if return_data else b""
@@ -110,12 +110,12 @@ class JobLog:
         self.append(stream, data)
         return len(data), data
 
-    def append(self, stream: int, data: bytes, at: float | None = None, *, kind: int = OUTPUT) -> None:
+    def append(self, stream: int, data: bytes, timestamp: float | None = None, *, kind: int = OUTPUT) -> None:
         """Append bytes from memory. They may start and end in the middle of a line."""
         before = self._position
         try:
             if not self.is_ended:
-                self._write(stream, kind, data, clock.now_s() if at is None else at)
+                self._write(stream, kind, data, clock.now_s() if timestamp is None else timestamp)
         except OSError as error:
             self._count_lost(len(data) - max(self._position - before, 0), error)
 
@@ -194,56 +194,60 @@ class JobLog:
             self._report_lost()
         if self._used_bytes + RECORD_BYTES >= self.segment_bytes and self._position > self._first:
             self._rotate(now_s)
-        last, at_us = self._last, int(now_s * 1_000_000)
-        is_same = last.stream == stream and last.kind == kind == OUTPUT and 0 <= at_us - last.at_us < _SAME_CHUNK_US
-        if not is_same:
+        last, timestamp_us = self._last_record, int(now_s * 1_000_000)
+        extends_last_record = (
+            last.stream == stream
+            and last.kind == kind == OUTPUT
+            and 0 <= timestamp_us - last.timestamp_us < _SAME_CHUNK_US
+        )
+        if not extends_last_record:
             self._write_record(stream, kind, now_s)
         return max(self.segment_bytes - self._used_bytes, 1)
 
     @property
     def _used_bytes(self) -> int:
-        return self._position - self._first + self._records * RECORD_BYTES
+        return self._position - self._first + self._record_count * RECORD_BYTES
 
     def _write_record(self, stream: int, kind: int, now_s: float) -> None:
         record = IndexRecord(int(now_s * 1_000_000), self._position, stream, kind, boot_hash())
-        is_unused = self._last.position == self._position and self._last.kind == OUTPUT
-        number = self._records - 1 if is_unused else self._records
+        is_unused = self._last_record.position == self._position and self._last_record.kind == OUTPUT
+        number = self._record_count - 1 if is_unused else self._record_count
         if os.pwrite(self._index_fd, record.pack(), number * RECORD_BYTES) != RECORD_BYTES:
-            self._last = _NO_RECORD  # it may be torn
+            self._last_record = _NO_RECORD  # it may be torn
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        self._records, self._last = number + 1, record
+        self._record_count, self._last_record = number + 1, record
 
     def _advance(self, stream: int, count: int) -> None:
         self._position += count
-        self._ends[stream] = self._position
+        self._stream_ends[stream] = self._position
         self._notify()
 
     def _is_midline(self, stream: int) -> bool:
-        end = self._ends.get(stream)
+        end = self._stream_ends.get(stream)
         if end is None:
-            return stream in self._midline
+            return stream in self._midline_streams
         return os.pread(self._data_fd, 1, end - 1 - self._first) != b"\n"
 
     # Full disk
 
-    def _count_lost(self, size: int, error: OSError) -> None:
+    def _count_lost(self, size_bytes: int, error: OSError) -> None:
         if not self._lost_bytes:
             log.warning("%s: discarding log output: %s", self.directory.name, error)
-        self._lost_bytes += size
+        self._lost_bytes += size_bytes
         self._lost_reason = error.strerror or str(error)
 
     def _report_lost(self) -> None:
         """Report the lost bytes at the position of the gap. Raises `OSError` if the disk is still full."""
-        lost, self._lost_bytes = self._lost_bytes, 0
+        lost_bytes, self._lost_bytes = self._lost_bytes, 0
         now_s = clock.now_s()
         try:
             for stream in _STREAMS:
                 if self._is_midline(stream):
                     self._write(stream, NEWLINE, b"\n", now_s)
-            message = f"hostd: {lost} bytes of output were lost here: {self._lost_reason}\n"
+            message = f"hostd: {lost_bytes} bytes of output were lost here: {self._lost_reason}\n"
             self._write(0, OUTPUT, message.encode(), now_s)
         except OSError:
-            self._lost_bytes = lost
+            self._lost_bytes = lost_bytes
             raise
 
     # Segments
@@ -253,15 +257,15 @@ class JobLog:
         first, elapsed_s = self._position, now_s - self._segment_created_at
         self._close_files()
         self._create(first, now_s)
-        self._midline = midline
+        self._midline_streams = midline
         for stream in sorted(midline):
             self._write_record(stream, MIDLINE, now_s)
-        dropped = segments(self.directory)[:-SEGMENTS_MAX]
-        for old in dropped:
-            drop(self.directory, old)
+        expired_starts = segments(self.directory)[:-SEGMENTS_MAX]
+        for segment_start in expired_starts:
+            drop(self.directory, segment_start)
         # Do not interrupt an unfinished message from hostd on stream 0.
         is_due = now_s - self._flood_reported_at >= _FLOOD_REPORT_INTERVAL_S and 0 not in midline
-        if dropped and elapsed_s < _FLOOD_S and is_due:
+        if expired_starts and elapsed_s < _FLOOD_S and is_due:
             self._flood_reported_at = now_s
             rate = self.segment_bytes / max(elapsed_s, 0.001) / 1e6
             log.warning("%s is flooding its log: %.1f MB/s", self.directory.name, rate)
@@ -273,7 +277,7 @@ class JobLog:
         self._index_fd = os.open(path_of(self.directory, first, "index"), _OPEN_FLAGS, 0o600)
         self._data_fd = os.open(path_of(self.directory, first, "data"), _OPEN_FLAGS, 0o600)
         self._first = self._position = first
-        self._records, self._last, self._ends, self._midline = 0, _NO_RECORD, {}, set()
+        self._record_count, self._last_record, self._stream_ends, self._midline_streams = 0, _NO_RECORD, {}, set()
         self._segment_created_at = now_s
 
     def _close_files(self) -> None:
@@ -296,7 +300,7 @@ class JobLog:
             raise
 
     def _recover(self) -> None:
-        """Truncate what a power loss left behind: torn records, records without data, and data without a record."""
+        """Truncate the remains of a power loss: torn records, records without data, and data without a record."""
         segment = Segment(self._first, self._data_fd, self._index_fd)
         end, number = segment.end, segment.record_count
         last: IndexRecord | None = None
@@ -305,8 +309,8 @@ class JobLog:
             last = next(
                 (record for record in segment.read_records(number) if self._first <= record.position <= end), None
             )
-        self._records = 0 if last is None else number + 1
-        os.ftruncate(self._index_fd, self._records * RECORD_BYTES)
+        self._record_count = 0 if last is None else number + 1
+        os.ftruncate(self._index_fd, self._record_count * RECORD_BYTES)
         valid_end = self._first if last is None else end
         was_interrupted_by_reboot = last is not None and last.kind != CLOSED and last.boot != boot_hash()
         if last is not None and was_interrupted_by_reboot:
@@ -314,10 +318,10 @@ class JobLog:
         if valid_end < end:
             os.ftruncate(self._data_fd, valid_end - self._first)
         self._position = valid_end
-        self._midline = segment.midline()
+        self._midline_streams = segment.midline_streams()
         for chunk in segment.chunks_reversed(valid_end):
-            self._ends.setdefault(chunk.record.stream, chunk.end)
-            if all(stream in self._ends for stream in _STREAMS):
+            self._stream_ends.setdefault(chunk.record.stream, chunk.end)
+            if all(stream in self._stream_ends for stream in _STREAMS):
                 break
         self.end_stream(0)
         if was_interrupted_by_reboot:

@@ -7,10 +7,11 @@ Every node has these files in `state_dir/tls`:
     server.pem  the certificate and key that the node presents to clients
     member.pem  the certificate and key that the node presents to other nodes
 
-The CA and the certificates of nodes and jobs are valid at any date, so a wrong clock can neither issue a bad one nor
-reject a good one. Expiry would protect nothing, because each of them is stored on a node that also has the CA key.
+The CA and the certificates of nodes and jobs are valid at any date, so a wrong clock cannot cause an invalid one to be
+issued or a valid one to be rejected. Expiry would protect nothing, because each of them is stored on a node that also
+has the CA key.
 
-Client certificates do expire. They are printed and not stored. One gives root on all nodes, unless its organizational
+Client certificates do expire. They are printed and not stored. Each grants root on all nodes, unless its organizational
 unit is `read-only`. There is no revocation list: replacing the CA revokes all certificates.
 
 A job whose spec grants key prefixes of the store gets a certificate for them. It is accepted only while the store
@@ -288,18 +289,18 @@ def rotate(directory: Path, step: str, certificate: bytes, key: bytes = b"") -> 
         Conflict: the previous step has not run for this CA.
         ValueError: bad PEM.
     """
-    new = x509.load_pem_x509_certificate(certificate)
-    certificate = new.public_bytes(Encoding.PEM)
+    new_certificate = x509.load_pem_x509_certificate(certificate)
+    certificate = new_certificate.public_bytes(Encoding.PEM)
     with _locked(directory):
-        current = Authority.open(directory)
-        is_trusted = new in x509.load_pem_x509_certificates(current.trusted)
+        authority = Authority.open(directory)
+        is_trusted = new_certificate in x509.load_pem_x509_certificates(authority.trusted)
         if step == "trust":
             if not is_trusted:
-                write_durably(authority_file(directory), current.trusted + certificate, mode=0o600)
+                write_durably(authority_file(directory), authority.trusted + certificate, mode=0o600)
         elif step == "switch" and is_trusted:
             Authority.parse(certificate, key)
             write_durably(directory / "ca.key", key, mode=0o600)
-        elif step == "drop" and current.certificate == new:
+        elif step == "drop" and authority.certificate == new_certificate:
             write_durably(authority_file(directory), certificate, mode=0o600)
         else:
             raise Conflict(f"cannot run the step {step}: this node has not run the previous step for the new CA")
@@ -326,9 +327,9 @@ def main(arguments: Sequence[str]) -> int:
     elif command == "generate":
         json.dump(generate(Path(directory)), sys.stdout)
     elif command == "rotate":
-        new = json.load(sys.stdin)  # not on the command line, where `ps` would show the key
+        new_authority = json.load(sys.stdin)  # not on the command line, where `ps` would show the key
         try:
-            rotate(Path(directory), rest[0], new["certificate"].encode(), new["key"].encode())
+            rotate(Path(directory), rest[0], new_authority["certificate"].encode(), new_authority["key"].encode())
         except Conflict as error:
             sys.stderr.write(error.message)
             return error.exit_code

@@ -38,10 +38,10 @@ def disk_condition(config: Config, disk: os.statvfs_result, previous: Condition 
     10,000 inodes) are free, or when the file system is read-only.
     """
     node, subject = config.host_id, f"The disk of node {config.host_id} ({config.state_dir})"
-    drain = f"`hostd drain {node}` moves its jobs to other nodes."
+    drain_hint = f"`hostd drain {node}` moves its jobs to other nodes."
     if disk.f_flag & os.ST_RDONLY:
-        return Condition("disk", f"{subject} is read-only.", f"Check `dmesg` there for I/O errors. {drain}", True)
-    hint = f"Run `hostd df` and `hostd gc` on {node}, or enlarge the disk. {drain}"
+        return Condition("disk", f"{subject} is read-only.", f"Check `dmesg` there for I/O errors. {drain_hint}", True)
+    hint = f"Run `hostd df` and `hostd gc` on {node}, or enlarge the disk. {drain_hint}"
     slack_percent = _HYSTERESIS_PERCENT if previous else 0
     reserve_factor = 1.25 if previous and previous.blocks_placement else 1.0
     free_bytes = disk.f_bavail * disk.f_frsize
@@ -67,8 +67,8 @@ def memory_condition(
 ) -> Condition | None:
     """Return the condition of the memory available to jobs. `stalled_percent` is the memory PSI `full avg10`.
 
-    PSI also counts a job that thrashes within its own limit. It is therefore trusted only while memory is scarce, or
-    one app could take a node out of service.
+    PSI also counts a job that thrashes within its own limit. It is therefore used only while memory is scarce.
+    Otherwise one app could take a node out of service.
     """
     available_percent = 100 * memory.available_bytes / max(1, memory.size_bytes)
     low_percent = 5 + (_HYSTERESIS_PERCENT if previous else 0)
@@ -80,10 +80,8 @@ def memory_condition(
         reason = f"all processes waited for memory {stalled_percent:.0f} % of the time"
     else:
         return None
-    hint = (
-        f"`hostd stats` on {node} shows what uses it. Scale apps down, add memory or a node, or `hostd drain {node}`."
-    )
-    return Condition("memory", f"Node {node} is short of memory: {reason}.", hint, blocks_placement=True)
+    hint = f"Check `hostd stats` on {node}. Scale apps down, add memory or a node, or run `hostd drain {node}`."
+    return Condition("memory", f"Node {node} is low on memory: {reason}.", hint, blocks_placement=True)
 
 
 class NodeChecks:
@@ -116,11 +114,11 @@ class NodeChecks:
             await asyncio.sleep(INTERVAL_S)
 
     def _check_memory(self) -> None:
-        stalled = re.search(r"^full avg10=([\d.]+)", read_file("/proc/pressure/memory"), re.MULTILINE)
+        match = re.search(r"^full avg10=([\d.]+)", read_file("/proc/pressure/memory"), re.MULTILINE)
         condition = memory_condition(
             self._config.host_id,
             self.memory(),
-            float(stalled[1]) if stalled else 0.0,
+            float(match[1]) if match else 0.0,
             had_oom_kill=clock.monotonic_s() - self._oom_kill_at_s < OOM_HOLD_S,
             previous=self._conditions.get("memory"),
         )
@@ -129,7 +127,7 @@ class NodeChecks:
         self._was_memory_short = condition is not None
 
     async def watch_store(self, registry_error: Callable[[], str]) -> None:
-        """Check access to the store until cancelled. `registry_error` returns why the lease is not renewed, if so."""
+        """Check access to the store until cancelled. `registry_error` returns the last lease renewal error, if any."""
         node, failing_since_s = self._config.host_id, math.inf
         async with Store(f"unix://{self._config.discovery_socket}", timeout_s=_STORE_TIMEOUT_S) as store:
             while True:
@@ -147,7 +145,7 @@ class NodeChecks:
                 await asyncio.sleep(STORE_INTERVAL_S / 3 if error else STORE_INTERVAL_S)
 
     async def _probe_store(self, store: Store) -> str:
-        """Return why the store does not work, or an empty string."""
+        """Return the error from accessing the store, or an empty string on success."""
         try:
             await store.get(_PROBE_KEY)  # linearizable: it fails if this member has fallen behind
             # A write costs an fsync on every member, so try one only if the disk is nearly full or read-only.

@@ -28,13 +28,13 @@ def create_dirs(config: Config) -> None:
     Directories that jobs may mount are stored below the state directory and linked from the run directory. Jobs see
     host files through idmapped mounts, which tmpfs supports only since Linux 6.3.
     """
-    for path in (config.state_dir, config.run_dir, granted_dirs(config)):
+    for path in (config.state_dir, config.run_dir, sockets_root(config)):
         path.mkdir(parents=True, exist_ok=True)
         path.chmod(0o700)
     if not stored_host_id(config.state_dir):
         (config.state_dir / "host_id").write_text(config.host_id + "\n")
     for link in (config.api_socket.parent, config.discovery_socket.parent):
-        target = granted_dirs(config) / link.name
+        target = sockets_root(config) / link.name
         target.mkdir(mode=0o700, exist_ok=True)
         if link.is_symlink() and link.readlink() != target:
             link.unlink()
@@ -46,14 +46,14 @@ def create_dirs(config: Config) -> None:
         tls_link.symlink_to(config.tls_dir)
 
 
-def granted_dirs(config: Config) -> Path:
+def sockets_root(config: Config) -> Path:
     """Return the parent of the socket directories that jobs may mount."""
     return config.state_dir / "run"
 
 
 def remove_run_dirs(config: Config) -> None:
     """Remove the directories that are needed only while the node is up, if they exist."""
-    for path in (config.run_dir, granted_dirs(config)):
+    for path in (config.run_dir, sockets_root(config)):
         remove_tree(path, lambda name, error: log.warning("cannot remove %s: %s", name, error))
 
 

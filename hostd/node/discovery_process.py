@@ -32,7 +32,7 @@ _STOP_TIMEOUT_S = 10.0
 
 
 def command_prefix(config: Config) -> tuple[str, ...]:
-    """Return the start of the daemon's command line, which identifies it whatever its other settings are."""
+    """Return the start of the daemon's command line, which identifies it regardless of its other settings."""
     id = self_update.store_program(config)
     python = str(self_update.directory(id) / "bin/python3") if id else sys.executable
     return (python, "-I", "-m", "discovery.daemon", f"--state-dir={config.discovery_state_dir}")
@@ -110,8 +110,12 @@ class DiscoveryProcess:
 
     def has_current_settings(self) -> bool:
         """Return whether the process runs with the current settings."""
-        if self_update.of_process(self.pid) == self_update.store_program(self._config) != self_update.fingerprint():
-            return True  # during an update the old store keeps running; it may not know the new program's flags
+        if (
+            self_update.program_of_process(self.pid)
+            == self_update.store_program(self._config)
+            != self_update.current_program()
+        ):
+            return True  # During an update the old store keeps running, and it may not accept the new program's flags.
         return adoption.has_command(self.pid, command(self._config))
 
     def on_exit(self, exited: Exited) -> None:

@@ -42,7 +42,7 @@ class StoreGrants:
         self._tls_dir = str(config.tls_dir)
         self._host_id = config.host_id
         self._store = Store(f"unix://{config.discovery_socket}", timeout_s=_REQUEST_TIMEOUT_S)
-        self._granted: set[str] = set()
+        self._granted_ids: set[str] = set()
         self._pending_revocations: set[str] = set()
         self._sweep_needed = asyncio.Event()
 
@@ -62,7 +62,7 @@ class StoreGrants:
         args = ("job", self._tls_dir, self._host_id, spec.id, str(serial), *spec.store_prefixes)
         bundle = await run_ca(*args)
         self._pending_revocations.discard(spec.id)
-        self._granted.add(spec.id)
+        self._granted_ids.add(spec.id)
         deadline_s = clock.monotonic_s() + READY_TIMEOUT_S
         while True:
             try:
@@ -77,11 +77,11 @@ class StoreGrants:
 
     async def undo(self, job_id: str) -> None:
         """Revoke a job's grant. If the store is down, the revocation is retried until it succeeds."""
-        if job_id not in self._granted:
+        if job_id not in self._granted_ids:
             return  # if the first sweep has not run yet, it will revoke the grant
         try:
             await self._store.delete(self._key(job_id))
-            self._granted.discard(job_id)
+            self._granted_ids.discard(job_id)
         except ServiceError as error:
             log.info("cannot revoke the grant of job %s, will retry: %s", job_id, error.message)
             self._pending_revocations.add(job_id)
@@ -109,11 +109,11 @@ class StoreGrants:
         keys = [item.key for item in (await self._store.range(prefix)).items]
         for job_id in (key.removeprefix(prefix) for key in keys):
             if job_id in active_jobs() and job_id not in self._pending_revocations:
-                self._granted.add(job_id)
+                self._granted_ids.add(job_id)
                 continue
             await self._store.delete(prefix + job_id)
             log.info("revoked the grant of job %s", job_id)
-            self._granted.discard(job_id)
+            self._granted_ids.discard(job_id)
             self._pending_revocations.discard(job_id)
 
     def _key(self, job_id: str) -> str:
@@ -133,7 +133,8 @@ def secret_files(bundle: bytes, uid: int, gid: int) -> tuple[SecretFile, ...]:
     parts = _PEM.findall(bundle)
     if len(parts) < 3:
         raise Internal(f"the job's certificate bundle has {len(parts)} PEM blocks, expected at least 3")
-    named = zip(("STORE_CERT", "STORE_KEY", "STORE_CA"), (*parts[:2], b"".join(parts[2:])), strict=True)
+    named_parts = zip(("STORE_CERT", "STORE_KEY", "STORE_CA"), (*parts[:2], b"".join(parts[2:])), strict=True)
     return tuple(
-        SecretFile(path=STORE_FILES[name], content=part.decode(), mode=0o440, uid=uid, gid=gid) for name, part in named
+        SecretFile(path=STORE_FILES[name], content=part.decode(), mode=0o440, uid=uid, gid=gid)
+        for name, part in named_parts
     )

@@ -21,7 +21,7 @@ from rootfs.files import sync_dir, write_durably
 
 _REASONS = {
     "removed": "was removed from its cluster",
-    "superseded": "belongs to an old generation of its cluster, which was forced or restored without it",
+    "superseded": "belongs to an old generation of its cluster, from before a forced recovery or a restore",
     "replaced": "was replaced by another machine with the same name",
     "left": "has left its cluster",
 }
@@ -46,7 +46,7 @@ def node_uuid(config: Config) -> str:
 
 
 def retire(config: Config, reason: str) -> None:
-    """Record that this node must stop serving; the daemon notices within a second.
+    """Record that this node must stop serving. The daemon detects this within a second.
 
     `reason` is `removed`, `superseded`, `replaced` or `left`. Raises `OSError`.
     """
@@ -56,15 +56,15 @@ def retire(config: Config, reason: str) -> None:
 
 
 def retirement(config: Config) -> Condition | None:
-    """Return why this node no longer serves and what the operator can do; `None` while it is a member."""
+    """Return the `removed` condition of a retired node, or `None` while it is a member."""
     try:
         reason = str(config.retired_file.readlink())
     except FileNotFoundError:
         return None
     hint = (
-        f"To add it again with its volumes: `hostd remove {config.host_id}` on a node of the cluster if `hostd nodes` "
-        "there still lists it, then run the line from `hostd token` here. `hostd volume list` shows the volumes; "
-        "if none is needed, `hostd purge` deletes everything."
+        f"To add it again with its volumes, run `hostd remove {config.host_id}` on a node of the cluster if "
+        "`hostd nodes` still lists it there. Then run the join command from `hostd token` here. "
+        "`hostd volume list` shows the volumes. If none is needed, `hostd purge` deletes everything."
     )
     description = _REASONS.get(reason, _REASONS["left"])
     message = f"Node {config.host_id} {description}. It runs no jobs and keeps its volumes."
@@ -74,8 +74,8 @@ def retirement(config: Config) -> Condition | None:
 async def ensure_key(config: Config) -> str:
     """Return the PEM certificate of this node's own key, creating both on first use. Raises `Unavailable`.
 
-    Every node holds the key of the cluster's CA, and a removed node keeps it, so a certificate from the CA cannot prove
-    which node a peer at an unknown address is. This key never leaves its machine. Other nodes pin its self-signed
+    Every node holds the key of the cluster's CA, and a removed node keeps it. A certificate from the CA therefore
+    cannot identify a peer at an unknown address. This key never leaves its machine. Other nodes pin its self-signed
     certificate, so neither a wrong clock nor a CA rotation keeps a node from finding its cluster.
     """
     if not config.node_pem.exists():

@@ -68,7 +68,7 @@ class DiscoveryRegistry(Registry):
         save_lease: Callable[[int], Awaitable[None]],
         kill_after: Callable[[float], Awaitable[None]] | None = None,
     ) -> None:
-        """`kill_after(seconds)` schedules the killing of all singletons, replacing the previous schedule."""
+        """Create a registry. `kill_after(seconds)` sets or resets the timer that kills all singletons."""
         self._store = Store(address, timeout_s=_REQUEST_TIMEOUT_S)
         self._services = Services(address, timeout_s=_REQUEST_TIMEOUT_S)
         self._save_lease = save_lease

@@ -1,10 +1,10 @@
-"""A node's part in `hostd rotate`: replace the cluster's CA without a moment in which two nodes distrust each other.
+"""Run this node's steps of `hostd rotate`, which replaces the cluster's CA without interrupting trust between nodes.
 
 Every node must finish a step before any node begins the next:
 
     trust    add the new CA to `ca.pem`
     switch   replace `ca.key`, and reissue the node's certificates
-    drop     remove every other CA from `ca.pem`; listeners close the connections that those had authenticated
+    drop     remove every other CA from `ca.pem`; listeners close the connections authenticated by those CAs
     verify   check that each listener presents a new certificate and refuses an old one
 
 Invariant: every node trusts the signing CA of every node. `trust` only adds to `ca.pem`, so a rotation to yet another
@@ -42,7 +42,7 @@ async def generate(config: Config) -> NewAuthority:
     return msgspec.json.decode(await run_ca("generate", str(config.tls_dir)), type=NewAuthority)
 
 
-async def run_step(config: Config, step: str, new: NewAuthority) -> None:
+async def run_step(config: Config, step: str, authority: NewAuthority) -> None:
     """Run one step on this node.
 
     Raises:
@@ -51,14 +51,14 @@ async def run_step(config: Config, step: str, new: NewAuthority) -> None:
         Unavailable: the files cannot be written, or the store or a listener does not respond.
     """
     if step == "verify":
-        return await _verify(config, new)
+        return await _verify(config, authority)
     if step not in ("trust", "switch", "drop"):
         raise NotFound(f"no rotation step {step[:40]!r}", hint="use trust, switch, drop or verify")
     args = ("rotate", str(config.tls_dir), step, config.host_id, *certificate_names(config))
-    await run_ca(*args, stdin=msgspec.json.encode(new))
+    await run_ca(*args, stdin=msgspec.json.encode(authority))
     log.info("CA rotation: finished the step %s", step)
     if config.has_discovery:
-        await _revoke_tokens(config)  # a token is exchanged for the CA key
+        await _revoke_tokens(config)  # A join token can be exchanged for the CA key.
 
 
 async def _revoke_tokens(config: Config) -> None:
@@ -67,14 +67,14 @@ async def _revoke_tokens(config: Config) -> None:
             await store.delete(item.key)
 
 
-async def _verify(config: Config, new: NewAuthority) -> None:
-    if (config.tls_dir / "ca.pem").read_text() != new.certificate:
-        raise Conflict("this node does not trust exactly the new CA")
+async def _verify(config: Config, authority: NewAuthority) -> None:
+    if (config.tls_dir / "ca.pem").read_text() != authority.certificate:
+        raise Conflict("the new CA is not the only CA that this node trusts")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    context.load_verify_locations(cadata=new.certificate)
+    context.load_verify_locations(cadata=authority.certificate)
     with os.fdopen(os.memfd_create("probe"), "w") as file:  # `ssl` loads a key only from a path
-        file.write(new.probe)
+        file.write(authority.probe)
         file.flush()
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     has_raft = config.has_discovery and not config.store
@@ -85,7 +85,7 @@ async def _verify(config: Config, new: NewAuthority) -> None:
             "the Raft port",
             config.resolve_listen_address(config.raft_address) if has_raft else "",
             b"",
-        ),  # a member sends first
+        ),  # the server sends the first message
     ):
         if listen:
             host, port = split_address(listen)
@@ -93,7 +93,7 @@ async def _verify(config: Config, new: NewAuthority) -> None:
 
 
 async def check_refused(name: str, host: str, port: int, context: ssl.SSLContext, request: bytes) -> None:
-    """Check that `context` accepts a listener's certificate, and that the listener refuses the context's.
+    """Check that `context` accepts a listener's certificate, and that the listener rejects its client certificate.
 
     Raises:
         Conflict: either check failed.

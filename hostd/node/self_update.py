@@ -2,7 +2,7 @@
 
 A program is one build of the platform, identified by a hash of its source. `vagrant/provision.sh` installs it:
 
-    PREFIX/programs/ID          a virtual environment with our packages; `source` in it is what other nodes download
+    PREFIX/programs/ID          a virtual environment with the platform's packages, and `source` for other nodes
     PREFIX/libraries/HASH       the pinned libraries, shared by all programs with the same lock file
     PREFIX/venv                 a symlink to the boot program: the one that the node starts after a reboot
 
@@ -47,13 +47,13 @@ SPAWNER_FILES = (
 """The modules that the spawner runs."""
 
 
-def fingerprint() -> str:
+def current_program() -> str:
     """Return the ID of the running program; empty if hostd runs from a checkout."""
     return _PROGRAM_DIR.name if (_PROGRAM_DIR / ".program").exists() else ""
 
 
 def directory(id: str) -> Path:
-    """Return where a program is or would be installed. Raises `Invalid` for a malformed ID."""
+    """Return a program's directory, which need not exist. Raises `Invalid` for a malformed ID."""
     if not re.fullmatch(r"[0-9a-f]{12}", id):
         raise Invalid(f"{id[:40]!r} is not a program ID", hint="`hostd status` shows the ID of the running program")
     return PREFIX / "programs" / id
@@ -66,10 +66,10 @@ def is_installed(id: str) -> bool:
 
 def boot_program() -> str:
     """Return the ID of the program that starts after a reboot; empty if hostd runs from a checkout."""
-    return (PREFIX / "venv").readlink().name if fingerprint() else ""
+    return (PREFIX / "venv").readlink().name if current_program() else ""
 
 
-def of_process(pid: int) -> str:
+def program_of_process(pid: int) -> str:
     """Return the ID of the program whose interpreter a process runs; empty if there is none."""
     try:
         executable = Path(f"/proc/{pid}/cmdline").read_bytes().partition(b"\0")[0].decode(errors="replace")
@@ -91,35 +91,35 @@ def store_program(config: Config) -> str:
     and the store separately, and can postpone the store while the quorum depends on it.
     """
     try:
-        is_on_trial = store_trial_file(config).read_text() == fingerprint()
+        is_on_trial = store_trial_file(config).read_text() == current_program()
     except FileNotFoundError:
         is_on_trial = False
-    return fingerprint() if is_on_trial else boot_program()
+    return current_program() if is_on_trial else boot_program()
 
 
 def is_spawner_outdated(pid: int) -> bool:
-    """Return whether a spawner runs other code than this program's.
+    """Return whether a spawner's code differs from this program's.
 
     An unchanged spawner is kept, because its successor cannot read the exit status of jobs that it did not start.
     """
-    other = of_process(pid)
-    if not fingerprint() or other in ("", fingerprint()):
+    spawner_program = program_of_process(pid)
+    if not current_program() or spawner_program in ("", current_program()):
         return False
-    other_source = directory(other) / "source"
+    spawner_source = directory(spawner_program) / "source"
     try:
-        return any((other_source / name).read_bytes() != (SOURCE / name).read_bytes() for name in SPAWNER_FILES)
+        return any((spawner_source / name).read_bytes() != (SOURCE / name).read_bytes() for name in SPAWNER_FILES)
     except FileNotFoundError:
         return True
 
 
 @functools.cache
 def version() -> str:
-    """Return the version of the running program with its fingerprint, such as `0.2.0+3f2a9c01b7de`."""
-    return "+".join(filter(None, (VERSION, fingerprint())))
+    """Return the version of the running program with its ID, such as `0.2.0+3f2a9c01b7de`."""
+    return "+".join(filter(None, (VERSION, current_program())))
 
 
 def platform_tag() -> str:
-    """Return what must be equal on two machines for the libraries to be copied: Python, architecture, prefix."""
+    """Return the Python version, architecture and prefix. Libraries can be copied only if these match."""
     return f"{sys.version_info.major}.{sys.version_info.minor}-{platform.machine()}-{PREFIX}"
 
 
@@ -135,7 +135,7 @@ async def send(request: RequestContext) -> Response:
     Raises `Unavailable` (hostd runs from a checkout), `Invalid` or `NotFound`.
     """
     require_installed()
-    id = request.path.get("id", fingerprint())
+    id = request.path.get("id", current_program())
     if not is_installed(id):
         raise NotFound(f"program {id} is not installed on this node")
     return await tarstream.send(request, directory(id), "source", "--exclude=__pycache__", "--zstd")

@@ -43,7 +43,7 @@ def certificate_names(config: Config) -> list[str]:
     listen_hosts = [host for host in hosts if host not in (ANY_ADDRESS, "::")]
     gateways = [config.gateway] if config.discovery_api else []
     names = [socket.gethostname(), identity.node_uuid(config) + tls_identity.NODE_DOMAIN]
-    return list(dict.fromkeys([config.host_ip, config.outside_ip or config.host_ip, *listen_hosts, *gateways, *names]))
+    return list(dict.fromkeys([config.host_ip, config.external_ip or config.host_ip, *listen_hosts, *gateways, *names]))
 
 
 def authorize_with(is_node: Callable[[asyncio.Transport], bool]) -> Authorize:
@@ -114,7 +114,7 @@ async def ensure_certificate(config: Config) -> bool:
 
 
 async def maintain_certificates(config: Config) -> None:
-    """Reissue certificates that are missing or have the wrong names, at once and then periodically."""
+    """Reissue certificates that are missing or have the wrong names, immediately and then periodically."""
     while True:
         try:
             await ensure_certificate(config)

@@ -1,4 +1,4 @@
-"""The state of program updates, on this node and in the store, and the catch-up of a node that missed one.
+"""Track program updates on this node and in the store, and apply an update that this node missed.
 
 The update itself runs in a separate process (`hostd.cli.switch`), because it restarts hostd.
 """
@@ -42,10 +42,10 @@ Outcome = Literal["running", "updated", "postponed", "rolled-back", "failed"]
 
 
 class UpdateRequest(Strict, frozen=True, kw_only=True):
-    """Switch a node to `program`. Repeating a request with the same `id` starts nothing."""
+    """A request to switch a node to a program. Repeating a request with the same `id` has no effect."""
 
     id: str
-    program: str
+    program_id: str
 
 
 class UpdateAttempt(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,7 +57,7 @@ class UpdateAttempt(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     id: str = ""
-    program: str = ""
+    program_id: str = ""
     outcome: Outcome = "failed"
     steps: tuple[str, ...] = ()
     error: str = ""
@@ -101,7 +101,9 @@ def last_attempt(config: Config) -> UpdateAttempt:
 
 async def status(config: Config) -> UpdateStatus:
     """Return this node's programs and its last update."""
-    return UpdateStatus(running=self_update.fingerprint(), boot=self_update.boot_program(), last=last_attempt(config))
+    return UpdateStatus(
+        running=self_update.current_program(), boot=self_update.boot_program(), last=last_attempt(config)
+    )
 
 
 async def start(config: Config, request: UpdateRequest) -> None:
@@ -110,13 +112,13 @@ async def start(config: Config, request: UpdateRequest) -> None:
     Raises `Conflict` (another update is running), `Invalid` or `Unavailable` (hostd runs from a checkout).
     """
     self_update.require_installed()
-    self_update.directory(request.program)
+    self_update.directory(request.program_id)
     if last_attempt(config).id == request.id:
         return
     with _lock_file(config).open("a") as lock:
         if not try_lock(lock):
             raise Conflict(f"node {config.host_id} is already being updated", hint=f"see {log_path(config)} there")
-        save_attempt(config, UpdateAttempt(id=request.id, program=request.program, outcome="running"))
+        save_attempt(config, UpdateAttempt(id=request.id, program_id=request.program_id, outcome="running"))
         python = self_update.directory(self_update.boot_program()) / "bin/python3"
         with log_path(config).open("wb") as output:
             await asyncio.to_thread(
@@ -162,19 +164,19 @@ async def keep_registered(store: Store, node_id: str) -> None:
 def is_needed_for_quorum(node_id: str, voters: set[str], healthy: set[str]) -> bool:
     """Return whether the other healthy voters are too few for a quorum.
 
-    A sole voter is exempt: no later moment is better, so writes wait for its restart.
+    A sole voter is exempt: postponing would not help, so writes wait for its restart.
     """
     return len(voters) > 1 and node_id in voters and len(healthy & voters - {node_id}) <= len(voters) // 2
 
 
 async def quorum_blockers(config: Config) -> list[str]:
-    """Return the voters that must come back before this node's store may restart; empty if it may restart now."""
+    """Return the voters that must recover before this node's store may restart; empty if it may restart now."""
     try:
         await check_store(config)
         async with HttpClient(f"unix://{config.discovery_socket}", timeout_s=PROBE_TIMEOUT_S) as client:
             store_status = await client.request("GET", "/status", into=StoreStatus)
     except ServiceError:
-        return []  # this member is not part of a quorum, and the update may be the repair
+        return []  # this member is not part of a quorum, and the update may fix that
     voters = {member.id for member in store_status.members if member.is_voter}
     healthy = {config.host_id}
 
@@ -189,8 +191,8 @@ async def quorum_blockers(config: Config) -> list[str]:
 
 
 async def catch_up(config: Config) -> None:
-    """Carry out each update that is recorded for this node below `PENDING`, until cancelled."""
-    if not self_update.fingerprint():
+    """Apply each update that is recorded for this node under `PENDING`, until cancelled."""
+    if not self_update.current_program():
         return
     key = PENDING + node_uuid(config)
     async with open_store(config) as store:
@@ -227,5 +229,5 @@ async def _advance(config: Config, store: Store, key: str) -> bool:
         if await store.get(key) != pending:
             return True
     if current.running != target or not await quorum_blockers(config):
-        await start(config, UpdateRequest(id=prefix + secrets.token_hex(4), program=target))
+        await start(config, UpdateRequest(id=prefix + secrets.token_hex(4), program_id=target))
     return True

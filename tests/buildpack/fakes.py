@@ -222,7 +222,7 @@ class FakeController:
             async with fake.changed:
                 text = line.decode().rstrip("\n")
                 number = len(fake.lines)
-                fake.lines.append(LogLine(job_id=fake.job.id, sequence=number, at=0, stream=1, text=text))
+                fake.lines.append(LogLine(job_id=fake.job.id, sequence=number, timestamp=0, stream=1, text=text))
                 fake.changed.notify_all()
         status = await fake.process.wait()
         state: JobState = "down" if status == 0 else "crashed"

@@ -110,7 +110,7 @@ class FakeHost:
     def emit(self, kind: str, job: Job) -> None:
         self.jobs[job.spec.id] = job
         self.history.append((job.spec.id, job.spec.labels.get("release", ""), kind))
-        event = msgspec.convert({"sequence": next(self._sequence), "kind": kind, "at": clock.now_s()}, JobEvent)
+        event = msgspec.convert({"sequence": next(self._sequence), "kind": kind, "timestamp": clock.now_s()}, JobEvent)
         for queue in self._queues:
             queue.put_nowait(msgspec.structs.replace(event, job=job))
 
@@ -118,7 +118,7 @@ class FakeHost:
         lines = self.lines.setdefault(job_id, [])
         labels = self.jobs[job_id].spec.labels
         lines.append(
-            LogLine(job_id=job_id, sequence=len(lines) + 1, at=clock.now_s(), stream=1, text=text, labels=labels)
+            LogLine(job_id=job_id, sequence=len(lines) + 1, timestamp=clock.now_s(), stream=1, text=text, labels=labels)
         )
 
     def up_jobs(self) -> list[Job]:
@@ -356,7 +356,7 @@ class FakeHost:
     async def log(self, request: RequestContext) -> Response:
         limit = request.query_int("lines", 1000)
         lines = [line for job in self._matching(request) for line in self.lines.get(job.spec.id, [])]
-        lines = sorted(lines, key=lambda line: line.at)[len(lines) - min(limit, len(lines)) :]
+        lines = sorted(lines, key=lambda line: line.timestamp)[len(lines) - min(limit, len(lines)) :]
         return await send_events(
             request, self._follow(request, lines) if request.query_flag("follow") else _iterate(lines)
         )
@@ -381,8 +381,8 @@ class FakeHost:
         self._queues.add(queue)
         try:
             for job in list(self.jobs.values()):
-                yield JobEvent(sequence=0, kind="snapshot", at=clock.now_s(), job=job)
-            yield JobEvent(sequence=0, kind="current", at=clock.now_s())
+                yield JobEvent(sequence=0, kind="snapshot", timestamp=clock.now_s(), job=job)
+            yield JobEvent(sequence=0, kind="current", timestamp=clock.now_s())
             while True:
                 yield await queue.get()
         finally:
@@ -400,7 +400,7 @@ class FakeHost:
             host_id=self.id,
             version="0",
             host_ip="127.0.0.1",
-            outside_ip="127.0.0.1",
+            external_ip="127.0.0.1",
             subnet="",
             bridge="",
             nat_backend="",

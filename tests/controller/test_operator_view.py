@@ -81,7 +81,7 @@ async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_ret
 def test_log_lines_are_ordered_by_skew_corrected_time() -> None:
     def lines(job_id: str, *times: float) -> list[LogLine]:
         return [
-            LogLine(job_id=job_id, sequence=n, at=time_s, stream=1, text=f"{job_id}{n}")
+            LogLine(job_id=job_id, sequence=n, timestamp=time_s, stream=1, text=f"{job_id}{n}")
             for n, time_s in enumerate(times)
         ]
 

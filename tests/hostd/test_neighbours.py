@@ -47,7 +47,7 @@ def test_service_responds_next_to_hostile_jobs_and_each_limit_is_logged(node: La
     wait_until("the disk filler has exited", lambda: ended_job(node, "filler"), TIMEOUT_S)
     wait_until("the file opener has exited", lambda: ended_job(node, "opener"), TIMEOUT_S)
     assert node.job("hog").end_reason == "oom"
-    assert is_logged(node, "hog", "for the memory limit of 256 MiB", "0")
+    assert is_logged(node, "hog", "for exceeding the memory limit of 256 MiB", "0")
     assert node.job("filler").end_reason == "disk-full"
     # hostd cannot observe a failed open, so only the exit status and the program's own message show it.
     assert (node.job("opener").end_reason, node.job("opener").exit_status) == ("exited", 1)

@@ -91,8 +91,8 @@ async def cluster_outputs(bootstrapper: Bootstrapper) -> dict[str, str]:
     return {
         "domain": (await bootstrapper.stored_output("cluster"))["domain"],
         "host_ip": status.host_ip,
-        "outside_ip": status.outside_ip,
-        "git_address": f"{status.outside_ip}:{GIT_PORT}",
+        "external_ip": status.external_ip,
+        "git_address": f"{status.external_ip}:{GIT_PORT}",
         "bucket": (await bootstrapper.get_or_create(BUCKET_OUTPUT, lambda: {"access": ""}))["access"],
     }
 

@@ -1,6 +1,6 @@
 """Admit new nodes to the cluster, each with a single-use token.
 
-A token is a key in the store with a lease, so it expires by itself and survives a restart of hostd. The join server
+A token is a key in the store with a lease, so it expires automatically and survives a restart of hostd. The join server
 listens only while this node has issued a token that is still valid. It uses HTTPS without client certificates. The new
 machine verifies the server's key with the pin that `hostd token` prints, and authenticates with the token. It then
 downloads the installer, the program and its libraries, and finally receives the cluster's CA and the roster.
@@ -64,7 +64,7 @@ def _hash(secret: str) -> str:
 
 
 def _token_of(request: HTTPConnection) -> str:
-    """Return the token, which is the password of HTTP Basic authentication: URLs end up in logs and messages."""
+    """Return the token. It is sent as the HTTP Basic password, because URLs end up in logs and messages."""
     return password_of(request.headers.get("authorization", "")) or ""
 
 
@@ -103,8 +103,10 @@ class JoinServer:
                 await self._is_listening.wait()
         except TimeoutError:
             port = self._config.join_port
-            raise Unavailable(f"hostd cannot listen on join_port {port}", hint="its log has the reason") from None
-        url = f"https://{self._config.outside_ip}:{self._config.join_port}/join"
+            raise Unavailable(
+                f"hostd cannot listen on join_port {port}", hint="see hostd's log for the reason"
+            ) from None
+        url = f"https://{self._config.external_ip}:{self._config.join_port}/join"
         return JoinToken(url=url, secret=token, expires_at=clock.now_s() + valid_s)
 
     async def run(self) -> None:
@@ -165,12 +167,12 @@ class JoinServer:
 
     async def _read_token(self, request: HTTPConnection) -> tuple[_TokenRecord, KeyValue]:
         """Return a request's token and its key in the store. Raises `Unauthorized`."""
-        hint = "`hostd token` on a node creates another"
+        hint = "run `hostd token` on a node to create a new token"
         item = await self._store.get(_key(_token_of(request)))
         record = msgspec.json.decode(item.value, type=_TokenRecord) if item else None
         if item is None or record is None or record.issuer_uuid != self._uuid:
             raise Unauthorized("the token is unknown or has expired", hint=hint)
-        if record.node and rosters.standing(
+        if record.node and rosters.membership_status(
             await self._cluster.records.roster(), record.node.id, record.node.uuid
         ) not in (
             "member",
@@ -180,7 +182,7 @@ class JoinServer:
         return record, item
 
     async def _installer(self, request: RequestContext) -> Response:
-        url = f"https://{self._config.outside_ip}:{self._config.join_port}/join"
+        url = f"https://{self._config.external_ip}:{self._config.join_port}/join"
         text = _INSTALLER.read_text().replace("@URL@", url).replace("@HOST@", self._config.host_id)
         text = text.replace("@TOKEN@", _token_of(request.raw))
         authority = (self._config.tls_dir / "ca.pem").read_text().strip()
@@ -205,10 +207,10 @@ class JoinServer:
         node = await self._use_token(request)
 
         def add_node(roster: Roster) -> Roster:
-            standing = rosters.standing(roster, node.id, node.uuid)
-            if standing not in ("member", "unknown"):
-                raise Conflict(f"{node.id} was {standing} while it joined", hint="`hostd token` creates another token")
-            return roster if standing == "member" else rosters.with_node(roster, node)
+            membership = rosters.membership_status(roster, node.id, node.uuid)
+            if membership not in ("member", "unknown"):
+                raise Conflict(f"{node.id} was {membership} while it joined", hint="run `hostd token` for a new token")
+            return roster if membership == "member" else rosters.with_node(roster, node)
 
         roster = await self._cluster.records.update(add_node)
         log.info("%s at %s is joining the cluster", node.id, node.address)
@@ -228,36 +230,36 @@ class JoinServer:
 
     async def _use_token(self, request: RequestContext) -> Node:
         """Bind the token to its first caller, and return that machine's record. Raises `Unauthorized`, `Conflict`."""
-        applicant: JoinRequest = request.body
+        join_request: JoinRequest = request.body
         record, item = await self._read_token(request.raw)
         if record.node is not None:
-            if not secrets.compare_digest(record.secret_hash, _hash(applicant.secret)):
-                raise Conflict(f"the token was used by {record.node.id}", hint="`hostd token` creates another")
+            if not secrets.compare_digest(record.secret_hash, _hash(join_request.secret)):
+                raise Conflict(f"the token was used by {record.node.id}", hint="run `hostd token` for a new token")
             return record.node
         roster = await self._cluster.records.roster()
-        node = self._make_node(applicant, request.transport.get_extra_info("peername")[0], roster)
-        value = msgspec.json.encode(_TokenRecord(self._uuid, node, _hash(applicant.secret)))
+        node = self._build_node(join_request, request.transport.get_extra_info("peername")[0], roster)
+        value = msgspec.json.encode(_TokenRecord(self._uuid, node, _hash(join_request.secret)))
         lease = await self._store.lease_grant(_REPEAT_WINDOW_S)
         try:
             await self._store.replace(item.key, value, mod_revision=item.mod_revision, lease=lease)
         except TransactionFailed:
-            raise Conflict("another machine is using this token", hint="`hostd token` creates another") from None
+            raise Conflict("another machine is using this token", hint="run `hostd token` for a new one") from None
         return node
 
-    def _make_node(self, applicant: JoinRequest, peer_address: str, roster: Roster) -> Node:
+    def _build_node(self, join_request: JoinRequest, peer_address: str, roster: Roster) -> Node:
         """Return the record of a new node whose request came from `peer_address`. Raises `Invalid` or `Conflict`."""
         try:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=applicant.certificate)
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=join_request.certificate)
         except ssl.SSLError:
             raise Invalid("cannot parse the new node's certificate") from None
-        for known in (*roster.nodes.values(), *roster.cluster.removed):
-            if known.uuid == applicant.uuid or known.certificate == applicant.certificate:
-                raise Conflict(f"the ID or key of {known.id} cannot be used again", hint="join with a new token")
+        for known_node in (*roster.nodes.values(), *roster.cluster.removed):
+            if known_node.uuid == join_request.uuid or known_node.certificate == join_request.certificate:
+                raise Conflict(f"the ID or key of {known_node.id} cannot be used again", hint="join with a new token")
         node = Node(
-            id=self._free_name(applicant, roster),
-            uuid=applicant.uuid,
-            certificate=applicant.certificate,
-            address=applicant.address,
+            id=self._unused_name(join_request, roster),
+            uuid=join_request.uuid,
+            certificate=join_request.certificate,
+            address=join_request.address,
             joined_at=clock.now_s(),
         )
         if not (interface := stored_mesh_address(self._config.state_dir)):
@@ -265,29 +267,29 @@ class JoinServer:
         return msgspec.structs.replace(
             node,
             address=mesh.free_address(interface.network, roster.nodes),
-            mesh_key=applicant.mesh_key,
+            mesh_key=join_request.mesh_key,
             endpoint=mesh.endpoint(
-                f"{applicant.address}:{applicant.mesh_port}", f"{peer_address}:{applicant.mesh_port}"
+                f"{join_request.address}:{join_request.mesh_port}", f"{peer_address}:{join_request.mesh_port}"
             ),
         )
 
-    def _free_name(self, applicant: JoinRequest, roster: Roster) -> str:
+    def _unused_name(self, join_request: JoinRequest, roster: Roster) -> str:
         """Return the new node's host name, with a number appended if it is taken. Raises `Conflict`."""
         for node in roster.nodes.values():
-            if node.uuid == applicant.previous_uuid:
+            if node.uuid == join_request.previous_uuid:
                 raise Conflict(
                     f"the cluster still lists this machine as {node.id}",
-                    hint=f"run `hostd remove {node.id}` on one of its nodes, then this line again",
+                    hint=f"run `hostd remove {node.id}` on one of its nodes, then run the join command again",
                 )
-            if node.address == applicant.address:
+            if node.address == join_request.address:
                 raise Conflict(
                     f"{node.id} already has the address {node.address}",
-                    hint=f"run `hostd remove {node.id}` if that machine is gone, or set host_ip on the new one",
+                    hint=f"run `hostd remove {node.id}` if that machine is lost, or set host_ip on the new one",
                 )
-        number, name = 1, applicant.host_id
+        number, name = 1, join_request.host_id
         while name in roster.nodes:
             number += 1
-            name = f"{applicant.host_id[:28]}{number}"
+            name = f"{join_request.host_id[:28]}{number}"
         return name
 
     async def _add_member(self, node: Node) -> None:

@@ -2,7 +2,7 @@
 # Join this machine to the cluster that @HOST@ belongs to.
 # If it fails, it can be run again while the token is valid.
 set -eu
-[ "$(id -u)" = 0 ] || { echo "joining needs root: end the line with | sudo sh" >&2; exit 77; }
+[ "$(id -u)" = 0 ] || { echo "joining requires root: pipe this script to sudo sh" >&2; exit 77; }
 prefix=${HOSTD_PREFIX:-/opt/hostd}
 # Every user can read a process's arguments, so the token is passed in the environment and through pipes only.
 export JOIN_URL=@URL@ JOIN_CA=$prefix/cluster.pem JOIN_TOKEN=@TOKEN@

@@ -1,7 +1,7 @@
 """Keep this node's roster current, and retire the node when it is no longer a member.
 
 The store is the authority on membership. While the store cannot be read, a peer's roster with a higher revision
-stands in for it. Each node is the authority on its own address, and the record with the highest serial wins.
+is used instead. Each node is the authority on its own address, and the record with the highest serial wins.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from hostd.config import Config
 from hostd.node import identity
 from hostd.node.cluster import mesh, roster_exchange
 from hostd.node.cluster import roster as rosters
-from hostd.types import ROSTER, Node, Roster, Standing
+from hostd.types import ROSTER, MembershipStatus, Node, Roster
 
 log = logging.getLogger(__name__)
 
@@ -34,12 +34,12 @@ CHECK_INTERVAL_S = 2.0
 _STORE_TIMEOUT_S = 2.0
 _RETRY_DELAY_S = 0.25
 _GREETINGS_MAX = 8
-"""How many peers are greeted at a time; more would only matter in a large cluster whose etcd is down."""
+"""The maximum number of peers greeted per round. More would help only a large cluster whose etcd is down."""
 _HOST_INSTANCES = "/discoverd/instances/hostd/"
 
 
 class NodeMembership:
-    """The roster as this node knows it. `on_change` is called with the members by name whenever they change."""
+    """The local copy of the roster. `on_change` is called with the members by name whenever they change."""
 
     def __init__(self, config: Config, on_change: Callable[[dict[str, Node]], Awaitable[None]]) -> None:
         address = f"unix://{config.discovery_socket}"
@@ -49,19 +49,19 @@ class NodeMembership:
         self._services = Services(address, timeout_s=_STORE_TIMEOUT_S)
         self._discovery = HttpClient(address, timeout_s=_STORE_TIMEOUT_S)
         self._records = NodeRecords(self._store)
-        self._adopting = asyncio.Lock()
+        self._roster_lock = asyncio.Lock()
         self._is_stale = asyncio.Event()
         self._has_peers = asyncio.Event()
-        self._greeted: set[str] = set()
-        self._saved = Roster()
+        self._greeted_uuids: set[str] = set()
+        self._saved_roster = Roster()
         self.uuid = identity.node_uuid(config)
         self.roster = Roster()
 
     async def open(self) -> None:
         """Start from the roster on disk, repairing its files if necessary."""
         await asyncio.to_thread(rosters.repair, self._config)
-        self._saved = rosters.read(self._config)
-        await self._adopt(lambda _: self._saved)
+        self._saved_roster = rosters.read(self._config)
+        await self._adopt(lambda _: self._saved_roster)
 
     async def close(self) -> None:
         """Close the connections to the store."""
@@ -71,7 +71,7 @@ class NodeMembership:
     async def run(self) -> None:
         """Follow the store and the peers until cancelled. Raises `Unavailable` if the node's key cannot be created."""
         certificate = await identity.ensure_key(self._config)
-        mesh_key = await mesh.own_key(self._config)
+        mesh_key = await mesh.public_key_if_enabled(self._config)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow_store(certificate, mesh_key))
             group.create_task(self._follow_peers())
@@ -80,29 +80,29 @@ class NodeMembership:
                 self._is_stale.set()
 
     async def _adopt(self, change: Callable[[Roster], Roster]) -> None:
-        """Replace the roster with `change(roster)`, keeping newer addresses; apply it and save it."""
-        async with self._adopting:
+        """Replace the roster with `change(roster)`, then apply and save it. Newer addresses are kept."""
+        async with self._roster_lock:
             before = self.roster
             roster = rosters.with_addresses(change(before), before.nodes.values())
-            if (own := roster.nodes.get(self._config.host_id)) and own.uuid == self.uuid:
-                roster = rosters.with_node(roster, rosters.moved(own, self._config.host_ip))
+            if (local_node := roster.nodes.get(self._config.host_id)) and local_node.uuid == self.uuid:
+                roster = rosters.with_node(roster, rosters.with_new_address(local_node, self._config.host_ip))
             self.roster = roster
             if roster.cluster.removed or roster.nodes.keys() - {self._config.host_id}:
                 self._has_peers.set()
             if roster.members != before.members:
                 await self._on_change(roster.members)
-            if (roster.cluster, roster.nodes) != (self._saved.cluster, self._saved.nodes):
+            if (roster.cluster, roster.nodes) != (self._saved_roster.cluster, self._saved_roster.nodes):
                 try:
                     await asyncio.to_thread(rosters.write, self._config, roster)
-                    self._saved = roster
+                    self._saved_roster = roster
                 except OSError as error:  # after a reboot, the peers correct an outdated copy
                     log.warning("cannot save %s: %s", self._config.nodes_file, error.strerror)
 
-    def _retire_if(self, standing: Standing, source: str) -> bool:
-        if standing in ("member", "unknown"):
+    def _retire_if_excluded(self, membership: MembershipStatus, source: str) -> bool:
+        if membership in ("member", "unknown"):
             return False
-        log.error("%s reports that this node was %s: stopping all jobs and the store", source, standing)
-        identity.retire(self._config, standing)
+        log.error("%s reports that this node was %s: stopping all jobs and the store", source, membership)
+        identity.retire(self._config, membership)
         return True
 
     # The store
@@ -132,54 +132,65 @@ class NodeMembership:
 
     async def _sync(self, certificate: str, mesh_key: str) -> None:
         """Read the roster, write this node's record if it is out of date, and adopt the result."""
-        stored = await self._records.roster()
+        stored_roster = await self._records.roster()
         status = await self._status()  # after the read, so that it never describes an earlier store
 
-        def desired(roster: Roster) -> Roster:
-            return self._desired_roster(roster, self._own_record(roster, certificate, mesh_key), status)
+        def desired_roster(roster: Roster) -> Roster:
+            return self._desired_roster(roster, self._local_record(roster, certificate, mesh_key), status)
 
-        if desired(stored) != stored:
-            stored = await self._records.update(desired)
-        if self._retire_if(rosters.standing(stored, self._config.host_id, self.uuid), "the store"):
+        if desired_roster(stored_roster) != stored_roster:
+            stored_roster = await self._records.update(desired_roster)
+        if self._retire_if_excluded(
+            rosters.membership_status(stored_roster, self._config.host_id, self.uuid), "the store"
+        ):
             return
-        if stored.cluster.generation != self.roster.cluster.generation:
-            log.info("cluster %s, generation %s", stored.cluster.id, stored.cluster.generation)
-        await self._adopt(lambda _: stored)
-        for node in stored.nodes.values():
+        if stored_roster.cluster.generation != self.roster.cluster.generation:
+            log.info("cluster %s, generation %s", stored_roster.cluster.id, stored_roster.cluster.generation)
+        await self._adopt(lambda _: stored_roster)
+        for node in stored_roster.nodes.values():
             if node.is_superseded:
                 await self._revoke(node)
 
-    def _own_record(self, stored: Roster, certificate: str, mesh_key: str) -> Node:
+    def _local_record(self, stored_roster: Roster, certificate: str, mesh_key: str) -> Node:
         config = self._config
-        own = rosters.with_addresses(stored, self.roster.nodes.values()).nodes.get(config.host_id)
-        if own is None or own.uuid != self.uuid:
-            own = Node(id=config.host_id, uuid=self.uuid, address=config.host_ip, joined_at=clock.now_s())
-        endpoint = mesh.endpoint(f"{config.outside_ip}:{config.mesh_port}", own.endpoint) if mesh_key else ""
+        local_node = rosters.with_addresses(stored_roster, self.roster.nodes.values()).nodes.get(config.host_id)
+        if local_node is None or local_node.uuid != self.uuid:
+            local_node = Node(id=config.host_id, uuid=self.uuid, address=config.host_ip, joined_at=clock.now_s())
+        endpoint = mesh.endpoint(f"{config.external_ip}:{config.mesh_port}", local_node.endpoint) if mesh_key else ""
         return replace(
-            rosters.moved(own, config.host_ip), certificate=certificate, mesh_key=mesh_key, endpoint=endpoint
+            rosters.with_new_address(local_node, config.host_ip),
+            certificate=certificate,
+            mesh_key=mesh_key,
+            endpoint=endpoint,
         )
 
-    def _desired_roster(self, stored: Roster, own: Node, status: StoreStatus) -> Roster:
-        """Return what the store's roster should be, as far as this node decides it."""
-        if not stored.cluster.id:  # a new cluster, or every member lost its store
-            known = self.roster.cluster
-            cluster = replace(next_generation(known), id=known.id or identity.new_id(), store_id=status.store_id)
-            return rosters.with_node(replace(stored, cluster=cluster, nodes=self.roster.nodes | stored.nodes), own)
-        if self._is_new_store(status, stored):
-            cluster = replace(next_generation(stored.cluster), store_id=status.store_id)
-            return rosters.forced(stored, own, [member.id for member in status.members], cluster)
-        standing = rosters.standing(stored, own.id, own.uuid)
-        if standing == "replaced" and len(stored.nodes) == 1:
+    def _desired_roster(self, stored_roster: Roster, local_node: Node, status: StoreStatus) -> Roster:
+        """Return the stored roster with the changes that this node is responsible for."""
+        if not stored_roster.cluster.id:  # a new cluster, or every member lost its store
+            known_cluster = self.roster.cluster
+            cluster = replace(
+                next_generation(known_cluster), id=known_cluster.id or identity.new_id(), store_id=status.store_id
+            )
+            return rosters.with_node(
+                replace(stored_roster, cluster=cluster, nodes=self.roster.nodes | stored_roster.nodes), local_node
+            )
+        if self._is_new_store(status, stored_roster):
+            cluster = replace(next_generation(stored_roster.cluster), store_id=status.store_id)
+            return rosters.after_forced_recovery(
+                stored_roster, local_node, [member.id for member in status.members], cluster
+            )
+        membership = rosters.membership_status(stored_roster, local_node.id, local_node.uuid)
+        if membership == "replaced" and len(stored_roster.nodes) == 1:
             # The only node of an external etcd was reinstalled. No other node could remove its predecessor.
-            stored = rosters.without(stored, stored.nodes[own.id])
-            return rosters.with_node(replace(stored, cluster=next_generation(stored.cluster)), own)
-        return rosters.with_node(stored, own) if standing in ("member", "unknown") else stored
+            stored_roster = rosters.without_node(stored_roster, stored_roster.nodes[local_node.id])
+            return rosters.with_node(replace(stored_roster, cluster=next_generation(stored_roster.cluster)), local_node)
+        return rosters.with_node(stored_roster, local_node) if membership in ("member", "unknown") else stored_roster
 
     async def remove(self, node: Node) -> None:
         """Record that a node was removed, and deregister its services. Raises `Unavailable`."""
         await self._revoke(node)  # first, so that repeating an interrupted removal still finds the node
-        stored = await self._records.update(lambda roster: rosters.without(roster, node))
-        await self._adopt(lambda _: stored)
+        stored_roster = await self._records.update(lambda roster: rosters.without_node(roster, node))
+        await self._adopt(lambda _: stored_roster)
 
     async def _revoke(self, node: Node) -> None:
         """Revoke the lease of a node's services, and its jobs' access to the store. Raises `Unavailable`."""
@@ -208,34 +219,36 @@ class NodeMembership:
             await asyncio.sleep(CHECK_INTERVAL_S)
             try:
                 await self._store.get(_HOST_INSTANCES + self._config.host_id)  # fails without a quorum
-                up = {instance.id for instance in await self._services.instances("hostd")}
+                up_ids = {instance.id for instance in await self._services.instances("hostd")}
             except ServiceError:
                 await self._greet(self._peers(), has_store=False)
             else:
-                peers = [node for node in self._peers() if node.id not in up or node.uuid not in self._greeted]
+                peers = [
+                    node for node in self._peers() if node.id not in up_ids or node.uuid not in self._greeted_uuids
+                ]
                 await self._greet(peers, has_store=True)
 
     def _peers(self) -> list[Node]:
         return [node for node in self.roster.members.values() if node.uuid != self.uuid and node.certificate]
 
     async def _greet(self, peers: list[Node], *, has_store: bool) -> None:
-        own = self.roster.nodes.get(self._config.host_id)
-        if own is None:
+        local_node = self.roster.nodes.get(self._config.host_id)
+        if local_node is None:
             return
         peers = random.sample(peers, min(len(peers), _GREETINGS_MAX))
-        replies = await asyncio.gather(*(roster_exchange.greet(self._config, own, peer) for peer in peers))
+        replies = await asyncio.gather(*(roster_exchange.greet(self._config, local_node, peer) for peer in peers))
         responses = [(peer, reply) for peer, reply in zip(peers, replies, strict=True) if reply is not None]
         for peer, reply in responses:
-            self._greeted.add(peer.uuid)
+            self._greeted_uuids.add(peer.uuid)
             if reply.roster is not None:
                 await self._merge(reply.roster, has_store=has_store)
         for peer, reply in responses:
             # Checked after merging, because another reply may have shown that this peer was itself removed.
-            if rosters.standing(self.roster, peer.id, peer.uuid) == "member":
-                self._retire_if(reply.standing, f"node {peer.id}")
+            if rosters.membership_status(self.roster, peer.id, peer.uuid) == "member":
+                self._retire_if_excluded(reply.membership_status, f"node {peer.id}")
 
     async def _merge(self, peer_roster: Roster, *, has_store: bool) -> None:
-        def merged(local_roster: Roster) -> Roster:
+        def merge_rosters(local_roster: Roster) -> Roster:
             is_same_store = (peer_roster.cluster.id, peer_roster.cluster.store_id) == (
                 local_roster.cluster.id,
                 local_roster.cluster.store_id,
@@ -245,4 +258,4 @@ class NodeMembership:
                 return peer_roster
             return rosters.with_addresses(local_roster, peer_roster.nodes.values())
 
-        await self._adopt(merged)
+        await self._adopt(merge_rosters)

@@ -105,23 +105,23 @@ def free_address(addresses: IPv4Network, nodes: Mapping[str, Node]) -> str:
     Raises:
         Unavailable: all addresses are in use.
     """
-    free = sorted(set(addresses.hosts()) - {IPv4Address(node.address) for node in nodes.values()})
-    if not free:
+    free_addresses = sorted(set(addresses.hosts()) - {IPv4Address(node.address) for node in nodes.values()})
+    if not free_addresses:
         raise Unavailable(f"the mesh {addresses} has no free address", hint="remove unused nodes with `hostd remove`")
-    return str(secrets.choice(free))
+    return str(secrets.choice(free_addresses))
 
 
-def endpoint(own: str, observed: str) -> str:
-    """Return a node's endpoint as ADDRESS:PORT: its own, unless that is private and the observed one is public."""
-    is_behind_nat = observed and _is_private(own) and not _is_private(observed)
-    return observed if is_behind_nat else own
+def endpoint(configured: str, observed: str) -> str:
+    """Return the observed ADDRESS:PORT if it is public and the configured one is private, else the configured one."""
+    is_behind_nat = observed and _is_private(configured) and not _is_private(observed)
+    return observed if is_behind_nat else configured
 
 
 def _is_private(address: str) -> bool:
     return IPv4Address(address.partition(":")[0]).is_private
 
 
-async def own_key(config: Config) -> str:
+async def public_key_if_enabled(config: Config) -> str:
     """Return this node's public key, or an empty string without a mesh. Raises `Unavailable`."""
     return await public_key(config) if stored_mesh_address(config.state_dir) else ""
 

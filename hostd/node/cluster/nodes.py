@@ -46,7 +46,7 @@ SetMembers = Callable[[set[IPv4Address]], Awaitable[None]]
 
 
 class ClusterView:
-    """Tracks the members, and keeps the firewall, the mesh and the API proxies in step with them."""
+    """Tracks the members, and keeps the firewall, the mesh and the API proxies in sync with them."""
 
     def __init__(self, config: Config, set_members: SetMembers) -> None:
         self._config = config
@@ -88,12 +88,12 @@ class ClusterView:
         await self._services.close()
         await self._store.close()
 
-    def others(self) -> list[str]:
+    def peer_addresses(self) -> list[str]:
         """Return the addresses of the other nodes' APIs, for `HostClient`."""
         return [f"unix://{self._socket(id)}" for id in self._servers]
 
     def is_node(self, transport: asyncio.Transport) -> bool:
-        """Return whether a connection's client is a member; if so, the connection is closed when that changes."""
+        """Return whether a connection's client is a member. If so, track it so that a removal can close it."""
         certificate = tls_identity.peer_certificate(transport) or {}
         node = self.nodes.get(tls_identity.common_name(certificate))
         if node is None or node.uuid != tls_identity.node_uuid_of(certificate):
@@ -103,16 +103,16 @@ class ClusterView:
 
     async def statuses(self) -> list[NodeStatus]:
         """Return the status of every node, sorted by name. Raises `Unavailable` if the store does not respond."""
-        up = {instance.id for instance in await self._services.instances("hostd")}
+        up_ids = {instance.id for instance in await self._services.instances("hostd")}
         async with HttpClient(f"unix://{self._config.discovery_socket}") as client:
             store = await client.request("GET", "/status", into=StoreStatus)
-        votes = {
+        roles = {
             member.id: "leader" if member.is_leader else "voter" if member.is_voter else "learner"
             for member in store.members
         }
         default_role = "external" if store.role == "agent" else ""
         return [
-            NodeStatus(**msgspec.structs.asdict(node), is_up=id in up, raft_role=votes.get(id, default_role))
+            NodeStatus(**msgspec.structs.asdict(node), is_up=id in up_ids, raft_role=roles.get(id, default_role))
             for id, node in sorted(self.membership.roster.nodes.items())
         ]
 
@@ -120,7 +120,7 @@ class ClusterView:
         """Remove a node from the store's members and from the roster. Raises `NotFound` or `Conflict`."""
         node = self.membership.roster.nodes.get(id)
         if node is None:
-            raise NotFound(f"no node {id[:80]!r}", hint="`hostd nodes` lists the nodes")
+            raise NotFound(f"node {id[:80]!r} not found", hint="`hostd nodes` lists the nodes")
         if id == self._config.host_id:
             raise Conflict("a node cannot remove itself", hint=f"run `hostd remove {id}` on another node")
         if not self._config.store:
@@ -136,13 +136,13 @@ class ClusterView:
             group.create_task(close_distrusted_forever(self._context))
             await self.membership.run()
 
-    async def follow_routed(self, set_routed: Callable[[list[int]], Awaitable[None]]) -> None:
-        """Call `set_routed` whenever the TCP ports of this node's router change, until cancelled."""
+    async def follow_route_ports(self, set_ports: Callable[[list[int]], Awaitable[None]]) -> None:
+        """Call `set_ports` whenever the TCP ports of this node's router change, until cancelled."""
         key = ROUTED_PORTS + self._config.host_ip
         async for event in self._store.watch(key):
             if event.key == key:
                 try:
-                    await set_routed(msgspec.json.decode(event.value or b"[]", type=list[int]))
+                    await set_ports(msgspec.json.decode(event.value or b"[]", type=list[int]))
                 except (OSError, ValueError) as error:
                     log.warning("cannot give jobs access to the router's TCP ports: %s", error)
 
@@ -172,17 +172,17 @@ class ClusterView:
         for transport, uuid in list(self._connections.items()):
             if uuid not in uuids and not transport.is_closing():
                 transport.abort()
-        others = {id: node for id, node in nodes.items() if id != self._config.host_id}
+        peers = {id: node for id, node in nodes.items() if id != self._config.host_id}
         for id, (node, server) in list(self._servers.items()):
-            if id not in others or (others[id].uuid, others[id].address) != (node.uuid, node.address):
+            if id not in peers or (peers[id].uuid, peers[id].address) != (node.uuid, node.address):
                 server.close()
                 del self._servers[id]
-        for id in others.keys() - self._servers.keys():
+        for id in peers.keys() - self._servers.keys():
             path = self._socket(id)
             path.unlink(missing_ok=True)
-            server = await asyncio.start_unix_server(self._proxy_to(others[id]), path)
+            server = await asyncio.start_unix_server(self._proxy_to(peers[id]), path)
             path.chmod(0o600)
-            self._servers[id] = others[id], server
+            self._servers[id] = peers[id], server
         for path in self._sockets_dir.iterdir():
             if path.stem not in nodes and path.stem != self._config.host_id:
                 path.unlink()
@@ -199,14 +199,14 @@ class ClusterView:
                 log.debug("node %s at %s: %s", node.id, node.address, str(error) or "timed out")
                 writer.close()
                 return
-            copying = [
+            copy_tasks = [
                 asyncio.ensure_future(_copy(reader, remote_writer)),
                 asyncio.ensure_future(_copy(remote_reader, writer)),
             ]
             try:
-                await asyncio.wait(copying, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(copy_tasks, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                for task in copying:
+                for task in copy_tasks:
                     task.cancel()
                 writer.close()
                 remote_writer.close()
@@ -227,8 +227,10 @@ class ClusterView:
 
     @cached_property
     def _context(self) -> ReloadingContext:
-        own, ca = self._config.member_pem, self._config.tls_dir / "ca.pem"
-        return ReloadingContext(lambda: client_context(str(own), str(own), ca.read_text()), (ca, own))
+        member_pem, ca = self._config.member_pem, self._config.tls_dir / "ca.pem"
+        return ReloadingContext(
+            lambda: client_context(str(member_pem), str(member_pem), ca.read_text()), (ca, member_pem)
+        )
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

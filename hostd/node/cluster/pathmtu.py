@@ -13,30 +13,30 @@ from hostd.types import Condition
 
 SIZES = (576, 800, 1000, 1100, 1200, 1240, 1280, 1320, 1340, 1360, 1380, 1400, 1420, 1450, 1480, 1500, 4000, 9000)
 ROUNDS = 3
-"""A size is given up after it was lost in this many consecutive rounds (MAX_PROBES in RFC 8899)."""
+"""A size counts as too large once it is lost in this many consecutive rounds (MAX_PROBES in RFC 8899)."""
 
 
 class MtuSearch:
-    """The search for one peer."""
+    """The path MTU search for one peer."""
 
     def __init__(self) -> None:
-        self._largest: deque[int] = deque(maxlen=ROUNDS)
+        self._largest_sizes: deque[int] = deque(maxlen=ROUNDS)
 
-    def sizes(self, ceiling: int) -> list[int]:
+    def sizes(self, ceiling_bytes: int) -> list[int]:
         """Return the sizes to probe next: the current one and the next larger, or all of them after a loss."""
-        sizes = [*(size for size in SIZES if size < ceiling), ceiling]
-        if self._largest and self._largest[-1] and self._largest[-1] == max(self._largest):
-            return [size for size in sizes if size >= min(self._largest[-1], ceiling)][:2]
-        return sizes if self._largest else [ceiling]
+        sizes = [*(size for size in SIZES if size < ceiling_bytes), ceiling_bytes]
+        if self._largest_sizes and self._largest_sizes[-1] and self._largest_sizes[-1] == max(self._largest_sizes):
+            return [size for size in sizes if size >= min(self._largest_sizes[-1], ceiling_bytes)][:2]
+        return sizes if self._largest_sizes else [ceiling_bytes]
 
-    def record(self, passed: Collection[int]) -> None:
-        """Record the sizes that arrived in a round. Leave out rounds in which a small probe was lost too."""
-        self._largest.append(max(passed, default=0))
+    def record(self, delivered_sizes: Collection[int]) -> None:
+        """Record the sizes that arrived in a round. Do not call this if the round's small probe was also lost."""
+        self._largest_sizes.append(max(delivered_sizes, default=0))
 
-    def mtu(self, ceiling: int) -> int:
+    def mtu(self, ceiling_bytes: int) -> int:
         """Return the largest size that arrived recently, at most `ceiling`; 0 if it is not known yet."""
-        largest = min(max(self._largest, default=0), ceiling)
-        return largest if largest == ceiling or len(self._largest) == ROUNDS else 0
+        largest_bytes = min(max(self._largest_sizes, default=0), ceiling_bytes)
+        return largest_bytes if largest_bytes == ceiling_bytes or len(self._largest_sizes) == ROUNDS else 0
 
 
 def condition(node: str, mtus: Mapping[str, int], *, is_on_mesh: bool) -> Condition | None:
@@ -44,7 +44,7 @@ def condition(node: str, mtus: Mapping[str, int], *, is_on_mesh: bool) -> Condit
     if not mtus:
         return None
     mtu, peers = min(mtus.values()), ", ".join(sorted(mtus))
-    message = f"Large packets from node {node} to {peers} are dropped, so large transfers hang. {mtu} bytes still pass."
+    message = f"Large packets from node {node} to {peers} are dropped, so large transfers hang. The path MTU is {mtu}."
     if is_on_mesh:
         hint = f"Set `mesh_mtu = {mtu}` in /etc/hostd/hostd.toml on {node}, and restart hostd."
     else:

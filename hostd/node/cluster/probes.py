@@ -55,23 +55,23 @@ _DECODER = msgspec.json.Decoder(_Probe | _Reply)
 
 
 class _Sample(NamedTuple):
-    """The peer's wall clock read `time_s` when our monotonic clock read `at_s`."""
+    """The peer's wall clock read `time_s` when the local monotonic clock read `monotonic_s`."""
 
     time_s: float
-    at_s: float
+    monotonic_s: float
     version: str
 
 
 class _Link:
-    """The socket to one peer. It answers the peer's probes and keeps the latest reply to ours."""
+    """The socket to one peer. It replies to the peer's probes and keeps the peer's latest reply."""
 
     def __init__(self, local: tuple[str, int], address: str, version: str) -> None:
-        """Raises `OSError`: the port is taken, or there is no route to the peer."""
+        """Open the socket. Raises `OSError` if the port is in use or there is no route to the peer."""
         self.address = address
         self.sample: _Sample | None = None
         self.search = pathmtu.MtuSearch()
-        self._padded: dict[int, int] = {}  # the size of each padded probe of this round, by nonce
-        self._passed: set[int] = set()
+        self._padded_sizes: dict[int, int] = {}  # the size of each padded probe of this round, by nonce
+        self._delivered_sizes: set[int] = set()
         self._version = version
         self._nonce, self._sent_at_s = -1, 0.0
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -90,41 +90,41 @@ class _Link:
         self._socket.close()
 
     def route_mtu(self) -> int:
-        """Return the size up to which the kernel sends packets to the peer, in bytes; 0 without a route."""
+        """Return the kernel's MTU for the route to the peer, in bytes, or 0 if there is no route."""
         try:
             return min(self._socket.getsockopt(socket.IPPROTO_IP, _IP_MTU), _PACKET_BYTES_MAX)
         except OSError:
             return 0
 
-    def probe(self, ceiling: int) -> None:
+    def probe(self, ceiling_bytes: int) -> None:
         """Start a round: padded probes of at most `ceiling` bytes, then a small one whose reply ends the round."""
-        is_answering = self.sample is not None and self.sample.at_s >= self._sent_at_s
-        sizes = self.search.sizes(ceiling) if is_answering and ceiling else []
-        self._padded, self._passed = {secrets.randbits(63): size for size in sizes}, set()
-        for nonce, size in self._padded.items():
+        is_responding = self.sample is not None and self.sample.monotonic_s >= self._sent_at_s
+        sizes = self.search.sizes(ceiling_bytes) if is_responding and ceiling_bytes else []
+        self._padded_sizes, self._delivered_sizes = {secrets.randbits(63): size for size in sizes}, set()
+        for nonce, size in self._padded_sizes.items():
             self._send(_Probe(nonce), size)
         self._nonce, self._sent_at_s = secrets.randbits(63), clock.monotonic_s()
         self._send(_Probe(self._nonce))
 
     def _send(self, message: _Probe | _Reply, packet_bytes: int = 0) -> None:
-        with contextlib.suppress(OSError):  # the same as a lost datagram
+        with contextlib.suppress(OSError):  # equivalent to a lost datagram
             self._socket.send(msgspec.json.encode(message).ljust(packet_bytes - _HEADER_BYTES))
 
     def _receive(self) -> None:
         try:
             message = _DECODER.decode(self._socket.recv(_PACKET_BYTES_MAX))
-        except (OSError, ValueError):  # an ICMP error for an earlier probe, or not our protocol
+        except (OSError, ValueError):  # an ICMP error for an earlier probe, or a malformed datagram
             return
         round_trip_s = clock.monotonic_s() - self._sent_at_s
         if isinstance(message, _Probe):
             self._send(_Reply(message.nonce, clock.now_s(), self._version))
-        elif message.nonce in self._padded:
-            self._passed.add(self._padded[message.nonce])
+        elif message.nonce in self._padded_sizes:
+            self._delivered_sizes.add(self._padded_sizes[message.nonce])
         elif message.nonce == self._nonce and round_trip_s <= _REPLY_WAIT_S:
             self.sample = _Sample(message.time_s, self._sent_at_s + round_trip_s / 2, message.version)
-            if self._padded:
-                self.search.record(self._passed)
-                self._padded = {}
+            if self._padded_sizes:
+                self.search.record(self._delivered_sizes)
+                self._padded_sizes = {}
 
 
 class PeerProber:
@@ -150,14 +150,20 @@ class PeerProber:
 
     def clock_offsets_s(self) -> dict[str, float]:
         """Return how far each node's clock is ahead of the local one, within 0.5 s. Omit nodes that do not reply."""
-        # Samples are tied to the monotonic clock, so a step of our own wall clock shows at once.
-        monotonic_s, now = clock.monotonic_s(), clock.now_s()
-        offsets = {name: sample.time_s + (monotonic_s - sample.at_s) - now for name, sample in self._samples().items()}
+        # Samples are tied to the monotonic clock, so a step of the local wall clock is detected immediately.
+        monotonic_s, now_s = clock.monotonic_s(), clock.now_s()
+        offsets = {
+            name: sample.time_s + (monotonic_s - sample.monotonic_s) - now_s for name, sample in self._samples().items()
+        }
         return offsets | {self._name: 0.0}
 
     def _samples(self) -> dict[str, _Sample]:
         oldest_s = clock.monotonic_s() - _SAMPLE_TTL_S
-        return {name: link.sample for name, link in self._links.items() if link.sample and link.sample.at_s > oldest_s}
+        return {
+            name: link.sample
+            for name, link in self._links.items()
+            if link.sample and link.sample.monotonic_s > oldest_s
+        }
 
     async def run(self, conditions: Conditions) -> None:
         """Probe and update the conditions until cancelled."""
@@ -181,24 +187,24 @@ class PeerProber:
         return min(device_mtu(self._mesh_device), _PACKET_BYTES_MAX) if self._mesh_device else link.route_mtu()
 
     async def _apply_mtus(self) -> Condition | None:
-        """Give each route on the mesh its path's MTU, and return a condition for routes that remain too large."""
-        too_large = {}
+        """Set each mesh route to its path MTU, and return a condition for routes that remain too large."""
+        path_mtus = {}
         for name in self._samples():
             link = self._links[name]
-            ceiling = self._ceiling(link)
-            mtu = link.search.mtu(ceiling)
+            ceiling_bytes = self._ceiling(link)
+            mtu = link.search.mtu(ceiling_bytes)
             if mtu in (0, link.route_mtu()):
                 continue
             if self._mesh_device:
                 try:
-                    await mesh.set_route_mtu(self._mesh_device, link.address, mtu if mtu < ceiling else 0)
+                    await mesh.set_route_mtu(self._mesh_device, link.address, mtu if mtu < ceiling_bytes else 0)
                     log.info("the path MTU to node %s is %d bytes", name, mtu)
                     continue
                 except Unavailable as error:
                     log.warning("cannot set the MTU of the route to node %s: %s", name, error.message)
             if mtu < link.route_mtu():
-                too_large[name] = mtu
-        return pathmtu.condition(self._name, too_large, is_on_mesh=bool(self._mesh_device))
+                path_mtus[name] = mtu
+        return pathmtu.condition(self._name, path_mtus, is_on_mesh=bool(self._mesh_device))
 
     def _reconcile_links(self) -> None:
         addresses = {name: node.address for name, node in self._nodes().items() if name != self._name}

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hostd.config import Config
-from hostd.types import ClusterRecord, Node, Roster, Standing
+from hostd.types import ClusterRecord, MembershipStatus, Node, Roster
 from rootfs.files import write_durably
 
 log = logging.getLogger(__name__)
@@ -50,9 +50,9 @@ def write(config: Config, roster: Roster) -> None:
 def repair(config: Config) -> None:
     """Restore a missing or damaged file from the other one. Failures are logged, because `read` needs only one."""
     main, backup = config.nodes_file, config.nodes_backup_file
-    saved, spare = _load(main), _load(backup)
-    if saved == spare:
-        if saved is None and (main.exists() or backup.exists()):
+    main_roster, backup_roster = _load(main), _load(backup)
+    if main_roster == backup_roster:
+        if main_roster is None and (main.exists() or backup.exists()):
             log.error(
                 "%s and its backup are both unusable. If this node does not reconnect to its cluster, run "
                 "`hostd down`, copy that file from another node, and run `hostd up`",
@@ -60,7 +60,7 @@ def repair(config: Config) -> None:
             )
         return
     # If both are valid, the main file wins: a write was interrupted, or the operator replaced the file.
-    source, target = (backup, main) if saved is None else (main, backup)
+    source, target = (backup, main) if main_roster is None else (main, backup)
     try:
         write_durably(target, source.read_bytes())
     except OSError as error:
@@ -70,11 +70,11 @@ def repair(config: Config) -> None:
 
 
 def read_nodes(config: Config) -> dict[str, Node]:
-    """Return the members by name, as they were last seen."""
+    """Return the members in the saved roster, by name."""
     return read(config).members
 
 
-def standing(roster: Roster, name: str, uuid: str) -> Standing:
+def membership_status(roster: Roster, name: str, uuid: str) -> MembershipStatus:
     """Return the membership status of the node with this name and UUID."""
     if any(node.uuid == uuid for node in roster.cluster.removed):
         return "removed"
@@ -91,8 +91,8 @@ def with_node(roster: Roster, node: Node) -> Roster:
     return replace(roster, nodes=roster.nodes | {node.id: node})
 
 
-def without(roster: Roster, node: Node) -> Roster:
-    """Return the roster after a node was removed; unchanged if its name belongs to another node by now."""
+def without_node(roster: Roster, node: Node) -> Roster:
+    """Return the roster with a node marked as removed. It is unchanged if another node now has that name."""
     if node.id not in roster.nodes or roster.nodes[node.id].uuid != node.uuid:
         return roster
     cluster = replace(roster.cluster, removed=(*roster.cluster.removed, node)[-REMOVED_MAX:])
@@ -103,26 +103,32 @@ def without(roster: Roster, node: Node) -> Roster:
 
 def with_addresses(roster: Roster, candidates: Collection[Node]) -> Roster:
     """Return the roster with every address from `candidates` that is newer than its own."""
-    for other in candidates:
-        node = roster.nodes.get(other.id)
-        if node is not None and node.uuid == other.uuid and other.address_serial > node.address_serial:
-            roster = with_node(roster, replace(node, address=other.address, address_serial=other.address_serial))
+    for candidate in candidates:
+        node = roster.nodes.get(candidate.id)
+        if node is not None and node.uuid == candidate.uuid and candidate.address_serial > node.address_serial:
+            roster = with_node(
+                roster, replace(node, address=candidate.address, address_serial=candidate.address_serial)
+            )
     return roster
 
 
-def moved(node: Node, address: str) -> Node:
-    """Return a node's record at `address`. Only the node itself may do this, which keeps its serials in order."""
+def with_new_address(node: Node, address: str) -> Node:
+    """Return a node's record with a new address. Only that node may call this, which keeps its serials in order."""
     return node if node.address == address else replace(node, address=address, address_serial=node.address_serial + 1)
 
 
-def forced(roster: Roster, own: Node, store_members: Collection[str], cluster: ClusterRecord) -> Roster:
+def after_forced_recovery(
+    roster: Roster, local_node: Node, store_members: Collection[str], cluster: ClusterRecord
+) -> Roster:
     """Return the roster of a new generation, `cluster`, in which nodes outside the new store are superseded."""
     nodes = {
         name: node if name in store_members else replace(node, is_superseded=True)
         for name, node in roster.nodes.items()
     }
-    cluster = replace(cluster, removed=tuple(node for node in cluster.removed if node.uuid != own.uuid))
+    cluster = replace(cluster, removed=tuple(node for node in cluster.removed if node.uuid != local_node.uuid))
     roster = replace(roster, cluster=cluster, nodes=nodes)
-    if standing(roster, own.id, own.uuid) == "replaced":  # a snapshot was restored on a new machine with an old name
-        roster = without(roster, nodes[own.id])
-    return with_node(roster, replace(own, is_superseded=False))
+    if (
+        membership_status(roster, local_node.id, local_node.uuid) == "replaced"
+    ):  # a snapshot was restored on a new machine with an old name
+        roster = without_node(roster, nodes[local_node.id])
+    return with_node(roster, replace(local_node, is_superseded=False))

@@ -35,24 +35,24 @@ _LISTEN_RETRY_S = 5.0
 
 
 @lru_cache(maxsize=16)
-def _context(own: Path, trusted: tuple[str, ...], *, is_server: bool) -> ssl.SSLContext:
+def _context(node_pem: Path, trusted_certificates: tuple[str, ...], *, is_server: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # the pinned certificate identifies the peer, wherever it is
+    context.check_hostname = False  # the pinned certificate identifies the peer at any address
     context.verify_mode = ssl.CERT_REQUIRED
     if is_server:
         context.num_tickets = 0
-    context.load_cert_chain(own)
-    for certificate in trusted:
+    context.load_cert_chain(node_pem)
+    for certificate in trusted_certificates:
         with contextlib.suppress(ssl.SSLError):  # one bad record must not lock out the others
             context.load_verify_locations(cadata=certificate)
     return context
 
 
-async def greet(config: Config, own: Node, peer: Node) -> GreetingReply | None:
+async def greet(config: Config, local_node: Node, peer: Node) -> GreetingReply | None:
     """Send this node's address to a peer and return its reply; `None` if that node does not respond."""
     tls = _context(config.node_pem, (peer.certificate,), is_server=False)
-    greeting = Greeting(address=own.address, address_serial=own.address_serial)
+    greeting = Greeting(address=local_node.address, address_serial=local_node.address_serial)
     # A mesh drops a removed node, which then reaches its peers only at their external addresses.
     for address in filter(None, (peer.address, peer.endpoint.partition(":")[0])):
         try:
@@ -63,28 +63,35 @@ async def greet(config: Config, own: Node, peer: Node) -> GreetingReply | None:
     return None
 
 
-def _known(roster: Roster) -> list[Node]:
+def _known_nodes(roster: Roster) -> list[Node]:
     return [node for node in (*roster.nodes.values(), *roster.cluster.removed) if node.certificate]
 
 
-async def serve(config: Config, current: Callable[[], Roster], on_greeting: Callable[[Node], Awaitable[None]]) -> None:
-    """Answer greetings until cancelled. `on_greeting` gets a member's record with the address that it announced."""
+async def serve(
+    config: Config, get_roster: Callable[[], Roster], on_greeting: Callable[[Node], Awaitable[None]]
+) -> None:
+    """Serve greetings until cancelled. `on_greeting` gets a member's record with the address that it announced."""
 
     def context() -> ssl.SSLContext:
-        return _context(config.node_pem, tuple(node.certificate for node in _known(current())), is_server=True)
+        return _context(config.node_pem, tuple(node.certificate for node in _known_nodes(get_roster())), is_server=True)
 
     async def handle_greeting(request: RequestContext) -> GreetingReply:
         peer_certificate = request.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
         node = next(
-            (node for node in _known(current()) if ssl.PEM_cert_to_DER_cert(node.certificate) == peer_certificate), None
+            (
+                node
+                for node in _known_nodes(get_roster())
+                if ssl.PEM_cert_to_DER_cert(node.certificate) == peer_certificate
+            ),
+            None,
         )
         if node is None:
             raise Unauthorized("this certificate does not belong to a node of this cluster")
-        standing = rosters.standing(current(), node.id, node.uuid)
-        if standing != "member":
-            return GreetingReply(standing=standing)
+        membership = rosters.membership_status(get_roster(), node.id, node.uuid)
+        if membership != "member":
+            return GreetingReply(membership_status=membership)
         await on_greeting(replace(node, address=request.body.address, address_serial=request.body.address_serial))
-        return GreetingReply(standing=standing, roster=current())
+        return GreetingReply(membership_status=membership, roster=get_roster())
 
     endpoints = [
         Endpoint("POST", "/greet", handle_greeting, "Announce the caller's address", GreetingReply, request=Greeting)

@@ -19,11 +19,16 @@ def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.setenv("FLYNN_APP", "example")
     controller.lines = [
         LogLine(
-            job_id="job1", sequence=0, at=1700000000.5, stream=1, text="Listening on 55000", labels={"type": "web"}
+            job_id="job1",
+            sequence=0,
+            timestamp=1700000000.5,
+            stream=1,
+            text="Listening on 55000",
+            labels={"type": "web"},
         ),
-        LogLine(job_id="job1", sequence=1, at=1700000001, stream=2, text="a warning", labels={"type": "web"}),
-        LogLine(job_id="job2", sequence=0, at=1700000002, stream=1, text="done", labels={"type": ""}),
-        LogLine(job_id="job1", sequence=2, at=1700000003, stream=0, text="stopped", labels={"type": "web"}),
+        LogLine(job_id="job1", sequence=1, timestamp=1700000001, stream=2, text="a warning", labels={"type": "web"}),
+        LogLine(job_id="job2", sequence=0, timestamp=1700000002, stream=1, text="done", labels={"type": ""}),
+        LogLine(job_id="job1", sequence=2, timestamp=1700000003, stream=0, text="stopped", labels={"type": "web"}),
     ]
     return "example"
 
@@ -96,7 +101,7 @@ def test_control_sequences_are_escaped_only_on_a_terminal(
     flynn: FlynnRunner, controller: FakeController, app: str
 ) -> None:
     text = "\x1b]0;title\x07\x1b[31mred\x1b[0m"
-    controller.lines = [LogLine(job_id="job1", sequence=0, at=1, stream=1, text=text, labels={"type": "web"})]
+    controller.lines = [LogLine(job_id="job1", sequence=0, timestamp=1, stream=1, text=text, labels={"type": "web"})]
     command = [sys.executable, "-m", "controller.cli.main", "log", "-r"]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     assert subprocess.run(command, env=environment, capture_output=True, check=True).stdout == f"{text}\n".encode()

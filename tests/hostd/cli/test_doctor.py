@@ -41,10 +41,10 @@ def kinds(report: ClusterReport) -> list[tuple[str, str]]:
 
 
 def test_healthy_cluster_has_no_findings() -> None:
-    healthy = cluster(a=store(), b=store(), c=store())
-    assert diagnose(healthy) == []
-    assert fault_tolerance(healthy) == "3 of 3 voting nodes are working: 1 more may fail."
-    assert [row.id for row in node_rows(healthy) if row.is_controller_leader] == ["b"]
+    report = cluster(a=store(), b=store(), c=store())
+    assert diagnose(report) == []
+    assert fault_tolerance(report) == "3 of 3 voting nodes are working: 1 more may fail."
+    assert [row.id for row in node_rows(report) if row.is_controller_leader] == ["b"]
 
 
 @pytest.mark.parametrize(
@@ -56,12 +56,12 @@ def test_healthy_cluster_has_no_findings() -> None:
         (cluster(a=None, b=store("bc"), c=store("bc")), ("store", "a")),
     ],
 )
-def test_failed_node_is_named_and_no_more_may_fail(report: ClusterReport, finding: tuple[str, str]) -> None:
+def test_failed_node_is_reported_and_leaves_no_fault_tolerance(report: ClusterReport, finding: tuple[str, str]) -> None:
     assert kinds(report) == [finding]
     assert fault_tolerance(report) == "2 of 3 voting nodes are working: no more may fail."
 
 
-def test_clock_that_breaks_tls_is_named_and_the_node_is_not_called_down() -> None:
+def test_clock_that_breaks_tls_is_reported_and_the_node_is_not_reported_as_down() -> None:
     report = cluster({"a": 0, "b": 0, "c": -100 * 86400}, a=store("ab"), b=store("ab"))
     assert kinds(report) == [("clock", "c"), ("node-unreachable", "c")]
 
@@ -81,14 +81,14 @@ def test_published_problems_and_a_missing_leader_are_findings() -> None:
     assert [(finding.kind, finding.app) for finding in found] == [("leader", "controller"), ("app-failing", "shop")]
 
 
-def test_superseded_and_removed_nodes_are_not_called_down() -> None:
+def test_superseded_and_removed_nodes_are_not_reported_as_down() -> None:
     report = cluster(a=store("ab"), b=store("ab"))
     report = replace(report, nodes=(*report.nodes[:2], replace(report.nodes[2], is_superseded=True)))
     assert kinds(report) == [("node-superseded", "c")]
     assert node_rows(report)[2].state == "superseded"
-    alone = cluster(a=None)
-    removed = replace(alone.own, conditions=(Condition("removed", "a was removed", node="a"),))
-    assert kinds(replace(alone, reports={"a": removed})) == [("removed", "a")]
+    single_report = cluster(a=None)
+    removed_report = replace(single_report.local_report, conditions=(Condition("removed", "a was removed", node="a"),))
+    assert kinds(replace(single_report, reports={"a": removed_report})) == [("removed", "a")]
 
 
 def test_node_that_lost_its_list_of_nodes_does_not_claim_that_all_respond() -> None:

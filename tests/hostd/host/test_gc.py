@@ -76,10 +76,10 @@ class GcHarness:
         ]
         self.files.images.set_image(name, image_layers, StoredImageConfig())
 
-    def age(self, *layers: LayerRef, by_s: float = 1e6) -> None:
+    def age(self, *layers: LayerRef, age_s: float = 1e6) -> None:
         for layer in layers:
             path = self.files.layers.path_of(layer.digest)
-            os.utime(path.with_name(path.name + ".ready"), times=(clock.now_s() - by_s,) * 2)
+            os.utime(path.with_name(path.name + ".ready"), times=(clock.now_s() - age_s,) * 2)
 
     def add_running_job(self, job_id: str, *layers: LayerRef) -> None:
         record = make_record(job_id)
@@ -105,11 +105,11 @@ async def test_old_unused_layers_are_removed(harness: GcHarness, monkeypatch: py
     harness.add_running_job("job", in_use)
     await harness.files.apply(JobSpec(id="launching", layers=(starting,), args=("x",)), hostname="x")
     harness.age(old, stored, in_use, starting)
-    planned = await harness.collector.gc(is_dry_run=True)
+    dry_run_objects = await harness.collector.gc(is_dry_run=True)
     assert set(harness.files.layers.digests()) == {item.digest for item in (old, young, stored, in_use, starting)}
     removed = await harness.collector.gc()
     assert [(item.kind, item.name) for item in removed if item.kind == "layers"] == [("layers", old.digest)]
-    assert [item.name for item in planned] == [item.name for item in removed]
+    assert [item.name for item in dry_run_objects] == [item.name for item in removed]
     assert removed[0].size_bytes >= 64 * 1024
     assert set(harness.files.layers.digests()) == {item.digest for item in (young, stored, in_use, starting)}
     assert not harness.files.images.blob(old.digest).exists()
@@ -131,8 +131,8 @@ async def test_disk_pressure_removes_least_recently_used_images_until_below_low_
     layers = {name: await harness.add_layer(name, kib=1024) for name in ("base", "oldest", "older", "newest", "used")}
     for name, layer in layers.items():
         harness.add_image(name, layer)
-    for by_s, name in enumerate(("newest", "older", "oldest", "used", "base"), 1):
-        harness.age(layers[name], by_s=by_s * 1e5)
+    for age_s, name in enumerate(("newest", "older", "oldest", "used", "base"), 1):
+        harness.age(layers[name], age_s=age_s * 1e5)
     harness.add_running_job("job", layers["used"])
     monkeypatch.setattr(gc, "excess_bytes", lambda *_: 3 << 20)  # an image takes 2 MiB: blob and layer
     removed = await harness.collector.run_once()
@@ -183,8 +183,8 @@ def test_tree_bytes_handles_trees_deeper_than_path_max(tmp_path: Path) -> None:
 
 def test_tree_bytes_counts_hard_links_once_and_missing_paths_as_zero(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"x" * 100_000)
-    alone = tree_bytes(tmp_path)
+    single_link_bytes = tree_bytes(tmp_path)
     os.link(tmp_path / "a", tmp_path / "b")
-    assert tree_bytes(tmp_path) == alone
+    assert tree_bytes(tmp_path) == single_link_bytes
     assert tree_bytes(tmp_path / "none") == 0
     assert excess_bytes(tmp_path, 100) == 0

@@ -79,7 +79,7 @@ def test_metrics_are_well_formed_and_values_are_escaped() -> None:
     for duration_s in (0.004, 0.02, 99.0):
         counters.launch_seconds.observe(duration_s)
     counters.ended.labels('a "quoted"\n\\ reason').inc(2)
-    stats = Stats(at=1.0, node=NODE, jobs=(job("a", 1.25, log_bytes=7), job("b", 2.5)))
+    stats = Stats(timestamp=1.0, node=NODE, jobs=(job("a", 1.25, log_bytes=7), job("b", 2.5)))
     samples = parse_metrics(metrics.render(stats, counters).decode())
     assert samples['hostd_job_cpu_seconds_total{job_id="a"}'] == 1.25
     assert samples['hostd_job_log_bytes_total{job_id="a"}'] == 7
@@ -124,15 +124,15 @@ def test_sizes_fit_a_column() -> None:
 
 
 def test_top_sorts_by_cpu_and_fits_the_terminal() -> None:
-    before = Stats(at=10.0, node=NODE, jobs=(job("lazy", 1.0), job("busy", 1.0)))
+    before = Stats(timestamp=10.0, node=NODE, jobs=(job("lazy", 1.0), job("busy", 1.0)))
     node = msgspec.structs.replace(NODE, cpu_s=12.0)
-    now = Stats(at=12.0, node=node, jobs=(job("lazy", 1.0), job("new", 5.0), job("busy", 2.0)))
-    assert cpu_percentages(before, now) == {"lazy": 0.0, "busy": 50.0, "new": 0.0, "": 100.0}
-    lines = render_top(before, now, 200, 50)
+    after = Stats(timestamp=12.0, node=node, jobs=(job("lazy", 1.0), job("new", 5.0), job("busy", 2.0)))
+    assert cpu_percentages(before, after) == {"lazy": 0.0, "busy": 50.0, "new": 0.0, "": 100.0}
+    lines = render_top(before, after, 200, 50)
     assert [line.split()[0] for line in lines[3:]] == ["JOB", "busy", "lazy", "new"]
-    small = render_top(before, now, 20, 5)
-    assert len(small) == 5
-    assert all(len(line) <= 20 for line in small)
+    small_screen = render_top(before, after, 20, 5)
+    assert len(small_screen) == 5
+    assert all(len(line) <= 20 for line in small_screen)
 
 
 # On a real node
@@ -144,7 +144,7 @@ def node() -> Iterator[LabNode]:
         yield running_node
 
 
-WORK = (
+BUSY_SCRIPT = (
     "import os, sys, time\n"
     "x = bytearray(32 << 20)\n"
     "print('x' * 1000, flush=True)\n"
@@ -159,19 +159,19 @@ WORK = (
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_busy_job_is_measured(node: LabNode) -> None:
     spec = node.web("worker")
-    node.start(msgspec.structs.replace(spec, args=("/usr/bin/python3", "-c", WORK)))
+    node.start(msgspec.structs.replace(spec, args=("/usr/bin/python3", "-c", BUSY_SCRIPT)))
     wait_until("the job is running", lambda: node.job("worker").status == "running", 120)
-    started = node.wait_up("worker")
-    address = f"http://{started.host_ip}:{started.ports[0]}/"
+    running_job = node.wait_up("worker")
+    address = f"http://{running_job.host_ip}:{running_job.ports[0]}/"
     for _ in range(3):
         node.curl(address)
 
-    def measured() -> JobStats | None:
+    def stats_with_activity() -> JobStats | None:
         stats = node.client().request("GET", "/stats", into=Stats)
         found = next(job for job in stats.jobs if job.id == "worker")
         return found if found.usage.cpu_s > 0.3 and found.network_sent_bytes > 600 else None
 
-    job_stats = wait_until("the stats show the job's CPU time and traffic", measured)
+    job_stats = wait_until("the stats show the job's CPU time and traffic", stats_with_activity)
     assert 32 * MIB < job_stats.usage.memory_bytes < job_stats.memory_limit_bytes
     assert job_stats.usage.pids >= 2
     assert job_stats.log_bytes >= 1000
@@ -209,7 +209,7 @@ def test_stats_and_top_print_tables(node: LabNode) -> None:
         assert follower.stdout is not None
         samples = [msgspec.json.decode(follower.stdout.readline(), type=Stats) for _ in range(2)]
         follower.terminate()
-    assert samples[0].at < samples[1].at
+    assert samples[0].timestamp < samples[1].timestamp
     node.stop("sleeper")
 
 
@@ -217,11 +217,11 @@ def test_stats_and_top_print_tables(node: LabNode) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_replacement_spawner_is_measured(node: LabNode) -> None:
     file = node.run_dir / "spawner.pid"
-    old = int(file.read_text())
-    os.kill(old, signal.SIGKILL)
-    wait_until("a new spawner has started", lambda: file.read_text().strip() not in ("", str(old)), 60)
+    old_pid = int(file.read_text())
+    os.kill(old_pid, signal.SIGKILL)
+    wait_until("a new spawner has started", lambda: file.read_text().strip() not in ("", str(old_pid)), 60)
 
-    def measured() -> bool:
+    def has_spawner_memory() -> bool:
         return node.client().request("GET", "/stats", into=Stats).node.spawner_memory_bytes > MIB
 
-    wait_until("the stats show the new spawner's memory", measured)
+    wait_until("the stats show the new spawner's memory", has_spawner_memory)

@@ -18,13 +18,13 @@ def listener() -> socket.socket:
 
 
 def test_only_established_connections_to_the_port_count() -> None:
-    with listener() as server, listener() as other:
+    with listener() as server, listener() as other_server:
         port = server.getsockname()[1]
         assert drain.count_connections(os.getpid(), [port]) == 0
-        with socket.create_connection(("127.0.0.1", port)), socket.create_connection(other.getsockname()):
-            accepted, _ = server.accept()
+        with socket.create_connection(("127.0.0.1", port)), socket.create_connection(other_server.getsockname()):
+            connection, _ = server.accept()
             assert drain.count_connections(os.getpid(), [port]) == 1
-            accepted.close()
+            connection.close()
 
 
 def test_exited_process_has_no_connections() -> None:
@@ -41,10 +41,10 @@ def test_only_the_socket_owner_counts_as_listening() -> None:
 
 
 def test_listen_addresses_use_standard_notation() -> None:
-    with listener() as server, socket.create_server(("::1", 0), family=socket.AF_INET6) as other:
+    with listener() as server, socket.create_server(("::1", 0), family=socket.AF_INET6) as other_server:
         addresses = drain.listen_addresses(os.getpid())
         assert f"127.0.0.1:{server.getsockname()[1]}" in addresses
-        assert f"[::1]:{other.getsockname()[1]}" in addresses
+        assert f"[::1]:{other_server.getsockname()[1]}" in addresses
 
 
 @pytest.mark.timing
@@ -58,20 +58,20 @@ async def test_drain_returns_when_the_last_connection_closes() -> None:
     with listener() as server:
         port = server.getsockname()[1]
         client = socket.create_connection(("127.0.0.1", port))
-        accepted, _ = server.accept()
+        connection, _ = server.accept()
         async with asyncio.timeout(10 * SLOWNESS), asyncio.TaskGroup() as group:
-            draining = group.create_task(drain.drain(os.getpid(), [port], 8.0))
+            drain_task = group.create_task(drain.drain(os.getpid(), [port], 8.0))
             await asyncio.sleep(drain.MIN_DRAIN_S + 0.2)
-            assert not draining.done()
+            assert not drain_task.done()
             client.close()
-            accepted.close()
-        assert draining.result() == 0
+            connection.close()
+        assert drain_task.result() == 0
 
 
 async def test_drain_times_out_and_returns_the_open_connection_count() -> None:
     with listener() as server:
         port = server.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)):
-            accepted, _ = server.accept()
+            connection, _ = server.accept()
             assert await drain.drain(os.getpid(), [port], 0.4) == 1
-            accepted.close()
+            connection.close()

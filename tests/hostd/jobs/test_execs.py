@@ -78,17 +78,15 @@ def test_exec_runs_in_the_job_and_returns_its_exit_status(node: LabNode) -> None
 def test_exec_inherits_environment_user_and_limits_unless_overridden(node: LabNode) -> None:
     script = 'echo "$JOB_VAR $EXTRA $(id -u):$(id -g) $(pwd) $(ulimit -n)"'
     assert run(node, "host", "--", "/bin/sh", "-c", script)[1] == "yes  0:0 / 10000\n"
-    overridden = run(
-        node, "-e", "EXTRA=more", "-u", "1000:1001", "--cwd", "/tmp", "host", "--", "/bin/sh", "-c", script
-    )
-    assert overridden[1] == "yes more 1000:1001 /tmp 10000\n"
+    result = run(node, "-e", "EXTRA=more", "-u", "1000:1001", "--cwd", "/tmp", "host", "--", "/bin/sh", "-c", script)
+    assert result[1] == "yes more 1000:1001 /tmp 10000\n"
 
 
 def test_exec_runs_in_the_job_sandbox(node: LabNode) -> None:
     script = "grep -E 'CapBnd|NoNewPrivs|Seccomp:' /proc/self/status; cat /proc/self/uid_map; ls /proc/self/ns -l"
-    inside = run(node, "host", "--", "/bin/sh", "-c", script)[1]
-    assert "NoNewPrivs:\t1" in inside
-    assert "Seccomp:\t2" in inside
+    output = run(node, "host", "--", "/bin/sh", "-c", script)[1]
+    assert "NoNewPrivs:\t1" in output
+    assert "Seccomp:\t2" in output
     assert run(node, "host", "--", "/bin/sh", "-c", "mount -t tmpfs none /mnt")[0] != 0
 
 
@@ -187,8 +185,8 @@ def test_detached_process_runs_until_hostd_restarts(node: LabNode) -> None:
 
 
 def test_concurrent_execs(node: LabNode) -> None:
-    started = [popen(node, "host", "--", "/bin/sh", "-c", f"exit {number}") for number in range(8)]
-    assert [process.wait(60) for process in started] == list(range(8))
+    clients = [popen(node, "host", "--", "/bin/sh", "-c", f"exit {number}") for number in range(8)]
+    assert [process.wait(60) for process in clients] == list(range(8))
 
 
 def is_idle(pid: int) -> bool:
@@ -255,38 +253,38 @@ class TerminalSession:
     """A `hostd` command running on a pseudo-terminal."""
 
     def __init__(self, node: LabNode, *args: str) -> None:
-        self.main, sub = pty.openpty()
-        termios.tcsetwinsize(self.main, (33, 111))
-        self.sub = sub
-        self.before = termios.tcgetattr(sub)
+        self.master_fd, slave_fd = pty.openpty()
+        termios.tcsetwinsize(self.master_fd, (33, 111))
+        self.slave_fd = slave_fd
+        self.initial_attributes = termios.tcgetattr(slave_fd)
         self.process = subprocess.Popen(
             node.inside("setsid", "-c", "-w", sys.executable, "-m", "hostd.cli", *args),
             env=node.environment() | {"TERM": "vt100"},
-            stdin=sub,
-            stdout=sub,
-            stderr=sub,
+            stdin=slave_fd,
+            stdout=slave_fd,
+            stderr=slave_fd,
         )
         self.text = b""
 
     def type(self, data: bytes) -> None:
-        os.write(self.main, data)
+        os.write(self.master_fd, data)
 
-    def expect(self, expected: bytes, deadline_s: float = 20.0 * SLOWNESS) -> None:
-        end = time.monotonic() + deadline_s
+    def expect(self, expected: bytes, timeout_s: float = 20.0 * SLOWNESS) -> None:
+        deadline_s = time.monotonic() + timeout_s
         while expected not in self.text:
-            assert time.monotonic() < end, self.text
-            if select.select([self.main], [], [], 0.2)[0]:
-                self.text += os.read(self.main, 65536)
+            assert time.monotonic() < deadline_s, self.text
+            if select.select([self.master_fd], [], [], 0.2)[0]:
+                self.text += os.read(self.master_fd, 65536)
 
     def is_restored(self) -> bool:
-        return termios.tcgetattr(self.sub) == self.before
+        return termios.tcgetattr(self.slave_fd) == self.initial_attributes
 
     def close(self) -> None:
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()
-        os.close(self.main)
-        os.close(self.sub)
+        os.close(self.master_fd)
+        os.close(self.slave_fd)
 
 
 @contextlib.contextmanager
@@ -318,8 +316,8 @@ def test_last_of_many_resizes_applies(node: LabNode) -> None:
     ) as terminal:
         terminal.expect(b"ready")
         for count in range(300):
-            termios.tcsetwinsize(terminal.main, (20 + count % 50, 60 + count % 90))
-        termios.tcsetwinsize(terminal.main, (44, 155))
+            termios.tcsetwinsize(terminal.master_fd, (20 + count % 50, 60 + count % 90))
+        termios.tcsetwinsize(terminal.master_fd, (44, 155))
         terminal.type(b"\n")
         terminal.expect(b"44 155")
         assert terminal.process.wait(20) == 0

@@ -18,7 +18,7 @@ from hostd.types import HealthCheck
 from tests.support.waiting import SLOWNESS, async_wait_until
 from tests.support.web import serving
 
-QUICK = HealthCheck(interval_s=0.1, timeout_s=0.5, start_timeout_s=0.2)
+FAST_CHECK = HealthCheck(interval_s=0.1, timeout_s=0.5, start_timeout_s=0.2)
 
 
 class FakeRegistry(Registry):
@@ -26,7 +26,7 @@ class FakeRegistry(Registry):
 
     def __init__(self) -> None:
         self.registered: set[str] = set()
-        self.others: tuple[Instance, ...] = ()
+        self.service_instances: tuple[Instance, ...] = ()
 
     def register_nowait(self, instance: Instance) -> None:
         self.registered.add(instance.id)
@@ -38,7 +38,7 @@ class FakeRegistry(Registry):
         self.registered.discard(instance_id)
 
     async def instances(self, service: str) -> tuple[Instance, ...]:
-        return self.others
+        return self.service_instances
 
 
 @asynccontextmanager
@@ -46,8 +46,8 @@ async def server(port: int = 0, status: Callable[[], int] = lambda: 200) -> Asyn
     async def handle(request: Request) -> Response:
         return Response(status_code=status() if request.url.path == "/health" else 404)
 
-    async with serving(handle, port) as bound:
-        yield bound
+    async with serving(handle, port) as bound_port:
+        yield bound_port
 
 
 @pytest.mark.parametrize(("status", "is_healthy"), [(200, True), (204, True), (302, True), (404, False), (500, False)])
@@ -60,8 +60,8 @@ async def test_http_check_requires_a_status_below_400(status: int, is_healthy: b
 
 async def test_closed_port_fails_with_a_reason() -> None:
     async with server() as port:
-        assert await probe("127.0.0.1", port, QUICK) == ""
-    assert await probe("127.0.0.1", port, QUICK) != ""
+        assert await probe("127.0.0.1", port, FAST_CHECK) == ""
+    assert await probe("127.0.0.1", port, FAST_CHECK) != ""
 
 
 async def test_unresponsive_server_fails_after_the_timeout() -> None:
@@ -100,7 +100,7 @@ HTTP2_SETTINGS = bytes.fromhex("000000040000000000")
         (None, "no response in 0.2 s"),
     ],
 )
-async def test_answer_check_requires_a_response_in_any_protocol(response: bytes | None, problem: str) -> None:
+async def test_http_any_check_requires_a_response_in_any_protocol(response: bytes | None, problem: str) -> None:
     async with raw_server(response) as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="http-any", start_timeout_s=0.2)) == problem
 
@@ -113,11 +113,11 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
     registry, outcomes = FakeRegistry(), asyncio.Queue[str]()
     async with (
         raw_server(b"HTTP/1.1 500 Error\r\n\r\n") as port,
-        raw_server(f"HTTP/1.1 {peer_status}\r\n\r\n".encode()) as other,
+        raw_server(f"HTTP/1.1 {peer_status}\r\n\r\n".encode()) as peer_port,
     ):
         new = Instance(id="new", service="s", host="127.0.0.1", port=port)
-        old = Instance(id="old", service="s", host="127.0.0.1", port=other)
-        registry.others = (new, old) if peer_status else (new,)
+        old = Instance(id="old", service="s", host="127.0.0.1", port=peer_port)
+        registry.service_instances = (new, old) if peer_status else (new,)
         checker = HealthChecker(
             host="127.0.0.1",
             port=port,
@@ -128,10 +128,10 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
             on_timeout=outcomes.put_nowait,
         )
         async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
-            checking = group.create_task(checker.run())
+            checker_task = group.create_task(checker.run())
             assert await outcomes.get() == ("up" if is_accepted else "start-timeout")
             assert registry.registered == ({"new"} if is_accepted else set())
-            checking.cancel()
+            checker_task.cancel()
 
 
 @pytest.mark.timing
@@ -159,13 +159,13 @@ async def test_busy_job_stays_up_after_its_first_response() -> None:
         on_change=lambda is_up, _: changes.put_nowait(is_up),
     )
     async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
-        checking = group.create_task(checker.run())
+        checker_task = group.create_task(checker.run())
         assert await changes.get()
         is_busy, before = True, connections
         await async_wait_until("five more probes have connected", lambda: connections >= before + 5)
         assert changes.empty()
         assert registry.registered == {"h-1"}
-        checking.cancel()
+        checker_task.cancel()
     tcp_server.close()
 
 
@@ -185,9 +185,9 @@ async def test_down_timeout_is_reported() -> None:
         on_timeout=timeouts.put_nowait,
     )
     async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
-        checking = group.create_task(checker.run())
+        checker_task = group.create_task(checker.run())
         assert await timeouts.get() == "down-timeout"
-        checking.cancel()
+        checker_task.cancel()
 
 
 @pytest.mark.timing
@@ -199,13 +199,13 @@ async def test_port_is_registered_and_deregistered_as_its_health_changes() -> No
     checker = HealthChecker(
         host="127.0.0.1",
         port=port,
-        check=QUICK,
+        check=FAST_CHECK,
         instance=Instance(id="h-1", service="s", host="127.0.0.1", port=port),
         registry=registry,
         on_change=lambda is_up, reason: changes.put_nowait((is_up, reason)),
     )
     async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
-        checking = group.create_task(checker.run())
+        checker_task = group.create_task(checker.run())
         is_up, reason = await changes.get()
         assert not is_up
         assert "not up after 0.2 s" in reason
@@ -217,7 +217,7 @@ async def test_port_is_registered_and_deregistered_as_its_health_changes() -> No
             assert not is_up
             assert reason
             assert registry.registered == set()
-        checking.cancel()
+        checker_task.cancel()
 
 
 async def test_port_without_a_check_is_registered_immediately() -> None:

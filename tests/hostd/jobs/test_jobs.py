@@ -20,11 +20,13 @@ ALWAYS = "always"
 
 
 def ended_record(
-    job_id: str, at: float, *, uptime_s: float = 1.0, restart: str = "never", **record: object
+    job_id: str, ended_at: float, *, uptime_s: float = 1.0, restart: str = "never", **record: object
 ) -> JobRecord:
     base = make_record(job_id)
     spec = msgspec.structs.replace(base.job.spec, restart=restart)
-    job = msgspec.structs.replace(base.job, spec=spec, status="crashed", started_at=at - uptime_s, ended_at=at)
+    job = msgspec.structs.replace(
+        base.job, spec=spec, status="crashed", started_at=ended_at - uptime_s, ended_at=ended_at
+    )
     return msgspec.structs.replace(base, job=job, **record)
 
 
@@ -48,8 +50,8 @@ def test_restart_count_resets_after_long_uptime(uptime_s: float, expected: int) 
 
 def test_job_that_never_ran_counts_as_a_quick_restart() -> None:
     record = make_record("a")
-    failed = msgspec.structs.replace(record.job, status="failed", ended_at=1e9)
-    assert restarts_after(msgspec.structs.replace(record, job=failed, restarts=1)) == 2
+    failed_job = msgspec.structs.replace(record.job, status="failed", ended_at=1e9)
+    assert restarts_after(msgspec.structs.replace(record, job=failed_job, restarts=1)) == 2
 
 
 @pytest.mark.parametrize(
@@ -82,15 +84,15 @@ def test_only_old_ended_jobs_beyond_the_keep_count_expire() -> None:
     now = 1e9
     old = [ended_record(f"old-{n}", now - 5000 - n) for n in range(5)]
     fresh = [ended_record(f"fresh-{n}", now - n) for n in range(5)]
-    needed = ended_record("needed", now - 9000, restart=ALWAYS)
-    records = [*old, *fresh, needed, make_record("active")]
+    awaiting_restart = ended_record("needed", now - 9000, restart=ALWAYS)
+    records = [*old, *fresh, awaiting_restart, make_record("active")]
     assert expired_job_ids(records, now=now, keep_count=7, keep_s=3600) == ["old-2", "old-3", "old-4"]
     assert expired_job_ids(records, now=now, keep_count=0, keep_s=3600) == [f"old-{n}" for n in range(5)]
     assert expired_job_ids(records, now=now, keep_count=100, keep_s=0) == []
 
 
-@pytest.mark.parametrize(("stdout_fd", "lost"), [(-1, True), (10_000, False)])
-async def test_lost_output_is_logged_if_a_job_ends_during_adoption(stdout_fd: int, lost: bool) -> None:
+@pytest.mark.parametrize(("stdout_fd", "is_lost"), [(-1, True), (10_000, False)])
+async def test_lost_output_is_logged_if_a_job_ends_during_adoption(stdout_fd: int, is_lost: bool) -> None:
     record = msgspec.structs.replace(
         make_record("a"), network=NetworkState(netns_name="n", ip="100.100.0.9", host_ports=())
     )
@@ -108,4 +110,4 @@ async def test_lost_output_is_logged_if_a_job_ends_during_adoption(stdout_fd: in
     )
     unused: Any = None
     await JobManager(context, unused, unused).adopt_orphans(())
-    assert [("is lost" in text) for text in messages] == [True] * lost
+    assert [("is lost" in text) for text in messages] == [True] * is_lost

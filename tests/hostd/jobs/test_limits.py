@@ -15,8 +15,8 @@ from vagrant.lab.node import LabNode, up_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
-HOG = "exec python3 -c \"x = bytearray(512 << 20); print('not reached')\""
-BOMB = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
+MEMORY_HOG = "exec python3 -c \"x = bytearray(512 << 20); print('not reached')\""
+FORK_BOMB = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +31,7 @@ def node() -> Iterator[LabNode]:
         ("fine", "exit 0", "exited", 0),
         ("fails", "exit 3", "exited", 3),
         ("signaled", "kill -9 $$", "signaled", 137),
-        ("hog", HOG, "oom", 137),
+        ("hog", MEMORY_HOG, "oom", 137),
     ],
 )
 def test_end_reason_and_exit_status_are_recorded(
@@ -42,7 +42,7 @@ def test_end_reason_and_exit_status_are_recorded(
     assert (job.end_reason, job.exit_status) == (reason, exit_status)
     if reason == "oom":
         assert "hostd: the job was killed because it ran out of memory" in node.log(job_id)
-        assert "hostd: 1 process was killed for the memory limit of 256 MiB" in node.log(job_id)
+        assert "hostd: 1 process was killed for exceeding the memory limit of 256 MiB" in node.log(job_id)
 
 
 def test_end_reasons_of_stopped_and_failed_jobs(node: LabNode) -> None:
@@ -54,7 +54,7 @@ def test_end_reasons_of_stopped_and_failed_jobs(node: LabNode) -> None:
 
 
 def test_oom_kill_of_a_child_is_logged_and_the_job_keeps_running(node: LabNode) -> None:
-    script = f"sleep 0.5; ({HOG}); echo continued; sleep 600"
+    script = f"sleep 0.5; ({MEMORY_HOG}); echo continued; sleep 600"
     node.start(node.spec("parent", "/bin/sh", "-c", script, image="system"))
     wait_until("the job has continued", lambda: "continued" in node.log("parent"))
     wait_until("the kill is logged", lambda: any("memory limit of 256 MiB" in line for line in node.log("parent")))
@@ -64,7 +64,7 @@ def test_oom_kill_of_a_child_is_logged_and_the_job_keeps_running(node: LabNode) 
 
 def test_pids_limit_is_logged_while_a_fork_bomb_runs(node: LabNode) -> None:
     resources = Resources(memory_bytes=256 * MIB, pids_max=50)
-    script = "import time\ntime.sleep(1)\n" + BOMB  # so that the first poll does not see it
+    script = "import time\ntime.sleep(1)\n" + FORK_BOMB  # so that the first poll does not see it
     node.start(node.spec("bomb", "/usr/bin/python3", "-c", script, image="system", resources=resources))
     wait_until("the limit is logged", lambda: any("pids limit of 50 reached" in line for line in node.log("bomb")), 60)
     assert node.job("bomb").status == "running"
@@ -80,20 +80,20 @@ def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: LabNode) -> N
         files = [Path(procs).with_name(name) for procs in cgroups.procs(job_id)]
         return next(file for file in files if file.exists())
 
-    def idle() -> list[str]:
+    def idle_flags() -> list[str]:
         return [file(job_id, "cpu.idle").read_text().strip() for job_id in ("service", "build")]
 
     for job_id in ("service", "build"):
         resources = Resources(memory_bytes=256 * MIB, is_batch=job_id == "build")
         node.start(node.spec(job_id, "/bin/sh", "-c", "while :; do sleep 0.1; echo on; done", resources=resources))
     wait_until("both jobs are running", lambda: node.log("service") and node.log("build"))
-    assert idle() == ["0", "1"]
+    assert idle_flags() == ["0", "1"]
     node.kill_daemon()
     file("service", "cgroup.freeze").write_text("1")
     node.up()
-    wait_until("only the batch job is idle", lambda: idle() == ["0", "1"])
-    printed = len(node.log("service"))
-    wait_until("the frozen job has resumed", lambda: len(node.log("service")) > printed)
+    wait_until("only the batch job is idle", lambda: idle_flags() == ["0", "1"])
+    line_count = len(node.log("service"))
+    wait_until("the frozen job has resumed", lambda: len(node.log("service")) > line_count)
     for job_id in ("service", "build"):
         assert node.stop(job_id).end_reason == "stopped"
 
@@ -103,9 +103,9 @@ def test_io_limit_throttles_writes(node: LabNode) -> None:
         "import mmap, os, time\n"
         "fd = os.open('/file', os.O_RDWR | os.O_CREAT | os.O_DIRECT)\n"
         "page = mmap.mmap(-1, 1 << 20)\n"
-        "began = time.monotonic()\n"
+        "started_s = time.monotonic()\n"
         "for _ in range(8): os.write(fd, page)\n"
-        "print(time.monotonic() - began)\n"
+        "print(time.monotonic() - started_s)\n"
     )
     resources = Resources(memory_bytes=256 * MIB, io_write_bytes_per_s=4 * MIB)
     node.start(node.spec("writer", "/usr/bin/python3", "-c", script, image="system", resources=resources))

@@ -33,7 +33,7 @@ def make_job(job_id: str, **labels: str) -> Job:
     return msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, labels=labels))
 
 
-async def take(events: AsyncIterator[JobEvent], count: int) -> list[JobEvent]:
+async def next_events(events: AsyncIterator[JobEvent], count: int) -> list[JobEvent]:
     async with asyncio.timeout(5 * SLOWNESS):
         return [await anext(events) for _ in range(count)]
 
@@ -41,43 +41,46 @@ async def take(events: AsyncIterator[JobEvent], count: int) -> list[JobEvent]:
 async def test_watch_yields_snapshot_then_current_then_changes(records: JobRecords) -> None:
     await records.add(make_job("a"))
     events = records.watch({})
-    first = await take(events, 2)
-    assert [(event.kind, event.job and event.job.spec.id) for event in first] == [("snapshot", "a"), ("current", None)]
+    initial_events = await next_events(events, 2)
+    assert [(event.kind, event.job and event.job.spec.id) for event in initial_events] == [
+        ("snapshot", "a"),
+        ("current", None),
+    ]
     await records.change("a", "started", status="running")
     await records.add(make_job("b"))
     await records.remove(["a"])
-    later = await take(events, 3)
-    assert [(event.kind, event.job and event.job.spec.id) for event in later] == [
+    later_events = await next_events(events, 3)
+    assert [(event.kind, event.job and event.job.spec.id) for event in later_events] == [
         ("started", "a"),
         ("created", "b"),
         ("removed", "a"),
     ]
-    assert [event.sequence for event in later] == [first[-1].sequence + n for n in (1, 2, 3)]
+    assert [event.sequence for event in later_events] == [initial_events[-1].sequence + n for n in (1, 2, 3)]
 
 
-async def test_watch_sees_only_jobs_with_its_labels(records: JobRecords) -> None:
+async def test_watch_yields_only_jobs_with_its_labels(records: JobRecords) -> None:
     await records.add(make_job("a", app="x"))
     await records.add(make_job("b", app="y"))
     events = records.watch({"app": "y"})
-    assert [event.job and event.job.spec.id for event in await take(events, 2)] == ["b", None]
+    assert [event.job and event.job.spec.id for event in await next_events(events, 2)] == ["b", None]
     await records.change("a", "ended", status="done")
     await records.change("b", "ended", status="done")
-    assert [event.job and event.job.spec.id for event in await take(events, 1)] == ["b"]
+    assert [event.job and event.job.spec.id for event in await next_events(events, 1)] == ["b"]
 
 
 async def test_event_sequence_continues_after_a_restart(tmp_path: Path) -> None:
-    before = JobStore(tmp_path / "hostd.db")
-    await before.open()
-    records = JobRecords(before)
+    old_store = JobStore(tmp_path / "hostd.db")
+    await old_store.open()
+    records = JobRecords(old_store)
     await records.add(make_job("a"))
     await records.change("a", "started", status="running")
-    await before.close()
+    await old_store.close()
     store = JobStore(tmp_path / "hostd.db")
     await store.open()
-    later = JobRecords(store)
-    await later.load()
-    assert later.get("a").job.status == "running"
-    (current,) = [event for event in await take(later.watch({}), 2) if event.kind == "current"]
+    reloaded_records = JobRecords(store)
+    await reloaded_records.load()
+    assert reloaded_records.get("a").job.status == "running"
+    (current,) = [event for event in await next_events(reloaded_records.watch({}), 2) if event.kind == "current"]
     assert current.sequence == 2
     await store.close()
 
@@ -85,12 +88,12 @@ async def test_event_sequence_continues_after_a_restart(tmp_path: Path) -> None:
 async def test_event_is_published_even_if_the_caller_is_cancelled(records: JobRecords) -> None:
     await records.add(make_job("a"))
     events = records.watch({})
-    await take(events, 2)
+    await next_events(events, 2)
     async with asyncio.TaskGroup() as group:
         task = group.create_task(records.change("a", "ended", status="done"))
         await asyncio.sleep(0)
         task.cancel()
-    assert [event.kind for event in await take(events, 1)] == ["ended"]
+    assert [event.kind for event in await next_events(events, 1)] == ["ended"]
 
 
 async def test_successor_is_linked_to_its_predecessor(records: JobRecords) -> None:
@@ -109,12 +112,12 @@ async def test_only_successors_are_counted_as_restarts(records: JobRecords) -> N
     counters = JobCounters()
     sample = counters.registry.get_sample_value
     async with asyncio.TaskGroup() as group:
-        counting = group.create_task(counters.follow(records))
+        counter_task = group.create_task(counters.follow(records))
         await asyncio.sleep(0)  # let it subscribe
         first = await records.add(make_job("a"))
         await records.add(make_job("a-2"), predecessor=first)
         await records.add(make_job("b"))
         await records.change("b", "ended", status="done")
         await async_wait_until("the end is counted", lambda: sample("hostd_jobs_ended_total", {"reason": "unknown"}))
-        counting.cancel()
+        counter_task.cancel()
     assert sample("hostd_restarts_total") == 1

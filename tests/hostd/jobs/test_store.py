@@ -26,11 +26,11 @@ def make_record(job_id: str, number: int = 1) -> JobRecord:
     return JobRecord(job=Job(spec=spec, host_id="h", status="pending"), number=number)
 
 
-async def reopened(store: JobStore) -> JobStore:
+async def reopen(store: JobStore) -> JobStore:
     await store.close()
-    later = JobStore(store.path)
-    await later.open()
-    return later
+    new_store = JobStore(store.path)
+    await new_store.open()
+    return new_store
 
 
 async def test_records_and_metadata_survive_reopening(tmp_path: Path) -> None:
@@ -42,11 +42,11 @@ async def test_records_and_metadata_survive_reopening(tmp_path: Path) -> None:
         JobRecord(job=make_record("a").job, number=2, network=state, root="b", is_stop_requested=True),
     ]
     await store.save(records, {"sequence": "7"})
-    later = await reopened(store)
-    assert await later.records() == records
-    assert await later.get_metadata("sequence") == "7"
-    assert await later.get_metadata("nothing", "default") == "default"
-    await later.close()
+    new_store = await reopen(store)
+    assert await new_store.records() == records
+    assert await new_store.get_metadata("sequence") == "7"
+    assert await new_store.get_metadata("nothing", "default") == "default"
+    await new_store.close()
 
 
 async def test_save_replaces_and_removes_records(tmp_path: Path) -> None:
@@ -54,9 +54,9 @@ async def test_save_replaces_and_removes_records(tmp_path: Path) -> None:
     await store.open()
     await store.save([make_record("a"), make_record("b", 2)])
     await store.save([JobRecord(job=make_record("a").job, number=1, successor="c")], removed=["b"])
-    later = await reopened(store)
-    assert [(record.job.spec.id, record.successor) for record in await later.records()] == [("a", "c")]
-    await later.close()
+    new_store = await reopen(store)
+    assert [(record.job.spec.id, record.successor) for record in await new_store.records()] == [("a", "c")]
+    await new_store.close()
 
 
 async def test_undecodable_record_is_skipped(tmp_path: Path) -> None:
@@ -67,10 +67,10 @@ async def test_undecodable_record_is_skipped(tmp_path: Path) -> None:
     with sqlite3.connect(store.path) as database:
         database.execute("INSERT INTO jobs VALUES ('odd', 2, x'c0')")
     database.close()
-    later = JobStore(store.path)
-    await later.open()
-    assert [record.job.spec.id for record in await later.records()] == ["good"]
-    await later.close()
+    new_store = JobStore(store.path)
+    await new_store.open()
+    assert [record.job.spec.id for record in await new_store.records()] == ["good"]
+    await new_store.close()
 
 
 @pytest.mark.parametrize("damage", ["truncated", "zeroed", "zeroed after the schema"])
@@ -80,15 +80,19 @@ async def test_corrupt_file_is_set_aside(tmp_path: Path, damage: str, caplog: py
     await store.open()
     await store.save(metadata={"lease": "7"})
     await store.close()
-    good = path.read_bytes()
-    bad = good[:6000] if damage == "truncated" else good[: 0 if damage == "zeroed" else 4096].ljust(len(good), b"\0")
-    path.write_bytes(bad)
+    original_bytes = path.read_bytes()
+    corrupt_bytes = (
+        original_bytes[:6000]
+        if damage == "truncated"
+        else original_bytes[: 0 if damage == "zeroed" else 4096].ljust(len(original_bytes), b"\0")
+    )
+    path.write_bytes(corrupt_bytes)
     store = JobStore(path)
     await store.open()
     assert (await store.records(), await store.get_metadata("lease")) == ([], "")
     await store.save(metadata={"lease": "8"})
     await store.close()
-    assert (tmp_path / "hostd.db.damaged").read_bytes() == bad
+    assert (tmp_path / "hostd.db.damaged").read_bytes() == corrupt_bytes
     assert "is corrupt" in caplog.text
 
 
@@ -120,9 +124,9 @@ async def _check_reject_and_defer(small_disk: Path) -> None:
     await store.open()
     await store.save([make_record("old"), make_record("gone", 2)])
     ballast = fill(small_disk)
-    many = [make_record(f"new-{number}", number) for number in range(3, 2000)]
+    new_records = [make_record(f"new-{number}", number) for number in range(3, 2000)]
     with pytest.raises(HostFull, match="disk"):
-        await store.save(many)
+        await store.save(new_records)
     await store.save(
         [JobRecord(job=make_record("old").job, number=1, successor="next")], removed=["gone"], may_defer=True
     )
@@ -130,10 +134,10 @@ async def _check_reject_and_defer(small_disk: Path) -> None:
     ballast.unlink()
     await async_wait_until("the deferred write is done", lambda: store.get_metadata("lease"))
     assert await store.get_metadata("lease") == "7"
-    later = await reopened(store)
-    assert (await later.records())[0].successor == "next"
-    assert "gone" not in {record.job.spec.id for record in await later.records()}
-    await later.close()
+    new_store = await reopen(store)
+    assert (await new_store.records())[0].successor == "next"
+    assert "gone" not in {record.job.spec.id for record in await new_store.records()}
+    await new_store.close()
 
 
 @pytest.mark.needs_root
@@ -148,11 +152,11 @@ async def _open_and_read(small_disk: Path) -> None:
     await store.save([make_record("old")])
     await store.close()
     fill(small_disk)
-    later = JobStore(store.path)
-    await later.open()
-    assert [record.job.spec.id for record in await later.records()] == ["old"]
-    await later.save([JobRecord(job=make_record("old").job, number=1, successor="next")], may_defer=True)
-    await later.close()
+    new_store = JobStore(store.path)
+    await new_store.open()
+    assert [record.job.spec.id for record in await new_store.records()] == ["old"]
+    await new_store.save([JobRecord(job=make_record("old").job, number=1, successor="next")], may_defer=True)
+    await new_store.close()
 
 
 async def test_saves_during_a_write_are_batched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,10 +171,10 @@ async def test_saves_during_a_write_are_batched(tmp_path: Path, monkeypatch: pyt
 
     monkeypatch.setattr(store, "_write", blocking_write)
     first = store.save([make_record("a")])
-    later = [store.save([make_record(name, 2)]) for name in ("b", "c", "b")]
+    later_saves = [store.save([make_record(name, 2)]) for name in ("b", "c", "b")]
     removal = store.save(removed=["c"])
     unblocked.set()
-    await asyncio.gather(first, *later, removal)
+    await asyncio.gather(first, *later_saves, removal)
     assert writes in ([["a"], ["b", "c"]], [["a", "b", "c"]])
     assert {record.job.spec.id for record in await store.records()} == {"a", "b"}
     monkeypatch.undo()
@@ -191,10 +195,10 @@ async def test_failing_save_does_not_fail_the_rest_of_its_batch(
 
     monkeypatch.setattr(store, "_write", failing_write)
     saves = [store.save([make_record(name)]) for name in ("a", "bad", "b")]
-    done = await asyncio.gather(*saves, return_exceptions=True)
-    assert done[0] is None
-    assert done[2] is None
-    assert isinstance(done[1], Unavailable)
+    results = await asyncio.gather(*saves, return_exceptions=True)
+    assert results[0] is None
+    assert results[2] is None
+    assert isinstance(results[1], Unavailable)
     assert {record.job.spec.id for record in await store.records()} == {"a", "b"}
     monkeypatch.undo()
     await store.close()
@@ -210,7 +214,7 @@ async def test_wal_is_preallocated(tmp_path: Path) -> None:
         await store.save([make_record(f"j{number}", number)], {"sequence": str(number)})
     assert log.stat().st_size == size
     await store.close()
-    again = JobStore(tmp_path / "hostd.db")
-    await again.open()
-    assert len(await again.records()) == 40
-    await again.close()
+    new_store = JobStore(tmp_path / "hostd.db")
+    await new_store.open()
+    assert len(await new_store.records()) == 40
+    await new_store.close()

@@ -90,11 +90,11 @@ def test_killing_hostd_during_heavy_output_loses_and_repeats_no_lines() -> None:
 
 
 def disk_bytes(directory: Path) -> int:
-    total = 0
+    total_bytes = 0
     for path in directory.glob("*"):
         with contextlib.suppress(FileNotFoundError):  # dropped by rotation in the meantime
-            total += path.stat().st_blocks * 512
-    return total
+            total_bytes += path.stat().st_blocks * 512
+    return total_bytes
 
 
 @pytest.mark.timing
@@ -104,14 +104,14 @@ def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: 
     small_node.start(small_node.spec("flood", "/bin/sh", "-c", flood))
     follower = small_node.client().stream("/jobs/flood/log/raw", {"follow": ""})
     first_part = next(follower)  # The follower then stalls.
-    directory, latencies_s, largest = small_node.state_dir / "logs" / "flood", list[float](), 0
+    directory, latencies_s, peak_bytes = small_node.state_dir / "logs" / "flood", list[float](), 0
     while is_active(small_node, "flood"):
         started_s = time.monotonic()
         small_node.job("quiet")
         latencies_s.append(time.monotonic() - started_s)
-        largest = max(largest, disk_bytes(directory))
+        peak_bytes = max(peak_bytes, disk_bytes(directory))
     assert small_node.job("flood").status == "done"
-    assert largest <= 2 * SEGMENT_BYTES + 2**20
+    assert peak_bytes <= 2 * SEGMENT_BYTES + 2**20
     assert sorted(latencies_s)[len(latencies_s) // 2] < 0.25 * SLOWNESS, latencies_s
     assert max(latencies_s) < 3.0 * SLOWNESS, latencies_s
     wait_done(small_node, "quiet")
@@ -136,18 +136,18 @@ def talker_id(small_node: LabNode) -> str:
 
 
 def test_log_command_options(small_node: LabNode, talker_id: str) -> None:
-    everything = small_node.hostd("log", talker_id)
-    assert everything.stdout.splitlines() == [*(f"out {number}" for number in range(5)), "end"]
-    assert everything.stderr.splitlines() == [f"err {number}" for number in range(5)]
+    full_log = small_node.hostd("log", talker_id)
+    assert full_log.stdout.splitlines() == [*(f"out {number}" for number in range(5)), "end"]
+    assert full_log.stderr.splitlines() == [f"err {number}" for number in range(5)]
     assert small_node.hostd("log", "--stream", "2", "-n", "2", talker_id).stderr.splitlines() == ["err 3", "err 4"]
     assert small_node.hostd("log", "--raw", talker_id).stdout.endswith("out 4\nend")
-    timed = small_node.hostd("log", "--timestamps", "-n", "1", talker_id).stdout
-    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z end\n", timed)
-    assert small_node.hostd("log", "--since", timed.split()[0], talker_id).stdout == "end\n"
-    assert small_node.hostd("log", "--since", "5m", talker_id).stdout == everything.stdout
+    timestamped_output = small_node.hostd("log", "--timestamps", "-n", "1", talker_id).stdout
+    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z end\n", timestamped_output)
+    assert small_node.hostd("log", "--since", timestamped_output.split()[0], talker_id).stdout == "end\n"
+    assert small_node.hostd("log", "--since", "5m", talker_id).stdout == full_log.stdout
     assert small_node.hostd("log", "--since", "6", "--stream", "1", talker_id).stdout.splitlines()[0] == "out 1"
-    refused = small_node.hostd("log", "--since", "tomorrow", talker_id)
-    assert (refused.returncode, refused.stdout) == (64, "")
+    result = small_node.hostd("log", "--since", "tomorrow", talker_id)
+    assert (result.returncode, result.stdout) == (64, "")
 
 
 def test_escape_sequences_are_sanitized_only_on_a_terminal(small_node: LabNode) -> None:
@@ -167,13 +167,13 @@ def test_escape_sequences_are_sanitized_only_on_a_terminal(small_node: LabNode) 
 def test_follower_survives_a_hostd_restart_and_gets_every_line_once(small_node: LabNode) -> None:
     start_python(small_node, "long", "import time\nfor n in range(300): print(n, flush=True); time.sleep(0.02)")
     command = small_node.inside(sys.executable, "-m", "hostd.cli", "log", "-f", "long")
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=small_node.environment()) as following:
-        assert following.stdout is not None
-        lines = [following.stdout.readline() for _ in range(20)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=small_node.environment()) as follower:
+        assert follower.stdout is not None
+        lines = [follower.stdout.readline() for _ in range(20)]
         small_node.kill_daemon()
         small_node.up()
-        lines += following.stdout.readlines()
-        assert following.wait(30) == 0
+        lines += follower.stdout.readlines()
+        assert follower.wait(30) == 0
     assert lines == [f"{number}\n" for number in range(300)]
 
 

@@ -48,8 +48,8 @@ def test_line_written_in_several_chunks_is_one_line(logs: LogManager) -> None:
 
 def test_each_line_has_its_stream_time_labels_and_the_position_after_it(logs: LogManager) -> None:
     log = logs.open("j")
-    log.append(1, b"out\n", at=5.0)
-    log.append(2, b"err\n", at=6.0)
+    log.append(1, b"out\n", timestamp=5.0)
+    log.append(2, b"err\n", timestamp=6.0)
     log.write_message("a note")
     entries = list(logs.reader("j", {"app": "x"}).iterate())
     assert [(line.stream, line.text, line.sequence) for line in entries] == [
@@ -57,7 +57,7 @@ def test_each_line_has_its_stream_time_labels_and_the_position_after_it(logs: Lo
         (2, "err", 8),
         (0, "hostd: a note", 22),
     ]
-    assert [line.at for line in entries[:2]] == [5.0, 6.0]
+    assert [line.timestamp for line in entries[:2]] == [5.0, 6.0]
     assert entries[0].labels == {"app": "x"}
 
 
@@ -71,10 +71,10 @@ def test_last_line_without_newline_appears_when_the_stream_ends(logs: LogManager
 
 
 def test_raw_chunks_return_every_byte(logs: LogManager) -> None:
-    printed = [b"a\r\nb", b"\xff\x00c\n\n", b"tail"]
-    for chunk in printed:
+    chunks = [b"a\r\nb", b"\xff\x00c\n\n", b"tail"]
+    for chunk in chunks:
         logs.open("j").append(1, chunk)
-    assert b"".join(data for _, data in raw_chunks(logs.directory("j"), 10**9)) == b"".join(printed)
+    assert b"".join(data for _, data in raw_chunks(logs.directory("j"), 10**9)) == b"".join(chunks)
 
 
 def test_raw_chunks_stop_at_the_given_position_and_separate_streams(logs: LogManager) -> None:
@@ -87,13 +87,13 @@ def test_raw_chunks_stop_at_the_given_position_and_separate_streams(logs: LogMan
 
 
 @pytest.mark.parametrize(("lines", "expected"), [(0, []), (1, ["5"]), (3, ["3", "4", "5"]), (99, list("12345"))])
-def test_lines_returns_the_newest(logs: LogManager, lines: int, expected: list[str]) -> None:
+def test_lines_option_returns_the_newest_lines(logs: LogManager, lines: int, expected: list[str]) -> None:
     logs.open("j").append(1, b"1\n2\n3\n4\n")
     logs.open("j").append(2, b"5\n")
     assert texts(logs, lines=lines) == expected
 
 
-def test_lines_counts_only_the_selected_stream(logs: LogManager) -> None:
+def test_lines_option_counts_only_the_selected_stream(logs: LogManager) -> None:
     log = logs.open("j")
     for number in range(5):
         log.append(1, b"out %d\n" % number)
@@ -124,15 +124,15 @@ def test_reading_can_start_at_a_time(tmp_path: Path) -> None:
     logs = LogManager(tmp_path / "timed", segment_bytes=40_000)
     log = logs.open("j")
     for second in range(2000):
-        log.append(1, b"at %d\n" % second, at=1000.0 + second)
+        log.append(1, b"at %d\n" % second, timestamp=1000.0 + second)
     assert texts(reader_at(logs, 2500.0))[:2] == ["at 1500", "at 1501"]
     assert texts(reader_at(logs, 999.0))[-1] == "at 1999"
     assert texts(reader_at(logs, 9999.0)) == []
     logs.close()
 
 
-def reader_at(logs: LogManager, at: float) -> LogReader:
-    return logs.reader("j", {}, at=at)
+def reader_at(logs: LogManager, start_time_s: float) -> LogReader:
+    return logs.reader("j", {}, start_time_s=start_time_s)
 
 
 def test_rotation_keeps_two_segments_and_reports_dropped_bytes(logs: LogManager) -> None:
@@ -160,7 +160,7 @@ def test_flood_is_reported_once(logs: LogManager) -> None:
     assert len(notices) == 1
 
 
-def test_line_across_two_segments_is_whole(logs: LogManager) -> None:
+def test_line_that_spans_two_segments_is_not_split(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"x" * 5000)
     log.append(1, b"y\nnext\n")
@@ -182,8 +182,8 @@ def test_only_lines_over_a_mebibyte_are_split(tmp_path: Path) -> None:
         logs.open("j").append(2, b"between\n")
         logs.open("j").append(1, b"\n")
     entries = [line for line in logs.reader("j", {}).iterate() if line.stream == 1]
-    full = LINE_BYTES_MAX
-    assert [len(line.text) for line in entries] == [full, 1, full, 1, 5, full, full, full, 0]
+    max_bytes = LINE_BYTES_MAX
+    assert [len(line.text) for line in entries] == [max_bytes, 1, max_bytes, 1, 5, max_bytes, max_bytes, max_bytes, 0]
     all_lines = list(logs.reader("j", {}).iterate())
     assert len({line.sequence for line in all_lines}) == len(all_lines)
     for number, line in enumerate(all_lines):
@@ -193,11 +193,11 @@ def test_only_lines_over_a_mebibyte_are_split(tmp_path: Path) -> None:
 
 def test_restarted_hostd_continues_an_unfinished_line(logs: LogManager) -> None:
     logs.open("j").append(1, b"one\nunfin")
-    later = LogManager(logs.root, segment_bytes=4096)
-    later.open("j").append(1, b"ished\n")
-    later.open("j").append(1, b"rest")
-    later.open("j").end()
-    assert [(line.sequence, line.text) for line in later.reader("j", {}).iterate()] == [
+    new_manager = LogManager(logs.root, segment_bytes=4096)
+    new_manager.open("j").append(1, b"ished\n")
+    new_manager.open("j").append(1, b"rest")
+    new_manager.open("j").end()
+    assert [(line.sequence, line.text) for line in new_manager.reader("j", {}).iterate()] == [
         (4, "one"),
         (15, "unfinished"),
         (20, "rest"),
@@ -236,7 +236,7 @@ def test_log_of_an_unknown_job_is_empty(logs: LogManager) -> None:
     assert texts(logs, lines=5) == []
 
 
-async def test_following_sees_old_and_new_lines_and_ends_with_the_log(logs: LogManager) -> None:
+async def test_follower_receives_old_and_new_lines_until_the_log_ends(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"old\n")
     received: list[LogLine] = []

@@ -16,7 +16,7 @@ from hostd.logs.writer import JobLog
 from hostd.runtime.spawner.messages import Spawned
 from tests.support.waiting import SLOWNESS, async_wait_until
 
-DEADLINE_S = 10.0 * SLOWNESS
+TIMEOUT_S = 10.0 * SLOWNESS
 
 
 def texts(log: JobLog) -> list[tuple[int, str]]:
@@ -34,7 +34,7 @@ async def test_output_goes_to_the_log_and_ends_with_the_pipes(tmp_path: Path) ->
     os.write(err, b"oops\n")
     os.close(out)
     os.close(err)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await output.finished.wait()
     assert sorted(texts(log)) == [(1, "one"), (1, "two"), (2, "oops")]
     log.end()
@@ -45,7 +45,7 @@ async def test_silent_job_creates_no_log_files(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j")
     output = Output(Spawned(1, stdout_fd=out_read), log)
     os.close(out)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await output.finished.wait()
     log.end()
     assert not (tmp_path / "j").exists()
@@ -57,7 +57,7 @@ async def test_final_output_without_a_newline_is_read_from_a_closed_pipe(tmp_pat
     os.close(out)
     log = JobLog(tmp_path / "j")
     output = Output(Spawned(1, stdout_fd=out_read), log)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await output.finished.wait()
     assert texts(log) == [(1, "x")]
     log.end()
@@ -73,7 +73,7 @@ async def test_slow_subscriber_applies_backpressure_and_loses_nothing(tmp_path: 
             os.write(out, block)
         os.close(out)
 
-    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
         with output.subscribe() as subscriber:
             group.create_task(asyncio.to_thread(print_all))
             for _ in range(50):  # Do not read. The queue must stay bounded.
@@ -94,7 +94,7 @@ async def test_unsubscribing_unblocks_the_job(tmp_path: Path) -> None:
             os.write(out, b"x" * 65536)
         os.close(out)
 
-    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
         with output.subscribe():
             group.create_task(asyncio.to_thread(print_all))
             await asyncio.sleep(0.05)
@@ -113,7 +113,7 @@ async def test_ended_job_is_fully_logged_despite_a_stalled_subscriber(tmp_path: 
         os.close(out)
         assert not output.finished.is_set()
         output.finish()
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await output.finished.wait()
     assert texts(log) == [(1, "one"), (1, "two")]
     log.end()
@@ -141,11 +141,11 @@ async def test_stdin_is_written_completely_to_a_slow_reader() -> None:
             received += chunk
         return received
 
-    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
-        reading = group.create_task(asyncio.to_thread(read_all))
+    async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
+        read_task = group.create_task(asyncio.to_thread(read_all))
         await stdin.write(data)
         assert await stdin.end() is True
-    assert reading.result() == data
+    assert read_task.result() == data
     with pytest.raises(JobNotRunning):
         await stdin.write(b"more")
     os.close(in_read)
@@ -155,7 +155,7 @@ async def test_input_is_discarded_after_the_job_closes_stdin() -> None:
     in_read, in_write = os.pipe()
     stdin = Input(Spawned(1, stdin_fd=in_write))
     os.close(in_read)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await stdin.write(b"discarded")
     stdin.close()
 
@@ -166,7 +166,7 @@ async def test_terminal_carries_input_and_output_and_can_be_resized() -> None:
     output, stdin = Output(fds, None), Input(fds)
     stdin.resize(30, 100)
     assert os.get_terminal_size(slave) == (100, 30)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         with output.subscribe() as subscriber:
             await stdin.write(b"hi\n")
             assert os.read(slave, 10) == b"hi\n"

@@ -83,8 +83,8 @@ def test_client_and_server_assemble_the_same_lines(
                 (fragment.stream, fragment.data) for fragment in decode(frames(directory)) if fragment.kind == OUTPUT
             ]
             for stream_id in (0, 1, 2):
-                everything = b"".join(data for number, data in raw_chunks(directory, 10**9) if number == stream_id)
-                assert b"".join(data for number, data in output if number == stream_id) == everything
+                stream_bytes = b"".join(data for number, data in raw_chunks(directory, 10**9) if number == stream_id)
+                assert b"".join(data for number, data in output if number == stream_id) == stream_bytes
         log.close()
 
 
@@ -94,15 +94,15 @@ def test_frames_can_arrive_in_parts_of_any_size(size: int) -> None:
     with TemporaryDirectory() as name:
         log = JobLog(Path(name) / "j")
         for number in range(20):
-            log.append(1 + number % 2, b"line %d\n" % number * number, at=float(number))
-        whole = b"".join(frames(log.directory)) + raw.KEEP_ALIVE
-        fragments = list(decode(whole[offset : offset + size] for offset in range(0, len(whole), size)))
+            log.append(1 + number % 2, b"line %d\n" % number * number, timestamp=float(number))
+        encoded_log = b"".join(frames(log.directory)) + raw.KEEP_ALIVE
+        fragments = list(decode(encoded_log[offset : offset + size] for offset in range(0, len(encoded_log), size)))
         assert fragments[-1] == LogFragment(0, CLOSED, 0.0, 0, 0, b"")
-        assert [(p.start, p.end, p.at) for p in fragments[:-1]] == [
-            (p.end - len(p.data), p.end, p.at) for p in fragments[:-1]
+        assert [(fragment.start, fragment.end, fragment.timestamp) for fragment in fragments[:-1]] == [
+            (fragment.end - len(fragment.data), fragment.end, fragment.timestamp) for fragment in fragments[:-1]
         ]
         assert fragments[-2].end == log.position
-        assert {p.at for p in fragments[:-1]} == {float(number) for number in range(1, 20)}
+        assert {fragment.timestamp for fragment in fragments[:-1]} == {float(number) for number in range(1, 20)}
         log.end()
 
 
@@ -113,7 +113,7 @@ def test_truncated_stream_is_an_error() -> None:
 
 def test_bytes_rotated_away_during_a_send_are_reported_as_dropped(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j", segment_bytes=200)
-    log.append(1, b"0123456\n" * 10, at=1.0)
+    log.append(1, b"0123456\n" * 10, timestamp=1.0)
     reader = FrameReader(log.directory, 0)
     head = wire_bytes(reader.read())  # The first read of a segment always copies one block.
     part = reader.read()
@@ -121,7 +121,7 @@ def test_bytes_rotated_away_during_a_send_are_reported_as_dropped(tmp_path: Path
     assert part.size == 50
     first = os.pread(part.file.fileno(), 20, part.offset)
     while len(segments(log.directory)) < 2 or segments(log.directory)[0] == 0:
-        log.append(1, b"after 1\n", at=2.0)
+        log.append(1, b"after 1\n", timestamp=2.0)
     drop(log.directory, 0)
     received = [head, part.head + first + part.trailer(20)]
     while part := reader.read():

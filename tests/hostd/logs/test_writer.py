@@ -58,14 +58,14 @@ def test_pipe_output_is_spliced_into_the_log(tmp_path: Path) -> None:
 
 def test_descriptor_that_cannot_be_spliced_is_copied(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j")
-    main, other = os.openpty()
-    os.write(other, b"typed\n")
-    assert log.consume(1, main) == (7, b"typed\r\n")
-    splice_after = os.pipe()
-    os.write(splice_after[1], b"more\n")
-    assert log.consume(1, splice_after[0])[0] == 5
+    master_fd, slave_fd = os.openpty()
+    os.write(slave_fd, b"typed\n")
+    assert log.consume(1, master_fd) == (7, b"typed\r\n")
+    pipe_fds = os.pipe()
+    os.write(pipe_fds[1], b"more\n")
+    assert log.consume(1, pipe_fds[0])[0] == 5
     assert stream_lines(log.directory) == [(1, "typed"), (1, "more")]
-    for fd in (main, other, *splice_after):
+    for fd in (master_fd, slave_fd, *pipe_fds):
         os.close(fd)
     log.end()
 
@@ -123,18 +123,18 @@ class Model:
     def __init__(self) -> None:
         self.lines: list[tuple[int, str]] = []
         self.raw = {1: "", 2: ""}
-        self._open = {1: "", 2: ""}
+        self._partial_lines = {1: "", 2: ""}
 
     def step(self, action: str, stream: int, text: str) -> None:
         if action == "message":
             self.lines.append((0, f"hostd: {text}"))
-        elif action == "end" and self._open[stream]:
-            self.lines.append((stream, self._open[stream]))
-            self._open[stream] = ""
+        elif action == "end" and self._partial_lines[stream]:
+            self.lines.append((stream, self._partial_lines[stream]))
+            self._partial_lines[stream] = ""
         elif action in ("print", "splice"):
             self.raw[stream] += text
-            *whole, self._open[stream] = (self._open[stream] + text).split("\n")
-            self.lines += [(stream, line) for line in whole]
+            *complete_lines, self._partial_lines[stream] = (self._partial_lines[stream] + text).split("\n")
+            self.lines += [(stream, line) for line in complete_lines]
 
 
 def apply_step(log: JobLog, action: str, stream: int, text: str) -> JobLog:
@@ -177,20 +177,20 @@ def test_chunks_kills_and_rotation_never_change_the_lines(steps: list[tuple[str,
     with TemporaryDirectory() as name, close_leaked_fds():
         directory, model = Path(name) / "j", Model()
         log, follower = JobLog(directory, segment_bytes=size), LogReader(directory, "j", {})
-        followed: list[LogLine] = []
+        follower_lines: list[LogLine] = []
         for step in steps:
             model.step(*step)
             log = apply_step(log, *step)
-            followed += follower.iterate()
+            follower_lines += follower.iterate()
         lines = [line for line in lines_of(directory) if "dropped by rotation" not in line.text]
         actual = [(line.stream, line.text) for line in lines]
         for stream in (0, 1, 2):  # After a rotation, the newest lines remain intact.
-            retained = [line for line in actual if line[0] == stream]
+            retained_lines = [line for line in actual if line[0] == stream]
             expected = [line for line in model.lines if line[0] == stream]
-            assert retained == expected[len(expected) - len(retained) :]
+            assert retained_lines == expected[len(expected) - len(retained_lines) :]
         if size == 1_000_000:
             assert actual == model.lines
-            assert followed == lines
+            assert follower_lines == lines
             for stream in (1, 2):
                 raw = b"".join(data for stream_id, data in raw_chunks(directory, 10**9) if stream_id == stream)
                 assert raw.decode() == model.raw[stream]
@@ -206,13 +206,13 @@ def write_sample_log(directory: Path) -> list[bytes]:
     log = JobLog(directory)
     chunks = [b"one\n", b"two\nthr", b"oops\n", b"ee\n", b"last\n"]
     for number, chunk in enumerate(chunks):
-        log.append(2 if chunk == b"oops\n" else 1, chunk, at=1000.0 + number)
+        log.append(2 if chunk == b"oops\n" else 1, chunk, timestamp=1000.0 + number)
     log.close()
     os.truncate(path_of(directory, 0, "index"), len(chunks) * RECORD_BYTES)  # remove the CLOSED record
     return chunks
 
 
-def reopened(directory: Path) -> list[tuple[int, str]]:
+def reopen_and_read(directory: Path) -> list[tuple[int, str]]:
     """Reopen a log, check that it accepts another line, and return the lines before that one."""
     log = JobLog(directory)
     log.append(1, b"\nafter\n")
@@ -222,38 +222,38 @@ def reopened(directory: Path) -> list[tuple[int, str]]:
     return lines
 
 
-@pytest.mark.parametrize("cut", range(3 * RECORD_BYTES + 1))
-def test_truncated_index_loses_no_data(tmp_path: Path, cut: int) -> None:
+@pytest.mark.parametrize("cut_bytes", range(3 * RECORD_BYTES + 1))
+def test_truncated_index_loses_no_data(tmp_path: Path, cut_bytes: int) -> None:
     chunks = write_sample_log(tmp_path / "j")
     index = path_of(tmp_path / "j", 0, "index")
-    os.truncate(index, index.stat().st_size - cut)
-    reopened(tmp_path / "j")
+    os.truncate(index, index.stat().st_size - cut_bytes)
+    reopen_and_read(tmp_path / "j")
     assert path_of(tmp_path / "j", 0, "data").read_bytes().startswith(b"".join(chunks))
 
 
-@pytest.mark.parametrize("cut", range(len(b"oops\nee\nlast\n") + 1))
-def test_truncated_data_keeps_the_remaining_bytes_and_their_streams(tmp_path: Path, cut: int) -> None:
+@pytest.mark.parametrize("cut_bytes", range(len(b"oops\nee\nlast\n") + 1))
+def test_truncated_data_keeps_the_remaining_bytes_and_their_streams(tmp_path: Path, cut_bytes: int) -> None:
     chunks = write_sample_log(tmp_path / "j")
     data = path_of(tmp_path / "j", 0, "data")
-    size = data.stat().st_size - cut
+    size = data.stat().st_size - cut_bytes
     os.truncate(data, size)
-    lines = reopened(tmp_path / "j")
-    printed = {1: "", 2: ""}
+    lines = reopen_and_read(tmp_path / "j")
+    expected_text = {1: "", 2: ""}
     for begin, chunk in zip(accumulate(map(len, chunks), initial=0), chunks, strict=False):
-        printed[2 if chunk == b"oops\n" else 1] += chunk[: max(size - begin, 0)].decode()
-    assert [text for stream, text in lines if stream == 1 and text] == printed[1].split()
-    assert [text for stream, text in lines if stream == 2] == printed[2].split("\n")[:-1]
+        expected_text[2 if chunk == b"oops\n" else 1] += chunk[: max(size - begin, 0)].decode()
+    assert [text for stream, text in lines if stream == 1 and text] == expected_text[1].split()
+    assert [text for stream, text in lines if stream == 2] == expected_text[2].split("\n")[:-1]
 
 
-@pytest.mark.parametrize("torn", range(RECORD_BYTES))
-def test_corrupt_record_is_skipped(tmp_path: Path, torn: int) -> None:
+@pytest.mark.parametrize("corrupt_offset", range(RECORD_BYTES))
+def test_corrupt_record_is_skipped(tmp_path: Path, corrupt_offset: int) -> None:
     write_sample_log(tmp_path / "j")
     index = path_of(tmp_path / "j", 0, "index")
     for number in (2, 3, 4):
         content = bytearray(index.read_bytes())
-        content[number * RECORD_BYTES + torn] ^= 0xFF
+        content[number * RECORD_BYTES + corrupt_offset] ^= 0xFF
         index.write_bytes(content)
-    assert "".join(text for _, text in reopened(tmp_path / "j")) == "onetwothroopseelast"
+    assert "".join(text for _, text in reopen_and_read(tmp_path / "j")) == "onetwothroopseelast"
 
 
 def test_zeros_left_by_power_loss_are_truncated_and_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -285,7 +285,7 @@ def test_crash_during_rotation_loses_nothing(tmp_path: Path) -> None:
     first = log.position
     for kind in ("index", "data"):  # the states that a crash can leave
         path_of(log.directory, first, kind).touch()
-        later = JobLog(log.directory, segment_bytes=1000)
-    later.append(1, b"ished\n" + b"y" * 500 + b"\n")
+        new_log = JobLog(log.directory, segment_bytes=1000)
+    new_log.append(1, b"ished\n" + b"y" * 500 + b"\n")
     assert [text for _, text in stream_lines(log.directory)] == ["x" * 900, "unfinished", "y" * 500]
-    later.end()
+    new_log.end()

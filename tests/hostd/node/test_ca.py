@@ -70,7 +70,7 @@ def test_renamed_node_gets_a_new_member_certificate(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("reason", ["old", "other names", "truncated", "missing", "other CA", "not yet valid"])
-def test_the_server_certificate_is_renewed(tmp_path: Path, reason: str) -> None:
+def test_unusable_server_certificate_is_reissued(tmp_path: Path, reason: str) -> None:
     ensure_node(tmp_path, "a", ["192.0.2.1"])
     authority, path = Authority.open(tmp_path), server_file(tmp_path)
     names, now = ["192.0.2.1"], datetime.now(UTC)

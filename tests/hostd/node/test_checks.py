@@ -34,34 +34,36 @@ def condition(node: LabNode, kind: str) -> Condition | None:
 def test_disk_condition_covers_bytes_inodes_and_a_read_only_remount(tmp_path: Path) -> None:
     settings = config.load({"host_id": "a"}, file=tmp_path / "none.toml")
 
-    def verdict(before: Condition | None = None) -> Condition | None:
+    def check_disk(before: Condition | None = None) -> Condition | None:
         return disk_condition(settings, os.statvfs(tmp_path), before)
 
     sh("mount", "-t", "tmpfs", "-o", "size=10m,nr_inodes=100", "tmpfs", str(tmp_path))
     try:
         filler = tmp_path / "filler"
         filler.write_bytes(bytes(9 * MIB))
-        assert (warning := verdict())
+        assert (warning := check_disk())
         assert not warning.blocks_placement
         filler.write_bytes(bytes(84 * MIB // 10))
-        assert (verdict(), verdict(warning) is None) == (None, False), "the condition must not flap at the threshold"
+        assert (check_disk(), check_disk(warning) is None) == (None, False), (
+            "the condition must not flap at the threshold"
+        )
         filler.write_bytes(bytes(10 * MIB))
-        assert (full := verdict())
-        assert (full.blocks_placement, "hostd drain a" in full.hint) == (True, True)
+        assert (full_condition := check_disk())
+        assert (full_condition.blocks_placement, "hostd drain a" in full_condition.hint) == (True, True)
         filler.unlink()
-        assert verdict(full) is None
+        assert check_disk(full_condition) is None
         for number in range(99):
             (tmp_path / str(number)).touch()
-        assert (full := verdict())
-        assert (full.blocks_placement, "0 inodes free" in full.message) == (True, True)
+        assert (full_condition := check_disk())
+        assert (full_condition.blocks_placement, "0 inodes free" in full_condition.message) == (True, True)
         sh("mount", "-o", "remount,ro", str(tmp_path))
-        assert (read_only := verdict())
+        assert (read_only := check_disk())
         assert "read-only" in read_only.message
     finally:
         sh("umount", str(tmp_path))
 
 
-def test_a_job_that_thrashes_within_its_own_limit_is_not_memory_pressure() -> None:
+def test_job_that_thrashes_within_its_own_limit_is_not_memory_pressure() -> None:
     assert memory_condition("a", Memory(4096 * MIB, 2000 * MIB), 80, had_oom_kill=False, previous=None) is None
     assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 0, had_oom_kill=False, previous=None) is None
     assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 80, had_oom_kill=False, previous=None)

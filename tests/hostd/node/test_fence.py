@@ -28,11 +28,11 @@ def node() -> Iterator[LabNode]:
 def start_job(node: LabNode, job_id: str, *, is_singleton: bool) -> Job:
     spec = node.spec(job_id, "/bin/sleep", "600", is_singleton=is_singleton)
     wait_until("hostd has a lease and accepts the job", lambda: node.start(spec))
-    return wait_until(f"{job_id} runs", lambda: job if (job := node.job(job_id)).status == "running" else None)
+    return wait_until(f"{job_id} is running", lambda: job if (job := node.job(job_id)).status == "running" else None)
 
 
-def pid_of(node: LabNode, part: str) -> int:
-    return int(node.status().features[part].removeprefix("pid "))
+def pid_of(node: LabNode, component: str) -> int:
+    return int(node.status().features[component].removeprefix("pid "))
 
 
 @contextmanager

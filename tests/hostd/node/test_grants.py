@@ -104,8 +104,8 @@ def spec(node: LabNode, job_id: str, *args: str, prefixes: tuple[str, ...] = ("/
 def access_keys(node: LabNode, job_id: str, *keys: str, **fields: Any) -> dict[str, Any]:
     """Run a job that writes and reads `keys`, and return the HTTP status or the error of each request."""
     node.start(spec(node, job_id, "python3", "-c", ACCESS_SCRIPT, *keys, **fields))
-    ended = node.wait_ended(job_id)
-    assert ended.exit_status == 0, (ended, node.log(job_id))
+    ended_job = node.wait_ended(job_id)
+    assert ended_job.exit_status == 0, (ended_job, node.log(job_id))
     results: dict[str, Any] = json.loads(node.log(job_id)[-1])
     return results
 
@@ -119,11 +119,11 @@ def granted_job_ids(node: LabNode) -> list[str]:
 
 
 def steal_bundle(node: LabNode, job_id: str) -> Path:
-    """Steal a running job's certificate, with its key."""
+    """Copy a running job's certificate and key, as an attacker would."""
     path = node.directory / f"{job_id}.pem"
-    inside = Path(f"/proc/{wait_until('the job runs', lambda: node.job(job_id).pid)}/root/run/secrets/store")
-    wait_until("the job has its certificate", lambda: (inside / "cert.pem").exists())
-    path.write_bytes((inside / "cert.pem").read_bytes() + (inside / "key.pem").read_bytes())
+    secrets_dir = Path(f"/proc/{wait_until('the job is running', lambda: node.job(job_id).pid)}/root/run/secrets/store")
+    wait_until("the job has its certificate", lambda: (secrets_dir / "cert.pem").exists())
+    path.write_bytes((secrets_dir / "cert.pem").read_bytes() + (secrets_dir / "key.pem").read_bytes())
     return path
 
 
@@ -165,14 +165,14 @@ def test_port_is_closed_to_a_job_without_a_grant_even_with_a_certificate(node: L
     node.start(spec(node, "victim", "sleep", "600"))
     bundle = steal_bundle(node, "victim")
     ca = (node.state_dir / "tls" / "ca.pem").read_text()
-    stolen = {"cert.pem": bundle.read_text(), "ca.pem": ca}
+    stolen_files = {"cert.pem": bundle.read_text(), "ca.pem": ca}
     program = "import socket; socket.create_connection(('100.102.0.1', 1111), 20)"
     node.start(node.spec("plain", "python3", "-c", program, image="system"))
     assert node.wait_ended("plain").exit_status == 1
     assert any("ConnectionRefusedError" in line for line in node.log("plain"))
     env = {"STORE_URL": f"https://{GATEWAY}:1111", "STORE_CA": "/run/secrets/ca.pem",
            "STORE_CERT": "/run/secrets/cert.pem", "STORE_KEY": "/run/secrets/cert.pem"}  # fmt: skip
-    files = tuple(SecretFile(path=path, content=content) for path, content in stolen.items())
+    files = tuple(SecretFile(path=path, content=content) for path, content in stolen_files.items())
     assert access_keys(node, "attacker", "/app/a", prefixes=(), env=env, secrets=files) == {
         "/app/a": ["ConnectionRefusedError"] * 2, "everything": "ConnectionRefusedError",
     }  # fmt: skip
@@ -185,35 +185,38 @@ def test_port_is_closed_to_a_job_without_a_grant_even_with_a_certificate(node: L
 @pytest.mark.needs_root
 def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: LabNode) -> None:
     node.start(spec(node, "again", "sleep", "600"))
-    stolen = key_reader(node, steal_bundle(node, "again"))
-    assert stolen("/app/a") == "allowed"
-    assert "permission denied" in stolen("/other")
+    read_key = key_reader(node, steal_bundle(node, "again"))
+    assert read_key("/app/a") == "allowed"
+    assert "permission denied" in read_key("/other")
     assert granted_job_ids(node) == ["again"]
     node.stop("again")
     assert granted_job_ids(node) == []
-    assert "permission denied" in stolen("/app/a")
+    assert "permission denied" in read_key("/app/a")
     assert node.hostd("forget", "again").returncode == 0
     node.start(spec(node, "again", "sleep", "600"))
-    newer = key_reader(node, steal_bundle(node, "again").rename(node.directory / "newer.pem"))
-    assert newer("/app/a") == "allowed"
+    read_as_new_job = key_reader(node, steal_bundle(node, "again").rename(node.directory / "newer.pem"))
+    assert read_as_new_job("/app/a") == "allowed"
     assert granted_job_ids(node) == ["again"]
     node.stop("again")
 
 
 @pytest.mark.needs_root
 def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node: LabNode) -> None:
-    lasting = spec(node, "lasting", "sleep", "600")
-    node.start(lasting)
+    lasting_spec = spec(node, "lasting", "sleep", "600")
+    node.start(lasting_spec)
     node.start(spec(node, "short", "sleep", "600"))
-    stolen, dead = key_reader(node, steal_bundle(node, "lasting")), key_reader(node, steal_bundle(node, "short"))
-    short = node.job("short").pid
+    read_key, read_as_dead_job = (
+        key_reader(node, steal_bundle(node, "lasting")),
+        key_reader(node, steal_bundle(node, "short")),
+    )
+    short_pid = node.job("short").pid
     node.kill_daemon()
-    os.kill(short, 9)
-    assert stolen("/app/a") == "allowed"
+    os.kill(short_pid, 9)
+    assert read_key("/app/a") == "allowed"
     node.up()
     wait_until("the dead job's grant is revoked", lambda: granted_job_ids(node) == ["lasting"])
-    assert stolen("/app/a") == "allowed"
-    assert "permission denied" in dead("/app/a")
+    assert read_key("/app/a") == "allowed"
+    assert "permission denied" in read_as_dead_job("/app/a")
     env = node.hostd("exec", "lasting", "--", "/bin/sh", "-c", "echo $STORE_URL $STORE_CERT; ls -l /run/secrets/store")
     assert f"https://{GATEWAY}:1111 /run/secrets/store/cert.pem" in env.stdout, env.stderr
     assert len(re.findall(r"-r--r-----", env.stdout)) == 3
@@ -233,8 +236,8 @@ def test_crash_while_granting_or_revoking_leaves_no_grant(node: LabNode, point: 
     job_spec = spec(node, job_id, "sleep", "600")
     if "undo" in point:
         node.start(job_spec)
-        stolen = key_reader(node, steal_bundle(node, job_id))
-        assert stolen("/app/a") == "allowed"
+        read_key = key_reader(node, steal_bundle(node, job_id))
+        assert read_key("/app/a") == "allowed"
     fault.write_text(f"{point} hostd {job_id}")
     with suppress(ServiceError):
         node.stop(job_id) if "undo" in point else node.start(job_spec)
@@ -242,11 +245,11 @@ def test_crash_while_granting_or_revoking_leaves_no_grant(node: LabNode, point: 
     node.up()
     if "undo" in point:
         wait_until("the job has ended", lambda: node.job(job_id).status == "done")
-        assert "permission denied" in stolen("/app/a")
+        assert "permission denied" in read_key("/app/a")
     else:
         node.start(job_spec)
-        stolen = key_reader(node, steal_bundle(node, job_id))
-        assert stolen("/app/a") == "allowed"
+        read_key = key_reader(node, steal_bundle(node, job_id))
+        assert read_key("/app/a") == "allowed"
         node.stop(job_id)
     wait_until("no grant is left", lambda: granted_job_ids(node) == [])
 
@@ -274,8 +277,8 @@ def test_etcd3gw_works_in_an_unprivileged_job(node: LabNode) -> None:
         )
     )  # fmt: skip
     assert result.status in ("pending", "starting", "running")
-    ended = node.wait_ended("client")
-    assert ended.exit_status == 0, node.log("client")
+    ended_job = node.wait_ended("client")
+    assert ended_job.exit_status == 0, node.log("client")
     assert node.log("client")[-1] == "ok"
 
 
@@ -290,8 +293,8 @@ def test_hostd_run_grants_a_store_prefix(node: LabNode) -> None:
     args = ("--image", "system", "--store-prefix", "/by/", "--", "python3", "-c", script)
     result = node.hostd("run", *args)
     assert (result.returncode, result.stdout) == (0, "200\n"), result.stderr
-    refused = node.hostd("run", "--store-prefix", "/", "--", "/bin/true")
-    assert (refused.returncode, "which is reserved" in refused.stderr) == (64, True)
+    refused_result = node.hostd("run", "--store-prefix", "/", "--", "/bin/true")
+    assert (refused_result.returncode, "which is reserved" in refused_result.stderr) == (64, True)
 
 
 @pytest.mark.needs_root
@@ -305,10 +308,10 @@ def test_curl_on_the_host_works_with_a_client_certificate(node: LabNode) -> None
     options = ("--cacert", ca, "--cert", str(bundle), "-d", '{"key": "AA==", "range_end": "AA=="}')
     response = sh(*node.inside("curl", "-sS", "-m", "20", *options, f"https://{GATEWAY}:1111/v3/kv/range"))
     assert json.loads(response)["kvs"]
-    bare = subprocess.run(
+    anonymous_result = subprocess.run(
         node.inside("curl", "-sS", "-m", "20", "--cacert", ca, f"https://{GATEWAY}:1111/version"), capture_output=True
     )
-    assert bare.returncode != 0
+    assert anonymous_result.returncode != 0
 
 
 # Tests that need no running node
@@ -408,10 +411,10 @@ async def test_sweep_revokes_this_hosts_grants_of_inactive_jobs(
     grants_and_store: tuple[StoreGrants, FakeStore],
 ) -> None:
     store_grants, store = grants_and_store
-    store.keys = {"/discoverd/grants/me/lives": b"1", "/discoverd/grants/me/dead": b"2", "/discoverd/grants/it/x": b"3"}
-    await store_grants._sweep(lambda: {"lives"})
-    assert list(store.keys) == ["/discoverd/grants/me/lives", "/discoverd/grants/it/x"]
-    await store_grants.undo("lives")
+    store.keys = {"/discoverd/grants/me/alive": b"1", "/discoverd/grants/me/dead": b"2", "/discoverd/grants/it/x": b"3"}
+    await store_grants._sweep(lambda: {"alive"})
+    assert list(store.keys) == ["/discoverd/grants/me/alive", "/discoverd/grants/it/x"]
+    await store_grants.undo("alive")
     assert list(store.keys) == ["/discoverd/grants/it/x"]
 
 

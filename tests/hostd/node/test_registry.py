@@ -65,7 +65,9 @@ async def discovery() -> AsyncIterator[Discovery]:
 
 
 @asynccontextmanager
-async def running(discovery: Discovery, *, old_lease: int = 0) -> AsyncIterator[tuple[DiscoveryRegistry, list[int]]]:
+async def running_registry(
+    discovery: Discovery, *, old_lease: int = 0
+) -> AsyncIterator[tuple[DiscoveryRegistry, list[int]]]:
     leases: list[int] = []
 
     async def save(lease: int) -> None:
@@ -83,7 +85,7 @@ async def running(discovery: Discovery, *, old_lease: int = 0) -> AsyncIterator[
 
 
 async def test_instance_is_listed_only_while_it_is_registered(discovery: Discovery) -> None:
-    async with running(discovery) as (registry, _):
+    async with running_registry(discovery) as (registry, _):
         await registry.register(instance(1))
         assert await discovery.instance_ids() == {"h-1"}
         await registry.deregister("web", "h-1")
@@ -92,55 +94,55 @@ async def test_instance_is_listed_only_while_it_is_registered(discovery: Discove
 
 
 async def test_lost_lease_is_replaced_and_instances_are_registered_again(discovery: Discovery) -> None:
-    async with running(discovery) as (registry, leases):
+    async with running_registry(discovery) as (registry, leases):
         await registry.register(instance(1))
         async with Store(discovery.address) as store:
             await store.lease_revoke(leases[0])
         assert await discovery.instance_ids() == set()
         await registry.register(instance(2))  # the next request detects the lost lease
 
-        async def both() -> bool:
+        async def has_both_instances() -> bool:
             return await discovery.instance_ids() == {"h-1", "h-2"}
 
-        await async_wait_until("both instances are registered", both)
+        await async_wait_until("both instances are registered", has_both_instances)
         assert len(leases) == 2
 
 
 async def test_registrations_converge_after_discovery_restarts(discovery: Discovery) -> None:
-    async with running(discovery) as (registry, _):
+    async with running_registry(discovery) as (registry, _):
         await registry.register(instance(1))
         await registry.register(instance(2))
         await discovery.kill()
         await registry.deregister("web", "h-1", timeout_s=0.2)  # times out without an error
         await discovery.start()
 
-        async def settled() -> bool:
+        async def has_converged() -> bool:
             return await discovery.instance_ids() == {"h-2"}
 
-        await async_wait_until("only h-2 is registered", settled)
+        await async_wait_until("only h-2 is registered", has_converged)
 
 
 async def test_restarted_hostd_keeps_running_instances_and_drops_dead_ones(discovery: Discovery) -> None:
-    async with running(discovery) as (registry, leases):
+    async with running_registry(discovery) as (registry, leases):
         await registry.register(instance(1))
         await registry.register(instance(2))
-    restarted = DiscoveryRegistry(discovery.address, old_lease=leases[0], save_lease=_discard_lease)
-    restarted.register_nowait(instance(1))
+    new_registry = DiscoveryRegistry(discovery.address, old_lease=leases[0], save_lease=_discard_lease)
+    new_registry.register_nowait(instance(1))
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(restarted.run())
+        task = group.create_task(new_registry.run())
 
-        async def is_old_instance_gone() -> bool:
+        async def is_old_instance_deregistered() -> bool:
             observed.append(await discovery.instance_ids())
             return "h-2" not in observed[-1]
 
         observed: list[set[str]] = []
-        await async_wait_until("h-2 is deregistered", is_old_instance_gone)
+        await async_wait_until("h-2 is deregistered", is_old_instance_deregistered)
         assert observed[-1] == {"h-1"}
         assert all("h-1" in ids for ids in observed), "a running instance must never disappear"
-        await restarted.leave()
+        await new_registry.leave()
         assert await discovery.instance_ids() == set()
         task.cancel()
-    await restarted.close()
+    await new_registry.close()
 
 
 async def _discard_lease(_: int) -> None:

@@ -21,18 +21,18 @@ from tests.support.waiting import async_wait_until
 async def test_volume_is_released_when_its_receiver_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, receiver: str
 ) -> None:
-    monkeypatch.setattr(volumes, "MOVE_STALL_S", 1 if receiver == "stalls" else 600, raising=False)
+    monkeypatch.setattr(volumes, "MOVE_STALL_TIMEOUT_S", 1 if receiver == "stalls" else 600, raising=False)
     store = VolumeStore(tmp_path)
     store.open()
     (store.ensure("data") / "file").write_bytes(os.urandom(1024**2) * 48)  # more than all buffers hold
     sender = volumes.VolumeService(cast(Any, SimpleNamespace(volumes=store)), cast(Any, None))
-    calls: asyncio.Queue[RequestContext] = asyncio.Queue()
+    requests: asyncio.Queue[RequestContext] = asyncio.Queue()
     ended = asyncio.Event()
 
-    async def send(call: RequestContext) -> object:
-        calls.put_nowait(call)
+    async def send(request: RequestContext) -> object:
+        requests.put_nowait(request)
         try:
-            return await sender.send(call, "data")
+            return await sender.send(request, "data")
         finally:
             ended.set()
 
@@ -41,10 +41,10 @@ async def test_volume_is_released_when_its_receiver_fails(
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         try:
             writer.write(b"GET /data?unused=1 HTTP/1.1\r\nHost: t\r\n\r\n")
-            transport = (await calls.get()).transport
+            transport = (await requests.get()).transport
             await async_wait_until("the response backs up", lambda: transport.get_write_buffer_size() or ended.is_set())
             if receiver == "disconnects":
-                await asyncio.sleep(0.5)  # tar fills its pipe; no event shows that
+                await asyncio.sleep(0.5)  # let tar fill its pipe; there is no event to wait for
                 writer.transport.abort()
             await ended.wait()
         finally:

@@ -24,7 +24,7 @@ from vagrant.lab.node import node as new_node
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 URL = "https://192.0.2.1:1113"
 
-CONCURRENT = """
+CONCURRENT_STARTS_SCRIPT = """
 import asyncio, sys
 import msgspec
 from discovery.wire.tls.contexts import client_context
@@ -119,7 +119,7 @@ def test_concurrent_starts_create_one_job_and_a_different_spec_is_refused(
 ) -> None:
     address = URL if transport == "tls" else f"unix://{node.run_dir}/api/hostd.sock"
     spec = msgspec.json.encode(node.spec(f"once-{transport}", "/bin/sleep", "600")).decode()
-    result = node.python("-c", CONCURRENT, address, str(bundle), spec)
+    result = node.python("-c", CONCURRENT_STARTS_SCRIPT, address, str(bundle), spec)
     assert result.returncode == 0, result.stderr
     assert result.stdout == "1 20 ['job_exists'] 20\n"
     assert [job.spec.id for job in node.jobs(active="")] == [f"once-{transport}"]

@@ -37,8 +37,8 @@ def test_spawner_files_are_the_modules_that_the_spawner_imports() -> None:
     code = (
         "import sys, hostd.runtime.spawner.daemon; print(*(getattr(m, '__file__', None) for m in sys.modules.values()))"
     )
-    printed = subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
-    files = [Path(name) for name in printed.stdout.split() if not name.endswith("__init__.py")]
+    result = subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
+    files = [Path(name) for name in result.stdout.split() if not name.endswith("__init__.py")]
     assert {str(file.relative_to(ROOT)) for file in files if file.is_relative_to(ROOT)} == set(
         self_update.SPAWNER_FILES
     )

@@ -12,13 +12,13 @@ from hostd import config
 from hostd.node.cluster import mesh
 from hostd.types import Node
 
-BY_ID = {id: Node(id=id, address=address) for id, address in (("a", "10.9.0.1"), ("b", "10.9.0.3"))}
+NODES_BY_ID = {id: Node(id=id, address=address) for id, address in (("a", "10.9.0.1"), ("b", "10.9.0.3"))}
 
 
 async def test_mesh_cannot_be_created_with_several_nodes(tmp_path: Path) -> None:
     settings = config.load({"state_dir": str(tmp_path), "host_id": "a"}, file=tmp_path / "none")
     with pytest.raises(Conflict, match="already has 2 nodes"):
-        await mesh.create(settings, BY_ID)
+        await mesh.create(settings, NODES_BY_ID)
     assert not settings.mesh_file.exists()
 
 
@@ -27,17 +27,17 @@ def test_host_ip_is_the_mesh_address(tmp_path: Path) -> None:
     addresses = IPv4Network("10.9.0.0/22")
     mesh.save_address(settings, addresses[5], addresses)
     resolved = config.with_host_ip(settings)
-    assert (resolved.host_ip, resolved.outside_ip) == ("10.9.0.5", "192.0.2.7")
+    assert (resolved.host_ip, resolved.external_ip) == ("10.9.0.5", "192.0.2.7")
 
 
-def test_a_new_node_gets_a_free_address() -> None:
-    assert mesh.free_address(IPv4Network("10.9.0.0/30"), {"a": BY_ID["a"]}) == "10.9.0.2"
+def test_new_node_gets_a_free_address() -> None:
+    assert mesh.free_address(IPv4Network("10.9.0.0/30"), {"a": NODES_BY_ID["a"]}) == "10.9.0.2"
     with pytest.raises(Unavailable):
-        mesh.free_address(IPv4Network("10.9.0.0/31"), BY_ID | {"c": Node(id="c", address="10.9.0.0")})
+        mesh.free_address(IPv4Network("10.9.0.0/31"), NODES_BY_ID | {"c": Node(id="c", address="10.9.0.0")})
 
 
 @pytest.mark.parametrize(
-    ("own", "seen", "reached"),
+    ("configured", "observed", "expected"),
     [
         ("10.0.0.4:51820", "9.9.9.9:51820", "9.9.9.9:51820"),
         ("10.0.0.4:51820", "192.168.1.1:51820", "10.0.0.4:51820"),
@@ -45,5 +45,5 @@ def test_a_new_node_gets_a_free_address() -> None:
         ("10.0.0.4:51820", "", "10.0.0.4:51820"),
     ],
 )
-def test_node_behind_nat_uses_its_observed_endpoint(own: str, seen: str, reached: str) -> None:
-    assert mesh.endpoint(own, seen) == reached
+def test_node_behind_nat_uses_its_observed_endpoint(configured: str, observed: str, expected: str) -> None:
+    assert mesh.endpoint(configured, observed) == expected

@@ -28,15 +28,15 @@ _node: ContextVar[str] = ContextVar("node", default="")
 def skews_s(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
     """Give each node's task its own wall clock, shifted by the value under its name."""
     skews: dict[str, float] = {}
-    real = clock.now_s
-    monkeypatch.setattr(clock, "now_s", lambda: real() + skews.get(_node.get(), 0))
+    real_now_s = clock.now_s
+    monkeypatch.setattr(clock, "now_s", lambda: real_now_s() + skews.get(_node.get(), 0))
     monkeypatch.setattr(probes, "PROBE_INTERVAL_S", 0.3)
     monkeypatch.setattr(probes, "_REPLY_WAIT_S", 0.2)
     return skews
 
 
 @asynccontextmanager
-async def probing(port: int, **versions: str) -> AsyncIterator[dict[str, Conditions]]:
+async def run_probers(port: int, **versions: str) -> AsyncIterator[dict[str, Conditions]]:
     conditions = {name: Conditions(name) for name in versions}
 
     async def run(name: str) -> None:
@@ -57,7 +57,7 @@ def nodes_with(conditions: dict[str, Conditions], kind: str) -> list[str]:
 @pytest.mark.parametrize(("skew_s", "text"), [(60, "60 s ahead of a, b"), (-100 * 86400, "100.0 days behind a, b")])
 async def test_only_the_node_with_the_wrong_clock_reports_it(skews_s: dict[str, float], skew_s: int, text: str) -> None:
     skews_s["c"] = skew_s
-    async with probing(free_port(), a="1", b="1", c="1") as conditions:
+    async with run_probers(free_port(), a="1", b="1", c="1") as conditions:
         await async_wait_until(
             "c reports its clock", lambda: any(text in condition.message for condition in conditions["c"].current())
         )
@@ -70,7 +70,7 @@ async def test_only_the_node_with_the_wrong_clock_reports_it(skews_s: dict[str, 
 @pytest.mark.usefixtures("skews_s")
 async def test_version_mismatch_is_reported_and_non_members_get_no_reply() -> None:
     port = free_port()
-    async with probing(port, a="1", b="2", c="1") as conditions:
+    async with run_probers(port, a="1", b="2", c="1") as conditions:
         await async_wait_until("b reports its version", lambda: nodes_with(conditions, "version") == ["b"])
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.settimeout(5)
@@ -88,7 +88,7 @@ async def test_path_that_drops_large_packets_is_reported_by_the_sender() -> None
     with topology.node():
         topology.ip("link", "set", "lo", "mtu", "1500")
         subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)  # noqa: ASYNC221
-        async with probing(1113, a="1", b="1", c="1") as conditions:
+        async with run_probers(1113, a="1", b="1", c="1") as conditions:
             await async_wait_until("a reports the path", lambda: nodes_with(conditions, "mtu") == ["a"])
             assert "from node a to b are dropped" in conditions["a"].current()[0].message
             assert "to 1400" in conditions["a"].current()[0].hint
@@ -113,7 +113,7 @@ def test_path_mtu_survives_two_lost_probes_and_follows_the_path() -> None:
     assert search.sizes(1420) == [1420]
 
 
-def test_without_a_majority_no_clock_is_blamed() -> None:
+def test_clock_skew_does_not_block_placement_without_a_majority() -> None:
     for name in "ab":
         condition = clock_condition(name, {"a": 0, "b": 60})
         assert condition

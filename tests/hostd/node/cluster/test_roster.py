@@ -13,7 +13,7 @@ from hostd.types import ClusterRecord, Node, Roster
 
 A, B = (Node(id=name, uuid=name * 32, address="192.0.2.1", joined_at=1) for name in "ab")
 BEFORE = Roster(cluster=ClusterRecord(id="cluster"), nodes={"a": A, "b": B})
-AFTER = roster.without(BEFORE, B)
+AFTER = roster.without_node(BEFORE, B)
 DAMAGE: dict[str, Callable[[Path], object]] = {
     "truncated": lambda path: path.write_bytes(path.read_bytes()[:40]),
     "empty": lambda path: path.write_bytes(b""),
@@ -34,11 +34,11 @@ def test_damaged_file_is_restored(config: Config, name: str, damage: str, caplog
     roster.write(config, BEFORE)
     roster.write(config, AFTER)
     path = config.state_dir / name
-    good = path.read_bytes()
+    original_bytes = path.read_bytes()
     DAMAGE[damage](path)
     assert roster.read(config) == AFTER
     roster.repair(config)
-    assert path.read_bytes() == good
+    assert path.read_bytes() == original_bytes
     assert "restored" in caplog.text
 
 
@@ -51,7 +51,7 @@ def test_main_file_is_not_written_unless_the_backup_was(config: Config) -> None:
     assert roster.read(config) == BEFORE
 
 
-def test_two_damaged_files_trust_no_node(config: Config, caplog: pytest.LogCaptureFixture) -> None:
+def test_roster_is_empty_if_both_files_are_damaged(config: Config, caplog: pytest.LogCaptureFixture) -> None:
     roster.write(config, AFTER)
     for path in (config.nodes_file, config.nodes_backup_file):
         DAMAGE["zeroed"](path)

@@ -27,28 +27,30 @@ async def test_greetings_are_authenticated_by_the_nodes_own_keys(tmp_path: Path)
     (port,) = free_ports(1)
     (a_config, a), (b_config, b), (c_config, c) = [await make_node(tmp_path / name, name, port) for name in "abc"]
     forger_config, _ = await make_node(tmp_path / "forger", "b", port, b.uuid)
-    known = roster.without(Roster(nodes={"a": a, "b": b, "c": c}), c)
-    announced: list[Node] = []
+    known_roster = roster.without_node(Roster(nodes={"a": a, "b": b, "c": c}), c)
+    announced_nodes: list[Node] = []
 
     async def on_greeting(node: Node) -> None:
-        announced.append(node)
+        announced_nodes.append(node)
 
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
-        serving = group.create_task(roster_exchange.serve(a_config, lambda: known, on_greeting))
-        moved = roster.moved(b, "192.0.2.7")
-        reply = await async_wait_until("node a responds", lambda: roster_exchange.greet(b_config, moved, a))
-        assert reply == GreetingReply(standing="member", roster=known)
-        assert await roster_exchange.greet(c_config, roster.moved(c, "192.0.2.8"), a) == GreetingReply(
-            standing="removed"
+        server_task = group.create_task(roster_exchange.serve(a_config, lambda: known_roster, on_greeting))
+        moved_node = roster.with_new_address(b, "192.0.2.7")
+        reply = await async_wait_until("node a responds", lambda: roster_exchange.greet(b_config, moved_node, a))
+        assert reply == GreetingReply(membership_status="member", roster=known_roster)
+        assert await roster_exchange.greet(c_config, roster.with_new_address(c, "192.0.2.8"), a) == GreetingReply(
+            membership_status="removed"
         )
-        assert await roster_exchange.greet(forger_config, roster.moved(b, "192.0.2.9"), a) is None
-        assert await roster_exchange.greet(b_config, moved, c) is None, "a answers at c's address"
-        assert announced == [moved]
-        serving.cancel()
+        assert await roster_exchange.greet(forger_config, roster.with_new_address(b, "192.0.2.9"), a) is None
+        assert await roster_exchange.greet(b_config, moved_node, c) is None, (
+            "node a responded at c's address and must be rejected"
+        )
+        assert announced_nodes == [moved_node]
+        server_task.cancel()
 
 
 def test_older_address_or_another_nodes_address_is_ignored() -> None:
     old = Node(id="a", uuid="1", address="192.0.2.1")
-    current = Roster(nodes={"a": roster.moved(old, "192.0.2.2")})
+    current = Roster(nodes={"a": roster.with_new_address(old, "192.0.2.2")})
     assert roster.with_addresses(current, [old, replace(old, uuid="2", address_serial=9)]) == current
     assert roster.with_addresses(Roster(nodes={"a": old}), current.nodes.values()) == current
