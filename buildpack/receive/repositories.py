@@ -135,12 +135,14 @@ class Repositories:
         hook.chmod(0o755)
         if not may_have_crashed:
             return
-        for repository in self.directory.iterdir():
-            if not repository.name.endswith(".git"):
-                shutil.rmtree(repository, ignore_errors=True)
-                continue
-            for leftover in (*repository.glob("objects/*incoming-*"), *repository.rglob("*.lock")):
-                shutil.rmtree(leftover) if leftover.is_dir() else leftover.unlink()
+        for entry in self.directory.iterdir():
+            is_repository = entry.name.endswith(".git")
+            leftovers = [*entry.glob("objects/*incoming-*"), *entry.rglob("*.lock")] if is_repository else [entry]
+            for leftover in leftovers:
+                if leftover.is_dir():
+                    shutil.rmtree(leftover, ignore_errors=True)
+                else:
+                    leftover.unlink(missing_ok=True)
 
     def check_space(self) -> None:
         """Raise `InsufficientStorage` when another push might not fit."""

@@ -35,11 +35,12 @@ async def test_crash_leftovers_are_removed_at_startup(tmp_path: Path) -> None:
     (repository / "objects" / "tmp_objdir-incoming-x" / "pack").touch()
     (repository / "refs" / "heads" / "main.lock").touch()
     (tmp_path / "repos" / "new-0123").mkdir()
+    (tmp_path / "repos" / "new-lfs-download").write_bytes(b"partial")
     repositories = _repositories(tmp_path)
     assert repositories.ids() == ["some-id"]
     assert not list(repository.rglob("*incoming*"))
     assert not list(repository.rglob("*.lock"))
-    assert not (tmp_path / "repos" / "new-0123").exists()
+    assert not list((tmp_path / "repos").glob("new-*"))
 
 
 @pytest.mark.parametrize("id", ["", "..", "../x", "a/b", "-x", "x" * 64, "x\n"])
