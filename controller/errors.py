@@ -127,6 +127,6 @@ class HostPortTaken(Conflict):
 
 
 class StepFailed(Internal):
-    """A bootstrap step failed; `detail["step"]` names it. Running bootstrap again resumes at that step."""
+    """A bootstrap step failed. Running bootstrap again resumes at that step."""
 
     code = "step_failed"

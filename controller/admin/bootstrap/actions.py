@@ -62,6 +62,8 @@ HOST_TIMEOUT_S = 120.0
 """How long hostd and its store may take to start on a busy machine."""
 CONTROLLER_TIMEOUT_S = 60.0
 START_TIMEOUT_S = 180.0
+DEPLOYMENT_TIMEOUT_S = 1800.0
+"""The limit for a whole rolling deployment. It is only reached if no controller leads, because each job has its own."""
 REGISTRATION_TIMEOUT_S = 120.0
 STABILITY_TIMEOUT_S = 15.0
 MIN_UPTIME_S = 1.0
@@ -364,7 +366,11 @@ class Bootstrapper:
             deployment = await rollout.begin(self._records, app, release, new)
         except DeploymentInProgress as error:  # left by an interrupted bootstrap; wait for it first
             deployment = await DeploymentStore(self._records).get(error.detail["deployment_id"])
+        deadline_s = clock.monotonic_s() + DEPLOYMENT_TIMEOUT_S
         while not deployment.finished_at:
+            if clock.monotonic_s() >= deadline_s:
+                message = f"the deployment of {app.name} did not finish within {DEPLOYMENT_TIMEOUT_S:g} s"
+                raise StepFailed(message, hint="run `hostd doctor`, then try again", deployment_id=deployment.id)
             await asyncio.sleep(POLL_INTERVAL_S)
             id = deployment.id
             deployment = await self._call_controller(lambda client: client.deployment(id))  # noqa: B023 (awaited at once)

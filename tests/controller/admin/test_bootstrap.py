@@ -142,13 +142,17 @@ async def test_git_receive_and_its_route_share_a_token_after_every_run(
         assert {route.proxy_token for route in await client.all_routes()} == {""}
 
 
-async def test_new_image_is_deployed_to_all_system_apps(
+async def test_new_image_is_deployed_to_all_system_apps_even_after_a_timeout(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     await run_bootstrap(discovery, manifest)
     before = running_jobs(bare_host)
     new_layer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
     bare_host.images["system"] = msgspec.structs.replace(bare_host.images["system"], layers=(new_layer,))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(actions, "DEPLOYMENT_TIMEOUT_S", 0.0)
+        with pytest.raises(StepFailed, match="did not finish within 0 s"):
+            await run_bootstrap(discovery, manifest)
     await run_bootstrap(discovery, manifest)
     after = running_jobs(bare_host)
     assert set(after) == set(before)
