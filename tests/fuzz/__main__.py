@@ -55,12 +55,18 @@ def enter_sandbox(findings: Path) -> None:
     if os.environ.get(_SANDBOXED):
         return
     findings.mkdir(parents=True, exist_ok=True)
-    script = (
-        f"mount --make-rprivate / && d={shlex.quote(str(findings))} && mount --bind $d $d && ip link set lo up;"
-        " mount -t tmpfs tmpfs /run && mount -t tmpfs tmpfs /dev/shm;"
-        " mount -o remount,bind,ro / && for d in /sys /sys/fs/cgroup/*; do mount -o remount,bind,ro $d; done 2>/dev/null;"
-        ' exec "$@"'
-    )
+    script = f"""
+        set -e
+        mount --make-rprivate /
+        mount --bind {shlex.quote(str(findings))} {shlex.quote(str(findings))}
+        ip link set lo up
+        mount -t tmpfs tmpfs /run
+        mount -t tmpfs tmpfs /dev/shm
+        for path in / /sys /sys/fs/cgroup /sys/fs/cgroup/*; do
+            if mountpoint -q "$path"; then mount -o remount,bind,ro "$path"; fi
+        done
+        exec "$@"
+    """
     command = ["unshare", "-m", "-u", "-i", "-n", "-p", "-f", "--kill-child", "--mount-proc", "sh", "-c", script, "sh"]
     os.execvpe("unshare", [*command, sys.executable, "-m", "tests.fuzz", *sys.argv[1:]], os.environ | {_SANDBOXED: "1"})
 
