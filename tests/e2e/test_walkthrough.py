@@ -289,8 +289,6 @@ def pids_named(comm: str, *, job: Mapping[str, object]) -> list[int]:
 
 def test_killed_haproxy_serves_again_within_5_s(sandbox: Sandbox) -> None:
     router = jobs_of(sandbox, "router")[0]
-    job_root = Path(f"/proc/{router['pid']}/root").resolve()
-    assert job_root
     pids = pids_named("haproxy", job=router)
     assert pids
     for pid in pids:

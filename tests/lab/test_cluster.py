@@ -101,7 +101,8 @@ def test_token_admits_only_one_machine(lab: Lab, nodes: Sequence[Machine]) -> No
     assert join(first, line) == 0
     assert join(first, line) == 0  # a retry, as after a dropped SSH session
     refusal = second.try_run("sh", "-c", line)
-    assert (refusal.status, "the token was used by" in refusal.text) != (0, False), refusal.text
+    assert refusal.status != 0
+    assert "the token was used by" in refusal.text
     nodes[0].run("hostd", "remove", first.name)
     assert first.name not in [member.id for member in node_list(nodes[0])]
     wait_until("the removed node is blocked", lambda: not scan_ports(first, nodes[0], [1113, 4001]), 30)

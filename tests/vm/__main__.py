@@ -191,7 +191,8 @@ def _link(source: str, target: str) -> str:
 def boot(directory: Path, root: Path, disk: Path, memory_mib: int, monitor: str) -> int:
     """Run the VM until it powers off, print its console output, and return the exit status of its command.
 
-    If the guest resets itself to simulate a power cut, it loses its unsynced writes and is booted again.
+    If the guest resets itself to simulate a power cut, it loses its page cache and is booted again. The virtual disks
+    keep every write that reached them, so a missing device flush goes undetected.
 
     Raises:
         VmError: The VM stopped without reporting a status.

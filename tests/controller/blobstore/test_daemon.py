@@ -154,8 +154,7 @@ async def test_storing_a_blob_again_resets_its_age(base_url: str, tmp_path: Path
         (path,) = (tmp_path / "sha256").glob("*/*")
         await client.delete(base_url, f"sha256:{HEX}", min_age_s=600)
         assert len(await client.list_blobs(base_url)) == 1
-        os.utime(path, (0, 0))
-    os.utime(path, (0, 0))
+        os.utime(path, (0, 0))  # the second iteration stores an old blob again
     await client.delete(base_url, f"sha256:{HEX}", min_age_s=600)
     assert await client.list_blobs(base_url) == []
     await client.delete(base_url, f"sha256:{HEX}", min_age_s=600)

@@ -85,7 +85,9 @@ async def test_draining_moves_jobs_without_reducing_capacity(
     other_host.emit = recording_emit  # type: ignore[method-assign]
     await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=True))
     await async_wait_until("host one runs all jobs", lambda: up_counts(host, other_host) == (4, 0))
-    assert [up + 1 - number for number, up in enumerate(up_counts_at_stop, 1)] >= [3, 3]
+    first_count, second_count = up_counts_at_stop
+    assert first_count >= 3
+    assert second_count == 4
     assert (len(host.starts), len(other_host.starts)) == (4, 2)
     await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=False))
     await client.scale("example", Scale(processes={"job": 5}))
