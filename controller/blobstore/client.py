@@ -145,7 +145,7 @@ class BlobClient:
         return document
 
     async def commit_temp(self, url: str, name: str, *, app_id: str = "") -> Blob:
-        """Make a temporary blob permanent, and charge it to an app's budget. Raises `BlobNotFound`, `QuotaExceeded`."""
+        """Make a temporary blob permanent, and charge it to an app's quota. Raises `BlobNotFound`, `QuotaExceeded`."""
         path, query = f"/temp/{name}/commit", {"app": app_id}
         blob: Blob = await self._request(url, "POST", path, into=Blob, query=query, timeout_s=UPLOAD_TIMEOUT_S)
         return blob

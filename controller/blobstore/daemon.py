@@ -41,7 +41,7 @@ from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, Upload, parse_hex, 
 from controller.blobstore.errors import QuotaExceeded, TooManyTransfers
 from controller.blobstore.replication import Replicator
 from controller.blobstore.tickets import Ticket, Tickets
-from controller.blobstore.transfer_limits import AppBudgets, TransferPool
+from controller.blobstore.transfer_limits import AppQuotas, TransferPool
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.types import BucketAccess
 from discovery.wire import clock
@@ -70,7 +70,7 @@ log = logging.getLogger("controller.blobstore.daemon")  # __name__ is "__main__"
 VERSION = "1"
 TEMP_TTL_S = 3600
 SWEEP_INTERVAL_S = 60.0
-APP_BUDGET_BYTES = 10240 * MIB
+APP_QUOTA_BYTES = 10240 * MIB
 TRANSFERS_MAX = 32
 """The size of each of three pools: platform downloads, platform uploads, and transfers by build jobs."""
 TRANSFERS_PER_TICKET = 2
@@ -114,14 +114,14 @@ class BlobStore:
         keys: Sequence[str],
         bucket: Bucket | None = None,
         *,
-        app_bytes: int = APP_BUDGET_BYTES,
+        app_bytes: int = APP_QUOTA_BYTES,
     ) -> None:
         self._disk = disk
         self._replicator = replicator
         self._keys = tuple(keys)
         self._bucket = bucket
         self._tickets = Tickets()
-        self._budgets = AppBudgets(app_bytes)
+        self._quotas = AppQuotas(app_bytes)
         self._downloads = TransferPool(TRANSFERS_MAX, STALL_TIMEOUT_S)
         self._uploads = TransferPool(TRANSFERS_MAX, UPLOAD_STALL_TIMEOUT_S)
         self._ticket_transfers = TransferPool(TRANSFERS_MAX, STALL_TIMEOUT_S)
@@ -136,7 +136,7 @@ class BlobStore:
         min_age = {"min_age_s": "keep the blob if it is younger than this, by the instance's clock"}
         replica = {"stored_at": "marks a replica: the Unix time at which the original was stored"}
         ticket = {"ticket": "a ticket's token, instead of the key"}
-        app = {"app": "the ID of the app whose budget is charged"}
+        app = {"app": "the ID of the app whose quota is charged"}
         read, write = "Read a temporary blob; a ticket permits one read", "Store a temporary blob"
         return [
             Endpoint("GET", "/disk", self._disk_status, "Get the disk's identity and free space", DiskStatus),
@@ -286,7 +286,7 @@ class BlobStore:
         if app_id := request.query.get("app"):
             path = self._disk.find_temp(name)
             try:
-                self._budgets.charge(app_id, path.stat().st_size)
+                self._quotas.charge(app_id, path.stat().st_size)
             except QuotaExceeded:
                 path.unlink()
                 raise
@@ -371,7 +371,7 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
         access = msgspec.json.decode(encoded_access, type=BucketAccess)
         bucket = Bucket(access)
         replicator = (BucketDrain if access.is_draining else BucketUploader)(disk, client, bucket)
-    app_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_BUDGET_BYTES // MIB)) * MIB
+    app_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_QUOTA_BYTES // MIB)) * MIB
     store = BlobStore(disk, replicator, keys, bucket, app_bytes=app_bytes)
     async with asyncio.TaskGroup() as tasks:
         background = [tasks.create_task(store.sweep()), tasks.create_task(replicator.run_repair())]

@@ -46,7 +46,7 @@ class TooManyTransfers(Unavailable):
 
 
 class QuotaExceeded(Invalid):
-    """An app has used up its storage budget."""
+    """An app has used up its storage quota."""
 
     code = "quota_exceeded"
     http_status = 413

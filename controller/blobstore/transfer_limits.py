@@ -15,8 +15,8 @@ from hostd.types import MIB
 
 log = logging.getLogger(__name__)
 
-BUDGET_WINDOW_S = 3 * 3600.0
-"""Longer than the retention time of unused blobs, so that the budget also covers blobs awaiting garbage collection."""
+QUOTA_WINDOW_S = 3 * 3600.0
+"""Longer than the retention time of unused blobs, so that the quota also covers blobs awaiting garbage collection."""
 
 
 class TransferPool:
@@ -53,21 +53,21 @@ def _reset(transport: asyncio.Transport) -> None:
     transport.abort()
 
 
-class AppBudgets:
-    """Limit the bytes of slugs and git bundles that each app stores through one instance in `BUDGET_WINDOW_S`."""
+class AppQuotas:
+    """Limit the bytes of slugs and git bundles that each app stores through one instance in `QUOTA_WINDOW_S`."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._charges: list[tuple[float, str, int]] = []
 
     def charge(self, app_id: str, size_bytes: int) -> None:
-        """Charge a blob to the app's budget. Raises `QuotaExceeded` without charging it if it does not fit."""
+        """Charge a blob to the app's quota. Raises `QuotaExceeded` without charging it if it does not fit."""
         now_s = clock.monotonic_s()
-        self._charges = [charge for charge in self._charges if charge[0] > now_s - BUDGET_WINDOW_S]
+        self._charges = [charge for charge in self._charges if charge[0] > now_s - QUOTA_WINDOW_S]
         used_bytes = sum(size for _, owner, size in self._charges if owner == app_id)
         if used_bytes + size_bytes > self._bytes_max:
             raise QuotaExceeded(
-                f"this app's pushes stored {used_bytes // MIB} MiB in the last {BUDGET_WINDOW_S / 3600:g} hours, and "
+                f"this app's pushes stored {used_bytes // MIB} MiB in the last {QUOTA_WINDOW_S / 3600:g} hours, and "
                 f"another {size_bytes // MIB} MiB would exceed the limit of {self._bytes_max // MIB} MiB",
                 hint="push again later, and make the slug smaller with .slugignore",
             )

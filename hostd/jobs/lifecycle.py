@@ -518,7 +518,7 @@ class JobRun:
             exit_status=None if exited is None or status == "failed" else exited.status,
             is_stop_requested=self._stop.is_set(),
             end_reason=reason,
-            ended_at=clock.now_s() if exited is None else exited.at,
+            ended_at=clock.now_s() if exited is None else exited.ended_at,
             error=self._error,
         )
         self._context.logs.end(self.spec.id)

@@ -281,7 +281,7 @@ def _step(name: str) -> Iterator[None]:
     except LaunchFailed as error:
         detail = {key: value for key, value in error.detail.items() if key != "step"}
         raise LaunchFailed(
-            error.message, hint=error.hint, step=name, at=error.detail.get("step", ""), **detail
+            error.message, hint=error.hint, step=name, substep=error.detail.get("step", ""), **detail
         ) from error
     except (OSError, Internal) as error:
         number = getattr(error, "errno", None) or 0

@@ -65,7 +65,7 @@ class TrackedProcess:
         return describe_failure(*failure) if failure is not None else None
 
     def exit_message(self) -> dict[str, Any]:
-        return {"id": self.id, "pid": self.pid, "status": self.status, "at": self.ended_at}
+        return {"id": self.id, "pid": self.pid, "status": self.status, "ended_at": self.ended_at}
 
     def list_message(self) -> dict[str, Any]:
         return {

@@ -24,7 +24,7 @@ JSON. File descriptors are sent as SCM_RIGHTS with the first byte of a message, 
                                                     "fds": 2}                + [stdout, stderr]
       {"n": 4, "op": "watch"}                 ──▶
                                               ◀──  {"n": 4, "exits": []}     (unacknowledged exits)
-                                              ◀──  {"event": "exited", "id": …, "pid": …, "status": 0, "at": …}
+                                              ◀──  {"event": "exited", "id": …, "pid": …, "status": 0, "ended_at": …}
       {"n": 5, "op": "ack", "id": …}          ──▶
                                               ◀──  {"n": 5}
       a request that fails                    ◀──  {"n": 6, "error": {"code": …, "message": …, …}}

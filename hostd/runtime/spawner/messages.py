@@ -114,12 +114,12 @@ class Spawned(NamedTuple):
 
 
 class Exited(msgspec.Struct, frozen=True, kw_only=True):
-    """A process exit. `at` is Unix time. `status` is the exit code, 128+N for signal N, or None if unknown."""
+    """A process exit. `ended_at` is Unix time. `status` is the exit code, 128+N for signal N, or None if unknown."""
 
     id: str
     pid: int
     status: int | None
-    at: float
+    ended_at: float
 
 
 class Child(msgspec.Struct, frozen=True, kw_only=True):

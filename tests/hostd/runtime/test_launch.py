@@ -192,7 +192,7 @@ async def test_child_failure_keeps_its_message(launcher: Launcher, recorder: Rec
     with pytest.raises(LaunchFailed) as caught:
         await launcher.launch(spec())
     assert caught.value.message == 'exec: "x": nope'
-    assert caught.value.detail == {"step": "process", "at": "exec", "errno": 2, "target": "x"}
+    assert caught.value.detail == {"step": "process", "substep": "exec", "errno": 2, "target": "x"}
 
 
 async def test_a_cancelled_launch_is_undone(launcher: Launcher, recorder: Recorder) -> None:

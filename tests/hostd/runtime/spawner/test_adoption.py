@@ -287,7 +287,7 @@ async def test_spawner_of_another_version_is_replaced(
             "reader": "running",
         }
         exited = await exit_of(new_spawner, "finished")
-        assert (exited.pid, exited.status, exited.at > 0) == (finished_job.pid, 3, True)
+        assert (exited.pid, exited.status, exited.ended_at > 0) == (finished_job.pid, 3, True)
         job_fds = await new_spawner.take("finished")
         assert await read_all(job_fds.stdout_fd) == "final output\n"
         os.close(job_fds.stderr_fd)

@@ -125,7 +125,7 @@ async def test_fragmented_and_reordered_replies(fake: FakeSpawner) -> None:
         second_request = await fake.receive()
         body = b""
         for request in (second_request, first_request):
-            text = msgspec.json.encode({"n": request["n"], "id": request["id"], "pid": 1, "status": 0, "at": 1.5})
+            text = msgspec.json.encode({"n": request["n"], "id": request["id"], "pid": 1, "status": 0, "ended_at": 1.5})
             body += len(text).to_bytes(4, "big") + text
         for index in range(len(body)):
             fake.server_socket.send(body[index : index + 1])
