@@ -369,7 +369,7 @@ class FakeController:
         if new_route.kind == "http" and (new_route.domain, new_route.path) in {
             (route.domain, route.path) for route in self.routes
         }:
-            raise RouteExists(f"a route for {new_route.domain} exists already", hint="flynn route")
+            raise RouteExists(f"a route for {new_route.domain} already exists", hint="flynn route")
         fields = msgspec.structs.asdict(new_route) | {
             "service": new_route.service or f"{app.name}-web",
             "port": new_route.port or 3000,

@@ -57,7 +57,7 @@ def test_route_is_updated_in_place(flynn: FlynnRunner, controller: FakeControlle
 def test_duplicate_route_is_rejected(flynn: FlynnRunner, app: str) -> None:
     flynn.ok("route", "add", "http", "www.example.test")
     result = flynn("route", "add", "http", "www.example.test")
-    assert (result.code, result.err.splitlines()[0]) == (73, "flynn: a route for www.example.test exists already")
+    assert (result.code, result.err.splitlines()[0]) == (73, "flynn: a route for www.example.test already exists")
 
 
 @pytest.mark.parametrize(
