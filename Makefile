@@ -15,7 +15,7 @@ up: ## Install hostd and start a one-node cluster (root; safe to run again)
 down: ## Stop all jobs and remove their kernel state; keep the data
 	@$(PROVISION) down
 
-purge: ## Run make down, then delete the data, images and installed program
+purge: ## Run make down, then delete the data, images and installed code
 	@$(PROVISION) purge
 
 deps: ## Install the test dependencies

@@ -388,14 +388,14 @@ class HostApi:
                     "pressure": "act as if the disk were full: ignore age, and also delete unused images",
                 },
             ),
-            Endpoint("GET", "/programs/{id}", self_update.send, "Download a program's source", bytes, kind="bytes"),
+            Endpoint("GET", "/programs/{id}", self_update.send, "Download a version's source", bytes, kind="bytes"),
             Endpoint(
-                "GET", "/update", lambda _: updates.status(host.config), "Get this node's programs and last update",
+                "GET", "/update", lambda _: updates.status(host.config), "Get this node's versions and last update",
                 updates.UpdateStatus,
             ),
             Endpoint(
                 "POST", "/update", lambda request: updates.start(host.config, request.body),
-                "Start switching this node to another program", request=updates.UpdateRequest,
+                "Start switching this node to another version", request=updates.UpdateRequest,
             ),
             Endpoint(
                 "GET", "/update/store", lambda _: updates.check_store(host.config),

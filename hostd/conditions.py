@@ -97,7 +97,7 @@ def clock_condition(
 
 
 def version_condition(node: str, versions: Mapping[str, str]) -> Condition | None:
-    """Return a condition unless `node` runs the same program as a majority of the nodes in `versions`."""
+    """Return a condition unless `node` runs the same version as a majority of the nodes in `versions`."""
     if 2 * Counter(versions.values())[versions[node]] > len(versions):
         return None
     mismatches = ", ".join(

@@ -273,7 +273,7 @@ def _create_prober(config: Config, cluster: ClusterView | None) -> PeerProber | 
     if cluster is None or not port:
         return None
     device = config.mesh_device if stored_mesh_address(config.state_dir) else ""
-    return PeerProber(config.host_id, (config.host_ip, port), self_update.version(), lambda: cluster.nodes, device)
+    return PeerProber(config.host_id, (config.host_ip, port), self_update.full_version(), lambda: cluster.nodes, device)
 
 
 def _resolver(services: Services | None) -> Callable[[str], Awaitable[list[tuple[str, int]]]]:

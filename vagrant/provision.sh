@@ -5,11 +5,11 @@
 #   provision.sh venv DIR [EXTRA]   create or refresh a virtual environment with the pinned libraries
 #   provision.sh up                 install or upgrade this node; a new node starts a one-node cluster
 #   provision.sh join               install this node and join a cluster (run by the command from `hostd token`)
-#   provision.sh install            install this program next to the running one
-#   provision.sh activate           make this program the one that the node boots
-#   provision.sh platform           build this program's images and deploy the platform's apps
+#   provision.sh install            install this version next to the running one
+#   provision.sh activate           make this version the one that the node boots
+#   provision.sh platform           build this version's images and deploy the platform's apps
 #   provision.sh down               stop all jobs and daemons, and remove their kernel state
-#   provision.sh purge              run down, then delete the data and the program
+#   provision.sh purge              run down, then delete the data and the installed code
 #
 # Every step is idempotent, so it is safe to interrupt the script and run it again.
 # Environment: CLUSTER_DOMAIN (default flynn.test), HOSTD_PREFIX (default /opt/hostd), HOSTD_* settings,
@@ -18,7 +18,7 @@ set -euo pipefail
 
 source_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 prefix=${HOSTD_PREFIX:-/opt/hostd}
-venv=$prefix/venv # a symlink to the boot program; hostd/node/self_update.py describes the layout
+venv=$prefix/venv # a symlink to the boot version; hostd/node/self_update.py describes the layout
 up_log=${HOSTD_UP_LOG:-/var/log/hostd-up.log}
 skips_image_build= # "yes" if the images already exist or come from other nodes
 image_build_pid=
@@ -34,8 +34,8 @@ packages=(python3 python3-venv mmdebstrap nftables iptables iproute2 tini e2fspr
 test_packages=(etcd-server postgresql haproxy nginx-light skopeo docker-registry git-lfs gcc libc6-dev python3-dev
     tcpdump podman runc buildah umoci zsh fish)
 vm_packages=(qemu-system-x86 qemu-utils)
-program=(hostd netns discovery controller router buildpack rootfs)
-sources=("${program[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
+python_packages=(hostd netns discovery controller router buildpack rootfs)
+sources=("${python_packages[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
 commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore flynn)
 
 announce() { printf '%s\n' "----- $*"; }
@@ -150,29 +150,29 @@ install_legacy_backend() {
     esac
 }
 
-# Set `id` and `program_dir` to this program's ID and directory, and `libraries` to the directory of its libraries.
-identify_program() {
+# Set `id` and `version_dir` to this version's ID and directory, and `libraries` to the directory of its libraries.
+identify_version() {
     id=$(cd "$source_dir" && find -L "${sources[@]}" -type f ! -path '*/__pycache__/*' -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
     id=${id:0:12}
-    program_dir=$prefix/programs/$id
+    version_dir=$prefix/programs/$id
     libraries=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <($python --version) | sha256sum)
     libraries=$prefix/libraries/${libraries:0:12}
 }
 
-# Install this program into its own directory. Nothing uses it until it is activated or an update starts it.
-install_program() {
+# Install this version into its own directory. Nothing uses it until it is activated or an update starts it.
+install_version() {
     local site
-    [ "$(cat "$program_dir/.program" 2>/dev/null)" != "$libraries" ] || return 0
+    [ "$(cat "$version_dir/.program" 2>/dev/null)" != "$libraries" ] || return 0
     announce "Installing hostd and flynn"
-    rm -rf "$program_dir"
-    $python -m venv --without-pip "$program_dir"
-    site=$(site_packages "$program_dir")
+    rm -rf "$version_dir"
+    $python -m venv --without-pip "$version_dir"
+    site=$(site_packages "$version_dir")
     site_packages "$libraries" >"$site/libraries.pth"
-    ln -s "$libraries" "$program_dir/libraries"
-    mkdir "$program_dir/source"
-    (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$program_dir/source"
-    (cd "$program_dir/source" && cp -a "${program[@]}" "$site/")
-    "$program_dir/bin/python" -m compileall -q -j 0 "$site"
+    ln -s "$libraries" "$version_dir/libraries"
+    mkdir "$version_dir/source"
+    (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$version_dir/source"
+    (cd "$version_dir/source" && cp -a "${python_packages[@]}" "$site/")
+    "$version_dir/bin/python" -m compileall -q -j 0 "$site"
     install_command hostd hostd.cli.main
     install_command hostd-bootstrap controller.admin.bootstrap.command
     install_command hostd-backup controller.admin.backup.save
@@ -180,21 +180,21 @@ install_program() {
     install_command hostd-rotate controller.admin.rotate
     install_command hostd-blobstore controller.admin.blobstore
     install_command flynn controller.cli.main
-    sync -f "$program_dir"
-    printf '%s' "$libraries" >"$program_dir/.program"
-    sync "$program_dir/.program" "$program_dir"
+    sync -f "$version_dir"
+    printf '%s' "$libraries" >"$version_dir/.program"
+    sync "$version_dir/.program" "$version_dir"
 }
 
 install_command() {
-    printf '#!%s\nimport sys\nfrom %s import main\nsys.exit(main())\n' "$program_dir/bin/python3" "$2" >"$program_dir/bin/$1"
-    chmod 755 "$program_dir/bin/$1"
+    printf '#!%s\nimport sys\nfrom %s import main\nsys.exit(main())\n' "$version_dir/bin/python3" "$2" >"$version_dir/bin/$1"
+    chmod 755 "$version_dir/bin/$1"
 }
 
-# Keep this program, the boot program, the previous one, and any that a process still runs.
-remove_unused_programs() {
+# Keep this version, the boot version, the previous one, and any that a process still runs.
+remove_unused_versions() {
     local dir used
     for dir in "$prefix"/programs/*; do
-        [ "$dir" != "$program_dir" ] && [ ! "$dir" -ef "$venv" ] && [ ! "$dir" -ef "$prefix/previous" ] || continue
+        [ "$dir" != "$version_dir" ] && [ ! "$dir" -ef "$venv" ] && [ ! "$dir" -ef "$prefix/previous" ] || continue
         pgrep -f "/programs/${dir##*/}/bin/" >/dev/null || { rm -f "$dir/.program" && rm -rf "$dir"; }
     done
     used=$(readlink "$prefix"/programs/*/libraries || true)
@@ -205,23 +205,23 @@ remove_unused_programs() {
 
 install_all() {
     install_packages
-    identify_program
+    identify_version
     [ -z "${JOIN_URL:-}" ] || [ -x "$libraries/bin/python" ] || download_libraries
     make_venv "$libraries"
     install_legacy_backend
-    install_program
+    install_version
     announce "Running preflight checks"
     # Refuse unsupported state before anything is stopped, activated or removed.
-    "$program_dir/bin/python" -I -m hostd.node.state_format
-    remove_unused_programs
+    "$version_dir/bin/python" -I -m hostd.node.state_format
+    remove_unused_versions
 }
 
 # The rename of the symlink is the only step that changes what the node boots.
 activate() {
     local name
-    identify_program
-    [ -e "$program_dir/.program" ] || die "program $id is not installed"
-    if [ ! "$program_dir" -ef "$venv" ]; then
+    identify_version
+    [ -e "$version_dir/.program" ] || die "version $id is not installed"
+    if [ ! "$version_dir" -ef "$venv" ]; then
         [ ! -L "$venv" ] || ln -sfn "$(readlink "$venv")" "$prefix/previous"
         ln -sfn "programs/$id" "$venv.new"
         mv -T "$venv.new" "$venv"
@@ -253,14 +253,14 @@ is_daemon_running() {
 
 start_daemon() {
     if has_systemd; then
-        # Restart rather than start: a daemon in a crash loop would otherwise keep running the previous program.
+        # Restart rather than start: a daemon in a crash loop would otherwise keep running the previous version.
         is_daemon_running || timeout 300 systemctl restart hostd || die "hostd did not start; see: journalctl -u hostd"
     else
         "$venv/bin/hostd" up
     fi
 }
 
-# Start a stopped node with this program. If that fails, the node keeps its previous boot program.
+# Start a stopped node with this version. If that fails, the node keeps its previous boot version.
 start_stopped_node() {
     local previous
     previous=$(readlink "$venv" || true)
@@ -268,15 +268,15 @@ start_stopped_node() {
     (start_daemon) && return
     if [ -n "$previous" ] && [ "$previous" != "programs/$id" ]; then
         bash "$prefix/$previous/source/vagrant/provision.sh" activate
-        die "program $id did not start. The node keeps program ${previous##*/}; \`hostd up\` starts it."
+        die "version $id did not start. The node keeps version ${previous##*/}; \`hostd up\` starts it."
     fi
     exit 1
 }
 
 platform() {
-    identify_program
-    "$program_dir/bin/hostd" image build
-    "$program_dir/bin/hostd-bootstrap" --hide-key --default-domain "$domain"
+    identify_version
+    "$version_dir/bin/hostd" image build
+    "$version_dir/bin/hostd-bootstrap" --hide-key --default-domain "$domain"
 }
 
 # Concurrent runs would overwrite each other's files. --close keeps hostd from inheriting the lock.
@@ -314,15 +314,15 @@ upgrade_node() {
         start_stopped_node
     fi
     announce "Updating this node"
-    "$venv/bin/hostd" update --local "$id" # run by the boot program, which can undo the update
-    "$program_dir/bin/hostd-bootstrap" --no-steps --configure-cli
+    "$venv/bin/hostd" update --local "$id" # run by the boot version, which can undo the update
+    "$version_dir/bin/hostd-bootstrap" --no-steps --configure-cli
 }
 
 # $1 is "yes" if the node is already installed.
 run_up_steps() {
     apt_output=/dev/stdout
     skips_image_build=$1 install_all
-    "$program_dir/bin/hostd-bootstrap" --check --domain "$domain"
+    "$version_dir/bin/hostd-bootstrap" --check --domain "$domain"
     if [ -n "$1" ]; then upgrade_node; else install_new_node; fi
     announce Done
 }
@@ -419,7 +419,7 @@ join() {
     "$venv/bin/hostd" nodes || true  # the node has joined, even if it is too busy unpacking images to respond
 }
 
-# The new program installs itself, because the running one may not know the new one's requirements.
+# The new version installs itself, because the running one may not know the new one's requirements.
 install_for_update() {
     require_debian
     require_root install
@@ -458,7 +458,7 @@ purge() {
         [ "$(readlink "$bin_dir/$name" 2>/dev/null)" != "$venv/bin/$name" ] || rm -f "$bin_dir/$name"
     done
     delete_paths "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$prefix" "$up_log"
-    announce "Removed the data and the program. The Debian packages remain, as do the cluster's entries in ~/.flynnrc and ~/.ssh/known_hosts."
+    announce "Removed the data and the installed code. The Debian packages remain, as do the cluster's entries in ~/.flynnrc and ~/.ssh/known_hosts."
 }
 
 case "${1:-}" in

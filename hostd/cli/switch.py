@@ -1,8 +1,8 @@
-"""Switch this node to another program, check it, and roll back if a check fails.
+"""Switch this node to another version, check it, and roll back if a check fails.
 
-`hostd.node.updates.start` runs this module from the boot program, so a rollback needs neither the new program nor
+`hostd.node.updates.start` runs this module from the boot version, so a rollback needs neither the new version nor
 another node. The boot symlink changes last, after every check has passed. Earlier steps change only processes
-and the run directory, so a power cut at any point leaves a node that boots a working program.
+and the run directory, so a power cut at any point leaves a node that boots a working version.
 """
 
 from __future__ import annotations
@@ -124,13 +124,13 @@ def _log_since(path: Path, offset: int) -> str:
     return _log_tail(path.read_bytes()[offset:].decode(errors="replace")) if path.exists() else ""
 
 
-class ProgramSwitch:
+class VersionSwitch:
     """One update of this node."""
 
     def __init__(self, config: Config, store: Store) -> None:
         self._config, self._store = config, store
         self._attempt = updates.last_attempt(config)
-        self._target, self._boot = self._attempt.program_id, self_update.boot_program()
+        self._target, self._boot = self._attempt.version_id, self_update.boot_version()
         self._has_systemd = not os.environ.get("HOSTD_NO_SYSTEMD") and Path("/run/systemd/system").is_dir()
         self._had_store = False
         self._checks: dict[str, Check] = {}
@@ -146,7 +146,7 @@ class ProgramSwitch:
         try:
             await self._install()
             async with self._cluster_lock():
-                outcome, error = await self._try_program()
+                outcome, error = await self._try_version()
         except Exception as exception:  # noqa: BLE001 — every failure must reach the operator
             _log(traceback.format_exc())
             outcome, error = "failed", str(exception)
@@ -154,17 +154,19 @@ class ProgramSwitch:
 
     async def _install(self) -> None:
         if not self_update.is_installed(self._target):
-            self._report(f"installing program {self._target}")
+            self._report(f"installing version {self._target}")
             with tempfile.TemporaryDirectory(dir=self._config.run_dir) as directory:
                 await self._download(Path(directory, "source.tar.zst"))
                 unpack_command = ("tar", "--zstd", "-xf", f"{directory}/source.tar.zst", "-C", directory)
-                await _run_command("cannot unpack the program", *unpack_command, timeout_s=60)
+                await _run_command("cannot unpack the source", *unpack_command, timeout_s=60)
                 script = f"{directory}/source/vagrant/provision.sh"
-                await _run_command("cannot install the program", "bash", script, "install", timeout_s=INSTALL_TIMEOUT_S)
+                await _run_command(
+                    f"cannot install version {self._target}", "bash", script, "install", timeout_s=INSTALL_TIMEOUT_S
+                )
             if not self_update.is_installed(self._target):
                 raise Internal(f"the downloaded source does not have the hash {self._target}")
         python = self_update.directory(self._target) / "bin/python3"
-        await _run_command("the program cannot be imported", python, "-I", "-c", _IMPORT_CHECK, timeout_s=60)
+        await _run_command(f"cannot import version {self._target}", python, "-I", "-c", _IMPORT_CHECK, timeout_s=60)
 
     async def _download(self, path: Path) -> None:
         reasons = []
@@ -175,7 +177,7 @@ class ProgramSwitch:
                 return
             except ServiceError as error:
                 reasons.append(f"{node_id}: {error.message}")
-        raise NotFound(f"no reachable node has program {self._target} ({'; '.join(reasons)})")
+        raise NotFound(f"no reachable node has version {self._target} ({'; '.join(reasons)})")
 
     @contextlib.asynccontextmanager
     async def _cluster_lock(self) -> AsyncIterator[None]:
@@ -209,8 +211,8 @@ class ProgramSwitch:
             updates.LOCK, owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
         )
 
-    async def _try_program(self) -> tuple[updates.Outcome, str]:
-        # A check that already fails, on a full disk for example, cannot be blamed on the new program.
+    async def _try_version(self) -> tuple[updates.Outcome, str]:
+        # A check that already fails, on a full disk for example, cannot be blamed on the new version.
         for failure, check in (
             ("hostd is unreachable by TCP", self._check_api),
             ("jobs do not start", self._check_job),
@@ -219,10 +221,10 @@ class ProgramSwitch:
                 self._checks[failure] = check
         self_update.store_trial_file(self._config).unlink(missing_ok=True)
         try:
-            if await self._running_program() != self._target:
+            if await self._running_version() != self._target:
                 self._report("restarting hostd; jobs keep running")
                 await self._restart_hostd(self._target)
-            if self._config.has_discovery and self._store_program() != self._target:
+            if self._config.has_discovery and self._store_version() != self._target:
                 if blockers := await updates.quorum_blockers(self._config):
                     await self._verify()
                     self._report(f"to keep the quorum, the store's restart waits for {', '.join(blockers)}")
@@ -232,12 +234,12 @@ class ProgramSwitch:
                 await self._restart_store(self._target, STORE_START_TIMEOUT_S)
             await self._verify()
             await self._activate(self._target)
-        except Exception as error:  # noqa: BLE001 — after any failure, the node must return to the old program
+        except Exception as error:  # noqa: BLE001 — after any failure, the node must return to the old version
             _log(traceback.format_exc())
             try:
                 await self._roll_back()
             except (ServiceError, OSError) as rollback_error:
-                return "failed", f"{error}\n  the rollback to program {self._boot} also failed: {rollback_error}"
+                return "failed", f"{error}\n  the rollback to version {self._boot} also failed: {rollback_error}"
             return "rolled-back", str(error)
         return "updated", ""
 
@@ -260,20 +262,20 @@ class ProgramSwitch:
         return {"hostd": background.daemon_pid(self._config), "the store": discovery_process.find_pid(self._config)}
 
     async def _roll_back(self) -> None:
-        self._report(f"rolling back to program {self._boot}")
+        self._report(f"rolling back to version {self._boot}")
         self_update.store_trial_file(self._config).unlink(missing_ok=True)
-        if self_update.boot_program() != self._boot:
+        if self_update.boot_version() != self._boot:
             await self._activate(self._boot)
-        if self._config.has_discovery and self._store_program() != self._boot:
+        if self._config.has_discovery and self._store_version() != self._boot:
             # Restart the store first, so that hostd can register again. If this fails, the old hostd starts the store.
             await _succeeds(lambda: self._restart_store(self._boot, STORE_START_TIMEOUT_S / 2))
         await self._restart_hostd(self._boot)
-        self._set_systemd_program(None)
+        self._set_systemd_version(None)
         await self._reload_systemd()
 
-    async def _activate(self, program: str) -> None:
-        script = self_update.directory(program) / "source/vagrant/provision.sh"
-        await _run_command("cannot make it the boot program", "bash", script, "activate", timeout_s=60)
+    async def _activate(self, version_id: str) -> None:
+        script = self_update.directory(version_id) / "source/vagrant/provision.sh"
+        await _run_command(f"cannot activate version {version_id}", "bash", script, "activate", timeout_s=60)
 
     # hostd
 
@@ -281,26 +283,26 @@ class ProgramSwitch:
         async with HttpClient(f"unix://{self._config.api_socket}", timeout_s=CHECK_TIMEOUT_S) as hostd:
             return await hostd.request("GET", "/status", into=HostStatus)
 
-    async def _running_program(self) -> str:
+    async def _running_version(self) -> str:
         try:
-            return (await self._status()).program_id
+            return (await self._status()).version_id
         except ServiceError:
             return ""
 
-    async def _restart_hostd(self, program: str) -> None:
+    async def _restart_hostd(self, version_id: str) -> None:
         old_lease = 0
         with contextlib.suppress(ServiceError):
             old_lease = await updates.host_lease(self._store, self._config.host_id) if self._had_store else 0
         offset = _file_size(self._config.daemon_log)
 
         async def check() -> None:
-            if (running_program := (await self._status()).program_id) != program:
-                raise Unavailable(f"it runs program {running_program}")
+            if (running_version := (await self._status()).version_id) != version_id:
+                raise Unavailable(f"it runs version {running_version}")
             if self._had_store and await updates.host_lease(self._store, self._config.host_id) in (0, old_lease):
                 raise Unavailable("it has not registered in the store")
 
         try:
-            await self._start_hostd(program)
+            await self._start_hostd(version_id)
             await retry_check("hostd is not healthy", check, CHECK_TIMEOUT_S)
         except Internal as error:
             if self._has_systemd:
@@ -310,9 +312,9 @@ class ProgramSwitch:
                 tail = _log_since(self._config.daemon_log, offset)
             raise Internal(error.message.partition("\n")[0] + tail if tail else error.message) from error
 
-    async def _start_hostd(self, program: str) -> None:
+    async def _start_hostd(self, version_id: str) -> None:
         if self._has_systemd:
-            self._set_systemd_program(program)
+            self._set_systemd_version(version_id)
             await self._reload_systemd()
             await _run_command("hostd did not stop", "systemctl", "stop", "hostd", timeout_s=HOSTD_START_TIMEOUT_S)
         # This is also needed under systemd, because `hostd up` starts a daemon outside the unit.
@@ -324,19 +326,19 @@ class ProgramSwitch:
         else:
             await _run_command(
                 "hostd did not start",
-                self_update.directory(program) / "bin/hostd",
+                self_update.directory(version_id) / "bin/hostd",
                 "up",
                 timeout_s=HOSTD_START_TIMEOUT_S,
             )
 
-    def _set_systemd_program(self, program: str | None) -> None:
-        """Override the unit's program until the next boot; `None` removes the override."""
-        if self._has_systemd and program is None:
+    def _set_systemd_version(self, version_id: str | None) -> None:
+        """Override the version that the unit starts until the next boot; `None` removes the override."""
+        if self._has_systemd and version_id is None:
             _SYSTEMD_DROP_IN.unlink(missing_ok=True)
-        elif self._has_systemd and program is not None:
+        elif self._has_systemd and version_id is not None:
             _SYSTEMD_DROP_IN.parent.mkdir(exist_ok=True)
             _SYSTEMD_DROP_IN.write_text(
-                f"[Service]\nExecStart=\nExecStart={self_update.directory(program)}/bin/hostd daemon\n"
+                f"[Service]\nExecStart=\nExecStart={self_update.directory(version_id)}/bin/hostd daemon\n"
                 f"TimeoutStartSec={HOSTD_START_TIMEOUT_S:g}\nTimeoutStopSec={_STOP_GRACE_S:g}\n"
             )
 
@@ -355,7 +357,7 @@ class ProgramSwitch:
             await hostd.request("GET", "/update")
 
     async def _check_job(self) -> None:
-        hostd = self_update.directory(await self._running_program() or self._boot) / "bin/hostd"
+        hostd = self_update.directory(await self._running_version() or self._boot) / "bin/hostd"
         name = f"update-check-{secrets.token_hex(4)}"
         try:
             await _run_command(
@@ -367,11 +369,11 @@ class ProgramSwitch:
 
     # the store
 
-    def _store_program(self) -> str:
-        return self_update.program_of_process(discovery_process.find_pid(self._config))
+    def _store_version(self) -> str:
+        return self_update.version_of_process(discovery_process.find_pid(self._config))
 
-    async def _restart_store(self, program: str, timeout_s: float) -> None:
-        """Stop the store's process, and wait until hostd has started a working one from `program`."""
+    async def _restart_store(self, version_id: str, timeout_s: float) -> None:
+        """Stop the store's process, and wait until hostd has started a working one from `version_id`."""
         path = discovery_process.log_path(self._config)
         if pid := discovery_process.find_pid(self._config):
             await asyncio.to_thread(background.terminate, pid, _STOP_GRACE_S)
@@ -381,7 +383,7 @@ class ProgramSwitch:
             pid = discovery_process.find_pid(self._config)
             if first_pid and pid != first_pid:
                 raise Internal(f"the store exited after it started{_log_since(path, offset)}")
-            if self_update.program_of_process(pid) == program:
+            if self_update.version_of_process(pid) == version_id:
                 first_pid = pid
                 try:
                     return await self._check_store()
@@ -400,7 +402,7 @@ class ProgramSwitch:
 
 async def _main(config: Config) -> None:
     async with updates.open_store(config) as store:
-        await ProgramSwitch(config, store).run()
+        await VersionSwitch(config, store).run()
 
 
 @click.command()

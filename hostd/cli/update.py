@@ -1,6 +1,6 @@
-"""`hostd update`: roll this node's program out to the cluster, one node at a time, or roll the cluster back.
+"""`hostd update`: roll this node's version out to the cluster, one node at a time, or roll the cluster back.
 
-The nodes are updated first and the platform's apps last, so a program that fails on a node never reaches the apps.
+The nodes are updated first and the platform's apps last, so a version that fails on a node never reaches the apps.
 Each node checks and rolls back its own update (`hostd.cli.switch`).
 """
 
@@ -50,38 +50,38 @@ class ClusterUpdate:
         self._platform_changed = False
 
     async def update_cluster(self, node_ids: Sequence[str]) -> None:
-        """Update the named nodes (default: all) to this node's program. Raises `ServiceError`."""
+        """Update the named nodes (default: all) to this node's version. Raises `ServiceError`."""
         if unknown_ids := set(node_ids) - {self._local_id, *self._peer_ids}:
             raise NotFound(f"node {sorted(unknown_ids)[0][:80]!r} not found", hint="`hostd nodes` lists the nodes")
         await self._wait_for_store()
-        target, old_program = (await self._get_status(self._local_id)).running, await self._cluster_program()
+        target, old_version = (await self._get_status(self._local_id)).running, await self._cluster_version()
         try:
             for node_id in (self._local_id, *(peer for peer in self._peer_ids if peer in (node_ids or self._peer_ids))):
                 await self._update_node(node_id, target)
-            if target != old_program:
+            if target != old_version:
                 await self._finish(target)
         except ServiceError as error:
-            raise await self._roll_back(error, target, old_program) from error
+            raise await self._roll_back(error, target, old_version) from error
 
     async def update_local_node(self, target: str) -> None:
-        """Switch this node to an installed program, even if hostd or the store is down. Raises `ServiceError`."""
+        """Switch this node to an installed version, even if hostd or the store is down. Raises `ServiceError`."""
         config, attempt = self._config, None
         if (
-            self_update.program_of_process(background.daemon_pid(config)) != target
-            or self_update.boot_program() != target
+            self_update.version_of_process(background.daemon_pid(config)) != target
+            or self_update.boot_version() != target
         ):
-            request = UpdateRequest(id=secrets.token_hex(8), program_id=target)
+            request = UpdateRequest(id=secrets.token_hex(8), version_id=target)
             await updates.start(config, request)
             attempt = await self._follow(
                 self._local_id, request, lambda: asyncio.to_thread(updates.last_attempt, config)
             )
         await self._wait_for_store()
         await self._set_pending(self._local_id, target if attempt and attempt.outcome == "postponed" else "")
-        old_program = await self._cluster_program()
+        old_version = await self._cluster_version()
         try:
-            await self._finish(target, is_rerun=target == old_program)
+            await self._finish(target, is_rerun=target == old_version)
         except ServiceError as error:
-            raise await self._roll_back(error, target, old_program) from error
+            raise await self._roll_back(error, target, old_version) from error
 
     async def _wait_for_store(self) -> None:
         if condition := retirement(self._config):
@@ -92,9 +92,9 @@ class ClusterUpdate:
             hint = f"run `hostd doctor`, and see {discovery_process.log_path(self._config)}"
             raise Unavailable(error.message, hint=hint) from error
 
-    async def _cluster_program(self) -> str:
-        item = await self._store.get(updates.CLUSTER_PROGRAM)
-        return item.value.decode() if item else self_update.boot_program()
+    async def _cluster_version(self) -> str:
+        item = await self._store.get(updates.CLUSTER_VERSION)
+        return item.value.decode() if item else self_update.boot_version()
 
     async def _get_status(self, node_id: str) -> UpdateStatus:
         async with HttpClient(self._address(node_id), timeout_s=10) as node:
@@ -111,7 +111,7 @@ class ClusterUpdate:
             return None
 
     async def _set_pending(self, node_id: str, target: str) -> None:
-        """Record the program that a node must switch to later. An empty `target` clears the record."""
+        """Record the version that a node must switch to later. An empty `target` clears the record."""
         key = updates.PENDING + self._uuids[node_id]  # a new machine may reuse the name of a removed node
         await switch.retry_check(
             "cannot write to the store",
@@ -124,13 +124,13 @@ class ClusterUpdate:
         status = await self._try_get_status(node_id)
         if status is None:
             await self._set_pending(node_id, target)
-            _print_progress(f"{node_id} is down and was skipped; it switches to program {target} when it returns")
+            _print_progress(f"{node_id} is down and was skipped; it switches to version {target} when it returns")
             return
         await self._set_pending(node_id, "")
         if status.running == status.boot == target and status.last.outcome != "running":
-            _print_progress(f"{node_id} has program {target}")
+            _print_progress(f"{node_id} already runs version {target}")
             return
-        request = UpdateRequest(id=secrets.token_hex(8), program_id=target)
+        request = UpdateRequest(id=secrets.token_hex(8), version_id=target)
 
         async def start() -> None:
             async with HttpClient(self._address(node_id), timeout_s=10) as node:
@@ -157,7 +157,7 @@ class ClusterUpdate:
         printed_steps, last_response_s, failure = (
             0,
             clock.monotonic_s(),
-            f"the update of {node_id} to program {request.program_id} failed",
+            f"the update of {node_id} to version {request.version_id} failed",
         )
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -186,7 +186,7 @@ class ClusterUpdate:
                 raise Internal(f"{failure}: {attempt.error}", hint=hint)
 
     async def _finish(self, target: str, *, is_rerun: bool = False) -> None:
-        """Deploy the platform's apps, once every reachable node runs the program."""
+        """Deploy the platform's apps, once every reachable node runs the target version."""
         if is_rerun:
             await self._deploy_platform(target)
             return
@@ -204,41 +204,40 @@ class ClusterUpdate:
         await self._deploy_platform(target)
         await switch.retry_check(
             "cannot write to the store",
-            lambda: self._store.put(updates.CLUSTER_PROGRAM, target.encode()),
+            lambda: self._store.put(updates.CLUSTER_VERSION, target.encode()),
             STORE_TIMEOUT_S,
         )
-        _print_progress(f"The cluster runs program {target}.")
+        _print_progress(f"The cluster runs version {target}.")
 
-    async def _deploy_platform(self, program: str) -> None:
+    async def _deploy_platform(self, version_id: str) -> None:
         self._platform_changed = True
-        script = self_update.directory(program) / "source/vagrant/provision.sh"
+        script = self_update.directory(version_id) / "source/vagrant/provision.sh"
         process = await asyncio.create_subprocess_exec("bash", script, "platform")
         if await process.wait():
             raise Internal(
-                f"the platform's apps of program {program} were not deployed", hint="the reason is printed above"
+                f"failed to deploy the platform's apps for version {version_id}", hint="the reason is printed above"
             )
 
-    async def _roll_back(self, error: ServiceError, target: str, old_program: str) -> ServiceError:
-        """Return every node to the cluster's last complete program, and return the error to report."""
-        if (
-            target == old_program
-        ):  # A node that was catching up failed. The rest of the cluster already runs this program.
+    async def _roll_back(self, error: ServiceError, target: str, old_version: str) -> ServiceError:
+        """Return every node to the last fully deployed version, and return the error to report."""
+        if target == old_version:
+            # A node that was catching up failed. The rest of the cluster already runs this version.
             return error
-        _print_progress(f"{error.message.splitlines()[0]}\nRolling the cluster back to program {old_program}.")
+        _print_progress(f"{error.message.splitlines()[0]}\nRolling the cluster back to version {old_version}.")
         problems = []
         for node_id in (*reversed(self._peer_ids), self._local_id):
             try:
-                await self._update_node(node_id, old_program)
+                await self._update_node(node_id, old_version)
             except ServiceError as rollback_error:
                 problems.append(rollback_error.message)
         if self._platform_changed:
             try:
-                await self._deploy_platform(old_program)
+                await self._deploy_platform(old_version)
             except ServiceError as rollback_error:
                 problems.append(rollback_error.message)
-        result = f"The cluster was rolled back to program {old_program}."
+        result = f"The cluster was rolled back to version {old_version}."
         if problems:
-            result = f"The rollback to program {old_program} is incomplete; run `hostd doctor`: {'; '.join(problems)}"
+            result = f"The rollback to version {old_version} is incomplete; run `hostd doctor`: {'; '.join(problems)}"
         return Internal(f"{error.message}\n{result}", hint=error.hint)
 
 
@@ -246,30 +245,30 @@ class ClusterUpdate:
 @click.argument("node_ids", nargs=-1, metavar="[NODE]...")
 @click.option(
     "--local",
-    "program",
-    metavar="PROGRAM",
-    help="Switch this node to the installed program with this ID. `make up` does this.",
+    "version_id",
+    metavar="ID",
+    help="Switch this node to the installed version with this ID. `make up` does this.",
 )
 @click.pass_obj
-def update(target: DaemonTarget, node_ids: Sequence[str], program: str | None) -> None:
+def update(target: DaemonTarget, node_ids: Sequence[str], version_id: str | None) -> None:
     """Roll this node's version out to the cluster.
 
     Run it after `make up` with a new checkout. It updates the named nodes (by default, all), one at a time. Jobs keep
-    running. If a node fails its checks, every node returns to the previous program. A node that is down is skipped, and
+    running. If a node fails its checks, every node returns to the previous version. A node that is down is skipped, and
     updates itself when it returns.
     """
     config = target.local_config()
     background.require_root()
     state_format.check(config.state_dir)
     self_update.require_installed()
-    if program and node_ids:
+    if version_id and node_ids:
         raise Invalid("--local updates only this node", hint="leave out the node names")
 
     async def run() -> None:
         async with updates.open_store(config) as store:
             rollout = ClusterUpdate(config, store)
-            if program:
-                await rollout.update_local_node(program)
+            if version_id:
+                await rollout.update_local_node(version_id)
             else:
                 await rollout.update_cluster(node_ids)
 

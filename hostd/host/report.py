@@ -48,7 +48,7 @@ async def node_report(context: HostContext) -> NodeReport:
     disk, memory = os.statvfs(config.state_dir), context.checks.memory()
     return NodeReport(
         host_id=config.host_id,
-        version=self_update.version(),
+        version=self_update.full_version(),
         jobs_running=len(context.records.active()),
         disk_bytes=(disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize,
         disk_free_bytes=disk.f_bavail * disk.f_frsize,

@@ -99,7 +99,7 @@ class HostService:
             cluster_id=context.cluster.cluster_id if context.cluster else "",
             generation=context.cluster.generation if context.cluster else "",
             version=VERSION,
-            program_id=self_update.current_program(),
+            version_id=self_update.current_version(),
             host_ip=config.host_ip,
             external_ip=config.external_ip,
             subnet=config.subnet,

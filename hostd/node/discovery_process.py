@@ -33,13 +33,13 @@ _STOP_TIMEOUT_S = 10.0
 
 def command_prefix(config: Config) -> tuple[str, ...]:
     """Return the start of the daemon's command line, which identifies it regardless of its other settings."""
-    id = self_update.store_program(config)
+    id = self_update.store_version(config)
     python = str(self_update.directory(id) / "bin/python3") if id else sys.executable
     return (python, "-I", "-m", "discovery.daemon", f"--state-dir={config.discovery_state_dir}")
 
 
 def find_pid(config: Config) -> int:
-    """Return the pid of this node's discovery daemon, whichever program it runs; 0 if there is none."""
+    """Return the pid of this node's discovery daemon, whichever version it runs; 0 if there is none."""
     process = adoption.find_command(command_prefix(config), any_executable=True)
     if process is None:
         return 0
@@ -111,11 +111,11 @@ class DiscoveryProcess:
     def has_current_settings(self) -> bool:
         """Return whether the process runs with the current settings."""
         if (
-            self_update.program_of_process(self.pid)
-            == self_update.store_program(self._config)
-            != self_update.current_program()
+            self_update.version_of_process(self.pid)
+            == self_update.store_version(self._config)
+            != self_update.current_version()
         ):
-            return True  # During an update the old store keeps running, and it may not accept the new program's flags.
+            return True  # During an update the old store keeps running, and it may not accept the new version's flags.
         return adoption.has_command(self.pid, command(self._config))
 
     def on_exit(self, exited: Exited) -> None:

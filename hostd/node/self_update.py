@@ -1,12 +1,13 @@
-"""The programs that are installed on this node, and how other nodes download them.
+"""The versions of the platform that are installed on this node, and how other nodes download them.
 
-A program is one build of the platform, identified by a hash of its source. `vagrant/provision.sh` installs it:
+A version is one build of the platform. Its ID is a hash of its source, so several versions can share a release
+number (`VERSION`). `vagrant/provision.sh` installs it:
 
     PREFIX/programs/ID          a virtual environment with the platform's packages, and `source` for other nodes
-    PREFIX/libraries/HASH       the pinned libraries, shared by all programs with the same lock file
-    PREFIX/venv                 a symlink to the boot program: the one that the node starts after a reboot
+    PREFIX/libraries/HASH       the pinned libraries, shared by all versions with the same lock file
+    PREFIX/venv                 a symlink to the boot version: the one that the node starts after a reboot
 
-An installed program is never modified, so the old one still works while the new one is being checked.
+An installed version is never modified, so the old one still works while the new one is being checked.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from discovery.wire.version import VERSION
 from hostd.config import Config
 from hostd.node import tarstream
 
-_PROGRAM_DIR = Path(sys.prefix).resolve()
-PREFIX = _PROGRAM_DIR.parent.parent
-SOURCE = _PROGRAM_DIR / "source"
+_VERSION_DIR = Path(sys.prefix).resolve()
+PREFIX = _VERSION_DIR.parent.parent
+SOURCE = _VERSION_DIR / "source"
 _SPAWNER_MODULES = (
     "child",
     "children",
@@ -47,30 +48,30 @@ SPAWNER_FILES = (
 """The modules that the spawner runs."""
 
 
-def current_program() -> str:
-    """Return the ID of the running program; empty if hostd runs from a checkout."""
-    return _PROGRAM_DIR.name if (_PROGRAM_DIR / ".program").exists() else ""
+def current_version() -> str:
+    """Return the ID of the running version; empty if hostd runs from a checkout."""
+    return _VERSION_DIR.name if (_VERSION_DIR / ".program").exists() else ""
 
 
 def directory(id: str) -> Path:
-    """Return a program's directory, which need not exist. Raises `Invalid` for a malformed ID."""
+    """Return a version's directory, which need not exist. Raises `Invalid` for a malformed ID."""
     if not re.fullmatch(r"[0-9a-f]{12}", id):
-        raise Invalid(f"{id[:40]!r} is not a program ID", hint="`hostd status` shows the ID of the running program")
+        raise Invalid(f"{id[:40]!r} is not a version ID", hint="`hostd status` shows the ID of the running version")
     return PREFIX / "programs" / id
 
 
 def is_installed(id: str) -> bool:
-    """Return whether a program is completely installed."""
+    """Return whether a version is completely installed."""
     return (directory(id) / ".program").exists()
 
 
-def boot_program() -> str:
-    """Return the ID of the program that starts after a reboot; empty if hostd runs from a checkout."""
-    return (PREFIX / "venv").readlink().name if current_program() else ""
+def boot_version() -> str:
+    """Return the ID of the version that starts after a reboot; empty if hostd runs from a checkout."""
+    return (PREFIX / "venv").readlink().name if current_version() else ""
 
 
-def program_of_process(pid: int) -> str:
-    """Return the ID of the program whose interpreter a process runs; empty if there is none."""
+def version_of_process(pid: int) -> str:
+    """Return the ID of the version whose interpreter a process runs; empty if there is none."""
     try:
         executable = Path(f"/proc/{pid}/cmdline").read_bytes().partition(b"\0")[0].decode(errors="replace")
     except OSError:
@@ -80,32 +81,32 @@ def program_of_process(pid: int) -> str:
 
 
 def store_trial_file(config: Config) -> Path:
-    """Return the file that names a program whose store may run although it is not the boot program."""
+    """Return the file that names a version whose store may run although it is not the boot version."""
     return config.run_dir / "store-trial"
 
 
-def store_program(config: Config) -> str:
-    """Return the program that the store must run from.
+def store_version(config: Config) -> str:
+    """Return the ID of the version that the store must run from.
 
-    That is the boot program until an update is ready to check the new store. An update therefore restarts hostd
+    That is the boot version until an update is ready to check the new store. An update therefore restarts hostd
     and the store separately, and can postpone the store while the quorum depends on it.
     """
     try:
-        is_on_trial = store_trial_file(config).read_text() == current_program()
+        is_on_trial = store_trial_file(config).read_text() == current_version()
     except FileNotFoundError:
         is_on_trial = False
-    return current_program() if is_on_trial else boot_program()
+    return current_version() if is_on_trial else boot_version()
 
 
 def is_spawner_outdated(pid: int) -> bool:
-    """Return whether a spawner's code differs from this program's.
+    """Return whether a spawner's code differs from this version's.
 
     An unchanged spawner is kept, because its successor cannot read the exit status of jobs that it did not start.
     """
-    spawner_program = program_of_process(pid)
-    if not current_program() or spawner_program in ("", current_program()):
+    spawner_version = version_of_process(pid)
+    if not current_version() or spawner_version in ("", current_version()):
         return False
-    spawner_source = directory(spawner_program) / "source"
+    spawner_source = directory(spawner_version) / "source"
     try:
         return any((spawner_source / name).read_bytes() != (SOURCE / name).read_bytes() for name in SPAWNER_FILES)
     except FileNotFoundError:
@@ -113,9 +114,9 @@ def is_spawner_outdated(pid: int) -> bool:
 
 
 @functools.cache
-def version() -> str:
-    """Return the version of the running program with its ID, such as `0.2.0+3f2a9c01b7de`."""
-    return "+".join(filter(None, (VERSION, current_program())))
+def full_version() -> str:
+    """Return the release number and the ID of the running version, such as `0.2.0+3f2a9c01b7de`."""
+    return "+".join(filter(None, (VERSION, current_version())))
 
 
 def platform_tag() -> str:
@@ -124,25 +125,25 @@ def platform_tag() -> str:
 
 
 def require_installed() -> None:
-    """Raise `Unavailable` unless the running program was installed with its source."""
+    """Raise `Unavailable` unless the running version was installed with its source."""
     if not SOURCE.is_dir():
-        raise Unavailable(f"the program's source is not installed in {SOURCE}", hint="install it with `make up`")
+        raise Unavailable(f"hostd's source is not installed in {SOURCE}", hint="install it with `make up`")
 
 
 async def send(request: RequestContext) -> Response:
-    """Send the source of the program in the path parameter `id` (default: the running one) as a tar.zst.
+    """Send the source of the version in the path parameter `id` (default: the running one) as a tar.zst.
 
     Raises `Unavailable` (hostd runs from a checkout), `Invalid` or `NotFound`.
     """
     require_installed()
-    id = request.path.get("id", current_program())
+    id = request.path.get("id", current_version())
     if not is_installed(id):
-        raise NotFound(f"program {id} is not installed on this node")
+        raise NotFound(f"version {id} is not installed on this node")
     return await tarstream.send(request, directory(id), "source", "--exclude=__pycache__", "--zstd")
 
 
 async def send_libraries(request: RequestContext) -> Response:
-    """Send the running program's libraries as a tar.zst. Raises `Unavailable`."""
+    """Send the running version's libraries as a tar.zst. Raises `Unavailable`."""
     require_installed()
-    libraries = (_PROGRAM_DIR / "libraries").resolve()
+    libraries = (_VERSION_DIR / "libraries").resolve()
     return await tarstream.send(request, libraries.parent, libraries.name, "--exclude=__pycache__", "--zstd")

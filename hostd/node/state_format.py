@@ -3,8 +3,8 @@
 The number is stored in `STATE_DIR/format` before any other state is written. State without it was written by a
 development version from before the first release, and cannot be upgraded.
 
-To change the format, increment `CURRENT` and add an entry to `MIGRATIONS`. A program refuses a format that is newer
-than its own, so a node that has migrated cannot roll back. Prefer changes that the previous program can still read.
+To change the format, increment `CURRENT` and add an entry to `MIGRATIONS`. hostd refuses a format that is newer
+than its own, so a node that has migrated cannot roll back. Prefer changes that the previous version can still read.
 
 `python -m hostd.node.state_format` checks the configured state directory without changing it.
 """

@@ -1,4 +1,4 @@
-"""Track program updates on this node and in the store, and apply an update that this node missed.
+"""Track platform updates on this node and in the store, and apply an update that this node missed.
 
 The update itself runs in a separate process (`hostd.cli.switch`), because it restarts hostd.
 """
@@ -28,10 +28,10 @@ from rootfs.files import try_lock, write_durably
 
 log = logging.getLogger(__name__)
 
-CLUSTER_PROGRAM = UPDATES + "program"
-"""The ID of the last program whose rollout completed. A failed rollout returns to it."""
+CLUSTER_VERSION = UPDATES + "program"
+"""The ID of the last version whose rollout completed. A failed rollout returns to it."""
 PENDING = UPDATES + "pending/"
-"""Key prefix. For each node UUID, it holds the ID of the program that the node must switch to as soon as it can."""
+"""Key prefix. For each node UUID, it holds the ID of the version that the node must switch to as soon as it can."""
 LOCK = UPDATES + "lock"
 """The name of the node that is restarting, under a lease."""
 _INSTANCES = "/discoverd/instances/hostd/"
@@ -42,29 +42,29 @@ Outcome = Literal["running", "updated", "postponed", "rolled-back", "failed"]
 
 
 class UpdateRequest(Strict, frozen=True, kw_only=True):
-    """A request to switch a node to a program. Repeating a request with the same `id` has no effect."""
+    """A request to switch a node to a version. Repeating a request with the same `id` has no effect."""
 
     id: str
-    program_id: str
+    version_id: str
 
 
 class UpdateAttempt(msgspec.Struct, frozen=True, kw_only=True):
     """One update of one node.
 
     `postponed`: hostd is updated, but the store cannot restart without losing the quorum.
-    `rolled-back`: a check failed, and the node runs its boot program again.
+    `rolled-back`: a check failed, and the node runs its boot version again.
     `failed`: the update ended before it restarted anything, was killed, or could not roll back.
     """
 
     id: str = ""
-    program_id: str = ""
+    version_id: str = ""
     outcome: Outcome = "failed"
     steps: tuple[str, ...] = ()
     error: str = ""
 
 
 class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The program that hostd runs, the one that the node boots, and the last attempt since the node booted."""
+    """The version that hostd runs, the one that the node boots, and the last attempt since the node booted."""
 
     running: str
     boot: str
@@ -100,26 +100,26 @@ def last_attempt(config: Config) -> UpdateAttempt:
 
 
 async def status(config: Config) -> UpdateStatus:
-    """Return this node's programs and its last update."""
+    """Return this node's running and boot versions and its last update."""
     return UpdateStatus(
-        running=self_update.current_program(), boot=self_update.boot_program(), last=last_attempt(config)
+        running=self_update.current_version(), boot=self_update.boot_version(), last=last_attempt(config)
     )
 
 
 async def start(config: Config, request: UpdateRequest) -> None:
-    """Start an update in a process that runs the boot program and outlives both hostd and the caller.
+    """Start an update in a process that runs the boot version and outlives both hostd and the caller.
 
     Raises `Conflict` (another update is running), `Invalid` or `Unavailable` (hostd runs from a checkout).
     """
     self_update.require_installed()
-    self_update.directory(request.program_id)
+    self_update.directory(request.version_id)
     if last_attempt(config).id == request.id:
         return
     with _lock_file(config).open("a") as lock:
         if not try_lock(lock):
             raise Conflict(f"node {config.host_id} is already being updated", hint=f"see {log_path(config)} there")
-        save_attempt(config, UpdateAttempt(id=request.id, program_id=request.program_id, outcome="running"))
-        python = self_update.directory(self_update.boot_program()) / "bin/python3"
+        save_attempt(config, UpdateAttempt(id=request.id, version_id=request.version_id, outcome="running"))
+        python = self_update.directory(self_update.boot_version()) / "bin/python3"
         with log_path(config).open("wb") as output:
             await asyncio.to_thread(
                 subprocess.run, ["setsid", "--fork", str(python), "-I", "-m", "hostd.cli.switch", *config.flags()],
@@ -143,7 +143,7 @@ async def check_store(config: Config) -> None:
     Raises `ServiceError`.
     """
     async with open_store(config) as store:
-        await store.get(CLUSTER_PROGRAM)
+        await store.get(CLUSTER_VERSION)
 
 
 async def host_lease(store: Store, node_id: str) -> int:
@@ -192,16 +192,16 @@ async def quorum_blockers(config: Config) -> list[str]:
 
 async def catch_up(config: Config) -> None:
     """Apply each update that is recorded for this node under `PENDING`, until cancelled."""
-    if not self_update.current_program():
+    if not self_update.current_version():
         return
     key = PENDING + node_uuid(config)
     async with open_store(config) as store:
         async for event in store.watch(key):
             while event.is_current or (event.key == key and event.value):
                 try:
-                    if event.is_current and await store.get(CLUSTER_PROGRAM) is None:  # the cluster's first start
+                    if event.is_current and await store.get(CLUSTER_VERSION) is None:  # the cluster's first start
                         with contextlib.suppress(TransactionFailed):
-                            await store.create(CLUSTER_PROGRAM, self_update.boot_program().encode())
+                            await store.create(CLUSTER_VERSION, self_update.boot_version().encode())
                     if not await _advance(config, store, key):
                         break
                 except (ServiceError, OSError) as error:
@@ -220,14 +220,14 @@ async def _advance(config: Config, store: Store, key: str) -> bool:
     if current.last.outcome == "running":
         return True
     if current.running == current.boot == target or (is_same_request and current.last.outcome == "rolled-back"):
-        # A program that failed its checks is not tried again. The `version` condition reports the difference.
+        # A version that failed its checks is not tried again. The `version` condition reports the difference.
         await store.remove(key, mod_revision=pending.mod_revision)
         return False
     if is_same_request and current.last.outcome == "failed":
-        log.warning("the update to program %s failed and will be retried: %s", target, current.last.error)
+        log.warning("the update to version %s failed and will be retried: %s", target, current.last.error)
         await asyncio.sleep(_RETRY_DELAY_S)
         if await store.get(key) != pending:
             return True
     if current.running != target or not await quorum_blockers(config):
-        await start(config, UpdateRequest(id=prefix + secrets.token_hex(4), program_id=target))
+        await start(config, UpdateRequest(id=prefix + secrets.token_hex(4), version_id=target))
     return True

@@ -562,7 +562,7 @@ def make_up(tree: Path = ROOT) -> tuple[str, ...]:
     return ("make", "-C", str(tree), "--no-print-directory", "up", "VERBOSE=1")
 
 
-def test_up_with_changed_program_replaces_system_jobs_without_affecting_apps(
+def test_up_with_new_version_replaces_system_jobs_without_affecting_apps(
     sandbox: Sandbox, faulty_app: VersionedApp
 ) -> None:
     tree = sandbox.directory / "tree"
@@ -583,7 +583,7 @@ def test_up_with_changed_program_replaces_system_jobs_without_affecting_apps(
     )
     assert job_ids(jobs(sandbox), ("faulty",)) == app_job_ids
     assert set(client.codes) == {"200"}, client.codes
-    reinstall = sandbox.make("up")  # reinstall the program under test
+    reinstall = sandbox.make("up")  # reinstall the version under test
     assert reinstall.status == 0, reinstall.text
     faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)

@@ -1,4 +1,4 @@
-"""Updates of a three-node cluster: broken programs are rolled back, and a node that was down catches up."""
+"""Updates of a three-node cluster: broken versions are rolled back, and a node that was down catches up."""
 
 from __future__ import annotations
 
@@ -83,16 +83,16 @@ def run(machine: Machine, *command: str) -> ProcessResult:
     return result
 
 
-def programs(machine: Machine) -> tuple[str, str, str]:
-    """Return the program that hostd runs, the one that the store runs, and the one that the node boots."""
+def versions(machine: Machine) -> tuple[str, str, str]:
+    """Return the version that hostd runs, the one that the store runs, and the one that the node boots."""
     status = request_daemon(machine, "api/hostd.sock", "/update", UpdateStatus)
     store = machine.run("pgrep", "-af", "discovery[.]daemon").split("/programs/")[1][:12]
     return status.running, store, status.boot
 
 
-def assert_cluster_runs(cluster: Sequence[Machine], program: str) -> None:
+def assert_cluster_runs(cluster: Sequence[Machine], version: str) -> None:
     for machine in cluster:
-        assert programs(machine) == (program,) * 3, machine.name
+        assert versions(machine) == (version,) * 3, machine.name
         assert request_daemon(machine, "discovery/discovery.sock", "/status", StoreStatus).leader_id
     assert all(node.is_up for node in node_list(cluster[0]))
 
@@ -119,30 +119,30 @@ def assert_app_unaffected(cluster: Sequence[Machine], *, may_move: bool = False)
 
 @pytest.mark.parametrize("path", [HOSTD, STORE])
 @pytest.mark.parametrize("statement", [FAIL, FAIL_IF_JOINED], ids=["everywhere", "on-joined-nodes"])
-def test_broken_program_is_rolled_back_on_every_node(cluster: Sequence[Machine], path: str, statement: str) -> None:
+def test_broken_version_is_rolled_back_on_every_node(cluster: Sequence[Machine], path: str, statement: str) -> None:
     first = cluster[0]
-    old_program = programs(first)[0]
+    old_version = versions(first)[0]
     make_checkout(first, path, statement)
     with assert_app_unaffected(cluster):
         started_s = time.monotonic()
         result = run(first, "make", "up")
         if statement == FAIL_IF_JOINED:
             assert result.status == 0
-            assert old_program not in programs(first)
+            assert old_version not in versions(first)
             started_s = time.monotonic()
             result = run(first, "hostd", "update")
         elapsed_s = time.monotonic() - started_s
     assert result.status != 0
     assert "planted failure" in result.err
     assert ("hostd did not start" if path == HOSTD else "the store exited") in result.err
-    assert_cluster_runs(cluster, old_program)
+    assert_cluster_runs(cluster, old_version)
     assert elapsed_s < FAILURE_TIMEOUT_S
 
 
 @pytest.mark.parametrize("path", [HOSTD, STORE])
-def test_program_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str) -> None:
+def test_version_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str) -> None:
     first = cluster[0]
-    old_program = programs(first)[0]
+    old_version = versions(first)[0]
     make_checkout(first, path, "signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()")
     with assert_app_unaffected(cluster, may_move=path == STORE):  # without its store, the node's lease expires
         started_s = time.monotonic()
@@ -150,39 +150,39 @@ def test_program_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str
         elapsed_s = time.monotonic() - started_s
     assert result.status != 0
     assert ("hostd did not start (timed out" if path == HOSTD else "the store is not healthy") in result.err
-    assert_cluster_runs(cluster, old_program)
+    assert_cluster_runs(cluster, old_version)
     assert elapsed_s < FAILURE_TIMEOUT_S
 
 
 def test_update_replaces_every_component_and_no_request_fails(cluster: Sequence[Machine]) -> None:
     first = cluster[0]
-    old_program = programs(first)[0]
+    old_version = versions(first)[0]
     make_checkout(first, STORE, "pass")
     with assert_app_unaffected(cluster):
         assert run(first, "make", "up").status == 0
         result = run(first, "hostd", "update")
-    new_program = programs(first)[0]
+    new_version = versions(first)[0]
     assert result.status == 0
-    assert f"The cluster runs program {new_program}." in result.out
-    assert new_program != old_program
-    assert_cluster_runs(cluster, new_program)
+    assert f"The cluster runs version {new_version}." in result.out
+    assert new_version != old_version
+    assert_cluster_runs(cluster, new_version)
 
 
-def test_power_cut_during_an_update_boots_the_old_program(cluster: Sequence[Machine]) -> None:
+def test_power_cut_during_an_update_boots_the_old_version(cluster: Sequence[Machine]) -> None:
     machine = cluster[0]
-    old_program = programs(machine)[0]
+    old_version = versions(machine)[0]
     make_checkout(machine, STORE, "signal.pause()")
     command = machine.command("make", "up", cwd=CHECKOUT)
     with subprocess.Popen(command, env=machine.environment(), stdout=subprocess.DEVNULL):
-        wait_until("the new store hangs", lambda: old_program not in programs(machine)[:2], 120)
+        wait_until("the new store hangs", lambda: old_version not in versions(machine)[:2], 120)
         cut_power([machine])
     machine.power_on()
-    wait_until("the cluster runs the old program", lambda: assert_cluster_runs(cluster, old_program) is None, 120)  # type: ignore[func-returns-value]
+    wait_until("the cluster runs the old version", lambda: assert_cluster_runs(cluster, old_version) is None, 120)  # type: ignore[func-returns-value]
 
 
 def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Sequence[Machine]) -> None:
     first, second, down_node = cluster
-    old_program = programs(first)[0]
+    old_version = versions(first)[0]
     cut_power([down_node])
     wait_until("node c is down", lambda: not node_list(first)[2].is_up, 60)
     make_checkout(first, HOSTD, "pass")
@@ -190,15 +190,15 @@ def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Seque
     result = run(first, "hostd", "update")
     assert result.status == 0
     assert "c is down and was skipped" in result.out
-    new_program = programs(first)[0]
-    assert new_program != old_program
-    assert programs(first) == programs(second) == (new_program, old_program, old_program), (
+    new_version = versions(first)[0]
+    assert new_version != old_version
+    assert versions(first) == versions(second) == (new_version, old_version, old_version), (
         "a store restarted while a node was down"
     )
     down_node.power_on()
     for machine in reversed(cluster):
-        wait_until(f"{machine.name} is updated", partial(lambda m: programs(m) == (new_program,) * 3, machine), 240)
-    assert_cluster_runs(cluster, new_program)
+        wait_until(f"{machine.name} is updated", partial(lambda m: versions(m) == (new_version,) * 3, machine), 240)
+    assert_cluster_runs(cluster, new_version)
 
 
 def test_make_up_reports_a_store_without_quorum(cluster: Sequence[Machine]) -> None:

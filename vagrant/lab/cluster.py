@@ -87,7 +87,7 @@ class Lab:
         sh("ip", "netns", "exec", self.switch, "nft", command)
 
     def add(self, *, is_empty: bool = False, name: str = "") -> Machine:
-        """Create and boot a machine. An empty one has no program and no images, like a new server."""
+        """Create and boot a machine. An empty one has no installed code and no images, like a new server."""
         name = name or next(name for name in NAMES if not (self.directory / name).exists())
         machine = Machine(name, self.directory / name, self.number, self.switch)
         base_image = Path("/", CACHE, "machine.img")
@@ -171,7 +171,7 @@ def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, 
 
 
 def cache_base_image(node: Machine) -> None:
-    """Cache the node's program, images and unpacked layers for new machines, unless the cache is current."""
+    """Cache the node's installed code, images and unpacked layers for new machines, unless the cache is current."""
     image = Path("/", CACHE, "machine.img")
     stack = node.request("api/hostd.sock", "/images/stack", HostImage).digest
     stamp_file, stamp = image.with_suffix(".txt"), f"{stack}\n{node.run('readlink', '/opt/hostd/venv/libraries')}"

@@ -3,7 +3,7 @@
 A token is a key in the store with a lease, so it expires automatically and survives a restart of hostd. The join server
 listens only while this node has issued a token that is still valid. It uses HTTPS without client certificates. The new
 machine verifies the server's key with the pin that `hostd token` prints, and authenticates with the token. It then
-downloads the installer, the program and its libraries, and finally receives the cluster's CA and the roster.
+downloads the installer, the platform's source and libraries, and finally receives the cluster's CA and the roster.
 """
 
 from __future__ import annotations
@@ -147,12 +147,12 @@ class JoinServer:
         base = "/join"
         endpoints = [
             Endpoint("GET", base, self._installer, "Get the installer", kind="bytes"),
-            Endpoint("GET", base + "/source", self_update.send, "Get the program", kind="bytes"),
+            Endpoint("GET", base + "/source", self_update.send, "Get the platform's source", kind="bytes"),
             Endpoint(
                 "GET",
                 base + "/venv",
                 self._libraries,
-                "Get the program's libraries",
+                "Get the platform's libraries",
                 kind="bytes",
                 query={"for": "the Python version, architecture and installation prefix"},
             ),

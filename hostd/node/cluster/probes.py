@@ -1,9 +1,9 @@
-"""Probe the other nodes' clocks, programs and path MTUs, and set the `clock`, `version` and `mtu` conditions.
+"""Probe the other nodes' clocks, versions and path MTUs, and set the `clock`, `version` and `mtu` conditions.
 
 The probes are UDP datagrams between the nodes' API port numbers. They do not use the API itself, because a clock that
 is wrong by days makes every TLS handshake fail, and that is when the measurement is needed most. Each socket is
 connected to one node, so the kernel drops datagrams from any other address. A reply must repeat the probe's random
-nonce. A reply contains only the time and the program version.
+nonce. A reply contains only the time and the node's version.
 
 The offset is estimated as in SNTP (RFC 4330, section 5). The peer read its clock at some moment during the round trip,
 so the error is at most half the round trip. A slow node therefore widens the error, but never appears to be wrong.

@@ -28,7 +28,7 @@ def test_store_restarts_only_if_the_other_voters_have_a_quorum(voters: str, heal
 
 
 @pytest.mark.parametrize("id", ["", "..", "../../../etc", "0123456789ab/", "0123456789ab\n"])
-def test_malformed_program_id_never_becomes_a_path(id: str) -> None:
+def test_malformed_version_id_never_becomes_a_path(id: str) -> None:
     with pytest.raises(Invalid):
         self_update.directory(id)
 
