@@ -153,7 +153,7 @@ def test_multi_platform_index_selects_this_platform(store: ImageStore, tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("configured", "expected"), [("/srv/../opt/./app/", "/opt/app"), ("", "/"), (None, "/"), ("srv", "srv")]
+    ("working_dir", "expected"), [("/srv/../opt/./app/", "/opt/app"), ("", "/"), (None, "/"), ("srv", "srv")]
 )
 def test_working_directory_is_normalized(
     store: ImageStore, tmp_path: Path, working_dir: str | None, expected: str
