@@ -21,7 +21,10 @@ ALONE_S, CONTENDED_S = 60.0, 300.0
 REQUESTS_PER_S = 100.0
 
 
-CLIENTS = {"neighbours_p99": neighbours.measure, "neighbours_host_p99": neighbours.measure_outside}
+CLIENTS = {
+    "neighbours_p99": neighbours.measure_latency_from_job,
+    "neighbours_host_p99": neighbours.measure_latency_from_host,
+}
 
 
 def measure(rounds: int) -> list[Row]:
@@ -31,7 +34,7 @@ def measure(rounds: int) -> list[Row]:
     with new_node(has_discovery=False) as node:
         node.up()
         service = neighbours.start_service(node)
-        neighbours.measure(node, service, 1.0, REQUESTS_PER_S)
+        neighbours.measure_latency_from_job(node, service, 1.0, REQUESTS_PER_S)
         for number in range(rounds):
             raise_if_interrupted()
             for name, latencies_ms in run_clients(node, service, ALONE_S).items():

@@ -27,7 +27,7 @@ TARGETS = {
     "peers": "protocols:PeerMessages",
     "streams": "protocols:Streams",
 }
-MODULES = {
+INSTRUMENTED_PACKAGES = {
     "layers": ("rootfs", "tarfile"),
     "archives": ("rootfs", "tarfile"),
     "documents": ("rootfs",),
@@ -87,7 +87,7 @@ def main() -> int:
     if has_coverage and not (args.replay or args.input):
         import atheris
 
-        with atheris.instrument_imports(include=list(MODULES[args.target])):
+        with atheris.instrument_imports(include=list(INSTRUMENTED_PACKAGES[args.target])):
             target = load_target(args.target)
     else:
         target = load_target(args.target)

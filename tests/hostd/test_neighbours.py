@@ -39,10 +39,10 @@ def test_service_responds_next_to_hostile_jobs_and_each_limit_is_logged(node: La
     small_limits = Resources(memory_bytes=256 * MIB, temp_disk_bytes=256 * MIB, pids_max=100)
     for spec in neighbours.hostile_specs(node, DURATION_S, small_limits):
         node.start(spec)
-    latencies = neighbours.measure(node, service, DURATION_S)
+    latencies = neighbours.measure_latency_from_job(node, service, DURATION_S)
     assert latencies.failed == 0
     assert len(latencies.samples_ms) == DURATION_S * 100
-    assert neighbours.measure_outside(node, service, DURATION_S).failed == 0
+    assert neighbours.measure_latency_from_host(node, service, DURATION_S).failed == 0
     wait_until("the memory hog has exited", lambda: ended_job(node, "hog"), TIMEOUT_S)
     wait_until("the disk filler has exited", lambda: ended_job(node, "filler"), TIMEOUT_S)
     wait_until("the file opener has exited", lambda: ended_job(node, "opener"), TIMEOUT_S)
@@ -54,7 +54,7 @@ def test_service_responds_next_to_hostile_jobs_and_each_limit_is_logged(node: La
     assert is_logged(node, "opener", "Too many open files", "2")
     wait_until("the limit is logged", lambda: is_logged(node, "bomb", "pids limit of 100 reached", "0"), TIMEOUT_S)
     assert node.job("service").is_up
-    assert neighbours.measure(node, service, 1.0).failed == 0
+    assert neighbours.measure_latency_from_job(node, service, 1.0).failed == 0
     for job_id in ("bomb", "flooder", "service"):
         assert node.stop(job_id).end_reason == "stopped"
 
@@ -63,7 +63,7 @@ def test_fork_bomb_is_contained_and_other_jobs_respond_and_start(node: LabNode) 
     service = neighbours.start_service(node)
     node.start(neighbours.spec(node, "bomb", neighbours.FORK_BOMB, resources=Resources(pids_max=300)))
     wait_until("the limit is logged", lambda: is_logged(node, "bomb", "pids limit of 300 reached", "0"), TIMEOUT_S)
-    assert neighbours.measure(node, service, DURATION_S).failed == 0
+    assert neighbours.measure_latency_from_job(node, service, DURATION_S).failed == 0
     for number in range(8):  # these jobs share their executable's pages with the bomb
         node.start(neighbours.spec(node, f"other-{number}", "print('done')"))
         assert wait_until("the job has exited", lambda n=number: ended_job(node, f"other-{n}"), 60).exit_status == 0  # type: ignore[misc]
@@ -92,7 +92,7 @@ threading.Thread(target=work, daemon=True).start()
     small_limits = Resources(memory_bytes=256 * MIB)
     script = workers + neighbours.SERVICE
     node.start(neighbours.spec(node, "service", script, ports=(Port(service="service"),), resources=small_limits))
-    latencies = neighbours.measure(node, node.wait_up("service"), 20.0)
+    latencies = neighbours.measure_latency_from_job(node, node.wait_up("service"), 20.0)
     assert latencies.failed == 0
     assert max(latencies.samples_ms) < 5000 * SLOWNESS  # a job that was frozen for seconds would exceed this
     assert node.log("service").count("worker -9") >= 5

@@ -145,7 +145,9 @@ def hostile_specs(
     ]
 
 
-def measure_outside(node: LabNode, service: Job, duration_s: float, requests_per_s: float = 100.0) -> Latencies:
+def measure_latency_from_host(
+    node: LabNode, service: Job, duration_s: float, requests_per_s: float = 100.0
+) -> Latencies:
     """Measure the service's latency from a host process.
 
     Raises:
@@ -158,7 +160,9 @@ def measure_outside(node: LabNode, service: Job, duration_s: float, requests_per
     return Latencies(tuple(report["samples_ms"]), report["failed"])
 
 
-def measure(node: LabNode, service: Job, duration_s: float, requests_per_s: float = 100.0) -> Latencies:
+def measure_latency_from_job(
+    node: LabNode, service: Job, duration_s: float, requests_per_s: float = 100.0
+) -> Latencies:
     """Measure the service's latency from another job, as the router would observe it.
 
     Raises:

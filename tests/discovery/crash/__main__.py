@@ -25,7 +25,7 @@ def main() -> int:
         help="number of the first round; each round's faults depend on the seed and its number",
     )
     parser.add_argument("--clients", type=int, default=12)
-    parser.add_argument("--stop-at", type=int, default=10**9, help="stop after this many failed rounds")
+    parser.add_argument("--max-failed-rounds", type=int, default=10**9, help="stop after this many failed rounds")
     parser.add_argument(
         "--scenario", choices=list(faults.SCENARIOS), default="", help="use this scenario in every round"
     )
@@ -59,7 +59,7 @@ async def _run(target: Target, args: argparse.Namespace) -> int:
             report,
             first=args.first,
             clients=args.clients,
-            stop_at=args.stop_at,
+            max_failed_rounds=args.max_failed_rounds,
             scenario=args.scenario,
         )
     except asyncio.CancelledError:

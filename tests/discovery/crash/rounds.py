@@ -265,8 +265,8 @@ class Report:
         count = self.counts
         return (
             f"{count['rounds']} rounds: {count['ok']} operations succeeded, {count['unknown']} unknown, "
-            f"{count['refused']} refused; {count['starts']} starts, {count['cuts']} power cuts that undid "
-            f"{count['undone']} steps; slowest recovery {self.slowest_recovery_s:.1f} s\n"
+            f"{count['refused']} refused; {count['starts']} starts, {count['cuts']} power cuts that discarded "
+            f"{count['undone']} unsynced disk operations; slowest recovery {self.slowest_recovery_s:.1f} s\n"
             f"{count['watched']} changes watched, {count['lease renewals']} lease renewals\n"
             + "".join(f"{number} {event}, " for event, number in self.log_events.items()).rstrip(", ")
             + "\n"
@@ -285,15 +285,15 @@ async def run(
     *,
     first: int = 0,
     clients: int = 12,
-    stop_at: int = 10**9,
+    max_failed_rounds: int = 10**9,
     scenario: str = "",
 ) -> Report:
-    """Run `rounds` rounds, numbered from `first`, and stop early after `stop_at` failures.
+    """Run `rounds` rounds, numbered from `first`, and stop early after `max_failed_rounds` failures.
 
     If `scenario` is set, every round uses it. `report` is updated after each round and returned.
     """
     number = first
-    while number < first + rounds and len(report.failed_rounds) < stop_at:
+    while number < first + rounds and len(report.failed_rounds) < max_failed_rounds:
         async with running_cluster(target) as cluster:
             try:
                 passed = True

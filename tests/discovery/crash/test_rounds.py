@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 
 async def test_stock_pysyncobj_fails_the_crash_test(tmp_path: Path) -> None:
-    report = await rounds.run(StockTarget(), 40, 1, tmp_path, Report(), stop_at=1, scenario="kill all")
+    report = await rounds.run(StockTarget(), 40, 1, tmp_path, Report(), max_failed_rounds=1, scenario="kill all")
     assert report.verdict.lost_writes or report.verdict.violations, report.summary()
     assert (tmp_path / f"seed-1-round-{report.failed_rounds[0]}" / "history.jsonl").exists()
 
@@ -30,5 +30,7 @@ async def test_cluster_stays_consistent_and_recovers_from_faults(tmp_path: Path)
     ("bug", "scenario"), [("no-sync", "kill all"), ("early-ack", "late leader"), ("local-reads", "isolate one")]
 )
 async def test_injected_bug_is_detected(tmp_path: Path, bug: str, scenario: str) -> None:
-    report = await rounds.run(DaemonTarget(bug=bug), 20, 1, tmp_path / "out", Report(), stop_at=1, scenario=scenario)
+    report = await rounds.run(
+        DaemonTarget(bug=bug), 20, 1, tmp_path / "out", Report(), max_failed_rounds=1, scenario=scenario
+    )
     assert not report.verdict.passed
