@@ -23,7 +23,7 @@ _insecure_option = click.option(
 )
 
 
-@click.group("image", cls=CliGroup, aliases={"ls": "list"}, example="hostd image list")
+@click.group("image", cls=CliGroup, aliases={"ls": "list", "rm": "remove"}, example="hostd image list")
 def image_group() -> None:
     """Manage images."""
 
@@ -178,7 +178,7 @@ def logout(target: DaemonTarget, /, registry: str, **settings: str | None) -> No
     print(f"logged out of {registry}")
 
 
-@image_group.command("rm", example="hostd image rm app")
+@image_group.command("remove", example="hostd image remove app")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @click.pass_obj
 def remove_images(target: DaemonTarget, names: Sequence[str]) -> None:

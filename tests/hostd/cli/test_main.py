@@ -48,7 +48,7 @@ def write_program(path: Path, script: str) -> str:
 
 def test_expected_commands_exist() -> None:
     names = "daemon up down ps run log stop signal inspect status attach forget version".split()
-    names += [f"image {name}" for name in "list build inspect import pull login logout rm prune".split()]
+    names += [f"image {name}" for name in "list build inspect import pull login logout remove prune".split()]
     assert set(CONTEXTS) >= {f"hostd {name}" for name in [*names, "volume list", "volume remove"]}
     assert parse(cli, ["image", "ls"]) == {"as_json": False}
 
@@ -160,3 +160,8 @@ def test_startup_imports_only_what_the_command_needs() -> None:
     code = "import sys, hostd.cli.main as m; m.main(['version']); print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert not {"starlette", "asyncio", "pyroute2", "wsproto", "hostd.cli.job"} & set(modules)
+
+
+@pytest.mark.parametrize("group", ["image", "volume"])
+def test_rm_is_an_alias_of_remove(group: str) -> None:
+    assert parse(cli, [group, "rm", "app"]) == parse(cli, [group, "remove", "app"])
