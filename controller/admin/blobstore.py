@@ -15,7 +15,6 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import click
 import msgspec
@@ -27,8 +26,9 @@ from controller.admin.evacuation import evacuate
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.blobstore.client import BlobClient
 from controller.types import BucketAccess
-from discovery.wire.cli import CliGroup
+from discovery.wire.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
+from discovery.wire.tls.contexts import read_ca_file
 from hostd.types import MIB
 
 
@@ -105,15 +105,13 @@ async def move_to_disks(blobs: BlobClient, digest: str) -> None:
 
 def read_bucket_access(bucket_url: str, region: str, ca_file: Path | None) -> BucketAccess:
     """Validate the bucket's URL, and read its keys from the environment or the terminal. Raises `Invalid`."""
-    url = urlsplit(bucket_url.rstrip("/"))
+    hint = "use https://HOST/BUCKET or https://BUCKET.HOST"
+    url = parse_url(bucket_url.rstrip("/"), hint=hint)
     if url.scheme not in ("http", "https") or not url.hostname or "/" in url.path[1:] or url.query or "@" in url.netloc:
-        raise Invalid(f"invalid bucket URL {bucket_url[:200]!r}", hint="use https://HOST/BUCKET or https://BUCKET.HOST")
+        raise Invalid(f"invalid bucket URL {bucket_url[:200]!r}", hint=hint)
     if url.hostname in ("localhost", "127.0.0.1", "::1"):
         raise Invalid("the bucket cannot be on localhost", hint="use an address that all nodes can reach")
-    try:
-        ca_pem = ca_file.read_text() if ca_file else ""
-    except OSError as error:
-        raise Invalid(f"cannot read {ca_file}: {error.strerror}") from error
+    ca_pem = read_ca_file(ca_file) if ca_file else ""
     try:
         key_id = os.environ.get("AWS_ACCESS_KEY_ID") or input("Access key ID: ").strip()
         secret = os.environ.get("AWS_SECRET_ACCESS_KEY") or getpass.getpass("Secret access key: ").strip()

@@ -15,7 +15,7 @@ import time
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, TypeVar, overload
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 import click
 import msgspec
@@ -24,6 +24,7 @@ from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile, load, save
 from controller.cli.output import Spinner
 from discovery.wire import clock
+from discovery.wire.cli import parse_url
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.services import CA_FILE, TlsFiles, server_name
@@ -169,7 +170,7 @@ def refresh(cluster: ClusterProfile, client: SyncControllerClient) -> None:
 
 def is_plaintext(cluster: ClusterProfile) -> bool:
     """Return whether the cluster uses plain HTTP. Raises `Invalid` if it does and is not on this machine."""
-    parts = urlsplit(cluster.url)
+    parts = parse_url(cluster.url, hint="run `flynn cluster add` again")
     if parts.scheme == "http" and not _LOOPBACK.fullmatch(cluster.address or parts.hostname or ""):
         raise Invalid(
             f"refusing to send the controller key unencrypted to {cluster.url}",

@@ -12,6 +12,7 @@ from importlib import import_module
 from itertools import islice
 from pathlib import Path
 from typing import Any
+from urllib.parse import SplitResult, urlsplit
 
 import click
 
@@ -58,6 +59,17 @@ class WholeNumber(click.ParamType[int]):
                 return number
         bounds = f"of at least {self.minimum}" if self.maximum is None else f"from {self.minimum} to {self.maximum}"
         self.fail(f"{value!r} is not a whole number {bounds}", param, ctx)
+
+
+def parse_url(text: str, *, hint: str) -> SplitResult:
+    """Split a URL that the user supplied. Raises `Invalid` if its host or port is malformed."""
+    try:
+        url = urlsplit(text)
+        _ = url.port  # The port is validated only on access.
+        (url.hostname or "").encode("idna")  # The resolver rejects empty and overlong labels in the same way.
+    except ValueError as error:
+        raise Invalid(f"invalid URL {text[:200]!r}: malformed host or port", hint=hint) from error
+    return url
 
 
 class CliCommand(click.Command):

@@ -13,16 +13,16 @@ import ssl
 import time
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import click
 import msgspec
 
 from discovery.types import StoreStatus
 from discovery.wire import clock
-from discovery.wire.cli import CliCommand
+from discovery.wire.cli import CliCommand, parse_url
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
+from discovery.wire.tls.contexts import read_ca_file
 from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
@@ -147,12 +147,13 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
             "this machine is already a node of a cluster",
             hint="run `hostd leave`, which stops its jobs and keeps its volumes, then run the join command again",
         )
+    join_url = parse_url(url, hint="use the URL that `hostd token` printed")
+    tls = ssl.create_default_context(cadata=read_ca_file(ca_file))
     state_format.initialize(config.state_dir)
     # The new identity is staged in its own directory, so that a refused join leaves the machine unchanged.
     staging = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
-    tls = ssl.create_default_context(cadata=ca_file.read_text())
-    client = SyncHttpClient(f"https://{urlsplit(url).netloc}", key=token, tls=tls)
-    response = client.request("POST", urlsplit(url).path, into=JoinResponse, body=_join_request(config, staging))
+    client = SyncHttpClient(f"https://{join_url.netloc}", key=token, tls=tls)
+    response = client.request("POST", join_url.path, into=JoinResponse, body=_join_request(config, staging))
     if is_retired:
         _discard_previous_cluster(config)
     _install_identity(config, staging, response)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote
 
+from discovery.wire.cli import parse_url
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
@@ -65,8 +66,10 @@ class DaemonTarget:
         prefix = f"/v{API_VERSION}"
         if not self.url:
             return local_client("hostd", self.local_config().api_socket, timeout_s, prefix)
+        hint = "use https://HOST:PORT"
         if not re.fullmatch(r"https://[^/?#]+/?", self.url):
-            raise Invalid(f"invalid host URL {self.url!r}", hint="use https://HOST:PORT")
+            raise Invalid(f"invalid host URL {self.url!r}", hint=hint)
+        parse_url(self.url, hint=hint)
         return SyncHttpClient(self.url, timeout_s=timeout_s, tls=self._tls_context(), prefix=prefix)
 
     def _tls_context(self) -> ssl.SSLContext:

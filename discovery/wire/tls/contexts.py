@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from discovery.wire import clock
+from discovery.wire.errors import Invalid
 
 log = logging.getLogger(__name__)
 
@@ -122,3 +123,16 @@ def explain_verify_error(error: ssl.SSLCertVerificationError) -> str:
     if error.verify_code in (_NOT_YET_VALID, _EXPIRED):
         return f"{error.verify_message}; check this node's clock, which reads {time.ctime(clock.now_s())}"
     return f"{error.verify_message}; the peer may belong to another cluster, or one side missed `hostd rotate`"
+
+
+def read_ca_file(path: Path) -> str:
+    """Return the contents of a CA file that the user named. Raises `Invalid` unless it holds PEM certificates."""
+    hint = "pass the path of a CA certificate in PEM format"
+    try:
+        pem = path.read_text(encoding="ascii")
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
+    except (ssl.SSLError, ValueError) as error:
+        raise Invalid(f"{path} is not a PEM certificate", hint=hint) from error
+    except OSError as error:
+        raise Invalid(f"cannot read {path}: {error.strerror}", hint=hint) from error
+    return pem

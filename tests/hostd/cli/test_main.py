@@ -165,3 +165,17 @@ def test_startup_imports_only_what_the_command_needs() -> None:
 @pytest.mark.parametrize("group", ["image", "volume"])
 def test_rm_is_an_alias_of_remove(group: str) -> None:
     assert parse(cli, [group, "rm", "app"]) == parse(cli, [group, "remove", "app"])
+
+
+@pytest.mark.parametrize("url", ["https://[bad", "https://x.test:abc", "https://x..test"])
+def test_malformed_host_url_exits_64(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--host", url, "ps"]) == 64
+    assert "invalid URL" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("url", "message"), [("https://[bad/join", "invalid URL"), ("https://x.test/join", "PEM")])
+def test_join_with_a_malformed_url_or_ca_exits_64(url: str, message: str, tmp_path: Path) -> None:
+    settings = {"HOSTD_STATE_DIR": str(tmp_path), "HOSTD_HOST_IP": "192.0.2.1"}
+    result = run("join", "--ca", "/bin/ls", url, JOIN_TOKEN="token", **settings)
+    assert result.returncode == 64
+    assert message in result.stderr

@@ -1,0 +1,22 @@
+"""Error messages and exit statuses of the administrative commands."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.admin import blobstore
+
+
+@pytest.mark.parametrize(
+    ("args", "message"),
+    [
+        (["https://[bad/b"], "invalid URL"),
+        (["https://x.test:abc/b"], "invalid URL"),
+        (["https://x.test/b", "--ca", "/bin/ls"], "not a PEM certificate"),
+        (["https://x.test/b", "--ca", "/dev/null"], "not a PEM certificate"),
+        (["https://x.test/b", "--ca", "/nonexistent"], "cannot read"),
+    ],
+)
+def test_malformed_bucket_url_or_ca_exits_64(args: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert blobstore.main(["s3", *args]) == 64
+    assert message in capsys.readouterr().err
