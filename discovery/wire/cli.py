@@ -42,6 +42,16 @@ class CommandFailed(Exception):
         self.hint = hint
 
 
+class WriteFailed(CommandFailed):
+    """An output file could not be written. The exit status is 74."""
+
+    exit_code = os.EX_IOERR
+
+    def __init__(self, path: Path, error: OSError) -> None:
+        hint = f"check that {path.parent} is a writable directory with enough free space, or choose another path"
+        super().__init__(f"cannot write {path}: {error.strerror or error}", hint)
+
+
 class WholeNumber(click.ParamType[int]):
     """An integer from `minimum` to `maximum`, inclusive. Unlike `click.IntRange`, it describes the range in words."""
 

@@ -18,7 +18,7 @@ import msgspec
 
 from discovery.types import StoreMember, StoreStatus
 from discovery.wire import clock
-from discovery.wire.cli import CliGroup
+from discovery.wire.cli import CliGroup, WriteFailed
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, NotFound, ServiceError, Unavailable
 from hostd.cli.options import json_option
 from hostd.cli.output import format_mib, print_json, print_list
@@ -204,7 +204,7 @@ def save_snapshot(target: DaemonTarget, path: Path, replace: bool, as_json: bool
         finally:
             temp_path.unlink(missing_ok=True)
     except OSError as error:
-        raise Internal(f"cannot write {path}: {error.strerror}", hint="no snapshot was saved") from error
+        raise WriteFailed(path, error) from error
     size_bytes = path.stat().st_size
     if as_json:
         print_json({"file": str(path), "size_bytes": size_bytes} | msgspec.structs.asdict(summary))

@@ -30,8 +30,8 @@ from controller.scheduler.volumes import problem_of
 from controller.state import keyspace
 from controller.state.missing_blobs import find_missing
 from discovery.types import KeyValue
-from discovery.wire.cli import CliCommand
-from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavailable
+from discovery.wire.cli import CliCommand, WriteFailed
+from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from hostd.client import NodeRecords
 from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
 
@@ -147,9 +147,10 @@ def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> Backu
             os.fsync(file.fileno())
         temp_path.rename(path)
     except OSError as error:
-        raise Internal(f"{path}: {error.strerror}", hint="no backup was written") from error
+        raise WriteFailed(path, error) from error
     finally:
-        temp_path.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # must not replace the error above
+            temp_path.unlink()
     return index
 
 
@@ -173,7 +174,7 @@ def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
     "hostd backup",
     cls=CliCommand,
     example="hostd backup /root/cluster.tar.zst",
-    epilog="Exits with 69 if volumes or blobs are missing from the backup, with 70 if FILE cannot be written, and "
+    epilog="Exits with 69 if volumes or blobs are missing from the backup, with 74 if FILE cannot be written, and "
     "with 75 if it exists.",
 )
 @rootcommand.run_dir_option

@@ -179,3 +179,12 @@ def test_join_with_a_malformed_url_or_ca_exits_64(url: str, message: str, tmp_pa
     result = run("join", "--ca", "/bin/ls", url, JOIN_TOKEN="token", **settings)
     assert result.returncode == 64
     assert message in result.stderr
+
+
+def test_unwritable_snapshot_file_exits_74(tmp_path: Path) -> None:
+    socket = load({"run_dir": str(tmp_path)}, file=tmp_path / "none").discovery_socket
+    socket.parent.mkdir()
+    socket.touch()
+    result = run("--run-dir", str(tmp_path), "discovery", "snapshot", "save", "/nonexistent/snapshot")
+    assert result.returncode == 74
+    assert "writable directory" in result.stderr
