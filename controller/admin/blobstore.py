@@ -174,6 +174,7 @@ def use_bucket(run_dir: Path, url: str, region: str, ca_file: Path | None) -> No
     The keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or else from a prompt. To replace the keys, run
     the command again with the same bucket.
     """
+    rootcommand.require_access(run_dir)  # before prompting for the keys
     access = read_bucket_access(url, region, ca_file)
     asyncio.run(_report_location(run_dir, lambda location: location.use_bucket(access)))
 

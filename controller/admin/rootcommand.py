@@ -15,13 +15,15 @@ from controller.blobstore.client import BlobClient
 from controller.scheduler.translate import DEFAULT_RUN_DIR
 from controller.state.missing_blobs import BLOBSTORE_KEY
 from discovery.client import Services, Store
-from discovery.wire.cli import EXIT_INTERRUPTED, run_cli
+from discovery.wire.cli import EXIT_INTERRUPTED, require_socket_access, run_cli
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.services import CA_FILE, ServicePeer, TlsFiles
 from hostd.client import HostClient
 
 BLOBSTORE_SERVICE = "blobstore"
 BLOB_UPLOAD_TIMEOUT_S = 3600.0
+_HOSTD_SOCKET = "api/hostd.sock"
+_DISCOVERY_SOCKET = "discovery/discovery.sock"
 
 
 class RootClients(NamedTuple):
@@ -53,12 +55,19 @@ class RootClients(NamedTuple):
         )
 
 
+def require_access(run_dir: Path) -> None:
+    """Raise `Unauthorized` if this user may not connect to the sockets in `run_dir`."""
+    require_socket_access(run_dir / _HOSTD_SOCKET)
+    require_socket_access(run_dir / _DISCOVERY_SOCKET)
+
+
 @asynccontextmanager
 async def connect(run_dir: Path, *, store_timeout_s: float = 10.0) -> AsyncIterator[RootClients]:
-    """Yield clients for the sockets in `run_dir`."""
-    discoverd = f"unix://{run_dir}/discovery/discovery.sock"
+    """Yield clients for the sockets in `run_dir`. Raises `Unauthorized` if this user may not connect to them."""
+    require_access(run_dir)
+    discoverd = f"unix://{run_dir / _DISCOVERY_SOCKET}"
     async with (
-        HostClient(f"unix://{run_dir}/api/hostd.sock") as host,
+        HostClient(f"unix://{run_dir / _HOSTD_SOCKET}") as host,
         Store(discoverd, timeout_s=store_timeout_s) as store,
         Services(discoverd) as services,
     ):

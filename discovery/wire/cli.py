@@ -16,7 +16,7 @@ from urllib.parse import SplitResult, urlsplit
 
 import click
 
-from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.errors import Invalid, ServiceError, Unauthorized
 from discovery.wire.sanitize import sanitize_stdio
 
 EXIT_STATUS_HELP = """\
@@ -69,6 +69,19 @@ class WholeNumber(click.ParamType[int]):
                 return number
         bounds = f"of at least {self.minimum}" if self.maximum is None else f"from {self.minimum} to {self.maximum}"
         self.fail(f"{value!r} is not a whole number {bounds}", param, ctx)
+
+
+def require_socket_access(socket: Path) -> None:
+    """Raise `Unauthorized` if this user may not connect to a daemon's Unix socket. A missing socket is not an error."""
+    try:
+        socket.stat()
+        is_allowed = os.access(socket, os.W_OK)  # unix(7): connecting requires write permission
+    except PermissionError:
+        is_allowed = False
+    except OSError:
+        return
+    if not is_allowed:
+        raise Unauthorized(f"only root can connect to {socket}", hint="try again with sudo")
 
 
 def parse_url(text: str, *, hint: str) -> SplitResult:

@@ -10,7 +10,7 @@ from urllib.parse import quote
 import click
 import msgspec
 
-from discovery.wire.cli import CliCommand
+from discovery.wire.cli import CliCommand, require_socket_access
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.external import require_program
@@ -24,7 +24,7 @@ _node_argument = click.argument("node_id", metavar="NODE")
 
 
 def _update_node(config: Config, node_id: str, change: Callable[[Node], Node]) -> Node:
-    """Apply `change` to a node's record in the store. Raises `NotFound` or `Unavailable`."""
+    """Apply `change` to a node's record in the store. Raises `NotFound`, `Unauthorized` or `Unavailable`."""
     import asyncio
 
     from discovery.client import Store
@@ -34,6 +34,7 @@ def _update_node(config: Config, node_id: str, change: Callable[[Node], Node]) -
         async with Store(f"unix://{config.discovery_socket}") as store:
             return await NodeRecords(store).change(node_id, change)
 
+    require_socket_access(config.discovery_socket)
     return asyncio.run(update())
 
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote
 
-from discovery.wire.cli import parse_url
-from discovery.wire.errors import Invalid, Unauthorized, Unavailable
+from discovery.wire.cli import parse_url, require_socket_access
+from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
 from hostd.config import Config, load
@@ -93,11 +93,9 @@ class DaemonTarget:
 
 def local_client(daemon: str, socket: Path, timeout_s: float = DEFAULT_TIMEOUT_S, prefix: str = "") -> SyncHttpClient:
     """Return a client for a daemon's Unix socket. Raises `Unavailable` or `Unauthorized`."""
-    try:
-        if not socket.exists():
-            raise Unavailable(f"{daemon} is not running: {socket} does not exist", hint="start it with `sudo hostd up`")
-    except PermissionError:
-        raise Unauthorized(f"only root can connect to {socket}", hint="try again with sudo") from None
+    require_socket_access(socket)
+    if not socket.exists():
+        raise Unavailable(f"{daemon} is not running: {socket} does not exist", hint="start it with `sudo hostd up`")
     return SyncHttpClient(f"unix://{socket}", timeout_s=timeout_s, prefix=prefix)
 
 

@@ -156,6 +156,7 @@ def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> Backu
 
 def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
     """Write a backup to the file `name`, or to stdout for `-`. Raises `Unavailable` afterwards if it is incomplete."""
+    rootcommand.require_access(run_dir)
     if name == "-":
         if sys.stdout.isatty():
             raise Invalid("refusing to write a backup to a terminal", hint="hostd backup - | ssh other 'cat >FILE'")

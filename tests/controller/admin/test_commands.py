@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from controller.admin import blobstore
+from controller.admin import blobstore, rotate
 from controller.admin.backup import save
+from hostd.cli.main import main as hostd_main
 
 
 @pytest.mark.parametrize(
@@ -20,8 +23,10 @@ from controller.admin.backup import save
         (["https://x.test/b", "--ca", "/nonexistent"], "cannot read"),
     ],
 )
-def test_malformed_bucket_url_or_ca_exits_64(args: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert blobstore.main(["s3", *args]) == 64
+def test_malformed_bucket_url_or_ca_exits_64(
+    args: list[str], message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert blobstore.main(["--run-dir", str(tmp_path), "s3", *args]) == 64
     assert message in capsys.readouterr().err
 
 
@@ -29,3 +34,22 @@ def test_malformed_bucket_url_or_ca_exits_64(args: list[str], message: str, caps
 def test_unwritable_backup_file_exits_74(path: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert save.main(["--run-dir", str(tmp_path), path]) == 74
     assert f"hint: check that {Path(path).parent} is a writable directory" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("main", "args"),
+    [(save.main, ["/nonexistent/backup"]), (rotate.main, []), (blobstore.main, []), (hostd_main, ["drain", "a"])],
+)
+def test_inaccessible_socket_exits_77(
+    main: Callable[[list[str]], int],
+    args: list[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    socket = tmp_path / "discovery/discovery.sock"
+    socket.parent.mkdir()
+    socket.touch()
+    monkeypatch.setattr(os, "access", lambda path, _: path != socket)  # file modes do not restrict root
+    assert main(["--run-dir", str(tmp_path), *args]) == 77
+    assert "try again with sudo" in capsys.readouterr().err
