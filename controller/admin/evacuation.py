@@ -10,6 +10,7 @@ from controller.blobstore.client import BlobClient
 from controller.state.missing_blobs import BLOBSTORE_KEY, find_missing, read_records
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
+from hostd.client import NodeRecords
 
 LIST_TIMEOUT_S = 15.0
 
@@ -20,9 +21,18 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
     If the node's blob store is unreachable, check instead that the other nodes have every blob that an app needs.
 
     Raises:
-        Conflict: the node is unreachable, and an app needs a blob that no other reachable node has.
+        NotFound: the node is not a member of the cluster. A node that is down is still a member.
+        Conflict: it is the only node, or it is unreachable and an app needs a blob that no reachable node has.
         Unavailable: the store or every blob store is down, or a blob could not be copied.
     """
+    node_ids = {node.id for node in await NodeRecords(clients.store).list()}
+    if node_id not in node_ids:
+        raise NotFound(f"node {node_id[:80]!r} not found", hint="`hostd nodes` lists the nodes")
+    if len(node_ids) == 1:
+        raise Conflict(
+            f"{node_id} is the only node, so its blobs cannot be copied to another one",
+            hint="add a node with `hostd token`, or save the blobs with `hostd backup`",
+        )
     if await clients.store.get(BLOBSTORE_KEY) is None:  # never bootstrapped
         return
     # Read the records before listing the blobs, because a blob is stored before a record refers to it.

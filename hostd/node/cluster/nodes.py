@@ -122,6 +122,11 @@ class ClusterView:
         if node is None:
             raise NotFound(f"node {id[:80]!r} not found", hint="`hostd nodes` lists the nodes")
         if id == self._config.host_id:
+            if len(self.membership.roster.nodes) == 1:
+                raise Conflict(
+                    f"{id} is the only node, so it cannot be removed",
+                    hint="`hostd purge` deletes the cluster and all of its data from this machine",
+                )
             raise Conflict("a node cannot remove itself", hint=f"run `hostd remove {id}` on another node")
         if not self._config.store:
             async with HttpClient(f"unix://{self._config.discovery_socket}") as client:

@@ -5,12 +5,16 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from controller.admin import blobstore, rotate
 from controller.admin.backup import save
+from controller.admin.evacuation import evacuate
+from discovery.wire.errors import Conflict, NotFound
 from hostd.cli.main import main as hostd_main
+from hostd.client import NodeRecords
 
 
 @pytest.mark.parametrize(
@@ -53,3 +57,15 @@ def test_inaccessible_socket_exits_77(
     monkeypatch.setattr(os, "access", lambda path, _: path != socket)  # file modes do not restrict root
     assert main(["--run-dir", str(tmp_path), *args]) == 77
     assert "try again with sudo" in capsys.readouterr().err
+
+
+async def test_evacuate_requires_a_member_and_another_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = [Mock(id="a")]
+    monkeypatch.setattr(NodeRecords, "list", AsyncMock(return_value=nodes))
+    clients = Mock(store=Mock(get=AsyncMock(return_value=None)))
+    with pytest.raises(NotFound, match=r"node 'nosuch\\x1b' not found"):
+        await evacuate(clients, "nosuch\x1b")
+    with pytest.raises(Conflict, match="a is the only node"):
+        await evacuate(clients, "a")
+    nodes.append(Mock(id="b"))
+    await evacuate(clients, "b")
