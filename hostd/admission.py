@@ -58,21 +58,21 @@ _DURATION_MAX_S = 86400.0
 _SECRETS_MAX, _SECRET_BYTES_MAX = 64, 1024 * 1024
 _STORE_PREFIXES_MAX, _STORE_PREFIX_BYTES_MAX, _STORE_RESERVED_PREFIX = 16, 512, "/discoverd/"
 _RANGES = {
-    "memory_bytes": (4 * MIB, 2**50, "at least 4 MiB"),
+    "memory_bytes": (4 * MIB, 2**50, "4 MiB to 1 PiB"),
     "temp_disk_bytes": (TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX, "8 MiB to 1 TiB"),
     "shm_bytes": (64 * 1024, 2**40, "64 KiB to 1 TiB"),
-    "cpu_millis": (2, 256_000, "2 to 256000"),
-    "pids_max": (2, 4_000_000, "2 to 4000000"),
-    "swap_bytes": (0, 2**50, "0 (none) or more"),
-    "io_weight": (1, 1000, "1 to 1000 (the default is 100)"),
-    "open_files_max": (16, 1_000_000, "16 to 1000000"),
+    "cpu_millis": (2, 256_000, "2 to 256000 thousandths of a CPU"),
+    "pids_max": (2, 4_000_000, "2 to 4000000 processes and threads"),
+    "swap_bytes": (0, 2**50, "0 to 1 PiB"),
+    "io_weight": (1, 1000, "1 to 1000"),
+    "open_files_max": (16, 1_000_000, "16 to 1000000 files"),
 }
 _OPTIONAL_RANGES = {
-    "cpu_quota_millis": (10, 1_024_000),
-    "io_read_bytes_per_s": (2, 2**50),
-    "io_write_bytes_per_s": (2, 2**50),
-    "io_read_ops_per_s": (2, 2**32 - 1),
-    "io_write_ops_per_s": (2, 2**32 - 1),
+    "cpu_quota_millis": (10, 1_024_000, "10 to 1024000 thousandths of a CPU"),
+    "io_read_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
+    "io_write_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
+    "io_read_ops_per_s": (2, 2**32 - 1, "2 to 4294967295 operations per second"),
+    "io_write_ops_per_s": (2, 2**32 - 1, "2 to 4294967295 operations per second"),
 }
 
 
@@ -251,6 +251,14 @@ def _invalid_field(field: str, value: object, expected: str) -> InvalidSpec:
     return InvalidSpec(f"{field}: invalid value {repr(value)[:100]}", hint=f"expected {expected}", field=field)
 
 
+def _out_of_range(resource: str, value: int, allowed: str) -> InvalidSpec:
+    field = f"resources.{resource}"
+    amount = str(value)
+    if resource.endswith("_bytes"):
+        amount = f"{value} bytes" if value % MIB else f"{value // MIB} MiB"
+    return InvalidSpec(f"{field}: {amount} is outside the allowed range of {allowed}", field=field)
+
+
 def _invalid_secret(secret: SecretFile, reason: str) -> InvalidSpec:
     return InvalidSpec(f"secret {secret.path[:100]!r}: {reason}", field="secrets")
 
@@ -345,12 +353,12 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
 
 
 def _check_resources(resources: Resources) -> None:
-    for name, (low, high, hint) in _RANGES.items():
+    for name, (low, high, allowed) in _RANGES.items():
         if not low <= (value := getattr(resources, name)) <= high:
-            raise _invalid_field(f"resources.{name}", value, hint)
-    for name, (low, high) in _OPTIONAL_RANGES.items():
+            raise _out_of_range(name, value, allowed)
+    for name, (low, high, allowed) in _OPTIONAL_RANGES.items():
         if (value := getattr(resources, name)) and not low <= value <= high:
-            raise _invalid_field(f"resources.{name}", value, f"0 (no limit) or {low} to {high}")
+            raise _out_of_range(name, value, f"{allowed}, or 0 for no limit")
 
 
 def _check_store(prefixes: Sequence[str]) -> None:
