@@ -6,15 +6,19 @@ The administrative commands belong to the controller, which hostd must not impor
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import sys
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 
 from discovery.wire.errors import NotFound
 from hostd.cli.target import DaemonTarget
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 ADMIN_COMMANDS = {
     "bootstrap": "Start the platform's own services on this cluster.",
@@ -36,6 +40,15 @@ class ExternalCommand(click.Command):
         """Leave all arguments to the program, including `--` and `--help`."""
         ctx.args = args
         return args
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Let an administrative command complete its own arguments. Other programs may not support completion."""
+        if self.name not in ADMIN_COMMANDS or not (program := find_program(self.name)):
+            return []
+        environment = os.environ | {"COMP_WORDS": shlex.join([program, *ctx.args, *filter(None, [incomplete])])}
+        if environment["_HOSTD_COMPLETE"] != "fish_complete":  # fish passes the current word, not its index
+            environment["COMP_CWORD"] = str(len(ctx.args) + 1)
+        os.execve(program, [program], environment)  # noqa: S606 — no shell is needed
 
     def invoke(self, ctx: click.Context) -> NoReturn:
         """Execute the program. An administrative command gets the selected run directory as `HOSTD_RUN_DIR`.

@@ -188,3 +188,19 @@ def test_unwritable_snapshot_file_exits_74(tmp_path: Path) -> None:
     result = run("--run-dir", str(tmp_path), "discovery", "snapshot", "save", "/nonexistent/snapshot")
     assert result.returncode == 74
     assert "writable directory" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("shell", "line", "current", "expected"),
+    [
+        ("bash", "hostd blobstore ", "2", "evacuate"),
+        ("bash", "hostd --run-dir /run blobstore s3 --", "5", "--region"),
+        ("fish", "hostd blobstore ev", "ev", "evacuate"),
+    ],
+)
+def test_admin_command_completes_its_arguments(
+    shell: str, line: str, current: str, expected: str, tmp_path: Path
+) -> None:
+    path = write_program(tmp_path / "hostd-blobstore", f"exec {sys.executable} -m controller.admin.blobstore")
+    result = run(PATH=path, _HOSTD_COMPLETE=f"{shell}_complete", COMP_WORDS=line, COMP_CWORD=current)
+    assert expected in result.stdout
