@@ -100,3 +100,15 @@ def test_arbitrary_id_is_accepted_or_raises_invalid(text: str) -> None:
         return
     assert text.replace("-", "").isalnum()
     assert text.isascii()
+
+
+@pytest.mark.parametrize(
+    ("resources", "message"),
+    [
+        (Resources(memory_bytes=2**20), "memory_bytes: 1 MiB is outside the allowed range of 4 MiB to 1 PiB"),
+        (Resources(cpu_quota_millis=1), "10 to 1024000 thousandths of a CPU, or 0 for no limit"),
+    ],
+)
+def test_out_of_range_resource_reports_the_range_and_unit(resources: Resources, message: str) -> None:
+    with pytest.raises(Invalid, match=message):
+        check(msgspec.structs.replace(VALID_SPEC, resources=resources))
