@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
-from discovery.wire.errors import Internal, Invalid, Unavailable
+from discovery.wire.errors import Invalid, Unavailable
 
 _HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE")
 
@@ -33,7 +34,7 @@ def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
     Raises:
         Invalid: a recipient is invalid. Nothing has been written.
         Unavailable: age is not installed.
-        Internal: age failed.
+        OSError: age failed to write to `target`.
     """
     if not recipients:
         yield target
@@ -49,7 +50,7 @@ def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
             yield age.stdin
         _, stderr = age.communicate()
     if age.returncode:
-        raise Internal(f"cannot write the encrypted backup: {_first_line(stderr)}")
+        raise OSError(errno.EIO, f"encryption failed: {_first_line(stderr)}")
 
 
 @contextlib.contextmanager
