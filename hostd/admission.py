@@ -61,10 +61,10 @@ _RANGES = {
     "memory_bytes": (4 * MIB, 2**50, "4 MiB to 1 PiB"),
     "temp_disk_bytes": (TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX, "8 MiB to 1 TiB"),
     "shm_bytes": (64 * 1024, 2**40, "64 KiB to 1 TiB"),
-    "cpu_millis": (2, 256_000, "2 to 256000 thousandths of a CPU"),
+    "cpu_millis": (2, 256_000, "2 to 256000 (a relative weight)"),
     "pids_max": (2, 4_000_000, "2 to 4000000 processes and threads"),
     "swap_bytes": (0, 2**50, "0 to 1 PiB"),
-    "io_weight": (1, 1000, "1 to 1000"),
+    "io_weight": (1, 1000, "1 to 1000 (a relative weight)"),
     "open_files_max": (16, 1_000_000, "16 to 1000000 files"),
 }
 _OPTIONAL_RANGES = {
@@ -349,7 +349,9 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
     ):
         _check_duration(f"ports.check.{name}", getattr(port.check, name), minimum_s)
     if not 1 <= port.check.failures_until_down <= 1000:
-        raise _invalid_field("ports.check.failures_until_down", port.check.failures_until_down, "1 to 1000")
+        raise _invalid_field(
+            "ports.check.failures_until_down", port.check.failures_until_down, "1 to 1000 (a relative weight)"
+        )
 
 
 def _check_resources(resources: Resources) -> None:
