@@ -10,11 +10,15 @@ import click
 
 from controller.cli import completion
 from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
+from discovery.wire.errors import Invalid
 
 Callback = Callable[..., int | None]
 
 
 def _store_selection(ctx: click.Context, parameter: click.Parameter, value: str | None) -> None:
+    # An unset variable in a script must not select the default, which may be another app or cluster.
+    if value == "" and not ctx.resilient_parsing:
+        raise Invalid(f"the value of --{parameter.name} is empty", hint="pass a name, or omit the option")
     # All contexts share `meta`, so these options work both before and after the command name.
     if value:
         ctx.meta[APP_OPTION if parameter.name == "app" else CLUSTER_OPTION] = value

@@ -2,7 +2,7 @@
 
 The app comes from `--app`, then `FLYNN_APP`, then a git remote that points to a configured cluster (`flynn` is
 preferred). The cluster comes from `--cluster`, then `FLYNN_CLUSTER`, then that remote, then the configured default.
-Both are resolved on first use.
+Both are resolved on first use. An empty option or variable is an error.
 """
 
 from __future__ import annotations
@@ -46,12 +46,19 @@ _LOOPBACK = re.compile(r"127(\.\d{1,3}){3}|::1|localhost")
 _APP = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 
 
+def _name_from_env(variable: str) -> str:
+    """Return the variable's value, or an empty string if it is unset. Raises `Invalid` if it is set but empty."""
+    if os.environ.get(variable) == "":
+        raise Invalid(f"{variable} is empty", hint="set it to a name, or unset it")
+    return os.environ.get(variable, "")
+
+
 class Session:
     """The configuration, selected app and controller client of one command."""
 
     def __init__(self, app: str = "", cluster: str = "") -> None:
-        self._app = app or os.environ.get("FLYNN_APP", "")
-        self._cluster = cluster or os.environ.get("FLYNN_CLUSTER", "")
+        self._app = app or _name_from_env("FLYNN_APP")
+        self._cluster = cluster or _name_from_env("FLYNN_CLUSTER")
 
     @classmethod
     def from_context(cls, ctx: click.Context) -> Session:

@@ -174,3 +174,18 @@ def test_invalid_remote_name_is_rejected_before_the_app_is_created(
     assert result.code == 64
     assert git.remotes() == {}
     assert controller.apps == {}
+
+
+def test_empty_selection_does_not_fall_back_to_the_git_remote(
+    flynn: FlynnRunner, controller: FakeController, repository: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    controller.add_app("pushed")
+    git.set_remote("flynn", git.app_url("git.example.test:2222", "pushed"))
+    results = [flynn(flag, "", "delete", "-y") for flag in ("-a", "--app", "-c", "--cluster")]
+    results += [flynn("delete", "-y", flag, "") for flag in ("-a", "--cluster")]
+    for variable in ("FLYNN_APP", "FLYNN_CLUSTER"):
+        monkeypatch.setenv(variable, "")
+        results.append(flynn("delete", "-y"))
+        monkeypatch.delenv(variable)
+    assert {(result.code, "is empty" in result.err) for result in results} == {(64, True)}
+    assert controller.requests == []
