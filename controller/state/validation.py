@@ -35,6 +35,7 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.errors import Invalid
+from hostd.client import validate_volume_mounts
 from router.types import Route
 
 COUNT_MAX = 500
@@ -162,6 +163,7 @@ def check_env(env: Mapping[str, str]) -> None:
 def _check_process(owner: App, name: str, process: ProcessType) -> None:
     parse_process_type(name)
     check_env(process.env)
+    validate_volume_mounts(process.volumes)
     has_host = process.has_host_network or process.user_namespace == "host"
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or has_host
     if is_privileged and not is_system(owner):
@@ -252,6 +254,7 @@ def counts(scale: Scale, release: Release, owner: App, before: Mapping[str, int]
 def job(new: NewJob) -> None:
     """Validate a one-off job."""
     check_env(new.env)
+    validate_volume_mounts(new.volumes)
     if not new.args and not new.artifact_ids:
         raise Invalid("a one-off job needs a command")
     if any("\0" in arg for arg in new.args):

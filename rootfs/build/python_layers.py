@@ -31,7 +31,7 @@ JOB_CODE_PATHS = (
     "controller",
     "router",
     *(f"{package}/{name}.py" for package in ("discovery", "hostd") for name in _PUBLIC_MODULES),
-    *(f"rootfs/{name}.py" for name in ("__init__", "errors", "layers/__init__", "layers/lookup", "passwd")),
+    *(f"rootfs/{name}.py" for name in ("__init__", "errors", "layers/__init__", "layers/lookup", "mounts", "passwd")),
     "discovery/wire",
     "discovery/etcd/__init__.py",
     "discovery/etcd/replies.py",

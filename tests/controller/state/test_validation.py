@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.state import validation
-from controller.types import NewArtifact, parse_app_name
+from controller.types import App, NewArtifact, NewJob, NewRelease, ProcessType, parse_app_name
 from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
-from hostd.types import LayerRef
+from hostd.types import LayerRef, VolumeMount
 
 KEY = "k" * 32
 
@@ -75,3 +75,21 @@ def test_layer_urls_must_point_to_cluster_services() -> None:
     for host in ("127.0.0.1:9200", "169.254.169.254", "blobstore.discoverd:22", "x@127.0.0.1", "a.b.discoverd"):
         with pytest.raises(Invalid, match="layer URL"):
             validated_url(f"http://{host}/")
+
+
+@pytest.mark.parametrize(
+    ("path", "size_bytes", "reason"),
+    [
+        ("/proc", 0, "system directory"),
+        ("/a/../b", 0, "invalid mount path"),
+        ("/data", 0, "more than one mount"),
+        ("/small", 512, "invalid volume size"),
+    ],
+)
+def test_volume_that_no_host_would_mount_is_rejected(path: str, size_bytes: int, reason: str) -> None:
+    mounts = (VolumeMount(name="data", path="/data"), VolumeMount(name="x", path=path, size_bytes=size_bytes))
+    new = NewRelease(artifact_ids=(), processes={"web": ProcessType(volumes=mounts)})
+    with pytest.raises(Invalid, match=reason):
+        validation.release(new, App(id="1", name="example"), 0)
+    with pytest.raises(Invalid, match=reason):
+        validation.job(NewJob(args=("true",), volumes=mounts))
