@@ -15,7 +15,17 @@ from pathlib import PurePosixPath
 from hostd.errors import InvalidSpec
 from hostd.types import (
     APP_PORTS,
+    CPU_QUOTA_MILLIS_MAX,
+    CPU_QUOTA_MILLIS_MIN,
+    MEMORY_BYTES_MAX,
+    MEMORY_BYTES_MIN,
     MIB,
+    OPEN_FILES_MAX,
+    OPEN_FILES_MIN,
+    PIDS_MAX,
+    PIDS_MIN,
+    SHM_BYTES_MAX,
+    SHM_BYTES_MIN,
     TEMP_DISK_BYTES_MAX,
     TEMP_DISK_BYTES_MIN,
     VOLUME_BYTES_MAX,
@@ -58,17 +68,17 @@ _DURATION_MAX_S = 86400.0
 _SECRETS_MAX, _SECRET_BYTES_MAX = 64, 1024 * 1024
 _STORE_PREFIXES_MAX, _STORE_PREFIX_BYTES_MAX, _STORE_RESERVED_PREFIX = 16, 512, "/discoverd/"
 _RANGES = {
-    "memory_bytes": (4 * MIB, 2**50, "4 MiB to 1 PiB"),
+    "memory_bytes": (MEMORY_BYTES_MIN, MEMORY_BYTES_MAX, "4 MiB to 1 PiB"),
     "temp_disk_bytes": (TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX, "8 MiB to 1 TiB"),
-    "shm_bytes": (64 * 1024, 2**40, "64 KiB to 1 TiB"),
+    "shm_bytes": (SHM_BYTES_MIN, SHM_BYTES_MAX, "64 KiB to 1 TiB"),
     "cpu_millis": (2, 256_000, "2 to 256000 (a relative weight)"),
-    "pids_max": (2, 4_000_000, "2 to 4000000 processes and threads"),
+    "pids_max": (PIDS_MIN, PIDS_MAX, "2 to 4000000 processes and threads"),
     "swap_bytes": (0, 2**50, "0 to 1 PiB"),
     "io_weight": (1, 1000, "1 to 1000 (a relative weight)"),
-    "open_files_max": (16, 1_000_000, "16 to 1000000 files"),
+    "open_files_max": (OPEN_FILES_MIN, OPEN_FILES_MAX, "16 to 1000000 files"),
 }
 _OPTIONAL_RANGES = {
-    "cpu_quota_millis": (10, 1_024_000, "10 to 1024000 thousandths of a CPU"),
+    "cpu_quota_millis": (CPU_QUOTA_MILLIS_MIN, CPU_QUOTA_MILLIS_MAX, "10 to 1024000 thousandths of a CPU"),
     "io_read_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
     "io_write_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
     "io_read_ops_per_s": (2, 2**32 - 1, "2 to 4294967295 operations per second"),

@@ -33,7 +33,7 @@ def test_size_round_trips(count: int, unit: str) -> None:
 
 
 def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeController, initial_release: Release) -> None:
-    limits = "memory=512M cpu=0.5 disk=2GiB shm=1g processes=7 files=9 stop-timeout=20".split()
+    limits = "memory=512M cpu=0.5 disk=2GiB shm=1g processes=7 files=99 stop-timeout=20".split()
     flynn.ok("limit", "set", "web", *limits)
     processes = latest_release(controller).processes
     assert processes["worker"] == initial_release.processes["worker"]
@@ -43,10 +43,10 @@ def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeControl
         temp_disk_bytes=2048 * MIB,
         shm_bytes=1024 * MIB,
         pids_max=7,
-        open_files_max=9,
+        open_files_max=99,
     )
     assert processes["web"].stop_grace_s == 20
-    assert flynn.ok("limit").splitlines()[1].split() == "web 512M 2G 1G 0.5 7 9 20 s".split()
+    assert flynn.ok("limit").splitlines()[1].split() == "web 512M 2G 1G 0.5 7 99 20 s".split()
 
 
 def test_health_check_is_set_and_reset(
@@ -117,3 +117,22 @@ def test_health_check_can_send_a_host_header(flynn: FlynnRunner, controller: Fak
     assert port.check == HealthCheck(kind="http", host="shop.example", path="/up")
     assert "/up   shop.example" in flynn.ok("-a", "fresh", "healthcheck")
     assert "start with a slash" in flynn("-a", "fresh", "healthcheck", "set", "web", "--path=api/up").err
+
+
+@pytest.mark.parametrize(
+    ("assignment", "message"),
+    [
+        ("memory=512", "below the minimum of 4M"),
+        ("memory=512", "did you mean memory=512M?"),
+        ("disk=2T", "above the maximum of 1T"),
+        ("shm=1K", "below the minimum of 64K"),
+        ("cpu=0.001", "below the minimum of 0.01"),
+        ("processes=1", "below the minimum of 2"),
+        ("files=99999999", "above the maximum of 1000000"),
+    ],
+)
+def test_limit_that_no_host_accepts_creates_no_release(
+    flynn: FlynnRunner, controller: FakeController, initial_release: Release, assignment: str, message: str
+) -> None:
+    assert message in flynn("limit", "set", "web", assignment).err
+    assert latest_release(controller) == initial_release
