@@ -47,7 +47,7 @@ def rejection_reason(constraints: Constraints, host: HostLoad) -> str:
         if info.tags.get(name) != value:
             return f"has no tag {name}={value}"
     if claim.ports and (busy_ports := claim.ports & host.ports.keys()):
-        return f"port {min(busy_ports)} is in use"
+        return f"already uses port {min(busy_ports)}"
     if claim.memory_bytes and 0 < info.memory_bytes < host.memory_bytes + claim.memory_bytes:
         return f"has less than {claim.memory_bytes // MIB} MiB of memory available"
     return ""
@@ -104,13 +104,14 @@ def job_to_spread(
 
 
 def explain_unplaceable(constraints: Constraints, hosts: Iterable[HostLoad]) -> str:
-    """Explain why no host is eligible, for example `no eligible node: port 80 is in use (one, two)`."""
+    """Explain why no host is eligible, for example `no eligible node: already uses port 80 (one, two)`."""
     rejected: defaultdict[str, list[str]] = defaultdict(list)
     hosts = list(hosts)
     volume_hosts = [host for host in hosts if host.id in constraints.volume_hosts.values()]
     if len(set(constraints.volume_hosts.values())) == len(volume_hosts) == 1:  # no other node is a candidate
         names = ", ".join(sorted(name.removeprefix(constraints.workload[0] + ".") for name in constraints.volume_hosts))
-        return f"it needs volume {names} on node {volume_hosts[0].id}: {rejection_reason(constraints, volume_hosts[0])}"
+        reason = rejection_reason(constraints, volume_hosts[0])
+        return f"it needs volume {names} on node {volume_hosts[0].id}, which {reason}"
     for host in hosts:
         rejected[rejection_reason(constraints, host)].append(host.id)
     parts = []

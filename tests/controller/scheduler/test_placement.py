@@ -115,7 +115,7 @@ def test_jobs_move_one_by_one_until_they_are_spread(counts: list[int]) -> None:
         ),
         (Constraints(WORKLOAD, ResourceClaim(memory_bytes=512 * MIB)), HostInfo(memory_bytes=1024 * MIB), ""),
         (Constraints(WORKLOAD, ResourceClaim(memory_bytes=513 * MIB)), HostInfo(), ""),
-        (Constraints(WORKLOAD, ResourceClaim(frozenset({80, 81}))), HostInfo(), "port 80 is in use"),
+        (Constraints(WORKLOAD, ResourceClaim(frozenset({80, 81}))), HostInfo(), "already uses port 80"),
     ],
 )
 def test_rejection_reason_names_the_failed_constraint(constraints: Constraints, info: HostInfo, reason: str) -> None:
@@ -166,3 +166,9 @@ def test_incremental_totals_match_a_full_recount(changes: list[tuple[str, str, R
     fleet.remove_host("two")
     assert {job.host_id for job in fleet.jobs_of("app")} <= {"one", "three"}
     assert [host.id for host in fleet.by_load()] == [host.id for host in recounted_fleet.by_load() if host.id != "two"]
+
+
+def test_reason_of_the_volume_node_is_a_relative_clause() -> None:
+    constraints = Constraints(WORKLOAD, ResourceClaim(memory_bytes=2 * MIB), volume_hosts={"app.data": "a"})
+    explanation = explain_unplaceable(constraints, [HostLoad("a", HostInfo(memory_bytes=MIB))])
+    assert explanation == "it needs volume data on node a, which has less than 2 MiB of memory available"
