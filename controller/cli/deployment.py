@@ -15,6 +15,7 @@ from controller.cli import output
 from controller.cli.app import get_release, release_label
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.errors import DeploymentInProgress
 from controller.types import App, AppChange, Deployment, DeploymentEvent, NewDeployment, NewRelease, Release, ReleaseRef
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup, CommandFailed
@@ -54,9 +55,23 @@ def next_release(current: Release | None, **changes: Any) -> NewRelease:
     return NewRelease(artifact_ids=current.artifact_ids, **(inherited | changes))
 
 
+def create_release(session: Session, new: NewRelease) -> Release:
+    """Create a release that is about to be deployed. Raises `DeploymentInProgress` if it could not be deployed now.
+
+    The controller itself accepts releases during a deployment, because a push waits for its turn.
+    """
+    deployments = session.request("GET", session.app_path("deployments"), list[Deployment])
+    if any(deployment.status in ("pending", "running") for deployment in deployments):
+        raise DeploymentInProgress(
+            "a deployment of this app is in progress",
+            hint="check it with `flynn deployment`, and try again when it has finished",
+        )
+    return session.request("POST", session.app_path("releases"), Release, new)
+
+
 def apply_release(session: Session, current: Release | None, new: NewRelease) -> None:
     """Create a release and deploy it in place of `current`. Before the first push, only make it the current one."""
-    release = session.request("POST", session.app_path("releases"), Release, new)
+    release = create_release(session, new)
     print(f"Created release v{release.number}", flush=True)
     base_id = current.id if current else ""
     if release.artifact_ids:

@@ -12,7 +12,7 @@ import msgspec
 
 from controller.cli import completion, output
 from controller.cli.app import current_release, get_release
-from controller.cli.deployment import deploy, next_release
+from controller.cli.deployment import create_release, deploy, next_release
 from controller.cli.job import waiting_reasons
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
@@ -127,7 +127,7 @@ def _deploy_placement(session: Session, requests: dict[str, ScaleRequest]) -> Re
     }
     if processes == current.processes:
         return current
-    release = session.request("POST", session.app_path("releases"), Release, next_release(current, processes=processes))
+    release = create_release(session, next_release(current, processes=processes))
     deploy(session, release, current.id)
     return release
 

@@ -83,6 +83,7 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
 
     Raises:
         Conflict: The target of the rollback failed to deploy.
+        DeploymentInProgress: A rollback was requested during a deployment.
         ReleaseOutdated: `ref.base_id` is no longer the current release.
         Invalid: The release would replace a volume that holds data with an empty one.
     """
@@ -111,4 +112,5 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
         created_at=clock.now_s(),
     )
     await backend.volumes.check_release(app, copy)
+    await store.raise_guard_failure(app.id, "")  # During a deployment, the copy would be left undeployed.
     return await store.create_release(copy)

@@ -299,3 +299,14 @@ def test_plan_keeps_the_counts_of_all_remaining_types(
     assert is_noop(deployment, request) == (not is_running and not is_first)
     if is_first and "web" in types and not is_running and not new:
         assert deployment.processes == {"web": 1}
+
+
+async def test_rollback_during_a_deployment_creates_no_release(client: ControllerClient, host: FakeHost) -> None:
+    app = await running_app(client, host, count=1)
+    second = await new_release(client, app)
+    await wait_finished(client, await client.create_deployment("example", NewDeployment(release_id=second.id)))
+    slow = await new_release(client, app, "slow")
+    await client.create_deployment("example", NewDeployment(release_id=slow.id))
+    with pytest.raises(DeploymentInProgress):
+        await client.create_deployment("example", NewDeployment(release_id=app.release_id))
+    assert len(await client.releases("example")) == 3
