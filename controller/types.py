@@ -11,6 +11,8 @@ from controller.errors import InvalidName
 from hostd.types import ImageDefaults, LayerRef, Port, Resources, Strict, VolumeMount
 
 APP_NAME_LENGTH_MAX = 40
+COUNT_MAX = 500
+"""The maximum number of jobs of one process type."""
 DEPLOY_TIMEOUT_MAX_S = 3600.0
 REVIEW_TEMPLATE = "review.template"
 """Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""

@@ -18,6 +18,7 @@ import msgspec
 from controller.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
 from controller.state.ownership import JOB_PORTS_LOW, SYSTEM_PORTS
 from controller.types import (
+    COUNT_MAX,
     App,
     Artifact,
     NewApp,
@@ -38,7 +39,6 @@ from discovery.wire.errors import Invalid
 from hostd.client import validate_volume_mounts
 from router.types import Route
 
-COUNT_MAX = 500
 ENV_BYTES_MAX = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
 PROCESS_TYPES_MAX = 64
 META_MAX = 64

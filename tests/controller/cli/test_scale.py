@@ -134,3 +134,8 @@ def test_waiting_reason_is_reported_once(flynn: FlynnRunner, controller: FakeCon
     result = flynn("scale", "--timeout", "0.5", "web=1")
     assert result.out.count("==> web is waiting: no eligible node: is being drained (one)") == 1
     assert "another" not in result.out
+
+
+@pytest.mark.parametrize("count", ["501", "99999999999"])
+def test_excessive_count_is_rejected_with_the_maximum(flynn: FlynnRunner, app: str, count: str) -> None:
+    assert "from 0 to 500" in flynn("scale", f"web={count}").err
