@@ -69,6 +69,15 @@ def validate_route(route: Route) -> Route:
     if bool(route.certificate) != bool(route.private_key):
         raise InvalidRoute("a certificate and its private key must be given together")
     if route.certificate:
+        if "CERTIFICATE-----" not in route.pem:
+            raise InvalidCertificate(
+                "no PEM certificate was found", hint="use a file that contains `-----BEGIN CERTIFICATE-----`"
+            )
+        if "PRIVATE KEY-----" not in route.pem:
+            raise InvalidCertificate(
+                "no PEM private key was found",
+                hint="use the certificate's key file, which contains a line such as `-----BEGIN PRIVATE KEY-----`",
+            )
         validate_key_pair(route.pem)
     return msgspec.structs.replace(route, domain=domain, path=path, port=0)
 
@@ -92,7 +101,7 @@ def validate_key_pair(pem: str) -> None:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=refuse)
         except (OSError, ValueError) as error:
-            reason = (getattr(error, "reason", "") or "no PEM").replace("_", " ")
+            reason = (getattr(error, "reason", "") or "invalid PEM data").replace("_", " ")
             raise InvalidCertificate(
                 f"the certificate and its key cannot be served: {reason}",
                 hint="use PEM files: the site's certificate followed by its chain, and the matching private key",

@@ -54,7 +54,8 @@ def test_unusable_certificate_is_rejected_with_a_reason(tmp_path: Path) -> None:
         "key values mismatch": (valid_certificate, other_key),
         "bad base64": (valid_certificate + other_certificate.replace("M", "!", 3), key),
         "bad end line": (valid_certificate, key[:300]),
-        "no PEM": ("x", "y"),
+        "no PEM certificate was found": ("x", "y"),
+        "no PEM private key was found": (valid_certificate, "y"),
     }
     for reason, (certificate, private_key) in invalid_pairs.items():
         with pytest.raises(InvalidCertificate, match=f"(?i){reason}"):
