@@ -86,7 +86,8 @@ def check_changeable(app: App) -> None:
     """Raise `AppProtected` for a system app, which cannot be changed through the API."""
     if is_system(app):
         raise AppProtected(
-            f"{app.name} is part of the platform", hint="to update it, run `hostd bootstrap` as root on a node"
+            f"{app.name} is part of the platform and cannot be deleted or changed through the API",
+            hint="to update it, run `hostd bootstrap` as root on a node",
         )
 
 
@@ -246,7 +247,8 @@ def counts(scale: Scale, release: Release, owner: App, before: Mapping[str, int]
             )
     if is_system(owner) and (release.id != owner.release_id or 0 in scale.processes.values()):
         raise AppProtected(
-            f"{owner.name} is part of the platform", hint="only its current release can be scaled, and not below 1"
+            f"{owner.name} is part of the platform and cannot be scaled this way",
+            hint="only its current release can be scaled, and not below 1",
         )
     return {**before, **scale.processes}
 

@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controller.errors import AppProtected
 from controller.state import validation
 from controller.types import App, NewArtifact, NewJob, NewRelease, ProcessType, parse_app_name
 from discovery.wire.errors import Invalid
@@ -93,3 +94,8 @@ def test_volume_that_no_host_would_mount_is_rejected(path: str, size_bytes: int,
         validation.release(new, App(id="1", name="example"), 0)
     with pytest.raises(Invalid, match=reason):
         validation.job(NewJob(args=("true",), volumes=mounts))
+
+
+def test_refusal_says_that_a_system_app_cannot_be_deleted() -> None:
+    with pytest.raises(AppProtected, match="cannot be deleted or changed through the API"):
+        validation.check_changeable(App(id="1", name="controller", meta={"system": "true"}))
