@@ -38,7 +38,7 @@ def list_keys(session: Session, is_json: bool) -> None:
     rows = []
     for key in keys:
         apps = ", ".join(names.get(app_id, "(deleted)") for app_id in key.apps) or "all"
-        rows.append((key.fingerprint, key.comment, apps, output.age(key.created_at)))
+        rows.append((key.sha256, key.comment, apps, output.age(key.created_at)))
     output.table(("FINGERPRINT", "COMMENT", "APPS", "ADDED"), rows)
 
 
@@ -67,7 +67,7 @@ def add(session: Session, file: str | None, apps: tuple[str, ...]) -> None:
     if app := click.get_current_context().meta.get(APP_OPTION):  # `flynn -a APP key add` also restricts the key.
         apps = (app, *apps)
     key = session.request("POST", "/keys", SshKey, NewSshKey(public_key=read_public_key(file), apps=apps))
-    print(f"Key {key.fingerprint} added" + (f" for {', '.join(apps)}" if apps else ""))
+    print(f"Key {key.sha256} added" + (f" for {', '.join(apps)}" if apps else ""))
 
 
 def read_public_key(file: str | None) -> str:
@@ -112,8 +112,8 @@ def _default_key() -> str:
     )
 
 
-@group.command("remove", example="flynn key remove 15:2d:8e:5a:32:ba:88:74:f1:ad:9d:19:ea:10:1e:45")
-@click.argument("fingerprint", help="The key's MD5 or SHA256 fingerprint, or its comment.")
+@group.command("remove", example="flynn key remove SHA256:UNhY4JhezH9gQYqvDMWrWH9CwlcKiECVqejMrND2VFw")
+@click.argument("fingerprint", help="The key's SHA256 or MD5 fingerprint, or its comment.")
 @with_cluster
 def remove(session: Session, fingerprint: str) -> None:
     """Revoke a key's access."""
@@ -124,4 +124,4 @@ def remove(session: Session, fingerprint: str) -> None:
         problem = f"{len(matches)} keys match {query!r}" if matches else f"no key matches {query!r}"
         raise NotFound(problem, hint="`flynn key list` shows the fingerprints")
     session.request("DELETE", f"/keys/{quote(matches[0].fingerprint, safe='')}")
-    print(f"Key {matches[0].fingerprint} removed")
+    print(f"Key {matches[0].sha256} removed")

@@ -456,7 +456,7 @@ class ControllerStore:
         event = event_put("key", "", key.fingerprint, {"comment": key.comment})
         if not await self._add(keyspace.ssh_key(key.fingerprint), key, event):
             raise SshKeyExists(
-                f"key {key.fingerprint} is already registered",
+                f"key {key.sha256} is already registered",
                 hint="to change its apps, remove it with `flynn key remove` and add it again",
             )
         return key

@@ -73,7 +73,7 @@ def test_repeated_up_keeps_system_jobs(sandbox: Sandbox) -> None:
 
 
 def test_pushed_app_can_be_scaled_routed_and_reached(sandbox: Sandbox) -> None:
-    assert re.fullmatch(r"Key ([0-9a-f]{2}:){15}[0-9a-f]{2} added\n", sandbox.run("flynn", "key-add").out)
+    assert re.fullmatch(r"Key SHA256:[A-Za-z0-9+/]{43} added\n", sandbox.run("flynn", "key-add").out)
     directory = new_app(sandbox, "example", EXAMPLES / "nodejs", "master")
     push_output = sandbox.run("git", "push", "flynn", "master", cwd=directory).text
     for line in (

@@ -406,7 +406,7 @@ class FakeController:
             apps=tuple(self.find(app).id for app in call.body.apps),
         )
         if any(existing.fingerprint == key.fingerprint for existing in self.keys):
-            raise SshKeyExists(f"key {key.fingerprint} is already registered")
+            raise SshKeyExists(f"key {key.sha256} is already registered")
         self.keys.append(key)
         return key
 

@@ -60,7 +60,7 @@ async def test_app_lifecycle_from_create_to_delete(
     (home / ".ssh").mkdir()
     keygen = ("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(home / ".ssh/id_ed25519"))
     assert await (await asyncio.create_subprocess_exec(*keygen)).wait() == 0
-    assert re.fullmatch(r"Key ([0-9a-f]{2}:){15}[0-9a-f]{2} added\n", (await flynn("key-add")).out)
+    assert re.fullmatch(r"Key SHA256:[A-Za-z0-9+/]{43} added\n", (await flynn("key-add")).out)
     assert (await flynn("key-add", code=73)).err.startswith("flynn: ")
     assert (await flynn("create", "example")).out == "Created example\n"
     assert "git push flynn main" in (await flynn("scale", "web=1", code=75)).err

@@ -16,7 +16,7 @@ PUBLIC_KEY = f"ssh-ed25519 {BLOB} me@home"
 
 
 def fingerprint(controller: FakeController) -> str:
-    return controller.keys[-1].fingerprint
+    return controller.keys[-1].sha256
 
 
 def test_add_uses_the_default_key(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
@@ -24,7 +24,6 @@ def test_add_uses_the_default_key(flynn: FlynnRunner, controller: FakeController
     (home / ".ssh/id_rsa.pub").write_text("ssh-rsa AAAAB3 other\n")
     (home / ".ssh/id_ed25519.pub").write_text(PUBLIC_KEY + "\n")
     assert flynn.ok("key-add") == f"Key {fingerprint(controller)} added\n"
-    assert len(fingerprint(controller).split(":")) == 16
     assert controller.keys[0].comment == "me@home"
 
 
@@ -32,7 +31,7 @@ def test_fingerprint_matches_ssh_keygen(flynn: FlynnRunner, home: Path) -> None:
     (home / ".ssh").mkdir()
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(home / ".ssh/id_ed25519")], check=True)
     keygen_output = subprocess.run(
-        ["ssh-keygen", "-l", "-E", "md5", "-f", str(home / ".ssh/id_ed25519.pub")],
+        ["ssh-keygen", "-l", "-f", str(home / ".ssh/id_ed25519.pub")],
         capture_output=True,
         text=True,
         check=True,
