@@ -11,6 +11,7 @@ import click
 import msgspec
 
 from controller.cli import completion, output
+from controller.cli.app import current_release
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from discovery.wire import clock
@@ -55,6 +56,8 @@ def log(
     query = {"job": job} if job else {}
     if process_type is not None:
         query["type"] = "" if process_type == "run" else process_type  # One-off jobs have no type.
+        if query["type"]:
+            _warn_if_unknown(session, process_type)
     if lines is not None or follow:
         query["lines"] = str(DEFAULT_FOLLOW_LINES if lines is None else lines)
     if follow:
@@ -65,6 +68,15 @@ def log(
         else:
             text = line.text if is_raw else f"{_prefix(line)} {line.text}"
         print(text, file=sys.stderr if split_stderr and line.stream == STDERR else sys.stdout, flush=follow)
+
+
+def _warn_if_unknown(session: Session, process_type: str) -> None:
+    """Warn about a type that the current release lacks. It is not an error, because older jobs may have that type."""
+    release = current_release(session)
+    processes = release.processes if release else {}
+    if process_type not in processes:
+        available = ", ".join(sorted({*processes, "run"}))
+        output.note(f"the current release has no process type {process_type!r}; available types: {available}")
 
 
 def _read_lines(session: Session, query: dict[str, str]) -> Iterator[LogLine]:

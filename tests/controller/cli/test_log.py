@@ -110,3 +110,11 @@ def test_control_sequences_are_escaped_only_on_a_terminal(
     os.close(slave)
     assert os.read(master, 4096) == b"^[]0;title^G\x1b[31mred\x1b[0m\x1b[0m\r\n"
     os.close(master)
+
+
+def test_unknown_process_type_causes_a_warning(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+    controller.add_release(app)
+    result = flynn("log", "-t", "wbe")
+    assert (result.code, result.out) == (0, "")
+    assert "no process type 'wbe'; available types: run, web, worker" in result.err
+    assert flynn("log", "-t", "web").err == flynn("log", "-t", "run").err == ""
