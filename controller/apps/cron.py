@@ -184,7 +184,7 @@ class Cron:
                     paused_until_s = now_s + CLOCK_JUMP_PAUSE_S
                 if now_s < paused_until_s:
                     continue
-                if not (self._desired.is_current and self._hosts.is_known(HOSTS_TIMEOUT_S)):
+                if not (self._desired.is_current and self._hosts.have_all_hosts_reported(HOSTS_TIMEOUT_S)):
                     continue
                 if is_recheck := now_s >= next_recheck_s:
                     next_recheck_s = now_s + RECHECK_INTERVAL_S

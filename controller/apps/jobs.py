@@ -51,10 +51,10 @@ class AppJobs:
             NoHosts: They did not report within `HOSTS_TIMEOUT_S`.
         """
 
-        def is_known() -> bool:
-            return bool(self._hosts.all) and self._hosts.is_known(HOSTS_TIMEOUT_S)
+        def is_ready() -> bool:
+            return bool(self._hosts.all) and self._hosts.have_all_hosts_reported(HOSTS_TIMEOUT_S)
 
-        if not await self._hosts.notifier.until(is_known, HOSTS_TIMEOUT_S):
+        if not await self._hosts.notifier.until(is_ready, HOSTS_TIMEOUT_S):
             raise NoHosts("no host in the cluster is responding", hint="run `hostd status` on each node")
 
     async def _wait_for_connected_host(self) -> None:

@@ -305,7 +305,7 @@ class Rollout:
     def _is_recent(self, job: Job) -> bool:
         """Return whether this controller saw the job change since the rollout began."""
         times = self._hosts.times(job)
-        return times.is_live and times.changed_s >= self._started_s
+        return times.is_change_observed and times.changed_s >= self._started_s
 
     async def _report_waiting(self, release_id: str, type: str) -> None:
         """Record why the next job cannot be placed, whenever the reason changes."""

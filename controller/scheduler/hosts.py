@@ -48,13 +48,14 @@ _FAILURES_MAX = 1000
 class JobTimes(NamedTuple):
     """The times of a job's creation and last change, on this controller's monotonic clock.
 
-    `is_live` is false if the job is known only from a host's first snapshot. The times are then derived from the job's
-    age on the host's clock, and are never in the future.
+    `is_change_observed` is true if this controller saw the last change as it happened, and false if the job is known
+    only from a host's first snapshot. The times are then derived from the job's age on the host's clock, and are never
+    in the future.
     """
 
     created_s: float = 0.0
     changed_s: float = 0.0
-    is_live: bool = False
+    is_change_observed: bool = False
 
 
 def may_be_node_fault(job: Job) -> bool:
@@ -147,11 +148,11 @@ class HostTracker:
         self._stop_requested: set[str] = set()
         self.notifier = ChangeNotifier()
         self.listener: Callable[[Job | None, Job, bool], None] | None = None
-        """Called on each job change with the old job (or `None`), the new job, and `JobTimes.is_live`."""
+        """Called on each job change with the old job (or `None`), the new job, and `JobTimes.is_change_observed`."""
 
     # Queries
 
-    def is_known(self, timeout_s: float) -> bool:
+    def have_all_hosts_reported(self, timeout_s: float) -> bool:
         """Return whether every host has reported its jobs, so that no job would be started twice.
 
         A registered host that never responds delays this for at most `timeout_s`. A host that joined after the first
@@ -276,7 +277,7 @@ class HostTracker:
             self._rejected_times.pop(self._rejected[0].spec.id, None)
         self._rejected.append(job)
         self._rejected_times[job.spec.id] = JobTimes(clock.monotonic_s(), clock.monotonic_s(), True)
-        self._publish_change(None, job, is_live=True)
+        self._publish_change(None, job, is_change_observed=True)
 
     # Watches
 
@@ -361,7 +362,9 @@ class HostTracker:
                         self._remove_job(host, event.job.spec.id)
                     elif event.job is not None:
                         missing.discard(event.job.spec.id)
-                        self._record_job(host, event.job, is_live=host.was_current, host_now_s=event.timestamp)
+                        self._record_job(
+                            host, event.job, is_change_observed=host.was_current, host_now_s=event.timestamp
+                        )
                 reason = "closed by the host"
             except ServiceError as error:
                 reason = error.message
@@ -379,7 +382,9 @@ class HostTracker:
         self._stop_requested.discard(job_id)
         self.notifier.notify()
 
-    def _record_job(self, host: TrackedHost, job: Job, *, is_live: bool = True, host_now_s: float = 0.0) -> None:
+    def _record_job(
+        self, host: TrackedHost, job: Job, *, is_change_observed: bool = True, host_now_s: float = 0.0
+    ) -> None:
         if self.all.get(host.id) is not host:
             return  # the host left the cluster while a request to it was in flight
         before = host.jobs.get(job.spec.id)
@@ -388,19 +393,19 @@ class HostTracker:
         host.jobs[job.spec.id] = job
         now_s = clock.monotonic_s()
         created_s = host.times[job.spec.id].created_s if before else now_s - max(0.0, host_now_s - job.created_at)
-        age_s = 0.0 if is_live else max(0.0, host_now_s - (job.ended_at or job.started_at or job.created_at))
-        host.times[job.spec.id] = JobTimes(created_s, now_s - age_s, is_live)
+        age_s = 0.0 if is_change_observed else max(0.0, host_now_s - (job.ended_at or job.started_at or job.created_at))
+        host.times[job.spec.id] = JobTimes(created_s, now_s - age_s, is_change_observed)
         if job.status in ENDED:
             self.fleet.remove(job.spec.id)
         else:
             self.fleet.put(observed_job(job, host.id, created_s))
         if job.status == "stopping":
             self._stop_requested.add(job.spec.id)
-        self._publish_change(before, job, is_live=is_live)
+        self._publish_change(before, job, is_change_observed=is_change_observed)
 
-    def _publish_change(self, before: Job | None, job: Job, *, is_live: bool) -> None:
+    def _publish_change(self, before: Job | None, job: Job, *, is_change_observed: bool) -> None:
         if may_be_node_fault(job) and (before is None or before.status not in ENDED):
             self._failures.append((self.times(job).changed_s, workload_of(group_of(job)), job.host_id))
         if self.listener:
-            self.listener(before, job, is_live)
+            self.listener(before, job, is_change_observed)
         self.notifier.notify()

@@ -151,7 +151,7 @@ class Scheduler:
 
     async def reconcile(self) -> float:
         """Reconcile the apps that are due. Return the seconds until the next timer expires."""
-        if not self._desired.is_current or not self._hosts.is_known(UNKNOWN_HOST_TIMEOUT_S):
+        if not self._desired.is_current or not self._hosts.have_all_hosts_reported(UNKNOWN_HOST_TIMEOUT_S):
             return RETRY_DELAY_S
         now_s = clock.monotonic_s()
         self._tcp_services = None
@@ -469,9 +469,9 @@ class Scheduler:
 
     # Job events
 
-    def _job_changed(self, before: Job | None, job: Job, is_live: bool) -> None:
+    def _job_changed(self, before: Job | None, job: Job, is_change_observed: bool) -> None:
         self._record_exit(before, job)
-        if is_live and (before is None or translate.state_of(before) != translate.state_of(job)):
+        if is_change_observed and (before is None or translate.state_of(before) != translate.state_of(job)):
             app_job = translate.app_job_of(job)
             if app_job.app_id and not self._events.full():
                 self._events.put_nowait(event_put("job", app_job.app_id, app_job.id, app_job))

@@ -82,7 +82,11 @@ class VolumeManager:
         async with asyncio.TaskGroup() as group:
             while True:
                 version = self._hosts.notifier.version
-                if self._desired.is_current and self._desired.volumes and self._hosts.is_known(UNKNOWN_HOST_TIMEOUT_S):
+                if (
+                    self._desired.is_current
+                    and self._desired.volumes
+                    and self._hosts.have_all_hosts_reported(UNKNOWN_HOST_TIMEOUT_S)
+                ):
                     self._supervise_moves(group)
                     await self._stop_jobs_of_replaced_copies()
                     state = (dict(self._desired.volumes), self._reachable_hosts())

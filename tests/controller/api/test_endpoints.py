@@ -346,7 +346,7 @@ async def test_log_includes_hosts_that_join(
         async with other_host.register():
             await async_wait_until(
                 "the controller knows both hosts",
-                lambda: len(controller.hosts.all) == 2 and controller.hosts.is_known(0),
+                lambda: len(controller.hosts.all) == 2 and controller.hosts.have_all_hosts_reported(0),
             )
             assert [line.text async for line in client.log("example")] == ["from one", "from two"]
             async for line in client.log("example", is_following=True):

@@ -97,7 +97,9 @@ async def test_restarted_controller_adopts_running_jobs(
     await running_app(client, host, count=3)
     before = up_job_ids(host)
     async with running_controller(discovery, "second") as second:
-        await async_wait_until("the second controller has seen all hosts", lambda: second.hosts.is_known(0))
+        await async_wait_until(
+            "the second controller has seen all hosts", lambda: second.hosts.have_all_hosts_reported(0)
+        )
         await asyncio.sleep(0.3)
     assert up_job_ids(host) == before
     assert len(host.starts) == 3
@@ -141,7 +143,7 @@ async def test_host_that_registers_again_keeps_its_jobs(
         await async_wait_until("the host has left", lambda: not controller.hosts.all)
         await services.register(instance, lease=host.lease)
     await async_wait_until(
-        "the host has registered again", lambda: controller.hosts.is_known(0) and controller.hosts.all
+        "the host has registered again", lambda: controller.hosts.have_all_hosts_reported(0) and controller.hosts.all
     )
     await asyncio.sleep(0.3)
     assert up_job_ids(host) == before
@@ -155,7 +157,8 @@ async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
     async with other_host.serve():
         async with other_host.register():
             await async_wait_until(
-                "both hosts are known", lambda: len(controller.hosts.all) == 2 and controller.hosts.is_known(0)
+                "both hosts are known",
+                lambda: len(controller.hosts.all) == 2 and controller.hosts.have_all_hosts_reported(0),
             )
             app = await client.create_app(NewApp(name="example"))
             release = await new_release(client, app)
