@@ -100,9 +100,9 @@ def test_token_admits_only_one_machine(lab: Lab, nodes: Sequence[Machine]) -> No
     assert join(first, line.replace(line.split("'")[1], f"sha256//{'A' * 43}=")) == 1, "a wrong key pin was accepted"
     assert join(first, line) == 0
     assert join(first, line) == 0  # a retry, as after a dropped SSH session
-    refusal = second.try_run("sh", "-c", line)
-    assert refusal.status != 0
-    assert "the token was used by" in refusal.text
+    # The reason varies: a used token is refused for two minutes, and then it is deleted and the port is closed.
+    assert join(second, line) != 0
+    assert second.name not in [member.id for member in node_list(nodes[0])]
     nodes[0].run("hostd", "remove", first.name)
     assert first.name not in [member.id for member in node_list(nodes[0])]
     wait_until("the removed node is blocked", lambda: not scan_ports(first, nodes[0], [1113, 4001]), 30)
