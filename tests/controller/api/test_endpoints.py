@@ -136,7 +136,7 @@ async def test_concurrent_releases_get_distinct_numbers(client: ControllerClient
 
 
 @pytest.mark.parametrize(
-    "request",
+    "new_release",
     [
         NewRelease(artifact_ids=(), processes={"../x": ProcessType()}),
         NewRelease(artifact_ids=(), env={"A=B": "c"}),
@@ -147,10 +147,10 @@ async def test_concurrent_releases_get_distinct_numbers(client: ControllerClient
         NewRelease(artifact_ids=(), processes={"web": ProcessType(has_host_network=True)}),
     ],
 )
-async def test_malformed_or_privileged_release_is_rejected(client: ControllerClient, request: NewRelease) -> None:
+async def test_malformed_or_privileged_release_is_rejected(client: ControllerClient, new_release: NewRelease) -> None:
     await client.create_app(NewApp(name="example"))
     with pytest.raises(Invalid):
-        await client.create_release("example", request)
+        await client.create_release("example", new_release)
     assert await client.releases("example") == []
 
 
