@@ -177,13 +177,13 @@ class Store(_BaseClient):
                 yield event
             return
         revisions: dict[str, int] = {}
-        is_current = False
+        has_sent_current_event = False
         while True:
             snapshot = await _retry(lambda: self.range(prefix), f"watch of {prefix}")
             for event in _diff_snapshot(revisions, snapshot):
                 yield event
-            if not is_current:
-                is_current = True
+            if not has_sent_current_event:
+                has_sent_current_event = True
                 yield WatchEvent(is_current=True, revision=snapshot.revision)
             with contextlib.suppress(Compacted):
                 async for event in self._changes(prefix, snapshot.revision + 1):
@@ -275,17 +275,17 @@ class Services(_BaseClient):
             LeaseNotFound: The lease does not exist.
             Invalid: A name, the address or the port is invalid.
         """
-        path = _path(instance.service, "instances", instance.id)
+        path = _service_path(instance.service, "instances", instance.id)
         query = {"lease": str(lease)} if lease else None
         return await self._http.request("PUT", path, into=Instance, body=instance, query=query)
 
     async def deregister(self, service: str, id: str) -> None:
         """Remove an instance if it exists."""
-        await self._http.request("DELETE", _path(service, "instances", id))
+        await self._http.request("DELETE", _service_path(service, "instances", id))
 
     async def instances(self, service: str) -> list[Instance]:
         """List the instances of a service, oldest first. The list is empty for an unknown service."""
-        path = _path(service, "instances")
+        path = _service_path(service, "instances")
         return await _retry(lambda: self._http.request("GET", path, into=list[Instance]), "", self._timeout_s)
 
     async def watch(self, service: str = "") -> AsyncGenerator[InstanceEvent, None]:
@@ -294,9 +294,9 @@ class Services(_BaseClient):
         An empty `service` selects all services. The generator never ends and does not raise while the store is
         unavailable. After reconnecting, it yields the difference from the current state as changes.
         """
-        path = _path(service, "instances") if service else "/instances"
+        path = _service_path(service, "instances") if service else "/instances"
         known_instances: dict[tuple[str, str], Instance] = {}
-        is_current = False
+        has_sent_current_event = False
         delay_s = RETRY_FIRST_S
         while True:
             snapshot: dict[tuple[str, str], Instance] | None = {}
@@ -307,8 +307,8 @@ class Services(_BaseClient):
                         for change in _diff_instances(known_instances, snapshot):
                             yield change
                         known_instances, snapshot = snapshot, None
-                        if not is_current:
-                            is_current = True
+                        if not has_sent_current_event:
+                            has_sent_current_event = True
                             yield event
                     elif event.instance is not None:
                         _apply_instance_event(known_instances if snapshot is None else snapshot, event)
@@ -460,7 +460,7 @@ def _diff_snapshot(revisions: dict[str, int], snapshot: Range) -> list[WatchEven
     return deletions + updates
 
 
-def _path(*parts: str) -> str:
+def _service_path(*parts: str) -> str:
     return "/services/" + "/".join(quote(part, safe="") for part in parts)
 
 

@@ -131,7 +131,7 @@ class PortPool:
         An owner may reserve the same port twice, once for each protocol.
 
         Raises:
-            AlreadyAllocated: The port has another owner, and not both requested sharing.
+            AlreadyAllocated: The port has another owner, and one of the two owners did not request sharing.
             ValueError: `number` is not a valid port.
         """
         if not 1 <= number <= 65535:

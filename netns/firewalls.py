@@ -34,7 +34,7 @@ class _Chain:
     table: str
     name: str
     hook: str
-    drops: bool
+    drops_by_default: bool
     table_text: str
 
 
@@ -44,7 +44,7 @@ class Firewalls:
     def __init__(self, name: str, bridge: str) -> None:
         self._name = name
         self._bridge = bridge
-        self._nft = Nftables(is_text=True)
+        self._nft = Nftables(text_output=True)
         self._errors: dict[Variant, str] = {}
 
     async def ensure(self) -> None:
@@ -64,7 +64,7 @@ class Firewalls:
 
         Each description ends with the command that fixes the problem.
         """
-        chains = [chain for chain in _chains(self._nft.run("list ruleset")) if chain.drops]
+        chains = [chain for chain in _chains(self._nft.run("list ruleset")) if chain.drops_by_default]
         problems = [f"hostd cannot add its rules to iptables: {error}" for error in self._errors.values()]
         for table in dict.fromkeys(chain.table for chain in chains):
             dropping_chains = [chain for chain in chains if chain.table == table]
@@ -139,8 +139,8 @@ def _chains(ruleset: str) -> Iterator[_Chain]:
         for name, text in re.findall(r"^\tchain (\S+) \{\n(.*?)^\t\}", table_text, re.MULTILINE | re.DOTALL):
             head, *rules = (line.strip() for line in text.splitlines() or [""])
             if hook := re.match(r"type filter hook (input|forward) ", head):
-                drops = "policy drop;" in head or any(map(_DROPS_ALL.fullmatch, rules))
-                yield _Chain(table, name, hook[1], drops, table_text)
+                drops_by_default = "policy drop;" in head or any(map(_DROPS_ALL.fullmatch, rules))
+                yield _Chain(table, name, hook[1], drops_by_default, table_text)
 
 
 def _accepted_ports(text: str, protocol: str, numbers: Iterable[int]) -> set[int]:

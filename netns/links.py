@@ -102,7 +102,7 @@ class Links:
             _disable_ipv6(name)
             # Without a fixed MAC address, a bridge adopts the lowest one of its ports, and the jobs' neighbour entries
             # become stale.
-            if await self._mac(index) != mac_address(gateway.ip):  # setting it flushes all neighbour entries
+            if await self._mac(index) != mac_address(gateway.ip):  # setting the MAC flushes all neighbour entries
                 await self._route.link("set", index=index, address=mac_address(gateway.ip))
             await self._route.link("set", index=index, mtu=mtu, state="up")
         with _kernel_errors("RTM_NEWADDR", f"{gateway} on {name}"):
@@ -220,11 +220,11 @@ class Links:
         for index, name in socket.if_nameindex():
             if name == "lo" or name.startswith(ignored_prefix):
                 continue
-            if index in primary_indexes or await self._is_external(index, name):
+            if index in primary_indexes or await self._is_external_device(index, name):
                 names.add(name)
         return frozenset(names)
 
-    async def _is_external(self, index: int, name: str) -> bool:
+    async def _is_external_device(self, index: int, name: str) -> bool:
         try:
             links = await self._route.link("get", index=index)
         except NetlinkError as error:

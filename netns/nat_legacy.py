@@ -28,7 +28,7 @@ from typing import Any, TypeVar
 from netns.errors import KernelError
 from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS, AddressPolicy, Backend, NatConfig, PortMapping, Transport
 
-_LOCK = Path("/run/xtables.lock")
+_XTABLES_LOCK_FILE = Path("/run/xtables.lock")
 _LOCK_TIMEOUT_S = 10.0
 _COMMIT_ATTEMPTS = 8
 _T = TypeVar("_T")
@@ -169,7 +169,7 @@ class LegacyNat:
     def _append(self, table: Any, rules: Iterable[tuple[str, Rule]]) -> None:
         """Append rules to their chains. A tagged rule is skipped if one with the same tag and port exists."""
         for name, rule in rules:
-            if rule.comment and any(_is_same(existing, rule) for existing in self._rules(table, name)):
+            if rule.comment and any(_has_same_tag_and_port(existing, rule) for existing in self._rules(table, name)):
                 continue
             self._iptc.Chain(table, self._chain(name)).append_rule(self._encode(rule, table))
 
@@ -509,14 +509,14 @@ def _patch_option_lookup(xtables: Any) -> None:
 def _xtables_lock() -> Iterator[None]:
     """Hold the lock that `iptables -w` takes. This blocks, so call it only on the worker thread."""
     deadline_s = time.monotonic() + _LOCK_TIMEOUT_S
-    with _LOCK.open("a") as file:
+    with _XTABLES_LOCK_FILE.open("a") as file:
         while True:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError as error:
                 if time.monotonic() > deadline_s:
-                    raise KernelError(EAGAIN, "flock", str(_LOCK)) from error
+                    raise KernelError(EAGAIN, "flock", str(_XTABLES_LOCK_FILE)) from error
                 time.sleep(0.01)
         yield
 
@@ -534,5 +534,5 @@ def _target_of(rule: Any) -> str:
     return str(rule.target.name) if rule.target else ""
 
 
-def _is_same(existing: Any, rule: Rule) -> bool:
+def _has_same_tag_and_port(existing: Any, rule: Rule) -> bool:
     return _comment_of(existing) == rule.comment and _port_of(existing) == (rule.protocol, rule.port)

@@ -100,10 +100,10 @@ add rule ip {name} to_host_ports drop
 """
 
 
-_STORE = "add rule ip {name} jobs_to_host ip saddr @store_clients ip daddr {address} tcp dport {port} accept"
-_MEMBER_PORTS = 'add rule ip {name} input iifname != "lo" tcp dport {{ {ports} }} jump to_host_ports'
-_BLOCKED = "add rule ip {name} from_jobs ip daddr {network} jump refuse"
-_GUARD = "add rule ip {name} from_jobs ip daddr @members tcp dport {{ {ports} }} reject with tcp reset"
+_STORE_RULE = "add rule ip {name} jobs_to_host ip saddr @store_clients ip daddr {address} tcp dport {port} accept"
+_MEMBER_PORTS_RULE = 'add rule ip {name} input iifname != "lo" tcp dport {{ {ports} }} jump to_host_ports'
+_BLOCKED_NETWORK_RULE = "add rule ip {name} from_jobs ip daddr {network} jump refuse"
+_GUARDED_PORTS_RULE = "add rule ip {name} from_jobs ip daddr @members tcp dport {{ {ports} }} reject with tcp reset"
 
 
 class NftNat:
@@ -122,12 +122,16 @@ class NftNat:
         member_ports = self._config.member_ports
         ruleset = _BASE_RULESET.format(
             name=name,
-            store=_STORE.format(name=name, address=store[0], port=store[1]) if store else "",
-            guard=_GUARD.format(name=name, ports=", ".join(map(str, guarded_ports))) if guarded_ports else "",
-            member_ports=_MEMBER_PORTS.format(name=name, ports=", ".join(map(str, member_ports)))
+            store=_STORE_RULE.format(name=name, address=store[0], port=store[1]) if store else "",
+            guard=_GUARDED_PORTS_RULE.format(name=name, ports=", ".join(map(str, guarded_ports)))
+            if guarded_ports
+            else "",
+            member_ports=_MEMBER_PORTS_RULE.format(name=name, ports=", ".join(map(str, member_ports)))
             if member_ports
             else "",
-            blocked="\n".join(_BLOCKED.format(name=name, network=network) for network in self._config.blocked_networks),
+            blocked="\n".join(
+                _BLOCKED_NETWORK_RULE.format(name=name, network=network) for network in self._config.blocked_networks
+            ),
             job_ports=f"{JOB_SOURCE_PORTS[0]}-{JOB_SOURCE_PORTS[-1]}",
             bridge=self._config.bridge,
             subnet=self._config.subnet,

@@ -380,8 +380,8 @@ class Nftables:
 
     _STATELESS, _JSON, _TERSE = 1 << 2, 1 << 4, 1 << 11
 
-    def __init__(self, *, is_text: bool = False) -> None:
-        """Open a context. Listings are JSON, or with `is_text` nft syntax without counters and set elements."""
+    def __init__(self, *, text_output: bool = False) -> None:
+        """Open a context. Listings are JSON, or nft syntax without counters and set elements if `text_output`."""
         try:
             library = ctypes.CDLL("libnftables.so.1")
         except OSError as error:
@@ -401,7 +401,7 @@ class Nftables:
             raise KernelError(errno.ENOMEM, "nft_ctx_new")
         library.nft_ctx_buffer_output(self._context)
         library.nft_ctx_buffer_error(self._context)
-        library.nft_ctx_output_set_flags(self._context, self._STATELESS | self._TERSE if is_text else self._JSON)
+        library.nft_ctx_output_set_flags(self._context, self._STATELESS | self._TERSE if text_output else self._JSON)
 
     def run(self, commands: str) -> str:
         """Run nft commands atomically and return their output. Raises `KernelError` on failure."""

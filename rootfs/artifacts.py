@@ -141,7 +141,7 @@ class _Download:
             while True:
                 offset_bytes = writer.size_bytes
                 with closing(self._connection), self._request(offset_bytes) as response:
-                    self._check(response, offset_bytes, size_bytes)
+                    self._check_response(response, offset_bytes, size_bytes)
                     problem = _copy(response, writer)
                 if not problem:
                     return
@@ -159,7 +159,7 @@ class _Download:
         connection.request("GET", (url.path or "/") + ("?" + url.query if url.query else ""), headers=headers)
         return connection.getresponse()
 
-    def _check(self, response: HTTPResponse, offset_bytes: int, size_bytes: int | None) -> None:
+    def _check_response(self, response: HTTPResponse, offset_bytes: int, size_bytes: int | None) -> None:
         url = self._url.geturl()
         if response.status >= 500 or (offset_bytes and response.status != 206):
             raise FetchFailed(f"{url} returned HTTP {response.status}")

@@ -87,7 +87,7 @@ class SshFrontend:
             server_version="hostd",
         )
         self.limit = ConnectionLimit(CONNECTIONS_MAX, LOGIN_TIMEOUT_S)
-        self.limit.count = lambda: len(self.connections)
+        self.limit.count_connections = lambda: len(self.connections)
         self.connections: set[SshConnection] = set()
 
     def connection(self) -> SshConnection:

@@ -36,11 +36,11 @@ _DISCOVERY_PREFIX = b"/discoverd/"
 
 @dataclass(frozen=True)
 class Role:
-    """A client's permissions. `reads` and `writes` are key prefixes, and `b""` matches every key."""
+    """A client's permissions. The key prefix `b""` matches every key."""
 
     name: str
-    reads: tuple[bytes, ...] = ()
-    writes: tuple[bytes, ...] = ()
+    read_prefixes: tuple[bytes, ...] = ()
+    write_prefixes: tuple[bytes, ...] = ()
     may_lease: bool = False
     may_operate: bool = False
     """Whether store-wide operations such as membership changes and compaction are allowed."""
@@ -59,11 +59,11 @@ class Role:
             case RangeRequest():
                 self.check_range(operation.key, operation.range_end)
             case PutRequest():
-                _check(self.writes, operation.key, b"")
+                _check_prefixes(self.write_prefixes, operation.key, b"")
                 if operation.prev_kv:
                     self.check_range(operation.key, b"")
             case DeleteRequest():
-                _check(self.writes, operation.key, operation.range_end)
+                _check_prefixes(self.write_prefixes, operation.key, operation.range_end)
                 if operation.prev_kv:
                     self.check_range(operation.key, operation.range_end)
             case TxnRequest():
@@ -74,21 +74,21 @@ class Role:
 
     def check_range(self, key: bytes, range_end: bytes) -> None:
         """Raise `RequestRefused` unless this role may read the whole range."""
-        _check(self.reads, key, range_end)
+        _check_prefixes(self.read_prefixes, key, range_end)
 
     def check_lease(self, keys: Iterable[bytes] = ()) -> None:
         """Raise `RequestRefused` unless this role may use leases and write `keys`, which a revocation would delete."""
         if not self.may_lease:
             raise permission_denied()
         for key in keys:
-            _check(self.writes, key, b"")
+            _check_prefixes(self.write_prefixes, key, b"")
 
     def check_lease_read(self, keys: Iterable[bytes]) -> None:
         """Raise `RequestRefused` unless this role may inspect a lease and read its `keys`."""
-        if not self.reads:
+        if not self.read_prefixes:
             raise permission_denied()
         for key in keys:
-            _check(self.reads, key, b"")
+            _check_prefixes(self.read_prefixes, key, b"")
 
     def check_operator(self) -> None:
         """Raise `RequestRefused` unless this role may perform store-wide operations."""
@@ -129,7 +129,7 @@ def role_of(certificate: identity.Certificate | None) -> Role:
     return Role(identity.JOB, prefixes, prefixes, may_lease=bool(prefixes), grant=identity.grant_of(certificate))
 
 
-def _check(prefixes: tuple[bytes, ...], key: bytes, range_end: bytes) -> None:
+def _check_prefixes(prefixes: tuple[bytes, ...], key: bytes, range_end: bytes) -> None:
     if not any(_covers(prefix, key, range_end) for prefix in prefixes):
         raise permission_denied()
 

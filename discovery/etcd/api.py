@@ -167,7 +167,7 @@ class ServicesApi:
         service = ctx.path.get("service", "")
         if service:
             check_label(service, "service")
-        if _is_follow(ctx):
+        if _is_follow_request(ctx):
             return await send_events(ctx, self._services.follow(service))
         names = [service] if service else [service_record.name for service_record in self._catalog.services()]
         return [instance for name in names for instance in self._catalog.instances(name)]
@@ -182,7 +182,7 @@ class ServicesApi:
         await self._services.deregister(ctx.path["service"], ctx.path["id"])
 
     async def leader(self, ctx: RequestContext) -> Any:
-        if _is_follow(ctx):
+        if _is_follow_request(ctx):
             check_label(ctx.path["service"], "service")
             return await send_events(ctx, self._services.follow_leader(ctx.path["service"]))
         leader = self._catalog.leader(self._services.get(ctx.path["service"]).name)
@@ -200,7 +200,7 @@ class ServicesApi:
         return await self._services.set_meta(ctx.path["service"], ctx.body)
 
 
-def _is_follow(ctx: RequestContext) -> bool:
+def _is_follow_request(ctx: RequestContext) -> bool:
     return "follow" in ctx.query or ctx.raw.headers.get("Accept") == "text/event-stream"
 
 

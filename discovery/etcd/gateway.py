@@ -59,7 +59,7 @@ PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 
 _PEER_URL = re.compile(r"https?://([^/\s@]+:\d+)/?")
 _STANDALONE_CLUSTER_NAME = "hostd"
-_STATUS = {
+_HTTP_STATUS_BY_GRPC_CODE = {
     INVALID_ARGUMENT: 400,
     DEADLINE_EXCEEDED: 504,
     NOT_FOUND: 404,
@@ -213,7 +213,7 @@ class Gateway:
         try:
             for message in splitter.take():
                 replies.append(await self._renew(requests.decode(message, requests.LeaseJson).ID))
-            if splitter.has_partial:
+            if splitter.has_partial_object:
                 raise RequestRefused(INVALID_ARGUMENT, "unexpected EOF")
         except RequestRefused:
             if not replies:
@@ -386,4 +386,6 @@ def encode_error(error: RequestRefused | ServiceError) -> tuple[int, bytes]:
     else:
         code = UNAVAILABLE if error.retry else INTERNAL
         message = f"etcdserver: {error.message}"
-    return _STATUS.get(code, 500), msgspec.json.encode({"error": message, "message": message, "code": code})
+    return _HTTP_STATUS_BY_GRPC_CODE.get(code, 500), msgspec.json.encode(
+        {"error": message, "message": message, "code": code}
+    )

@@ -27,7 +27,7 @@ class JsonSplitter:
         self._in_string = False
 
     @property
-    def has_partial(self) -> bool:
+    def has_partial_object(self) -> bool:
         """Whether an incomplete object is buffered."""
         return bool(self._buffer.strip(_WHITESPACE))
 

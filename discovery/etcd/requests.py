@@ -248,7 +248,7 @@ def _normalize(value: Any, message_type: type[msgspec.Struct] | None) -> Any:
 
 @cache
 def _fields(message_type: type[msgspec.Struct]) -> dict[str, tuple[str, type[msgspec.Struct] | None]]:
-    """Map both spellings of each field to its name and, for a nested message, its type."""
+    """Map each field's snake_case and camelCase spellings to its name and, for a nested message, its type."""
     fields: dict[str, tuple[str, type[msgspec.Struct] | None]] = {}
     for field in msgspec.structs.fields(message_type):
         inner = next((part for part in (field.type, *get_args(field.type)) if _is_message(part)), None)
@@ -289,11 +289,11 @@ def encode_kv(record: KeyVersion) -> Json:
     return encoded
 
 
-def encode_event(change: KeyEvent, *, has_previous: bool) -> Json:
+def encode_event(change: KeyEvent, *, include_previous: bool) -> Json:
     """Encode an event. As in etcd, the default type PUT is omitted."""
     encoded: Json = {} if change.record.version else {"type": "DELETE"}
     encoded["kv"] = encode_kv(change.record)
-    if has_previous and change.previous is not None:
+    if include_previous and change.previous is not None:
         encoded["prev_kv"] = encode_kv(change.previous)
     return encoded
 

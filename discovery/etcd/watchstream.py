@@ -45,15 +45,15 @@ class EventLineCache:
         self._event: KeyEvent | None = None
         self._cache: dict[tuple[bytes, int, bool], bytes] = {}
 
-    def line(self, event: KeyEvent, id: int, header: Callable[[int | None], Json], *, has_previous: bool) -> bytes:
+    def line(self, event: KeyEvent, id: int, header: Callable[[int | None], Json], *, include_previous: bool) -> bytes:
         """Return the line that reports `event` to the watch with this ID."""
         if event is not self._event:
             self._event = event
             self._cache.clear()
         head = header(None)
-        key = bytes(head["header"]), id, has_previous
+        key = bytes(head["header"]), id, include_previous
         if (line := self._cache.get(key)) is None:
-            encoded = {"events": [requests.encode_event(event, has_previous=has_previous)]}
+            encoded = {"events": [requests.encode_event(event, include_previous=include_previous)]}
             line = self._cache[key] = _encode_line(head | _watch_id_field(id) | encoded)
         return line
 
@@ -89,7 +89,7 @@ class WatchStream:
         while not self._messages:
             chunk = await anext(chunks, b"")
             splitter.feed(chunk)
-            self._add(splitter)
+            self._queue_messages(splitter)
             if not chunk and not self._messages:
                 raise RequestRefused(INVALID_ARGUMENT, "unexpected EOF")
         if self._messages[0] == requests.WatchJson():
@@ -100,7 +100,7 @@ class WatchStream:
         with suppress(RequestRefused, ConnectionError):
             async for chunk in chunks:
                 splitter.feed(chunk)
-                self._add(splitter)
+                self._queue_messages(splitter)
 
     def close(self) -> None:
         """End the stream and remove its watches."""
@@ -127,7 +127,7 @@ class WatchStream:
                 async with asyncio.timeout_at(due_s):
                     await self._wakeup.wait()
 
-    def _add(self, splitter: JsonSplitter) -> None:
+    def _queue_messages(self, splitter: JsonSplitter) -> None:
         for message in splitter.take():
             self._messages.append(requests.decode(message, requests.WatchJson))
             self._wakeup.set()
@@ -160,8 +160,8 @@ class WatchStream:
             yield self._rejection("too many watches on one stream")
         else:
             id = request.watch_id or self._free_id()
-            start = request.start_revision if request.start_revision > 0 else self._state.revision + 1
-            self._active_watches[id] = _ActiveWatch(request, self._watches.add(key, end, start, self._wakeup))
+            start_revision = request.start_revision if request.start_revision > 0 else self._state.revision + 1
+            self._active_watches[id] = _ActiveWatch(request, self._watches.add(key, end, start_revision, self._wakeup))
             yield self._header(None) | _watch_id_field(id) | {"created": True}
 
     def _rejection(self, reason: str) -> Json:
@@ -199,12 +199,12 @@ class WatchStream:
         self, id: int, request: requests.WatchCreateJson, events: list[KeyEvent]
     ) -> Iterator[Json | bytes]:
         if len(events) == 1:
-            yield self._line_cache.line(events[0], id, self._header, has_previous=request.prev_kv)
+            yield self._line_cache.line(events[0], id, self._header, include_previous=request.prev_kv)
             return
         head = self._header(None) | _watch_id_field(id)
         groups = list(_fragments(events)) if request.fragment else [events]
         for number, group in enumerate(groups, 1):
-            encoded = [requests.encode_event(event, has_previous=request.prev_kv) for event in group]
+            encoded = [requests.encode_event(event, include_previous=request.prev_kv) for event in group]
             yield head | ({"fragment": True} if number < len(groups) else {}) | {"events": encoded}
 
     def _progress(self) -> Iterator[Json]:

@@ -38,7 +38,9 @@ class AgentGateway(Gateway):
         for path in list(self.handlers):
             group, _, verb = path.split("/", 2)[2].rpartition("/")
             if group in ("lease", "kv/lease", "maintenance", "cluster/member") or verb == "compaction":
-                self._add_forwarder(path, is_lease=group in ("lease", "kv/lease"), is_write=verb in _WRITE_VERBS)
+                self._add_forwarder(
+                    path, is_lease_request=group in ("lease", "kv/lease"), is_write=verb in _WRITE_VERBS
+                )
 
     def _check_lease(self, verb: str, raw: bytes, role: Role) -> None:
         if verb == "leases":
@@ -48,11 +50,11 @@ class AgentGateway(Gateway):
         else:
             role.check_lease()
 
-    def _add_forwarder(self, path: str, *, is_lease: bool, is_write: bool) -> None:
+    def _add_forwarder(self, path: str, *, is_lease_request: bool, is_write: bool) -> None:
         upstream_path = "/v3/" + path.split("/", 2)[2]
 
         async def forward(raw: bytes, role: Role) -> bytes:
-            if is_lease:
+            if is_lease_request:
                 self._check_lease(path.rpartition("/")[2], raw, role)
             elif is_write:
                 role.check_operator()

@@ -22,7 +22,7 @@ from discovery.etcd import replies
 from discovery.etcd.replies import Header, Reply, WatchReply
 from discovery.proxy import encode
 from discovery.proxy.upstream import Upstream
-from discovery.raft.compactor import BYTES_MAX, EVENTS_MAX
+from discovery.raft.compactor import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
 from discovery.raft.membership.config import MemberStatus
 from discovery.raft.replica import Listeners
 from discovery.raft.transport.messages import MembershipChange
@@ -239,8 +239,10 @@ class Mirror:
         except ValueError as error:
             raise ResyncNeeded(str(error)) from error
         self._notify(events)
-        if self.state.history_events > EVENTS_MAX or self.state.history_bytes > BYTES_MAX:
-            self.state.apply(Compact(revision=self.state.compaction_revision(EVENTS_MAX // 2, BYTES_MAX // 2)))
+        if self.state.history_events > HISTORY_EVENTS_MAX or self.state.history_bytes > HISTORY_BYTES_MAX:
+            self.state.apply(
+                Compact(revision=self.state.compaction_revision(HISTORY_EVENTS_MAX // 2, HISTORY_BYTES_MAX // 2))
+            )
 
     def _notify(self, events: list[KeyEvent]) -> None:
         self.on_applied.notify(events)

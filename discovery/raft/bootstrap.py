@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S, _IDLE_POLL_INTERVAL_S = 0.2, 1.0
 _RPC_TIMEOUT_S = 2.0
-_CAUGHT_UP_ENTRIES = 200
+_READY_LAG_ENTRIES_MAX = 200
 _LOG_DELAY_S, _LOG_INTERVAL_S = 2.0, 60.0
 """The initial delay and the interval of the log message about a lost cluster. Peers need a moment to connect."""
 
@@ -105,10 +105,10 @@ class MembershipManager:
         if local_peer.address != self._cluster.address or (self._cluster.uuid and not local_peer.uuid):
             await self._announce_address()
             return False
-        has_space = member.proposals.has_space()
+        has_disk_space = member.proposals.has_disk_space()
         if not core.is_leader:
             return True
-        if has_space or core.is_sole_voter:
+        if has_disk_space or core.is_sole_voter:
             await self._adjust_voters()
             return core.is_membership_settled and all(peer.is_voter for peer in current.peers)
         log.warning("the disk is full: transferring leadership")
@@ -248,10 +248,10 @@ class MembershipManager:
         while True:
             leader = member.core.leader_id
             result = await member.rpc.call(leader, change, deadline_s - clock.monotonic_s()) if leader else None
-            if isinstance(result, OkReply) or _is_applied(change, member.core.membership):
+            if isinstance(result, OkReply) or _is_change_applied(change, member.core.membership):
                 return
             if isinstance(result, ErrorReply) and result.code != NotLeader.code:
-                raise _error(result)
+                raise _to_service_error(result)
             if clock.monotonic_s() > deadline_s:
                 raise DeadlineExceeded(
                     "no leader confirmed the membership change", hint="it may have been applied; check the member list"
@@ -282,7 +282,7 @@ class MembershipManager:
         change = MembershipChange("join", id, f"{request.incarnation} {request.address}", uuid)
         result = await self._member.rpc.call(leader, change, _RPC_TIMEOUT_S)
         if isinstance(result, ErrorReply):
-            raise _error(result)
+            raise _to_service_error(result)
         if result is None:
             raise Unavailable(f"{leader} did not respond")
 
@@ -367,7 +367,7 @@ class MembershipManager:
         if current is None or not core.is_membership_settled or self._is_stepping_down:
             return
         peer = voters.next_change(
-            current, self._member.member_id, core.ready_peers(_CAUGHT_UP_ENTRIES), core.lost_peers()
+            current, self._member.member_id, core.ready_peers(_READY_LAG_ENTRIES_MAX), core.lost_peers()
         )
         if peer is not None:
             await self._toggle_voter(current, peer)
@@ -389,7 +389,7 @@ class MembershipManager:
         try:
             current = core.membership
             if core.is_leader and core.is_sole_voter and current is not None:
-                ready_ids = core.ready_peers(_CAUGHT_UP_ENTRIES)
+                ready_ids = core.ready_peers(_READY_LAG_ENTRIES_MAX)
                 if successors := [peer for peer in current.peers if peer.id in ready_ids]:
                     await self._toggle_voter(current, max(successors, key=lambda peer: peer.is_promotable))
             await self._member.transfer_leadership()
@@ -397,7 +397,7 @@ class MembershipManager:
             self._is_stepping_down = False
 
 
-def _is_applied(change: MembershipChange, current: Membership | None) -> bool:
+def _is_change_applied(change: MembershipChange, current: Membership | None) -> bool:
     """Return whether the membership already reflects a change whose response was lost."""
     peer = current.find(change.member_id) if current else None
     match change.verb:
@@ -411,5 +411,5 @@ def _is_applied(change: MembershipChange, current: Membership | None) -> bool:
             return peer is not None and not peer.is_voter and not peer.is_promotable
 
 
-def _error(refusal: ErrorReply) -> ServiceError:
+def _to_service_error(refusal: ErrorReply) -> ServiceError:
     return ServiceError.from_body(ErrorBody(code=refusal.code, message=refusal.message, family=refusal.code))

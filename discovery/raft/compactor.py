@@ -12,12 +12,14 @@ from discovery.wire.errors import ServiceError
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 10.0
-EVENTS_MAX = 20_000
-BYTES_MAX = 64 * 1024 * 1024
+HISTORY_EVENTS_MAX = 20_000
+HISTORY_BYTES_MAX = 64 * 1024 * 1024
 
 
-async def run_compactor(member: Member, *, events_max: int = EVENTS_MAX, bytes_max: int = BYTES_MAX) -> None:
-    """Compact the history to half of both limits whenever it exceeds either one. Runs until cancelled."""
+async def run_compactor(
+    member: Member, *, events_max: int = HISTORY_EVENTS_MAX, bytes_max: int = HISTORY_BYTES_MAX
+) -> None:
+    """Compact the history to half of `events_max` and `bytes_max` if it exceeds either limit. Runs until cancelled."""
     while True:
         state = member.state
         exceeds_limit = state.history_events > events_max or state.history_bytes > bytes_max

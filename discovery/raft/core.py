@@ -135,7 +135,7 @@ class Core(Consensus):
         return self.is_voter and not self.voters
 
     @property
-    def needs_snapshot(self) -> set[str]:
+    def ids_needing_snapshot(self) -> set[str]:
         """Return the followers that need entries which have been compacted away."""
         return {peer.id for peer in self._connected_peers if peer.needs_snapshot}
 
@@ -163,8 +163,8 @@ class Core(Consensus):
         return {peer.id for peer in self._connected_peers if self._is_responsive(peer) and peer.match >= min_match}
 
     def lost_peers(self) -> set[str]:
-        """Return the peers that have not responded to this leader for `Timing.lost_s`."""
-        cutoff_s = clock.monotonic_s() - self._timing.lost_s
+        """Return the peers that have not responded to this leader for `Timing.lost_after_s`."""
+        cutoff_s = clock.monotonic_s() - self._timing.lost_after_s
         return {id for id, peer in self._progress.items() if peer.last_contact_s < cutoff_s}
 
     def has_quorum(self, proposed: Membership) -> bool:
@@ -358,8 +358,8 @@ class Core(Consensus):
             return
         previous_membership = self._memberships[-2][1]
         (new_voter,) = self.voters
-        has_timed_out = new_voter.last_contact_s < clock.monotonic_s() - self._timing.election_s / 2
-        if has_timed_out and [peer.id for peer in previous_membership.voters()] == [self.member_id]:
+        has_voter_timed_out = new_voter.last_contact_s < clock.monotonic_s() - self._timing.election_s / 2
+        if has_voter_timed_out and [peer.id for peer in previous_membership.voters()] == [self.member_id]:
             log.info("%s did not acknowledge its promotion; this member is the sole voter again", new_voter.id)
             self._append_entry(
                 bytes((MEMBERSHIP,)) + membership.encode(previous_membership), self.last_index + 1, self.term
@@ -497,10 +497,10 @@ class Core(Consensus):
         last_entry = (self.term_at(self.last_index), self.last_index)
         is_up_to_date = (message.last_term, message.last_index) >= last_entry
         if message.is_pre_vote:
-            has_timed_out = (
+            has_leader_timed_out = (
                 clock.monotonic_s() - self._leader_contact_s >= self._timing.election_s and not self.is_leader
             )
-            is_granted = message.term > self.term and is_up_to_date and has_timed_out
+            is_granted = message.term > self.term and is_up_to_date and has_leader_timed_out
             self.post(id, VoteReply(message.term if is_granted else self.term, is_granted, True))
             return
         self.observe_term(message.term, id)

@@ -103,7 +103,7 @@ class StateMachine:
         return command.id, outcome
 
     def restore(self, other: StateMachine) -> None:
-        """Take over the state of `other`, which was loaded from a snapshot and must not be used afterwards."""
+        """Adopt the state of `other`, which was loaded from a snapshot and must not be used afterwards."""
         previous_revision = self.state.revision
         self.state.replace_with(other.state)
         self.dedup = other.dedup

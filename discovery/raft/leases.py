@@ -146,7 +146,7 @@ class Leases:
         now_s = clock.monotonic_s()
         for id in [id for id, deadline_s in self._deadlines.items() if deadline_s <= now_s]:
             if self._deadlines.get(id, math.inf) > now_s:
-                continue  # It was renewed while another lease was being revoked.
+                continue  # This lease was renewed while another one was being revoked.
             try:
                 await self._revoke(id, self._member.term)
                 log.info("lease %d expired", id)

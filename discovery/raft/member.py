@@ -428,12 +428,12 @@ class Member:
             if self.core.is_leader:
                 self.snapshotter.send()
             self._after_step()
-        was_dirty = self._wal.is_dirty
-        if was_dirty:
+        was_wal_dirty = self._wal.is_dirty
+        if was_wal_dirty:
             await self._wal.sync()
         if self.core.outbox:
             self._send_acknowledgements()
-        if was_dirty and self.core.is_leader and self.core.is_sole_voter:
+        if was_wal_dirty and self.core.is_leader and self.core.is_sole_voter:
             return
         self.snapshotter.take_if_due(tasks)
         self._timer.set(self.core.next_step_s())
@@ -458,7 +458,7 @@ class Member:
         """React to a new leader or membership, and wake the tasks that wait for an applied index."""
         core = self.core
         if core.proposals and not core.is_leader:
-            core.proposals.clear()  # `_on_leader_changed` resubmits them.
+            core.proposals.clear()  # `_on_leader_changed` resubmits the proposals.
         if not self._ready.is_set() and core.leader_id and core.is_caught_up:
             self._ready.set()
             self.on_leader.notify(self.status())
@@ -501,7 +501,7 @@ class Member:
             )
         self.proposals.resubmit_all()
         self._reads.resend()
-        self.snapshotter.retain_transfers(core.needs_snapshot)
+        self.snapshotter.retain_transfers(core.ids_needing_snapshot)
         self.on_leader.notify(self.status())
         if self.membership_manager is not None:
             self.membership_manager.wake()
@@ -530,7 +530,7 @@ class Member:
         """Handle a lost connection to a peer. Messages sent to it may not have arrived."""
         self._hellos.pop(id, None)
         self.core.disconnected(id)
-        self.snapshotter.retain_transfers(self.core.needs_snapshot)
+        self.snapshotter.retain_transfers(self.core.ids_needing_snapshot)
         self.rpc.on_disconnected(id)
 
     def message_received(self, id: str, hello: Hello, message: Message) -> None:

@@ -71,7 +71,7 @@ class Proposals:
         self._directory = directory
         self._disk = disk
         self._disk_checked_s = 0.0
-        self._has_space = True
+        self._has_disk_space = True
         self._pending: dict[int, _Proposal] = {}
         self._timer = DeadlineTimer(self._expire_overdue)
         self._random = random.Random()  # noqa: S311 — IDs must be unique, not secret
@@ -83,7 +83,7 @@ class Proposals:
     async def propose(self, operation: Operation, timeout_s: float, leader_term: int) -> Outcome:
         """Replicate an operation and return its outcome. See `Member.propose`."""
         if self._core.is_leader:  # A follower must store the entry whichever member proposes it.
-            self._check_space()
+            self._check_disk_space()
         command = StoreCommand(
             id=self._random.getrandbits(63),
             time_ms=int(clock.now_s() * 1000),
@@ -177,7 +177,7 @@ class Proposals:
         if not self._core.is_leader:
             return not_leader(self._core.leader_id)
         try:
-            self._check_space()
+            self._check_disk_space()
             if request.command[:1] != _REGULAR or len(request.command) > COMMAND_BYTES_MAX:
                 raise codec.CodecError("the proposal is not a valid command")
             codec.decode_command(request.command[1:])
@@ -187,19 +187,19 @@ class Proposals:
         self._core.is_commit_urgent = True
         return None
 
-    def has_space(self) -> bool:
+    def has_disk_space(self) -> bool:
         """Return whether the disk has enough free space for writes. The result is cached for one second."""
         now_s = clock.monotonic_s()
         if now_s >= self._disk_checked_s + 1.0:
             self._disk_checked_s = now_s
-            self._has_space = self._disk.free_bytes(self._directory) > DISK_RESERVE_BYTES
-            self._core.is_low_on_disk = not self._has_space
-            if self._has_space:
+            self._has_disk_space = self._disk.free_bytes(self._directory) > DISK_RESERVE_BYTES
+            self._core.is_low_on_disk = not self._has_disk_space
+            if self._has_disk_space:
                 self._core.wal.ensure_reserve()
-        return self._has_space
+        return self._has_disk_space
 
-    def _check_space(self) -> None:
-        if not self.has_space():
+    def _check_disk_space(self) -> None:
+        if not self.has_disk_space():
             raise Unavailable(f"the disk of {self._directory} is full", hint="free some space; reads still work")
 
 

@@ -47,7 +47,7 @@ def move_aside(directory: Path, *, force: bool = False) -> Path:
 def _may_hold_only_copy(directory: Path) -> bool:
     try:
         return membership.read_identity(directory).is_sole_voter
-    except (FileNotFoundError, CorruptFile):  # It was never in a cluster, or its role is unknown.
+    except (FileNotFoundError, CorruptFile):  # The member was never in a cluster, or its role is unknown.
         return True
 
 

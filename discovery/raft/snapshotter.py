@@ -87,7 +87,7 @@ class Snapshotter:
         Raises:
             OSError: rotating the WAL failed for a reason other than a full disk.
         """
-        if not self._is_due():
+        if not self._is_snapshot_due():
             return
         index = self._core.applied
         term, current = self._core.term_at(index), self._core.membership_at(index)
@@ -102,7 +102,7 @@ class Snapshotter:
             return
         self.save_task = tasks.create_task(self._save(index, term, meta, state_snapshot))
 
-    def _is_due(self) -> bool:
+    def _is_snapshot_due(self) -> bool:
         if (self.save_task is not None and not self.save_task.done()) or self._install_task is not None:
             return False
         entries = self._core.applied - self.position[0]
@@ -121,7 +121,7 @@ class Snapshotter:
         self.position = (index, term)
         pinned_index = self._sender.lowest_index()
         lag_entries = 0 if pinned_index is None else index - pinned_index
-        self._wal.compact(index, keep=max(self.limits.keep_entries, lag_entries))
+        self._wal.compact(index, keep_entries=max(self.limits.keep_entries, lag_entries))
         log.info("snapshot at log index %d, revision %d", index, state_snapshot.revision)
 
     def _retry_later(self, error: OSError) -> None:
@@ -137,7 +137,7 @@ class Snapshotter:
             OSError: the snapshot cannot be read.
         """
         core = self._core
-        for id in list(core.needs_snapshot):
+        for id in list(core.ids_needing_snapshot):
             chunk = self._sender.next_chunk(id, core.term, self.position)
             if chunk is not None:
                 core.post(id, chunk)
@@ -162,7 +162,7 @@ class Snapshotter:
         core.observe_term(chunk.term, id)
         if chunk.term < core.term or self._install_task is not None or tasks is None:
             return
-        if self._is_covered(chunk.index, chunk.snapshot_term):
+        if self._has_entries_through(chunk.index, chunk.snapshot_term):
             self._receiver.discard()
             core.outbox.append((id, SnapshotChunkReply(core.term, chunk.index, chunk.size)))
             return
@@ -172,7 +172,7 @@ class Snapshotter:
         else:
             self._install_task = tasks.create_task(self._install(id, chunk.size))
 
-    def _is_covered(self, index: int, term: int) -> bool:
+    def _has_entries_through(self, index: int, term: int) -> bool:
         """Return whether this member already has every entry that a snapshot covers."""
         if index <= self._core.applied:
             return True
@@ -181,7 +181,7 @@ class Snapshotter:
 
     async def _install(self, id: str, size_bytes: int) -> None:
         try:
-            machine = await self._run_in_worker(self._read)
+            machine = await self._run_in_worker(self._load_received)
             if self.save_task is not None:
                 await asyncio.wait([self.save_task])
         except (CorruptFile, codec.CodecError) as error:
@@ -189,15 +189,15 @@ class Snapshotter:
             self._receiver.discard()
             self._install_task = None
             return
-        self._between_turns(lambda: self._finish(id, size_bytes, machine))
+        self._between_turns(lambda: self._finish_install(id, size_bytes, machine))
 
-    def _read(self) -> StateMachine:
+    def _load_received(self) -> StateMachine:
         return StateMachine(self._receiver.finish())
 
-    def _finish(self, id: str, size_bytes: int, machine: StateMachine) -> None:
+    def _finish_install(self, id: str, size_bytes: int, machine: StateMachine) -> None:
         """Switch to the received snapshot, unless the log has caught up in the meantime."""
         self._install_task = None
-        if self._is_covered(*machine.position):
+        if self._has_entries_through(*machine.position):
             self._receiver.discard()
             return
         self._receiver.publish()

@@ -45,7 +45,7 @@ from discovery.registry.services import Catalog
 from discovery.types import Instance
 
 ZONE = dns.name.from_text("discoverd.")
-UDP_BYTES = 512
+UDP_BYTES_DEFAULT = 512
 UDP_BYTES_MAX = 1232
 """The largest UDP response that avoids fragmentation (DNS Flag Day 2020)."""
 TCP_BYTES_MAX = 65535
@@ -59,7 +59,7 @@ _ZONE_WIRE = ZONE.to_wire() or b""
 _RECORD_TYPES = (RdataType.A, RdataType.AAAA, RdataType.SRV)
 _RECORD_BYTES = 12
 """Size of a record without its data: name pointer, type, class, TTL and length."""
-_TRANSFERS = (RdataType.AXFR, RdataType.IXFR)
+_ZONE_TRANSFER_TYPES = (RdataType.AXFR, RdataType.IXFR)
 
 
 @dataclass(slots=True)
@@ -129,7 +129,7 @@ class ZoneResponder:
         question = query.question[0]
         response = dns.message.make_response(query, recursion_available=True, our_payload=UDP_BYTES_MAX)
         response.flags |= dns.flags.AA
-        if question.rdclass not in (RdataClass.IN, RdataClass.ANY) or question.rdtype in _TRANSFERS:
+        if question.rdclass not in (RdataClass.IN, RdataClass.ANY) or question.rdtype in _ZONE_TRANSFER_TYPES:
             response.flags &= ~dns.flags.AA
             response.set_rcode(dns.rcode.REFUSED)
             return response, ""
@@ -287,7 +287,7 @@ def _clear_if_full(cache: dict[K, T]) -> dict[K, T]:
 def _size_limit(query: dns.message.Message, *, is_udp: bool) -> int:
     if not is_udp:
         return TCP_BYTES_MAX
-    return min(max(query.payload, UDP_BYTES), UDP_BYTES_MAX) if query.edns >= 0 else UDP_BYTES
+    return min(max(query.payload, UDP_BYTES_DEFAULT), UDP_BYTES_MAX) if query.edns >= 0 else UDP_BYTES_DEFAULT
 
 
 @lru_cache(maxsize=16384)

@@ -48,10 +48,10 @@ class DnsServer:
         self._responder = ZoneResponder(catalog)
         self._is_ready = is_ready
         self._resolvers = resolvers
-        self._forwards = asyncio.Semaphore(FORWARDS_MAX)
-        self._connections = 0
+        self._forward_slots = asyncio.Semaphore(FORWARDS_MAX)
+        self._connection_count = 0
         self._limit = ConnectionLimit(TCP_CONNECTIONS_MAX, TCP_IDLE_S)
-        self._limit.count = lambda: self._connections
+        self._limit.count_connections = lambda: self._connection_count
         self._tasks: asyncio.TaskGroup | None = None
 
     async def run(self, host: str, port: int, ready: asyncio.Event | None = None) -> None:
@@ -90,7 +90,7 @@ class DnsServer:
         response = self._answer(raw, is_udp=True)
         if isinstance(response, bytes):
             _send(udp, response, peer)
-        elif self._tasks is not None and not self._forwards.locked():
+        elif self._tasks is not None and not self._forward_slots.locked():
             self._tasks.create_task(self._forward_datagram(raw, response, peer, udp))
         else:
             _send(udp, _error_response(response, dns.rcode.SERVFAIL), peer)
@@ -113,7 +113,7 @@ class DnsServer:
         _send(udp, response, peer)
 
     async def _forward(self, raw: bytes, query: dns.message.Message, *, is_udp: bool) -> bytes:
-        async with self._forwards:
+        async with self._forward_slots:
             return await self._resolvers.forward(raw, is_udp=is_udp) or _error_response(query, dns.rcode.SERVFAIL)
 
     def _on_accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -121,7 +121,7 @@ class DnsServer:
         self._tasks.create_task(self._on_connection(reader, writer))
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._connections += 1
+        self._connection_count += 1
         self._limit.opened(writer.transport)
         try:
             with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
@@ -129,7 +129,7 @@ class DnsServer:
         except Exception:
             log.exception("failed to serve a DNS connection")
         finally:
-            self._connections -= 1
+            self._connection_count -= 1
             writer.close()
 
     async def _serve_stream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

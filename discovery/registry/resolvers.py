@@ -85,7 +85,7 @@ class _ResponseProtocol(asyncio.DatagramProtocol):
         self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        if _is_response(self._query, data) and not self.response.done():
+        if _is_response_to(self._query, data) and not self.response.done():
             self.response.set_result(data)
 
     def error_received(self, exc: Exception) -> None:
@@ -94,7 +94,7 @@ class _ResponseProtocol(asyncio.DatagramProtocol):
             self.response.exception()  # Mark it as retrieved, because the caller may have timed out.
 
 
-def _is_response(query: bytes, data: bytes) -> bool:
+def _is_response_to(query: bytes, data: bytes) -> bool:
     """Return whether a datagram matches the query's ID and question."""
     if len(data) < 12 or data[:2] != query[:2] or not data[2] & 0x80:
         return False

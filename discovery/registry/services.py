@@ -42,10 +42,10 @@ from discovery.store.watches import WatchRegistry
 from discovery.types import Instance, InstanceEvent, Service, ServiceMeta
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, ServiceError, Unavailable
 
-SERVICES = b"/discoverd/services/"
-INSTANCES = b"/discoverd/instances/"
-META = b"/discoverd/meta/"
-LEADERS = b"/discoverd/leaders/"
+SERVICES_PREFIX = b"/discoverd/services/"
+INSTANCES_PREFIX = b"/discoverd/instances/"
+META_PREFIX = b"/discoverd/meta/"
+LEADERS_PREFIX = b"/discoverd/leaders/"
 
 _PREFIX = b"/discoverd/"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -88,7 +88,7 @@ def decode_instance(record: KeyVersion) -> Instance | None:
         instance = check_instance(msgspec.json.decode(record.value, type=Instance))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, Invalid):
         return None
-    if record.key != INSTANCES + f"{instance.service}/{instance.id}".encode():
+    if record.key != INSTANCES_PREFIX + f"{instance.service}/{instance.id}".encode():
         return None
     return msgspec.structs.replace(instance, created_index=record.create_revision)
 
@@ -133,11 +133,11 @@ class Catalog:
             key = event.record.key
             if not key.startswith(_PREFIX):
                 continue
-            if key.startswith(INSTANCES):
+            if key.startswith(INSTANCES_PREFIX):
                 self._apply_instance(event.record)
-            elif key.startswith(SERVICES):
+            elif key.startswith(SERVICES_PREFIX):
                 self._apply_service(event.record)
-            elif key.startswith(LEADERS):
+            elif key.startswith(LEADERS_PREFIX):
                 self._apply_leader(event.record)
 
     def counts(self) -> tuple[int, int]:
@@ -174,7 +174,7 @@ class Catalog:
         return instances[0] if instances else None
 
     def _apply_instance(self, record: KeyVersion) -> None:
-        service, _, id = record.key.removeprefix(INSTANCES).decode("utf-8", "replace").partition("/")
+        service, _, id = record.key.removeprefix(INSTANCES_PREFIX).decode("utf-8", "replace").partition("/")
         self._sorted_instances.pop(service, None)
         instance = decode_instance(record) if record.version else None
         if instance is not None:
@@ -187,7 +187,7 @@ class Catalog:
         self.on_changed.notify(service)
 
     def _apply_service(self, record: KeyVersion) -> None:
-        name = record.key.removeprefix(SERVICES).decode("utf-8", "replace")
+        name = record.key.removeprefix(SERVICES_PREFIX).decode("utf-8", "replace")
         self._services.pop(name, None)
         if record.version:
             try:
@@ -198,7 +198,7 @@ class Catalog:
         self.on_changed.notify(name)
 
     def _apply_leader(self, record: KeyVersion) -> None:
-        name = record.key.removeprefix(LEADERS).decode("utf-8", "replace")
+        name = record.key.removeprefix(LEADERS_PREFIX).decode("utf-8", "replace")
         self._manual_leaders.pop(name, None)
         if record.version:
             self._manual_leaders[name] = record.value.decode("utf-8", "replace")
@@ -225,9 +225,9 @@ class ServiceRegistry:
         check_label(service.name, "service")
         if service.leader_type not in ("oldest", "manual"):
             raise Invalid(f"invalid leader type {service.leader_type[:80]!r}", hint="use oldest or manual")
-        key = SERVICES + service.name.encode()
+        key = SERVICES_PREFIX + service.name.encode()
         put = PutRequest(key=key, value=msgspec.json.encode(service))
-        await self._propose(TxnRequest(compare=(_is_missing(key),), success=(put,)))
+        await self._propose(TxnRequest(compare=(_compare_missing(key),), success=(put,)))
         stored_service = self.get(service.name)
         if stored_service.leader_type != service.leader_type:
             raise Conflict(f"service {service.name} exists with leader type {stored_service.leader_type}")
@@ -235,32 +235,34 @@ class ServiceRegistry:
 
     async def remove(self, name: str) -> None:
         """Remove a service with its instances, metadata and leader. Raises `ServiceNotFound`."""
-        key, prefix = SERVICES + name.encode(), INSTANCES + name.encode() + b"/"
+        key, prefix = SERVICES_PREFIX + name.encode(), INSTANCES_PREFIX + name.encode() + b"/"
         deletions = (
             DeleteRequest(key=key),
             DeleteRequest(key=prefix, range_end=prefix_end(prefix)),
-            DeleteRequest(key=META + name.encode()),
-            DeleteRequest(key=LEADERS + name.encode()),
+            DeleteRequest(key=META_PREFIX + name.encode()),
+            DeleteRequest(key=LEADERS_PREFIX + name.encode()),
         )
-        if _succeeded(await self._propose(TxnRequest(compare=(_is_missing(key),), failure=deletions))):
+        if _succeeded(await self._propose(TxnRequest(compare=(_compare_missing(key),), failure=deletions))):
             raise ServiceNotFound(f"service {name} does not exist")
 
     async def register(self, instance: Instance, lease: int) -> Instance:
         """Create or update an instance, creating its service if needed. Raises `Invalid` or `LeaseNotFound`."""
         check_instance(instance)
-        key = INSTANCES + f"{instance.service}/{instance.id}".encode()
+        key = INSTANCES_PREFIX + f"{instance.service}/{instance.id}".encode()
         value = msgspec.json.encode(msgspec.structs.replace(instance, created_index=0))
         if not self._is_stored(key, value, lease):
-            service_key = SERVICES + instance.service.encode()
+            service_key = SERVICES_PREFIX + instance.service.encode()
             create = PutRequest(key=service_key, value=msgspec.json.encode(Service(name=instance.service)))
             put = PutRequest(key=key, value=value, lease=lease)
-            await self._propose(TxnRequest(compare=(_is_missing(service_key),), success=(create, put), failure=(put,)))
+            await self._propose(
+                TxnRequest(compare=(_compare_missing(service_key),), success=(create, put), failure=(put,))
+            )
         return self._catalog.instance(instance.service, instance.id) or instance  # It may already be deleted.
 
     async def deregister(self, service: str, id: str) -> None:
         """Remove an instance, if it exists."""
         if self._catalog.instance(service, id) is not None:
-            await self._propose(TxnRequest(success=(DeleteRequest(key=INSTANCES + f"{service}/{id}".encode()),)))
+            await self._propose(TxnRequest(success=(DeleteRequest(key=INSTANCES_PREFIX + f"{service}/{id}".encode()),)))
 
     async def set_leader(self, service: str, id: str) -> None:
         """Set the leader of a `manual` service. Raises `ServiceNotFound`, `NotFound` or `Conflict`."""
@@ -268,12 +270,12 @@ class ServiceRegistry:
             raise Conflict(f"the leader of {service} is its oldest instance", hint="create it with leader type manual")
         if self._catalog.instance(service, id) is None:
             raise NotFound(f"service {service} has no instance {id}")
-        await self._propose(TxnRequest(success=(PutRequest(key=LEADERS + service.encode(), value=id.encode()),)))
+        await self._propose(TxnRequest(success=(PutRequest(key=LEADERS_PREFIX + service.encode(), value=id.encode()),)))
 
     async def meta(self, service: str) -> ServiceMeta:
         """Return the metadata, or empty metadata with index 0 if none is set. Raises `ServiceNotFound`."""
         self.get(service)
-        result = await self._member.read(RangeRequest(key=META + service.encode()))
+        result = await self._member.read(RangeRequest(key=META_PREFIX + service.encode()))
         if not result.records:
             return ServiceMeta()
         data = msgspec.json.decode(result.records[0].value, type=dict[str, str])
@@ -282,7 +284,7 @@ class ServiceRegistry:
     async def set_meta(self, service: str, meta: ServiceMeta) -> ServiceMeta:
         """Write the metadata if it is still at `meta.index`. Raises `ServiceNotFound` or `Conflict`."""
         self.get(service)
-        key = META + service.encode()
+        key = META_PREFIX + service.encode()
         compare = CompareClause(key=key, target="MOD", result="EQUAL", value=meta.index)
         put = PutRequest(key=key, value=msgspec.json.encode(meta.data))
         outcome = await self._propose(TxnRequest(compare=(compare,), success=(put,)))
@@ -293,7 +295,7 @@ class ServiceRegistry:
     async def follow(self, service: str) -> AsyncIterator[InstanceEvent]:
         """Yield the instances of a service (all services if empty), `current`, then changes. Raises `Unavailable`."""
         self._member.check_ready()
-        prefix = INSTANCES + (service.encode() + b"/" if service else b"")
+        prefix = INSTANCES_PREFIX + (service.encode() + b"/" if service else b"")
         state = self._member.state
         snapshot = state.read(RangeRequest(key=prefix, range_end=prefix_end(prefix)))
         with self._watches.open(prefix, prefix_end(prefix), state.revision + 1) as watch:
@@ -317,8 +319,10 @@ class ServiceRegistry:
         """
         self._member.check_ready()
         wakeup, start = asyncio.Event(), self._member.state.revision + 1
-        prefix, name = INSTANCES + service.encode() + b"/", service.encode()
-        watches = [self._watches.add(key, b"", start, wakeup) for key in (SERVICES + name, LEADERS + name)]
+        prefix, name = INSTANCES_PREFIX + service.encode() + b"/", service.encode()
+        watches = [
+            self._watches.add(key, b"", start, wakeup) for key in (SERVICES_PREFIX + name, LEADERS_PREFIX + name)
+        ]
         watches.append(self._watches.add(prefix, prefix_end(prefix), start, wakeup))
         try:
             leader = self._catalog.leader(service)
@@ -352,7 +356,7 @@ class ServiceRegistry:
             raise to_service_error(refusal) from refusal
 
 
-def _is_missing(key: bytes) -> CompareClause:
+def _compare_missing(key: bytes) -> CompareClause:
     return CompareClause(key=key, target="CREATE", result="EQUAL", value=0)
 
 

@@ -17,7 +17,7 @@ _DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 CHUNK_RECORDS = 1000
 
 _encoder = msgspec.msgpack.Encoder()
-_command = msgspec.msgpack.Decoder(StoreCommand)
+_command_decoder = msgspec.msgpack.Decoder(StoreCommand)
 
 
 class CodecError(Exception):
@@ -39,9 +39,9 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, tag="meta"):
     command_ids: list[tuple[int, int]]
 
 
-_meta = msgspec.msgpack.Decoder(SnapshotMeta)
-_header = msgspec.msgpack.Decoder(_Header)
-_records = msgspec.msgpack.Decoder(list[KeyVersion])
+_meta_decoder = msgspec.msgpack.Decoder(SnapshotMeta)
+_header_decoder = msgspec.msgpack.Decoder(_Header)
+_records_decoder = msgspec.msgpack.Decoder(list[KeyVersion])
 
 
 def encode_command(command: StoreCommand) -> bytes:
@@ -52,7 +52,7 @@ def encode_command(command: StoreCommand) -> bytes:
 def decode_command(payload: bytes) -> StoreCommand:
     """Decode a command. Raises `CodecError`."""
     try:
-        return _command.decode(payload)
+        return _command_decoder.decode(payload)
     except _DECODE_ERRORS as error:
         raise CodecError(f"cannot decode the log entry: {error}") from error
 
@@ -80,7 +80,7 @@ def decode_snapshot(chunks: list[bytes]) -> tuple[SnapshotMeta, StateSnapshot]:
         CodecError: a chunk is invalid or missing.
     """
     try:
-        meta = _meta.decode(chunks[0])
+        meta = _meta_decoder.decode(chunks[0])
     except (*_DECODE_ERRORS, IndexError):
         return SnapshotMeta(b"", []), decode_state(chunks)
     return meta, decode_state(chunks[1:])
@@ -94,8 +94,8 @@ def decode_state(chunks: Iterable[bytes]) -> StateSnapshot:
     """
     try:
         iterator = iter(chunks)
-        header = _header.decode(next(iterator))
-        records = [record for chunk in iterator for record in _records.decode(chunk)]
+        header = _header_decoder.decode(next(iterator))
+        records = [record for chunk in iterator for record in _records_decoder.decode(chunk)]
     except (*_DECODE_ERRORS, StopIteration) as error:
         raise CodecError(f"cannot decode the snapshot: {error}") from error
     if len(records) != header.base_count + header.events_count:
@@ -112,15 +112,15 @@ def _find_inconsistency(snapshot: StateSnapshot) -> str:
     """Describe the first inconsistency in a snapshot, or return "" if there is none."""
     leases = {lease.id for lease in snapshot.leases}
     newest: dict[bytes, KeyVersion] = {}
-    last = snapshot.compacted
+    last_revision = snapshot.compacted
     for record in snapshot.base:
         if record.mod_revision >= snapshot.compacted or record.key in newest or not record.version:
             return f"invalid base version of key {record.key[:80]!r}"
         newest[record.key] = record
     for record in snapshot.events:
-        if not last <= record.mod_revision <= snapshot.revision:
+        if not last_revision <= record.mod_revision <= snapshot.revision:
             return f"revision {record.mod_revision} of key {record.key[:80]!r} is out of order"
-        last = record.mod_revision
+        last_revision = record.mod_revision
         newest[record.key] = record
     for record in newest.values():
         if record.lease and record.lease not in leases:

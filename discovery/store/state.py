@@ -86,7 +86,7 @@ class State:
         Raises:
             RequestRefused: the revision is compacted or in the future.
         """
-        return self._read(request, has_changed=False)
+        return self._read(request, has_txn_written=False)
 
     def value(self, key: bytes) -> bytes | None:
         """Return the current value of a key, or `None` if it does not exist."""
@@ -202,7 +202,7 @@ class State:
         return state
 
     def replace_with(self, other: State) -> None:
-        """Take over the contents of `other`, which must not be used afterwards. References to `self` stay valid."""
+        """Adopt the contents of `other`, which must not be used afterwards. References to `self` stay valid."""
         self.__dict__.update(other.__dict__)
 
     # Mirroring another store
@@ -231,11 +231,16 @@ class State:
 
     # Read helpers
 
-    def _read(self, request: RangeRequest, *, has_changed: bool) -> RangeResult:
+    def _read(self, request: RangeRequest, *, has_txn_written: bool) -> RangeResult:
         """Read a range. Once a transaction has written (`has_changed`), `self.revision` is a historical revision."""
         self._check_revision(request.revision)
-        is_current = request.revision == 0 or (request.revision == self.revision and not has_changed)
-        if is_current and request.sort_order == "NONE" and request.sort_target == "KEY" and not _has_bounds(request):
+        is_current = request.revision == 0 or (request.revision == self.revision and not has_txn_written)
+        if (
+            is_current
+            and request.sort_order == "NONE"
+            and request.sort_target == "KEY"
+            and not _has_revision_bounds(request)
+        ):
             return self._read_current(request)
         records = list(self._records_at(request, 0 if is_current else request.revision))
         return _select(records, request)
@@ -324,7 +329,7 @@ class State:
                 case DeleteRequest():
                     responses.append(self._delete(step, events))
                 case RangeRequest():
-                    responses.append(self._read(step, has_changed=bool(events)))
+                    responses.append(self._read(step, has_txn_written=bool(events)))
                 case _Branch():
                     responses.append(self._run(step, events))
         return TxnResult(branch.succeeded, responses)
@@ -436,7 +441,7 @@ def _project(record: KeyVersion, request: RangeRequest) -> KeyVersion:
     return KeyVersion(record.key, b"", record.create_revision, record.mod_revision, record.version, record.lease)
 
 
-def _has_bounds(request: RangeRequest) -> bool:
+def _has_revision_bounds(request: RangeRequest) -> bool:
     return bool(
         request.min_mod_revision
         or request.max_mod_revision
@@ -445,7 +450,7 @@ def _has_bounds(request: RangeRequest) -> bool:
     )
 
 
-def _is_within_bounds(record: KeyVersion, request: RangeRequest) -> bool:
+def _is_within_revision_bounds(record: KeyVersion, request: RangeRequest) -> bool:
     return (
         record.mod_revision >= request.min_mod_revision
         and record.create_revision >= request.min_create_revision
@@ -459,8 +464,8 @@ def _select(records: list[KeyVersion], request: RangeRequest) -> RangeResult:
     count = len(records)
     if request.count_only:
         return RangeResult([], count)
-    if _has_bounds(request):
-        records = [record for record in records if _is_within_bounds(record, request)]
+    if _has_revision_bounds(request):
+        records = [record for record in records if _is_within_revision_bounds(record, request)]
     if request.sort_target != "KEY":
         records.sort(key=attrgetter(COMPARE_FIELDS[request.sort_target]))
     if request.sort_order == "DESCEND":

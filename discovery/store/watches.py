@@ -27,7 +27,7 @@ class Watch:
         self.range_end = range_end
         self._state = state
         self._pending_revision: int | None = from_revision if from_revision <= state.revision else None
-        self._start = from_revision
+        self._start_revision = from_revision
         self.is_closed = False
         self._wakeup = wakeup or asyncio.Event()
         if self._pending_revision is not None:
@@ -47,7 +47,7 @@ class Watch:
         """
         if self._pending_revision is None:
             return []
-        first, self._pending_revision = max(self._pending_revision, self._start), None
+        first, self._pending_revision = max(self._pending_revision, self._start_revision), None
         batch: list[KeyEvent] = []
         size_bytes = 0
         for event in self._state.events_from(first):

@@ -24,10 +24,10 @@ log = logging.getLogger(__name__)
 
 
 class ConnectionLimit:
-    """The connection limit of one listener, which must set `count` to a function that counts its open connections."""
+    """The connection limit of one listener, which must set `count_connections` to count its open connections."""
 
     def __init__(self, connections_max: int, first_request_timeout_s: float) -> None:
-        self.count: Callable[[], int] = int
+        self.count_connections: Callable[[], int] = int
         self._connections_max = connections_max
         self._first_request_timeout_s = first_request_timeout_s
         self._connections: WeakKeyDictionary[Any, _ConnectionState] = WeakKeyDictionary()
@@ -38,7 +38,7 @@ class ConnectionLimit:
         """Register a new connection, which is closed unless it sends a request within `first_request_timeout_s`."""
         self._set_state(transport, is_busy=False).awaits_first_request = True
         asyncio.get_running_loop().call_later(self._first_request_timeout_s, self._close_if_unused, transport)
-        is_full = self.count() > self._connections_max
+        is_full = self.count_connections() > self._connections_max
         if is_full:
             source = self._evict_one()
             if not self._is_full:

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
 
 DEAD_PEER_TIMEOUT_S = 10
-_PROBES = ((socket.TCP_KEEPIDLE, 4), (socket.TCP_KEEPINTVL, 2), (socket.TCP_KEEPCNT, 3))
+_KEEPALIVE_OPTIONS = ((socket.TCP_KEEPIDLE, 4), (socket.TCP_KEEPINTVL, 2), (socket.TCP_KEEPCNT, 3))
 
 
 def enable_keepalive(sock: socket.socket | TransportSocket) -> None:
@@ -20,7 +20,7 @@ def enable_keepalive(sock: socket.socket | TransportSocket) -> None:
     """
     if sock.family != socket.AF_UNIX:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in _PROBES:
+        for option, value in _KEEPALIVE_OPTIONS:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 

@@ -211,7 +211,7 @@ class _Session:
         self.sent_size: tuple[int, int] | None = None
         self.signal_fd = -1
         self.raw_fd: int | None = None
-        self.interrupts = 0
+        self.interrupt_count = 0
         self.hung_up_at_s: float | None = None
         self.has_sent_ping = False
 
@@ -240,7 +240,7 @@ class _Session:
         if self.signal_fd in ready:
             for number in os.read(self.signal_fd, 512):
                 self._on_signal(number)
-            if self.interrupts >= INTERRUPTS_TO_EXIT:
+            if self.interrupt_count >= INTERRUPTS_TO_EXIT:
                 return 128 + signal.SIGINT
         if self.stdin is not None and self.stdin in ready:
             self._read_stdin(self.stdin)
@@ -297,7 +297,7 @@ class _Session:
             self._resize()
         else:
             if number == signal.SIGINT:
-                self.interrupts += 1
+                self.interrupt_count += 1
             if self.websocket.outgoing and self.post_signal is not None:
                 self.post_signal(number)
             else:

@@ -76,7 +76,7 @@ def build_images(target: DaemonTarget, /, names: Sequence[str], fresh: bool, **s
             names=list(names) or None,
             progress=lambda text: print(text, flush=True),
             suite=config.image_suite,
-            is_fresh=fresh,
+            ignore_cache=fresh,
         )
     except RootfsError as error:
         raise Invalid(str(error), hint=error.hint) from error
@@ -101,7 +101,7 @@ def import_images(target: DaemonTarget, /, path: Path, name: str, replace: bool,
 
     store = ImageStore(target.local_config(settings).images_dir)
     with _translate_errors():
-        images = import_images(store, path, name=name, is_replacing=replace, progress=_print_progress)
+        images = import_images(store, path, name=name, may_replace=replace, progress=_print_progress)
     for image in images:
         print(f"{image.name} {image.digest}")
 
@@ -125,7 +125,7 @@ def pull_image(
     config = target.local_config(settings)
     with _translate_errors():
         reference = parse(image_ref, config.default_registry)
-        if insecure and not (reference.is_explicit or is_loopback(reference.registry)):
+        if insecure and not (reference.has_explicit_registry or is_loopback(reference.registry)):
             hint = "name the registry: REGISTRY/NAME:TAG"
             raise Invalid(f"--insecure does not apply to the default registry {reference.registry}", hint=hint)
         image = pull(
@@ -134,7 +134,7 @@ def pull_image(
             name=name,
             credentials=CredentialsFile(config.registry_credentials).get(reference.registry),
             is_insecure=insecure,
-            is_replacing=replace,
+            may_replace=replace,
             progress=_print_progress,
         )
     print(f"{image.name} {image.digest}")

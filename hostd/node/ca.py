@@ -216,7 +216,7 @@ class Authority:
             subject,
             purposes,
             names,
-            not_before=not_before or certificates.EARLIEST,
+            not_before=not_before or certificates.EARLIEST_VALID_TIME,
             not_after=certificates.NO_EXPIRY if days is None else (not_before or _now()) + timedelta(days=days),
             serial=serial,
         ).pem

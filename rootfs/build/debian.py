@@ -64,9 +64,9 @@ Progress = Callable[[str], None]
 class DebianInstaller:
     """Installs packages of one Debian release from the given sources.list lines."""
 
-    def __init__(self, suite: str, archive: Iterable[str], apt_options: Iterable[str]) -> None:
+    def __init__(self, suite: str, source_lines: Iterable[str], apt_options: Iterable[str]) -> None:
         self.suite = suite
-        self._archive = tuple(archive)
+        self._source_lines = tuple(source_lines)
         self._apt_options = (*_APT_OPTIONS, *apt_options)
 
     def build_tree(
@@ -90,7 +90,12 @@ class DebianInstaller:
             if shutil.which("mmdebstrap") is None:
                 raise ImageBuildFailed("mmdebstrap is not installed", hint="run `apt-get install mmdebstrap`")
             script, arguments = _OVERLAY_SCRIPT + 'exec "$@"', [*_BOOTSTRAP_COMMAND, f"--include={','.join(packages)}"]
-            arguments += [*(f"--aptopt={line}" for line in self._apt_options), self.suite, overlay[0], *self._archive]
+            arguments += [
+                *(f"--aptopt={line}" for line in self._apt_options),
+                self.suite,
+                overlay[0],
+                *self._source_lines,
+            ]
         environment = {name: value for name, value in os.environ.items() if name != "TMPDIR"}
         environment |= {"LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
         environment |= {"APT_SETTINGS": settings, "DPKG_SETTINGS": _DPKG_SETTINGS}

@@ -46,13 +46,13 @@ def build_images(
     progress: Progress = print,
     *,
     suite: str = DEBIAN_SUITE,
-    is_fresh: bool = False,
+    ignore_cache: bool = False,
 ) -> tuple[StoredImage, ...]:
     """Build the named images (all if `None`) into the store at `store_dir` and return them.
 
     `repo_or_site_packages` is the directory that holds the platform's Python packages, by default the running ones.
-    `suite` is the Debian release to build on, which may differ from this machine's. `is_fresh` rebuilds cached layers
-    to pick up the newest Debian packages.
+    `suite` is the Debian release to build on, which may differ from this machine's. `ignore_cache` rebuilds cached
+    layers to pick up the newest Debian packages.
 
     Raises:
         ImageMissing: A name has no recipe.
@@ -64,7 +64,7 @@ def build_images(
     code_root = repo_or_site_packages or Path(__file__).resolve().parents[2]
     store = ImageStore(store_dir)
     with _BuildCache.open(cache_dir, progress) as cache, store.prevent_gc():
-        return _Build(cache, code_root, progress, suite=suite, is_fresh=is_fresh).run(store, names)
+        return _Build(cache, code_root, progress, suite=suite, ignore_cache=ignore_cache).run(store, names)
 
 
 class _BuildCache:
@@ -182,11 +182,13 @@ def _preserve_previous_stack(store: ImageStore, layers: list[StoredLayer]) -> No
 class _Build:
     """One run of `build_images`. Builds independent layers in parallel."""
 
-    def __init__(self, cache: _BuildCache, code_root: Path, progress: Progress, *, suite: str, is_fresh: bool) -> None:
+    def __init__(
+        self, cache: _BuildCache, code_root: Path, progress: Progress, *, suite: str, ignore_cache: bool
+    ) -> None:
         self._cache = cache
         self._code_root = code_root
         self._progress = progress
-        self._is_fresh = is_fresh
+        self._ignore_cache = ignore_cache
         self._recipes = recipes.load()
         self._debian = DebianInstaller(
             suite, [source.line() for source in sources.for_suite(suite)], sources.apt_options()
@@ -208,13 +210,15 @@ class _Build:
                     layers[recipe.name, "packages"] = threads.submit(self._package_layer, recipe, lower_layers)
                 for kind in recipe.layers:
                     layers[recipe.name, kind] = threads.submit(self._extra_layer, recipe, kind, lower_layers)
-            return tuple(self._store(store, recipe.name, layers) for recipe in selected_recipes)
+            return tuple(self._store_image(store, recipe.name, layers) for recipe in selected_recipes)
 
     def _report(self, text: str) -> None:
         """Report progress, prefixed with the number of finished layers."""
         self._progress(f"{len(self._finished_labels)}/{self._layer_count} {text}")
 
-    def _store(self, store: ImageStore, name: str, futures: dict[tuple[str, str], Future[StoredLayer]]) -> StoredImage:
+    def _store_image(
+        self, store: ImageStore, name: str, futures: dict[tuple[str, str], Future[StoredLayer]]
+    ) -> StoredImage:
         parts = [
             (ancestor, kind)
             for ancestor in recipes.lineage(self._recipes, name)
@@ -241,7 +245,7 @@ class _Build:
     ) -> StoredLayer:
         """Return a layer from the cache or build it, and report its size and build time."""
         with self._cache.lock(key):
-            layer = None if self._is_fresh and can_be_outdated else self._cache.get(key)
+            layer = None if self._ignore_cache and can_be_outdated else self._cache.get(key)
             started_s = monotonic()
             duration_format = "" if layer else " in {:.1f} s"
             layer = layer or self._cache.put(key, build)
@@ -283,11 +287,11 @@ class _Build:
         self, recipe: Recipe, kind: recipes.ExtraLayer, lower_layers: list[Future[StoredLayer]]
     ) -> StoredLayer:
         if kind == "tools":
-            return self._tools(recipe)
+            return self._tools_layer(recipe)
         base_layer = lower_layers[0].result()  # The bottom layer contains Python.
-        return self._deps(base_layer) if kind == "deps" else self._code(base_layer)
+        return self._deps_layer(base_layer) if kind == "deps" else self._code_layer(base_layer)
 
-    def _tools(self, recipe: Recipe) -> StoredLayer:
+    def _tools_layer(self, recipe: Recipe) -> StoredLayer:
         label = f"{recipe.name} tools"
         wheels = msgspec.json.encode(recipe.wheels, order="deterministic").decode()
         key = f"tools-{recipes.cache_key('tools', os.uname().machine, wheels)}"
@@ -299,7 +303,7 @@ class _Build:
 
         return self._layer(label, key, build)
 
-    def _deps(self, base_layer: StoredLayer) -> StoredLayer:
+    def _deps_layer(self, base_layer: StoredLayer) -> StoredLayer:
         distributions = python_layers.deps()
         versions = [f"{distribution.name}=={distribution.version}" for distribution in distributions]
         key = f"deps-{recipes.cache_key('deps', base_layer.digest, *versions)}"
@@ -312,7 +316,7 @@ class _Build:
 
         return self._layer("deps", key, build)
 
-    def _code(self, base_layer: StoredLayer) -> StoredLayer:
+    def _code_layer(self, base_layer: StoredLayer) -> StoredLayer:
         files = python_layers.code_files(self._code_root)
         key = f"code-{recipes.cache_key('code', base_layer.digest, python_layers.hash_files(files))}"
 

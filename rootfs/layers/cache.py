@@ -52,13 +52,13 @@ class LayerCache:
         """Load the list of cached layers and remove incomplete ones."""
         self.path.mkdir(parents=True, exist_ok=True)
         for entry in self.path.iterdir():
-            if entry.suffix == ".ready" and self._is_valid(entry):
+            if entry.suffix == ".ready" and self._is_marker_valid(entry):
                 self._ready_names.add(entry.stem)
         for entry in self.path.iterdir():
             if entry.name.removesuffix(".ready") not in self._ready_names:
                 remove_tree(entry)
 
-    def _is_valid(self, marker: Path) -> bool:
+    def _is_marker_valid(self, marker: Path) -> bool:
         return marker.with_suffix("").is_dir() and marker.read_text() in (_SYNCED, self._boot_id)
 
     def path_of(self, digest: str) -> Path:
@@ -182,7 +182,7 @@ class LayerCache:
 
 
 def lower_dirs(layers: Iterable[Path]) -> list[Path]:
-    """Return the overlayfs lower directories for an image's layers. Both are ordered bottom first.
+    """Return the overlayfs lower directories for an image's layers. The input and the result are bottom first.
 
     overlayfs rejects duplicates, so only the topmost copy of a layer is kept. It also ignores the opaque attribute on
     a layer's root, so the layers below such a layer are dropped here.

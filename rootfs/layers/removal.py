@@ -36,11 +36,11 @@ def remove_tree(path: Path, on_error: OnError | None = None) -> None:
         on_error(failed_entry, error)
 
 
-def _remove_small(name: str, parent_fd: int | None, budget: int) -> int:
-    """Remove a tree of at most `budget` entries and return the remaining budget. Raises `OSError`."""
-    if not budget:
+def _remove_small(name: str, parent_fd: int | None, entry_budget: int) -> int:
+    """Remove a tree of at most `entry_budget` entries and return the remaining budget. Raises `OSError`."""
+    if not entry_budget:
         raise OSError(errno.E2BIG, "not a small tree")
-    budget -= 1
+    entry_budget -= 1
     try:
         os.unlink(name, dir_fd=parent_fd)
     except IsADirectoryError:
@@ -48,8 +48,8 @@ def _remove_small(name: str, parent_fd: int | None, budget: int) -> int:
         try:
             with os.scandir(fd) as entries:
                 for entry in entries:
-                    budget = _remove_small(entry.name, fd, budget)
+                    entry_budget = _remove_small(entry.name, fd, entry_budget)
         finally:
             os.close(fd)
         os.rmdir(name, dir_fd=parent_fd)
-    return budget
+    return entry_budget

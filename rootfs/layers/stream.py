@@ -27,7 +27,7 @@ from rootfs.errors import BlobMismatch, LayerInvalid
 _CHUNK_BYTES = 1024 * 1024
 _TAR_BUFFER_BYTES = 64 * 1024  # tarfile copies the rest of its buffer on every read.
 _HEADER_BYTES_MAX = 1024 * 1024
-_HEADERS_BYTES_MAX = 256 * 1024 * 1024
+_TOTAL_HEADER_BYTES_MAX = 256 * 1024 * 1024
 _GIB = 1024**3
 _BYTES_PER_INODE = 16 * 1024  # mke2fs.conf(5), inode_ratio
 _EXTENDED_HEADER_TYPES = (
@@ -120,7 +120,7 @@ class BoundedTarInfo(tarfile.TarInfo):
             tar.header_bytes = getattr(tar, "header_bytes", 0) + self.size
             # Global headers stay in memory, so the limit for a single header applies to their total.
             tar.global_bytes = getattr(tar, "global_bytes", 0) + (self.size if self.type == tarfile.XGLTYPE else 0)
-            if tar.header_bytes > _HEADERS_BYTES_MAX or tar.global_bytes > _HEADER_BYTES_MAX:
+            if tar.header_bytes > _TOTAL_HEADER_BYTES_MAX or tar.global_bytes > _HEADER_BYTES_MAX:
                 raise LayerInvalid("the tar's names and attributes are too large in total")
         return super()._proc_member(tar)  # type: ignore[misc]
 
@@ -175,11 +175,11 @@ def members(tar: tarfile.TarFile, entries_max: int) -> Iterator[tarfile.TarInfo]
             raise LayerInvalid(f"the layer has more than {entries_max} entries")
         yield member
         tar.members.clear()  # type: ignore[attr-defined]  # tarfile would keep every member in memory.
-        if not _skip(tar, member):
+        if not _advance_to_next_header(tar, member):
             return
 
 
-def _skip(tar: Any, member: tarfile.TarInfo) -> bool:
+def _advance_to_next_header(tar: Any, member: tarfile.TarInfo) -> bool:
     """Advance to the next header and return whether there can be one.
 
     Unlike tarfile, this stops at the end of the file whatever size the member claims. Missing padding is accepted,

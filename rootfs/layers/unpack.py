@@ -271,7 +271,7 @@ class _Attributes:
         for key, value in member.pax_headers.items():
             if not key.startswith((_XATTR_PREFIX + "user.", _XATTR_PREFIX + "security.capability")):
                 continue
-            if key.startswith(_XATTR_PREFIX + "user.overlay."):  # overlayfs would interpret it.
+            if key.startswith(_XATTR_PREFIX + "user.overlay."):  # overlayfs would interpret this attribute.
                 continue
             content = value.encode("utf-8", "surrogateescape")
             attribute = key.removeprefix(_XATTR_PREFIX)

@@ -115,7 +115,7 @@ class _Archive:
             for count, member in enumerate(self._tar, 1):
                 if count > _ENTRIES_MAX:
                     raise ImageInvalid(f"the archive has more than {_ENTRIES_MAX} entries")
-                # tarfile has already applied them, and each member holds a copy of the global headers.
+                # tarfile has already applied the PAX headers, and each member holds a copy of the global ones.
                 member.pax_headers = {}
                 self._add(member)
                 self._tar.members.clear()  # type: ignore[attr-defined]  # tarfile would keep every member in memory.

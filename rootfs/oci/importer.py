@@ -59,7 +59,7 @@ def import_images(
     path: Path,
     *,
     name: str = "",
-    is_replacing: bool = False,
+    may_replace: bool = False,
     limits: ImageLimits | None = None,
     progress: Progress = lambda text: None,
 ) -> tuple[StoredImage, ...]:
@@ -85,7 +85,7 @@ def import_images(
         images = []
         for image_name, entry in zip(names, entries, strict=True):
             importer.import_blobs(entry.manifest, entry.fetch_from(store, source))
-            images.append(store.add_image(image_name, entry.manifest, is_replacing=is_replacing))
+            images.append(store.add_image(image_name, entry.manifest, may_replace=may_replace))
     return tuple(images)
 
 
@@ -232,10 +232,11 @@ def _list_layout_images(source: ImageSource) -> list[_ArchivedImage]:
             else documents.select_platform(documents.ImageIndex(manifests=tuple(entries[::-1])))
         )
         # For a single image, the file name makes a better name than a bare tag.
-        is_name = "/" in name or ":" in name or len(groups) > 1
+        use_annotated_name = "/" in name or ":" in name or len(groups) > 1
         images.append(
             _ArchivedImage(
-                name=name if is_name else "", manifest=resolve_manifest(read(descriptor), read, descriptor.media_type)
+                name=name if use_annotated_name else "",
+                manifest=resolve_manifest(read(descriptor), read, descriptor.media_type),
             )
         )
     return images

@@ -22,13 +22,13 @@ _NAME_BYTES_MAX = 255
 
 @dataclass(frozen=True, kw_only=True)
 class Reference:
-    """An image in a registry. `is_explicit` is false if the registry is the configured default."""
+    """An image in a registry. `has_explicit_registry` is false if the registry is the configured default."""
 
     registry: str
     name: str
     tag: str = ""
     digest: str = ""
-    is_explicit: bool = True
+    has_explicit_registry: bool = True
 
     @property
     def tag_or_digest(self) -> str:
@@ -49,8 +49,8 @@ def parse(text: str, default_registry: str = "") -> Reference:
     if "@" in text:
         digest_hex(digest)
     first_part, slash, other_parts = rest.partition("/")
-    is_explicit = bool(slash) and ("." in first_part or ":" in first_part or first_part == "localhost")
-    registry, path = (first_part, other_parts) if is_explicit else (default_registry, rest)
+    has_explicit_registry = bool(slash) and ("." in first_part or ":" in first_part or first_part == "localhost")
+    registry, path = (first_part, other_parts) if has_explicit_registry else (default_registry, rest)
     if not registry:
         raise NameInvalid(
             f"{text[:100]!r} does not specify a registry",
@@ -66,7 +66,11 @@ def parse(text: str, default_registry: str = "") -> Reference:
     if colon and not _TAG.fullmatch(tag):
         raise NameInvalid(f"invalid tag {tag[:100]!r}", hint="use letters, digits, dots, dashes and underscores")
     return Reference(
-        registry=registry, name=name, tag=tag or ("" if digest else "latest"), digest=digest, is_explicit=is_explicit
+        registry=registry,
+        name=name,
+        tag=tag or ("" if digest else "latest"),
+        digest=digest,
+        has_explicit_registry=has_explicit_registry,
     )
 
 

@@ -68,7 +68,7 @@ def pull(
     name: str = "",
     credentials: RegistryCredentials | None = None,
     is_insecure: bool = False,
-    is_replacing: bool = False,
+    may_replace: bool = False,
     retry_policy: RetryPolicy | None = None,
     progress: Progress = lambda text: None,
 ) -> StoredImage:
@@ -88,7 +88,7 @@ def pull(
 
         manifest = resolve_manifest(content, read, media_type)
         BlobImporter(store, progress=progress).import_blobs(manifest, registry.fetch, registry.for_each)
-        return store.add_image(image_name, manifest, reference=str(reference), is_replacing=is_replacing)
+        return store.add_image(image_name, manifest, reference=str(reference), may_replace=may_replace)
 
 
 def check_login(store: ImageStore, registry: str, credentials: RegistryCredentials, *, is_insecure: bool) -> None:

@@ -182,14 +182,14 @@ class ImageStore:
                 raise BlobMissing(f"layer {layer.digest} of image {name} is not in {self.path}")
         config_bytes = _encode(_config_document(image_layers, config))
         self.add_blob(config_bytes)
-        digest = self._register(name, documents.new_manifest(config_bytes, image_layers), "", is_replacing=True)
+        digest = self._register(name, documents.new_manifest(config_bytes, image_layers), "", may_replace=True)
         return StoredImage(name=name, digest=digest, layers=image_layers, config=config)
 
-    def add_image(self, name: str, manifest: bytes, *, reference: str = "", is_replacing: bool = False) -> StoredImage:
+    def add_image(self, name: str, manifest: bytes, *, reference: str = "", may_replace: bool = False) -> StoredImage:
         """Add an imported manifest, unchanged, as `name`. All its blobs must already be verified and stored.
 
         Raises:
-            ImageExists: The name refers to a different image from another reference, and `is_replacing` is false.
+            ImageExists: The name refers to a different image from another reference, and `may_replace` is false.
             NameInvalid: The name is malformed or reserved for a platform image.
             BlobMissing: One of the blobs is not in the store.
         """
@@ -199,10 +199,10 @@ class ImageStore:
         for blob in (parsed.config, *parsed.layers):
             if not self.has_blob(blob.digest):
                 raise BlobMissing(f"blob {blob.digest} of image {name} is not in {self.path}")
-        self._register(name, manifest, reference, is_replacing)
+        self._register(name, manifest, reference, may_replace)
         return self.image(name)
 
-    def _register(self, name: str, manifest: bytes, reference: str, is_replacing: bool) -> str:
+    def _register(self, name: str, manifest: bytes, reference: str, may_replace: bool) -> str:
         """Store a manifest, add it to the index as `name` and return its digest."""
         digest, media_type = self.add_blob(manifest), documents.detect_media_type(manifest)
         annotations = {_REF_NAME: name} | ({_REFERENCE: reference} if reference else {})
@@ -214,7 +214,7 @@ class ImageStore:
                 if existing_annotations.get(_REF_NAME) != name:
                     other_entries.append(existing)
                 elif not (
-                    is_replacing
+                    may_replace
                     or existing["digest"] == digest
                     or (reference and existing_annotations.get(_REFERENCE) == reference)
                 ):

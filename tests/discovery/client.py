@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from discovery import client
-from discovery.client import _encode_compare, _key_value, _path, _prefix_range
+from discovery.client import _encode_compare, _key_value, _prefix_range, _service_path
 from discovery.types import (
     Compare,
     Delete,
@@ -82,7 +82,7 @@ class Services(client.Services):
             Conflict: The service exists with another leader type.
         """
         body = Service(name=service, leader_type=leader_type)
-        await self._http.request("PUT", _path(service), body=body)
+        await self._http.request("PUT", _service_path(service), body=body)
 
     async def remove(self, service: str) -> None:
         """Remove a service with its instances and metadata.
@@ -90,13 +90,13 @@ class Services(client.Services):
         Raises:
             ServiceNotFound: The service does not exist.
         """
-        await self._http.request("DELETE", _path(service))
+        await self._http.request("DELETE", _service_path(service))
 
     async def watch_leader(self, service: str) -> AsyncGenerator[Instance | None, None]:
         """Yield the current leader of a service (`None` if there is none), and then each new one."""
         leader: Instance | None = None
         is_current = False
-        async for event in self._http.events(_path(service, "leader"), InstanceEvent, {"follow": "true"}):
+        async for event in self._http.events(_service_path(service, "leader"), InstanceEvent, {"follow": "true"}):
             is_current = is_current or event.kind == "current"
             leader = event.instance if event.kind == "leader" else leader
             if is_current:
@@ -105,7 +105,7 @@ class Services(client.Services):
     async def leader(self, service: str) -> Instance | None:
         """Return the leader of a service, if there is one."""
         try:
-            return await self._http.request("GET", _path(service, "leader"), into=Instance)
+            return await self._http.request("GET", _service_path(service, "leader"), into=Instance)
         except NotFound:
             return None
 
@@ -116,7 +116,7 @@ class Services(client.Services):
             NotFound: The service or instance does not exist.
             Conflict: The leader type is `oldest`.
         """
-        await self._http.request("PUT", _path(service, "leader"), body=LeaderChoice(id=id))
+        await self._http.request("PUT", _service_path(service, "leader"), body=LeaderChoice(id=id))
 
     async def meta(self, service: str) -> ServiceMeta:
         """Return the metadata, or empty metadata with index 0 if none is set.
@@ -124,7 +124,7 @@ class Services(client.Services):
         Raises:
             ServiceNotFound: The service does not exist.
         """
-        return await self._http.request("GET", _path(service, "meta"), into=ServiceMeta)
+        return await self._http.request("GET", _service_path(service, "meta"), into=ServiceMeta)
 
     async def set_meta(self, service: str, meta: ServiceMeta) -> ServiceMeta:
         """Write metadata by compare-and-swap on its index, and return it with the new index.
@@ -133,4 +133,4 @@ class Services(client.Services):
             Conflict: The index has changed.
             ServiceNotFound: The service does not exist.
         """
-        return await self._http.request("PUT", _path(service, "meta"), into=ServiceMeta, body=meta)
+        return await self._http.request("PUT", _service_path(service, "meta"), into=ServiceMeta, body=meta)

@@ -45,7 +45,7 @@ class PeerMessages:
             RpcResponse(3, ErrorReply("not_leader", "b is the leader")),
         ]
         for message in samples:
-            yield messages.encode(message)[messages.LENGTH.size :]
+            yield messages.encode(message)[messages.LENGTH_PREFIX.size :]
 
     def mutate(self, data: bytes, rng: random.Random) -> bytes:
         return mutation.mutate_bytes(data, rng)
@@ -55,7 +55,7 @@ class PeerMessages:
             message = messages.decode(data)
         except messages.InvalidPeerMessage:
             return "unreadable"
-        encoded = messages.encode(message)[messages.LENGTH.size :]
+        encoded = messages.encode(message)[messages.LENGTH_PREFIX.size :]
         if messages.decode(encoded) != message:
             raise Violation("the message does not round-trip")
         if isinstance(message, RpcRequest) and isinstance(message.call, Propose):

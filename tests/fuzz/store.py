@@ -14,7 +14,14 @@ from discovery.raft.storage import frames
 from discovery.raft.storage.frames import CorruptFile
 from discovery.registry import answers, resolvers
 from discovery.registry import dns as dns_server
-from discovery.registry.services import INSTANCES, LEADERS, SERVICES, Catalog, check_instance, check_label
+from discovery.registry.services import (
+    INSTANCES_PREFIX,
+    LEADERS_PREFIX,
+    SERVICES_PREFIX,
+    Catalog,
+    check_instance,
+    check_label,
+)
 from discovery.store import codec
 from discovery.store.codec import CodecError
 from discovery.store.operations import (
@@ -41,8 +48,8 @@ def sample_state() -> State:
         for number in range(30 if service == "big" else 1):
             id = f"{host[-1]}-{number}"
             value = msgspec.json.encode(Instance(id=id, service=service, host=host, port=number + 1))
-            state.apply(PutRequest(key=INSTANCES + f"{service}/{id}".encode(), value=value))
-    state.apply(PutRequest(key=SERVICES + b"db", value=b'{"name":"db","leader_type":"manual"}'))
+            state.apply(PutRequest(key=INSTANCES_PREFIX + f"{service}/{id}".encode(), value=value))
+    state.apply(PutRequest(key=SERVICES_PREFIX + b"db", value=b'{"name":"db","leader_type":"manual"}'))
     return state
 
 
@@ -70,7 +77,7 @@ class DnsQueries:
         return mutation.mutate_bytes(data, rng)
 
     def run(self, data: bytes) -> str:
-        resolvers._is_response(data, data)
+        resolvers._is_response_to(data, data)
         if len(data) < 12 or data[2] & 0x80:
             return "ignored"
         for is_udp in (True, False):
@@ -179,7 +186,7 @@ class EtcdRequests:
                 raise
             msgspec.json.encode(requests.encode_outcome(outcome))
             for event in outcome.events:
-                msgspec.json.encode(requests.encode_event(event, has_previous=True))
+                msgspec.json.encode(requests.encode_event(event, include_previous=True))
             if codec.decode_state(codec.encode_state(state.snapshot())) != state.snapshot():
                 raise Violation("the state does not round-trip through a snapshot")
         except RequestRefused as error:
@@ -229,11 +236,11 @@ class ServiceDocuments:
         """Check that DNS tolerates arbitrary values, which any client with write access can store."""
         state = sample_state()
         for key in (
-            INSTANCES + b"web/odd",
-            SERVICES + b"web",
-            LEADERS + b"db",
-            INSTANCES + data[:40],
-            INSTANCES + b"odd/",
+            INSTANCES_PREFIX + b"web/odd",
+            SERVICES_PREFIX + b"web",
+            LEADERS_PREFIX + b"db",
+            INSTANCES_PREFIX + data[:40],
+            INSTANCES_PREFIX + b"odd/",
         ):
             state.apply(PutRequest(key=key, value=data[: 1 << 20]))
         catalog = Catalog(state)

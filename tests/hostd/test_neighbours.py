@@ -90,7 +90,7 @@ def work():
 threading.Thread(target=work, daemon=True).start()
 """
     small_limits = Resources(memory_bytes=256 * MIB)
-    script = workers + neighbours.SERVICE
+    script = workers + neighbours.SERVICE_SCRIPT
     node.start(neighbours.spec(node, "service", script, ports=(Port(service="service"),), resources=small_limits))
     latencies = neighbours.measure_latency_from_job(node, node.wait_up("service"), 20.0)
     assert latencies.failed == 0

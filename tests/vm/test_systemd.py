@@ -16,7 +16,7 @@ import pytest
 
 from hostd.types import Job, VolumeMount
 from tests.support.waiting import wait_until
-from vagrant.lab.node import CACHE, LabNode, sh
+from vagrant.lab.node import IMAGE_CACHE_DIR, LabNode, sh
 
 BOOT = os.environ.get("VM_TESTS_BOOT", "")
 ROOT = Path(__file__).parents[2]
@@ -91,7 +91,7 @@ def test_unit_starts_hostd_and_waits_for_readiness(machine: SystemdNode) -> None
     from rootfs.build.images import build_images
 
     STATE.mkdir(mode=0o700)
-    build_images(STATE / "images", CACHE, names=["base", "system"], progress=lambda text: None)
+    build_images(STATE / "images", IMAGE_CACHE_DIR, names=["base", "system"], progress=lambda text: None)
     UNIT.write_text((ROOT / "vagrant/hostd.service").read_text().replace("@VENV@", str(ROOT / ".venv")))
     Path("/etc/hostd").mkdir()
     Path("/etc/hostd/hostd.toml").write_text(f'state_dir = "{STATE}"\nhost_ip = "192.0.2.1"\nhost_id = "testvm"\n')

@@ -10,16 +10,16 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from hostd.types import HostImage
-from vagrant.lab.machine import NAMES, Machine, cut_power
+from vagrant.lab.machine import MACHINE_NAMES, Machine, cut_power
 from vagrant.lab.sandbox import ROOT, allocate_uplink, enable_nat, release_uplink, sh
 
 HIDDEN_DIRS = ("etc/hostd", "opt/hostd", "root", "usr/local/bin", "var/lib/hostd")
 """Host directories whose contents are hidden from the machines."""
-CACHE = "var/cache/hostd"
+HOST_CACHE_DIR = "var/cache/hostd"
 """The host's image cache. It is hidden only from machines that simulate a new server."""
 RAFT_PORT = 4001
-PIP_SETTINGS = "root/.config/pip/pip.conf"
-COPY_INSTALLATION = """
+PIP_CONFIG_FILE = "root/.config/pip/pip.conf"
+COPY_INSTALLATION_SCRIPT = """
 mount -o loop "$1" /mnt
 cp -a "$2/opt/hostd" /mnt/files/opt/
 cp -a "$2/var/lib/hostd/images" /mnt/
@@ -51,7 +51,7 @@ class Lab:
         """Return all machines, on or off."""
         return [
             Machine(name, self.directory / name, self.number, self.switch)
-            for name in NAMES
+            for name in MACHINE_NAMES
             if (self.directory / name).exists()
         ]
 
@@ -88,12 +88,12 @@ class Lab:
 
     def add(self, *, is_empty: bool = False, name: str = "") -> Machine:
         """Create and boot a machine. An empty one has no installed code and no images, like a new server."""
-        name = name or next(name for name in NAMES if not (self.directory / name).exists())
+        name = name or next(name for name in MACHINE_NAMES if not (self.directory / name).exists())
         machine = Machine(name, self.directory / name, self.number, self.switch)
-        base_image = Path("/", CACHE, "machine.img")
+        base_image = Path("/", HOST_CACHE_DIR, "machine.img")
         if not base_image.exists() or is_empty:
             base_image = self.directory / "empty.img"
-            create_base_image(base_image, hidden_dirs=(*HIDDEN_DIRS, CACHE) if is_empty else HIDDEN_DIRS)
+            create_base_image(base_image, hidden_dirs=(*HIDDEN_DIRS, HOST_CACHE_DIR) if is_empty else HIDDEN_DIRS)
         machine.create_disk(base_image)
         machine.power_on()
         return machine
@@ -150,9 +150,9 @@ def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, 
             os.setxattr(tree / "files" / name, "trusted.overlay.opaque", b"y")
         for name in ("images", "layers"):
             (tree / name).mkdir()
-        if Path("/", PIP_SETTINGS).exists():
-            (tree / "files" / PIP_SETTINGS).parent.mkdir(parents=True)
-            shutil.copyfile(Path("/", PIP_SETTINGS), tree / "files" / PIP_SETTINGS)
+        if Path("/", PIP_CONFIG_FILE).exists():
+            (tree / "files" / PIP_CONFIG_FILE).parent.mkdir(parents=True)
+            shutil.copyfile(Path("/", PIP_CONFIG_FILE), tree / "files" / PIP_CONFIG_FILE)
         sh("truncate", "-s", "16G", str(draft))
         sh("mkfs.ext4", "-q", "-O", "^has_journal", "-d", str(tree), str(draft))
         if node:
@@ -161,7 +161,7 @@ def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, 
                 "--mount",
                 "sh",
                 "-euc",
-                COPY_INSTALLATION,
+                COPY_INSTALLATION_SCRIPT,
                 "sh",
                 str(draft),
                 f"/proc/{node.pid}/root",
@@ -172,7 +172,7 @@ def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, 
 
 def cache_base_image(node: Machine) -> None:
     """Cache the node's installed code, images and unpacked layers for new machines, unless the cache is current."""
-    image = Path("/", CACHE, "machine.img")
+    image = Path("/", HOST_CACHE_DIR, "machine.img")
     stack = node.request("api/hostd.sock", "/images/stack", HostImage).digest
     stamp_file, stamp = image.with_suffix(".txt"), f"{stack}\n{node.run('readlink', '/opt/hostd/venv/libraries')}"
     if not image.exists() or not stamp_file.exists() or stamp_file.read_text() != stamp:

@@ -23,12 +23,12 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from vagrant.lab.sandbox import ROOT, ProcessResult, cgroups, proxy_environment, sh
 from vagrant.lab.timeouts import wait_until
 
-BOOT = Path(__file__).with_name("boot.sh")
+BOOT_SCRIPT = Path(__file__).with_name("boot.sh")
 CLOCK_SOURCE = Path(__file__).with_name("clock_offset.c")
-CLOCK_LIBRARY, CLOCK_OFFSET = "etc/lab-clock-offset.so", "etc/lab-clock-offset"
-FILLER = "/var/lib/hostd/lab-filler"
-NAMES = "abcdefghi"
-EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH = 0x8004587D, struct.pack("I", 2)
+CLOCK_LIBRARY, CLOCK_OFFSET_FILE = "etc/lab-clock-offset.so", "etc/lab-clock-offset"
+FILLER_FILE = "/var/lib/hostd/lab-filler"
+MACHINE_NAMES = "abcdefghi"
+EXT4_IOC_SHUTDOWN, SHUTDOWN_WITHOUT_FLUSH = 0x8004587D, struct.pack("I", 2)
 T = TypeVar("T")
 NAMESPACES = ("--mount", "--uts", "--ipc", "--pid")
 
@@ -49,7 +49,7 @@ class Machine:
 
     @property
     def address(self) -> str:
-        return f"198.18.{self.lab_number}.{11 + NAMES.index(self.name) + 10 * (self._address_changes % 24)}"
+        return f"198.18.{self.lab_number}.{11 + MACHINE_NAMES.index(self.name) + 10 * (self._address_changes % 24)}"
 
     @property
     def _address_changes(self) -> int:
@@ -72,7 +72,8 @@ class Machine:
     def power_on(self) -> None:
         """Boot the machine. hostd starts automatically, unless it was stopped with `hostd down`."""
         cut_power([self])  # clean up in case the machine has crashed
-        mac = f"02:00:c6:12:{self.lab_number:02x}:{NAMES.index(self.name):02x}"  # stable, for the peers' ARP caches
+        # The MAC address is stable, so that the peers' ARP caches stay valid.
+        mac = f"02:00:c6:12:{self.lab_number:02x}:{MACHINE_NAMES.index(self.name):02x}"
         for command in (
             f"netns add {self.link}",
             f"-n {self.switch} link add {self.link} type veth peer name eth0 netns {self.link}",
@@ -88,7 +89,7 @@ class Machine:
         launcher = ("setsid", "--fork", "nsenter", f"--net=/run/netns/{self.link}", "unshare", *NAMESPACES, "--fork")
         with (self.directory / "console.log").open("ab") as console:
             subprocess.run(
-                [*launcher, "sh", BOOT, self.directory, self.name, self.link, ROOT],
+                [*launcher, "sh", BOOT_SCRIPT, self.directory, self.name, self.link, ROOT],
                 stdin=subprocess.DEVNULL, stdout=console, stderr=console, env=self.environment(), check=True,
             )  # fmt: skip
         wait_until(f"{self.name} boots; see {self.directory}/console.log", lambda: self.pid)
@@ -124,22 +125,22 @@ class Machine:
 
     def fill_disk(self) -> None:
         """Allocate every free block. The disk image is sparse, so this takes no space outside the machine."""
-        self.try_run("fallocate", "--length", "32G", FILLER)
-        self.try_run("dd", "if=/dev/zero", f"of={FILLER}-rest", "bs=4k", "count=16384", "conv=fsync")
+        self.try_run("fallocate", "--length", "32G", FILLER_FILE)
+        self.try_run("dd", "if=/dev/zero", f"of={FILLER_FILE}-rest", "bs=4k", "count=16384", "conv=fsync")
         assert shutil.disk_usage(self.root / "var/lib/hostd").free == 0
 
     def free_disk(self) -> None:
         """Undo `fill_disk`."""
-        self.run("sh", "-c", f"rm -f {FILLER} {FILLER}-rest; sync -f /var/lib/hostd")
+        self.run("sh", "-c", f"rm -f {FILLER_FILE} {FILLER_FILE}-rest; sync -f /var/lib/hostd")
 
     def install_clock(self) -> bool:
         """Make the wall clock of the daemons and the platform's jobs adjustable. Return whether a reboot was needed."""
-        if not (missing_roots := [root for root in self._clock_roots() if not (root / CLOCK_OFFSET).exists()]):
+        if not (missing_roots := [root for root in self._clock_roots() if not (root / CLOCK_OFFSET_FILE).exists()]):
             return False
         for root in missing_roots:
             (root / "etc").mkdir(exist_ok=True)
             sh("gcc", "-O2", "-Wall", "-shared", "-fPIC", "-o", str(root / CLOCK_LIBRARY), str(CLOCK_SOURCE))
-            (root / CLOCK_OFFSET).write_bytes(struct.pack("q", 0))
+            (root / CLOCK_OFFSET_FILE).write_bytes(struct.pack("q", 0))
             (root / "etc/ld.so.preload").write_text(f"/{CLOCK_LIBRARY}\n")
         self.run("sync", "-f", "/var/lib/hostd")
         self.power_on()
@@ -149,7 +150,7 @@ class Machine:
         """Shift the machine's wall clock, calling `install_clock` first. The offset survives a reboot; 0 resets it."""
         self.install_clock()
         for root in self._clock_roots():
-            with (root / CLOCK_OFFSET).open("r+b", buffering=0) as file:  # in place: processes have it mapped
+            with (root / CLOCK_OFFSET_FILE).open("r+b", buffering=0) as file:  # in place: processes have it mapped
                 file.write(struct.pack("q", offset_s))
                 os.fsync(file.fileno())
 
@@ -158,7 +159,7 @@ class Machine:
         layers = (marker.with_suffix("") for marker in self.root.glob("var/lib/hostd/layers/*.ready"))
         return [self.root, *(layer for layer in layers if (layer / "opt/hostd/code").exists())]
 
-    def is_dead(self) -> bool:
+    def has_released_disk(self) -> bool:
         """Return whether all of the machine's processes have released its disk."""
         return not sh("losetup", "--associated", str(self.directory / "disk.img"))
 
@@ -210,15 +211,15 @@ def cut_power(machines: Iterable[Machine]) -> None:
     machines = list(machines)
     init_pids = {machine: machine.pid for machine in machines if machine.pid}
     disk_fds = [os.open(f"/proc/{pid}/root/var/lib/hostd", os.O_RDONLY) for pid in init_pids.values()]
-    for machine in init_pids:  # do this first, or the kernel would close the TCP connections cleanly
+    for machine in init_pids:  # take the links down first, or the kernel would close the TCP connections cleanly
         sh("ip", "-n", machine.switch, "link", "set", machine.link, "down")
     for pid in init_pids.values():
         os.kill(pid, signal.SIGKILL)
     for disk_fd in disk_fds:
-        fcntl.ioctl(disk_fd, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH)
+        fcntl.ioctl(disk_fd, EXT4_IOC_SHUTDOWN, SHUTDOWN_WITHOUT_FLUSH)
         os.close(disk_fd)
     for machine in machines:
-        wait_until(f"{machine.name} has released its disk", machine.is_dead)
+        wait_until(f"{machine.name} has released its disk", machine.has_released_disk)
         sh("ip", "-n", machine.switch, "link", "del", machine.link, check=False)
         sh("ip", "netns", "del", machine.link, check=False)
         for path in reversed(cgroups()):  # the deepest first

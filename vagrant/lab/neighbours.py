@@ -12,7 +12,7 @@ from hostd.types import Job, JobSpec, Port, Resources
 from vagrant.lab.node import LabNode
 from vagrant.lab.timeouts import wait_until
 
-SERVICE = """
+SERVICE_SCRIPT = """
 import asyncio, os
 BODY = b"x" * 1024
 RESPONSE = b"HTTP/1.1 200 OK\\r\\nContent-Length: 1024\\r\\n\\r\\n" + BODY
@@ -81,7 +81,7 @@ line = (b"y" * 99 + b"\\n") * 600
 while True: os.write(1, line)
 """
 
-CLIENT = """
+CLIENT_SCRIPT = """
 import json, socket, sys, time
 host, port, duration_s, requests_per_s = sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4])
 connection = socket.create_connection((host, port), timeout=30)
@@ -122,7 +122,7 @@ def spec(node: LabNode, job_id: str, script: str, *args: str, **options: object)
 
 def start_service(node: LabNode) -> Job:
     """Start the well-behaved service, and wait until it is up."""
-    node.start(spec(node, "service", SERVICE, ports=(Port(service="service"),)))
+    node.start(spec(node, "service", SERVICE_SCRIPT, ports=(Port(service="service"),)))
     wait_until("the service is running", lambda: node.job("service").status == "running", 180)
     return node.wait_up("service")
 
@@ -154,7 +154,7 @@ def measure_latency_from_host(
         AssertionError: The service closed the connection or did not respond within 30 s.
     """
     args = (service.host_ip, str(service.ports[0]), str(duration_s), str(requests_per_s))
-    result = node.python("-c", CLIENT, *args, timeout_s=duration_s * 5 + 120)
+    result = node.python("-c", CLIENT_SCRIPT, *args, timeout_s=duration_s * 5 + 120)
     assert result.returncode == 0, result.stderr
     report = json.loads(result.stdout)
     return Latencies(tuple(report["samples_ms"]), report["failed"])
@@ -170,7 +170,7 @@ def measure_latency_from_job(
     """
     job_id = f"client-{secrets.token_hex(4)}"
     args = (service.host_ip, str(service.ports[0]), str(duration_s), str(requests_per_s))
-    node.start(spec(node, job_id, CLIENT, *args))
+    node.start(spec(node, job_id, CLIENT_SCRIPT, *args))
     time.sleep(duration_s)  # polling hostd would take CPU time from the measured jobs
     wait_until("the client has exited", lambda: node.wait_ended(job_id).ended_at, duration_s * 5 + 120)
     log_lines = node.log(job_id)

@@ -21,7 +21,7 @@ from hostd.types import HostImage, HostStatus, Job, JobSpec, LogLine, Port, Reso
 from vagrant.lab.timeouts import DEFAULT_TIMEOUT_S, SLOWNESS, wait_until
 
 DEADLINE_S = DEFAULT_TIMEOUT_S * SLOWNESS
-CACHE = Path("/var/cache/hostd/images")
+IMAGE_CACHE_DIR = Path("/var/cache/hostd/images")
 
 
 def sh(*command: str, timeout_s: float = 60.0) -> str:
@@ -193,7 +193,7 @@ def _command_line(entry: Path) -> bytes:
 def _copy_images(node: LabNode) -> None:
     from rootfs.build.images import build_images
 
-    build_images(node.state_dir / "images", CACHE, names=["base", "system"], progress=lambda text: None)
+    build_images(node.state_dir / "images", IMAGE_CACHE_DIR, names=["base", "system"], progress=lambda text: None)
     _link_layers(node.state_dir)
 
 

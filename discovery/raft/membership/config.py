@@ -53,13 +53,13 @@ class Timing:
     """Raft timeouts, which must be the same on all members.
 
     A follower starts an election after one to two times `election_s` without contact from the leader. A leader steps
-    down after `election_s` without responses from a quorum. A voter that has not responded for `lost_s` may be replaced
-    by a learner. The default is long enough for a restart and for most reboots.
+    down after `election_s` without responses from a quorum. A voter that has not responded for `lost_after_s` may be
+    replaced by a learner. The default is long enough for a restart and for most reboots.
     """
 
     heartbeat_s: float = 0.1
     election_s: float = 0.5
-    lost_s: float = 30.0
+    lost_after_s: float = 30.0
 
 
 TIMING = Timing()
@@ -196,8 +196,8 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_membership = msgspec.msgpack.Decoder(Membership)
-_identity = msgspec.msgpack.Decoder(Identity)
+_membership_decoder = msgspec.msgpack.Decoder(Membership)
+_identity_decoder = msgspec.msgpack.Decoder(Identity)
 
 
 def encode(membership: Membership) -> bytes:
@@ -208,7 +208,7 @@ def encode(membership: Membership) -> bytes:
 def decode(payload: bytes) -> Membership:
     """Decode a membership. Raises `CodecError`."""
     try:
-        return _membership.decode(payload)
+        return _membership_decoder.decode(payload)
     except msgspec.MsgspecError as error:
         raise CodecError(f"cannot decode the membership: {error}") from error
 
@@ -264,7 +264,7 @@ def read_identity(directory: Path, disk: DiskIO = DISK) -> Identity:
     if record is None:
         raise CorruptFile(f"{path} is corrupt")
     try:
-        return _identity.decode(record.payload)
+        return _identity_decoder.decode(record.payload)
     except msgspec.MsgspecError as error:
         raise CorruptFile(f"cannot decode {path}") from error
 

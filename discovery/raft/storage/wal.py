@@ -60,7 +60,7 @@ _KIND = b"LOG"
 _ENTRY, _TERM, _TRUNCATE, _RESET, _SYNCED, _FOLLOWS = 0, 1, 2, 3, 4, 5
 _NUMBER, _POSITION = struct.Struct(">BQ"), struct.Struct(">BQQ")
 """Record prefixes: the type followed by an index or a term, or by both."""
-RESERVE = "reserve"
+RESERVE_FILE = "reserve"
 _RESERVE_BYTES = 1024 * 1024
 _PREALLOCATE_BYTES = 1024 * 1024
 _FAST_SYNC_S = 0.001
@@ -120,7 +120,7 @@ def clear(directory: Path, disk: DiskIO = DISK) -> None:
 
 def ever_existed(directory: Path, disk: DiskIO = DISK) -> bool:
     """Return whether a directory ever had a WAL. The reserve file is created after the first segment is durable."""
-    return disk.exists(directory / RESERVE)
+    return disk.exists(directory / RESERVE_FILE)
 
 
 class WriteAheadLog:
@@ -137,7 +137,7 @@ class WriteAheadLog:
         self._directory = directory
         self._disk = disk
         self._writer = ThreadPoolExecutor(1, "wal")
-        self._reserve = directory / RESERVE
+        self._reserve = directory / RESERVE_FILE
         self._segments: list[_Segment] = []
         self._pending: list[bytes] = []
         self._fd = -1
@@ -187,12 +187,12 @@ class WriteAheadLog:
         self.entries.append((command, index, term))
         self._append_record(_POSITION.pack(_ENTRY, index, term) + command)
 
-    def batch_from(self, first: int, bytes_max: int) -> tuple[list[tuple[int, bytes]], int]:
-        """Return (term, command) pairs starting at index `first`, and their size in bytes.
+    def batch_from(self, first_index: int, bytes_max: int) -> tuple[list[tuple[int, bytes]], int]:
+        """Return (term, command) pairs starting at `first_index`, and their size in bytes.
 
         The batch is limited to `bytes_max`, but a single larger entry is still returned.
         """
-        offset = first - self.entries[0][1]
+        offset = first_index - self.entries[0][1]
         batch: list[tuple[int, bytes]] = []
         size_bytes = 0
         for command, _, term in self.entries[offset : offset + 2000]:
@@ -280,12 +280,12 @@ class WriteAheadLog:
         if unclosed_segments:
             self._disk.sync_directory(self._directory)
 
-    def compact(self, index: int, *, keep: int = 0) -> None:
+    def compact(self, index: int, *, keep_entries: int = 0) -> None:
         """Delete the entries and segments that a durable snapshot at `index` covers.
 
-        The entry at `index` and `keep` entries before it stay in memory.
+        The entry at `index` and `keep_entries` entries before it stay in memory.
         """
-        del self.entries[: max(0, index - keep - self.entries[0][1])]
+        del self.entries[: max(0, index - keep_entries - self.entries[0][1])]
         while len(self._segments) > 1 and self._segments[0].last_index <= index:
             self._disk.unlink(self._segments.pop(0).path)
         self.bytes_since_snapshot = 0

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Protocol
 
 from discovery.raft.transport import messages
-from discovery.raft.transport.messages import LENGTH, Hello, InvalidPeerMessage, Message, Ping
+from discovery.raft.transport.messages import LENGTH_PREFIX, Hello, InvalidPeerMessage, Message, Ping
 from discovery.wire import acceptor, clock
 from discovery.wire.acceptor import Acceptor
 from discovery.wire.errors import Unavailable
@@ -113,7 +113,7 @@ class _FrameDecoder:
         decoded: list[Message] = []
         offset = 0
         while len(buffer) - offset >= 4:
-            (length,) = LENGTH.unpack_from(buffer, offset)
+            (length,) = LENGTH_PREFIX.unpack_from(buffer, offset)
             if length > messages.FRAME_BYTES_MAX:
                 raise InvalidPeerMessage(f"frame of {length} bytes exceeds the size limit")
             if len(buffer) - offset - 4 < length:
@@ -309,7 +309,7 @@ class PeerTransport:
                 task.cancel()
         for id, address in addresses.items():
             if id not in self._targets:
-                self._start(id, address)
+                self._start_dialing(id, address)
 
     def _use_announced_address(self, id: str, hello: Hello) -> None:
         """Dial back a connected member of this cluster that the membership omits or lists at another address."""
@@ -334,7 +334,7 @@ class PeerTransport:
                 connection.close()
         self.set_peers(self._member_addresses)
 
-    def _start(self, id: str, address: str) -> None:
+    def _start_dialing(self, id: str, address: str) -> None:
         self._targets[id] = address
         if self._tasks is not None:
             self._dial_tasks[id] = self._tasks.create_task(self._dial(id, address))
@@ -357,7 +357,7 @@ class PeerTransport:
             try:
                 async with asyncio.TaskGroup() as self._tasks:
                     for id, address in self._targets.items():
-                        self._start(id, address)
+                        self._start_dialing(id, address)
                     self._tasks.create_task(self._acceptor(listener).serve())
                     await self._sweep()
             finally:

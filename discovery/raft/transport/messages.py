@@ -18,7 +18,7 @@ FRAME_BYTES_MAX = 4 * 1024 * 1024
 APPEND_BYTES_MAX = 512 * 1024
 """Maximum size of the commands in one `AppendEntries`. A single command may exceed it."""
 CHUNK_BYTES = 256 * 1024
-LENGTH = struct.Struct(">I")
+LENGTH_PREFIX = struct.Struct(">I")
 
 
 class InvalidPeerMessage(Exception):
@@ -210,7 +210,7 @@ _decoder = msgspec.msgpack.Decoder(Message)
 def encode(message: Message) -> bytes:
     """Encode a message with its length prefix."""
     raw = _encoder.encode(message)
-    return LENGTH.pack(len(raw)) + raw
+    return LENGTH_PREFIX.pack(len(raw)) + raw
 
 
 def decode(raw: bytes | bytearray) -> Message:

@@ -56,7 +56,7 @@ class SnapshotSender:
                 size_bytes = self._disk.size(path)
                 transfer = _Transfer(self._disk.open(path, os.O_RDONLY), *position, size_bytes)
             except FileNotFoundError:
-                return None  # A newer snapshot has just replaced it.
+                return None  # A newer snapshot has just replaced the file.
             self._transfers[id] = transfer
             log.info("%s is too far behind; sending the snapshot at index %d (%d bytes)", id, position[0], size_bytes)
         now_s = clock.monotonic_s()

@@ -312,7 +312,7 @@ def application(
     async def ping(_: Request) -> Response:
         return PlainTextResponse("ok\n")
 
-    @cache  # Generating it takes tens of milliseconds, and the endpoint is unauthenticated.
+    @cache  # Generating the document takes tens of milliseconds, and the endpoint is unauthenticated.
     def document_body() -> bytes:
         return msgspec.json.encode(openapi(title, version, endpoints, api_version))
 
@@ -560,7 +560,7 @@ async def listen_tcp(
         files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         limit = ConnectionLimit(min(CONNECTIONS_MAX, files_max // 2), FIRST_REQUEST_TIMEOUT_S)
         async with asyncio.TaskGroup() as group, protocol_factory(app, limit) as factory:
-            limit.count = lambda: len(factory.connections)
+            limit.count_connections = lambda: len(factory.connections)
 
             def on_connected(transport: asyncio.Transport) -> None:
                 limit.opened(transport)

@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 SERVER_AUTH, CLIENT_AUTH = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
-EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
+EARLIEST_VALID_TIME = datetime(1970, 1, 1, tzinfo=UTC)
 """The time at which a machine without a hardware clock boots."""
 NO_EXPIRY = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 """RFC 5280, section 4.1.2.5."""
@@ -88,7 +88,7 @@ def issue(
     purposes: Iterable[x509.ObjectIdentifier],
     alt_names: Sequence[x509.GeneralName] = (),
     *,
-    not_before: datetime = EARLIEST,
+    not_before: datetime = EARLIEST_VALID_TIME,
     not_after: datetime = NO_EXPIRY,
     serial: int = 0,
 ) -> CertifiedKey:
@@ -132,7 +132,7 @@ def _builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePrivateKey,
-    not_before: datetime = EARLIEST,
+    not_before: datetime = EARLIEST_VALID_TIME,
     not_after: datetime = NO_EXPIRY,
     serial: int = 0,
 ) -> x509.CertificateBuilder:

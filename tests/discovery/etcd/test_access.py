@@ -339,4 +339,4 @@ def test_role_is_derived_from_the_certificate() -> None:
     assert role_of(certificate("read-only", "hostd:prefix:/a/")) is READ_ONLY
     two_units = {"subject": ((("organizationalUnitName", "job"),), (("organizationalUnitName", "controller"),))}
     assert role_of(two_units) is NO_ACCESS
-    assert role_of(certificate("job", "hostd:prefix:")).reads == ()
+    assert role_of(certificate("job", "hostd:prefix:")).read_prefixes == ()

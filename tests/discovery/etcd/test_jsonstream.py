@@ -34,7 +34,7 @@ def test_objects_are_recovered_regardless_of_chunk_boundaries(
         decoded += [json.loads(message) for message in splitter.take()]
         raw = raw[count:]
     assert decoded == objects
-    assert not splitter.has_partial
+    assert not splitter.has_partial_object
 
 
 @pytest.mark.parametrize("raw", [b"[1]", b"x", b"}", b'"{}"', b"1{}"])
@@ -54,7 +54,7 @@ def test_unterminated_object_is_rejected_at_the_size_limit() -> None:
     splitter.feed(b"x" * 2000)
     with pytest.raises(RequestRefused):
         list(splitter.take())
-    assert splitter.has_partial
+    assert splitter.has_partial_object
 
 
 @NO_DEADLINE

@@ -302,7 +302,7 @@ async def test_agent_abandons_a_member_whose_watch_lags(
 
 
 async def test_mirror_history_is_bounded(agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror, "EVENTS_MAX", 10)
+    monkeypatch.setattr(mirror, "HISTORY_EVENTS_MAX", 10)
     async with Store(agent.upstream.address) as store:
         for number in range(50):
             await store.put("a", b"%d" % number)

@@ -215,7 +215,7 @@ def test_layers_may_be_empty_or_repeated(store: ImageStore, tmp_path: Path) -> N
 def test_platform_image_names_are_reserved(store: ImageStore, tmp_path: Path) -> None:
     for name in recipes.load():
         with pytest.raises(NameInvalid, match="reserved for a platform image"):
-            import_archive(store, tmp_path, archive(docker_save((f"x/{name}:latest",))), is_replacing=True)
+            import_archive(store, tmp_path, archive(docker_save((f"x/{name}:latest",))), may_replace=True)
     assert store.images() == ()
 
 
@@ -225,7 +225,7 @@ def test_existing_name_is_replaced_only_on_request(store: ImageStore, tmp_path: 
     other_archive = archive(layout(manifest(files, (LAYER_ONE,)), files=files))
     with pytest.raises(ImageExists):
         import_archive(store, tmp_path, other_archive)
-    (stored,) = import_archive(store, tmp_path, other_archive, is_replacing=True)
+    (stored,) = import_archive(store, tmp_path, other_archive, may_replace=True)
     assert store.images() == (stored,)
 
 

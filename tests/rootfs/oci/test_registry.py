@@ -170,9 +170,7 @@ def test_image_from_another_reference_replaces_a_name_only_on_request(store: Ima
     with fake_registry(image("zstd")) as other_registry:
         with pytest.raises(ImageExists):
             pull_image(store, other_registry.name)
-        assert (
-            pull_image(store, other_registry.name, is_replacing=True).reference == f"{other_registry.name}/app:latest"
-        )
+        assert pull_image(store, other_registry.name, may_replace=True).reference == f"{other_registry.name}/app:latest"
 
 
 def large_image() -> dict[str, bytes]:

@@ -146,7 +146,7 @@ async def join(cluster: Members, id: str) -> Member:
 
 
 async def test_learner_replaces_a_lost_voter(tmp_path: Path) -> None:
-    async with members(tmp_path, timing=replace(TIMING, lost_s=LOST_TIMEOUT_S)) as cluster:
+    async with members(tmp_path, timing=replace(TIMING, lost_after_s=LOST_TIMEOUT_S)) as cluster:
         await join(cluster, "d")
         leader = await cluster.wait_for_voters("abc")
         await async_wait_until("d has caught up", lambda: "d" in leader.core.ready_peers(0))
@@ -170,7 +170,7 @@ async def test_learner_replaces_a_lost_voter(tmp_path: Path) -> None:
 
 
 async def test_lost_voter_is_not_demoted_without_a_replacement(tmp_path: Path) -> None:
-    async with members(tmp_path, timing=replace(TIMING, lost_s=0.6)) as cluster:
+    async with members(tmp_path, timing=replace(TIMING, lost_after_s=0.6)) as cluster:
         leader = await cluster.wait_all_voting()
         stopped_id, other = (id for id in cluster.live if id != leader.member_id)
         await cluster.stop(stopped_id)
