@@ -59,15 +59,15 @@ USERNS_ID_COUNT = 65536
 RESERVED_IDS = frozenset({"discovery", "spawner", "hostd"})
 VOLUME_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,127}")
 _EXEC_INFIX = ".exec-"
-_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
-_SERVICE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_HOSTNAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
+_SERVICE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _USER = re.compile(r"(\d{1,10})(?::(\d{1,10})((?:,\d{1,10}){0,64}))?")
 _TEXT_BYTES_MAX = 1024 * 1024
 _LABEL_BYTES_MAX = 4096
 _DURATION_MAX_S = 86400.0
 _SECRETS_MAX, _SECRET_BYTES_MAX = 64, 1024 * 1024
 _STORE_PREFIXES_MAX, _STORE_PREFIX_BYTES_MAX, _STORE_RESERVED_PREFIX = 16, 512, "/discoverd/"
-_RANGES = {
+_RESOURCE_RANGES = {
     "memory_bytes": (MEMORY_BYTES_MIN, MEMORY_BYTES_MAX, "4 MiB to 1 PiB"),
     "temp_disk_bytes": (TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX, "8 MiB to 1 TiB"),
     "shm_bytes": (SHM_BYTES_MIN, SHM_BYTES_MAX, "64 KiB to 1 TiB"),
@@ -77,7 +77,7 @@ _RANGES = {
     "io_weight": (1, 1000, "1 to 1000 (a relative weight)"),
     "open_files_max": (OPEN_FILES_MIN, OPEN_FILES_MAX, "16 to 1000000 files"),
 }
-_OPTIONAL_RANGES = {
+_OPTIONAL_RESOURCE_RANGES = {
     "cpu_quota_millis": (CPU_QUOTA_MILLIS_MIN, CPU_QUOTA_MILLIS_MAX, "10 to 1024000 thousandths of a CPU"),
     "io_read_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
     "io_write_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
@@ -87,7 +87,7 @@ _OPTIONAL_RANGES = {
 
 
 def check(spec: JobSpec) -> None:
-    """Validate a job spec. Raises `Invalid`, with the name of the field in `detail["field"]`."""
+    """Validate a job spec. Raises `InvalidSpec`, with the name of the field in `detail["field"]`."""
     if spec.id in RESERVED_IDS:
         raise _invalid_field("id", spec.id, "a name that is not reserved for a hostd component")
     check_files(spec)
@@ -100,9 +100,9 @@ def check(spec: JobSpec) -> None:
         )
     if spec.user_namespace == "host" and spec.has_own_mounts:
         raise _invalid_field("has_own_mounts", True, "false if user_namespace is host")
-    if spec.hostname and not _NAME.fullmatch(spec.hostname):
+    if spec.hostname and not _HOSTNAME.fullmatch(spec.hostname):
         raise _invalid_field("hostname", spec.hostname, "1 to 63 letters, digits, dots and dashes")
-    _check_store(spec.store_prefixes)
+    _check_store_prefixes(spec.store_prefixes)
     store_paths = STORE_FILES.values() if spec.store_prefixes else ()
     check_secrets((*spec.secrets, *(SecretFile(path=path) for path in store_paths)))
     _check_ports(spec.ports, has_host_network=spec.has_host_network)
@@ -120,7 +120,7 @@ def check(spec: JobSpec) -> None:
 
 
 def check_exec(spec: ExecSpec) -> None:
-    """Validate an exec spec. Raises `Invalid`, with the name of the field in `detail["field"]`."""
+    """Validate an exec spec. Raises `InvalidSpec`, with the name of the field in `detail["field"]`."""
     _check_args(spec.args)
     _check_env(spec.env)
     if spec.working_dir:
@@ -252,7 +252,7 @@ def is_exec(process_id: str) -> bool:
     return _EXEC_INFIX in process_id
 
 
-def is_job(process_id: str) -> bool:
+def is_job_id(process_id: str) -> bool:
     """Return whether a process ID of the spawner belongs to a job, as opposed to an exec or a hostd component."""
     return process_id not in RESERVED_IDS and not is_exec(process_id)
 
@@ -336,7 +336,7 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
         port.check.kind not in ("http", "https") or not 200 <= port.check.status <= 599
     ):
         raise _invalid_field("ports.check.status", port.check.status, "200 to 599, with a check of kind http or https")
-    if port.service and not _SERVICE.fullmatch(port.service):
+    if port.service and not _SERVICE_NAME.fullmatch(port.service):
         raise _invalid_field(
             "ports.service", port.service, "1 to 63 characters of a-z 0-9 -, with no dash at either end"
         )
@@ -365,15 +365,15 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
 
 
 def _check_resources(resources: Resources) -> None:
-    for name, (low, high, allowed) in _RANGES.items():
+    for name, (low, high, allowed) in _RESOURCE_RANGES.items():
         if not low <= (value := getattr(resources, name)) <= high:
             raise _out_of_range(name, value, allowed)
-    for name, (low, high, allowed) in _OPTIONAL_RANGES.items():
+    for name, (low, high, allowed) in _OPTIONAL_RESOURCE_RANGES.items():
         if (value := getattr(resources, name)) and not low <= value <= high:
             raise _out_of_range(name, value, f"{allowed}, or 0 for no limit")
 
 
-def _check_store(prefixes: Sequence[str]) -> None:
+def _check_store_prefixes(prefixes: Sequence[str]) -> None:
     """Reject malformed prefixes, and those that overlap discovery's own keys, which include the grants."""
     if len(prefixes) > _STORE_PREFIXES_MAX or len(set(prefixes)) != len(prefixes):
         raise _invalid_field("store_prefixes", prefixes, f"at most {_STORE_PREFIXES_MAX} distinct prefixes")

@@ -122,10 +122,10 @@ class HostApi:
     # jobs
 
     async def list_jobs(self, request: RequestContext) -> list[Job]:
-        return self._jobs.list(_query_labels(request), is_active=request.query_flag("active"))
+        return self._jobs.list(_query_labels(request), active_only=request.query_flag("active"))
 
     async def active_jobs(self, _: RequestContext) -> list[Job]:
-        return self._jobs.list({}, is_active=True)
+        return self._jobs.list({}, active_only=True)
 
     async def get_job(self, request: RequestContext) -> Job:
         if request.query_flag("wait"):
@@ -139,7 +139,7 @@ class HostApi:
         return await self._jobs.start(spec)
 
     async def stop_job(self, request: RequestContext) -> Job:
-        return await self._jobs.stop(request.path["id"], is_waiting=request.query_flag("wait"))
+        return await self._jobs.stop(request.path["id"], wait=request.query_flag("wait"))
 
     async def signal_job(self, request: RequestContext) -> None:
         if not 1 <= request.body.number <= 64:
@@ -182,7 +182,7 @@ class HostApi:
         async with asyncio.TaskGroup() as group:
             watcher = group.create_task(merged_log.watch())
             try:
-                return await server.send_events(request, merged_log.read(is_following=True))
+                return await server.send_events(request, merged_log.read(follow=True))
             finally:
                 watcher.cancel()
 
@@ -249,9 +249,9 @@ class HostApi:
         if request.query_flag("follow"):
             interval_s = request.query_int("interval_s", 2, low=1, high=60)
             return await server.send_events(
-                request, _sample_stats(self._host, interval_s, has_pressure=request.query_flag("pressure"))
+                request, _sample_stats(self._host, interval_s, include_pressure=request.query_flag("pressure"))
             )
-        return await self._host.stats(has_pressure=request.query_flag("pressure"))
+        return await self._host.stats(include_pressure=request.query_flag("pressure"))
 
     async def metrics(self, _: RequestContext) -> Response:
         return Response(await self._host.metrics(), headers={"Content-Type": metrics.CONTENT_TYPE})
@@ -512,9 +512,9 @@ class HostApi:
         ]  # fmt: skip
 
 
-async def _sample_stats(host: HostService, interval_s: float, *, has_pressure: bool) -> AsyncIterator[Stats]:
+async def _sample_stats(host: HostService, interval_s: float, *, include_pressure: bool) -> AsyncIterator[Stats]:
     while True:
-        yield await host.stats(has_pressure=has_pressure)
+        yield await host.stats(include_pressure=include_pressure)
         await asyncio.sleep(interval_s)
 
 
@@ -558,7 +558,7 @@ class MergedLog:
         self._stream = stream
         self._readers: dict[str, LogReader] = {}
         self._active_ids: set[str] = set()
-        self._opened = asyncio.Event()
+        self._backlog_sent = asyncio.Event()
         self._queue: asyncio.Queue[list[LogLine] | ServiceError] = asyncio.Queue(_FOLLOW_QUEUE_SIZE)
 
     def _open(self) -> None:
@@ -586,8 +586,8 @@ class MergedLog:
             matching_lines if self._lines is None else iter(list(matching_lines)[-self._lines :] if self._lines else [])
         )
 
-    async def read(self, *, is_following: bool = False) -> AsyncIterator[list[LogLine]]:
-        """Yield the existing lines in batches, then new ones if `is_following`.
+    async def read(self, *, follow: bool = False) -> AsyncIterator[list[LogLine]]:
+        """Yield the existing lines in batches, then new ones if `follow`.
 
         To follow, the caller must run `watch` concurrently.
         """
@@ -596,8 +596,8 @@ class MergedLog:
             merged_lines = self._merged_lines()
             async for batch in _read_batches(lambda: list(islice(merged_lines, _LINES_PER_BATCH))):
                 yield batch
-            self._opened.set()
-            while is_following:
+            self._backlog_sent.set()
+            while follow:
                 item = await self._queue.get()
                 if isinstance(item, ServiceError):
                     raise item
@@ -608,7 +608,7 @@ class MergedLog:
 
     async def watch(self) -> None:
         """Queue new lines for `read`, including those of jobs that start later. Runs until cancelled."""
-        await self._opened.wait()
+        await self._backlog_sent.wait()
         try:
             async with asyncio.TaskGroup() as followers:
                 async for event in self._jobs.records.watch(self._labels):

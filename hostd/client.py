@@ -65,8 +65,8 @@ def _path(base: str, *parts: str) -> str:
     return base + ("?" + query if query else "")
 
 
-def _log_query(is_following: bool, lines: int | None) -> str:
-    parameters = ["follow"] if is_following else []
+def _log_query(follow: bool, lines: int | None) -> str:
+    parameters = ["follow"] if follow else []
     return "&".join(parameters if lines is None else [*parameters, f"lines={lines}"])
 
 
@@ -119,9 +119,9 @@ class HostClient:
 
     # jobs
 
-    async def jobs(self, labels: Mapping[str, str] | None = None, *, is_active: bool = False) -> list[Job]:
-        """Return the jobs that have all `labels`, oldest first. `is_active` excludes ended jobs."""
-        path = _path("/jobs", labels_query(labels), "active" if is_active else "")
+    async def jobs(self, labels: Mapping[str, str] | None = None, *, active_only: bool = False) -> list[Job]:
+        """Return the jobs that have all `labels`, oldest first. `active_only` excludes ended jobs."""
+        path = _path("/jobs", labels_query(labels), "active" if active_only else "")
         return await self._http.request("GET", path, into=list[Job])
 
     async def job(self, job_id: str) -> Job:
@@ -136,26 +136,26 @@ class HostClient:
         """Submit a job, and return once it is recorded. Submitting the same spec again returns the same job."""
         return await self._http.request("PUT", _job_path(spec.id), into=Job, body=spec, query=self._fencing_query())
 
-    async def stop(self, job_id: str, *, is_waiting: bool = False, timeout_s: float = 120.0) -> Job:
-        """Stop a job: deregister, drain, signal, then kill. With `is_waiting`, return only once it has ended."""
-        path = _path(_job_path(job_id) + "/stop", "wait" if is_waiting else "")
+    async def stop(self, job_id: str, *, wait: bool = False, timeout_s: float = 120.0) -> Job:
+        """Stop a job: deregister, drain, signal, then kill. With `wait`, return only once it has ended."""
+        path = _path(_job_path(job_id) + "/stop", "wait" if wait else "")
         return await self._http.request("POST", path, into=Job, query=self._fencing_query(), timeout_s=timeout_s)
 
-    def attach(self, job_id: str, *, has_logs: bool = False) -> AbstractAsyncContextManager[WebSocket]:
+    def attach(self, job_id: str, *, replay_log: bool = False) -> AbstractAsyncContextManager[WebSocket]:
         """Open a WebSocket that carries `wire.attach` frames. This starts a job that waits for its first client."""
-        return self._http.websocket(_job_path(job_id) + "/attach", {"logs": "true"} if has_logs else None)
+        return self._http.websocket(_job_path(job_id) + "/attach", {"logs": "true"} if replay_log else None)
 
     # logs and events
 
-    def log(self, job_id: str, *, is_following: bool = False, lines: int | None = None) -> AsyncIterator[LogLine]:
-        """Yield the last `lines` of a job's log (all if `None`), then new lines if `is_following`."""
-        return self._http.events(_path(_job_path(job_id) + "/log", _log_query(is_following, lines)), LogLine)
+    def log(self, job_id: str, *, follow: bool = False, lines: int | None = None) -> AsyncIterator[LogLine]:
+        """Yield the last `lines` of a job's log (all if `None`), then new lines if `follow`."""
+        return self._http.events(_path(_job_path(job_id) + "/log", _log_query(follow, lines)), LogLine)
 
     def logs(
-        self, labels: Mapping[str, str] | None = None, *, is_following: bool = False, lines: int | None = None
+        self, labels: Mapping[str, str] | None = None, *, follow: bool = False, lines: int | None = None
     ) -> AsyncIterator[LogLine]:
         """Yield the logs of all jobs that have all `labels`, merged by time. Following includes new jobs."""
-        return self._http.events(_path("/log", labels_query(labels), _log_query(is_following, lines)), LogLine)
+        return self._http.events(_path("/log", labels_query(labels), _log_query(follow, lines)), LogLine)
 
     def events(self, labels: Mapping[str, str] | None = None) -> AsyncIterator[JobEvent]:
         """Yield a `snapshot` event for each job, then `current`, then every change."""
@@ -184,7 +184,7 @@ class HostClient:
         return await self._http.request("GET", "/report", into=NodeReport, timeout_s=timeout_s)
 
     async def generate_authority(self) -> NewAuthority:
-        """Return a new CA with its key. The host stores neither."""
+        """Return a new CA with its key. The host does not store the CA or the key."""
         return await self._http.request("POST", "/authority", into=NewAuthority, timeout_s=_ROTATION_TIMEOUT_S)
 
     async def change_authority(self, step: str, authority: NewAuthority) -> None:
@@ -238,12 +238,16 @@ class HostClient:
         """Return a SHA-256 (hex) of an unused volume's content."""
         return await self._http.request("POST", _volume_path(name) + "/digest", into=str, timeout_s=TRANSFER_TIMEOUT_S)
 
-    def export_volume(self, name: str, *, is_unused: bool = False) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+    def export_volume(
+        self, name: str, *, require_unused: bool = False
+    ) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """Stream a volume's content as a tar archive. Jobs that use the volume are frozen while it is copied.
 
-        With `is_unused` the volume is read in place, and `VolumeInUse` is raised if a job has it mounted.
+        With `require_unused` the volume is read in place, and `VolumeInUse` is raised if a job has it mounted.
         """
-        return self._http.stream("POST", _volume_path(name) + "/content", query={"unused": "1"} if is_unused else None)
+        return self._http.stream(
+            "POST", _volume_path(name) + "/content", query={"unused": "1"} if require_unused else None
+        )
 
     async def import_volume(self, name: str, content: AsyncIterator[bytes]) -> None:
         """Replace the content of an unused volume with a tar archive from `export_volume`."""

@@ -25,10 +25,10 @@ from rootfs.types import DEBIAN_SUITE
 DEFAULT_FILE = Path("/etc/hostd/hostd.toml")
 DEFAULT_RUN_DIR = Path("/run/hostd")
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104 — compared, not bound
-_HOST = "host"
+_HOST_PLACEHOLDER = "host"
 """In a listen address, stands for `host_ip` and restricts the port to the cluster's nodes."""
 _UNIX_PATH_MAX = 107
-_MESH = "mesh"
+_MESH_FILE_NAME = "mesh"
 MALLOC_ENV = {
     "MALLOC_ARENA_MAX": "1",
     "MALLOC_TRIM_THRESHOLD_": "131072",
@@ -75,7 +75,7 @@ def _address(text: str) -> str:
 def _listen(text: str) -> str:
     host, colon, port = text.rpartition(":")
     if text:
-        if host != _HOST:
+        if host != _HOST_PLACEHOLDER:
             ipaddress.ip_address(host.strip("[]"))
         if not colon or not 0 <= int(port) <= 65535:
             raise ValueError("must be ADDRESS:PORT or host:PORT")
@@ -256,7 +256,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate and key that this node presents to other nodes."""
     mesh_key = _Subpath("tls_dir", "mesh.key")
     """This node's private key for the mesh."""
-    mesh_file = _Subpath("state_dir", _MESH)
+    mesh_file = _Subpath("state_dir", _MESH_FILE_NAME)
     """This node's address on the mesh. The file exists only if there is a mesh."""
     uuid_file = _Subpath("state_dir", "uuid")
     """This node's random ID."""
@@ -279,13 +279,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     def resolve_listen_address(self, listen: str) -> str:
         """Return the listen address with the placeholder `host` replaced by `host_ip`."""
         host, _, port = listen.rpartition(":")
-        return f"{self.host_ip}:{port}" if host == _HOST else listen
+        return f"{self.host_ip}:{port}" if host == _HOST_PLACEHOLDER else listen
 
     @property
     def member_ports(self) -> tuple[int, ...]:
         """The ports of this host that only the cluster's nodes may reach."""
         listens = (self.api_listen, self.raft_address)
-        return tuple(int(port) for host, _, port in (listen.rpartition(":") for listen in listens) if host == _HOST)
+        return tuple(
+            int(port) for host, _, port in (listen.rpartition(":") for listen in listens) if host == _HOST_PLACEHOLDER
+        )
 
     @property
     def discovery_api(self) -> str:
@@ -375,7 +377,7 @@ def stored_host_id(state_dir: Path) -> str:
 def stored_mesh_address(state_dir: Path) -> ipaddress.IPv4Interface | None:
     """Return this node's mesh address with its prefix length, or `None` if there is no mesh."""
     try:
-        return ipaddress.IPv4Interface((state_dir / _MESH).read_text().strip())
+        return ipaddress.IPv4Interface((state_dir / _MESH_FILE_NAME).read_text().strip())
     except FileNotFoundError:
         return None
 

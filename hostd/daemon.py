@@ -250,7 +250,7 @@ def _create_launcher(
         users=UidAllocator(start=crc32(str(config.state_dir).encode())),
         seccomp=SeccompCache(config.state_dir / "seccomp"),
         nameserver=config.gateway if config.has_discovery else "",
-        proxy_env=proxy_variables(os.environ, has_credentials=config.shares_proxy_credentials),
+        proxy_env=proxy_variables(os.environ, include_credentials=config.shares_proxy_credentials),
         grants=grants,
     )
 

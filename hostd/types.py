@@ -308,7 +308,7 @@ class JobSpec(Strict, frozen=True, kw_only=True):
         directories: Directories to create, owned by root, if the image lacks them.
         read_only_paths: Image directories that the job cannot change. `/` leaves `/tmp` and mounts writable.
         has_own_mounts: Allow mount namespaces and bind mounts of the job's own files, which image builders need.
-        reaches_metadata: Allow connections to cloud metadata addresses. A job on the host's network always has them.
+        reaches_metadata: Allow connections to cloud metadata addresses. A job on the host's network can always connect.
         store_prefixes: Key prefixes in the cluster store that the job may read and write. `/app` also matches `/apple`.
             The job connects to `STORE_URL` with the files named by `STORE_CERT`, `STORE_KEY` and `STORE_CA`.
         user_namespace: `host` is privileged. Root in the job is then the host's root, confined only by capabilities

@@ -199,7 +199,7 @@ class Rotation:
 
     async def _stale_jobs(self, name: str, env: dict[str, str]) -> list[str]:
         labels = {"app": (await self._bootstrapper.app(name)).id}
-        jobs_by_node = await self._on_nodes(lambda host: host.jobs(labels, is_active=True))
+        jobs_by_node = await self._on_nodes(lambda host: host.jobs(labels, active_only=True))
         return [job.spec.id for jobs in jobs_by_node for job in jobs if not env.items() <= job.spec.env.items()]
 
     async def _verify_router(self, node: NodeStatus, old_key: str) -> None:
@@ -225,7 +225,7 @@ class Rotation:
 
     async def _report(self) -> None:
         platform_app_ids = {(await self._bootstrapper.app(plan.name)).id for plan in _plans(self._manifest)}
-        for jobs in await self._on_nodes(lambda host: host.jobs(is_active=True)):
+        for jobs in await self._on_nodes(lambda host: host.jobs(active_only=True)):
             for job in jobs:
                 if job.spec.store_prefixes and job.spec.labels.get("app") not in platform_app_ids:
                     print_line(f"Warning: restart job {job.spec.id}; its certificate for the store is from the old CA.")

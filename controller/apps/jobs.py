@@ -205,7 +205,7 @@ class AppJobs:
         host = self._hosts.all.get(job.host_id)
         if host is None:
             raise NotFound(f"node {job.host_id} is no longer available")
-        async with host.client.attach(job.spec.id, has_logs=replay_logs) as upstream:
+        async with host.client.attach(job.spec.id, replay_log=replay_logs) as upstream:
             close_code = await _relay(client, upstream)
             if close_code in (None, _CLOSE_SERVICE_RESTART) or not job.spec.has_stdin:
                 return

@@ -118,7 +118,7 @@ async def _follow_host(
     host: TrackedHost, labels: Mapping[str, str], lines: int | None, queue: asyncio.Queue[LogLine]
 ) -> None:
     try:
-        async for line in host.client.logs(labels, is_following=True, lines=lines):
+        async for line in host.client.logs(labels, follow=True, lines=lines):
             await queue.put(line)
     except ServiceError as error:
         log.warning("failed to follow the log of host %s: %s", host.id, error.message)

@@ -15,7 +15,7 @@ from hostd.cli.target import DaemonTarget
 from hostd.conditions import clock_condition
 from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
 
-TIMEOUT_S = 15.0
+REPORT_TIMEOUT_S = 15.0
 
 
 def diagnose(cluster: ClusterReport) -> list[Condition]:
@@ -143,7 +143,7 @@ def doctor(target: DaemonTarget, as_json: bool) -> int:
     Exits with status 1 if it finds a problem. --json prints a list of objects with kind, node, app, message and hint.
     """
     try:
-        findings = diagnose(target.client(TIMEOUT_S).request("GET", "/cluster/report", into=ClusterReport))
+        findings = diagnose(target.client(REPORT_TIMEOUT_S).request("GET", "/cluster/report", into=ClusterReport))
     except Unavailable as error:
         if target.is_remote:
             raise

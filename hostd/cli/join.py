@@ -30,7 +30,7 @@ from hostd.config import Config, settings_file, with_host_ip
 from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRequest, NodeStatus
 
 _MESH_TIMEOUT_S = 60.0
-_UNITS_S = {"m": 60, "h": 3600, "d": 86400}
+_SECONDS_PER_UNIT = {"m": 60, "h": 3600, "d": 86400}
 
 
 def _parse_duration(text: str) -> int:
@@ -38,7 +38,7 @@ def _parse_duration(text: str) -> int:
     match = re.fullmatch(r"([1-9]\d{0,5})([mhd])", text)
     if match is None:
         raise click.BadParameter(f"{text[:20]!r} is not a duration such as 30m, 1h or 2d")
-    return int(match[1]) * _UNITS_S[match[2]]
+    return int(match[1]) * _SECONDS_PER_UNIT[match[2]]
 
 
 @click.command("token", cls=CliCommand, example="hostd token")
@@ -78,7 +78,7 @@ def print_token(target: DaemonTarget, valid_s: int, mesh: bool, cloud_init: bool
     elif cloud_init:
         print(f'#cloud-config\nruncmd:\n  - "{line}"')
     else:
-        time_format = "%H:%M" if token.expires_at - clock.now_s() < _UNITS_S["d"] else "%F %H:%M"
+        time_format = "%H:%M" if token.expires_at - clock.now_s() < _SECONDS_PER_UNIT["d"] else "%F %H:%M"
         expiry = time.strftime(time_format, time.localtime(token.expires_at))
         print(
             f"Paste this as root on a Debian 12 or 13 machine. It is valid for one machine, until {expiry}:\n\n{line}"

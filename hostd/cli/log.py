@@ -25,15 +25,15 @@ if TYPE_CHECKING:
 
 _RECONNECT_TIMEOUT_S = 30.0
 """How long after its last output `--follow` keeps reconnecting to a daemon that is restarting."""
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def _parse_since(text: str) -> dict[str, str]:
     """Convert `--since` to query parameters. A timestamp without a time zone is UTC. Raises `Invalid`."""
     if text.isdecimal():
         return {"since": text}
-    if text[-1:] in _UNITS_S and text[:-1].isdecimal():
-        since_s = clock.now_s() - int(text[:-1]) * _UNITS_S[text[-1]]
+    if text[-1:] in _SECONDS_PER_UNIT and text[:-1].isdecimal():
+        since_s = clock.now_s() - int(text[:-1]) * _SECONDS_PER_UNIT[text[-1]]
     else:
         try:
             start_time = datetime.fromisoformat(text)

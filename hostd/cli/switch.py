@@ -2,7 +2,7 @@
 
 `hostd.node.updates.start` runs this module from the boot version, so a rollback needs neither the new version nor
 another node. The boot symlink changes last, after every check has passed. Earlier steps change only processes
-and the run directory, so a power cut at any point leaves a node that boots a working version.
+and the run directory, so a power failure at any point leaves a node that boots a working version.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ async def background_task(work: Coroutine[None, None, None]) -> AsyncIterator[as
         raise block_error
 
 
-def _file_size(path: Path) -> int:
+def _file_size_bytes(path: Path) -> int:
     return path.stat().st_size if path.exists() else 0
 
 
@@ -130,9 +130,9 @@ class VersionSwitch:
     def __init__(self, config: Config, store: Store) -> None:
         self._config, self._store = config, store
         self._attempt = updates.last_attempt(config)
-        self._target, self._boot = self._attempt.version_id, self_update.boot_version()
+        self._target_version, self._boot_version = self._attempt.version_id, self_update.boot_version()
         self._has_systemd = not os.environ.get("HOSTD_NO_SYSTEMD") and Path("/run/systemd/system").is_dir()
-        self._had_store = False
+        self._was_store_healthy = False
         self._checks: dict[str, Check] = {}
 
     def _report(self, step: str) -> None:
@@ -153,39 +153,45 @@ class VersionSwitch:
         updates.save_attempt(self._config, msgspec.structs.replace(self._attempt, outcome=outcome, error=error))
 
     async def _install(self) -> None:
-        if not self_update.is_installed(self._target):
-            self._report(f"installing version {self._target}")
+        if not self_update.is_installed(self._target_version):
+            self._report(f"installing version {self._target_version}")
             with tempfile.TemporaryDirectory(dir=self._config.run_dir) as directory:
                 await self._download(Path(directory, "source.tar.zst"))
                 unpack_command = ("tar", "--zstd", "-xf", f"{directory}/source.tar.zst", "-C", directory)
                 await _run_command("cannot unpack the source", *unpack_command, timeout_s=60)
                 script = f"{directory}/source/vagrant/provision.sh"
                 await _run_command(
-                    f"cannot install version {self._target}", "bash", script, "install", timeout_s=INSTALL_TIMEOUT_S
+                    f"cannot install version {self._target_version}",
+                    "bash",
+                    script,
+                    "install",
+                    timeout_s=INSTALL_TIMEOUT_S,
                 )
-            if not self_update.is_installed(self._target):
-                raise Internal(f"the downloaded source does not have the hash {self._target}")
-        python = self_update.directory(self._target) / "bin/python3"
-        await _run_command(f"cannot import version {self._target}", python, "-I", "-c", _IMPORT_CHECK, timeout_s=60)
+            if not self_update.is_installed(self._target_version):
+                raise Internal(f"the downloaded source does not have the hash {self._target_version}")
+        python = self_update.directory(self._target_version) / "bin/python3"
+        await _run_command(
+            f"cannot import version {self._target_version}", python, "-I", "-c", _IMPORT_CHECK, timeout_s=60
+        )
 
     async def _download(self, path: Path) -> None:
         reasons = []
         for node_id in sorted(read_nodes(self._config).keys() - {self._config.host_id}):
             try:
                 async with HttpClient(updates.node_address(self._config, node_id), timeout_s=60) as node:
-                    path.write_bytes(await node.request("GET", f"/programs/{self._target}"))
+                    path.write_bytes(await node.request("GET", f"/programs/{self._target_version}"))
                 return
             except ServiceError as error:
                 reasons.append(f"{node_id}: {error.message}")
-        raise NotFound(f"no reachable node has version {self._target} ({'; '.join(reasons)})")
+        raise NotFound(f"no reachable node has version {self._target_version} ({'; '.join(reasons)})")
 
     @contextlib.asynccontextmanager
     async def _cluster_lock(self) -> AsyncIterator[None]:
         """Hold the cluster's update lock and keep this node registered. Do neither if the store is unavailable."""
         with contextlib.suppress(Internal):
             await retry_check("no store", lambda: updates.check_store(self._config), 2 * updates.PROBE_TIMEOUT_S)
-            self._had_store = True
-        if not self._had_store:
+            self._was_store_healthy = True
+        if not self._was_store_healthy:
             self._report("the store was not working before the update")
             yield
             return
@@ -205,7 +211,7 @@ class VersionSwitch:
 
     async def _lock(self, lease: int) -> None:
         owner, current_lock = self._config.host_id.encode(), await self._store.get(updates.LOCK)
-        if current_lock and current_lock.value != owner:  # this node's lock is left over from a power cut
+        if current_lock and current_lock.value != owner:  # a lock in this node's name is stale and can be replaced
             raise Conflict(f"node {current_lock.value.decode()} is being updated")
         await self._store.replace(
             updates.LOCK, owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
@@ -221,25 +227,28 @@ class VersionSwitch:
                 self._checks[failure] = check
         self_update.store_trial_file(self._config).unlink(missing_ok=True)
         try:
-            if await self._running_version() != self._target:
+            if await self._running_version() != self._target_version:
                 self._report("restarting hostd; jobs keep running")
-                await self._restart_hostd(self._target)
-            if self._config.has_discovery and self._store_version() != self._target:
+                await self._restart_hostd(self._target_version)
+            if self._config.has_discovery and self._store_version() != self._target_version:
                 if blockers := await updates.quorum_blockers(self._config):
                     await self._verify()
                     self._report(f"to keep the quorum, the store's restart waits for {', '.join(blockers)}")
                     return "postponed", ""
                 self._report("restarting the store")
-                self_update.store_trial_file(self._config).write_text(self._target)
-                await self._restart_store(self._target, STORE_START_TIMEOUT_S)
+                self_update.store_trial_file(self._config).write_text(self._target_version)
+                await self._restart_store(self._target_version, STORE_START_TIMEOUT_S)
             await self._verify()
-            await self._activate(self._target)
+            await self._activate(self._target_version)
         except Exception as error:  # noqa: BLE001 — after any failure, the node must return to the old version
             _log(traceback.format_exc())
             try:
                 await self._roll_back()
             except (ServiceError, OSError) as rollback_error:
-                return "failed", f"{error}\n  the rollback to version {self._boot} also failed: {rollback_error}"
+                return (
+                    "failed",
+                    f"{error}\n  the rollback to version {self._boot_version} also failed: {rollback_error}",
+                )
             return "rolled-back", str(error)
         return "updated", ""
 
@@ -254,7 +263,7 @@ class VersionSwitch:
             if current_pid != pid:
                 path = discovery_process.log_path(self._config) if name == "the store" else self._config.daemon_log
                 raise Internal(
-                    f"{name} exited shortly after it started{_log_since(path, max(0, _file_size(path) - 4000))}"
+                    f"{name} exited shortly after it started{_log_since(path, max(0, _file_size_bytes(path) - 4000))}"
                 )
         await self._status()
 
@@ -262,14 +271,14 @@ class VersionSwitch:
         return {"hostd": background.daemon_pid(self._config), "the store": discovery_process.find_pid(self._config)}
 
     async def _roll_back(self) -> None:
-        self._report(f"rolling back to version {self._boot}")
+        self._report(f"rolling back to version {self._boot_version}")
         self_update.store_trial_file(self._config).unlink(missing_ok=True)
-        if self_update.boot_version() != self._boot:
-            await self._activate(self._boot)
-        if self._config.has_discovery and self._store_version() != self._boot:
+        if self_update.boot_version() != self._boot_version:
+            await self._activate(self._boot_version)
+        if self._config.has_discovery and self._store_version() != self._boot_version:
             # Restart the store first, so that hostd can register again. If this fails, the old hostd starts the store.
-            await _succeeds(lambda: self._restart_store(self._boot, STORE_START_TIMEOUT_S / 2))
-        await self._restart_hostd(self._boot)
+            await _succeeds(lambda: self._restart_store(self._boot_version, STORE_START_TIMEOUT_S / 2))
+        await self._restart_hostd(self._boot_version)
         self._set_systemd_version(None)
         await self._reload_systemd()
 
@@ -292,13 +301,16 @@ class VersionSwitch:
     async def _restart_hostd(self, version_id: str) -> None:
         old_lease = 0
         with contextlib.suppress(ServiceError):
-            old_lease = await updates.host_lease(self._store, self._config.host_id) if self._had_store else 0
-        offset = _file_size(self._config.daemon_log)
+            old_lease = await updates.host_lease(self._store, self._config.host_id) if self._was_store_healthy else 0
+        offset = _file_size_bytes(self._config.daemon_log)
 
         async def check() -> None:
             if (running_version := (await self._status()).version_id) != version_id:
                 raise Unavailable(f"it runs version {running_version}")
-            if self._had_store and await updates.host_lease(self._store, self._config.host_id) in (0, old_lease):
+            if self._was_store_healthy and await updates.host_lease(self._store, self._config.host_id) in (
+                0,
+                old_lease,
+            ):
                 raise Unavailable("it has not registered in the store")
 
         try:
@@ -357,7 +369,7 @@ class VersionSwitch:
             await hostd.request("GET", "/update")
 
     async def _check_job(self) -> None:
-        hostd = self_update.directory(await self._running_version() or self._boot) / "bin/hostd"
+        hostd = self_update.directory(await self._running_version() or self._boot_version) / "bin/hostd"
         name = f"update-check-{secrets.token_hex(4)}"
         try:
             await _run_command(
@@ -377,7 +389,7 @@ class VersionSwitch:
         path = discovery_process.log_path(self._config)
         if pid := discovery_process.find_pid(self._config):
             await asyncio.to_thread(background.terminate, pid, _STOP_GRACE_S)
-        offset, deadline_s = _file_size(path), clock.monotonic_s() + timeout_s
+        offset, deadline_s = _file_size_bytes(path), clock.monotonic_s() + timeout_s
         first_pid, reason = 0, "hostd has not started it"
         while clock.monotonic_s() < deadline_s:
             pid = discovery_process.find_pid(self._config)
@@ -395,7 +407,7 @@ class VersionSwitch:
     async def _check_store(self) -> None:
         async with HttpClient(f"unix://{self._config.discovery_socket}", timeout_s=updates.PROBE_TIMEOUT_S) as store:
             await store.request("GET", "/status")
-        if self._had_store:  # otherwise the quorum may need other nodes to be repaired first
+        if self._was_store_healthy:  # otherwise the quorum may need other nodes to be repaired first
             await self._store.lease_revoke(await self._store.lease_grant(_LOCK_TTL_S))
             await updates.check_store(self._config)
 

@@ -29,7 +29,7 @@ STORE_TIMEOUT_S = 30.0
 _UNREACHABLE_TIMEOUT_S = 75.0
 """How long a node may be unreachable during its update: enough for a start that times out, and the rollback."""
 _LEASE_GRACE_S = 10.0
-"""How long the lease of an unreachable node is renewed. The node may have lost power, and then its jobs must move."""
+"""How long the lease of an unreachable node is renewed. The node may have lost power, so its jobs must then move."""
 _POLL_INTERVAL_S = 0.3
 
 

@@ -18,9 +18,9 @@ from hostd.host.images import ImageService
 from hostd.jobs.jobs import JobManager
 from hostd.types import Condition, Job, JobSpec
 
-INTERVAL_S = 3.0
+CANARY_INTERVAL_S = 3.0
 FAILURES_MIN = 2
-_TIMEOUT_S = 30.0
+_CANARY_TIMEOUT_S = 30.0
 _LABELS = {"hostd": "canary"}
 
 
@@ -41,16 +41,16 @@ class Canary:
         self._images = images
         self._conditions = conditions
         self._failures = 0
-        self._is_suspect = asyncio.Event()
+        self._is_node_suspect = asyncio.Event()
 
     async def run(self) -> None:
         """Watch until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._count_failures())
             while True:
-                await self._is_suspect.wait()
-                await asyncio.sleep(INTERVAL_S)
-                if self._is_suspect.is_set():
+                await self._is_node_suspect.wait()
+                await asyncio.sleep(CANARY_INTERVAL_S)
+                if self._is_node_suspect.is_set():
                     await self._check()
 
     async def _count_failures(self) -> None:
@@ -58,16 +58,16 @@ class Canary:
             with contextlib.suppress(Unavailable):  # events were dropped; watch again
                 async for event in self._jobs.records.watch({}):
                     if event.kind == "started":
-                        self._recovered()
+                        self._reset_failures()
                     elif event.kind == "ended" and event.job and _may_be_node_fault(event.job):
                         self._failures += 1
                         if self._failures >= FAILURES_MIN:
-                            self._is_suspect.set()
+                            self._is_node_suspect.set()
 
-    def _recovered(self) -> None:
+    def _reset_failures(self) -> None:
         self._failures = 0
-        if not self._conditions.has("starts"):  # once it is set, only the canary clears it
-            self._is_suspect.clear()
+        if not self._conditions.has("starts"):  # only the canary clears the condition
+            self._is_node_suspect.clear()
 
     async def _check(self) -> None:
         try:
@@ -83,7 +83,7 @@ class Canary:
             self._conditions.set("starts", Condition("starts", message, hint, blocks_placement=True))
         else:
             self._conditions.set("starts", None)
-            self._recovered()
+            self._reset_failures()
 
     async def _start_canary(self) -> str:
         """Run the canary and return why it failed to start, or an empty string."""
@@ -91,10 +91,10 @@ class Canary:
         job_id = f"canary-{secrets.token_hex(4)}"
         await self._jobs.start(JobSpec(id=job_id, layers=layers, args=("/bin/true",), has_log=False, labels=_LABELS))
         try:
-            async with asyncio.timeout(_TIMEOUT_S):
+            async with asyncio.timeout(_CANARY_TIMEOUT_S):
                 job = await self._jobs.wait(job_id)
         except TimeoutError:
-            await self._jobs.stop(job_id, is_waiting=True)
+            await self._jobs.stop(job_id, wait=True)
             await self._jobs.remove(job_id)
             raise
         await self._jobs.remove(job_id)

@@ -33,7 +33,7 @@ from rootfs.types import PLATFORM_IMAGES, StoredImage
 
 log = logging.getLogger(__name__)
 
-INTERVAL_S = 60.0
+GC_INTERVAL_S = 60.0
 BLOB_KEEP_S = 3600.0
 """How long to keep a blob after it was uploaded or requested. The image that references it may arrive later."""
 _PUSH_VOLUMES = ("blobstore", "gitreceive")
@@ -122,7 +122,7 @@ class DiskCollector:
         keep_count, keep_s = (
             (0, PRESSURE_KEEP_S) if has_disk_pressure else (self._config.ended_keep_count, self._config.ended_keep_s)
         )
-        expired_ids = expired_job_ids(self._jobs.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
+        expired_ids = expired_job_ids(self._jobs.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
         removed = [
             RemovedObject(kind="logs", name=job_id, size_bytes=tree_bytes(self._jobs.logs.directory(job_id)))
             for job_id in expired_ids
@@ -134,7 +134,7 @@ class DiskCollector:
     def _needed_layers(self) -> set[str]:
         """Return the layer digests of all jobs that are active or due for a restart."""
         records = [record for record in self._jobs.records if record.job.status not in ENDED or needs_restart(record)]
-        return {layer.digest for record in records for layer in record.job.spec.layers} | self._files.in_use()
+        return {layer.digest for record in records for layer in record.job.spec.layers} | self._files.layers_in_use()
 
     async def _gc_layers(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
         layers, images = self._files.layers, await asyncio.to_thread(self._files.images.images)
@@ -210,7 +210,7 @@ class DiskCollector:
     async def run(self) -> None:
         """Collect garbage periodically until cancelled."""
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(GC_INTERVAL_S)
             try:
                 await self.run_once()
             except OSError as error:  # A full disk can make even a removal fail.

@@ -65,13 +65,13 @@ class HostService:
         if not self.shutdown_requested.done():
             self.shutdown_requested.set_result(stop_jobs)
 
-    async def stats(self, *, has_pressure: bool) -> Stats:
+    async def stats(self, *, include_pressure: bool) -> Stats:
         """Measure the resource usage of the machine and of each active job."""
-        return await usage.measure(self._context, self._jobs.limit_events, has_pressure=has_pressure)
+        return await usage.collect_stats(self._context, self._jobs.limit_events, include_pressure=include_pressure)
 
     async def metrics(self) -> bytes:
         """Return resource usage and job counters in the Prometheus text format."""
-        stats = await self.stats(has_pressure=True)
+        stats = await self.stats(include_pressure=True)
         # Hundreds of jobs have thousands of samples, and formatting them would block the event loop.
         return await asyncio.to_thread(metrics.render, stats, self.counters)
 

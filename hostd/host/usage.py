@@ -24,12 +24,16 @@ _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-async def measure(context: HostContext, limit_events: Callable[[str], LimitEvents], *, has_pressure: bool) -> Stats:
-    """Measure the machine and its active jobs. `has_pressure` adds per-job PSI, which costs about 50 % more."""
+async def collect_stats(
+    context: HostContext, limit_events: Callable[[str], LimitEvents], *, include_pressure: bool
+) -> Stats:
+    """Measure the machine and its active jobs. `include_pressure` adds per-job PSI, which costs about 50 % more."""
     links = link_bytes(read_all("/proc/self/net/dev"))
     jobs = []
     for count, record in enumerate(context.records.active(), 1):
-        jobs.append(_job_stats(context, record, limit_events(record.job.spec.id), links, has_pressure=has_pressure))
+        jobs.append(
+            _job_stats(context, record, limit_events(record.job.spec.id), links, include_pressure=include_pressure)
+        )
         if count % _JOBS_PER_BATCH == 0:
             await asyncio.sleep(0)
     return Stats(timestamp=clock.now_s(), node=_node_stats(context), jobs=tuple(jobs))
@@ -41,7 +45,7 @@ def _job_stats(
     limit_events: LimitEvents,
     links: dict[str, tuple[int, int]],
     *,
-    has_pressure: bool,
+    include_pressure: bool,
 ) -> JobStats:
     spec = record.job.spec
     name = record.network.netns_name if record.network is not None else None
@@ -63,7 +67,7 @@ def _job_stats(
         log_dropped_bytes=0 if log is None else log.bytes_dropped,
         temp_disk_bytes=0 if disk is None else disk.used_bytes,
         temp_disk_limit_bytes=0 if disk is None else spec.resources.temp_disk_bytes,
-        pressure=context.cgroups.pressure(spec.id) if has_pressure else {},
+        pressure=context.cgroups.pressure(spec.id) if include_pressure else {},
     )
 
 

@@ -91,7 +91,7 @@ class VolumeService:
             # The app is stopped during the transfer. Without this timeout, a receiver that loses power would keep it
             # stopped for 15 minutes.
             limit_retransmission(request.transport.get_extra_info("socket"), MOVE_STALL_TIMEOUT_S)
-            with self.store.unused(name) as path:
+            with self.store.lock_unused(name) as path:
                 return await tarstream.send(request, path.parent, name, *_TAR_OPTIONS, f"--transform=s,^[^/]*,{DATA},S")
         snapshot_name = f"{EXPORT_PREFIX}{secrets.token_hex(4)}"
         try:
@@ -115,7 +115,7 @@ class VolumeService:
 
     async def digest(self, name: str) -> str:
         """Return the digest of an unused volume. Raises `NotFound` or `VolumeInUse`."""
-        with self.store.unused(name) as path:
+        with self.store.lock_unused(name) as path:
             return await _run_to_completion(digest, path)
 
     async def pull(self, name: str, source: HostClient, source_name: str) -> None:
@@ -130,7 +130,7 @@ class VolumeService:
         staging = self.store.stage()
         try:
             expected = await source.volume_digest(source_name)
-            async with source.export_volume(source_name, is_unused=True) as content:
+            async with source.export_volume(source_name, require_unused=True) as content:
                 await _extract(name, content, staging)
             if await _run_to_completion(digest, staging / DATA) != expected:
                 raise Internal(f"the copy of volume {source_name} differs from the original", hint="try again")

@@ -39,8 +39,8 @@ async def _send(websocket: WebSocket, stream: int, data: bytes) -> None:
         await websocket.send_bytes(frames.encode(frames.Data(stream, data[start : start + _PAYLOAD_BYTES_MAX])))
 
 
-async def _replay(jobs: JobManager, job_id: str, until: int, websocket: WebSocket) -> None:
-    for stream, data in raw_chunks(jobs.logs.directory(job_id), until):
+async def _replay(jobs: JobManager, job_id: str, end_position: int, websocket: WebSocket) -> None:
+    for stream, data in raw_chunks(jobs.logs.directory(job_id), end_position):
         if stream and data:
             await _send(websocket, stream, data)
 
@@ -144,7 +144,7 @@ async def attach_client(jobs: JobManager, request: server.RequestContext) -> Res
 async def exec_client(execs: ExecManager, request: server.RequestContext) -> Response:
     """Handle `GET /jobs/{id}/exec`: run the `ExecSpec` in the first message while the client stays connected."""
     job_id = request.path["id"]
-    execs.check(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
+    execs.require_running(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
     async with server.open_websocket(request) as websocket:
         spec = await _receive_exec_spec(websocket)
         run = await execs.start(job_id, spec)

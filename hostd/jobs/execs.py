@@ -137,7 +137,7 @@ class ExecManager:
         if (run := self._running.get(exited.id)) and not run.exited.done():
             run.exited.set_result(exited)
 
-    def check(self, job_id: str) -> Job:
+    def require_running(self, job_id: str) -> Job:
         """Return the job if commands can be executed in it. Raises `JobNotFound` or `JobNotRunning`."""
         job = self._context.records.get(job_id).job
         if job.status not in ("running", "stopping"):
@@ -153,7 +153,7 @@ class ExecManager:
             Invalid: The spec is invalid.
             LaunchFailed: The command could not be executed. `detail` has the reason.
         """
-        job = self.check(job_id)
+        job = self.require_running(job_id)
         if spec.user:
             user = await self._context.files.resolve_user(job.spec.layers, spec.user)
             env = {"HOME": user.home or ("/" if user.uid else "/root")} | spec.env
@@ -186,7 +186,7 @@ class ExecManager:
 
     def _start_error(self, job_id: str, error: ServiceError) -> ServiceError:
         try:
-            self.check(job_id)  # The job may have ended in the meantime.
+            self.require_running(job_id)  # The job may have ended in the meantime.
         except ServiceError as job_error:
             return job_error
         return error

@@ -198,7 +198,7 @@ class HealthChecker:
 
     async def _wait_until_up(self, *, has_been_up: bool = True) -> None:
         started_s = clock.monotonic_s()
-        report_s, has_reported_timeout, status_500_since_s = _FIRST_REPORT_S, False, 0.0
+        next_report_s, has_reported_timeout, status_500_since_s = _FIRST_REPORT_S, False, 0.0
         while problem := await self._probe(self.check):
             now_s = clock.monotonic_s()
             waited_s = now_s - started_s
@@ -215,8 +215,8 @@ class HealthChecker:
                 self.on_change(False, f"not up after {self.check.start_timeout_s:g} s: {problem}")
                 if self.check.kills_on_start_timeout and not has_been_up:
                     self.on_timeout("start-timeout")
-            elif waited_s > report_s and not has_reported_timeout:
-                report_s = 3 * waited_s
+            elif waited_s > next_report_s and not has_reported_timeout:
+                next_report_s = 3 * waited_s
                 self.on_change(False, f"not up yet after {waited_s:.0f} s: {problem}")
             if 0 < self.check.down_timeout_s < waited_s:
                 self.on_timeout("down-timeout")

@@ -43,8 +43,8 @@ SHUTDOWN_DRAIN_S = 1.0
 _CONCURRENT_STOPS_MAX = 8
 _RESUME_WAIT_S = 2.0
 """How long a resumed job waits for the launch of the previous one."""
-_ID_ROOT_MAX = 54
-_LOST_OUTPUT = "the job ended during recovery; its output from while hostd and the spawner were down is lost"
+_ID_ROOT_LENGTH_MAX = 54
+_LOST_OUTPUT_MESSAGE = "the job ended during recovery; its output from while hostd and the spawner were down is lost"
 """The job's pipes were destroyed with it, before they could be reopened."""
 
 
@@ -74,14 +74,14 @@ def resume_order(record: JobRecord) -> int:
 
 def successor_id(record: JobRecord, token: str) -> str:
     """Return the ID for a job's successor: the first ID of the restart chain, followed by `token`."""
-    return f"{(record.root or record.job.spec.id)[:_ID_ROOT_MAX]}-{token}"
+    return f"{(record.root or record.job.spec.id)[:_ID_ROOT_LENGTH_MAX]}-{token}"
 
 
-def expired_job_ids(records: Iterable[JobRecord], *, now: float, keep_count: int, keep_s: float) -> list[str]:
+def expired_job_ids(records: Iterable[JobRecord], *, now_s: float, keep_count: int, keep_s: float) -> list[str]:
     """Return the IDs of ended jobs that are neither among the newest `keep_count` nor younger than `keep_s`."""
     ended_records = [record for record in records if record.job.status in ENDED and not needs_restart(record)]
     ended_records.sort(key=lambda record: record.job.ended_at, reverse=True)
-    return [record.job.spec.id for record in ended_records[keep_count:] if now - record.job.ended_at > keep_s]
+    return [record.job.spec.id for record in ended_records[keep_count:] if now_s - record.job.ended_at > keep_s]
 
 
 class JobManager:
@@ -109,7 +109,7 @@ class JobManager:
         for record in self.records.active():
             job_id = record.job.spec.id
             allocation = self._allocation_of(record)
-            # No spawner enforced its fence in the meantime, so it must not keep running.
+            # A singleton must not keep running, because no spawner enforced its fence in the meantime.
             if record.job.spec.is_singleton:
                 continue
             if job_id in child_ids or allocation is None or (handle := self._context.launcher.find(job_id)) is None:
@@ -117,7 +117,7 @@ class JobManager:
             names = ("stdout", "stderr", "stdin") if record.job.spec.has_stdin else ("stdout", "stderr")
             fds = await self._context.launcher.adopt(job_id, handle, *allocation, names)
             if fds.stdout_fd < 0 and record.job.spec.has_log and not record.job.spec.has_tty:
-                self.logs.write_message(job_id, _LOST_OUTPUT)
+                self.logs.write_message(job_id, _LOST_OUTPUT_MESSAGE)
             fds.close()
 
     def allocations(self, child_ids: Collection[str]) -> dict[str, tuple[NetworkState, int]]:
@@ -138,7 +138,7 @@ class JobManager:
 
     async def open(self, listing: Listing, leftovers: Iterable[str], *, is_new_boot: bool = False) -> None:
         """Adopt running jobs, record the end of dead ones, clean up `leftovers` and schedule restarts."""
-        children = {child.id: child for child in listing.children if admission.is_job(child.id)}
+        children = {child.id: child for child in listing.children if admission.is_job_id(child.id)}
         to_resume: list[JobRecord] = []
         for record in self.records.active():
             if await self._recover_job(record, children.pop(record.job.spec.id, None), is_new_boot=is_new_boot):
@@ -180,7 +180,7 @@ class JobManager:
             run = self._create_run(record.full_spec())
             run.adopt(fds, *allocation, is_waiting=child.state == "waiting")
             if job.status == "stopping":
-                run.request_stop(is_final=record.is_stop_requested)
+                run.request_stop(prevent_restart=record.is_stop_requested)
             self._group.create_task(self._supervise(run))
             return False
         if child is not None:
@@ -297,9 +297,9 @@ class JobManager:
         if self._is_closing:
             raise Unavailable(self._closing_reason)
 
-    def list(self, labels: Mapping[str, str], *, is_active: bool = False) -> list[Job]:
+    def list(self, labels: Mapping[str, str], *, active_only: bool = False) -> list[Job]:
         """Return the jobs that have all the labels, oldest first."""
-        records = self.records.active() if is_active else self.records
+        records = self.records.active() if active_only else self.records
         return [record.job for record in records if has_labels(record.job, labels)]
 
     async def start(self, spec: JobSpec) -> Job:
@@ -328,10 +328,10 @@ class JobManager:
         self.records.get(job_id)
         return self._runs.get(job_id)
 
-    async def stop(self, job_id: str, *, is_waiting: bool = False) -> Job:
+    async def stop(self, job_id: str, *, wait: bool = False) -> Job:
         """Stop a job and prevent its restart. The job may already have ended.
 
-        Returns once the job is stopping, or with `is_waiting` once it has ended. Raises `JobNotFound`.
+        Returns once the job is stopping, or with `wait` once it has ended. Raises `JobNotFound`.
         """
         run = self.run_of(job_id)
         if run is None:
@@ -339,7 +339,7 @@ class JobManager:
                 await self.records.change(job_id, None, record={"is_stop_requested": True})
             return self.records.get(job_id).job
         run.request_stop()
-        await (run.ended if is_waiting else run.stopping_or_ended).wait()
+        await (run.ended if wait else run.stopping_or_ended).wait()
         return self.records.get(job_id).job
 
     async def wait(self, job_id: str) -> Job:
@@ -395,7 +395,7 @@ class JobManager:
 
     async def remove_expired(self, *, keep_count: int, keep_s: float) -> None:
         """Remove the jobs selected by `expired_job_ids`, and their logs."""
-        expired_ids = expired_job_ids(self.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
+        expired_ids = expired_job_ids(self.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
         for job_id in expired_ids:
             self.logs.remove(job_id)
         await self.records.remove(expired_ids)
@@ -411,7 +411,7 @@ class JobManager:
 
         async def stop(run: JobRun) -> None:
             try:
-                run.request_stop(is_final=False, drain_s=SHUTDOWN_DRAIN_S)
+                run.request_stop(prevent_restart=False, drain_s=SHUTDOWN_DRAIN_S)
                 await run.ended.wait()
             finally:
                 slots.release()

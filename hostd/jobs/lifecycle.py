@@ -54,11 +54,11 @@ class JobRun:
         self._fds: Spawned | None = None
         self._network: NetworkState | None = None
         self._uid_base = 0
-        self._is_waiting = False
+        self._starts_paused = False
         self._is_adopted = False
         self._has_client = asyncio.Event()
-        self._stop = asyncio.Event()
-        self._is_final = False
+        self._stop_requested = asyncio.Event()
+        self._is_restart_prevented = False
         self._started_at = 0.0
         self._drain_s = spec.drain_timeout_s
         self._is_released = False
@@ -85,7 +85,7 @@ class JobRun:
         """Take over a process that the spawner kept while hostd was down."""
         self._network, self._uid_base = network, uid_base
         self.limit_events = self._context.cgroups.limit_events(self.spec.id)
-        self._fds, self._is_waiting, self._is_adopted = fds, is_waiting, True
+        self._fds, self._starts_paused, self._is_adopted = fds, is_waiting, True
         if self._job.is_up:
             for index, port in self._service_ports():
                 self._context.registry.register_nowait(self.instance(index, port))
@@ -103,7 +103,7 @@ class JobRun:
         """
         if self._fds is None:
             return AdoptionInfo()
-        if self._is_waiting and not self._is_released:
+        if self._starts_paused and not self._is_released:
             self._needs_relaunch.set()
             return None
         streams = self._fds.by_name()
@@ -116,15 +116,15 @@ class JobRun:
         """Start a job that is waiting for its first client."""
         self._has_client.set()
 
-    def request_stop(self, *, is_final: bool = True, drain_s: float | None = None) -> None:
+    def request_stop(self, *, prevent_restart: bool = True, drain_s: float | None = None) -> None:
         """Request that the job be deregistered, drained and stopped.
 
-        `is_final` prevents a restart. `drain_s` can only shorten the job's drain timeout.
+        `prevent_restart` overrides the restart policy. `drain_s` can only shorten the job's drain timeout.
         """
-        self._is_final = self._is_final or is_final
+        self._is_restart_prevented = self._is_restart_prevented or prevent_restart
         if drain_s is not None:
             self._drain_s = min(self._drain_s, drain_s)
-        self._stop.set()
+        self._stop_requested.set()
 
     def close_pipes(self) -> None:
         """Close hostd's ends of the job's pipes. The job keeps running."""
@@ -169,10 +169,10 @@ class JobRun:
             if isinstance(outcome, ServiceError):
                 await self._fail(outcome)
                 return False
-            self._fds, self._is_waiting = outcome.fds, outcome.is_waiting
+            self._fds, self._starts_paused = outcome.fds, outcome.is_waiting
             self._network, self._uid_base = outcome.network, outcome.uid_base
-        # It may wait a long time, so save its state now. Other jobs are saved as running a moment later.
-        if self._is_waiting:
+        # A paused job may wait a long time, so save its state now. Other jobs are saved as running a moment later.
+        if self._starts_paused:
             await self._context.records.change(self.spec.id, None, record=self._record_fields(), **self._job_fields())
         return True
 
@@ -181,13 +181,13 @@ class JobRun:
 
         A slow launch, such as a stalled layer download, is cancelled `_LAUNCH_GRACE_S` after a stop request.
         """
-        if self._stop.is_set():
+        if self._stop_requested.is_set():
             return None
         self._context.records.change_in_memory(self.spec.id, status="starting")
         self._started_at = clock.now_s()
         async with asyncio.TaskGroup() as group:
             launch_task = group.create_task(self._try_launch())
-            stop_task = group.create_task(self._stop.wait())
+            stop_task = group.create_task(self._stop_requested.wait())
             await asyncio.wait({launch_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
             stop_task.cancel()
             if not launch_task.done():
@@ -242,9 +242,14 @@ class JobRun:
         await self._context.spawner.close_stdin(self.spec.id)
 
     async def _wait_for_release(self) -> None:
-        if not self._is_waiting:
+        if not self._starts_paused:
             return
-        waits = [self._has_client.wait(), self._stop.wait(), self._needs_relaunch.wait(), self._wait_for_exit()]
+        waits = [
+            self._has_client.wait(),
+            self._stop_requested.wait(),
+            self._needs_relaunch.wait(),
+            self._wait_for_exit(),
+        ]
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(wait) for wait in waits]
             await asyncio.wait(tasks, timeout=self.spec.attach_timeout_s, return_when=asyncio.FIRST_COMPLETED)
@@ -256,8 +261,8 @@ class JobRun:
 
     async def _start(self) -> None:
         """Start the command if the process is waiting, and record the job as running."""
-        if self._is_waiting:
-            if self._stop.is_set() or self._exited.done() or not await self._start_command():
+        if self._starts_paused:
+            if self._stop_requested.is_set() or self._exited.done() or not await self._start_command():
                 return
         elif self._is_adopted and self._job.status not in ("pending", "starting"):
             return  # The previous hostd recorded the start.
@@ -387,10 +392,10 @@ class JobRun:
     # Stopping and cleanup
 
     async def _stop_on_request(self, checkers: list[asyncio.Task[None]]) -> None:
-        await self._stop.wait()
+        await self._stop_requested.wait()
         job = self._job
         was_running = job.status in ("running", "stopping")
-        record = {"is_stop_requested": self._is_final}
+        record = {"is_stop_requested": self._is_restart_prevented}
         await self._context.records.change(self.spec.id, "stopping", record=record, status="stopping", is_up=False)
         self.stopping_or_ended.set()
         for checker in checkers:
@@ -447,7 +452,7 @@ class JobRun:
         self._log_end(exited, reason)
         if self._error is not None:
             status = "failed"
-        elif exited.status == 0 or self._stop.is_set():
+        elif exited.status == 0 or self._stop_requested.is_set():
             status = "done"
         else:
             status = "crashed"
@@ -457,7 +462,7 @@ class JobRun:
         """Return the job's end reason. A SIGKILL is `oom` only if the kernel also counted an OOM kill."""
         if self._error is not None:
             return "start-failed"
-        if self._stop.is_set():
+        if self._stop_requested.is_set():
             return "stopped"
         if self._kill_reason:
             return self._kill_reason
@@ -512,11 +517,11 @@ class JobRun:
         await self._context.records.change(
             self.spec.id,
             "ended",
-            record={"is_stop_requested": self._is_final},
+            record={"is_stop_requested": self._is_restart_prevented},
             status=status,
             is_up=False,
             exit_status=None if exited is None or status == "failed" else exited.status,
-            is_stop_requested=self._stop.is_set(),
+            is_stop_requested=self._stop_requested.is_set(),
             end_reason=reason,
             ended_at=clock.now_s() if exited is None else exited.ended_at,
             error=self._error,

@@ -19,7 +19,7 @@ from hostd.jobs.store import JobRecord, JobStore
 from hostd.types import ENDED, EventKind, Job, JobEvent, redact_secrets
 
 _SUBSCRIBER_EVENTS_MAX = 10_000
-_SEQUENCE = "event_sequence"
+_SEQUENCE_KEY = "event_sequence"
 
 
 def has_labels(job: Job, labels: Mapping[str, str]) -> bool:
@@ -34,14 +34,14 @@ class JobRecords:
         self._store = store
         self._records: dict[str, JobRecord] = {}
         self._sequence = 0
-        self._number = 0
+        self._last_job_number = 0
         self._subscribers: set[asyncio.Queue[JobEvent | None]] = set()
 
     async def load(self) -> None:
         """Load all records from the store."""
         self._records = {record.job.spec.id: record for record in await self._store.records()}
-        self._number = max((record.number for record in self._records.values()), default=0)
-        self._sequence = int(await self._store.get_metadata(_SEQUENCE, "0"))
+        self._last_job_number = max((record.number for record in self._records.values()), default=0)
+        self._sequence = int(await self._store.get_metadata(_SEQUENCE_KEY, "0"))
 
     def __contains__(self, job_id: str) -> bool:
         return job_id in self._records
@@ -66,8 +66,8 @@ class JobRecords:
         Raises `HostFull` or `Unavailable` if the record cannot be saved. A successor's write is deferred instead, so
         that a full disk does not prevent restarts.
         """
-        self._number += 1
-        root, order = job.spec.id, self._number
+        self._last_job_number += 1
+        root, order = job.spec.id, self._last_job_number
         if predecessor is not None:
             root = predecessor.root or predecessor.job.spec.id
             order = predecessor.order or predecessor.number
@@ -75,7 +75,9 @@ class JobRecords:
         if secrets:
             redacted_spec = msgspec.structs.replace(job.spec, secrets=redact_secrets(secrets))
             job = msgspec.structs.replace(job, spec=redacted_spec)
-        record = JobRecord(job=job, number=self._number, restarts=restarts, root=root, order=order, secrets=secrets)
+        record = JobRecord(
+            job=job, number=self._last_job_number, restarts=restarts, root=root, order=order, secrets=secrets
+        )
         changed_records = [record]
         self._records[job.spec.id] = record
         if predecessor is not None:
@@ -146,7 +148,7 @@ class JobRecords:
         return pending_save
 
     def _metadata(self) -> dict[str, str]:
-        return {_SEQUENCE: str(self._sequence)}
+        return {_SEQUENCE_KEY: str(self._sequence)}
 
     def _event(self, kind: EventKind, job: Job) -> JobEvent:
         self._sequence += 1

@@ -161,7 +161,7 @@ class JobStore:
         )
         return Unavailable(f"{self.path}: {error}", hint=hint, retry=False)
 
-    def _open_database(self) -> sqlite3.Connection:
+    def _connection(self) -> sqlite3.Connection:
         assert self._database is not None, "the store is not open"
         return self._database
 
@@ -228,7 +228,7 @@ class JobStore:
             return
         upserts = [(job_id, *row) for job_id, row in all_rows.jobs.items() if row is not None]
         deletions = [(job_id,) for job_id, row in all_rows.jobs.items() if row is None]
-        database = self._open_database()
+        database = self._connection()
         database.execute("BEGIN")
         try:
             database.executemany("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?)", upserts)
@@ -255,7 +255,7 @@ class JobStore:
     async def records(self) -> list[JobRecord]:
         """Return all records in creation order. Records that cannot be decoded are logged and skipped."""
         rows = await self._call(
-            lambda: self._open_database().execute("SELECT id, record FROM jobs ORDER BY number").fetchall()
+            lambda: self._connection().execute("SELECT id, record FROM jobs ORDER BY number").fetchall()
         )
         records = []
         for job_id, blob in rows:
@@ -268,7 +268,7 @@ class JobStore:
     async def get_metadata(self, name: str, default: str = "") -> str:
         """Return a metadata value, or `default` if it is not set."""
         row = await self._call(
-            lambda: self._open_database().execute("SELECT value FROM metadata WHERE name = ?", (name,)).fetchone()
+            lambda: self._connection().execute("SELECT value FROM metadata WHERE name = ?", (name,)).fetchone()
         )
         return default if row is None else str(row[0])
 

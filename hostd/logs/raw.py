@@ -71,9 +71,8 @@ class FrameReader:
 
     def _file_part(self, file_range: FileRange) -> FilePart:
         def trailer(sent_bytes: int) -> bytes:
-            if (
-                sent_bytes < file_range.size_bytes
-            ):  # The file was truncated. Rewind, so that the cursor reports the gap.
+            if sent_bytes < file_range.size_bytes:
+                # The file was truncated. Rewind, so that the cursor reports the gap.
                 self._cursor.position = file_range.fragment.start + sent_bytes
             return bytes(file_range.size_bytes - sent_bytes) + _TRAILER.pack(sent_bytes)
 

@@ -51,8 +51,8 @@ class Cursor:
         self._directory = directory
         self.position = position
         self._segment: Segment | None = None
-        self._number = 0  # an index record at or before `position`
-        self._last_opened = -1  # the first position of the most recently opened segment
+        self._record_number = 0  # an index record at or before `position`
+        self._last_segment_start = -1  # the first position of the most recently opened segment
         self._resume_segment = -1  # the first position of the segment to reopen
 
     def close(self) -> None:
@@ -70,10 +70,12 @@ class Cursor:
         segment, start = self._segment, self.position
         if segment is None or segment.end - start < min_bytes:
             return None
-        number, (begin, end, record) = next(segment.chunks(start, min(segment.end, start + max_bytes), self._number))
+        number, (begin, end, record) = next(
+            segment.chunks(start, min(segment.end, start + max_bytes), self._record_number)
+        )
         if begin != start or end - begin < min_bytes:
             return None
-        self.position, self._number = end, number
+        self.position, self._record_number = end, number
         fragment = LogFragment(record.stream, record.kind, record.timestamp_us / 1e6, begin, end, b"")
         return FileRange(fragment, segment.data_file(), begin - segment.first, end - begin)
 
@@ -84,13 +86,13 @@ class Cursor:
         """
         fragments: list[LogFragment] = []
         while not fragments and self.position < until:
-            if self._segment is None and not self._open_next(fragments):
+            if self._segment is None and not self._open_next_segment(fragments):
                 break
             assert self._segment is not None
             stop = min(self._segment.end, self.position + max_bytes, until)
             if stop > self.position:
                 fragments += self._read_fragments(self._segment, stop)
-            elif self._has_next(self._segment):
+            elif self._should_open_next_segment(self._segment):
                 self.close()
             else:
                 self._resume_segment = self._segment.first
@@ -100,7 +102,7 @@ class Cursor:
 
     def _read_fragments(self, segment: Segment, stop: int) -> Iterator[LogFragment]:
         start = self.position
-        chunks = list(segment.chunks(start, stop, self._number))
+        chunks = list(segment.chunks(start, stop, self._record_number))
         data = segment.read(start, stop)
         if len(data) < stop - start:  # The segment was dropped during the read.
             return
@@ -108,20 +110,20 @@ class Cursor:
         for number, (begin, end, record) in chunks:
             text = data if end - begin == len(data) else data[begin - start : end - start]
             yield LogFragment(record.stream, record.kind, record.timestamp_us / 1e6, begin, end, text)
-            self._number = number
+            self._record_number = number
 
-    def _has_next(self, segment: Segment) -> bool:
+    def _should_open_next_segment(self, segment: Segment) -> bool:
         has_more = any(first > segment.first for first in segments(self._directory))
         return has_more and not segment.first <= self.position < segment.end
 
-    def _open_next(self, fragments: list[LogFragment]) -> bool:
+    def _open_next_segment(self, fragments: list[LogFragment]) -> bool:
         if self._resume_segment >= 0:
             resume_segment, self._resume_segment = self._resume_segment, -1
             with contextlib.suppress(FileNotFoundError):  # dropped while it was closed
                 self._segment = Segment.open(self._directory, resume_segment)
                 return True
         while True:
-            later_starts = [first for first in segments(self._directory) if first > self._last_opened]
+            later_starts = [first for first in segments(self._directory) if first > self._last_segment_start]
             if not later_starts:
                 return False
             segment_start = max((first for first in later_starts if first <= self.position), default=later_starts[0])
@@ -130,7 +132,7 @@ class Cursor:
             except FileNotFoundError:  # dropped between listing and opening
                 continue
             break
-        self._last_opened = segment_start
+        self._last_segment_start = segment_start
         if segment_start > self.position:
             now = clock.now_s()
             fragments.append(LogFragment(0, DROPPED, now, self.position, segment_start, b""))
@@ -139,7 +141,7 @@ class Cursor:
                 for stream in sorted(self._segment.midline_streams())
             ]
             self.position = segment_start
-        self._number = self._segment.find(self.position)
+        self._record_number = self._segment.find(self.position)
         return True
 
 

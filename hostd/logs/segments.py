@@ -125,7 +125,7 @@ class Segment:
             raise
 
     def close(self) -> None:
-        """Close both files."""
+        """Close the data and index files."""
         os.close(self._data_fd)
         os.close(self._index_fd)
 

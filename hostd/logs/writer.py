@@ -43,7 +43,7 @@ CHUNK_BYTES = 1024 * 1024
 _STREAMS = (0, 1, 2)
 _SAME_CHUNK_US = 1000
 """Output within this interval of the last record, on the same stream, shares that record."""
-_FLOOD_S = 10.0
+_FLOOD_THRESHOLD_S = 10.0
 """A segment that fills this quickly indicates a flood. It is reported once per `_FLOOD_REPORT_INTERVAL_S`."""
 _FLOOD_REPORT_INTERVAL_S = 60.0
 _OPEN_FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
@@ -59,7 +59,7 @@ class JobLog:
         self.is_ended = False
         self._changed: asyncio.Event | None = None
         self._data_fd = self._index_fd = -1
-        self._first = self._position = 0
+        self._segment_start = self._position = 0
         self._record_count = 0
         self._last_record = _NO_RECORD
         self._stream_ends: dict[int, int] = {}  # the end of each stream's last chunk in this segment
@@ -89,7 +89,7 @@ class JobLog:
             return 0, b""
         try:
             free_bytes = self._prepare_write(stream, OUTPUT, clock.now_s())
-            offset = self._position - self._first
+            offset = self._position - self._segment_start
             flags = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
             count = os.splice(fd, self._data_fd, min(free_bytes, CHUNK_BYTES), offset_dst=offset, flags=flags)
         except BlockingIOError:
@@ -123,9 +123,9 @@ class JobLog:
         rest = memoryview(data)
         while rest:
             chunk = rest[: self._prepare_write(stream, kind, now_s)]
-            count = os.pwrite(self._data_fd, chunk, self._position - self._first)
+            count = os.pwrite(self._data_fd, chunk, self._position - self._segment_start)
             if count < len(chunk):
-                os.ftruncate(self._data_fd, self._position - self._first)
+                os.ftruncate(self._data_fd, self._position - self._segment_start)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             self._advance(stream, count)
             rest = rest[count:]
@@ -192,7 +192,7 @@ class JobLog:
             self._open()
         if self._lost_bytes:
             self._report_lost()
-        if self._used_bytes + RECORD_BYTES >= self.segment_bytes and self._position > self._first:
+        if self._used_bytes + RECORD_BYTES >= self.segment_bytes and self._position > self._segment_start:
             self._rotate(now_s)
         last, timestamp_us = self._last_record, int(now_s * 1_000_000)
         extends_last_record = (
@@ -206,12 +206,12 @@ class JobLog:
 
     @property
     def _used_bytes(self) -> int:
-        return self._position - self._first + self._record_count * RECORD_BYTES
+        return self._position - self._segment_start + self._record_count * RECORD_BYTES
 
     def _write_record(self, stream: int, kind: int, now_s: float) -> None:
         record = IndexRecord(int(now_s * 1_000_000), self._position, stream, kind, boot_hash())
-        is_unused = self._last_record.position == self._position and self._last_record.kind == OUTPUT
-        number = self._record_count - 1 if is_unused else self._record_count
+        is_last_record_empty = self._last_record.position == self._position and self._last_record.kind == OUTPUT
+        number = self._record_count - 1 if is_last_record_empty else self._record_count
         if os.pwrite(self._index_fd, record.pack(), number * RECORD_BYTES) != RECORD_BYTES:
             self._last_record = _NO_RECORD  # it may be torn
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -226,7 +226,7 @@ class JobLog:
         end = self._stream_ends.get(stream)
         if end is None:
             return stream in self._midline_streams
-        return os.pread(self._data_fd, 1, end - 1 - self._first) != b"\n"
+        return os.pread(self._data_fd, 1, end - 1 - self._segment_start) != b"\n"
 
     # Full disk
 
@@ -264,19 +264,19 @@ class JobLog:
         for segment_start in expired_starts:
             drop(self.directory, segment_start)
         # Do not interrupt an unfinished message from hostd on stream 0.
-        is_due = now_s - self._flood_reported_at >= _FLOOD_REPORT_INTERVAL_S and 0 not in midline
-        if expired_starts and elapsed_s < _FLOOD_S and is_due:
+        is_flood_report_due = now_s - self._flood_reported_at >= _FLOOD_REPORT_INTERVAL_S and 0 not in midline
+        if expired_starts and elapsed_s < _FLOOD_THRESHOLD_S and is_flood_report_due:
             self._flood_reported_at = now_s
-            rate = self.segment_bytes / max(elapsed_s, 0.001) / 1e6
-            log.warning("%s is flooding its log: %.1f MB/s", self.directory.name, rate)
+            mb_per_s = self.segment_bytes / max(elapsed_s, 0.001) / 1e6
+            log.warning("%s is flooding its log: %.1f MB/s", self.directory.name, mb_per_s)
             self.write_message(
-                f"the job is flooding its log ({rate:.1f} MB/s): {self.bytes_dropped} bytes dropped by rotation"
+                f"the job is flooding its log ({mb_per_s:.1f} MB/s): {self.bytes_dropped} bytes dropped by rotation"
             )
 
     def _create(self, first: int, now_s: float) -> None:
         self._index_fd = os.open(path_of(self.directory, first, "index"), _OPEN_FLAGS, 0o600)
         self._data_fd = os.open(path_of(self.directory, first, "data"), _OPEN_FLAGS, 0o600)
-        self._first = self._position = first
+        self._segment_start = self._position = first
         self._record_count, self._last_record, self._stream_ends, self._midline_streams = 0, _NO_RECORD, {}, set()
         self._segment_created_at = now_s
 
@@ -301,22 +301,23 @@ class JobLog:
 
     def _recover(self) -> None:
         """Truncate the remains of a power loss: torn records, records without data, and data without a record."""
-        segment = Segment(self._first, self._data_fd, self._index_fd)
+        segment = Segment(self._segment_start, self._data_fd, self._index_fd)
         end, number = segment.end, segment.record_count
         last: IndexRecord | None = None
         while number and last is None:
             number -= 1
             last = next(
-                (record for record in segment.read_records(number) if self._first <= record.position <= end), None
+                (record for record in segment.read_records(number) if self._segment_start <= record.position <= end),
+                None,
             )
         self._record_count = 0 if last is None else number + 1
         os.ftruncate(self._index_fd, self._record_count * RECORD_BYTES)
-        valid_end = self._first if last is None else end
+        valid_end = self._segment_start if last is None else end
         was_interrupted_by_reboot = last is not None and last.kind != CLOSED and last.boot != boot_hash()
         if last is not None and was_interrupted_by_reboot:
-            valid_end = self._without_zeros(segment, last.position, end)
+            valid_end = self._end_without_zeros(segment, last.position, end)
         if valid_end < end:
-            os.ftruncate(self._data_fd, valid_end - self._first)
+            os.ftruncate(self._data_fd, valid_end - self._segment_start)
         self._position = valid_end
         self._midline_streams = segment.midline_streams()
         for chunk in segment.chunks_reversed(valid_end):
@@ -328,7 +329,7 @@ class JobLog:
             self.write_message("the machine was restarted before this log was closed: the last output may be missing")
 
     @staticmethod
-    def _without_zeros(segment: Segment, start: int, end: int) -> int:
+    def _end_without_zeros(segment: Segment, start: int, end: int) -> int:
         """Return `end` without the trailing zeros that a file system returns for unwritten blocks."""
         while end > start:
             begin = max(start, end - READ_BYTES)

@@ -48,7 +48,7 @@ from rootfs.files import write_durably
 
 CLIENT_DAYS, CLIENT_DAYS_MAX = 365, 3650
 _MEMBER_ID = re.compile(r"[A-Za-z0-9\[][A-Za-z0-9:._@\[\]-]{0,62}")
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9 ._@-]{0,62}")
+_CLIENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9 ._@-]{0,62}")
 
 
 def authority_file(directory: Path) -> Path:
@@ -162,7 +162,7 @@ class Authority:
             )
         if bool(prefixes) != (role == tls_identity.JOB) or not all(prefixes):
             raise Invalid("the role `job` requires non-empty key prefixes, and no other role accepts any")
-        if not _NAME.fullmatch(name):
+        if not _CLIENT_NAME.fullmatch(name):
             raise Invalid(f"invalid client name {name[:80]!r}", hint="use 1 to 63 letters, digits, spaces and ._@-")
         if not 0 < days <= CLIENT_DAYS_MAX:
             raise Invalid(f"invalid validity period of {days:g} days", hint=f"use up to {CLIENT_DAYS_MAX} days")
@@ -228,11 +228,11 @@ def ensure_node(directory: Path, host_id: str, names: Sequence[str]) -> bool:
     with _locked(directory):
         authority = Authority.open(directory)  # under the lock, because a rotation may be replacing it
         server, member = server_file(directory), member_file(directory)
-        is_server_old = not _is_current(server, authority, names=names)
+        is_server_old = not _is_certificate_current(server, authority, names=names)
         if is_server_old:
             write_durably(server, authority.issue_server(names), mode=0o600)
         node_names = [name for name in names if name.endswith(tls_identity.NODE_DOMAIN)]
-        if is_member_old := not _is_current(member, authority, names=node_names, common_name=host_id):
+        if is_member_old := not _is_certificate_current(member, authority, names=node_names, common_name=host_id):
             write_durably(member, authority.issue_member(host_id, names=node_names), mode=0o600)
         _ensure_services(directory, authority)
     return is_server_old or is_member_old
@@ -254,7 +254,9 @@ def _ensure_services(directory: Path, authority: Authority) -> None:
             write_durably(certificate_file, authority.issue_service(service), mode=0o600)
 
 
-def _is_current(path: Path, authority: Authority, *, names: Sequence[str] = (), common_name: str = "") -> bool:
+def _is_certificate_current(
+    path: Path, authority: Authority, *, names: Sequence[str] = (), common_name: str = ""
+) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
         certificate.verify_directly_issued_by(authority.certificate)

@@ -16,7 +16,7 @@ from hostd.config import Config
 from hostd.runtime.cgroup.tree import CgroupStep, Memory, read_file, stat_value
 from hostd.types import MIB, Condition
 
-INTERVAL_S = 2.0
+RESOURCE_INTERVAL_S = 2.0
 OOM_HOLD_S = 15.0
 """How long an OOM kill counts as pressure. The kill itself frees memory, so the usage alone would flap."""
 STORE_INTERVAL_S = 3.0
@@ -111,7 +111,7 @@ class NodeChecks:
             disk = os.statvfs(self._config.state_dir)
             self._conditions.set("disk", disk_condition(self._config, disk, self._conditions.get("disk")))
             self._check_memory()
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(RESOURCE_INTERVAL_S)
 
     def _check_memory(self) -> None:
         match = re.search(r"^full avg10=([\d.]+)", read_file("/proc/pressure/memory"), re.MULTILINE)

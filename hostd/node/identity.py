@@ -19,7 +19,7 @@ from hostd.config import Config
 from hostd.types import Condition
 from rootfs.files import sync_dir, write_durably
 
-_REASONS = {
+_RETIREMENT_REASONS = {
     "removed": "was removed from its cluster",
     "superseded": "belongs to an old generation of its cluster, from before a forced recovery or a restore",
     "replaced": "was replaced by another machine with the same name",
@@ -66,13 +66,13 @@ def retirement(config: Config) -> Condition | None:
         "`hostd nodes` still lists it there. Then run the join command from `hostd token` here. "
         "`hostd volume list` shows the volumes. If none is needed, `hostd purge` deletes everything."
     )
-    description = _REASONS.get(reason, _REASONS["left"])
+    description = _RETIREMENT_REASONS.get(reason, _RETIREMENT_REASONS["left"])
     message = f"Node {config.host_id} {description}. It runs no jobs and keeps its volumes."
     return Condition(kind="removed", message=message, hint=hint, blocks_placement=True)
 
 
 async def ensure_key(config: Config) -> str:
-    """Return the PEM certificate of this node's own key, creating both on first use. Raises `Unavailable`.
+    """Return the PEM certificate of this node's own key, creating the pair on first use. Raises `Unavailable`.
 
     Every node holds the key of the cluster's CA, and a removed node keeps it. A certificate from the CA therefore
     cannot identify a peer at an unknown address. This key never leaves its machine. Other nodes pin its self-signed

@@ -81,11 +81,8 @@ async def _verify(config: Config, authority: NewAuthority) -> None:
     for name, listen, request in (
         ("hostd's API", config.resolve_listen_address(config.api_listen), _PING),
         ("the store's API", config.discovery_api, _PING),
-        (
-            "the Raft port",
-            config.resolve_listen_address(config.raft_address) if has_raft else "",
-            b"",
-        ),  # the server sends the first message
+        # On the Raft port, the server sends the first message.
+        ("the Raft port", config.resolve_listen_address(config.raft_address) if has_raft else "", b""),
     ):
         if listen:
             host, port = split_address(listen)

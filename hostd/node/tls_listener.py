@@ -140,7 +140,7 @@ async def load_server_context(config: Config) -> ReloadingContext:
     authority = config.tls_dir / "ca.pem"
     services = (config.tls_dir / SERVICES_DIR / name / CERTIFICATE_FILE for name in PLATFORM_SERVICES)
     if all(path.exists() for path in (config.member_pem, *services)):
-        with contextlib.suppress(OSError):  # a file may have been truncated by a power cut
+        with contextlib.suppress(OSError):  # a file may have been truncated by a power failure
             return reloading_server_context(authority, server_pem(config))
     await ensure_certificate(config)
     return reloading_server_context(authority, server_pem(config))

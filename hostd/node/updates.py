@@ -90,11 +90,11 @@ def last_attempt(config: Config) -> UpdateAttempt:
     try:
         # Test the lock first. In the other order, an update that ends in between would look killed.
         with _lock_file(config).open("a") as lock:
-            is_alive = not try_lock(lock)
+            is_updater_running = not try_lock(lock)
         attempt = msgspec.json.decode((config.run_dir / "update.json").read_bytes(), type=UpdateAttempt)
     except FileNotFoundError:
         return UpdateAttempt()
-    if attempt.outcome == "running" and not is_alive:
+    if attempt.outcome == "running" and not is_updater_running:
         return msgspec.structs.replace(attempt, outcome="failed", error="the update process was killed")
     return attempt
 
@@ -202,14 +202,14 @@ async def catch_up(config: Config) -> None:
                     if event.is_current and await store.get(CLUSTER_VERSION) is None:  # the cluster's first start
                         with contextlib.suppress(TransactionFailed):
                             await store.create(CLUSTER_VERSION, self_update.boot_version().encode())
-                    if not await _advance(config, store, key):
+                    if not await _advance_pending_update(config, store, key):
                         break
                 except (ServiceError, OSError) as error:
                     log.warning("pending update: %s", error)
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-async def _advance(config: Config, store: Store, key: str) -> bool:
+async def _advance_pending_update(config: Config, store: Store, key: str) -> bool:
     """Take the next step of the pending update, and return whether one is still pending."""
     pending = await store.get(key)
     if pending is None:

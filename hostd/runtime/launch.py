@@ -313,11 +313,11 @@ def rlimits_of(spec: JobSpec) -> dict[str, int]:
     return limits
 
 
-def proxy_variables(host_env: Mapping[str, str], *, has_credentials: bool) -> dict[str, str]:
-    """Return the host's proxy variables for jobs, without `USER:PASSWORD@` unless `has_credentials` is set."""
+def proxy_variables(host_env: Mapping[str, str], *, include_credentials: bool) -> dict[str, str]:
+    """Return the host's proxy variables for jobs, without `USER:PASSWORD@` unless `include_credentials`."""
     names = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
     variables = {name: value for name, value in host_env.items() if name.lower() in names}
-    if has_credentials:
+    if include_credentials:
         return variables
     # Not `urlsplit`: the scheme is optional here, and passwords often contain an unescaped `/`, `#` or `@`.
     return {name: re.sub(r"(?s)^([A-Za-z0-9+]+://)?.*@", r"\1", value) for name, value in variables.items()}

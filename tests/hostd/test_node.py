@@ -271,7 +271,7 @@ async def attach_and_read(
 ) -> tuple[bytes, attach_frames.Frame]:
     """Send `frames`, then read until the connection closes. Return the job's output and the last frame."""
     output, last = b"", None
-    async with asyncio.timeout(20 * SLOWNESS), client.attach(job_id, has_logs=has_logs) as websocket:
+    async with asyncio.timeout(20 * SLOWNESS), client.attach(job_id, replay_log=has_logs) as websocket:
         for frame in frames:
             await websocket.send_bytes(attach_frames.encode(frame))
         async for frame in server.iter_frames(websocket):
@@ -332,7 +332,7 @@ async def test_job_starts_without_a_client_after_the_attach_timeout(node: LabNod
 async def test_job_that_waits_for_a_client_can_be_stopped(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("unborn", "/bin/echo", "never", has_stdin=True))
     wait_until("the job is waiting for a client", lambda: node.job("unborn").pid)
-    job = await client.stop("unborn", is_waiting=True)
+    job = await client.stop("unborn", wait=True)
     assert job.status == "done"
     assert node.log("unborn") == []
 
@@ -379,7 +379,7 @@ async def test_merged_log_includes_jobs_that_start_later(node: LabNode, client: 
     await client.start(node.spec("soloist", "/bin/echo", "other"))
     lines: list[tuple[str, str]] = []
     async with asyncio.timeout(20 * SLOWNESS):
-        async for line in client.logs(labels, is_following=True):
+        async for line in client.logs(labels, follow=True):
             lines.append((line.job_id, line.text))
             if len(lines) == 1:
                 await client.start(node.spec("choir-2", "/bin/echo", "second", labels=labels))

@@ -450,7 +450,7 @@ class AppRestore:
         for instance in await self._clients.services.instances("hostd"):
             async with self._clients.node(instance.id) as host:
                 with suppress(Unavailable):  # the scheduler handles the jobs of a node that is failing
-                    jobs = await host.jobs({"app": self._app.id}, is_active=True)
+                    jobs = await host.jobs({"app": self._app.id}, active_only=True)
                     for job in jobs:
                         await host.stop(job.spec.id)
                     for job in jobs:

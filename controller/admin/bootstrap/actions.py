@@ -182,7 +182,7 @@ class Bootstrapper:
         self._plans[step.id] = plan
         new = await self.app(plan.name)
         app_id = new.id
-        running = await self._host.jobs({"app": app_id}, is_active=True)
+        running = await self._host.jobs({"app": app_id}, active_only=True)
         if running and not await self._is_stable(app_id, plan):
             await self.stop_all(app_id)
             running = []
@@ -240,7 +240,7 @@ class Bootstrapper:
         previous_up_ids: set[str] = set()
         deadline_s = clock.monotonic_s() + STABILITY_TIMEOUT_S
         while clock.monotonic_s() < deadline_s:
-            jobs = await self._host.jobs({"app": app_id}, is_active=True)
+            jobs = await self._host.jobs({"app": app_id}, active_only=True)
             if any(job.spec.layers == layers for job in jobs):
                 return True
             up_ids = {job.spec.id for job in jobs if job.is_up and job.status == "running"}
@@ -459,7 +459,7 @@ class Bootstrapper:
 
 async def _stop_jobs(host: HostClient, app_id: str) -> None:
     for job in await host.jobs({"app": app_id}):
-        await host.stop(job.spec.id, is_waiting=True)
+        await host.stop(job.spec.id, wait=True)
 
 
 async def _connect(address: str) -> None:

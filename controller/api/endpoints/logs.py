@@ -32,7 +32,7 @@ async def stream_log(request: ApiRequest[None]) -> Response:
     if job_id := http.query.get("job"):
         job = await request.backend.jobs.find(request.app, job_id)
         client = hosts.host_of(job.spec.id).client
-        return await send_events(http, client.log(job.spec.id, is_following=is_following, lines=max_lines))
+        return await send_events(http, client.log(job.spec.id, follow=is_following, lines=max_lines))
     labels = {"app": request.app.id}
     if "type" in http.query:
         labels["type"] = http.query["type"]

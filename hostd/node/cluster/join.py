@@ -126,7 +126,12 @@ class JoinServer:
         while True:
             await has_tokens.wait()
             try:
-                async with listen_tcp(self._application(), "0.0.0.0", self._config.join_port, context=self._context):  # noqa: S104
+                async with listen_tcp(
+                    self._application(),
+                    "0.0.0.0",  # noqa: S104
+                    self._config.join_port,
+                    context=self._tls_context,
+                ):
                     log.info("accepting join requests on port %d", self._config.join_port)
                     self._is_listening.set()
                     while has_tokens.is_set():
@@ -137,7 +142,7 @@ class JoinServer:
                 log.error("cannot listen on join_port %d: %s", self._config.join_port, error.strerror)
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
-    def _context(self) -> ssl.SSLContext:
+    def _tls_context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.load_cert_chain(server_pem(self._config))

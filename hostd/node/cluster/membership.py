@@ -50,7 +50,7 @@ class NodeMembership:
         self._discovery = HttpClient(address, timeout_s=_STORE_TIMEOUT_S)
         self._records = NodeRecords(self._store)
         self._roster_lock = asyncio.Lock()
-        self._is_stale = asyncio.Event()
+        self._is_roster_stale = asyncio.Event()
         self._has_peers = asyncio.Event()
         self._greeted_uuids: set[str] = set()
         self._saved_roster = Roster()
@@ -77,7 +77,7 @@ class NodeMembership:
             group.create_task(self._follow_peers())
             group.create_task(self._serve_peers())
             async for _ in self._store.watch(ROSTER):
-                self._is_stale.set()
+                self._is_roster_stale.set()
 
     async def _adopt(self, change: Callable[[Roster], Roster]) -> None:
         """Replace the roster with `change(roster)`, then apply and save it. Newer addresses are kept."""
@@ -108,21 +108,21 @@ class NodeMembership:
     # The store
 
     async def _follow_store(self, certificate: str, mesh_key: str) -> None:
-        self._is_stale.set()
+        self._is_roster_stale.set()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_INTERVAL_S):
-                    await self._is_stale.wait()
+                    await self._is_roster_stale.wait()
             try:
-                if self._is_stale.is_set() or self._is_new_store(await self._status(), self.roster):
-                    self._is_stale.clear()
+                if self._is_roster_stale.is_set() or self._is_new_store(await self._store_status(), self.roster):
+                    self._is_roster_stale.clear()
                     await self._sync(certificate, mesh_key)
             except ServiceError as error:
                 log.debug("cannot read the roster from the store: %s", error.message)
-                self._is_stale.set()
+                self._is_roster_stale.set()
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def _status(self) -> StoreStatus:
+    async def _store_status(self) -> StoreStatus:
         return await self._discovery.request("GET", "/status", into=StoreStatus)
 
     @staticmethod
@@ -133,7 +133,7 @@ class NodeMembership:
     async def _sync(self, certificate: str, mesh_key: str) -> None:
         """Read the roster, write this node's record if it is out of date, and adopt the result."""
         stored_roster = await self._records.roster()
-        status = await self._status()  # after the read, so that it never describes an earlier store
+        status = await self._store_status()  # after the read, so that it never describes an earlier store
 
         def desired_roster(roster: Roster) -> Roster:
             return self._desired_roster(roster, self._local_record(roster, certificate, mesh_key), status)
@@ -214,24 +214,25 @@ class NodeMembership:
     async def _follow_peers(self) -> None:
         """Greet every peer once, then those that are down, and all of them while the store cannot be read."""
         await self._has_peers.wait()
-        await self._greet(self._peers(), has_store=False)  # at once: a superseded node must not start a second cluster
+        # Greet immediately, because a superseded node must not start a second cluster.
+        await self._greet(self._peers(), is_store_readable=False)
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             try:
                 await self._store.get(_HOST_INSTANCES + self._config.host_id)  # fails without a quorum
                 up_ids = {instance.id for instance in await self._services.instances("hostd")}
             except ServiceError:
-                await self._greet(self._peers(), has_store=False)
+                await self._greet(self._peers(), is_store_readable=False)
             else:
                 peers = [
                     node for node in self._peers() if node.id not in up_ids or node.uuid not in self._greeted_uuids
                 ]
-                await self._greet(peers, has_store=True)
+                await self._greet(peers, is_store_readable=True)
 
     def _peers(self) -> list[Node]:
         return [node for node in self.roster.members.values() if node.uuid != self.uuid and node.certificate]
 
-    async def _greet(self, peers: list[Node], *, has_store: bool) -> None:
+    async def _greet(self, peers: list[Node], *, is_store_readable: bool) -> None:
         local_node = self.roster.nodes.get(self._config.host_id)
         if local_node is None:
             return
@@ -241,20 +242,20 @@ class NodeMembership:
         for peer, reply in responses:
             self._greeted_uuids.add(peer.uuid)
             if reply.roster is not None:
-                await self._merge(reply.roster, has_store=has_store)
+                await self._merge(reply.roster, is_store_readable=is_store_readable)
         for peer, reply in responses:
             # Checked after merging, because another reply may have shown that this peer was itself removed.
             if rosters.membership_status(self.roster, peer.id, peer.uuid) == "member":
                 self._retire_if_excluded(reply.membership_status, f"node {peer.id}")
 
-    async def _merge(self, peer_roster: Roster, *, has_store: bool) -> None:
+    async def _merge(self, peer_roster: Roster, *, is_store_readable: bool) -> None:
         def merge_rosters(local_roster: Roster) -> Roster:
             is_same_store = (peer_roster.cluster.id, peer_roster.cluster.store_id) == (
                 local_roster.cluster.id,
                 local_roster.cluster.store_id,
             )
-            if not has_store and is_same_store and peer_roster.revision > local_roster.revision:
-                self._is_stale.set()  # the store is authoritative
+            if not is_store_readable and is_same_store and peer_roster.revision > local_roster.revision:
+                self._is_roster_stale.set()  # the store is authoritative
                 return peer_roster
             return rosters.with_addresses(local_roster, peer_roster.nodes.values())
 

@@ -27,7 +27,7 @@ _OVERHEAD_BYTES = 80
 
 
 def is_up(config: Config) -> bool:
-    """Return whether the mesh device exists or is not needed."""
+    """Return whether the mesh device exists, or the cluster has no mesh."""
     return stored_mesh_address(config.state_dir) is None or bool(link_index(config.mesh_device))
 
 

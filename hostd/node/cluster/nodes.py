@@ -60,7 +60,7 @@ class ClusterView:
         self.membership = NodeMembership(config, self._apply_members)
         self._connections: WeakKeyDictionary[asyncio.WriteTransport, str] = WeakKeyDictionary()
         """The connections to and from other nodes' APIs, with the ID of that node."""
-        self._has_changed = asyncio.Event()
+        self._members_changed = asyncio.Event()
 
     @property
     def cluster_id(self) -> str:
@@ -138,7 +138,7 @@ class ClusterView:
         """Follow changes of the membership until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._maintain_mesh())
-            group.create_task(close_distrusted_forever(self._context))
+            group.create_task(close_distrusted_forever(self._tls_context))
             await self.membership.run()
 
     async def follow_route_ports(self, set_ports: Callable[[list[int]], Awaitable[None]]) -> None:
@@ -156,22 +156,22 @@ class ClusterView:
         while True:
             try:
                 async with asyncio.timeout(_MESH_CHECK_INTERVAL_S):
-                    await self._has_changed.wait()
+                    await self._members_changed.wait()
             except TimeoutError:
                 if mesh.is_up(self._config):
                     continue
-            self._has_changed.clear()
+            self._members_changed.clear()
             try:
                 await mesh.ensure(self._config, self.nodes)
             except ServiceError as error:
                 log.error("%s", error.message)
-                self._has_changed.set()
+                self._members_changed.set()
                 await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _apply_members(self, nodes: dict[str, Node]) -> None:
         """Admit exactly these nodes, close connections of any others, and update the proxies."""
         self.nodes = nodes
-        self._has_changed.set()
+        self._members_changed.set()
         await self._set_members({IPv4Address(node.address) for node in nodes.values()})
         uuids = {node.uuid for node in nodes.values()}
         for transport, uuid in list(self._connections.items()):
@@ -221,17 +221,17 @@ class ClusterView:
     async def _connect(self, node: Node) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         port = int(self._config.api_listen.rpartition(":")[2] or 0)
         reader, writer = await asyncio.open_connection(
-            node.address, port, ssl=self._context(), server_hostname=node.uuid + tls_identity.NODE_DOMAIN
+            node.address, port, ssl=self._tls_context(), server_hostname=node.uuid + tls_identity.NODE_DOMAIN
         )
         self._connections[writer.transport] = node.uuid
-        self._context.track(writer.transport)
+        self._tls_context.track(writer.transport)
         sock = writer.get_extra_info("socket")
         enable_keepalive(sock)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_PEER_TIMEOUT_S * 1000)
         return reader, writer
 
     @cached_property
-    def _context(self) -> ReloadingContext:
+    def _tls_context(self) -> ReloadingContext:
         member_pem, ca = self._config.member_pem, self._config.tls_dir / "ca.pem"
         return ReloadingContext(
             lambda: client_context(str(member_pem), str(member_pem), ca.read_text()), (ca, member_pem)

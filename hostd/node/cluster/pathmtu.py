@@ -11,8 +11,27 @@ from collections.abc import Collection, Mapping
 
 from hostd.types import Condition
 
-SIZES = (576, 800, 1000, 1100, 1200, 1240, 1280, 1320, 1340, 1360, 1380, 1400, 1420, 1450, 1480, 1500, 4000, 9000)
-ROUNDS = 3
+PROBE_SIZES_BYTES = (
+    576,
+    800,
+    1000,
+    1100,
+    1200,
+    1240,
+    1280,
+    1320,
+    1340,
+    1360,
+    1380,
+    1400,
+    1420,
+    1450,
+    1480,
+    1500,
+    4000,
+    9000,
+)
+LOST_ROUNDS_MAX = 3
 """A size counts as too large once it is lost in this many consecutive rounds (MAX_PROBES in RFC 8899)."""
 
 
@@ -20,11 +39,11 @@ class MtuSearch:
     """The path MTU search for one peer."""
 
     def __init__(self) -> None:
-        self._largest_sizes: deque[int] = deque(maxlen=ROUNDS)
+        self._largest_sizes: deque[int] = deque(maxlen=LOST_ROUNDS_MAX)
 
     def sizes(self, ceiling_bytes: int) -> list[int]:
         """Return the sizes to probe next: the current one and the next larger, or all of them after a loss."""
-        sizes = [*(size for size in SIZES if size < ceiling_bytes), ceiling_bytes]
+        sizes = [*(size for size in PROBE_SIZES_BYTES if size < ceiling_bytes), ceiling_bytes]
         if self._largest_sizes and self._largest_sizes[-1] and self._largest_sizes[-1] == max(self._largest_sizes):
             return [size for size in sizes if size >= min(self._largest_sizes[-1], ceiling_bytes)][:2]
         return sizes if self._largest_sizes else [ceiling_bytes]
@@ -34,9 +53,9 @@ class MtuSearch:
         self._largest_sizes.append(max(delivered_sizes, default=0))
 
     def mtu(self, ceiling_bytes: int) -> int:
-        """Return the largest size that arrived recently, at most `ceiling`; 0 if it is not known yet."""
+        """Return the largest size that arrived recently, at most `ceiling_bytes`; 0 if it is not known yet."""
         largest_bytes = min(max(self._largest_sizes, default=0), ceiling_bytes)
-        return largest_bytes if largest_bytes == ceiling_bytes or len(self._largest_sizes) == ROUNDS else 0
+        return largest_bytes if largest_bytes == ceiling_bytes or len(self._largest_sizes) == LOST_ROUNDS_MAX else 0
 
 
 def condition(node: str, mtus: Mapping[str, int], *, is_on_mesh: bool) -> Condition | None:

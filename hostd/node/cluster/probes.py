@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 PROBE_INTERVAL_S = 3.0
 _REPLY_WAIT_S = 1.0
 _SAMPLE_TTL_S = 10.0
-_PACKET_BYTES_MAX = pathmtu.SIZES[-1]
+_PACKET_BYTES_MAX = pathmtu.PROBE_SIZES_BYTES[-1]
 _HEADER_BYTES = 28  # IPv4 and UDP
 _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE, _IP_MTU = 10, 3, 14  # ip(7)
 
@@ -97,7 +97,7 @@ class _Link:
             return 0
 
     def probe(self, ceiling_bytes: int) -> None:
-        """Start a round: padded probes of at most `ceiling` bytes, then a small one whose reply ends the round."""
+        """Start a round: padded probes of at most `ceiling_bytes`, then a small one whose reply ends the round."""
         is_responding = self.sample is not None and self.sample.monotonic_s >= self._sent_at_s
         sizes = self.search.sizes(ceiling_bytes) if is_responding and ceiling_bytes else []
         self._padded_sizes, self._delivered_sizes = {secrets.randbits(63): size for size in sizes}, set()
@@ -171,7 +171,7 @@ class PeerProber:
             while True:
                 self._reconcile_links()
                 for link in self._links.values():
-                    link.probe(self._ceiling(link))
+                    link.probe(self._mtu_ceiling_bytes(link))
                 await asyncio.sleep(_REPLY_WAIT_S)
                 skew_max_s = CLOCK_SKEW_MAX_S - (2 if conditions.has("clock") else 0)  # hysteresis
                 conditions.set("clock", clock_condition(self._name, self.clock_offsets_s(), skew_max_s))
@@ -183,7 +183,7 @@ class PeerProber:
             while self._links:
                 self._links.popitem()[1].close()
 
-    def _ceiling(self, link: _Link) -> int:
+    def _mtu_ceiling_bytes(self, link: _Link) -> int:
         return min(device_mtu(self._mesh_device), _PACKET_BYTES_MAX) if self._mesh_device else link.route_mtu()
 
     async def _apply_mtus(self) -> Condition | None:
@@ -191,7 +191,7 @@ class PeerProber:
         path_mtus = {}
         for name in self._samples():
             link = self._links[name]
-            ceiling_bytes = self._ceiling(link)
+            ceiling_bytes = self._mtu_ceiling_bytes(link)
             mtu = link.search.mtu(ceiling_bytes)
             if mtu in (0, link.route_mtu()):
                 continue

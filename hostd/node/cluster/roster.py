@@ -16,7 +16,7 @@ from rootfs.files import write_durably
 
 log = logging.getLogger(__name__)
 
-REMOVED_MAX = 64
+REMOVED_NODES_MAX = 64
 """How many removed nodes the cluster remembers, so that it can notify them when they return."""
 
 
@@ -38,17 +38,17 @@ def read(config: Config) -> Roster:
 
 
 def write(config: Config, roster: Roster) -> None:
-    """Replace both files, each atomically. Raises `OSError`.
+    """Replace the roster file and its backup, each atomically. Raises `OSError`.
 
     The backup is written first, so it is never older than the main file, even after a crash. Falling back to it
-    therefore cannot bring back a removed node or a previous cluster.
+    therefore cannot restore a removed node or a previous cluster.
     """
     for path in (config.nodes_backup_file, config.nodes_file):
         write_durably(path, msgspec.json.encode(roster))
 
 
 def repair(config: Config) -> None:
-    """Restore a missing or damaged file from the other one. Failures are logged, because `read` needs only one."""
+    """Restore the roster file from its backup or vice versa. Failures are logged, because `read` needs only one."""
     main, backup = config.nodes_file, config.nodes_backup_file
     main_roster, backup_roster = _load(main), _load(backup)
     if main_roster == backup_roster:
@@ -95,14 +95,14 @@ def without_node(roster: Roster, node: Node) -> Roster:
     """Return the roster with a node marked as removed. It is unchanged if another node now has that name."""
     if node.id not in roster.nodes or roster.nodes[node.id].uuid != node.uuid:
         return roster
-    cluster = replace(roster.cluster, removed=(*roster.cluster.removed, node)[-REMOVED_MAX:])
+    cluster = replace(roster.cluster, removed=(*roster.cluster.removed, node)[-REMOVED_NODES_MAX:])
     return replace(
         roster, cluster=cluster, nodes={name: other for name, other in roster.nodes.items() if name != node.id}
     )
 
 
 def with_addresses(roster: Roster, candidates: Collection[Node]) -> Roster:
-    """Return the roster with every address from `candidates` that is newer than its own."""
+    """Return the roster with every address from `candidates` that is newer than the recorded one."""
     for candidate in candidates:
         node = roster.nodes.get(candidate.id)
         if node is not None and node.uuid == candidate.uuid and candidate.address_serial > node.address_serial:
@@ -127,8 +127,7 @@ def after_forced_recovery(
     }
     cluster = replace(cluster, removed=tuple(node for node in cluster.removed if node.uuid != local_node.uuid))
     roster = replace(roster, cluster=cluster, nodes=nodes)
-    if (
-        membership_status(roster, local_node.id, local_node.uuid) == "replaced"
-    ):  # a snapshot was restored on a new machine with an old name
+    if membership_status(roster, local_node.id, local_node.uuid) == "replaced":
+        # A snapshot was restored on a new machine with an old name.
         roster = without_node(roster, nodes[local_node.id])
     return with_node(roster, replace(local_node, is_superseded=False))

@@ -35,7 +35,7 @@ _LISTEN_RETRY_S = 5.0
 
 
 @lru_cache(maxsize=16)
-def _context(node_pem: Path, trusted_certificates: tuple[str, ...], *, is_server: bool) -> ssl.SSLContext:
+def _tls_context(node_pem: Path, trusted_certificates: tuple[str, ...], *, is_server: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # the pinned certificate identifies the peer at any address
@@ -51,7 +51,7 @@ def _context(node_pem: Path, trusted_certificates: tuple[str, ...], *, is_server
 
 async def greet(config: Config, local_node: Node, peer: Node) -> GreetingReply | None:
     """Send this node's address to a peer and return its reply; `None` if that node does not respond."""
-    tls = _context(config.node_pem, (peer.certificate,), is_server=False)
+    tls = _tls_context(config.node_pem, (peer.certificate,), is_server=False)
     greeting = Greeting(address=local_node.address, address_serial=local_node.address_serial)
     # A mesh drops a removed node, which then reaches its peers only at their external addresses.
     for address in filter(None, (peer.address, peer.endpoint.partition(":")[0])):
@@ -73,7 +73,9 @@ async def serve(
     """Serve greetings until cancelled. `on_greeting` gets a member's record with the address that it announced."""
 
     def context() -> ssl.SSLContext:
-        return _context(config.node_pem, tuple(node.certificate for node in _known_nodes(get_roster())), is_server=True)
+        return _tls_context(
+            config.node_pem, tuple(node.certificate for node in _known_nodes(get_roster())), is_server=True
+        )
 
     async def handle_greeting(request: RequestContext) -> GreetingReply:
         peer_certificate = request.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)

@@ -1,6 +1,6 @@
 """Detect the machine's cgroup version and the disk that I/O limits apply to.
 
-Both versions implement `CgroupStep`. Controllers that the machine lacks are skipped and listed in `CgroupStep.missing`.
+v1 and v2 each implement `CgroupStep`. Controllers that the machine lacks are skipped and listed in its `missing`.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ class CgroupStep(ABC):
                 for directory in directories:
                     mkdir(Path(directory))
             for directory in directories:
-                os.chmod(directory, 0o755)  # noqa: PTH101, S103 — the job must be able to read it, whatever the umask
+                os.chmod(directory, 0o755)  # noqa: PTH101, S103 — readable by the job, whatever the umask
             self._set_limits(job_id, resources)
         except BaseException:
             await self.undo(job_id)

@@ -131,7 +131,7 @@ class CgroupV1(CgroupStep):
         """Return the job's directory with a trailing slash, or a nonexistent path if the controller is missing."""
         return f"{self._prefixes.get(controller, _MISSING_PATH)}{job_id}/"
 
-    def _has(self, controller: str, job_id: str, name: str) -> bool:
+    def _has_file(self, controller: str, job_id: str, name: str) -> bool:
         return controller in self._roots and Path(self._path(controller, job_id) + name).exists()
 
     def _set(self, controller: str, job_id: str, name: str, value: object) -> None:
@@ -146,7 +146,7 @@ class CgroupV1(CgroupStep):
 
     def _set_limits(self, job_id: str, resources: Resources) -> None:
         self._set("memory", job_id, "limit_in_bytes", resources.memory_bytes)
-        if self._has("memory", job_id, "memory.memsw.limit_in_bytes"):
+        if self._has_file("memory", job_id, "memory.memsw.limit_in_bytes"):
             self._set("memory", job_id, "memsw_limit_in_bytes", resources.memory_bytes + resources.swap_bytes)
         elif not resources.swap_bytes:
             self._set("memory", job_id, "swappiness", 0)
@@ -154,7 +154,7 @@ class CgroupV1(CgroupStep):
         if resources.cpu_quota_millis:
             self._set("cpu", job_id, "cfs_quota_us", quota_us(resources))
         self._set("pids", job_id, "max", resources.pids_max)
-        if resources.io_weight != IO_WEIGHT_DEFAULT and self._has("blkio", job_id, "blkio.bfq.weight"):
+        if resources.io_weight != IO_WEIGHT_DEFAULT and self._has_file("blkio", job_id, "blkio.bfq.weight"):
             self._set("blkio", job_id, "bfq_weight", resources.io_weight)
         if self._device:
             self.limit_disk(job_id, resources, self._device)
@@ -184,7 +184,7 @@ class CgroupV1(CgroupStep):
     def unenforced(self, resources: Resources) -> tuple[str, ...]:
         """Describe the limits in `resources` that this machine cannot enforce."""
         descriptions = []
-        if resources.io_weight != IO_WEIGHT_DEFAULT and not self._is_bfq():
+        if resources.io_weight != IO_WEIGHT_DEFAULT and not self._has_bfq_scheduler():
             descriptions.append("io_weight (the disk's scheduler is not BFQ)")
         if io_limits(resources):
             if "blkio" not in self._roots or not self._device:
@@ -197,7 +197,7 @@ class CgroupV1(CgroupStep):
             descriptions.append("swap_bytes")
         return tuple(descriptions)
 
-    def _is_bfq(self) -> bool:
+    def _has_bfq_scheduler(self) -> bool:
         return "blkio" in self._roots and "[bfq]" in read_file(f"/sys/dev/block/{self._device}/queue/scheduler")
 
     def _kill_once(self, job_id: str) -> None:
@@ -215,7 +215,7 @@ class CgroupV1(CgroupStep):
         kills = stat_value(read_file(memory + "memory.oom_control"), "oom_kill")
         return LimitEvents(
             oom_kills=kills,
-            is_host_oom=kills > 0 and not _reached_limit(memory),
+            is_host_oom=kills > 0 and not _has_reached_memory_limit(memory),
             forks_refused=stat_value(read_file(self._path("pids", job_id) + "pids.events"), "max"),
         )
 
@@ -256,7 +256,7 @@ class CgroupV1(CgroupStep):
         return read_int(self._path("cpuacct", job_id) + "cpuacct.usage") / 1e9
 
 
-def _reached_limit(memory_dir: str) -> bool:
+def _has_reached_memory_limit(memory_dir: str) -> bool:
     """Return whether peak usage came within 1/32 of the limit. memory.failcnt is always 0 on Linux 6.18."""
     limit_bytes = read_int(memory_dir + "memory.limit_in_bytes")
     return read_int(memory_dir + "memory.max_usage_in_bytes") >= limit_bytes - limit_bytes // 32

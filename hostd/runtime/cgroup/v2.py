@@ -40,7 +40,7 @@ class CgroupV2(CgroupStep):
         self._v2_prefix = f"{self._parents[0]}/"
         self._device = device
         available = controllers(root)
-        self._enabled = tuple(name for name in _CONTROLLERS if name in available)
+        self._enabled_controllers = tuple(name for name in _CONTROLLERS if name in available)
         missing = [name for name in _CONTROLLERS if name not in available]
         if "io" in available and not device:
             missing.append("io device (no disk found under the state directory)")
@@ -50,10 +50,10 @@ class CgroupV2(CgroupStep):
         super()._ensure_parents()
         for directory in (self._root, self._parents[0]):
             delegated = (directory / "cgroup.subtree_control").read_text().split()
-            for name in self._enabled:
+            for name in self._enabled_controllers:
                 if name not in delegated:
                     write_file(directory / "cgroup.subtree_control", f"+{name}")
-        if "cpu" in self._enabled:
+        if "cpu" in self._enabled_controllers:
             write_file(self._parents[0] / "cpu.weight", str(100 * JOBS_WEIGHT))
 
     def _weight_file(self, job_id: str) -> Path:
@@ -70,17 +70,17 @@ class CgroupV2(CgroupStep):
 
     def _limits(self, job_id: str, resources: Resources) -> Iterator[tuple[Path, str]]:
         directory = self._parents[0] / job_id
-        if "memory" in self._enabled:
+        if "memory" in self._enabled_controllers:
             yield directory / "memory.max", str(resources.memory_bytes)
             if (directory / "memory.swap.max").exists():
                 yield directory / "memory.swap.max", str(resources.swap_bytes)
-        if "cpu" in self._enabled:
+        if "cpu" in self._enabled_controllers:
             yield directory / "cpu.weight", self.weight(resources.cpu_millis)
             if resources.cpu_quota_millis:
                 yield directory / "cpu.max", f"{quota_us(resources)} {CPU_PERIOD_US}"
-        if "pids" in self._enabled:
+        if "pids" in self._enabled_controllers:
             yield directory / "pids.max", str(resources.pids_max)
-        if "io" in self._enabled and resources.io_weight != IO_WEIGHT_DEFAULT:
+        if "io" in self._enabled_controllers and resources.io_weight != IO_WEIGHT_DEFAULT:
             for name in ("io.weight", "io.bfq.weight"):
                 if (directory / name).exists():
                     yield directory / name, str(resources.io_weight)
@@ -88,7 +88,7 @@ class CgroupV2(CgroupStep):
     def limit_disk(self, job_id: str, resources: Resources, device: str) -> None:
         """Write io.max."""
         limits = io_limits(resources)
-        if limits and "io" in self._enabled:
+        if limits and "io" in self._enabled_controllers:
             settings = " ".join(f"{name}={value}" for name, value in limits.items())
             write_file(Path(self._path(job_id) + "io.max"), f"{device} {settings}")
 
@@ -100,12 +100,12 @@ class CgroupV2(CgroupStep):
         descriptions = []
         if resources.io_weight != IO_WEIGHT_DEFAULT and not self._supports_io_weight():
             descriptions.append("io_weight (neither BFQ nor io.cost is enabled for the disk)")
-        if io_limits(resources) and not ("io" in self._enabled and self._device):
+        if io_limits(resources) and not ("io" in self._enabled_controllers and self._device):
             descriptions.append("io limits")
         return tuple(descriptions)
 
     def _supports_io_weight(self) -> bool:
-        if "io" not in self._enabled:
+        if "io" not in self._enabled_controllers:
             return False
         if "[bfq]" in read_file(f"/sys/dev/block/{self._device}/queue/scheduler"):
             return True

@@ -117,7 +117,7 @@ class NetworkStep:
         self._members: frozenset[IPv4Address] = frozenset((self._host_ip, *members))
         self._mtu = 0
         self._orphans: frozenset[str] = frozenset()
-        self._being_created: set[str] = set()
+        self._names_being_created: set[str] = set()
         self._resources = AsyncExitStack()
         self._nat: Nat | None = None
         self._links: Links | None = None
@@ -155,9 +155,9 @@ class NetworkStep:
         if not self._mtu:  # packets to other nodes must also fit the MTU of the mesh device
             mtus = await self._links.egress_mtu(), device_mtu(self._config.mesh_device)
             self._mtu = min(filter(None, mtus), default=_DEFAULT_MTU)
-        await self._ensure()
+        await self._ensure_kernel_state()
 
-    async def _ensure(self) -> None:
+    async def _ensure_kernel_state(self) -> None:
         """Make the kernel's firewall rules, bridge and sysctls match the desired state."""
         links, nat = self._connections
         await nat.ensure_base()
@@ -201,10 +201,10 @@ class NetworkStep:
         job_mappings = (m for job_id, state in list(self._jobs.items()) for m in state.mappings(job_id))
         return list({(m.protocol, m.port): m for m in (*self._route_mappings, *job_mappings)}.values())
 
-    async def reconcile(self, known: Mapping[str, NetworkState]) -> None:
-        """Adopt the `known` jobs after a restart, and remove port mappings and namespaces that belong to no job."""
+    async def reconcile(self, running_jobs: Mapping[str, NetworkState]) -> None:
+        """Adopt `running_jobs` after a restart, and remove port mappings and namespaces that belong to no job."""
         _, nat = self._connections
-        for job_id, state in known.items():
+        for job_id, state in running_jobs.items():
             self._adopt(job_id, state)
         await self._set_policies(nat)
         await self._unpublish_orphans()
@@ -248,7 +248,7 @@ class NetworkStep:
     def _names_in_use(self) -> set[str]:
         """Return the names of all namespaces and veths that are in use, in the pool or being created."""
         job_names = {state.netns_name for state in self._jobs.values() if state.netns_name}
-        return job_names | {namespace.name for namespace in self._pool} | self._being_created
+        return job_names | {namespace.name for namespace in self._pool} | self._names_being_created
 
     async def run(self) -> None:
         """Refill the pool and repair the kernel's network state until cancelled."""
@@ -276,7 +276,7 @@ class NetworkStep:
                 await self._fill_pool()
                 if monotonic_s() - repaired_at_s >= interval_s:
                     repaired_at_s = monotonic_s()
-                    await self._ensure()
+                    await self._ensure_kernel_state()
                     await self._unpublish_orphans()
                     if repaired_at_s - swept_at_s >= _SWEEP_INTERVAL_S:
                         swept_at_s = repaired_at_s
@@ -327,7 +327,7 @@ class NetworkStep:
             except PoolExhausted as error:
                 raise HostFull(str(error), hint="stop some jobs, or give the host a larger subnet") from error
         namespace = _Namespace(self._link_prefix + secrets.token_hex(4), address)
-        self._being_created.add(namespace.name)
+        self._names_being_created.add(namespace.name)
         try:
             await self._connect(links, namespace, uid_base, redirects)
         except BaseException:
@@ -335,7 +335,7 @@ class NetworkStep:
             await self.namespaces.drop_netns(namespace.name)
             raise
         finally:
-            self._being_created.discard(namespace.name)
+            self._names_being_created.discard(namespace.name)
         return namespace
 
     async def _connect(self, links: Links, namespace: _Namespace, uid_base: int, redirects: Redirects | None) -> None:
@@ -461,7 +461,7 @@ class NetworkStep:
             await change()
         except KernelError as error:
             _log.warning("failed to change the firewall rules; restoring them and retrying: %s", error)
-            await self._ensure()
+            await self._ensure_kernel_state()
             await change()
 
     @property

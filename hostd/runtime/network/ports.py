@@ -40,7 +40,7 @@ class PortAllocator:
             is_sole_owner = self._pool.reserve(port.number, job_id, is_shared=port.is_shared)
         except AlreadyAllocated as error:
             raise PortTaken(f"port {port.number} is in use by another job", number=port.number) from error
-        if is_sole_owner and not _is_free(port.number, port.protocol):
+        if is_sole_owner and not _is_port_free(port.number, port.protocol):
             raise PortTaken(
                 f"port {port.number} is in use by another process on this host",
                 hint=f"to find the process, run: ss -lnp 'sport = :{port.number}'",
@@ -80,7 +80,7 @@ class PortAllocator:
 
     def _allocate_automatic(self, job_id: str, port: Port) -> int:
         """Allocate the next port that neither a job nor a host process uses."""
-        is_free = partial(_is_free, protocol=port.protocol)
+        is_free = partial(_is_port_free, protocol=port.protocol)
         try:
             if port.ranges:
                 numbers = (number for first, last in port.ranges for number in range(first, last + 1))
@@ -90,7 +90,7 @@ class PortAllocator:
             raise HostFull(str(error)) from error
 
 
-def _is_free(number: int, protocol: Literal["tcp", "udp"]) -> bool:
+def _is_port_free(number: int, protocol: Literal["tcp", "udp"]) -> bool:
     """Return whether no host process uses this port, by binding it briefly."""
     kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
     with socket.socket(socket.AF_INET, kind) as probe:

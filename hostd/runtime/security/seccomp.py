@@ -30,7 +30,7 @@ _CACHE_VERSION = "5"  # increment when the compiler or the overrides change
 
 _ARCHITECTURES = {"x86_64": "SCMP_ARCH_X86_64", "aarch64": "SCMP_ARCH_AARCH64"}
 _UNKNOWN_SYSCALL = -1  # __NR_SCMP_ERROR
-_GO_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
+_GO_ARCH_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 class _Argument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
@@ -160,7 +160,7 @@ def compile_profile(raw: bytes, capabilities: Iterable[str]) -> bytes:
 
 
 def _with_overrides(rules: Sequence[_Rule]) -> list[_Rule]:
-    """Replace the profile's rules with the overrides, for each syscall that both of them name."""
+    """Replace the profile's rules with the overrides, for each syscall that both sets of rules name."""
     overrides = msgspec.convert(OVERRIDES, tuple[_Rule, ...])
     overridden = {name for rule in overrides for name in rule.names}
     in_profile = {name for rule in rules for name in rule.names}
@@ -179,7 +179,7 @@ def _sub_architectures(profile: _Profile, machine: str) -> tuple[str, ...]:
 
 def _applies(rule: _Rule, granted_caps: set[str], machine: str) -> bool:
     """Evaluate a rule's `includes` and `excludes` the way containers/common does."""
-    architecture = _GO_NAMES[machine]
+    architecture = _GO_ARCH_NAMES[machine]
     includes, excludes = rule.includes, rule.excludes
     if includes.min_kernel and _kernel_version() < _parse_version(includes.min_kernel):
         return False

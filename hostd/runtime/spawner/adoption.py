@@ -66,7 +66,7 @@ def find_command(args: Sequence[str], *, any_executable: bool = False) -> PidHan
 
     def matches(pid: int) -> bool:
         line = _command_line(pid).partition(b"\0")[2] if any_executable else _command_line(pid)
-        return line.startswith(prefix) and _is_own_user(pid) and len(_namespace_pids(pid)) == 1
+        return line.startswith(prefix) and _runs_as_current_user(pid) and len(_namespace_pids(pid)) == 1
 
     for pid in _all_pids():
         if handle := _open_if(pid, matches):
@@ -146,7 +146,7 @@ def _executable(pid: int) -> str:
         return ""
 
 
-def _is_own_user(pid: int) -> bool:
+def _runs_as_current_user(pid: int) -> bool:
     return _status_field(pid, "Uid")[:1] == [os.getuid()]
 
 

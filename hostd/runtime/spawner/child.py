@@ -37,7 +37,7 @@ import termios
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from hostd.runtime.spawner.root import AT_FDCWD, DIRECTORY, ReservedFds, RootBuilder, open_inside
+from hostd.runtime.spawner.root import AT_FDCWD, DIRECTORY_FLAGS, ReservedFds, RootBuilder, open_inside
 from hostd.runtime.spawner.syscall_program import FAILED_STATUS, Label, ProgramFragment, SyscallProgram
 from netns import syscalls
 from netns.errors import KernelError
@@ -235,7 +235,7 @@ def _close_all_but(program: SyscallProgram, keep_fds: set[int]) -> None:
 def _reserve_fds(program: SyscallProgram, keep_fds: set[int]) -> ReservedFds:
     """Reserve fd numbers that are not in `keep_fds`, for building the root."""
     free_fds = [fd for fd in range(3, 32) if fd not in keep_fds][: len(ReservedFds._fields)]
-    for fd in free_fds:  # Occupy them so that no open returns one of them.
+    for fd in free_fds:  # Occupy these numbers so that open(2) cannot return them.
         program.call("dup3", 0, fd, os.O_CLOEXEC)
     return ReservedFds(*free_fds)
 
@@ -319,7 +319,7 @@ def _set_up_terminal(program: SyscallProgram, request: Mapping[str, Any], channe
 
 def _enter_working_dir(program: SyscallProgram, path: str) -> None:
     """Enter the working directory with the host's privileges, since only the job's user may have access to it."""
-    open_inside(program, AT_FDCWD, path, DIRECTORY, message=f'working directory "{path}": %m')
+    open_inside(program, AT_FDCWD, path, DIRECTORY_FLAGS, message=f'working directory "{path}": %m')
     program.call("fchdir", -1, target=path)
     _check_cwd_inside_root(program, path)
 

@@ -45,7 +45,7 @@ class TrackedProcess:
         self.status: int | None = None
         self.failure: dict[str, Any] | None = None
         self.program: tuple[int, list[ErrorContext]] | None = None  # Set until execve or death.
-        self.is_reported = False  # The spawn request has been answered.
+        self.is_spawn_answered = False  # The spawn request has been answered.
         self.requester: Requester | None = None
         self.take_waiters: list[Requester] = []
         self.kill_waiters: list[Requester] = []

@@ -114,11 +114,13 @@ class Spawner:
 
     async def _handshake(self) -> int:
         """Send `hello` and return the protocol version. Retry, because a dying spawner can still accept."""
-        for is_last in (False, False, True):
+        for is_last_attempt in (False, False, True):
             try:
-                hello = await self._request("hello", timeout_s=START_TIMEOUT_S, is_urgent=True, protocol=PROTOCOL)
+                hello = await self._request(
+                    "hello", timeout_s=START_TIMEOUT_S, skip_reopen_wait=True, protocol=PROTOCOL
+                )
             except SpawnerUnavailable:
-                if is_last or self._reconnect is None:
+                if is_last_attempt or self._reconnect is None:
                     raise
                 self._attach(await self._reconnect())
             else:
@@ -156,7 +158,7 @@ class Spawner:
         try:
             if (protocol := await self._handshake()) != PROTOCOL:
                 raise SpawnerUnavailable(f"another process started a spawner with protocol {protocol}")
-            known_ids = {child.id for child in (await self.listing(is_urgent=True)).children}
+            known_ids = {child.id for child in (await self.listing(skip_reopen_wait=True)).children}
             for job_id in [
                 job_id for job_id in self._tracked if job_id not in known_ids and job_id not in self._exited_ids
             ]:
@@ -186,7 +188,7 @@ class Spawner:
     async def _send_adopt(self, child: Child, fds: Mapping[str, int]) -> None:
         """Send an `adopt` request. For a running process, `fds` includes its pidfd."""
         process = msgspec.structs.asdict(child) | {"streams": tuple(fds)}
-        await self._request("adopt", fds=list(fds.values()), is_urgent=True, process=process)
+        await self._request("adopt", fds=list(fds.values()), skip_reopen_wait=True, process=process)
 
     async def adopt(self, handle: PidHandle | None, job_id: str, info: AdoptionInfo) -> None:
         """Register a process that an earlier spawner started. Takes ownership of `handle`; None means it has exited.
@@ -320,9 +322,9 @@ class Spawner:
         """Have the spawner kill these processes in `after_s`, even if hostd dies, unless `fence` is called again."""
         await self._request("fence", timeout_s=1.0, ids=job_ids, after_s=after_s)
 
-    async def listing(self, *, is_urgent: bool = False) -> Listing:
-        """List the spawner's processes and network namespaces. With `is_urgent`, do not wait for `reopen`."""
-        return msgspec.convert(await self._request("list", is_urgent=is_urgent), Listing)
+    async def listing(self, *, skip_reopen_wait: bool = False) -> Listing:
+        """List the spawner's processes and network namespaces. `skip_reopen_wait` is for use in `reopen`."""
+        return msgspec.convert(await self._request("list", skip_reopen_wait=skip_reopen_wait), Listing)
 
     async def exits(self) -> AsyncIterator[Exited]:
         """Yield each process exit once: first the unacknowledged ones, then new ones as they happen.
@@ -332,7 +334,8 @@ class Spawner:
         queue: asyncio.Queue[Exited | None] = asyncio.Queue()
         self._watchers.add(queue)
         try:
-            reply = await self._request("watch", is_urgent=True)  # The caller is the task that would call `reopen`.
+            # The caller is the task that would call `reopen`.
+            reply = await self._request("watch", skip_reopen_wait=True)
             unacked = msgspec.convert(reply["exits"], tuple[Exited, ...])
             yielded_exits = {(exited.id, exited.pid) for exited in unacked}
             self._exited_ids |= {exited.id for exited in unacked}
@@ -351,18 +354,24 @@ class Spawner:
         await self.close()
 
     async def _request(
-        self, op: str, *, timeout_s: float = 30.0, fds: Sequence[int] = (), is_urgent: bool = False, **fields: Any
+        self,
+        op: str,
+        *,
+        timeout_s: float = 30.0,
+        fds: Sequence[int] = (),
+        skip_reopen_wait: bool = False,
+        **fields: Any,
     ) -> dict[str, Any]:
         """Send a request and return the reply. The caller keeps `fds` and must close the fds in the reply."""
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
-                    if not is_urgent:
+                    if not skip_reopen_wait:
                         await self._is_available.wait()
                     try:
                         return await self._request_once(op, fds, fields)
                     except SpawnerUnavailable:
-                        if op in _NON_IDEMPOTENT_OPS or is_urgent or self._is_closed or not self.is_supervised:
+                        if op in _NON_IDEMPOTENT_OPS or skip_reopen_wait or self._is_closed or not self.is_supervised:
                             raise
         except TimeoutError:
             raise DeadlineExceeded(f"the spawner did not reply to {op} within {timeout_s:g} s") from None

@@ -13,7 +13,8 @@ import select
 
 from netns import syscalls
 
-_STATE, _EXIT_CODE = 0, 49  # Indexes into the fields after the command name, which proc_pid_stat(5) numbers from 3.
+# Indexes into the fields after the command name, which proc_pid_stat(5) numbers from 3.
+_STATE_INDEX, _EXIT_CODE_INDEX = 0, 49
 _CAP_SYS_PTRACE = 19
 
 
@@ -59,8 +60,8 @@ def _zombie_wait_status(pid: int, pidfd: int) -> int | None:
             is_same_process = b"Pid:\t%d\n" % pid in file.read()
     except OSError:
         return None
-    is_valid = is_same_process and fields[_STATE] == b"Z" and _can_read_exit_codes()
-    return int(fields[_EXIT_CODE]) if is_valid else None
+    is_valid = is_same_process and fields[_STATE_INDEX] == b"Z" and _can_read_exit_codes()
+    return int(fields[_EXIT_CODE_INDEX]) if is_valid else None
 
 
 def _can_read_exit_codes() -> bool:

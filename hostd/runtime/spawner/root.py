@@ -25,7 +25,7 @@ AT_FDCWD = -100
 _PAGE_BYTES = 4096
 _PER_MOUNT_FLAGS = syscalls.MS_RDONLY | syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC
 _TRUSTED_FS_TYPES = ("proc", "sysfs", "tmpfs", "devpts", "mqueue")
-DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+DIRECTORY_FLAGS = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _FRAGMENTS: dict[Any, tuple[ProgramFragment, dict[str, bool], tuple[str, str | None, bool, bool]]] = {}
 _FRAGMENTS_MAX = 64
 _KNOWN_STEPS: set[tuple[Any, ...]] = set()  # Steps of earlier plans. Most are the same for every job.
@@ -91,8 +91,8 @@ class RootBuilder:
         self._is_trusted: dict[str, bool] = {}  # For each mount point and symlink so far: is it a trusted mount?
         self._cwd = ""  # The trusted mount that is the child's working directory.
         self._parent_path: str | None = None
-        self._has_null = False
-        self._has_empty = False
+        self._has_dev_null_fd = False
+        self._has_empty_tmpfs = False
         self._handlers: dict[str, Callable[..., None]] = {
             "idmap": self._idmap,
             "open": self._keep_open,
@@ -129,21 +129,27 @@ class RootBuilder:
         """Add steps as a cached fragment, keyed by the steps and all state that they depend on."""
         if not steps:
             return
-        before = (self._cwd, self._parent_path, self._has_null, self._has_empty, frozenset(self._is_trusted.items()))
+        before = (
+            self._cwd,
+            self._parent_path,
+            self._has_dev_null_fd,
+            self._has_empty_tmpfs,
+            frozenset(self._is_trusted.items()),
+        )
         key = (tuple(steps), before, self._reserved, self._userns, self._program.step)
         if key not in _FRAGMENTS:
             main_program, self._program = self._program, self._program.subprogram()
             try:
                 for step in steps:
                     self._add_step(step)
-                after = (self._cwd, self._parent_path, self._has_null, self._has_empty)
+                after = (self._cwd, self._parent_path, self._has_dev_null_fd, self._has_empty_tmpfs)
                 _FRAGMENTS[key] = (self._program.to_fragment(), self._is_trusted.copy(), after)
             finally:
                 self._program = main_program
             if len(_FRAGMENTS) > _FRAGMENTS_MAX:
                 del _FRAGMENTS[next(iter(_FRAGMENTS))]
         fragment, is_trusted, after = _FRAGMENTS[key]
-        self._cwd, self._parent_path, self._has_null, self._has_empty = after
+        self._cwd, self._parent_path, self._has_dev_null_fd, self._has_empty_tmpfs = after
         self._is_trusted = is_trusted.copy()
         self._program.add_fragment(fragment)
 
@@ -185,7 +191,7 @@ class RootBuilder:
         if not self._is_trusted.get(mount_point):
             return None
         if self._cwd != mount_point:
-            self._open(mount_point, DIRECTORY)
+            self._open(mount_point, DIRECTORY_FLAGS)
             self._program.call("fchdir", -1, target=mount_point)
             self._cwd = mount_point
         return target[len(mount_point) + 1 :]
@@ -217,16 +223,16 @@ class RootBuilder:
         """Open a directory inside the root as the reserved `parent` fd, creating it and its parents if necessary."""
         program, missing, done = self._program, Label(), Label()
         if path != "/":
-            self._open(path, DIRECTORY, error=missing)
+            self._open(path, DIRECTORY_FLAGS, error=missing)
             program.call("dup3", -1, self._reserved.parent, os.O_CLOEXEC)
             program.jump(done)
             program.place(missing)
             prefix = "/"
             for name in path.strip("/").split("/"):
-                self._open(prefix, DIRECTORY)
+                self._open(prefix, DIRECTORY_FLAGS)
                 program.call("mkdirat", -1, name, 0o755, target=path, accept=-errno.EEXIST)
                 prefix = posixpath.join(prefix, name)
-        self._open(path, DIRECTORY)
+        self._open(path, DIRECTORY_FLAGS)
         program.call("dup3", -1, self._reserved.parent, os.O_CLOEXEC)
         program.place(done)
 
@@ -237,7 +243,7 @@ class RootBuilder:
         if self._cwd == target or self._cwd.startswith(target.rstrip("/") + "/"):
             self._cwd = ""
         if target in ("/", "/dev"):
-            self._has_null = False
+            self._has_dev_null_fd = False
 
     # Plan steps
 
@@ -250,7 +256,7 @@ class RootBuilder:
         self._move_mount(path)
 
     def _keep_open(self, path: str, fd: int) -> None:
-        self._program.call("openat", AT_FDCWD, path, DIRECTORY, target=path, store=self._program.next_argument(0))
+        self._program.call("openat", AT_FDCWD, path, DIRECTORY_FLAGS, target=path, store=self._program.next_argument(0))
         self._program.call("dup3", -1, fd, os.O_CLOEXEC)
 
     def _attach(self, source: str, mount_point: str, is_mapped: bool) -> None:
@@ -276,7 +282,7 @@ class RootBuilder:
             raise KernelError(errno.E2BIG, "mount", f"{target}: options of {len(data)} bytes")
         if not self._has_root:
             program.call("mount", source or 0, self._directory, fstype or 0, flags, data or 0, target=self._directory)
-            program.call("openat", AT_FDCWD, self._directory, DIRECTORY, store=program.next_argument(0))
+            program.call("openat", AT_FDCWD, self._directory, DIRECTORY_FLAGS, store=program.next_argument(0))
             program.call("dup3", -1, self._reserved.root, os.O_CLOEXEC)
             self._has_root = True
             return
@@ -295,10 +301,10 @@ class RootBuilder:
 
     def _mask(self, target: str) -> None:
         """Hide a file behind the root's own /dev/null."""
-        if not self._has_null:
+        if not self._has_dev_null_fd:
             self._open("/dev/null")
             self._program.call("dup3", -1, self._reserved.source, os.O_CLOEXEC)
-            self._has_null = True
+            self._has_dev_null_fd = True
         path = self._resolve(target)
         null = f"/proc/self/fd/{self._reserved.source}"
         self._program.call("mount", null, path, 0, syscalls.MS_BIND, 0, target=target)
@@ -307,14 +313,14 @@ class RootBuilder:
     def _cover(self, target: str) -> None:
         """Hide a directory behind an empty tmpfs. The first call mounts the tmpfs and later calls bind it."""
         program, path = self._program, self._resolve(target)
-        if self._has_empty:
+        if self._has_empty_tmpfs:
             program.call("mount", f"/proc/self/fd/{self._reserved.empty}", path, 0, syscalls.MS_BIND, 0, target=target)
         else:
             # The tmpfs and its binds are read-only. The size and inode limits are a second safeguard.
             program.call("mount", "tmpfs", path, "tmpfs", _PER_MOUNT_FLAGS, "size=0,nr_inodes=1", target=target)
-            self._open(target, DIRECTORY)
+            self._open(target, DIRECTORY_FLAGS)
             program.call("dup3", -1, self._reserved.empty, os.O_CLOEXEC)
-            self._has_empty = True
+            self._has_empty_tmpfs = True
         self._record_mount(target, is_trusted=False)
 
     def _umount(self, target: str) -> None:

@@ -370,7 +370,7 @@ class SpawnerServer:
         if process.requester is not None:
             raise RequestRejected("conflict", f"process {process.id} is being started")
         process.requester = requester
-        with contextlib.suppress(OSError):  # If it has just died, `_on_exit` handles the exit.
+        with contextlib.suppress(OSError):  # If the process has just died, `_on_exit` handles the exit.
             process.channel.send(b"g")
 
     def _signal(self, message: dict[str, Any], requester: Requester) -> None:
@@ -407,7 +407,7 @@ class SpawnerServer:
             raise RequestRejected("invalid", "streams: the number of names differs from the number of fds")
         fds = dict(zip(names, message.pop("fds"), strict=True))
         process = TrackedProcess(job_id, entry["pid"], fds.pop("pidfd", -1), None, entry["netns"])
-        process.is_reported, process.streams, process.started_at = True, fds, entry["started_at"]
+        process.is_spawn_answered, process.streams, process.started_at = True, fds, entry["started_at"]
         process.job_id, process.uid_base = entry["job_id"], entry["uid_base"]
         self._processes[job_id] = process
         if process.pidfd < 0:
@@ -506,10 +506,10 @@ class SpawnerServer:
     def _on_ready(self, process: TrackedProcess, state: str) -> None:
         process.state = state
         requester, process.requester = process.requester, None
-        if process.is_reported:
+        if process.is_spawn_answered:
             self._reply(requester, {})
         else:
-            process.is_reported = True
+            process.is_spawn_answered = True
             self._reply_streams(process, requester)
         for waiter in process.take_waiters:
             self._reply_streams(process, waiter)
@@ -520,7 +520,7 @@ class SpawnerServer:
         self._reply(requester, body, list(process.streams.values()))
 
     def _on_exit(self, process: TrackedProcess) -> None:
-        self._on_channel(process)  # Handle its remaining messages before its exit.
+        self._on_channel(process)  # Handle the child's remaining messages before its exit.
         has_exited, process.status = exit_status.poll_status(process.pid, process.pidfd)
         if not has_exited:
             return
@@ -529,9 +529,9 @@ class SpawnerServer:
         self._unregister(process.pidfd)
         os.close(process.pidfd)
         process.pidfd = -1
-        if process.is_reported:
+        if process.is_spawn_answered:
             self._publish_exit(process)
-        else:  # Remove it first, so that the client has nothing to clean up after the failure.
+        else:  # Remove the process first, so that the client has nothing to clean up after the failure.
             self._remove(process)
             for waiter in process.take_waiters:
                 self._reply_error(waiter, {"code": "not_found", "message": f"no process {process.id}"})

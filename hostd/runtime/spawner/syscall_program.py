@@ -31,8 +31,8 @@ from netns.errors import KernelError
 BASE = 0x10_1000_0000
 """An address below all libraries that is free even with 39 bits of address space, the smallest size in use."""
 FAILED_STATUS = 127
-WORDS = 13
-ENTRY_BYTES = WORDS * 8
+ENTRY_WORDS = 13
+ENTRY_BYTES = ENTRY_WORDS * 8
 RESULT, STORE, ACCEPT, ERROR, ZERO, POSITIVE = range(7, 13)
 PENDING = 1 << 62
 NO_CALL = -1
@@ -164,7 +164,7 @@ class SyscallProgram:
     def set_jump(self, index: int, word: int, address: int) -> None:
         """Set an entry's branch target to an address in any program. `word` is ERROR, ZERO or POSITIVE."""
         entry_address = self._base + index * ENTRY_BYTES
-        self._words[index * WORDS + word] = address if word == ERROR else address - entry_address
+        self._words[index * ENTRY_WORDS + word] = address if word == ERROR else address - entry_address
 
     def word_address(self, index: int, number: int) -> int:
         """Return the address of a word of an entry: 1 to 6 for its arguments, or a field such as RESULT."""
@@ -172,7 +172,7 @@ class SyscallProgram:
 
     def set_iovec(self, index: int, addresses: list[int]) -> None:
         """Fill the iovec array of a readv or writev entry with one 8-byte buffer at each address."""
-        offset = self._words[index * WORDS + 2] - self._base - DATA_OFFSET
+        offset = self._words[index * ENTRY_WORDS + 2] - self._base - DATA_OFFSET
         for number, address in enumerate(addresses):
             struct.pack_into("=2q", self._data, offset + 16 * number, address, 8)
 
@@ -205,7 +205,7 @@ class SyscallProgram:
 
     def to_fragment(self) -> ProgramFragment:
         """Return all entries except entry 0 as a fragment. The data must not contain addresses."""
-        words, end = self._words[WORDS:], self._base + DATA_OFFSET + len(self._data)
+        words, end = self._words[ENTRY_WORDS:], self._base + DATA_OFFSET + len(self._data)
         relocations = [index for index, word in enumerate(words) if self._base < word < end]
         data_relocations = [index for index in relocations if words[index] >= self._base + DATA_OFFSET]
         entry_relocations = [index for index in relocations if words[index] < self._base + DATA_OFFSET]
@@ -245,9 +245,9 @@ def _c_string(value: str) -> bytes:
 def find_failure(fd: int, contexts: list[ErrorContext]) -> tuple[ErrorContext, int] | None:
     """Return the context and errno of the entry that failed in the memfd's program, or None if none failed."""
     words = array("q", os.pread(fd, len(contexts) * ENTRY_BYTES, 0))
-    for index, result in enumerate(words[RESULT::WORDS]):
+    for index, result in enumerate(words[RESULT::ENTRY_WORDS]):
         if -_MAX_ERRNO <= result < 0:
-            offset = index * WORDS
+            offset = index * ENTRY_WORDS
             if words[offset + ERROR] == BASE and result != words[offset + ACCEPT]:
                 return contexts[index], -result
     return None

@@ -18,7 +18,7 @@ from hostd.runtime.storage.volumes import run
 from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import find
 
-_COPY = """
+_COPY_SCRIPT = """
 cd "$1" && export LIBMOUNT_FORCE_MOUNT2=always
 mount -t overlay -o "ro,nodev,nosuid,noexec,lowerdir=$2" overlay root && exec cp -a -- "root/$3/." "$4/"
 """
@@ -43,5 +43,5 @@ def _copy(layers: Sequence[Path], path: str, target: Path) -> None:
         for number, layer in enumerate(reversed(layers)):  # Use short names, because the options must fit in one page.
             Path(work_dir, str(number)).symlink_to(layer)
         lower = ":".join((*map(str, range(len(layers))), "none"))
-        command = ("unshare", "--mount", "--propagation", "private", "sh", "-c", _COPY, "copyup")
+        command = ("unshare", "--mount", "--propagation", "private", "sh", "-c", _COPY_SCRIPT, "copyup")
         run(*command, work_dir, lower, path, str(target))

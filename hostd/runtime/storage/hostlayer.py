@@ -24,7 +24,7 @@ from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import find
 from rootfs.layers.removal import remove_tree
 
-_BUNDLES = (
+_CA_BUNDLE_PATHS = (
     "etc/ssl/certs/ca-certificates.crt",
     "etc/pki/tls/certs/ca-bundle.crt",
     "etc/ssl/ca-bundle.pem",
@@ -33,7 +33,7 @@ _BUNDLES = (
 _HOST_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 _DIRECTORIES = ("proc", "sys", "dev", ".hostd", "etc")
 _BEGIN, _END = b"-----BEGIN CERTIFICATE-----", b"-----END CERTIFICATE-----"
-_CACHE_MAX = 1024
+_CACHE_ENTRIES_MAX = 1024
 
 
 class HostLayers:
@@ -56,7 +56,7 @@ class HostLayers:
         for path in self.path.iterdir():
             if not path.name.startswith(self._boot_id + "-"):
                 remove_tree(path)
-        self._build_layer(dict.fromkeys(_BUNDLES[:1], self._certificates) if self._certificates else {})
+        self._build_layer(dict.fromkeys(_CA_BUNDLE_PATHS[:1], self._certificates) if self._certificates else {})
 
     def cached(self, lower: Sequence[Path]) -> Path | None:
         """Return the host layer for an image if `ensure` has already built it. Does not block."""
@@ -65,7 +65,7 @@ class HostLayers:
     def ensure(self, lower: Sequence[Path]) -> Path:
         """Return the host layer for an image, building it if necessary. `lower` is ordered bottom first."""
         with self._lock:
-            if len(self._cache) >= _CACHE_MAX:
+            if len(self._cache) >= _CACHE_ENTRIES_MAX:
                 self._cache.clear()
             layer = self._cache[tuple(lower)] = self._build_for(lower)
             return layer
@@ -74,10 +74,10 @@ class HostLayers:
         if not self._certificates:
             return self._build_layer({})
         bundle_paths, image_certificates, owner_layer = set(), b"", ""
-        for bundle in _BUNDLES:
+        for bundle in _CA_BUNDLE_PATHS:
             with suppress(NameInvalid):  # Programs in the job could not read this path either.
                 resolved = find(lower, bundle)
-                if resolved.content or bundle == _BUNDLES[0]:
+                if resolved.content or bundle == _CA_BUNDLE_PATHS[0]:
                     bundle_paths.add(resolved.path)
                     image_certificates += resolved.content
                     owner_layer = owner_layer or resolved.layer.name

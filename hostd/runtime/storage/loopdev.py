@@ -20,10 +20,10 @@ from netns.syscalls import closing
 
 BLOCK_BYTES = 4096
 """At least the sector size of any disk, so that a loop device can always use direct I/O."""
-_CONTROL = "/dev/loop-control"
+_LOOP_CONTROL_PATH = "/dev/loop-control"
 _MAJOR = 7
-_ATTEMPTS = 100
-_DELETED = " (deleted)"
+_ATTACH_ATTEMPTS = 100
+_DELETED_SUFFIX = " (deleted)"
 
 
 def device(number: int) -> str:
@@ -33,8 +33,8 @@ def device(number: int) -> str:
 
 def attach(file: int) -> tuple[int, int]:
     """Attach a file to a free loop device, and return the device's fd and number. It detaches on last close."""
-    with closing(os.open(_CONTROL, os.O_RDWR | os.O_CLOEXEC)) as control:
-        for _ in range(_ATTEMPTS):
+    with closing(os.open(_LOOP_CONTROL_PATH, os.O_RDWR | os.O_CLOEXEC)) as control:
+        for _ in range(_ATTACH_ATTEMPTS):
             number = syscalls.loop_get_free(control)
             loop = open_device(number)
             try:
@@ -52,7 +52,7 @@ def find(path: Path) -> tuple[int, int] | None:
     file_stat = path.stat()
     for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
         try:
-            if backing.read_text().rstrip("\n").endswith(_DELETED):  # a temp disk
+            if backing.read_text().rstrip("\n").endswith(_DELETED_SUFFIX):  # a temp disk
                 continue
             number = int(backing.parts[3].removeprefix("loop"))
             loop = open_device(number)

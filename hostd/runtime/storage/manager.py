@@ -102,12 +102,12 @@ class FilesStep:
         self._peer_addresses = peer_addresses
         self._fetch_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._state_dir = state_dir
-        self._jobs = state_dir / "jobs"
+        self._jobs_dir = state_dir / "jobs"
         self.volumes = VolumeStore(state_dir)
         self._host_layers = HostLayers(state_dir / "host")
         self._state_mounts: list[str] = []
         self._kernel = mounts.probe()
-        self._in_use: dict[str, tuple[str, ...]] = {}
+        self._layers_by_job: dict[str, tuple[str, ...]] = {}
         self.disks = TempDiskPool(state_dir, size_bytes=Resources().temp_disk_bytes, pool_size=disk_pool)
         self._temp_disks: dict[str, TempDisk] = {}
         self._secrets: dict[str, int] = {}
@@ -120,17 +120,17 @@ class FilesStep:
         await asyncio.to_thread(self._open)
 
     def _open(self) -> None:
-        self._jobs.mkdir(parents=True, exist_ok=True)
+        self._jobs_dir.mkdir(parents=True, exist_ok=True)
         self.volumes.open()
-        for path in self._jobs.glob(_TRASH_PREFIX + "*"):
-            remove_tree(path, _log_removal)
+        for path in self._jobs_dir.glob(_TRASH_PREFIX + "*"):
+            remove_tree(path, _log_removal_failure)
         if self._downloads.path.exists():
             remove_tree(self._downloads.path)
         self.layers.open()
         self.disks.open()
         self._host_layers.open()
         layers = (self.layers.path, *self.layers.path.iterdir())
-        parts = (*layers, self._host_layers.path, self._jobs, self.volumes.path)
+        parts = (*layers, self._host_layers.path, self._jobs_dir, self.volumes.path)
         self._state_mounts = [str(self._state_dir), *(str(path) for path in parts if path.is_mount())]
 
     async def apply(
@@ -160,9 +160,9 @@ class FilesStep:
         """
         check_files(spec)
         with _translate_errors():
-            self._in_use[spec.id] = tuple(layer.digest for layer in spec.layers)
+            self._layers_by_job[spec.id] = tuple(layer.digest for layer in spec.layers)
             self.volumes.acquire(spec.id, spec.volumes)
-            lower = await self._lower(spec.layers)
+            lower = await self._prepare_lower_dirs(spec.layers)
             host_layer = self._host_layers.cached(lower)
             if host_layer is None:
                 host_layer = await asyncio.to_thread(self._host_layers.ensure, tuple(lower))
@@ -171,24 +171,24 @@ class FilesStep:
             if not self.disks.unavailable_reason:
                 self._keep_disk(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
             # These cases may sync a disk or access arbitrary paths, so they run in a thread.
-            if spec.volumes or spec.mounts or (self._jobs / spec.id).exists():
+            if spec.volumes or spec.mounts or (self._jobs_dir / spec.id).exists():
                 return await asyncio.to_thread(self._prepare, spec, lower, etc, uid_base, cgroups)
             # Creating a few files is faster than waking a thread.
             return self._prepare(spec, lower, etc, uid_base, cgroups)
 
-    async def _lower(self, layers: tuple[LayerRef, ...]) -> list[Path]:
+    async def _prepare_lower_dirs(self, layers: tuple[LayerRef, ...]) -> list[Path]:
         missing = {layer.digest: layer for layer in layers if not self.layers.has(layer.digest)}
         try:
             async with asyncio.TaskGroup() as group:
                 for layer in missing.values():
-                    group.create_task(self._ensure(layer))
+                    group.create_task(self._ensure_layer(layer))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         for layer in layers:
             self.layers.touch(layer.digest)
         return lower_dirs(self.layers.path_of(layer.digest) for layer in layers)
 
-    async def _ensure(self, layer: LayerRef) -> None:
+    async def _ensure_layer(self, layer: LayerRef) -> None:
         async def get_blob() -> Path:
             if self.images.has_blob(layer.digest):
                 return self.images.blob(layer.digest)
@@ -232,7 +232,7 @@ class FilesStep:
         Raises `InvalidSpec` for an unknown user or group, and the layer errors of `apply`.
         """
         with _translate_errors():
-            user = await asyncio.to_thread(find_user, await self._lower(layers), text)
+            user = await asyncio.to_thread(find_user, await self._prepare_lower_dirs(layers), text)
         return ImageUser(uid=user.uid, gid=user.gid, home=user.home, groups=user.groups)
 
     async def unpack_images(self) -> None:
@@ -242,14 +242,14 @@ class FilesStep:
                 images = await asyncio.to_thread(self.images.images)
                 for image in sorted(images, key=lambda image: sum(layer.size_bytes for layer in image.layers)):
                     for layer in image.layers:
-                        await self._ensure(LayerRef(digest=layer.digest, size_bytes=layer.size_bytes))
+                        await self._ensure_layer(LayerRef(digest=layer.digest, size_bytes=layer.size_bytes))
         except (ServiceError, OSError) as error:  # A job that needs the layer will report the error too.
             _log.warning("failed to unpack images in advance: %s", error)
 
     def _prepare(
         self, spec: JobSpec, lower: list[Path], etc: dict[str, str], uid_base: int, cgroups: Mapping[str, str] | None
     ) -> FilesState:
-        job = self._jobs / spec.id
+        job = self._jobs_dir / spec.id
         if job.exists():
             self._discard(spec.id)  # Left by a launch that a crash interrupted.
         secrets_dir = str(job / SECRETS)
@@ -362,7 +362,7 @@ class FilesStep:
         binds = []
         for index, volume in enumerate(spec.volumes):
             name = f"volume-{index}"
-            source = self._jobs / spec.id / name / DATA if name in volumes else self.volumes.path_of(volume.name)
+            source = self._jobs_dir / spec.id / name / DATA if name in volumes else self.volumes.path_of(volume.name)
             binds.append(Bind(source=str(source), target=volume.path, is_read_only=volume.is_read_only))
         volumes_dir = os.path.realpath(self.volumes.path)
         for mount in spec.mounts:
@@ -394,7 +394,7 @@ class FilesStep:
         The record lets hostd recover the job if it is killed during the launch, and is removed with the job's other
         files. It is not synced, because no job survives a power failure.
         """
-        path = str(self._jobs / job_id / _LAUNCH_RECORD)
+        path = str(self._jobs_dir / job_id / _LAUNCH_RECORD)
         with closing(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)) as fd:
             os.write(fd, content)
         return path
@@ -402,47 +402,47 @@ class FilesStep:
     def read_record(self, job_id: str) -> bytes:
         """Return the job's launch record, or empty bytes if there is none."""
         try:
-            return (self._jobs / parse_job_id(job_id) / _LAUNCH_RECORD).read_bytes()
+            return (self._jobs_dir / parse_job_id(job_id) / _LAUNCH_RECORD).read_bytes()
         except OSError:
             return b""
 
     async def undo(self, job_id: str) -> None:
         """Release the job's disks and volumes, and remove `jobs/<id>` if it exists."""
-        self._in_use.pop(parse_job_id(job_id), None)
+        self._layers_by_job.pop(parse_job_id(job_id), None)
         self.volumes.release(job_id)
         self._release(job_id)
         if not self._move_to_trash(job_id):
-            await asyncio.to_thread(remove_tree, self._jobs / job_id, _log_removal)
+            await asyncio.to_thread(remove_tree, self._jobs_dir / job_id, _log_removal_failure)
 
     def _discard(self, job_id: str) -> None:
         if not self._move_to_trash(job_id):
-            remove_tree(self._jobs / job_id, _log_removal)
+            remove_tree(self._jobs_dir / job_id, _log_removal_failure)
 
     def _move_to_trash(self, job_id: str) -> bool:
         """Rename the job's directory and delete it in the background. Return False if it cannot be renamed."""
         with suppress(OSError):
-            (self._jobs / job_id / _LAUNCH_RECORD).unlink(missing_ok=True)
-            (self._jobs / job_id).rmdir()  # Empty if the job had a temp disk.
+            (self._jobs_dir / job_id / _LAUNCH_RECORD).unlink(missing_ok=True)
+            (self._jobs_dir / job_id).rmdir()  # Empty if the job had a temp disk.
             return True
-        trash = self._jobs / f"{_TRASH_PREFIX}{secrets.token_hex(6)}"
+        trash = self._jobs_dir / f"{_TRASH_PREFIX}{secrets.token_hex(6)}"
         try:
-            (self._jobs / job_id).rename(trash)
+            (self._jobs_dir / job_id).rename(trash)
         except FileNotFoundError:
             return True
         except OSError:  # A full disk may have no space for the new directory entry.
             return False
-        self._removals.submit(remove_tree, trash, _log_removal)
+        self._removals.submit(remove_tree, trash, _log_removal_failure)
         return True
 
-    def orphans(self, known: Iterable[str]) -> tuple[str, ...]:
-        """Return the IDs of job directories that are not in `known`."""
-        ids = set(known)
-        names = (path.name for path in self._jobs.iterdir() if not path.name.startswith("."))
+    def orphans(self, active_ids: Iterable[str]) -> tuple[str, ...]:
+        """Return the IDs of job directories that are not in `active_ids`."""
+        ids = set(active_ids)
+        names = (path.name for path in self._jobs_dir.iterdir() if not path.name.startswith("."))
         return tuple(sorted(name for name in names if name not in ids))
 
-    def in_use(self) -> set[str]:
+    def layers_in_use(self) -> set[str]:
         """Return the layer digests of all jobs that this process has launched and not yet undone."""
-        return {digest for digests in self._in_use.values() for digest in digests}
+        return {digest for digests in self._layers_by_job.values() for digest in digests}
 
     async def collect(self, keep: Iterable[str]) -> int:
         """Remove unpacked layers that are neither in `keep` nor part of a stored image, and return their number.
@@ -452,7 +452,7 @@ class FilesStep:
         referenced = set(keep)
         for image in await asyncio.to_thread(self.images.images):
             referenced.update(layer.digest for layer in image.layers)
-        referenced |= self.in_use()
+        referenced |= self.layers_in_use()
         await asyncio.to_thread(self._host_layers.collect, {digest_hex(digest) for digest in referenced})
         return await self.layers.collect(referenced)
 
@@ -509,5 +509,5 @@ def _translate_errors() -> Iterator[None]:
         raise HostFull(f"no space left for the job's files: {error}", hint="free some disk space") from error
 
 
-def _log_removal(path: str, error: OSError) -> None:
+def _log_removal_failure(path: str, error: OSError) -> None:
     _log.warning("cannot remove %s, will retry at the next start: %s", path, error)

@@ -88,9 +88,9 @@ def mount(path: Path, size_bytes: int = 0) -> VolumeDisk:
 
 
 def _attach(path: Path, size_bytes: int) -> tuple[int, int]:
-    _check(path, is_full_check=False)
+    _fsck(path, is_full_check=False)
     if size_bytes > size_of(path):
-        _check(path, is_full_check=True)  # resize2fs requires a full check.
+        _fsck(path, is_full_check=True)  # resize2fs requires a full check.
         os.truncate(path, max(size_bytes, path.stat().st_size))
         _run("resize2fs", str(path))
     with closing(os.open(path, os.O_RDWR | os.O_CLOEXEC)) as file:
@@ -100,7 +100,7 @@ def _attach(path: Path, size_bytes: int) -> tuple[int, int]:
     return loop, number
 
 
-def _check(path: Path, *, is_full_check: bool) -> None:
+def _fsck(path: Path, *, is_full_check: bool) -> None:
     """Replay the journal and make the repairs that are safe without an operator."""
     _run("e2fsck", "-pf" if is_full_check else "-p", str(path), accept=_FSCK_REPAIRED)
 

@@ -68,7 +68,7 @@ class VolumeStore:
                 old.rename(self.path / name)  # Roll back an interrupted restore.
             else:
                 remove_tree(old)
-        for partial_copy in self._snapshots.glob(f"*/{_STAGING_PREFIX}*"):  # its volume may still be frozen
+        for partial_copy in self._snapshots.glob(f"*/{_STAGING_PREFIX}*"):  # the source volume may still be frozen
             if (path := self.path / partial_copy.parent.name).is_file():
                 try:
                     volume_disks.thaw(path)
@@ -90,7 +90,7 @@ class VolumeStore:
                     for user, is_exclusive in self._users.get(mount.name, {}).items()
                     if user != job_id
                 }
-                self._check_free(mount.name)
+                self._check_not_busy(mount.name)
                 if other_users and (mount.is_exclusive or any(other_users.values())):
                     raise VolumeInUse(
                         f"volume {mount.name} is in use by {', '.join(sorted(other_users))}",
@@ -99,7 +99,7 @@ class VolumeStore:
             for mount in requested_mounts:
                 self._users.setdefault(mount.name, {})[job_id] = mount.is_exclusive
 
-    def _check_free(self, name: str) -> None:
+    def _check_not_busy(self, name: str) -> None:
         if name in self._busy_volumes:
             raise VolumeInUse(f"volume {name} is being copied, restored or removed", hint="try again later")
 
@@ -119,7 +119,7 @@ class VolumeStore:
         with self._usage_lock:
             if must_be_unused and (users := self.users(name)):
                 raise VolumeInUse(f"volume {name} is in use by {', '.join(users)}", hint="stop these jobs first")
-            self._check_free(name)
+            self._check_not_busy(name)
             self._busy_volumes.add(name)
         try:
             yield
@@ -173,14 +173,14 @@ class VolumeStore:
             if target.exists() and (self.path / check_volume_name(name)).exists():
                 raise AlreadyExists(f"volume {new_name} exists", hint="hostd volume list")
             if not target.exists():
-                with self.unused(name) as path:
+                with self.lock_unused(name) as path:
                     path.rename(target)
             sync_dir(self.path)
 
     @contextlib.contextmanager
-    def unused(self, name: str) -> Iterator[Path]:
+    def lock_unused(self, name: str) -> Iterator[Path]:
         """Yield a volume's path and prevent changes to the volume in the block. Raises `NotFound` or `VolumeInUse`."""
-        path = self._existing(name)
+        path = self._existing_volume(name)
         with self._block_new_jobs(name):
             # A file system is unmounted in the background after its last job has exited, and writes until then.
             if path.is_file() and (attached := loopdev.find(path)):
@@ -220,7 +220,7 @@ class VolumeStore:
         A directory volume is converted to an image file. Raises `NotFound`, `VolumeInUse`, `Conflict` if the volume has
         never been mounted, or `HostFull`, in which case nothing has changed.
         """
-        path = self._existing(name)
+        path = self._existing_volume(name)
         if _is_placeholder(path):
             raise Conflict(f"volume {name} has never been mounted", hint="its first job sets its size")
         with self._operation_lock, self._block_new_jobs(name):
@@ -245,19 +245,19 @@ class VolumeStore:
 
     def size_bytes(self, name: str) -> int:
         """Return a volume's size limit, or 0 if it has none."""
-        path = self._existing(name)
+        path = self._existing_volume(name)
         return 0 if path.is_dir() else volume_disks.size_of(path)
 
     def remove(self, name: str) -> None:
         """Remove a volume and its content, but not its snapshots. Raises `NotFound` or `VolumeInUse`."""
-        path = self._existing(name)
+        path = self._existing_volume(name)
         with self._operation_lock, self._block_new_jobs(name):
             trash = self.path / f"{_STAGING_PREFIX}{secrets.token_hex(6)}"
             path.rename(trash)
             sync_dir(self.path)
             remove_tree(trash)
 
-    def _existing(self, name: str) -> Path:
+    def _existing_volume(self, name: str) -> Path:
         path = self.path / check_volume_name(name)
         if not path.exists():
             raise NotFound(f"no volume {name[:80]!r}", hint="hostd volume list")
@@ -280,7 +280,7 @@ class VolumeStore:
         Raises `NotFound`, `AlreadyExists` if the snapshot name is in use, or `HostFull`. A failure leaves nothing
         behind.
         """
-        source = self._existing(name)
+        source = self._existing_volume(name)
         target = self._snapshots / name / check_volume_name(snapshot)
         with self._operation_lock, self._block_new_jobs(name, must_be_unused=False):
             if target.exists():

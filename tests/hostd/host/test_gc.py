@@ -43,7 +43,7 @@ class FakeJobManager:
         self.logs = LogManager(directory)
 
     async def remove_expired(self, *, keep_count: int, keep_s: float) -> None:
-        expired = expired_job_ids(self.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
+        expired = expired_job_ids(self.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
         self.records[:] = [record for record in self.records if record.job.spec.id not in expired]
         for job_id in expired:
             self.logs.remove(job_id)

@@ -86,9 +86,9 @@ def test_only_old_ended_jobs_beyond_the_keep_count_expire() -> None:
     fresh = [ended_record(f"fresh-{n}", now - n) for n in range(5)]
     awaiting_restart = ended_record("needed", now - 9000, restart=ALWAYS)
     records = [*old, *fresh, awaiting_restart, make_record("active")]
-    assert expired_job_ids(records, now=now, keep_count=7, keep_s=3600) == ["old-2", "old-3", "old-4"]
-    assert expired_job_ids(records, now=now, keep_count=0, keep_s=3600) == [f"old-{n}" for n in range(5)]
-    assert expired_job_ids(records, now=now, keep_count=100, keep_s=0) == []
+    assert expired_job_ids(records, now_s=now, keep_count=7, keep_s=3600) == ["old-2", "old-3", "old-4"]
+    assert expired_job_ids(records, now_s=now, keep_count=0, keep_s=3600) == [f"old-{n}" for n in range(5)]
+    assert expired_job_ids(records, now_s=now, keep_count=100, keep_s=0) == []
 
 
 @pytest.mark.parametrize(("stdout_fd", "is_lost"), [(-1, True), (10_000, False)])

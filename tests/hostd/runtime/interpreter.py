@@ -5,7 +5,17 @@ from __future__ import annotations
 import mmap
 import os
 
-from hostd.runtime.spawner.syscall_program import ACCEPT, BASE, ERROR, NO_CALL, POSITIVE, RESULT, STORE, WORDS, ZERO
+from hostd.runtime.spawner.syscall_program import (
+    ACCEPT,
+    BASE,
+    ENTRY_WORDS,
+    ERROR,
+    NO_CALL,
+    POSITIVE,
+    RESULT,
+    STORE,
+    ZERO,
+)
 from netns import syscalls
 
 
@@ -14,7 +24,7 @@ def interpret(program_fd: int) -> None:
     length = os.fstat(program_fd).st_size
     syscalls.map_at(BASE, length, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, program_fd)
     words = memoryview(mmap.mmap(program_fd, length)).cast("q")
-    entry = WORDS
+    entry = ENTRY_WORDS
     while True:
         number, first_argument = words[entry], words[entry + 1]
         result = first_argument if number == NO_CALL else syscalls.syscall(number, *words[entry + 1 : entry + RESULT])

@@ -380,5 +380,5 @@ async def test_failed_real_launch_leaks_nothing(real: RealLauncher) -> None:
 def test_jobs_get_proxy_credentials_only_if_the_operator_shares_them(scheme: str, credentials: str) -> None:
     proxies = {"HTTPS_PROXY": f"{scheme}{credentials}proxy.test:3128", "no_proxy": "a.test,b.test"}
     host_env = proxies | {"OTHER": "x"}
-    assert proxy_variables(host_env, has_credentials=False) == proxies | {"HTTPS_PROXY": f"{scheme}proxy.test:3128"}
-    assert proxy_variables(host_env, has_credentials=True) == proxies
+    assert proxy_variables(host_env, include_credentials=False) == proxies | {"HTTPS_PROXY": f"{scheme}proxy.test:3128"}
+    assert proxy_variables(host_env, include_credentials=True) == proxies

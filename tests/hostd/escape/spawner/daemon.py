@@ -17,7 +17,7 @@ sys.path.append(str(Path(__file__).parents[4]))  # This script runs without site
 
 from hostd.runtime.spawner import child
 from hostd.runtime.spawner import daemon as spawner
-from hostd.runtime.spawner.root import AT_FDCWD, DIRECTORY
+from hostd.runtime.spawner.root import AT_FDCWD, DIRECTORY_FLAGS
 from hostd.runtime.spawner.syscall_program import SyscallProgram
 
 HOST_ROOT_FD = 200  # Above the spawner's own fds, some of which the child needs.
@@ -27,7 +27,7 @@ _close_all_but, _emit_all = child._close_all_but, child._emit_all
 def keep_all(program: SyscallProgram, keep_fds: set[int]) -> None:
     if program.step == "start":  # Still close the fds of other jobs.
         _close_all_but(program, keep_fds)
-        program.call("openat", AT_FDCWD, "/", DIRECTORY, store=program.next_argument(0))
+        program.call("openat", AT_FDCWD, "/", DIRECTORY_FLAGS, store=program.next_argument(0))
         program.call("dup3", -1, HOST_ROOT_FD, os.O_CLOEXEC)
 
 

@@ -17,8 +17,8 @@ from hostd.runtime.spawner.syscall_program import (
     BASE,
     DATA_OFFSET,
     ENTRY_BYTES,
+    ENTRY_WORDS,
     RESULT,
-    WORDS,
     Label,
     SyscallProgram,
     describe_failure,
@@ -180,7 +180,7 @@ def describe_entries(program: SyscallProgram) -> list[list[int | bytes]]:
         return bytes(program._data[offset : end if end > offset else offset + 24])
 
     words = [describe_word(value) for value in program._words]
-    return [words[start : start + WORDS] for start in range(0, len(words), WORDS)]
+    return [words[start : start + ENTRY_WORDS] for start in range(0, len(words), ENTRY_WORDS)]
 
 
 def test_cached_fragments_match_fresh_compilation(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,4 +221,4 @@ def test_oversized_program_is_rejected() -> None:
 
 def test_machine_code_matches_entry_layout() -> None:
     assert (len(zygote.CODE["x86_64"]), len(zygote.CODE["aarch64"])) == (89, 100)
-    assert ENTRY_BYTES == WORDS * 8 == 104
+    assert ENTRY_BYTES == ENTRY_WORDS * 8 == 104

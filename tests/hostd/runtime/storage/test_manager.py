@@ -36,7 +36,7 @@ EVALUATE_SCRIPT = """
 import contextlib, json, os, sys
 from pathlib import Path
 from hostd.runtime.spawner.root import ReservedFds, RootBuilder
-from hostd.runtime.spawner.syscall_program import WORDS, ZERO, SyscallProgram
+from hostd.runtime.spawner.syscall_program import ENTRY_WORDS, ZERO, SyscallProgram
 from tests.hostd.runtime.interpreter import interpret
 state = json.load(sys.stdin)
 os.umask(0)
@@ -49,7 +49,7 @@ root.add_steps(state["plan"])
 root.enter()
 last = program.length
 program.set_word(0, 0)
-program._words[last * WORDS + ZERO] = 1 << 40  # Jump out of the program, which returns here.
+program._words[last * ENTRY_WORDS + ZERO] = 1 << 40  # Jump out of the program, which returns here.
 with contextlib.suppress(IndexError):
     interpret(program.write())
 def can_write(path):
@@ -443,7 +443,7 @@ async def test_layers_are_in_use_from_apply_until_undo(step: FilesStep) -> None:
         await step.apply(JobSpec(id=f"web-{number}", layers=(job_layer,), args=("true",)), hostname="web")
     await step.undo("web-2")
     await step.undo("web-3")
-    assert step.in_use() == set(digests[:2])
+    assert step.layers_in_use() == set(digests[:2])
     assert await step.collect([digests[2]]) == 1
     assert set(step.layers.digests()) == set(digests[:3])
 

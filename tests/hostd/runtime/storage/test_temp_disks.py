@@ -205,7 +205,7 @@ async def test_disk_works_without_direct_io_support(tmp_path: Path, monkeypatch:
 
 
 async def test_missing_loop_devices_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loopdev, "_CONTROL", str(tmp_path / "none"))
+    monkeypatch.setattr(loopdev, "_LOOP_CONTROL_PATH", str(tmp_path / "none"))
     pool = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES)
     await asyncio.to_thread(pool.open)
     assert "none" in pool.unavailable_reason
