@@ -39,7 +39,7 @@ from controller.scheduler.loop import Scheduler
 from controller.scheduler.problems import AppProblems
 from controller.state.leader import FencedStore, Leadership
 from controller.state.missing_blobs import MissingBlobs
-from controller.state.store import VOLUME_BYTES, ControllerStore
+from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore
 from discovery.client import Services
 from discovery.wire.errors import Invalid
 from discovery.wire.http.server import listen_tcp
@@ -64,7 +64,7 @@ class ControllerSettings:
     git_address: str = ""
     bind_address: str = "0.0.0.0"  # noqa: S104 — in the job's network namespace, behind hostd's firewall
     controller_id: str = ""
-    volume_bytes: int = VOLUME_BYTES
+    volume_bytes: int = DEFAULT_VOLUME_BYTES
     hosts_dir: str = ""
     tls: TlsFiles | None = None
 
@@ -75,7 +75,7 @@ def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
         raise Invalid(f"{missing[0]} is not set", hint="start the controller with `hostd bootstrap`")
     if not environment["PORT"].isdecimal():
         raise Invalid(f"PORT={environment['PORT']!r} is not a port number")
-    volume_mib = environment.get("APP_VOLUME_MIB", str(VOLUME_BYTES // MIB))
+    volume_mib = environment.get("APP_VOLUME_MIB", str(DEFAULT_VOLUME_BYTES // MIB))
     if not volume_mib.isdecimal() or not VOLUME_BYTES_MIN <= int(volume_mib) * MIB <= VOLUME_BYTES_MAX:
         raise Invalid(
             f"APP_VOLUME_MIB={volume_mib!r} is not a valid volume size",

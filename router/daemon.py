@@ -49,7 +49,9 @@ PROBE_INTERVAL_S = 1.0
 CA_POLL_INTERVAL_S = 1.0
 PROBE_TIMEOUT_S = 1.5
 """Longer than TCP's initial retransmission timeout of one second, so that one lost packet is tolerated."""
-RELOAD_DEFERRED = "not served yet: waiting up to 15 minutes for connections from before earlier reloads to close"
+RELOAD_DEFERRED_MESSAGE = (
+    "not served yet: waiting up to 15 minutes for connections from before earlier reloads to close"
+)
 RESERVED_FDS = 1000
 CONNECTION_BYTES = 64 * 1024
 """HAProxy's peak memory for an uploading TLS client. Measured: 24 KiB while the client waits for a response."""
@@ -169,7 +171,7 @@ class Router:
             r.id: f"not served: port {r.port}: {errors[r.port]}" for r in self._routes.values() if r.port in errors
         }
         deferred_routes = {
-            r.id: RELOAD_DEFERRED
+            r.id: RELOAD_DEFERRED_MESSAGE
             for r in self._routes.values()
             if self._haproxy.is_reload_deferred and not self._haproxy.serves(r)
         }
@@ -211,7 +213,7 @@ class Router:
         """On request, report the ports that this router may connect to, so that the controller does not reuse them."""
         async for event in self._store.watch(PORTS_REQUEST):
             if event.value is not None:
-                ports = {server.port for backend in self._haproxy.running.backends for server in backend.servers}
+                ports = {server.port for backend in self._haproxy.running_table.backends for server in backend.servers}
                 ports |= {instance.port for instance in self._instances.values()}
                 reply = msgspec.json.encode((event.value.decode(), sorted(ports)))
                 try:

@@ -53,13 +53,13 @@ class Simulation:
                     assert host_id is not None
                     self.fleet.put(ObservedJob(str(next(self._numbers)), start.group, host_id, "up"))
                     start_count += 1
-        self.fleet.changed.clear()
+        self.fleet.changed_app_ids.clear()
         return start_count
 
     def replace_job(self) -> None:
         """Remove the oldest job and replace it."""
         self.fleet.remove(next(iter(self.fleet.jobs)))
-        assert self.reconcile(set(self.fleet.changed)) == 1
+        assert self.reconcile(set(self.fleet.changed_app_ids)) == 1
 
     def lose_nodes(self) -> None:
         """Remove every tenth node and reschedule its jobs."""
@@ -67,7 +67,7 @@ class Simulation:
         count = sum(len(self.fleet.hosts[host_id].job_ids) for host_id in lost_hosts)
         for host_id in lost_hosts:
             self.fleet.remove_host(host_id)
-        assert self.reconcile(set(self.fleet.changed)) == count
+        assert self.reconcile(set(self.fleet.changed_app_ids)) == count
 
 
 def cpu_seconds(operation: Callable[[], object]) -> float:

@@ -37,7 +37,7 @@ STACK = "heroku-24"
 """Heroku's buildpacks select downloads by this name. It is the newest Heroku stack no newer than our base OS."""
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 _INHERITED_VARIABLES = ("PATH", "LANG", "TZ")
-_PROXY = re.compile(r"(?:https?|no|all|ftp)_proxy", re.IGNORECASE)
+_PROXY_VARIABLE = re.compile(r"(?:https?|no|all|ftp)_proxy", re.IGNORECASE)
 _RESERVED_VARIABLES = re.compile(r"PATH|HOME|SHELL|IFS|GIT_DIR|CPATH|CPPATH|(?:LD|PYTHON|BASH|DYLD)_?.*")
 _CRONTAB = re.compile(r"([\d*/,-]+\s+){3}")
 _ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -92,7 +92,9 @@ class BuildTask:
 def tool_environment(task: BuildTask, job_environment: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for build tools: build settings, the host's proxy variables and its CA bundle."""
     environment = {
-        name: value for name, value in job_environment.items() if name in _INHERITED_VARIABLES or _PROXY.fullmatch(name)
+        name: value
+        for name, value in job_environment.items()
+        if name in _INHERITED_VARIABLES or _PROXY_VARIABLE.fullmatch(name)
     }
     environment |= {
         "HOME": str(task.work / "home"),  # keeps the dotfiles that tools write out of the slug
@@ -125,7 +127,7 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         debian.install(packages, context.BuildContext(task.app_dir, task.cache, {}, environment), is_for_runtime=True)
     run_buildpack(detection.pack, task, environment)
     processes = process_types(detection, procfile_types, task, environment)
-    image = task.app_dir / context.IMAGE
+    image = task.app_dir / context.IMAGE_DIR
     if image.is_dir():
         packed_slug = slug.from_file(image / "layer")
     else:
@@ -218,11 +220,11 @@ def release_defaults(pack: detect.Buildpack, app: Path, environment: Mapping[str
             f"The buildpack's bin/release failed (exit status {result.returncode})",
             result.stderr.strip()[-300:],
         )
-    types = default_types(result.stdout)
+    types = parse_default_process_types(result.stdout)
     return procfile.parse("\n".join(f"{name}: {command}" for name, command in types.items()).encode())
 
 
-def default_types(text: str) -> dict[str, str]:
+def parse_default_process_types(text: str) -> dict[str, str]:
     """Extract `default_process_types` from the YAML output of `bin/release`. The build job has no YAML library."""
     types: dict[str, str] = {}
     is_in_section = False
@@ -278,7 +280,7 @@ def limit_cache_size(cache: Path) -> None:
     # The entire volume's usage is within the limit, so skip the directory walk.
     if (disk.f_blocks - disk.f_bfree) * disk.f_frsize <= limit_bytes:
         return
-    total_bytes = slug.disk_usage(cache)
+    total_bytes = slug.disk_usage_bytes(cache)
     if total_bytes > limit_bytes:
         output.detail(f"Clearing the build cache, which has grown to {slug.human_size(total_bytes)}")
         _clear(cache)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from buildpack.builder import context, output
 
-_INSTALL = """
+_INSTALL_SCRIPT = """
 import asyncio, os, sys
 import rattler
 from rattler.exceptions import SolverError
@@ -40,7 +40,7 @@ def install(name: str, versions: Sequence[str], target: Path, ctx: context.Build
     output.step(f"Installing {name} {versions[0]} from conda-forge")
     uv = ["uv", "run", "--quiet", "--no-project", "--python=/usr/bin/python3", "--with=py-rattler==0.28.0"]
     ctx.with_env(XDG_CACHE_HOME=str(ctx.cache / "conda")).run(
-        [*uv, "python", "-uc", _INSTALL, str(target), name, *versions],
+        [*uv, "python", "-uc", _INSTALL_SCRIPT, str(target), name, *versions],
         f"Failed to install {name} {versions[0]}",
         "Request another version, or use a Dockerfile.",
         cwd=ctx.cache,

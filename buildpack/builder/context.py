@@ -15,7 +15,7 @@ from typing import Any
 from buildpack.builder import output
 from buildpack.builder.errors import BuildError
 
-IMAGE = Path(".hostd/image")
+IMAGE_DIR = Path(".hostd/image")
 """The directory for `layer` and `config.json` (an `ImageDefaults`) from a buildpack that builds a complete image."""
 GIT_NO_PROMPT = {"GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"}
 NGINX_TEMP_PATHS = """\

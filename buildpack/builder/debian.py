@@ -1,7 +1,7 @@
 """Install Debian packages for one app: a language runtime that the stack lacks, or the entries of its `Aptfile`.
 
-Packages are installed in the build job. Those needed at run time are also copied to `SYSTEM`, so that they appear at
-their original paths when the slug is unpacked. The installed files are cached for a week.
+Packages are installed in the build job. Those needed at run time are also copied to `SYSTEM_DIR`, so that they appear
+at their original paths when the slug is unpacked. The installed files are cached for a week.
 
 Source of the `Aptfile` format: Heroku's apt buildpack.
 """
@@ -19,12 +19,12 @@ from pathlib import Path
 from buildpack.builder import context, output
 from buildpack.builder.errors import BuildError
 
-SYSTEM = Path(".hostd/system")
+SYSTEM_DIR = Path(".hostd/system")
 """The app subdirectory whose contents are placed at the root of the slug."""
 CACHE_TTL_S = 7 * 86400.0
 _PACKAGE = re.compile(r"[a-z0-9][a-z0-9+.-]+(:[a-z0-9]+)?(=[\w.+:~-]+)?")
 _COPY_FAILED = "Failed to copy the Debian packages"
-_APT = """
+_APT_INSTALL_SCRIPT = """
 set -e
 started=$(date +%s.%N) cache=$1 staging=$2
 shift 2
@@ -50,7 +50,7 @@ def read_aptfile(app: Path) -> list[str]:
     return names
 
 
-def is_recent(cache_entry: Path) -> bool:
+def is_cache_entry_fresh(cache_entry: Path) -> bool:
     """Return whether a cache directory exists and is younger than `CACHE_TTL_S`."""
     return cache_entry.is_dir() and 0 <= time.time() - cache_entry.stat().st_mtime < CACHE_TTL_S  # noqa: TID251 — compared with an mtime
 
@@ -65,7 +65,7 @@ def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtim
         file.write(f"{names}\n")
         file.seek(0)
         cache_entry = ctx.cache / "debian" / hashlib.sha256(file.read().encode()).hexdigest()
-    if is_recent(cache_entry):
+    if is_cache_entry_fresh(cache_entry):
         output.step(f"Restoring Debian packages from the build cache: {names}")
         ctx.copy(cache_entry, Path("/"), _COPY_FAILED)
     else:
@@ -75,7 +75,7 @@ def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtim
         shutil.rmtree(staging, ignore_errors=True)
         cache_entry.parent.mkdir(parents=True, exist_ok=True)
         ctx.with_env(DEBIAN_FRONTEND="noninteractive").run(
-            ["/bin/sh", "-c", _APT, "apt", str(ctx.cache / "apt"), str(staging), *packages],
+            ["/bin/sh", "-c", _APT_INSTALL_SCRIPT, "apt", str(ctx.cache / "apt"), str(staging), *packages],
             f"Failed to install Debian packages: {names}",
             "Check the package names and the network connection. See apt's output above.",
             cwd=ctx.cache,
@@ -84,4 +84,4 @@ def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtim
         os.utime(staging)
         staging.rename(cache_entry)
     if is_for_runtime:
-        ctx.copy(cache_entry, ctx.app / SYSTEM, _COPY_FAILED)
+        ctx.copy(cache_entry, ctx.app / SYSTEM_DIR, _COPY_FAILED)

@@ -21,7 +21,7 @@ from types import ModuleType
 from buildpack.builder import context, output
 from buildpack.builder.errors import BuildError
 
-BUILT_IN = ("ruby", "go", "rust", "java", "php", "nodejs", "python", "static", "dockerfile")
+BUILT_IN_BUILDPACKS = ("ruby", "go", "rust", "java", "php", "nodejs", "python", "static", "dockerfile")
 _SCRIPT_TIMEOUT_S = 120.0
 _GIT_URL = re.compile(r"(?:https?|git|ssh|file)://.+|[\w.-]+@[\w.-]+:.+")
 
@@ -74,15 +74,15 @@ class Detection:
 
 def choose(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Detection:
     """Return the buildpack for the app. A git `url` is cloned into `work_dir`. Raises `BuildError`."""
-    if (name := url.removeprefix("heroku/")) in BUILT_IN:
+    if (name := url.removeprefix("heroku/")) in BUILT_IN_BUILDPACKS:
         return Detection(Buildpack(name), _detect(Buildpack(name), app, environment) or name)
     if url:
-        pack = _custom(app, work_dir, url, environment)
+        pack = _load_custom_buildpack(app, work_dir, url, environment)
         display_name = _detect(pack, app, environment)
         if display_name is None:
             raise BuildError(f"App not compatible with buildpack: {_redact(url)}", "See its bin/detect.")
         return Detection(pack, display_name)
-    for name in BUILT_IN:
+    for name in BUILT_IN_BUILDPACKS:
         display_name = _detect(Buildpack(name), app, environment)
         if display_name is not None:
             return Detection(Buildpack(name), display_name)
@@ -107,7 +107,7 @@ def _detect(pack: Buildpack, app: Path, environment: Mapping[str, str]) -> str |
     return lines[-1].strip() if lines else pack.name
 
 
-def _custom(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Buildpack:
+def _load_custom_buildpack(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Buildpack:
     directory = _clone(work_dir, url, environment) if _GIT_URL.fullmatch(url) else _app_directory(app, url)
     pack = Buildpack(directory.name, directory)
     for script in ("detect", "compile"):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from buildpack.builder.errors import BuildError
 
-_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)  # must match controller.types
+_PROCESS_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)  # must match controller.types
 _HINT = "Each line must be `type: command`, for example `web: node server.js`."
 
 
@@ -46,7 +46,7 @@ def _parse_line(number: int, line: str) -> tuple[str, str]:
     name, command = name.strip(), command.strip()
     if not colon:
         raise BuildError(f"Procfile line {number}: no colon in {_abbreviate(line)}", _HINT)
-    if not _TYPE.fullmatch(name):
+    if not _PROCESS_TYPE.fullmatch(name):
         raise BuildError(
             f"Procfile line {number}: {_abbreviate(name)} is not a process type",
             "A process type is 1 to 32 letters, digits, dashes and underscores.",

@@ -16,16 +16,20 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from buildpack.builder.debian import SYSTEM
+from buildpack.builder.debian import SYSTEM_DIR
 from buildpack.builder.errors import BuildError
 
 MEDIA_TYPE = "application/vnd.oci.image.layer.v1.tar+zstd"
 BYTES_PER_ENTRY = 16 * 1024
 """Hosts allow one tar entry per this many bytes of the size limit. Must match `rootfs.layers.stream.UnpackLimits`."""
 TOO_LARGE_HINT = "List files that the app does not need at run time in .slugignore."
-_SUFFIXES = "BKMGT"
+_SIZE_SUFFIXES = "BKMGT"
 _TAR = ["tar", "-c", "--null", "--no-recursion", "--files-from=-", "--format=gnu", "--numeric-owner", "--owner=0"]
-_TAR += ["--group=0", "--mode=u=rwX,go=rX", rf"--transform=flags=rhS;s,^\./\?,app/,;s,^app/{re.escape(str(SYSTEM))}/,,"]
+_TAR += [
+    "--group=0",
+    "--mode=u=rwX,go=rX",
+    rf"--transform=flags=rhS;s,^\./\?,app/,;s,^app/{re.escape(str(SYSTEM_DIR))}/,,",
+]
 
 
 @dataclass(frozen=True)
@@ -75,7 +79,7 @@ def _members(app: Path, unpacked_bytes_max: int) -> Iterator[str]:
             size_bytes += entry.stat(follow_symlinks=False).st_size
         if size_bytes > unpacked_bytes_max:
             raise _too_large(f"is more than {human_size(unpacked_bytes_max)} unpacked")
-        if name != str(SYSTEM):
+        if name != str(SYSTEM_DIR):
             yield name
 
 
@@ -92,7 +96,7 @@ def _walk(directory: str, prefix: str) -> Iterator[tuple[str, os.DirEntry[str]]]
             yield from _walk(entry.path, f"{prefix}{entry.name}/")
 
 
-def disk_usage(directory: Path) -> int:
+def disk_usage_bytes(directory: Path) -> int:
     """Return a directory's disk usage in bytes. Hard-linked files count once."""
     return sum({entry.st_ino: entry.st_blocks * 512 for entry in map(os.lstat, directory.rglob("*"))}.values())
 
@@ -100,8 +104,8 @@ def disk_usage(directory: Path) -> int:
 def human_size(size_bytes: int) -> str:
     """Format a size as `5.2M`."""
     size = float(size_bytes)
-    for suffix in _SUFFIXES:
-        if size < 1024 or suffix == _SUFFIXES[-1]:
+    for suffix in _SIZE_SUFFIXES:
+        if size < 1024 or suffix == _SIZE_SUFFIXES[-1]:
             break
         size /= 1024
     return f"{size:.0f}{suffix}" if suffix == "B" else f"{size:.1f}{suffix}"

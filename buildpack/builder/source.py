@@ -15,13 +15,13 @@ from buildpack.builder import context, output, transfer
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.node import workspace
 
-_POINTER = re.compile(
+_LFS_POINTER = re.compile(
     rb"version https://git-lfs\.github\.com/spec/v1\n(?:ext-.*\n)*oid sha256:([0-9a-f]{64})\nsize ([0-9]+)\n"
 )
-_POINTER_BYTES_MAX = 1024
+_LFS_POINTER_BYTES_MAX = 1024
 _ROOT_FILES = (".gitattributes", ".gitmodules")
 """Files in the repository root that affect every subdirectory."""
-_SUBMODULES = """
+_FETCH_SUBMODULES_SCRIPT = """
 set -e
 git init --quiet
 printf %s "$SUBMODULES" | git update-index --add --index-info
@@ -63,7 +63,7 @@ def fetch_submodules(submodules: str, ctx: context.BuildContext) -> None:
     output.step("Fetching submodules")
     settings = {name: value for name, value in ctx.app_environment.items() if name.startswith("GIT_CONFIG_")}
     ctx.with_env(**settings, **context.GIT_NO_PROMPT, SUBMODULES=submodules).run(
-        ["sh", "-c", _SUBMODULES],
+        ["sh", "-c", _FETCH_SUBMODULES_SCRIPT],
         "Failed to fetch a submodule",
         "Private submodules need credentials. See docs/builds.md.",
     )
@@ -79,8 +79,8 @@ def find_lfs_pointers(app: Path) -> dict[Path, tuple[str, int]]:
     pointers = {}
     for directory, _, names in os.walk(app):
         for path in (Path(directory, name) for name in names):
-            if path.is_file() and not path.is_symlink() and path.stat().st_size < _POINTER_BYTES_MAX:
-                if pointer := _POINTER.fullmatch(path.read_bytes()):
+            if path.is_file() and not path.is_symlink() and path.stat().st_size < _LFS_POINTER_BYTES_MAX:
+                if pointer := _LFS_POINTER.fullmatch(path.read_bytes()):
                     pointers[path] = pointer[1].decode(), int(pointer[2])
     return pointers
 
@@ -90,7 +90,9 @@ def fetch_lfs_objects(pointers: Mapping[Path, tuple[str, int]], blobstores: Sequ
     remaining = {path: pointer for path, pointer in pointers.items() if path.exists()}
     if remaining:
         output.step(f"Fetching {len(remaining)} files from Git LFS")
-    missing = [path.name for path, pointer in remaining.items() if not _fetch(path, *pointer, blobstores, ticket)]
+    missing = [
+        path.name for path, pointer in remaining.items() if not _fetch_lfs_object(path, *pointer, blobstores, ticket)
+    ]
     if missing:
         suffix = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
         raise BuildError(
@@ -99,7 +101,7 @@ def fetch_lfs_objects(pointers: Mapping[Path, tuple[str, int]], blobstores: Sequ
         )
 
 
-def _fetch(path: Path, sha256: str, size_bytes: int, blobstores: Sequence[str], ticket: str) -> bool:
+def _fetch_lfs_object(path: Path, sha256: str, size_bytes: int, blobstores: Sequence[str], ticket: str) -> bool:
     """Download an object from the first blob store instance that has it. Return whether one did."""
     for instance in blobstores:
         url = f"{instance}/sha256/{sha256}?ticket={ticket}"

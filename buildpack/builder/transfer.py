@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from buildpack.builder.errors import BuildError
 
 TIMEOUT_S = 60.0
-ATTEMPTS = 5
+ATTEMPTS_MAX = 5
 _DISCONNECT_ERRORS = (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError)
 CHUNK_BYTES = 256 * 1024
 SERVER_NAME = "blobstore.discoverd"
@@ -75,7 +75,7 @@ def _request(
     first request. The one-time URL is still unused in that case.
     """
     offset = content.tell() if content else 0
-    attempts_left = ATTEMPTS
+    attempts_left = ATTEMPTS_MAX
     while True:
         try:
             connection.connect()

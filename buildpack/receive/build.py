@@ -60,7 +60,7 @@ RECONNECT_TIMEOUT_S = 60.0
 RETRY_DELAY_S = 0.5
 SLOW_START_NOTICE_S = 2.0
 CLEANUP_TIMEOUT_S = 10.0
-_ENV, _PATHS = "build.env", "build.paths"
+_ENV_META_KEY, _PATHS_META_KEY = "build.env", "build.paths"
 """Release meta keys: a digest of the build's variables and images, and its pathspecs (empty means all files)."""
 _FINAL_STATES = frozenset({"down", "crashed", "failed"})
 
@@ -160,11 +160,11 @@ class Builder:
         The commit is empty if the app's environment or the platform's images have changed since that build.
         """
         current = await self._current_release(app)
-        if current is None or current.meta.get(_ENV) != self._digest(current.env):
+        if current is None or current.meta.get(_ENV_META_KEY) != self._inputs_digest(current.env):
             return "", []
-        return current.meta["git.commit"], current.meta[_PATHS].splitlines()
+        return current.meta["git.commit"], current.meta[_PATHS_META_KEY].splitlines()
 
-    def _digest(self, env: Mapping[str, str]) -> str:
+    def _inputs_digest(self, env: Mapping[str, str]) -> str:
         inputs = [env, self._settings.build_artifact, self._settings.stack_artifact]
         return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
 
@@ -251,7 +251,7 @@ class Builder:
             raise AppBuildFailed(f"the job timed out after {self._settings.timeout_s:g} s and was stopped") from error
         finally:
             if finished_job is None:
-                await self._stop(app, job)
+                await self._stop_job(app, job)
         return finished_job
 
     async def _stop_orphans(self, app: App) -> None:
@@ -259,7 +259,7 @@ class Builder:
         for job in await self._controller.jobs(app.id):
             if job.args == BUILD_COMMAND and job.state not in _FINAL_STATES:
                 log.warning("stopping orphaned build job %s", job.id)
-                await self._stop(app, job)
+                await self._stop_job(app, job)
 
     async def _job_request(self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs) -> NewJob:
         settings, blobstore = self._settings, self._blobstore
@@ -272,7 +272,7 @@ class Builder:
         if len(source.submodules) > ENVIRONMENT_BYTES_MAX:
             raise AppBuildFailed("the commit has too many submodules")
         ttl_s = settings.timeout_s + CLEANUP_TIMEOUT_S
-        ticket = blobstore.create_ticket
+        create_ticket = blobstore.create_ticket
         return NewJob(
             args=BUILD_COMMAND,
             artifact_ids=(settings.build_artifact,),
@@ -289,9 +289,11 @@ class Builder:
                     blobs.lfs_instances, blobs.lfs, source.lfs_objects, ttl_s=ttl_s
                 ),
                 "SLUG_UNPACKED_BYTES_MAX": str(settings.slug_unpacked_bytes_max),
-                "SOURCE_URL": await ticket(blobs.instance, "GET", blobs.source, ttl_s=ttl_s),
-                "SLUG_URL": await ticket(blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, bytes_max=SLUG_BYTES_MAX),
-                "RESULT_URL": await ticket(
+                "SOURCE_URL": await create_ticket(blobs.instance, "GET", blobs.source, ttl_s=ttl_s),
+                "SLUG_URL": await create_ticket(
+                    blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, bytes_max=SLUG_BYTES_MAX
+                ),
+                "RESULT_URL": await create_ticket(
                     blobs.instance, "PUT", blobs.result, ttl_s=ttl_s, bytes_max=RESULT_BYTES_MAX
                 ),
             },
@@ -333,7 +335,7 @@ class Builder:
         try:
             async with asyncio.TaskGroup() as tasks:
                 relay_tasks = [tasks.create_task(relay_live()), tasks.create_task(report_slow_start())]
-                finished_job = await self._wait(app, job)
+                finished_job = await self._wait_for_job(app, job)
                 for task in relay_tasks:
                     task.cancel()
         except ExceptionGroup as group:  # not `except*`, which before Python 3.11.4 wraps the exception raised in it
@@ -341,7 +343,7 @@ class Builder:
         await relay(is_following=False)
         return finished_job
 
-    async def _wait(self, app: App, job: AppJob) -> AppJob:
+    async def _wait_for_job(self, app: App, job: AppJob) -> AppJob:
         """Return the job once it has ended. Tolerates a brief controller outage."""
         try:
             changes = _reconnecting(lambda: self._controller.wait_job(app.id, job.id))
@@ -351,7 +353,7 @@ class Builder:
                 "the build job no longer exists", hint="its host may have stopped; push again"
             ) from error
 
-    async def _stop(self, app: App, job: AppJob) -> None:
+    async def _stop_job(self, app: App, job: AppJob) -> None:
         try:
             async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                 await self._controller.stop_job(app.id, job.id)
@@ -396,7 +398,7 @@ class Builder:
         result = build_output.result
         default_process = ProcessType(volumes=_common_volumes(previous.values()))
         processes = {
-            type: _process(source.app, type, previous.get(type, default_process), result)
+            type: _build_process_type(source.app, type, previous.get(type, default_process), result)
             for type in sorted(result.processes)
         }
         return await self._controller.create_release(
@@ -412,8 +414,8 @@ class Builder:
                     "git.commit": source.commit,
                     "git.branch": source.branch,
                     "git.pusher": source.pusher,
-                    _ENV: self._digest(build_output.env),
-                    _PATHS: paths if len(paths) <= PATHS_CHARS_MAX else "",
+                    _ENV_META_KEY: self._inputs_digest(build_output.env),
+                    _PATHS_META_KEY: paths if len(paths) <= PATHS_CHARS_MAX else "",
                 },
             ),
         )
@@ -456,7 +458,7 @@ def _common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]
     return tuple(volume for volume in first if all(volume in volumes for volumes in others))
 
 
-def _process(app: App, type: str, previous: ProcessType, result: BuildResult) -> ProcessType:
+def _build_process_type(app: App, type: str, previous: ProcessType, result: BuildResult) -> ProcessType:
     """Return a process type with its previous settings, and arguments that start it through the slug's launcher.
 
     For an image, run its default command, or pass the Procfile's command to its entrypoint as `docker run` does.

@@ -76,19 +76,19 @@ class BundleStore:
         self._leases: set[int] = set()
         self._update_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def all(self) -> dict[str, BundleChain]:
+    async def all_chains(self) -> dict[str, BundleChain]:
         """Return the bundle chain of every repository, by app ID."""
         items = (await self._store.range(REPOSITORIES)).items
         return {kv.key.removeprefix(REPOSITORIES): msgspec.json.decode(kv.value, type=BundleChain) for kv in items}
 
-    async def files(self, app_id: str) -> tuple[str, ...]:
+    async def last_push_lfs_digests(self, app_id: str) -> tuple[str, ...]:
         """Return the digests of the Git LFS objects that the app's last push references."""
         entry = await self._store.get(REPOSITORIES + app_id)
         return msgspec.json.decode(entry.value, type=BundleChain).files if entry else ()
 
     async def lfs_objects(self, app_id: str) -> set[str]:
         """Return the digests of an app's LFS objects: those of its last push, and those uploaded for the next."""
-        return {*await self.files(app_id), *(await self.lfs_quota(app_id)).uploaded}
+        return {*await self.last_push_lfs_digests(app_id), *(await self.lfs_quota(app_id)).uploaded}
 
     async def lfs_quota(self, app_id: str) -> LfsQuota:
         """Return an app's current LFS quota; concurrent sessions on this node share one object."""
@@ -151,7 +151,7 @@ class BundleStore:
                 report("Waiting for another push to this app")
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def renew(self) -> None:
+    async def renew_leases(self) -> None:
         """Renew the leases of this instance's push locks until cancelled."""
         while True:
             for lease in list(self._leases):

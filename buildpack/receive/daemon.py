@@ -103,11 +103,11 @@ class ReceiveSettings:
     store_tls: ssl.SSLContext | None = None
     controller_peer: ServicePeer | None = None
     blobstore_peer: ServicePeer | None = None
-    data: Path
+    data_dir: Path
     reserve_bytes: int
     builds_max: int
     router_token: str = ""
-    idle_s: float = 5.0
+    idle_timeout_s: float = 5.0
     """How long to wait for the first command before exiting."""
     build: BuildSettings
 
@@ -127,7 +127,7 @@ class ReceiveSettings:
                 store_tls=_store_tls(environment),
                 controller_peer=ServicePeer.from_environment("controller", environment),
                 blobstore_peer=ServicePeer.from_environment("blobstore", environment),
-                data=Path(get("GIT_DATA", "/data/repos")),
+                data_dir=Path(get("GIT_DATA", "/data/repos")),
                 reserve_bytes=int(get("GIT_RESERVE_MIB", "256")) * MIB,
                 builds_max=int(get("BUILDS_MAX", "0")) or default_builds_max(build_memory_bytes),
                 router_token=get("ROUTER_TOKEN", ""),
@@ -174,7 +174,7 @@ def host_keys(text: str) -> list[asyncssh.SSHKey]:
 class ByteCounter:
     """Counts the bytes that a client has sent to git."""
 
-    count_bytes: int = 0
+    total_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -272,7 +272,7 @@ class GitServer:
             raise AppProtected(f"{app.name} is part of the platform and cannot be deployed by a push")
         if request.service == "lfs-transfer":
             log.info("LFS %s for %s by %s", request.operation, app.name, pusher)
-            files, scratch = set(await self._bundles.files(app.id)), self._repositories.directory
+            files, scratch = set(await self._bundles.last_push_lfs_digests(app.id)), self._repositories.directory
             if request.operation == "upload":  # an earlier push may have omitted objects that its build did not need
                 files &= await self._blobstore.all_digests()
             quota = await self._bundles.lfs_quota(app.id)
@@ -302,17 +302,17 @@ class GitServer:
         extra_env = {"HOSTD_PUSH_TOKEN": token, "HOSTD_PUSH_SOCKET": str(self._hooks.socket)}
         counter = ByteCounter()
         status = await _bridge(process, self._repositories.receive_command(push.repository), extra_env, counter)
-        if counter.count_bytes > len(NOTHING_TO_PUSH) and not push.has_hook_run:
+        if counter.total_bytes > len(NOTHING_TO_PUSH) and not push.has_hook_run:
             process.stderr.write(OBJECTS_REFUSED)
         await self._repositories.pack_refs(push.repository)
         return status
 
-    async def clean_up_until_idle(self, idle_s: float, has_clients: Callable[[], bool]) -> None:
+    async def clean_up_until_idle(self, idle_timeout_s: float, has_clients: Callable[[], bool]) -> None:
         """Clean up periodically, and return when the daemon is idle.
 
-        Idle means that no client is connected, `idle_s` has passed, and no command has started within `LINGER_S`.
+        Idle means that no client is connected, `idle_timeout_s` has passed, and no command started within `LINGER_S`.
         """
-        self._linger_until_s = max(self._linger_until_s, clock.monotonic_s() + idle_s)
+        self._linger_until_s = max(self._linger_until_s, clock.monotonic_s() + idle_timeout_s)
         while True:
             next_cleanup_s = clock.monotonic_s() + CLEANUP_INTERVAL_S
             while clock.monotonic_s() < next_cleanup_s:
@@ -324,7 +324,7 @@ class GitServer:
     async def clean_up(self) -> None:
         """Remove the data of deleted apps, and store repositories again if their bundles are missing."""
         try:
-            chains = await self._bundles.all()
+            chains = await self._bundles.all_chains()
             # List uploads before blobs, so that a new upload is not mistaken for a deleted one.
             uploads = await self._bundles.lfs_uploads()
             blobs = await self._delete_unreferenced_blobs()
@@ -343,7 +343,7 @@ class GitServer:
         referenced_digests = {
             layer.digest for artifact in await self._controller.artifacts() for layer in artifact.layers
         }
-        for chain in (await self._bundles.all()).values():
+        for chain in (await self._bundles.all_chains()).values():
             referenced_digests |= {*chain.files, *(bundle.digest for bundle in chain.bundles)}
         for instance, digests in digests_by_instance.items():
             for digest in sorted(digests - referenced_digests):
@@ -369,9 +369,9 @@ class GitServer:
         try:
             app = await self._controller.app(name)
         except (AppNotFound, NotFound) as error:
-            pusher.check(name, None)
+            pusher.check_app_access(name, None)
             raise AppNotFound(f"there is no app named {name!r}", hint=f"to create it: flynn create {name}") from error
-        pusher.check(name, app)
+        pusher.check_app_access(name, app)
         return app
 
 
@@ -424,9 +424,9 @@ async def _bridge(
 async def _relay_stdin(
     process: asyncssh.SSHServerProcess[bytes], stdin: asyncio.StreamWriter, counter: ByteCounter
 ) -> None:
-    with contextlib.suppress(OSError, asyncssh.Error):  # git or the client exited; `_bridge` handles both
+    with contextlib.suppress(OSError, asyncssh.Error):  # git or the client exited; `_bridge` handles either case
         while chunk := await process.stdin.read(CHUNK_BYTES):
-            counter.count_bytes += len(chunk)
+            counter.total_bytes += len(chunk)
             stdin.write(chunk)
             await stdin.drain()
         stdin.close()
@@ -464,7 +464,7 @@ async def running(
     """
     keys = host_keys(settings.host_keys)
     with listener, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
-        repositories = Repositories(settings.data, Path(scratch, "hooks"), reserve_bytes=settings.reserve_bytes)
+        repositories = Repositories(settings.data_dir, Path(scratch, "hooks"), reserve_bytes=settings.reserve_bytes)
         repositories.open(may_have_crashed=not clients)  # the first run after a crash never has a client
         blobstore = BlobClient(settings.blobstore_url, settings.blobstore_key, peer=settings.blobstore_peer)
         async with (
@@ -486,14 +486,14 @@ async def running(
                 if not clients:  # otherwise an unauthenticated client could trigger a cluster-wide scan
                     await server.clean_up()
                 await server.clean_up_until_idle(
-                    settings.idle_s, lambda: acceptor.has_pending_handshakes or bool(ssh_server.connections)
+                    settings.idle_timeout_s, lambda: acceptor.has_pending_handshakes or bool(ssh_server.connections)
                 )
                 acceptor.stop_accepting()
                 signal.raise_signal(signal.SIGTERM)
 
             async with hooks.listening(), asyncio.TaskGroup() as tasks:
                 background = [
-                    tasks.create_task(work) for work in (acceptor.serve(clients), bundles.renew(), clean_up())
+                    tasks.create_task(work) for work in (acceptor.serve(clients), bundles.renew_leases(), clean_up())
                 ]
                 try:
                     yield listener.getsockname()[1]
@@ -511,7 +511,7 @@ def main() -> None:
         listener, *clients = (socket.socket(fileno=int(number)) for number in sys.argv[1:])
         listener.setblocking(False)
     else:  # run without the activator
-        settings, listener, clients = replace(settings, idle_s=math.inf), activator.listen(), []
+        settings, listener, clients = replace(settings, idle_timeout_s=math.inf), activator.listen(), []
     asyncio.run(run_until_signal(running(settings, listener, clients)))
 
 

@@ -56,7 +56,7 @@ class LfsSession:
         self._stored_digests = stored_digests
         self._scratch = scratch
         self._quota = quota
-        self._is_complete = True
+        self._is_request_fully_read = True
         """Whether the current request has been read completely."""
 
     async def serve(self) -> int:
@@ -65,12 +65,12 @@ class LfsSession:
         self._out.write(_FLUSH)
         try:
             while True:
-                self._is_complete = False
-                verb, _, id = ((await self._packet()) or b"").decode("utf-8", "replace").strip().partition(" ")
+                self._is_request_fully_read = False
+                verb, _, id = ((await self._read_packet()) or b"").decode("utf-8", "replace").strip().partition(" ")
                 try:
                     await self._dispatch(verb, f"sha256:{id}")
                 except ServiceError as error:
-                    await self._skip()
+                    await self._discard_request()
                     self._respond(error.http_status, f"{error.message} {error.hint}".strip())
                 await self._out.drain()
                 if verb == "quit":
@@ -84,10 +84,10 @@ class LfsSession:
         elif verb == "put-object":
             await self._put(digest)
         elif verb == "get-object":
-            await self._skip()
+            await self._discard_request()
             await self._get(digest)
         elif verb in _VERBS_WITHOUT_CONTENT:
-            await self._skip()
+            await self._discard_request()
             self._respond(200)
         else:
             raise Invalid("this server does not support locking")
@@ -147,22 +147,22 @@ class LfsSession:
 
     # pkt-line framing
 
-    async def _packet(self) -> bytes | None:
+    async def _read_packet(self) -> bytes | None:
         """Return the next packet, or None at a flush or delimiter packet."""
         length = await self._in.readexactly(4)
         if length in (_FLUSH, _DELIMITER):
-            self._is_complete = length == _FLUSH
+            self._is_request_fully_read = length == _FLUSH
             return None
         return await self._in.readexactly(int(length, 16) - 4)
 
     async def _section_packets(self) -> AsyncIterator[bytes]:
-        while not self._is_complete and (packet := await self._packet()) is not None:
+        while not self._is_request_fully_read and (packet := await self._read_packet()) is not None:
             yield packet
 
-    async def _skip(self) -> None:
+    async def _discard_request(self) -> None:
         """Discard the rest of the request. The client reads the response only after sending all of it."""
-        while not self._is_complete:
-            await self._packet()
+        while not self._is_request_fully_read:
+            await self._read_packet()
 
     def _write(self, *packets: bytes) -> None:
         for packet in packets:

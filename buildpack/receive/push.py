@@ -22,7 +22,7 @@ from buildpack.receive import hook
 from buildpack.receive.build import Builder, BuildSource, Report
 from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
-from buildpack.receive.repositories import QUARANTINE, Repositories
+from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.ssh_server import Pusher
 from buildpack.types import BundleChain
 from controller.client import ControllerClient
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 PUSH_TIMEOUT_S = 3600.0
 """Excludes time spent in a queue."""
 STOP_TIMEOUT_S = 5.0
-BRANCHES = ("main", "master")
+MAIN_BRANCHES = ("main", "master")
 REQUEST_BYTES_MAX = 16 * 1024 * 1024
 REF_CHARS_MAX = 255
 REF_PARTS_MAX = 10
@@ -49,7 +49,7 @@ _UPDATE = re.compile(r"[0-9a-f]{40} [0-9a-f]{40} (?P<ref>.+)", re.DOTALL)
 _FORBIDDEN_IN_REF = re.compile(r"[\x00-\x20\x7f~^:?*\[\\]|\.\.|@\{|//|/\.|\.lock(/|$)|[/.]$")
 """The rules of git-check-ref-format(1)."""
 _OPTION = re.compile(r"[ -~]{0,255}")
-_HINT = "to deploy another branch: git push flynn BRANCH:main"
+_OTHER_BRANCH_HINT = "to deploy another branch: git push flynn BRANCH:main"
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class PushTarget:
 
     @property
     def is_review(self) -> bool:
-        return self.branch not in BRANCHES
+        return self.branch not in MAIN_BRANCHES
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,7 +93,7 @@ class HookRequest:
         for option in options:
             if not _OPTION.fullmatch(option):
                 raise PushRefused(f"invalid push option {option[:60]!r}", hint=f"the only option is -o {REBUILD}")
-        quarantine = {name: value for name, value in env.items() if name in QUARANTINE}
+        quarantine = {name: value for name, value in env.items() if name in QUARANTINE_VARIABLES}
         for name, value in quarantine.items():
             # git splits a list of alternates at colons, and unquotes an entry that starts with a quote.
             if set(value) & set(':"') or not (repository / value).resolve().is_relative_to(repository.resolve()):
@@ -156,14 +156,22 @@ def select_target(updates: Sequence[str], *, has_reviews: bool = False) -> PushT
     enabled, the push must update a single branch, which is deployed to its review app.
     """
     pushed_branches = branches(updates)
-    if main_targets := [PushTarget(commit, branch) for branch, commit in pushed_branches.items() if branch in BRANCHES]:
+    if main_targets := [
+        PushTarget(commit, branch) for branch, commit in pushed_branches.items() if branch in MAIN_BRANCHES
+    ]:
         if deleted_branches := [target.branch for target in main_targets if target.commit == _ZERO_ID]:
             raise PushRefused(f"{deleted_branches[0]} is the deployed branch and cannot be deleted")
         if main_targets[0].commit != main_targets[-1].commit:
-            raise PushRefused("main and master point to different commits; push only one of them", hint=_HINT)
+            raise PushRefused(
+                "main and master point to different commits; push only one of them", hint=_OTHER_BRANCH_HINT
+            )
         return main_targets[0]
     if not (has_reviews and pushed_branches):
-        hint = _HINT if has_reviews else f"{_HINT}\nto give each branch its own app: flynn review enable"
+        hint = (
+            _OTHER_BRANCH_HINT
+            if has_reviews
+            else f"{_OTHER_BRANCH_HINT}\nto give each branch its own app: flynn review enable"
+        )
         raise PushRefused("The push must include a change to the main or master branch to be deployed.", hint=hint)
     review_targets = [PushTarget(commit, branch) for branch, commit in pushed_branches.items() if commit != _ZERO_ID]
     if len(review_targets) > 1:
@@ -194,7 +202,7 @@ class HookServer:
         self.socket = socket
         self._pushes: dict[str, Push] = {}
         self._handlers: set[asyncio.Task[None]] = set()
-        self._builds = FairSemaphore(builds_max, max(1, builds_max - 1))
+        self._build_slots = FairSemaphore(builds_max, max(1, builds_max - 1))
 
     @contextmanager
     def registered(self, push: Push) -> Iterator[str]:
@@ -250,7 +258,7 @@ class HookServer:
 
     async def _deploy(self, push: Push, env: Mapping[str, str], lines: str, channel: _HookChannel) -> int:
         try:
-            await self._process(push, HookRequest.parse(env, lines, push.repository), channel.send_line)
+            await self._process_push(push, HookRequest.parse(env, lines, push.repository), channel.send_line)
         except ServiceError as error:
             log.info("push to %s by %s refused: %s", push.app.name, push.pusher, error.message)
             for text in f"{error.message}\n{error.hint}".strip().splitlines():
@@ -264,7 +272,7 @@ class HookServer:
             return 1
         return 0
 
-    async def _process(self, push: Push, request: HookRequest, report: Report) -> None:
+    async def _process_push(self, push: Push, request: HookRequest, report: Report) -> None:
         """Validate, deploy and record a push. Raises `ServiceError` if git must refuse it."""
         assert push.stored_chain is not None
         quarantine, has_reviews = request.quarantine, REVIEW_TEMPLATE in push.app.meta
@@ -280,11 +288,11 @@ class HookServer:
             app = await self._controller.ensure_review(push.app.id, target.branch)
             await report(f"-----> Deploying branch {target.branch} to review app {app.name}")
             await report(f"       The app remains even if this push fails. To delete it: git push flynn :{target.ref}")
-            chain = await self._release(push, app, target, refs, request, report)
+            chain = await self._build_and_deploy(push, app, target, refs, request, report)
             await report(f"       {(await self._controller.cluster()).url_of(app)}")
         else:
             refs["HEAD"] = target.ref
-            chain = await self._release(push, push.app, target, refs, request, report)
+            chain = await self._build_and_deploy(push, push.app, target, refs, request, report)
         if has_reviews:
             await self._update_review_apps(push.app, branches(request.updates), target, report)
         await self._bundles.record(push.app.id, push.stored_chain, chain)
@@ -303,7 +311,7 @@ class HookServer:
             elif branch in pushed_branches and target and branch != target.branch:
                 await report(f"       {app.name} was not updated. To deploy it, push {branch} separately.")
 
-    async def _release(
+    async def _build_and_deploy(
         self, push: Push, app: App, target: PushTarget, refs: Mapping[str, str], request: HookRequest, report: Report
     ) -> BundleChain:
         """Build and deploy a commit unless the app already runs it. Return the bundle chain to record."""
@@ -321,7 +329,7 @@ class HookServer:
                 f"       To force a build, push a new commit with: git push -o {REBUILD} flynn {target.branch}"
             )
             return chain
-        async with self._builds.slot(push.pusher.key.sha256, report_position):
+        async with self._build_slots.slot(push.pusher.key.sha256, report_position):
             push.deadline.reschedule(asyncio.get_running_loop().time() + PUSH_TIMEOUT_S)
             source = BuildSource(
                 app=app,
@@ -346,7 +354,7 @@ class HookServer:
         built_commit, paths = await self._builder.built_from(app)
         return (
             bool(built_commit)
-            and await self._repositories.are_same(push.repository, built_commit, commit, paths, quarantine)
+            and await self._repositories.have_same_files(push.repository, built_commit, commit, paths, quarantine)
             and await self._repositories.has_same_lfs_pointers(push.repository, commit, quarantine)
         )
 

@@ -57,9 +57,9 @@ IGNORED_FSCK_ERRORS = (
     "zeroPaddedFilemode",
 )
 """Errors common in old projects that only rewriting history could fix (git-fsck(1), FSCK MESSAGES)."""
-QUARANTINE = ("GIT_DIR", "GIT_OBJECT_DIRECTORY", "GIT_ALTERNATE_OBJECT_DIRECTORIES", "GIT_SHALLOW_FILE")
+QUARANTINE_VARIABLES = ("GIT_DIR", "GIT_OBJECT_DIRECTORY", "GIT_ALTERNATE_OBJECT_DIRECTORIES", "GIT_SHALLOW_FILE")
 """The variables that let git read the objects of a push that is not yet accepted."""
-_LOW_MEMORY = {
+_LOW_MEMORY_CONFIG = {
     "core.bigFileThreshold": "32m",
     "core.deltaBaseCacheLimit": "32m",
     "pack.deltaCacheSize": "32m",
@@ -79,9 +79,9 @@ def git_environment() -> dict[str, str]:
         "GIT_CONFIG_GLOBAL": "/dev/null",
         "GIT_TERMINAL_PROMPT": "0",
         "GIT_NO_REPLACE_OBJECTS": "1",  # a pushed refs/replace/ must not change a commit after it was checked
-        "GIT_CONFIG_COUNT": str(len(_LOW_MEMORY)),
-        **{f"GIT_CONFIG_KEY_{n}": name for n, name in enumerate(_LOW_MEMORY)},
-        **{f"GIT_CONFIG_VALUE_{n}": value for n, value in enumerate(_LOW_MEMORY.values())},
+        "GIT_CONFIG_COUNT": str(len(_LOW_MEMORY_CONFIG)),
+        **{f"GIT_CONFIG_KEY_{n}": name for n, name in enumerate(_LOW_MEMORY_CONFIG)},
+        **{f"GIT_CONFIG_VALUE_{n}": value for n, value in enumerate(_LOW_MEMORY_CONFIG.values())},
     }
 
 
@@ -317,7 +317,7 @@ class Repositories:
         options = ["-c", f"core.hooksPath={self.hooks / 'none'}"]
         return ["git", *options, "upload-pack", "--strict", f"--timeout={UPLOAD_IDLE_TIMEOUT_S}", str(repository)]
 
-    async def are_same(
+    async def have_same_files(
         self, repository: Path, old: str, new: str, paths: Sequence[str], quarantine: Mapping[str, str]
     ) -> bool:
         """Return whether two commits are identical within `paths` (everywhere if empty). False if `old` is missing."""

@@ -48,10 +48,10 @@ class Pusher:
     def name(self) -> str:
         return f"{self.key.sha256} {self.key.comment}".rstrip()
 
-    def check(self, name: str, app: App | None) -> None:
+    def check_app_access(self, name: str, app: App | None) -> None:
         """Raise `KeyNotAllowed` unless the key may use the app. `app` is None if no app has this name.
 
-        A restricted key gets the same error in both cases, so that it cannot discover which apps exist.
+        A restricted key gets the same error for a missing app, so that it cannot discover which apps exist.
         """
         if self.key.apps and (app is None or app.id not in self.key.apps):
             raise KeyNotAllowed(

@@ -64,11 +64,12 @@ _POLL_INTERVAL_S = 0.5
 _RESTART_VARIABLE = "CA_ROTATION"
 """Changing this variable restarts an app's jobs. The first deployment of the keys removes it."""
 _RETRY_HINT = "the cluster keeps working; run `hostd rotate` again to finish"
-_NOT_REPLACED = """
+_NOT_REPLACED_NOTICE = """
 The previous cluster key, pin and SSH host key are no longer valid. Certificates from `hostd tls client` and open join
 tokens are revoked. Not replaced: app variables, certificates of app routes, S3 and registry credentials, and users'
 SSH keys (review them with `flynn key`). Older backups hold the old keys: restore them with --new-keys."""
-_EXTERNAL_STORE = """Warning: this command cannot replace the client certificate of an external store (`store_cert`).
+_EXTERNAL_STORE_WARNING = """\
+Warning: this command cannot replace the client certificate of an external store (`store_cert`).
 A removed node that still has a valid one can read the new keys. Revoke it at the store, and then rotate."""
 
 
@@ -116,14 +117,16 @@ class Rotation:
     async def run(self) -> None:
         """Replace and verify everything. Raises `ServiceError`."""
         if any(node.raft_role == "external" for node in self._nodes):
-            print_line(_EXTERNAL_STORE)
+            print_line(_EXTERNAL_STORE_WARNING)
         message = "A key rotation is running or was interrupted, so old keys may still be valid."
         condition = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
         await self._write(Put(UNFINISHED_KEY, msgspec.json.encode([condition])))
         old_key = self._outputs["controller-key"]["value"]
         await self.replace_authority()
         await self.replace_keys()
-        await self._begin("[7/7] Updating root's flynn configuration, and verifying the keys through every router")
+        await self._begin_phase(
+            "[7/7] Updating root's flynn configuration, and verifying the keys through every router"
+        )
         await configure_clis(self._clients)
         for node in self._nodes:
             await self._verify_router(node, old_key)
@@ -134,13 +137,13 @@ class Rotation:
         """Replace the CA on all nodes."""
         new = await self._clients.host.generate_authority()
         public = NewAuthority(certificate=new.certificate)
-        await self._begin("[1/7] Trusting the new CA alongside the old one")
+        await self._begin_phase("[1/7] Trusting the new CA alongside the old one")
         await self._change_authority("trust", public)
         await self._restart_store_clients()
-        await self._begin("[2/7] Reissuing all certificates from the new CA")
+        await self._begin_phase("[2/7] Reissuing all certificates from the new CA")
         await self._change_authority("switch", NewAuthority(certificate=new.certificate, key=new.key))
         await self._restart_store_clients()
-        await self._begin("[3/7] Dropping the old CA, and verifying that every node refuses it")
+        await self._begin_phase("[3/7] Dropping the old CA, and verifying that every node refuses it")
         await self._change_authority("drop", public)
         await self._on_nodes(
             lambda host: host.change_authority("verify", msgspec.structs.replace(public, probe=new.probe))
@@ -165,10 +168,10 @@ class Rotation:
             for step in self._secret_steps
             if isinstance(step, GenRandom)
         }
-        await self._begin("[4/7] Accepting the new keys alongside the old ones")
+        await self._begin_phase("[4/7] Accepting the new keys alongside the old ones")
         await self._deploy_keys({id: [*keys, new[id]["value"]] for id, keys in old.items()})
 
-        await self._begin("[5/7] Switching to the new keys, SSH host key and controller certificate")
+        await self._begin_phase("[5/7] Switching to the new keys, SSH host key and controller certificate")
         records = [Put(PREFIX + id, msgspec.json.encode(output)) for id, output in new.items()]
         await self._write(Put(PREVIOUS_KEYS, msgspec.json.encode(old)), *records)
         self._outputs.update(new)
@@ -178,7 +181,7 @@ class Rotation:
                 await self._bootstrapper.run_step(substitute(step, self._outputs), print_line)
         await asyncio.sleep(RELOAD_DELAY_S)
 
-        await self._begin("[6/7] Dropping the old keys")
+        await self._begin_phase("[6/7] Dropping the old keys")
         await self._store.delete(PREVIOUS_KEYS)
         await self._deploy_keys({})
 
@@ -229,9 +232,8 @@ class Rotation:
             for job in jobs:
                 if job.spec.store_prefixes and job.spec.labels.get("app") not in platform_app_ids:
                     print_line(f"Warning: restart job {job.spec.id}; its certificate for the store is from the old CA.")
-        print_line(
-            f"Replaced the CA and all platform keys on {', '.join(node.id for node in self._nodes)}.{_NOT_REPLACED}"
-        )
+        node_ids = ", ".join(node.id for node in self._nodes)
+        print_line(f"Replaced the CA and all platform keys on {node_ids}.{_NOT_REPLACED_NOTICE}")
         print_line("\nOn every other computer that uses this cluster, run:")
         for step in self._manifest.steps:
             if isinstance(step, Log):
@@ -239,7 +241,7 @@ class Rotation:
                     substitute(step, self._outputs), lambda text: print_line(_cluster_add_line(text))
                 )
 
-    async def _begin(self, phase: str) -> None:
+    async def _begin_phase(self, phase: str) -> None:
         """Announce a phase, after checking that this run still has the lock and that the nodes are the same."""
         await self._write()
         before = {(node.id, node.uuid) for node in self._nodes}

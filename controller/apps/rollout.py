@@ -41,7 +41,7 @@ ROLLBACK_TIMEOUT_S = 60.0
 RETRY_DELAY_S = 1.0
 POLL_INTERVAL_S = 0.25
 LOG_TAIL_LINES = 50
-PLAN_ATTEMPTS = 10
+PLAN_ATTEMPTS_MAX = 10
 
 
 class RolloutFailed(Exception):
@@ -84,7 +84,7 @@ async def begin(store: ControllerStore, app: App, release: Release, new: NewDepl
     Raises `DeploymentInProgress` or `ReleaseOutdated`.
     """
     deployments, id = DeploymentStore(store), new_id()
-    for _ in range(PLAN_ATTEMPTS):
+    for _ in range(PLAN_ATTEMPTS_MAX):
         app, formations, preconditions = await deployments.read_for_planning(app.id, release.id)
         check_base(new, app)
         deployment = plan(app, release, formations, new, id=id, now_s=clock.now_s())
@@ -148,7 +148,7 @@ class Rollout:
         self._hosts = hosts
         self._scheduler = scheduler
         self._deployment = deployment
-        self._reported: set[tuple[str, str]] = set()
+        self._reported_job_states: set[tuple[str, str]] = set()
         self._stable_types: set[str] = set()
         self._crashing_types: set[str] = set()
         self._global_types: dict[str, Mapping[str, str]] = {}
@@ -262,7 +262,7 @@ class Rollout:
         def is_healthy() -> bool:
             needed = count
             if count and type in self._global_types and release_id == self._deployment.new_release_id:
-                needed = len(self._hosts.fleet.with_tags(self._global_types[type], is_reachable=True))
+                needed = len(self._hosts.fleet.with_tags(self._global_types[type], only_reachable=True))
             are_up = sum(map(_is_up, self._jobs(release_id, type))) >= needed
             return are_up and self._first_failure(release_id, type) is None
 
@@ -290,7 +290,7 @@ class Rollout:
             job
             for job in self._jobs(release_id, type)
             if job.status in ENDED
-            and self._is_recent(job)
+            and self._has_changed_during_rollout(job)
             and not (job.is_stop_requested or self._hosts.was_stop_requested(job.spec.id))
         ]
         failed_hosts: set[str] = set()
@@ -302,7 +302,7 @@ class Rollout:
             failed_hosts.add(job.host_id)
         return None
 
-    def _is_recent(self, job: Job) -> bool:
+    def _has_changed_during_rollout(self, job: Job) -> bool:
         """Return whether this controller saw the job change since the rollout began."""
         times = self._hosts.times(job)
         return times.is_change_observed and times.changed_s >= self._started_s
@@ -345,11 +345,11 @@ class Rollout:
             await self._update_formation(
                 deployment.old_release_id, lambda processes: {**processes, **deployment.old_processes}
             )
-            await self._hosts.notifier.until(self._is_old_up, ROLLBACK_TIMEOUT_S)
+            await self._hosts.notifier.until(self._is_old_release_up, ROLLBACK_TIMEOUT_S)
         await self._update_formation(deployment.new_release_id, lambda _: {})
         await self._deployments.finish(deployment, error=reason)
 
-    def _is_old_up(self) -> bool:
+    def _is_old_release_up(self) -> bool:
         deployment = self._deployment
         return all(
             sum(map(_is_up, self._jobs(deployment.old_release_id, type))) >= count
@@ -364,13 +364,13 @@ class Rollout:
 
         def has_reached_state(job: Job) -> bool:
             if state == "up":
-                return _is_up(job) and self._is_recent(job)
-            ended_earlier = job.status in ENDED and not self._is_recent(job)
+                return _is_up(job) and self._has_changed_during_rollout(job)
+            ended_earlier = job.status in ENDED and not self._has_changed_during_rollout(job)
             return self._hosts.was_stop_requested(job.spec.id) and not ended_earlier
 
         ids = [job.spec.id for job in self._jobs(release_id, type) if has_reached_state(job)]
-        unreported = [id for id in ids if (id, state) not in self._reported]
-        self._reported |= {(id, state) for id in unreported}
+        unreported = [id for id in ids if (id, state) not in self._reported_job_states]
+        self._reported_job_states |= {(id, state) for id in unreported}
         events = [
             self._deployments.event(self._deployment, "running", job_type=type, job_id=id, job_state=state)
             for id in unreported

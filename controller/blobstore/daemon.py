@@ -114,14 +114,14 @@ class BlobStore:
         keys: Sequence[str],
         bucket: Bucket | None = None,
         *,
-        app_bytes: int = APP_QUOTA_BYTES,
+        app_quota_bytes: int = APP_QUOTA_BYTES,
     ) -> None:
         self._disk = disk
         self._replicator = replicator
         self._keys = tuple(keys)
         self._bucket = bucket
         self._tickets = Tickets()
-        self._quotas = AppQuotas(app_bytes)
+        self._quotas = AppQuotas(app_quota_bytes)
         self._downloads = TransferPool(TRANSFERS_MAX, STALL_TIMEOUT_S)
         self._uploads = TransferPool(TRANSFERS_MAX, UPLOAD_STALL_TIMEOUT_S)
         self._ticket_transfers = TransferPool(TRANSFERS_MAX, STALL_TIMEOUT_S)
@@ -187,11 +187,11 @@ class BlobStore:
             async with pool.slot(request.transport) as progress:
                 yield progress
             return
-        if ticket.transfers >= TRANSFERS_PER_TICKET:
+        if ticket.active_transfers >= TRANSFERS_PER_TICKET:
             raise TooManyTransfers(f"the ticket already has {TRANSFERS_PER_TICKET} downloads in progress")
         # The kernel would otherwise buffer megabytes for each client that does not read, and charge them to this job.
         request.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
-        ticket.transfers += 1
+        ticket.active_transfers += 1
         try:
             async with self._ticket_transfers.slot(request.transport) as progress:
 
@@ -201,7 +201,7 @@ class BlobStore:
 
                 yield checked_progress
         finally:
-            ticket.transfers -= 1
+            ticket.active_transfers -= 1
 
     async def _add_ticket(self, request: RequestContext) -> None:
         self._tickets.add(parse_name(request.path["name"]), request.body)
@@ -371,8 +371,8 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
         access = msgspec.json.decode(encoded_access, type=BucketAccess)
         bucket = Bucket(access)
         replicator = (BucketDrain if access.is_draining else BucketUploader)(disk, client, bucket)
-    app_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_QUOTA_BYTES // MIB)) * MIB
-    store = BlobStore(disk, replicator, keys, bucket, app_bytes=app_bytes)
+    app_quota_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_QUOTA_BYTES // MIB)) * MIB
+    store = BlobStore(disk, replicator, keys, bucket, app_quota_bytes=app_quota_bytes)
     async with asyncio.TaskGroup() as tasks:
         background = [tasks.create_task(store.sweep()), tasks.create_task(replicator.run_repair())]
         try:

@@ -122,10 +122,10 @@ class Upload:
         self._hash.update(chunk)
         self._file.write(chunk)
 
-    def finish(self, *, is_durable: bool) -> Blob:
-        """Flush the file, sync it if `is_durable`, and return its digest and size."""
+    def finish(self, *, should_sync: bool) -> Blob:
+        """Flush the file, sync it if `should_sync`, and return its digest and size."""
         self._file.flush()
-        if is_durable:
+        if should_sync:
             os.fsync(self._file.fileno())
         return Blob(digest=f"sha256:{self._hash.hexdigest()}", size_bytes=self._size_bytes)
 
@@ -180,7 +180,7 @@ class BlobDisk:
 
     def commit(self, upload: Upload, expected_hex: str, *, stored_at: float | None = None) -> Blob:
         """Store an upload permanently, with the current time or an earlier `stored_at`. Raises `DigestMismatch`."""
-        blob = upload.finish(is_durable=True)
+        blob = upload.finish(should_sync=True)
         if blob.digest != f"sha256:{expected_hex}":
             raise DigestMismatch(f"expected sha256:{expected_hex}, got {blob.digest}")
         now_s = clock.now_s()
@@ -189,7 +189,7 @@ class BlobDisk:
 
     def store_temp(self, upload: Upload, name: str, *, expires_at: float) -> Blob:
         """Store an upload as a temporary blob until the Unix time `expires_at`. Raises `BlobExists`."""
-        blob = upload.finish(is_durable=False)
+        blob = upload.finish(should_sync=False)
         if next(self._temp_paths(name), None) is not None:
             raise BlobExists(f"temporary blob {name} already exists")
         os.utime(upload.path, (expires_at, expires_at))

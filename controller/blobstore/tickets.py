@@ -23,7 +23,7 @@ class Ticket:
     terms: NewTicket
     expires_at_s: float
     is_used: bool = False
-    transfers: int = 0
+    active_transfers: int = 0
 
     def check_valid(self) -> None:
         """Raise `TicketRefused` if the ticket has expired or was revoked."""

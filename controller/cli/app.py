@@ -40,8 +40,8 @@ def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None
         parse_app_name(name)
     if remote and not _REMOTE_NAME.fullmatch(remote):
         raise Invalid(f"invalid git remote name {remote!r}", hint="use letters, digits, dots, dashes and underscores")
-    adds_remote = bool(remote) and git.is_repository()
-    existing_url = git.remotes().get(remote) if adds_remote else None
+    should_add_remote = bool(remote) and git.is_repository()
+    existing_url = git.remotes().get(remote) if should_add_remote else None
     if existing_url not in (None, git.app_url(session.cluster.git_address, name)) and not is_confirmed:
         if not sys.stdin.isatty():
             raise Conflict(
@@ -52,10 +52,10 @@ def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None
             raise CommandFailed("cancelled; no app was created")
     app = session.request("POST", "/apps", App, NewApp(name=name))
     url = git.app_url(session.cluster.git_address, app.name)
-    if adds_remote:
+    if should_add_remote:
         git.set_remote(remote, url)
     print(f"Created {app.name}")
-    if remote and not adds_remote:
+    if remote and not should_add_remote:
         output.note(f"This is not a git repository. In the app's repository, run: git remote add {remote} {url}")
 
 

@@ -89,7 +89,7 @@ def add(
     if is_plaintext(cluster):
         output.note("flynn: warning: http:// sends the key unencrypted, which is safe only on this machine")
     settings = config.load().with_cluster(cluster, is_default=is_default, is_forced=is_forced)
-    cluster = _verify(cluster, has_git=bool(git))
+    cluster = _verify(cluster, has_explicit_git_address=bool(git))
     settings = msgspec.structs.replace(settings, clusters=(*settings.clusters[:-1], cluster))
     config.save(settings)
     if cluster.url.startswith("https:"):
@@ -124,7 +124,7 @@ def parse_cluster(name: str, domain: str, key: str, git: str, pin: str, address:
     )
 
 
-def _verify(cluster: config.ClusterProfile, *, has_git: bool) -> config.ClusterProfile:
+def _verify(cluster: config.ClusterProfile, *, has_explicit_git_address: bool) -> config.ClusterProfile:
     """Check the key, and use the cluster's git address unless one was given. Only warn if it is unreachable."""
     try:
         with output.Spinner(cluster.url):
@@ -132,7 +132,7 @@ def _verify(cluster: config.ClusterProfile, *, has_git: bool) -> config.ClusterP
     except Unavailable as error:
         output.note(f"flynn: warning: {error.message}; the key was not verified")
         return cluster
-    if has_git or cluster.address or not info.git_address:
+    if has_explicit_git_address or cluster.address or not info.git_address:
         return cluster
     return msgspec.structs.replace(cluster, git_address=info.git_address)
 

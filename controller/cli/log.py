@@ -20,7 +20,7 @@ from discovery.wire.errors import Unavailable
 from hostd.types import LogLine
 
 DEFAULT_FOLLOW_LINES = 20
-STDERR = 2
+STDERR_STREAM = 2
 
 
 @click.command("log", cls=CliCommand, example="flynn log -f -t web")
@@ -67,7 +67,7 @@ def log(
             text = msgspec.json.encode(line).decode()
         else:
             text = line.text if is_raw else f"{_prefix(line)} {line.text}"
-        print(text, file=sys.stderr if split_stderr and line.stream == STDERR else sys.stdout, flush=follow)
+        print(text, file=sys.stderr if split_stderr and line.stream == STDERR_STREAM else sys.stdout, flush=follow)
 
 
 def _warn_if_unknown(session: Session, process_type: str) -> None:

@@ -175,13 +175,13 @@ class _ScaleWatcher:
                     jobs = [job for job in _jobs(self.session) if job.type in self.counts]
                     last_response_s = now_s
                     self._report_jobs(spinner, jobs)
-                    if self._is_reached(jobs):
+                    if self._is_scale_reached(jobs):
                         break
                     self._report_waiting(spinner)
                 except Unavailable:
                     if now_s - last_response_s > RECONNECT_TIMEOUT_S:
                         raise
-                self._check_limits(now_s - started_s, timeout_s)
+                self._check_failures_and_timeout(now_s - started_s, timeout_s)
                 time.sleep(interval_s)
                 interval_s = min(MAX_POLL_INTERVAL_S, interval_s * 1.3)
         if not self.is_quiet:
@@ -209,7 +209,7 @@ class _ScaleWatcher:
                 self.reported_reasons[name] = reason
                 self._report(spinner, f"{name} is waiting: {reason}")
 
-    def _is_reached(self, jobs: list[AppJob]) -> bool:
+    def _is_scale_reached(self, jobs: list[AppJob]) -> bool:
         active = Counter(job.type for job in jobs if job.state not in FINISHED_STATES)
         healthy = Counter(job.type for job in jobs if job.state == "up" and job.release_id == self.release_id)
         for name, count in self.counts.items():
@@ -218,7 +218,7 @@ class _ScaleWatcher:
                 return False
         return True
 
-    def _check_limits(self, elapsed_s: float, timeout_s: float) -> None:
+    def _check_failures_and_timeout(self, elapsed_s: float, timeout_s: float) -> None:
         for name, count in self.failures.items():
             if count >= FAILURES_MAX:
                 raise CommandFailed(

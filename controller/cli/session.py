@@ -2,7 +2,7 @@
 
 The app comes from `--app`, then `FLYNN_APP`, then a git remote that points to a configured cluster (`flynn` is
 preferred). The cluster comes from `--cluster`, then `FLYNN_CLUSTER`, then that remote, then the configured default.
-Both are resolved on first use. An empty option or variable is an error.
+The app and the cluster are resolved on first use. An empty option or variable is an error.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ RECONNECT_TIMEOUT_S = 30.0
 APP_OPTION, CLUSTER_OPTION = "flynn.app", "flynn.cluster"
 """The keys of `click.Context.meta` that hold the values of `--app` and `--cluster`."""
 _LOOPBACK = re.compile(r"127(\.\d{1,3}){3}|::1|localhost")
-_APP = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
+_APP_NAME_OR_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 
 
 def _name_from_env(variable: str) -> str:
@@ -84,7 +84,7 @@ class Session:
             return self._remote[1]
         if not self._app:
             raise Invalid("no app is selected", hint="use `flynn -a APP`, or run this in the app's git repository")
-        if not _APP.fullmatch(self._app):
+        if not _APP_NAME_OR_ID.fullmatch(self._app):
             from controller.types import parse_app_name
 
             parse_app_name(self._app)
@@ -103,7 +103,7 @@ class Session:
             cluster = by_address.get(parsed[0]) if parsed else None
             if parsed and selected and selected.git_address == parsed[0]:
                 cluster = selected
-            if parsed and cluster and selected in (None, cluster) and _APP.fullmatch(parsed[1]):
+            if parsed and cluster and selected in (None, cluster) and _APP_NAME_OR_ID.fullmatch(parsed[1]):
                 return cluster, parsed[1]
         return None
 

@@ -38,7 +38,7 @@ class DesiredState:
         self.schedules: dict[str, Schedule] = {}
         self.deleted_apps: dict[str, float] = {}
         self.volumes: dict[str, VolumeRecord] = {}
-        self.changed: set[str] = set()
+        self.changed_app_ids: set[str] = set()
         """IDs of apps whose desired state has changed. The scheduler clears the set."""
         self.is_current = False
         self._formations_of: defaultdict[str, set[str]] = defaultdict(set)
@@ -93,7 +93,7 @@ class DesiredState:
             if event.key.startswith(prefix):
                 name = event.key.removeprefix(prefix)
                 app_id = name.partition("." if prefix == keyspace.VOLUMES else "/")[0]
-                self.changed.add(app_id)
+                self.changed_app_ids.add(app_id)
                 if prefix == keyspace.FORMATIONS:
                     names = self._formations_of[app_id]
                     (names.discard if event.value is None else names.add)(name)

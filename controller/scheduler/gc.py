@@ -30,9 +30,9 @@ META_INACTIVE_SLUGS = "gc.max_inactive_slug_releases"
 
 
 def stale_releases(
-    releases: Sequence[Release], slugs: Collection[str], active: Collection[str], max_idle: int
+    releases: Sequence[Release], slugs: Collection[str], active: Collection[str], max_idle_slugs: int
 ) -> list[Release]:
-    """Return the releases whose slug is idle and not among the `max_idle` newest idle slugs.
+    """Return the releases whose slug is idle and not among the `max_idle_slugs` newest idle slugs.
 
     `releases` are those of one app, newest first. `slugs` holds the IDs of all slugs, and `active` the IDs of the
     releases that must be kept.
@@ -40,7 +40,7 @@ def stale_releases(
     slug_of = {release.id: next((id for id in release.artifact_ids if id in slugs), "") for release in releases}
     running = {slug_of[release.id] for release in releases if release.id in active}
     idle = list(dict.fromkeys(slug for slug in slug_of.values() if slug and slug not in running))
-    return [release for release in releases if slug_of[release.id] in idle[max_idle:]]
+    return [release for release in releases if slug_of[release.id] in idle[max_idle_slugs:]]
 
 
 class AgeTracker:
@@ -102,7 +102,7 @@ class GarbageCollector:
 
     async def sweep(self) -> None:
         """Remove releases that are too old to roll back to, then the slugs that no release uses."""
-        old = self._releases.older_than(
+        old_release_ids = self._releases.older_than(
             SLUG_MIN_AGE_S, [release.id for release in await self._store.list_of(keyspace.RELEASES, Release)]
         )
         slugs = {artifact.id for artifact in await self._store.all_artifacts() if artifact.kind == "slug"}
@@ -116,7 +116,7 @@ class GarbageCollector:
             ]
             protected = self._active_release_ids(app) | {release.id for release in previous if release}
             for release in stale_releases(releases, slugs, protected, _max_idle_slugs(app)):
-                if release.id in old and await self._store.remove_release(app, release.id):
+                if release.id in old_release_ids and await self._store.remove_release(app, release.id):
                     log.info("removed old release v%d of %s", release.number, app.name)
         await self._store.delete_unused_slugs(self._slugs.older_than(SLUG_MIN_AGE_S, slugs))
 

@@ -30,7 +30,7 @@ from hostd.types import ENDED, Condition, Job, JobSpec, Node, serious_conditions
 log = logging.getLogger(__name__)
 SERVICE = "hostd"
 _RETRY_DELAYS_S = (0.1, 0.2, 0.5, 1.0, 2.0)
-_REJECTED_MAX = 100
+_REJECTED_JOBS_MAX = 100
 CONCURRENT_STARTS_MAX = 8
 FENCE_TIMEOUT_S = 2.0
 SINGLETON_GRACE_S = 4.0
@@ -78,7 +78,7 @@ class TrackedHost:
         self.jobs: dict[str, Job] = {}
         self.times: dict[str, JobTimes] = {}
         self.is_current = False
-        self.was_current = False
+        self.has_reported_jobs = False
         self.first_seen_s = clock.monotonic_s()
         self.start_slots = asyncio.Semaphore(CONCURRENT_STARTS_MAX)
 
@@ -141,8 +141,8 @@ class HostTracker:
         self._socket_dir = socket_dir
         self.all: dict[str, TrackedHost] = {}
         self._last_jobs: dict[str, list[Job]] = {}
-        self._is_listed = False
-        self._rejected: deque[Job] = deque(maxlen=_REJECTED_MAX)
+        self._has_host_list = False
+        self._rejected: deque[Job] = deque(maxlen=_REJECTED_JOBS_MAX)
         self._rejected_times: dict[str, JobTimes] = {}
         self._failures: deque[tuple[float, Workload, str]] = deque(maxlen=_FAILURES_MAX)
         self._stop_requested: set[str] = set()
@@ -159,8 +159,8 @@ class HostTracker:
         listing does not delay it.
         """
         now_s = clock.monotonic_s()
-        return self._is_listed and all(
-            host.was_current or not host.is_preexisting or now_s - host.first_seen_s >= timeout_s
+        return self._has_host_list and all(
+            host.has_reported_jobs or not host.is_preexisting or now_s - host.first_seen_s >= timeout_s
             for host in self.all.values()
         )
 
@@ -273,7 +273,7 @@ class HostTracker:
 
     def record_rejection(self, job: Job) -> None:
         """Record a job that its host rejected, so that users and rollouts can see the reason."""
-        if len(self._rejected) == _REJECTED_MAX:
+        if len(self._rejected) == _REJECTED_JOBS_MAX:
             self._rejected_times.pop(self._rejected[0].spec.id, None)
         self._rejected.append(job)
         self._rejected_times[job.spec.id] = JobTimes(clock.monotonic_s(), clock.monotonic_s(), True)
@@ -292,7 +292,7 @@ class HostTracker:
                     async for event in self._services.watch(SERVICE):
                         delays_s = iter(_RETRY_DELAYS_S)
                         if event.kind == "current":
-                            self._is_listed, self._last_loss_s = True, clock.monotonic_s()
+                            self._has_host_list, self._last_loss_s = True, clock.monotonic_s()
                             self.notifier.notify()
                         elif event.instance is not None:
                             await self._host_changed(event.kind, event.instance, tasks, group)
@@ -339,7 +339,7 @@ class HostTracker:
             host = TrackedHost(
                 instance,
                 HostClient(url, fencing_token=fencing_token),
-                is_preexisting=not self._is_listed or existing_host is not None,
+                is_preexisting=not self._has_host_list or existing_host is not None,
             )
             self.all[instance.id] = host
             self._update_host_info(host)
@@ -356,14 +356,14 @@ class HostTracker:
                     if event.kind == "current":
                         while missing:
                             self._remove_job(host, missing.pop())
-                        host.is_current = host.was_current = True
+                        host.is_current = host.has_reported_jobs = True
                         self._update_host_info(host)
                     elif event.job is not None and event.kind == "removed":
                         self._remove_job(host, event.job.spec.id)
                     elif event.job is not None:
                         missing.discard(event.job.spec.id)
                         self._record_job(
-                            host, event.job, is_change_observed=host.was_current, host_now_s=event.timestamp
+                            host, event.job, is_change_observed=host.has_reported_jobs, host_now_s=event.timestamp
                         )
                 reason = "closed by the host"
             except ServiceError as error:

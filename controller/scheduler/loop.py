@@ -174,15 +174,19 @@ class Scheduler:
     def _due_apps(self, now_s: float) -> list[str]:
         """Return the apps to reconcile: changed apps, waiting apps if there is new capacity, and periodically all."""
         fleet, desired = self._fleet, self._desired
-        due = fleet.changed | desired.changed | {id for id, due_s in self._next_reconcile_s.items() if due_s <= now_s}
+        due = (
+            fleet.changed_app_ids
+            | desired.changed_app_ids
+            | {id for id, due_s in self._next_reconcile_s.items() if due_s <= now_s}
+        )
         if fleet.has_new_capacity:
             due |= self.waiting.keys() | self._global_apps
         if now_s >= self._next_resync_s:
             self._next_resync_s = now_s + RESYNC_INTERVAL_S
             self._moving &= fleet.jobs.keys()
             due |= desired.apps.keys() | desired.deleted_apps.keys() | fleet.apps()
-        fleet.changed.clear()
-        desired.changed.clear()
+        fleet.changed_app_ids.clear()
+        desired.changed_app_ids.clear()
         fleet.has_new_capacity = False
         return sorted(due)
 
@@ -232,7 +236,7 @@ class Scheduler:
             is_steady = all(job.state == "up" and now_s - job.created_at > STABLE_AFTER_S for job in jobs)
             if not is_steady or any(job.is_singleton or job.claim.is_pinned for job in jobs):
                 continue
-            process = await self._process(group)
+            process = await self._process_type(group)
             constraints = constraints_of(group, process, {}, self._hosts) if process else None
             if constraints and (candidate := job_to_spread(jobs, constraints, self._fleet.by_load())):
                 log.info("moving %s from %s to a node with fewer jobs of its type", candidate.id, candidate.host_id)
@@ -277,8 +281,8 @@ class Scheduler:
         for job in sorted(jobs, key=lambda job: (-per_cpu.get(job.host_id, 0), job.id)):
             if per_cpu.get(job.host_id, 0) <= lowest:
                 break
-            is_fixed = job.is_singleton or job.claim.is_pinned or workload_of(job.group) in self._last_move_s
-            process = None if is_fixed or job.group.app_id in busy_apps else await self._process(job.group)
+            is_unmovable = job.is_singleton or job.claim.is_pinned or workload_of(job.group) in self._last_move_s
+            process = None if is_unmovable or job.group.app_id in busy_apps else await self._process_type(job.group)
             if process is None or process.is_global or job.id not in fleet.jobs:
                 continue
             constraints = constraints_of(job.group, process, {}, self._hosts)
@@ -301,14 +305,14 @@ class Scheduler:
         backing_off: dict[JobGroup, float] = {}
         for group, history in crashes.items():
             next_start_s = backoff.next_start_s(history, counts[group])
-            process = await self._process(group)
+            process = await self._process_type(group)
             if process is not None and process.restart == "always":
                 next_start_s = max(next_start_s, history.last_exit_s + SELF_RESTART_TIMEOUT_S)
             if next_start_s > now_s:
                 backing_off[group] = next_start_s
         return backing_off
 
-    async def _process(self, group: JobGroup) -> ProcessType | None:
+    async def _process_type(self, group: JobGroup) -> ProcessType | None:
         try:
             return (await self._store.release(group.app_id, group.release_id)).processes.get(group.type)
         except NotFound:
@@ -319,7 +323,7 @@ class Scheduler:
         hosts_by_group = {}
         for group in counts:
             if group not in self._tags_if_global:  # releases are immutable
-                process = await self._process(group)
+                process = await self._process_type(group)
                 self._tags_if_global[group] = process.tags if process is not None and process.is_global else None
             if (tags := self._tags_if_global[group]) is not None:
                 self._global_apps.add(group.app_id)
@@ -411,8 +415,10 @@ class Scheduler:
                 except ServiceError as error:
                     attempts += 1
                     # A singleton has no attempt limit, because an unacknowledged attempt may have started it.
-                    is_last = attempts >= START_ATTEMPTS_MAX and not spec.is_singleton
-                    if spec.id in self._fleet.jobs and (is_last or not error.retry or isinstance(error, HostFull)):
+                    is_last_attempt = attempts >= START_ATTEMPTS_MAX and not spec.is_singleton
+                    if spec.id in self._fleet.jobs and (
+                        is_last_attempt or not error.retry or isinstance(error, HostFull)
+                    ):
                         self._record_rejection(host_id, spec, error)
                         return
                     log.warning("failed to start %s: %s", spec.id, error.message)

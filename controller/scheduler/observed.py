@@ -92,14 +92,14 @@ def _add(counts: dict[T, int], key: T, number: int) -> None:
 class Fleet:
     """All hosts, and all jobs that have not ended.
 
-    `changed` holds the IDs of apps whose jobs changed. `has_new_capacity` is set when a job ends or a host changes,
-    because a waiting job may then fit. The scheduler resets both.
+    `changed_app_ids` holds the IDs of apps whose jobs changed. `has_new_capacity` is set when a job ends or a host
+    changes, because a waiting job may then fit. The scheduler resets both attributes.
     """
 
     def __init__(self, hosts: Iterable[HostLoad] = ()) -> None:
         self.hosts = {host.id: host for host in hosts}
         self.jobs: dict[str, ObservedJob] = {}
-        self.changed: set[str] = set()
+        self.changed_app_ids: set[str] = set()
         self.has_new_capacity = True
         self._job_ids_by_app: defaultdict[str, set[str]] = defaultdict(set)
         self._order = sorted(host.rank for host in self.hosts.values())
@@ -121,11 +121,13 @@ class Fleet:
         """Return the IDs of the jobs that are on a draining host and are not pinned to it."""
         return {job.id for job in jobs if self.hosts[job.host_id].info.is_draining and not job.claim.is_pinned}
 
-    def with_tags(self, tags: Mapping[str, str], *, is_reachable: bool = False) -> list[str]:
-        """Return the IDs of the hosts that have all `tags`. With `is_reachable`, omit unreachable hosts."""
+    def with_tags(self, tags: Mapping[str, str], *, only_reachable: bool = False) -> list[str]:
+        """Return the IDs of the hosts that have all `tags`. With `only_reachable`, omit unreachable hosts."""
         infos = {host.id: host.info for host in self.hosts.values()}
         return [
-            id for id, info in infos.items() if tags.items() <= info.tags.items() and info.is_reachable >= is_reachable
+            id
+            for id, info in infos.items()
+            if tags.items() <= info.tags.items() and info.is_reachable >= only_reachable
         ]
 
     # Updates
@@ -139,7 +141,7 @@ class Fleet:
         elif host.info != info:
             before, host.info = host.rank, info
             self._reorder(before, host)
-            self.changed |= {self.jobs[id].group.app_id for id in host.job_ids}
+            self.changed_app_ids |= {self.jobs[id].group.app_id for id in host.job_ids}
         else:
             return
         self.has_new_capacity = True
@@ -157,7 +159,7 @@ class Fleet:
             self._job_ids_by_app[job.group.app_id].add(job.id)
             self._account(job, 1)
         self.jobs[job.id] = job
-        self.changed.add(job.group.app_id)
+        self.changed_app_ids.add(job.group.app_id)
 
     def remove(self, job_id: str) -> None:
         """Remove a job that has ended. An unknown ID is ignored."""
@@ -169,7 +171,7 @@ class Fleet:
         ids.discard(job_id)
         if not ids:
             del self._job_ids_by_app[job.group.app_id]
-        self.changed.add(job.group.app_id)
+        self.changed_app_ids.add(job.group.app_id)
         self.has_new_capacity = True
 
     def _account(self, job: ObservedJob, sign: int) -> None:

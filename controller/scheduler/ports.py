@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 PREFIX = "/ports/"
 """Reservations by first port. Backups omit them because they describe the routers of this cluster only."""
-BLOCK_PORTS = 8
+PORTS_PER_BLOCK = 8
 
 
 class PortReservation(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,7 +73,7 @@ class PortReservations:
                 if port.number and port.protocol == "tcp":
                     await self._reserve_fixed(app_id, port.number)
             # Reserve ports for one extra job, because a host may not yet have freed those of a job that just ended.
-            while len(blocks := self._blocks(app_id, type)) * BLOCK_PORTS < automatic * (jobs_on_host + 1):
+            while len(blocks := self._blocks(app_id, type)) * PORTS_PER_BLOCK < automatic * (jobs_on_host + 1):
                 await self._reserve_block(app_id, type)
         ranges = tuple((block.first, block.last) for block in blocks)
         ports = tuple(port if port.number else msgspec.structs.replace(port, ranges=ranges) for port in spec.ports)
@@ -125,14 +125,14 @@ class PortReservations:
             )
 
     async def _reserve_block(self, app_id: str, type: str) -> None:
-        starts = range(APP_PORTS.start, APP_PORTS.stop - BLOCK_PORTS + 1, BLOCK_PORTS)
+        starts = range(APP_PORTS.start, APP_PORTS.stop - PORTS_PER_BLOCK + 1, PORTS_PER_BLOCK)
         first = next((first for first in starts if first not in self._cache), None)
         if first is None:
             raise Conflict(
                 f"all app ports ({APP_PORTS[0]} to {APP_PORTS[-1]}) are reserved",
                 hint="delete unused apps; their ports are released once every node is up or removed (hostd nodes)",
             )
-        await self._reserve(PortReservation(first=first, last=first + BLOCK_PORTS - 1, app_id=app_id, type=type))
+        await self._reserve(PortReservation(first=first, last=first + PORTS_PER_BLOCK - 1, app_id=app_id, type=type))
 
     async def _reserve(self, new: PortReservation) -> None:
         """Store a reservation. If its ports are taken, the cache was out of date and is reloaded instead."""

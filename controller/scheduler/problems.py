@@ -24,11 +24,11 @@ from hostd.types import ENDED, PROBLEMS, Condition, Job
 
 log = logging.getLogger(__name__)
 
-KEY = PROBLEMS + "controller"
+PROBLEMS_KEY = PROBLEMS + "controller"
 INTERVAL_S = 5.0
 WAITING_GRACE_S = 5.0
 START_GRACE_S = 60.0
-FAILURES_MIN = 3
+CRASH_LOOP_FAILURES_MIN = 3
 FAILURE_WINDOW_S = 300.0
 FAILURE_HOLD_S = 15.0
 """How long a crash loop is still reported while all jobs are up, because they are up between the crashes."""
@@ -48,7 +48,7 @@ class AppProblems:
         self._desired = desired
         self._hosts = hosts
         self._waiting = waiting
-        self._ended: set[str] | None = None
+        self._ended_job_ids: set[str] | None = None
         self._failures: defaultdict[JobGroup, list[tuple[float, Job]]] = defaultdict(list)
         self._degraded_since_s: dict[JobGroup, float] = {}
 
@@ -58,7 +58,7 @@ class AppProblems:
         while True:
             try:
                 if self._desired.is_current and (problems := await self._find(clock.monotonic_s())) != published:
-                    await self._store.raw.put(KEY, msgspec.json.encode(problems))
+                    await self._store.raw.put(PROBLEMS_KEY, msgspec.json.encode(problems))
                     published = problems
             except ServiceError as error:
                 log.warning("failed to publish app problems: %s", error.message)
@@ -80,7 +80,9 @@ class AppProblems:
                     degraded_since_s[group] = self._degraded_since_s.get(group, now_s)
                 degraded_s = now_s - degraded_since_s.get(group, now_s)
                 failures = self._failures.get(group, [])
-                if len(failures) >= FAILURES_MIN and (is_degraded or now_s - failures[-1][0] < FAILURE_HOLD_S):
+                if len(failures) >= CRASH_LOOP_FAILURES_MIN and (
+                    is_degraded or now_s - failures[-1][0] < FAILURE_HOLD_S
+                ):
                     kind, reason = "app-failing", f"keeps failing, most recently {_describe(failures[-1][1])}"
                 elif waiting and degraded_s >= WAITING_GRACE_S:
                     kind, reason = "app-waiting", f"is waiting: {waiting}"
@@ -118,13 +120,15 @@ class AppProblems:
     def _count_failures(self, now_s: float) -> None:
         """Record the unrequested exits since the last call. The first call ignores exits of unknown age."""
         ended = {job.spec.id: job for job in self._hosts.jobs() if job.status in ENDED}
-        for id in ended.keys() - self._ended if self._ended is not None else ():
+        for id in ended.keys() - self._ended_job_ids if self._ended_job_ids is not None else ():
             job = ended[id]
             if not job.is_stop_requested and job.end_reason != "lost":
                 self._failures[group_of(job)].append((now_s, job))
-        self._ended = set(ended)
+        self._ended_job_ids = set(ended)
         for group, failures in list(self._failures.items()):
-            failures[:] = [failure for failure in failures[-FAILURES_MIN:] if now_s - failure[0] < FAILURE_WINDOW_S]
+            failures[:] = [
+                failure for failure in failures[-CRASH_LOOP_FAILURES_MIN:] if now_s - failure[0] < FAILURE_WINDOW_S
+            ]
             if not failures:
                 del self._failures[group]
 

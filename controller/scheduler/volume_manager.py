@@ -57,7 +57,7 @@ def locate_volume(
     return volume
 
 
-def _is_replaced(job: Job, volumes: Mapping[str, VolumeRecord]) -> bool:
+def _mounts_replaced_copy(job: Job, volumes: Mapping[str, VolumeRecord]) -> bool:
     """Return whether a job has mounted a copy that is being moved or is no longer the app's volume."""
     for mount in job.spec.volumes:
         parsed = parse_volume_name(mount.name)
@@ -101,12 +101,12 @@ class VolumeManager:
 
     async def _stop_jobs_of_replaced_copies(self) -> None:
         for job in [job for host in self._reachable_hosts() for job in host.jobs.values()]:
-            if job.status in ENDED or job.status == "stopping" or not _is_replaced(job, self._desired.volumes):
+            if job.status in ENDED or job.status == "stopping" or not _mounts_replaced_copy(job, self._desired.volumes):
                 continue
             try:
                 async with asyncio.timeout(HOST_TIMEOUT_S):
                     # The job may be newer than what the watch has delivered.
-                    if _is_replaced(job, await self._store.volumes(job.spec.labels["app"])):
+                    if _mounts_replaced_copy(job, await self._store.volumes(job.spec.labels["app"])):
                         log.info(
                             "stopping %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id
                         )

@@ -137,7 +137,7 @@ class AppVolumes:
             elif volume.state == "new" and volume.host_id == host_id:
                 await client.reserve_volume(volume.name_on_host)
                 await self._store.swap_volumes((volume, replace(volume, state="ready")))
-            elif volume.host_id == host_id and not volume.move and await _exists(client, volume):
+            elif volume.host_id == host_id and not volume.move and await _exists_on_host(client, volume):
                 return volume
             elif not volume.has_data:
                 await self._store.swap_volumes((volume, _empty_replacement(volume, host_id, deletes_old=True)))
@@ -263,7 +263,7 @@ def _mounted_together(name: str, processes: Collection[ProcessType]) -> tuple[se
         names |= mounted
 
 
-async def _exists(client: HostClient, volume: VolumeRecord) -> bool:
+async def _exists_on_host(client: HostClient, volume: VolumeRecord) -> bool:
     try:
         await client.get_volume(volume.name_on_host)
     except NotFound:

@@ -28,9 +28,9 @@ from discovery.wire.errors import ServiceError, Unavailable
 from hostd.errors import StaleLeader
 
 log = logging.getLogger(__name__)
-TTL_S = 10
+LEASE_TTL_S = 10
 TERM_VALIDITY_S = 8.0
-"""How long the term stays valid after a successful renewal was sent. The rest of `TTL_S` allows for clock drift."""
+"""How long the term stays valid after a successful renewal was sent. The rest of the lease allows for clock drift."""
 RENEW_INTERVAL_S = 3.0
 RETRY_DELAY_S = 0.4
 DEFER_DELAY_S = 5.0
@@ -177,7 +177,7 @@ class Leadership:
 
     async def _claim(self) -> Term | None:
         sent_s = clock.monotonic_s()
-        lease = await self._store.lease_grant(TTL_S)
+        lease = await self._store.lease_grant(LEASE_TTL_S)
         try:
             await self._store.create(keyspace.LEADER, self._holder.encode(), lease=lease)
         except TransactionFailed:

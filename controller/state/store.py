@@ -41,8 +41,8 @@ from hostd.types import MIB, VolumeMount, VolumeRecord
 
 T = TypeVar("T")
 EVENTS_MAX = 1000
-CACHE_MAX = 512
-VOLUME_BYTES = 10240 * MIB
+CACHE_ENTRIES_MAX = 512
+DEFAULT_VOLUME_BYTES = 10240 * MIB
 """The size of an app's volume if its release does not specify one."""
 CAS_ATTEMPTS_MAX = 20
 
@@ -95,7 +95,7 @@ def deployment_deletes(deployments: Iterable[Deployment]) -> list[Operation]:
 class ControllerStore:
     """Typed access to the controller's records of one cluster."""
 
-    def __init__(self, store: Store, *, volume_bytes: int = VOLUME_BYTES) -> None:
+    def __init__(self, store: Store, *, volume_bytes: int = DEFAULT_VOLUME_BYTES) -> None:
         self.raw = store
         self._volume_bytes = volume_bytes
         self._cache: dict[str, Any] = {}
@@ -116,7 +116,7 @@ class ControllerStore:
             stored = await self.get(key, into)
             if stored is None:
                 return None
-            if len(self._cache) >= CACHE_MAX:
+            if len(self._cache) >= CACHE_ENTRIES_MAX:
                 self._cache.pop(next(iter(self._cache)))
             self._cache[key] = stored[0]
         cached: T = self._cache[key]
@@ -294,8 +294,10 @@ class ControllerStore:
 
     async def check_services(self, app: App, names: Collection[str]) -> None:
         """Raise `Invalid` for another app's service name, because registering a service diverts its traffic."""
-        has_bare = not all(ownership.is_own_service(app, name) for name in names)
-        ownership.check_services(names, app, ownership.services_of(await self.releases(app.id)) if has_bare else ())
+        has_unqualified_name = not all(ownership.is_own_service(app, name) for name in names)
+        ownership.check_services(
+            names, app, ownership.services_of(await self.releases(app.id)) if has_unqualified_name else ()
+        )
 
     async def release(self, app_id: str, release: str) -> Release:
         """Return a release by ID or by version (`vN`). Raises `ReleaseNotFound`."""

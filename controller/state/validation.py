@@ -41,9 +41,9 @@ from router.types import Route
 
 ENV_BYTES_MAX = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
 PROCESS_TYPES_MAX = 64
-META_MAX = 64
-SYSTEM = "system"
-HIDDEN = "(hidden)"
+META_ENTRIES_MAX = 64
+SYSTEM_META_KEY = "system"
+HIDDEN_VALUE = "(hidden)"
 _ID = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,62}[a-z0-9])?")
 _ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,254}")
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
@@ -79,7 +79,7 @@ _NOUNS = ("brook", "cloud", "dawn", "field", "fog", "lake", "leaf", "meadow", "m
 
 def is_system(app: App) -> bool:
     """Return whether the app is part of the platform."""
-    return app.meta.get(SYSTEM) == "true"
+    return app.meta.get(SYSTEM_META_KEY) == "true"
 
 
 def check_changeable(app: App) -> None:
@@ -103,19 +103,20 @@ def random_app_name() -> str:
 
 
 def _check_meta(meta: Mapping[str, str]) -> None:
-    if len(meta) > META_MAX or any(len(key) > 256 or len(value) > 4096 for key, value in meta.items()):
+    if len(meta) > META_ENTRIES_MAX or any(len(key) > 256 or len(value) > 4096 for key, value in meta.items()):
         raise Invalid(
             "meta is too large",
-            hint=f"use at most {META_MAX} entries, with keys up to 256 and values up to 4096 characters",
+            hint=f"use at most {META_ENTRIES_MAX} entries, with keys up to 256 and values up to 4096 characters",
         )
 
 
 def check_app_meta(meta: Mapping[str, str]) -> None:
     """Reject oversized metadata and the `system` key, which would allow the app to access the host."""
     _check_meta(meta)
-    if SYSTEM in meta:
+    if SYSTEM_META_KEY in meta:
         raise Invalid(
-            f"meta key {SYSTEM!r} is reserved for system apps", hint="remove it; only `hostd bootstrap` sets it"
+            f"meta key {SYSTEM_META_KEY!r} is reserved for system apps",
+            hint="remove it; only `hostd bootstrap` sets it",
         )
 
 
@@ -123,7 +124,7 @@ def app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
     """Validate a new app and return its record. `is_system` marks it as a system app. Raises `InvalidName`."""
     check_app_meta(new.meta)
     name = parse_app_name(new.name) if new.name else random_app_name()
-    meta = {**new.meta, SYSTEM: "true"} if is_system else new.meta
+    meta = {**new.meta, SYSTEM_META_KEY: "true"} if is_system else new.meta
     return App(id=checked_id(new.id), name=name, meta=meta, created_at=now_s, updated_at=now_s)
 
 
@@ -165,8 +166,8 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     parse_process_type(name)
     check_env(process.env)
     validate_volume_mounts(process.volumes)
-    has_host = process.has_host_network or process.user_namespace == "host"
-    is_privileged = process.grants or process.store_prefixes or process.capabilities_add or has_host
+    uses_host_namespace = process.has_host_network or process.user_namespace == "host"
+    is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace
     if is_privileged and not is_system(owner):
         raise Invalid(
             f"process type {name}: grants, store prefixes, added capabilities, and the host's network and users are "
@@ -207,10 +208,10 @@ def public_release(release: Release, owner: App) -> Release:
     if not is_system(owner):
         return release
     processes = {
-        type: msgspec.structs.replace(process, env=dict.fromkeys(process.env, HIDDEN))
+        type: msgspec.structs.replace(process, env=dict.fromkeys(process.env, HIDDEN_VALUE))
         for type, process in release.processes.items()
     }
-    return msgspec.structs.replace(release, env=dict.fromkeys(release.env, HIDDEN), processes=processes)
+    return msgspec.structs.replace(release, env=dict.fromkeys(release.env, HIDDEN_VALUE), processes=processes)
 
 
 def route(new: NewRoute, owner: App, now_s: float) -> Route:

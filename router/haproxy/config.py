@@ -43,8 +43,8 @@ RESERVED_LOCAL_CONNS = 20
 CLIENT_KEY = "src,ipmask(32,64)"
 """The key that identifies a client. An IPv6 client can use any address in its /64."""
 
-NOT_FOUND = "No app is routed here.\\nAdd a route: flynn route add http DOMAIN\\n"
-UNAVAILABLE = """HTTP/1.0 503 Service Unavailable\r
+NOT_FOUND_BODY = "No app is routed here.\\nAdd a route: flynn route add http DOMAIN\\n"
+UNAVAILABLE_RESPONSE = """HTTP/1.0 503 Service Unavailable\r
 Content-Type: text/plain\r
 Cache-Control: no-store\r
 Retry-After: 2\r
@@ -253,10 +253,11 @@ def _unknown_host_backend(settings: HaproxySettings) -> list[str]:
     address = settings.bind_address or "127.0.0.1"
     return [
         "backend unknown-host",
-        # The health check is forwarded from the HTTP port to the TLS port, so it tests both.
+        # The health check is forwarded from the HTTP port to the TLS port, so it tests both ports.
         "    acl is_check path /ping",
         "    acl is_local src,strcmp(sess.local_addr) eq 0",
-        f'    http-request return status 404 content-type text/plain string "{NOT_FOUND}" unless is_check is_local',
+        f'    http-request return status 404 content-type text/plain string "{NOT_FOUND_BODY}" '
+        "unless is_check is_local",
         "    http-request return status 200 if { ssl_fc }",
         f"    http-request set-header Host {address}",
         "    http-reuse never",

@@ -45,7 +45,7 @@ class Haproxy:
 
     def __init__(self, settings: config.HaproxySettings) -> None:
         self.settings = settings
-        self.running = RoutingTable()
+        self.running_table = RoutingTable()
         self._process: Process | None = None
         self._old_processes: list[Process] = []
         self._backend_names: dict[str, str] = {}
@@ -78,7 +78,7 @@ class Haproxy:
             has_backends = self._assign_spares(table)
             if (
                 has_backends
-                and table.static_config == self.running.static_config
+                and table.static_config == self.running_table.static_config
                 and await self._apply_at_runtime(table)
             ):
                 self.is_reload_deferred = False
@@ -93,13 +93,13 @@ class Haproxy:
                     log.warning("deferring the reload until one of %d old processes exits", len(self._old_processes))
                 await self._apply_partially(table)
                 return
-        self._write(table)
+        self._write_config_files(table)
         try:
             await self._start()
         except BaseException:
             await self._apply_partially(table)
             raise
-        self.running = table
+        self.running_table = table
         self._backend_names = {backend.name: backend.name for backend in table.backends}
         self._api.reset()
         self._sockets.close_except(self._served_ports())
@@ -109,7 +109,7 @@ class Haproxy:
         # The next attempt binds new ports again.
         self._sockets.close_except(self._served_ports() if self.is_alive else ())
         if self.is_alive:
-            await self._apply_at_runtime(without_reload(self.running, table, self._backend_names))
+            await self._apply_at_runtime(without_reload(self.running_table, table, self._backend_names))
 
     def _assign_spares(self, table: RoutingTable) -> bool:
         """Assign spare backends to new backends, and return whether every one is now available."""
@@ -121,27 +121,27 @@ class Haproxy:
 
     async def _apply_at_runtime(self, table: RoutingTable) -> bool:
         """Apply `table` through the runtime API, and return whether that succeeded."""
-        if table == self.running:
+        if table == self.running_table:
             return True
         try:
-            for change in server_changes(self.running, table):
+            for change in server_changes(self.running_table, table):
                 await self._api.change_server(change, self._backend_names)
-            for rule_change in rule_changes(self.running, table):
+            for rule_change in rule_changes(self.running_table, table):
                 await self._api.change_rule(rule_change, self._backend_names)
         except (Internal, Unavailable) as error:
             log.warning("failed to apply a change through the runtime API: %s", error)
             return False
-        self.running = table
-        self._write(table)
+        self.running_table = table
+        self._write_config_files(table)
         return True
 
     def serves(self, route: Route) -> bool:
         """Return whether a route is being served, possibly with an outdated certificate."""
-        ports, keys = ({rule.port for rule in self.running.tcp}, {rule.key for rule in self.running.http})
+        ports, keys = ({rule.port for rule in self.running_table.tcp}, {rule.key for rule in self.running_table.http})
         return route.port in ports if route.kind == "tcp" else route.domain + route.path in keys
 
     def _served_ports(self) -> set[int]:
-        return {self.settings.http_port, self.settings.https_port, *(rule.port for rule in self.running.tcp)}
+        return {self.settings.http_port, self.settings.https_port, *(rule.port for rule in self.running_table.tcp)}
 
     def tcp_ports(self) -> list[int]:
         """Return the ports that the router holds for TCP routes."""
@@ -221,12 +221,12 @@ class Haproxy:
         """Delete removed servers that have finished their requests."""
         await self._api.delete_drained_servers()
 
-    def _write(self, table: RoutingTable) -> None:
+    def _write_config_files(self, table: RoutingTable) -> None:
         settings = self.settings
         certs.write_all(settings.directory, settings.crt_list, table.certificates)
         write_private(settings.ca_file, table.ca_pem)
         write_private(settings.map_file, config.render_map(table))
-        write_private(settings.unavailable_file, config.UNAVAILABLE)
+        write_private(settings.unavailable_file, config.UNAVAILABLE_RESPONSE)
         write_private(settings.config_file, config.render(table, settings, self._sockets.descriptors()))
 
     async def _start(self) -> None:

@@ -163,14 +163,14 @@ class Cluster:
 
     def settings(self, blobstore_url: str, data: Path) -> daemon.ReceiveSettings:
         return daemon.ReceiveSettings(
-            idle_s=math.inf,
+            idle_timeout_s=math.inf,
             host_keys=self.host_key,
             controller_url=f"http://127.0.0.1:{self.controller_port}",
             controller_key="key",
             blobstore_url=blobstore_url,
             blobstore_key=BLOBSTORE_KEY,
             store_url=self.store_url,
-            data=data,
+            data_dir=data,
             reserve_bytes=1024,
             builds_max=3,
             router_token=ROUTER_TOKEN,
@@ -202,7 +202,7 @@ async def server(tmp_path: Path, cluster: Cluster) -> AsyncIterator[Server]:
     async with blobstore.running(env, "127.0.0.1") as blobstore_port:
         settings = cluster.settings(f"http://127.0.0.1:{blobstore_port}", tmp_path / "repos")
         async with daemon.running(settings, activator.listen("127.0.0.1", 0)) as port:
-            yield Server(port, cluster.controller, settings.data, tmp_path / "blobs", tmp_path, blobstore_port)
+            yield Server(port, cluster.controller, settings.data_dir, tmp_path / "blobs", tmp_path, blobstore_port)
 
 
 @pytest.fixture

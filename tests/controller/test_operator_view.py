@@ -35,7 +35,7 @@ async def test_failing_and_waiting_apps_are_published_as_conditions(
 ) -> None:
     async def wait_for_conditions(expected: set[tuple[str, str]]) -> None:
         async with asyncio.timeout(20):
-            async for event in raw_store.watch(problems.KEY):
+            async for event in raw_store.watch(problems.PROBLEMS_KEY):
                 conditions = msgspec.json.decode(event.value or b"[]", type=list[Condition])
                 if event.value and {(condition.kind, condition.app) for condition in conditions} == expected:
                     return
@@ -58,7 +58,7 @@ async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_ret
     async with other_host.serve():
         async with other_host.register():
             await async_wait_until(
-                "both hosts are reachable", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
+                "both hosts are reachable", lambda: len(controller.hosts.fleet.with_tags({}, only_reachable=True)) == 2
             )
             app = await deploy_app(client, "example", 2)
             await async_wait_until("each host runs a job", lambda: host.up_jobs() and other_host.up_jobs())

@@ -25,10 +25,10 @@ from rootfs.passwd import find_user
 PACKAGES = ("buildah", "netavark")
 CACHE_BYTES_MAX = 1536 * 1024**2
 _COPY_FAILED = "Failed to copy the build cache"
-_REGISTRIES = 'unqualified-search-registries = ["docker.io"]\nshort-name-mode = "disabled"\n'
+_REGISTRIES_CONFIG = 'unqualified-search-registries = ["docker.io"]\nshort-name-mode = "disabled"\n'
 _ARG_INSTRUCTION = re.compile(r"^\s*ARG\s+(.+)", re.IGNORECASE | re.MULTILINE)
 _EXPOSE_INSTRUCTION = re.compile(r"^\s*EXPOSE\s+(.+)", re.IGNORECASE | re.MULTILINE)
-_SECRETS = re.compile(r"--mount=(?=\S*type=secret)\S*?id=([\w.-]+)")
+_SECRET_MOUNT = re.compile(r"--mount=(?=\S*type=secret)\S*?id=([\w.-]+)")
 
 
 def detect(app: Path) -> str | None:
@@ -37,7 +37,7 @@ def detect(app: Path) -> str | None:
 
 
 def compile(ctx: context.BuildContext) -> None:
-    """Build the image and write it to `context.IMAGE`."""
+    """Build the image and write it to `context.IMAGE_DIR`."""
     work_dir = Path(ctx.environment["TMPDIR"])
     debian.install(PACKAGES, replace(ctx, app=work_dir))  # outside the app directory, which COPY reads
     images, cached_images = work_dir / "images", ctx.cache / "images"
@@ -45,7 +45,7 @@ def compile(ctx: context.BuildContext) -> None:
         ctx.copy(cached_images, images, _COPY_FAILED)
     (images / "tmp").mkdir(parents=True, exist_ok=True)
     registries = work_dir / "registries.conf"
-    registries.write_text(_REGISTRIES)
+    registries.write_text(_REGISTRIES_CONFIG)
     ctx = ctx.with_env(
         TMPDIR=str(images / "tmp"),  # buildah stores RUN --mount=type=cache here
         BUILDAH_NOPIVOT="1",  # the job cannot change the old root's mount flags, so buildah cannot unmount it
@@ -53,7 +53,7 @@ def compile(ctx: context.BuildContext) -> None:
     )
     available_variables = {"SOURCE_VERSION": ctx.environment.get("SOURCE_VERSION", ""), **ctx.app_environment}
     dockerfile = (ctx.app / "Dockerfile").read_text("utf-8", "replace")
-    options, build_env = variables(dockerfile, available_variables)
+    options, build_env = build_variables(dockerfile, available_variables)
     buildah = ["buildah", "--root", f"{images}/store", "--runroot", f"{work_dir}/run", "--storage-driver", "vfs"]
     output.step("Building the Dockerfile")
     status = output.run(
@@ -68,20 +68,20 @@ def compile(ctx: context.BuildContext) -> None:
         )
     push = [*buildah, "push", "--quiet", "--compression-format=zstd", "app", f"oci:{work_dir}/layout:app"]
     ctx.run(push, "Failed to export the image", cwd=work_dir)
-    _extract_image(work_dir / "layout", ctx.app / context.IMAGE, work_dir, dockerfile)
+    _extract_image(work_dir / "layout", ctx.app / context.IMAGE_DIR, work_dir, dockerfile)
     _save_cache(images, cached_images, ctx)
 
 
 def release(app: Path) -> Mapping[str, str]:
     """Return a `web` process type that runs the image's default command, if it has one."""
-    config = json.loads((app / context.IMAGE / "config.json").read_bytes())
+    config = json.loads((app / context.IMAGE_DIR / "config.json").read_bytes())
     return {"web": ""} if config["entrypoint"] or config["cmd"] else {}
 
 
-def variables(dockerfile: str, available_variables: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
+def build_variables(dockerfile: str, available_variables: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
     """Return the buildah options and environment for the variables that the Dockerfile uses as an ARG or a secret."""
     arguments = {word.partition("=")[0] for line in _ARG_INSTRUCTION.findall(dockerfile) for word in line.split()}
-    secrets = set(_SECRETS.findall(dockerfile))
+    secrets = set(_SECRET_MOUNT.findall(dockerfile))
     options = [f"--build-arg={name}" for name in sorted(arguments & available_variables.keys())]
     options += [f"--secret=id={name},env={name}" for name in sorted(secrets & available_variables.keys())]
     return options, {name: available_variables[name] for name in (arguments | secrets) & available_variables.keys()}
@@ -143,5 +143,5 @@ def _save_cache(images: Path, cached_images: Path, ctx: context.BuildContext) ->
     """Save the layers in the build cache. Each layer repeats the files below it, so duplicates are hard-linked."""
     shutil.rmtree(cached_images, ignore_errors=True)
     output.run(["hardlink", "-q", str(images)], cwd=images, environment=ctx.environment, silent=True)
-    if slug.disk_usage(images) <= CACHE_BYTES_MAX:
+    if slug.disk_usage_bytes(images) <= CACHE_BYTES_MAX:
         ctx.copy(images, cached_images, _COPY_FAILED)

@@ -13,13 +13,13 @@ from pathlib import Path
 from buildpack.builder import conda, context, debian, output
 
 DEBIAN_VERSIONS = (21, 25)
-JAVA = Path(".hostd/java")
+JDK_DIR = Path(".hostd/java")
 """The app subdirectory for a JDK from conda-forge."""
-_OLDEST_FOR_GRADLE_9 = 17
+_GRADLE_9_JAVA_VERSION_MIN = 17
 _GRADLE_FILES = ("build.gradle", "build.gradle.kts", "settings.gradle", "settings.gradle.kts")
 _VERSION = re.compile(r"^\s*java\.runtime\.version\s*[=:]\s*(?:1\.)?(\d+)", re.MULTILINE)
 _TOOLCHAIN = re.compile(r"^[^/\n]*(?:JavaLanguageVersion\.of|jvmToolchain)\((\d+)\)", re.MULTILINE)
-_STAGE = re.compile(r"""\b(?:task|register|create|val)(?:<\w+>)?[ ("']+stage\b""")
+_STAGE_TASK = re.compile(r"""\b(?:task|register|create|val)(?:<\w+>)?[ ("']+stage\b""")
 _PROFILE = """\
 export JAVA_HOME=%s
 export PATH="$JAVA_HOME/bin:$PATH"
@@ -34,8 +34,10 @@ def detect(app: Path) -> str | None:
 
 def compile(ctx: context.BuildContext) -> None:
     """Install Java and build the jar, without running tests."""
-    version, home = _provide_java(ctx, _version(ctx.app))
-    tool, command = ("Maven", _maven(ctx)) if (ctx.app / "pom.xml").is_file() else ("Gradle", _gradle(ctx, version))
+    version, home = _provide_java(ctx, _requested_java_version(ctx.app))
+    tool, command = (
+        ("Maven", _maven_command(ctx)) if (ctx.app / "pom.xml").is_file() else ("Gradle", _gradle_command(ctx, version))
+    )
     output.step(f"Building with {tool} and Java {version}")
     hint = "See the output above. To select another Java version, set java.runtime.version in system.properties."
     ctx.with_app_env(
@@ -58,7 +60,7 @@ def release(app: Path) -> Mapping[str, str]:
     return {"web": f"java -Dserver.port=$PORT $JAVA_OPTS -jar {jars[0]}"} if len(jars) == 1 else {}
 
 
-def _version(app: Path) -> int:
+def _requested_java_version(app: Path) -> int:
     """Return the Java version from `system.properties`, or else the Gradle toolchain, or else Debian's default."""
     project = _read(app, *_GRADLE_FILES, *(f"app/{name}" for name in _GRADLE_FILES))  # the layout of `gradle init`
     match = _VERSION.search(_read(app, "system.properties")) or _TOOLCHAIN.search(project)
@@ -73,15 +75,15 @@ def _provide_java(ctx: context.BuildContext, version: int) -> tuple[int, Path]:
     """Install this Java version, or the next available one, for build and run time. Return it and its `JAVA_HOME`."""
     if version not in DEBIAN_VERSIONS:
         versions = [str(number) for number in range(version, version + 6)]  # newer versions run older bytecode
-        conda.install("openjdk", versions, ctx.app / JAVA, ctx)
-        record = next((ctx.app / JAVA).glob("conda-meta/openjdk-[0-9]*"))  # openjdk-17.0.15-BUILD.json
-        return int(re.findall(r"\d+", record.name)[0]), (ctx.app / JAVA / "bin/javac").resolve().parent.parent
+        conda.install("openjdk", versions, ctx.app / JDK_DIR, ctx)
+        record = next((ctx.app / JDK_DIR).glob("conda-meta/openjdk-[0-9]*"))  # openjdk-17.0.15-BUILD.json
+        return int(re.findall(r"\d+", record.name)[0]), (ctx.app / JDK_DIR / "bin/javac").resolve().parent.parent
     debian.install([f"openjdk-{version}-jre-headless"], ctx, is_for_runtime=True)
     debian.install([f"openjdk-{version}-jdk-headless"], ctx)
     return version, next(Path("/usr/lib/jvm").glob(f"java-{version}-openjdk-*"))
 
 
-def _maven(ctx: context.BuildContext) -> list[str]:
+def _maven_command(ctx: context.BuildContext) -> list[str]:
     """Return the Maven build command, installing Maven if the app has no wrapper."""
     program = ["sh", "./mvnw"]
     if not (ctx.app / "mvnw").is_file():
@@ -92,15 +94,15 @@ def _maven(ctx: context.BuildContext) -> list[str]:
     return [*program, "-B", *options, *goals]
 
 
-def _gradle(ctx: context.BuildContext, java_version: int) -> list[str]:
+def _gradle_command(ctx: context.BuildContext, java_version: int) -> list[str]:
     """Return the Gradle build command. Without a wrapper, install conda-forge's Gradle; Debian's is from 2017."""
     program = ctx.app / "gradlew"
     if not program.is_file():
         home = Path(ctx.environment["HOME"], "gradle")
-        series = "9" if java_version >= _OLDEST_FOR_GRADLE_9 else "8"
+        series = "9" if java_version >= _GRADLE_9_JAVA_VERSION_MIN else "8"
         conda.install("gradle", [series], home, ctx)
         program = home / "bin/gradle"
-    default_task = "stage" if _STAGE.search(_read(ctx.app, *_GRADLE_FILES)) else "assemble"
+    default_task = "stage" if _STAGE_TASK.search(_read(ctx.app, *_GRADLE_FILES)) else "assemble"
     return ["bash", str(program), "--no-daemon", *shlex.split(ctx.app_environment.get("GRADLE_TASK", default_task))]
 
 

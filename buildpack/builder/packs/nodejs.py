@@ -60,23 +60,23 @@ def compile(ctx: context.BuildContext) -> None:
     tool = manager.provide_manager(ctx, root, manager.requested_manager(root, project))
     environment = runtime.environment(ctx, node, root) | manager.environment(tool, root, ctx)
     packages = Dependencies(replace(ctx, environment=environment), root, project, tool, node.version)
-    before = _pages(app)
-    is_prunable = build(packages, scripts)
-    built_pages = [page for page, mtime_ns in _pages(app).items() if before.get(page) != mtime_ns]
+    old_page_mtimes = _page_mtimes_ns(app)
+    should_prune = build(packages, scripts)
+    built_pages = [page for page, mtime_ns in _page_mtimes_ns(app).items() if old_page_mtimes.get(page) != mtime_ns]
     site = min(built_pages, key=lambda page: (len(page.parts), page)).parent if built_pages else None
     procfile_types = procfile.read(app)
-    is_site = "web" not in procfile_types and serves_pages(app, scripts, site)
-    is_only_site = is_site and site is not None and not procfile_types
-    if is_prunable and not is_only_site:
+    is_static_site = "web" not in procfile_types and serves_pages(app, scripts, site)
+    is_nginx_only = is_static_site and site is not None and not procfile_types
+    if should_prune and not is_nginx_only:
         packages.prune()
     if "heroku-cleanup" in scripts:
         packages.run("heroku-cleanup", app)
     output.step("Building runtime environment")
     profile = _PROFILE % os.path.relpath(root, app)
     ctx.write_profile("nodejs", profile + (_MODERN_YARN_PROFILE if tool.is_modern_yarn else ""))
-    if is_site:
+    if is_static_site:
         static.serve(app, site)
-    if is_only_site:  # only nginx runs
+    if is_nginx_only:  # only nginx runs
         for directory in (app / "node_modules", root / "node_modules", app / runtime.HOME):
             shutil.rmtree(directory, ignore_errors=True)
 
@@ -99,8 +99,8 @@ def _npm_start(app: Path, package: dict[str, Any]) -> str:
     """
     scripts = context.section(package, "scripts")
     has_hooks = scripts.keys() & {"prestart", "poststart"}
-    is_plain = re.fullmatch(r"node [\w ./=-]+", str(scripts["start"])) and not has_hooks
-    if not is_plain or "config" in package or ((workspace.root_of(app) or app) / ".npmrc").exists():
+    is_plain_node_command = re.fullmatch(r"node [\w ./=-]+", str(scripts["start"])) and not has_hooks
+    if not is_plain_node_command or "config" in package or ((workspace.root_of(app) or app) / ".npmrc").exists():
         return "npm start"
     variables = {f"npm_package_{name}": package[name] for name in ("name", "version") if name in package}
     variables |= {"npm_package_json": app / "package.json", "npm_lifecycle_event": "start", "INIT_CWD": app}
@@ -126,26 +126,28 @@ def build(packages: Dependencies, scripts: dict[str, Any]) -> bool:
     script = next((name for name in ("heroku-postbuild", "build") if name in scripts), "")
     hooks = scripts | context.section(packages.package, "scripts")
     has_build_scripts = bool(script) or any(name in hooks for name in (*INSTALL_SCRIPTS, "heroku-cleanup"))
-    has_development, keep_development = dev_dependency_policy(
+    with_dev_dependencies, keep_dev_dependencies = dev_dependency_policy(
         packages.ctx.environment, has_build_scripts=has_build_scripts
     )
-    has_development = has_development or packages.manager.is_modern_yarn  # Yarn 2+ always installs everything
+    with_dev_dependencies = (
+        with_dev_dependencies or packages.manager.is_modern_yarn
+    )  # Yarn 2+ always installs everything
     if not has_build_scripts and not packages.needs_install:
         output.step("No dependencies to install")
         return False
-    packages.install(has_development=has_development)
+    packages.install(with_dev_dependencies=with_dev_dependencies)
     if script:
         with packages.cached_directories():
             packages.run(script, app)
-    return has_development and not keep_development
+    return with_dev_dependencies and not keep_dev_dependencies
 
 
 def dev_dependency_policy(environment: Mapping[str, str], *, has_build_scripts: bool) -> tuple[bool, bool]:
     """Return whether to install devDependencies and whether to keep them, based on Heroku's variables."""
     production = {environment.get(name, "") for name in ("NPM_CONFIG_PRODUCTION", "YARN_PRODUCTION")}
     skip_pruning = {environment.get(name, "") for name in ("YARN2_SKIP_PRUNING", "PNPM_SKIP_PRUNING")}
-    keep_development = "false" in production or "true" in skip_pruning or environment["NODE_ENV"] != "production"
-    return (has_build_scripts or keep_development) and "true" not in production, keep_development
+    keep_dev_dependencies = "false" in production or "true" in skip_pruning or environment["NODE_ENV"] != "production"
+    return (has_build_scripts or keep_dev_dependencies) and "true" not in production, keep_dev_dependencies
 
 
 def serves_pages(app: Path, scripts: Mapping[str, Any], build_output: Path | None) -> bool:
@@ -163,7 +165,7 @@ def has_server(app: Path, scripts: Mapping[str, Any]) -> bool:
     return (bool(script) and program not in _SITE_GENERATORS) or (app / "server.js").is_file()
 
 
-def _pages(app: Path) -> dict[Path, int]:
+def _page_mtimes_ns(app: Path) -> dict[Path, int]:
     """Return the modification time in nanoseconds of each index.html in the app."""
     pages = (directory / "index.html" for directory in workspace.directories(app))
     return {page: page.stat().st_mtime_ns for page in pages if page.is_file()}

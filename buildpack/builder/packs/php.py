@@ -15,8 +15,8 @@ from pathlib import Path
 from buildpack.builder import conda, context, debian, output, procfile
 from buildpack.builder.errors import BuildError
 
-EXTENSIONS = ("bcmath", "curl", "gd", "intl", "mbstring", "mysql", "pgsql", "sqlite3", "xml", "zip")
-PHP = Path(".hostd/php/own")
+DEFAULT_EXTENSIONS = ("bcmath", "curl", "gd", "intl", "mbstring", "mysql", "pgsql", "sqlite3", "xml", "zip")
+CONDA_PHP_DIR = Path(".hostd/php/own")
 """The app subdirectory for PHP from conda-forge."""
 _NEWER_SERIES_SCRIPT = """
 require "Composer/Semver/autoload.php";
@@ -26,7 +26,7 @@ foreach ($fits(PHP_VERSION) ? [] : range(PHP_MINOR_VERSION + 1, 9) as $minor)
         echo PHP_MAJOR_VERSION, ".$minor\\n";
 """
 """Prints the newer PHP series that satisfy a Composer constraint, or nothing if the running PHP does."""
-_ROOTS = ("public", "web", ".")
+_DOCUMENT_ROOTS = ("public", "web", ".")
 _PACKAGE_BY_EXTENSION = {"dom": "xml", "simplexml": "xml", "xmlreader": "xml", "xmlwriter": "xml", "mysqli": "mysql"}
 _PACKAGE_BY_EXTENSION |= {"pdo_mysql": "mysql", "pdo_pgsql": "pgsql", "pdo_sqlite": "sqlite3"}
 _BUILT_IN_EXTENSIONS = frozenset(
@@ -51,7 +51,7 @@ nginx -e stderr -c "$run/nginx.conf" -g 'daemon off;' &
 wait -n
 exit 1
 """
-_FPM = """\
+_FPM_CONFIG = """\
 [global]
 error_log = /dev/stderr
 log_limit = 8192
@@ -67,7 +67,7 @@ clear_env = no
 catch_workers_output = yes
 decorate_workers_output = no
 """
-_NGINX = """\
+_NGINX_CONFIG = """\
 user root;
 worker_processes 1;
 pid @RUN@/nginx.pid;
@@ -109,14 +109,14 @@ def detect(app: Path) -> str | None:
 def compile(ctx: context.BuildContext) -> None:
     """Install PHP and the dependencies, and write the server configuration to the app."""
     has_composer = (ctx.app / "composer.json").is_file()
-    packages = ["php-fpm", *(f"php-{name}" for name in (*EXTENSIONS, *extensions(ctx.app)))]
+    packages = ["php-fpm", *(f"php-{name}" for name in (*DEFAULT_EXTENSIONS, *extra_extensions(ctx.app)))]
     debian.install(packages, ctx, is_for_runtime=True)
     if has_composer:
         debian.install(("composer",), ctx)
         composer = [_provide_php(ctx), "-d", "include_path=.:/usr/share/php", "/usr/bin/composer"]
         output.step("Running: composer install")
         ctx.with_app_env(
-            PATH=f"{ctx.app / PHP}/bin:{ctx.environment['PATH']}",
+            PATH=f"{ctx.app / CONDA_PHP_DIR}/bin:{ctx.environment['PATH']}",
             COMPOSER_HOME=str(ctx.cache / "composer"),
             COMPOSER_ALLOW_SUPERUSER="1",
         ).run(
@@ -126,13 +126,13 @@ def compile(ctx: context.BuildContext) -> None:
         )
     root = document_root(ctx.app)
     output.step(f"Serving {'the app directory' if root == '.' else root + '/'} with nginx and PHP")
-    nginx = _NGINX % {"temp_paths": context.NGINX_TEMP_PATHS, "root": root}
-    for name, text in (("nginx.conf", nginx), ("php-fpm.conf", _FPM), ("serve", _START_SCRIPT_TEXT)):
+    nginx = _NGINX_CONFIG % {"temp_paths": context.NGINX_TEMP_PATHS, "root": root}
+    for name, text in (("nginx.conf", nginx), ("php-fpm.conf", _FPM_CONFIG), ("serve", _START_SCRIPT_TEXT)):
         context.write(ctx.app / ".hostd/php" / name, text)
     for script in (ctx.app / "vendor/bin/heroku-php-apache2", ctx.app / "vendor/bin/heroku-php-nginx"):
         script.unlink(missing_ok=True)
         context.write(script, '#!/bin/sh\nexec "$HOME/.hostd/php/serve"\n')
-    ctx.write_profile("php", f'export PATH="$HOME/{PHP}/bin:$PATH:$HOME/vendor/bin"\n')
+    ctx.write_profile("php", f'export PATH="$HOME/{CONDA_PHP_DIR}/bin:$PATH:$HOME/vendor/bin"\n')
     if any((ctx.app / root).rglob(".htaccess")):
         output.warn("nginx ignores .htaccess, so files that it denies will be served.\nMissing paths go to index.php.")
 
@@ -147,13 +147,13 @@ def _provide_php(ctx: context.BuildContext) -> str:
     result = ctx.capture("php", "-r", _NEWER_SERIES_SCRIPT, "--", constraint)
     if result.returncode or not result.stdout:
         return "php"
-    conda.install("php", result.stdout.split(), ctx.app / PHP, ctx)
+    conda.install("php", result.stdout.split(), ctx.app / CONDA_PHP_DIR, ctx)
     for settings in Path("/etc/php").glob("*/fpm/php.ini"):  # without a php.ini, PHP shows errors to visitors
-        shutil.copy(settings, ctx.app / PHP)
+        shutil.copy(settings, ctx.app / CONDA_PHP_DIR)
     output.warn(
         "This PHP version lacks Debian's extensions, such as MySQL, gd and redis. Use a Dockerfile if you need them."
     )
-    return str(ctx.app / PHP / "bin/php")
+    return str(ctx.app / CONDA_PHP_DIR / "bin/php")
 
 
 def _requirements(app: Path) -> dict[str, object]:
@@ -176,15 +176,15 @@ def document_root(app: Path) -> str:
             raise BuildError(f"Procfile: {root!r} is not a directory in this app")
         if root:
             return root
-    return next((name for name in _ROOTS if (app / name / "index.php").is_file()), ".")
+    return next((name for name in _DOCUMENT_ROOTS if (app / name / "index.php").is_file()), ".")
 
 
-def extensions(app: Path) -> list[str]:
+def extra_extensions(app: Path) -> list[str]:
     """Return the Debian names of the additional extensions that composer.json requires. Raises `BuildError`."""
     requirements = _requirements(app)
     names = {name.removeprefix("ext-").lower().replace("-", "_") for name in requirements if name.startswith("ext-")}
     packages = {_PACKAGE_BY_EXTENSION.get(name, name) for name in names if re.fullmatch(r"\w+", name)}
-    return sorted(packages - _BUILT_IN_EXTENSIONS - {*EXTENSIONS})
+    return sorted(packages - _BUILT_IN_EXTENSIONS - {*DEFAULT_EXTENSIONS})
 
 
 def release(app: Path) -> Mapping[str, str]:

@@ -32,7 +32,7 @@ _VERSION_FIELDS = (
     ("pylock.toml", "requires-python"),
 )
 """The settings that can specify a project's Python version, as (file, tables..., key)."""
-_FIRST_WITHOUT_SETUPTOOLS = Version("3.12")
+_FIRST_VERSION_WITHOUT_SETUPTOOLS = Version("3.12")
 _APP_OBJECT = re.compile(r"^app\s*(:[^=\n]+)?=(?!=)", re.MULTILINE)
 _PROFILE = """\
 export VIRTUAL_ENV="$HOME/.hostd/python"
@@ -53,7 +53,7 @@ def detect(app: Path) -> str | None:
 
 def compile(ctx: context.BuildContext) -> None:
     """Create the virtual environment and install the app's dependencies."""
-    ctx = _for_python(ctx)
+    ctx = _with_python_env(ctx)
     create_virtualenv(ctx, provide_python(ctx))
     pythondeps.install(ctx)
     collect_static(ctx)
@@ -78,7 +78,7 @@ def release(app: Path) -> Mapping[str, str]:
     return {}
 
 
-def _for_python(ctx: context.BuildContext) -> context.BuildContext:
+def _with_python_env(ctx: context.BuildContext) -> context.BuildContext:
     home = ctx.app / HOME
     return ctx.with_app_env(
         VIRTUAL_ENV=str(home),
@@ -195,7 +195,7 @@ def create_virtualenv(ctx: context.BuildContext, interpreter: str) -> None:
     else:
         command = ["uv", "venv", "--quiet", "--no-project", "--python", interpreter, str(home)]
         ctx.with_env(VIRTUAL_ENV="").run(command, "Failed to create the virtual environment")
-    if Version(_version_of(interpreter)) < _FIRST_WITHOUT_SETUPTOOLS:
+    if Version(_version_of(interpreter)) < _FIRST_VERSION_WITHOUT_SETUPTOOLS:
         requirement = "setuptools<81"  # later versions lack pkg_resources
         ctx.run(["uv", "pip", "install", "--quiet", requirement], "Failed to install setuptools")
 

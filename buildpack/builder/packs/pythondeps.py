@@ -14,17 +14,17 @@ from typing import Any
 from buildpack.builder import context, output
 from buildpack.builder.errors import BuildError
 
-_INSTALL = ("uv", "pip", "install", "--compile-bytecode")
+_PIP_INSTALL = ("uv", "pip", "install", "--compile-bytecode")
 # Search all indexes, as pip and Poetry do. The lock file's hashes verify the result.
 _INDEX_STRATEGY = "--index-strategy=unsafe-best-match"
 _PIPENV = "uvx --python /usr/bin/python3 pipenv==2026.14.2"
-_EXPORTS = {
+_EXPORT_COMMANDS = {
     "poetry.lock": "uvx --python /usr/bin/python3 --from poetry==2.5.3 --with poetry-plugin-export==1.10.1 "
     'poetry --no-interaction --no-ansi export --with-credentials --output "$1"',
     "Pipfile.lock": f'{_PIPENV} verify && {_PIPENV} requirements --hash > "$1"',
 }
 """Shell commands that export a lock file's main dependencies to the requirements file `$1`."""
-_COMMANDS = {
+_INSTALL_COMMANDS = {
     "uv.lock": (
         "uv",
         "sync",
@@ -34,14 +34,14 @@ _COMMANDS = {
         "--no-editable",
         "--compile-bytecode",
     ),
-    "pylock.toml": (*_INSTALL, "--preview-features=pylock", "-r", "pylock.toml"),
-    "requirements.txt": (*_INSTALL, "-r", "requirements.txt"),
-    "pyproject.toml": (*_INSTALL, "-r", "pyproject.toml"),
-    "setup.py": (*_INSTALL, "."),
+    "pylock.toml": (*_PIP_INSTALL, "--preview-features=pylock", "-r", "pylock.toml"),
+    "requirements.txt": (*_PIP_INSTALL, "-r", "requirements.txt"),
+    "pyproject.toml": (*_PIP_INSTALL, "-r", "pyproject.toml"),
+    "setup.py": (*_PIP_INSTALL, "."),
 }
-SOURCES = ("uv.lock", "poetry.lock", "Pipfile.lock", *list(_COMMANDS)[1:])
+SOURCES = ("uv.lock", "poetry.lock", "Pipfile.lock", *list(_INSTALL_COMMANDS)[1:])
 """The dependency files, in order of precedence."""
-_PROJECTS = ("uv.lock", "poetry.lock", "pylock.toml", "pyproject.toml")
+_PROJECT_FILES = ("uv.lock", "poetry.lock", "pylock.toml", "pyproject.toml")
 _LIBRARIES = {
     "dbus-python": "libdbus-1-dev",
     "gdal": "libgdal-dev",
@@ -86,23 +86,23 @@ def install(ctx: context.BuildContext) -> None:
         return
     source, *other_files = files
     output.step(f"Installing requirements from {source}")
-    if ignored_files := [name for name in other_files if name not in _PROJECTS]:
+    if ignored_files := [name for name in other_files if name not in _PROJECT_FILES]:
         output.detail(f"Ignoring {' and '.join(ignored_files)}")
-    command = _COMMANDS.get(source) or _export_requirements(ctx, source)
+    command = _INSTALL_COMMANDS.get(source) or _export_requirements(ctx, source)
     lines: list[str] = []
     if output.run(command, cwd=ctx.app, environment=ctx.environment, captured=lines) != 0:
         raise BuildError(f"Failed to install requirements from {source}", _install_hint("".join(lines)))
-    if source in _PROJECTS and is_package(ctx.app):
+    if source in _PROJECT_FILES and is_package(ctx.app):
         _install_app(ctx)
 
 
 def _export_requirements(ctx: context.BuildContext, source: str) -> tuple[str, ...]:
     """Export a lock file that uv cannot read to a requirements file, and return the command that installs it."""
     file = Path(ctx.environment.get("TMPDIR", "/tmp"), "requirements.txt")
-    export = ["sh", "-c", _EXPORTS[source], "sh", str(file)]
+    export = ["sh", "-c", _EXPORT_COMMANDS[source], "sh", str(file)]
     hint = "See the output above."
     ctx.with_env(PIPENV_VERBOSITY="-1").run(export, f"Failed to export {source}", hint, silent=True)
-    return (*_INSTALL, _INDEX_STRATEGY, "-r", str(file))
+    return (*_PIP_INSTALL, _INDEX_STRATEGY, "-r", str(file))
 
 
 def _install_hint(installer_output: str) -> str:
@@ -125,7 +125,7 @@ def is_package(app: Path) -> bool:
 def _install_app(ctx: context.BuildContext) -> None:
     """Install the app as a package. If that fails, warn and let it run from its source directory."""
     output.step("Installing the app as a package")
-    result = ctx.capture(*_INSTALL, "--no-deps", ".", cwd=ctx.app)
+    result = ctx.capture(*_PIP_INSTALL, "--no-deps", ".", cwd=ctx.app)
     if result.returncode != 0:
         if (ctx.app / "src").is_dir():  # a src layout is unlikely to run uninstalled, so show the error
             output.detail(result.stderr)

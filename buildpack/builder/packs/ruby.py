@@ -12,8 +12,8 @@ from pathlib import Path
 from buildpack.builder import conda, context, debian, output
 
 PACKAGES = ("ruby", "ruby-dev", "bundler", "libyaml-dev")
-GEMS = Path(".hostd/gems")
-RUBY = Path(".hostd/ruby")
+GEMS_DIR = Path(".hostd/gems")
+RUBY_DIR = Path(".hostd/ruby")
 DEBIAN_SERIES = "3.3"
 _VERSION = r"(\d+\.\d+(?:\.\d+)?)"
 _VERSION_PATTERNS = {
@@ -22,7 +22,7 @@ _VERSION_PATTERNS = {
     ".ruby-version": rf"^(?:ruby-)?{_VERSION}",
     ".tool-versions": rf"^ruby {_VERSION}",
 }
-_PINS = {"Gemfile": r"(?m)^ruby[ (].*", "Gemfile.lock": r"(?m)^RUBY VERSION\s+ruby .*\s*"}
+_VERSION_PINS = {"Gemfile": r"(?m)^ruby[ (].*", "Gemfile.lock": r"(?m)^RUBY VERSION\s+ruby .*\s*"}
 _PROFILE = """\
 export GEM_HOME="$HOME/.hostd/gems" BUNDLE_WITHOUT="${BUNDLE_WITHOUT:-development:test}"
 export PATH="$GEM_HOME/bin:$HOME/bin:$HOME/.hostd/ruby/bin:$PATH"
@@ -39,13 +39,13 @@ def detect(app: Path) -> str | None:
 
 def compile(ctx: context.BuildContext) -> None:
     """Install Ruby and the gems."""
-    gems, cached_gems = ctx.app / GEMS, ctx.cache / f"gems-{provide_ruby(ctx)}"
+    gems, cached_gems = ctx.app / GEMS_DIR, ctx.cache / f"gems-{provide_ruby(ctx)}"
     if cached_gems.is_dir():
         shutil.copytree(cached_gems, gems, symlinks=True)
     tools = ctx.with_app_env(
         BUNDLE_WITHOUT=ctx.app_environment.get("BUNDLE_WITHOUT", "development:test"),
         GEM_HOME=str(gems),
-        PATH=f"{gems}/bin:{ctx.app / RUBY}/bin:{ctx.environment['PATH']}",
+        PATH=f"{gems}/bin:{ctx.app / RUBY_DIR}/bin:{ctx.environment['PATH']}",
         BUNDLE_FROZEN=str((ctx.app / "Gemfile.lock").is_file()).lower(),
         BUNDLE_SILENCE_ROOT_WARNING="1",
     )
@@ -81,15 +81,15 @@ def provide_ruby(ctx: context.BuildContext) -> str:
         output.step(f"Ruby {version} requested, using Debian's latest {series} release")
         debian.install(PACKAGES, ctx, is_for_runtime=True)
     else:
-        conda.install("ruby", [version, series], ctx.app / RUBY, ctx)
-        for config in (ctx.app / RUBY).glob("lib/ruby/*/*/rbconfig.rb"):  # compile gems with the stack's toolchain
-            _remove(r"[\w/.-]*-conda\w*-linux-gnu-", config)
-    for name, pattern in _PINS.items():  # otherwise Bundler rejects a different patch release
-        _remove(pattern, ctx.app / name)
+        conda.install("ruby", [version, series], ctx.app / RUBY_DIR, ctx)
+        for config in (ctx.app / RUBY_DIR).glob("lib/ruby/*/*/rbconfig.rb"):  # compile gems with the stack's toolchain
+            _remove_matches(r"[\w/.-]*-conda\w*-linux-gnu-", config)
+    for name, pattern in _VERSION_PINS.items():  # otherwise Bundler rejects a different patch release
+        _remove_matches(pattern, ctx.app / name)
     return series
 
 
-def _remove(pattern: str, file: Path) -> None:
+def _remove_matches(pattern: str, file: Path) -> None:
     if file.is_file():
         file.write_bytes(re.sub(pattern.encode(), b"", file.read_bytes()))
 

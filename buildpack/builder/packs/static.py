@@ -13,10 +13,12 @@ from buildpack.builder import context, output
 from buildpack.builder.errors import BuildError
 
 START_SCRIPT = Path(".hostd/static/serve")
-_KEYS = ("root", "pushstate", "directory")
+_STATICFILE_KEYS = ("root", "pushstate", "directory")
 _LIKELY_ROOTS = ("public", "dist", "_site")
 
-_ASSETS = "avif|css|eot|gif|ico|jpe?g|js|json|map|mjs|mp3|mp4|otf|pdf|png|svg|ttf|txt|wasm|webm|webp|woff2?|xml"
+_ASSET_EXTENSIONS = (
+    "avif|css|eot|gif|ico|jpe?g|js|json|map|mjs|mp3|mp4|otf|pdf|png|svg|ttf|txt|wasm|webm|webp|woff2?|xml"
+)
 """Extensions of assets. A missing asset returns 404 even with `pushstate`."""
 
 # PORT is not known until the process starts, so the script completes nginx's configuration then.
@@ -69,7 +71,9 @@ http {
 
 def detect(app: Path) -> str | None:
     """Detect an app with a Staticfile, or an index.html in the root or a common output directory."""
-    is_static = (app / "Staticfile").is_file() or any((directory / "index.html").is_file() for directory in _roots(app))
+    is_static = (app / "Staticfile").is_file() or any(
+        (directory / "index.html").is_file() for directory in _candidate_roots(app)
+    )
     return "Static" if is_static else None
 
 
@@ -85,16 +89,16 @@ def serve(app: Path, build_output: Path | None = None) -> None:
     """
     settings = read_staticfile(app)
     configured_root = settings.get("root", "")
-    root = build_output if build_output and not configured_root else _root(app, configured_root)
+    root = build_output if build_output and not configured_root else _document_root(app, configured_root)
     relative_root = root.relative_to(app).as_posix()
     output.step(f"Serving {'the app directory' if relative_root == '.' else relative_root + '/'} with nginx")
-    has_not_found = (root / "404.html").is_file()
-    default_pushstate = "enabled" if build_output and not has_not_found else ""
+    has_404_page = (root / "404.html").is_file()
+    default_pushstate = "enabled" if build_output and not has_404_page else ""
     text = _CONFIGURATION % {
-        "assets": _ASSETS,
+        "assets": _ASSET_EXTENSIONS,
         "temp_paths": context.NGINX_TEMP_PATHS,
         "root": "" if relative_root == "." else f"/{relative_root}",
-        "not_found": "error_page 404 /404.html;" if has_not_found else "",
+        "not_found": "error_page 404 /404.html;" if has_404_page else "",
         "directory": "autoindex on;" if settings.get("directory") == "visible" else "",
         "fallback": "/index.html" if settings.get("pushstate", default_pushstate) == "enabled" else "=404",
     }
@@ -114,20 +118,20 @@ def read_staticfile(app: Path) -> dict[str, str]:
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         name, colon, value = line.partition(":")
-        if not colon or name.strip() not in _KEYS:
+        if not colon or name.strip() not in _STATICFILE_KEYS:
             raise BuildError(
                 f"Staticfile line {number}: {line.strip()[:60]!r}",
-                f"Each line must be `KEY: VALUE`. Valid keys: {', '.join(_KEYS)}.",
+                f"Each line must be `KEY: VALUE`. Valid keys: {', '.join(_STATICFILE_KEYS)}.",
             )
         settings[name.strip()] = value.strip()
     return settings
 
 
-def _roots(app: Path) -> list[Path]:
+def _candidate_roots(app: Path) -> list[Path]:
     return [app, *(app / name for name in _LIKELY_ROOTS)]
 
 
-def _root(app: Path, configured_root: str) -> Path:
+def _document_root(app: Path, configured_root: str) -> Path:
     if configured_root:
         directory = (app / configured_root.strip("/")).resolve()
         if (
@@ -137,4 +141,4 @@ def _root(app: Path, configured_root: str) -> Path:
         ):
             raise BuildError(f"Staticfile: root {configured_root!r} is not a directory in this repository")
         return app / directory.relative_to(app.resolve())
-    return next((directory for directory in _roots(app) if (directory / "index.html").is_file()), app)
+    return next((directory for directory in _candidate_roots(app) if (directory / "index.html").is_file()), app)

@@ -12,7 +12,7 @@ from typing import IO
 
 from discovery.wire.errors import Invalid, Unavailable
 
-_HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE")
+_AGE_HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE")
 
 
 def _age() -> str:
@@ -64,7 +64,7 @@ def decrypting(path: Path, identity: Path | None) -> Iterator[IO[bytes]]:
     """
     with path.open("rb", buffering=0) as file:
         if identity is None:
-            if file.read(32).startswith(_HEADERS):
+            if file.read(32).startswith(_AGE_HEADERS):
                 raise Invalid(f"{path} is encrypted", hint="pass the private key with --identity FILE")
             file.seek(0)
             yield file

@@ -62,20 +62,20 @@ class ClusterRestore:
         self._records = ControllerStore(clients.store)
         self._routes = Routes(clients.store)
 
-    async def remove_apps(self, backup_id: str, records: Sequence[BackupRecord], *, may_remove: bool) -> None:
+    async def remove_apps(self, backup_id: str, records: Sequence[BackupRecord], *, may_remove_apps: bool) -> None:
         """Delete the existing apps, and mark the restore as in progress.
 
-        Raises `Conflict` if apps exist, unless `may_remove` is set or an earlier restore of this backup created them.
+        Raises `Conflict` if apps exist, unless `may_remove_apps` is set or an earlier run of this restore created them.
         """
         marker = await self._store.get(IN_PROGRESS_KEY)
         apps = [app for app in await self._records.apps() if not is_system(app)]
-        if apps and not may_remove and (marker is None or marker.value.decode() != backup_id):
+        if apps and not may_remove_apps and (marker is None or marker.value.decode() != backup_id):
             names = ", ".join(app.name for app in apps[:5])
             raise Conflict(
                 f"this cluster already has apps, including {names}",
                 hint="use a new cluster, restore one app with --app, or delete the apps and data with --remove-apps",
             )
-        if not may_remove:
+        if not may_remove_apps:
             await self._preserve_original_volumes(records)
         for app in apps:
             await self._records.delete_app(app)
@@ -98,9 +98,9 @@ class ClusterRestore:
             if current and current.id == saved_volume.id:
                 await self._store.delete(keyspace.volume(saved_volume.app_id, saved_volume.name))
 
-    async def restart_platform(self, records: Sequence[BackupRecord], *, has_new_keys: bool = False) -> None:
-        """Restart the platform with the old cluster's domain and, unless `has_new_keys`, its keys and certificate."""
-        steps = load_manifest(MANIFEST).steps if has_new_keys else ()
+    async def restart_platform(self, records: Sequence[BackupRecord], *, with_new_keys: bool = False) -> None:
+        """Restart the platform with the old cluster's domain and, unless `with_new_keys`, its keys and certificate."""
+        steps = load_manifest(MANIFEST).steps if with_new_keys else ()
         replaced_keys = {PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
         bootstrapper = await Bootstrapper.open(self._clients)
         controller = await bootstrapper.app("controller")
@@ -170,7 +170,7 @@ async def upload_volume(
 
 
 async def restore(
-    run_dir: Path, path: Path, *, may_remove: bool, identity: Path | None = None, has_new_keys: bool = False
+    run_dir: Path, path: Path, *, may_remove_apps: bool, identity: Path | None = None, with_new_keys: bool = False
 ) -> None:
     """Restore a backup. Raises `Invalid` (corrupt file) or `Conflict` (apps exist) before changing anything."""
     index = await asyncio.to_thread(archive.verify, path, identity)
@@ -179,12 +179,12 @@ async def restore(
         cluster_restore = ClusterRestore(clients)
         with archive.read_entries(path, identity) as entries:
             records = read_records(entries)
-            await cluster_restore.remove_apps(index.id, records, may_remove=may_remove)
-            await cluster_restore.restart_platform(records, has_new_keys=has_new_keys)
+            await cluster_restore.remove_apps(index.id, records, may_remove_apps=may_remove_apps)
+            await cluster_restore.restart_platform(records, with_new_keys=with_new_keys)
             await cluster_restore.write_records(records)
             await cluster_restore.upload_data(records, entries)
         await cluster_restore.start_apps(records)
-        if has_new_keys:
+        if with_new_keys:
             await configure_clis(clients)
     apps = sum(record.key.startswith(keyspace.APPS) for record in records)
     print_line(f"Restored {apps} apps. They are starting; check with `flynn apps`.")
@@ -226,7 +226,7 @@ def restore_command(
     if app is None:
         if overwrite:
             raise click.UsageError("--overwrite needs --app")
-        asyncio.run(restore(run_dir, file, may_remove=remove_apps, identity=identity, has_new_keys=new_keys))
+        asyncio.run(restore(run_dir, file, may_remove_apps=remove_apps, identity=identity, with_new_keys=new_keys))
     elif remove_apps or new_keys:
         raise click.UsageError("--app cannot be combined with --remove-apps or --new-keys")
     else:

@@ -167,7 +167,7 @@ class AppRestore:
         if await self._adopt_journal():
             print_line(f"Resuming the interrupted restore of {self._app.name}; its data is already in place")
         else:
-            await self._check(available_digests)
+            await self._check_restorable(available_digests)
             volumes = await self._place_volumes()
             await self._wait_for_deletion()
             await self._discard_staged()
@@ -217,7 +217,7 @@ class AppRestore:
 
     # Checks
 
-    async def _check(self, available_digests: Collection[str]) -> list[Compare]:
+    async def _check_restorable(self, available_digests: Collection[str]) -> list[Compare]:
         """Raise `Conflict` if the app cannot be restored now, or return the guards for the commit transaction."""
         app = self._app
         current, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
@@ -246,7 +246,7 @@ class AppRestore:
                 raise Conflict(f"a {activity} to {app.name} is in progress", hint="try again when it has finished")
         if any(volume.move for volume in (await self._records.volumes(app.id)).values()):
             raise Conflict(f"a volume of {app.name} is being moved", hint="try again when the move has finished")
-        if self._lacks("slug", available_digests) and current.release_id != app.release_id:
+        if self._lacks_blobs("slug", available_digests) and current.release_id != app.release_id:
             raise Conflict(f"the backup lacks the slug of {app.name}, so it could not start", hint="use another backup")
         return [compare_revision(keyspace.app(app.id), revision), *map(compare_missing, locks.values())]
 
@@ -256,7 +256,7 @@ class AppRestore:
         other_routes = [route for route in existing if route.owner != self._app.id]
         for route in (route for route in self._routes if router.route_key(route) not in own_keys):
             if other := router.find_conflict(
-                router.validate_route(route), other_routes, is_default=self._is_default(route)
+                router.validate_route(route), other_routes, is_default=self._is_default_route(route)
             ):
                 holder = names.get(other.owner, "")
                 raise Conflict(
@@ -281,10 +281,10 @@ class AppRestore:
                     hint="a port is released about two minutes after its app is deleted",
                 )
 
-    def _is_default(self, route: Route) -> bool:
+    def _is_default_route(self, route: Route) -> bool:
         return route.domain == f"{self._app.name}.{self._domain}"
 
-    def _lacks(self, kind: str, available_digests: Collection[str]) -> bool:
+    def _lacks_blobs(self, kind: str, available_digests: Collection[str]) -> bool:
         return any(
             digest not in available_digests for digest in needed_blobs(self._app, self._saved.values).get(kind, ())
         )
@@ -375,7 +375,7 @@ class AppRestore:
         required_keys = [keyspace.release(app.id, app.release_id)] if saved.release else []
         required_keys += [keyspace.artifact(id) for id in (saved.release.artifact_ids if saved.release else ())]
         for _ in range(CAS_ATTEMPTS_MAX):
-            guards = await self._check(available_digests)  # check again, because staging can take hours
+            guards = await self._check_restorable(available_digests)  # check again, because staging can take hours
             await self._write_journal(self._journal.staged)
             guards += [compare_revision(self._journal_key, self._revision), compare_missing(keyspace.deleted(app.id))]
             guards += map(compare_exists, required_keys)
@@ -392,8 +392,10 @@ class AppRestore:
                 event_put("app", app.id, app.id, app),
             ]
             repository = REPOSITORY_KEY_PREFIX + app.id
-            is_complete = repository in saved.values and not self._lacks("git repository", available_digests)
-            if is_complete or (repository in saved.values and not await self._store.get(repository)):
+            is_repository_complete = repository in saved.values and not self._lacks_blobs(
+                "git repository", available_digests
+            )
+            if is_repository_complete or (repository in saved.values and not await self._store.get(repository)):
                 writes.append(Put(repository, saved.values[repository]))
             for before, after in await self._volume_changes(volumes):
                 key = keyspace.volume(app.id, after.name)
@@ -468,7 +470,7 @@ class AppRestore:
             else:
                 await self._router.remove(route.id)
         for route in desired.values():
-            await self._router.add(route, is_default=self._is_default(route))
+            await self._router.add(route, is_default=self._is_default_route(route))
 
     async def _describe_missing(self, available_digests: Collection[str]) -> list[str]:
         app, saved = self._app, self._saved

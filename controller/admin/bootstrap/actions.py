@@ -183,7 +183,7 @@ class Bootstrapper:
         new = await self.app(plan.name)
         app_id = new.id
         running = await self._host.jobs({"app": app_id}, active_only=True)
-        if running and not await self._is_stable(app_id, plan):
+        if running and not await self._are_jobs_stable_or_current(app_id, plan):
             await self.stop_all(app_id)
             running = []
         if not [job for job in running if job.status != "stopping"]:
@@ -211,12 +211,12 @@ class Bootstrapper:
         plan = self._plans[step.app]
         app = await self._records.create_app(await self.app(plan.name))
         artifact = await self._create_artifact(plan.image)
-        if not await self._is_readable(self._release(app, plan, artifact.id)):
+        if not await self._can_controller_decode(self._release(app, plan, artifact.id)):
             await self.stop_all(app.id)
             await self._run_app(RunApp(id=step.app, app=plan))
         return await self._deploy_app(plan)
 
-    async def _is_readable(self, release: Release) -> bool:
+    async def _can_controller_decode(self, release: Release) -> bool:
         """Return whether the running controller can decode this release.
 
         The controller refuses any release for a system app. `AppProtected` shows that it decoded the request first.
@@ -231,7 +231,7 @@ class Bootstrapper:
             return False
         return True  # the controller accepted the release
 
-    async def _is_stable(self, app_id: str, plan: AppPlan) -> bool:
+    async def _are_jobs_stable_or_current(self, app_id: str, plan: AppPlan) -> bool:
         """Return whether the app's jobs stay up or already use the current image.
 
         A controller that keeps crashing cannot deploy its own replacement, so the caller must stop it.

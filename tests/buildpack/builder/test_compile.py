@@ -89,7 +89,7 @@ def test_env_dir_omits_variables_that_affect_tools(tmp_path: Path) -> None:
     ],
 )
 def test_default_types_are_parsed_from_release_output(text: str, types: dict[str, str]) -> None:
-    assert compile.default_types(text) == types
+    assert compile.parse_default_process_types(text) == types
 
 
 def test_procfile_is_optional_but_must_be_a_file(tmp_path: Path) -> None:
@@ -111,9 +111,9 @@ def test_oversized_cache_is_cleared(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_disk_usage_counts_hard_links_once(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"x" * 100_000)
-    usage_bytes = slug.disk_usage(tmp_path)
+    usage_bytes = slug.disk_usage_bytes(tmp_path)
     (tmp_path / "b").hardlink_to(tmp_path / "a")
-    assert slug.disk_usage(tmp_path) == usage_bytes >= 100_000
+    assert slug.disk_usage_bytes(tmp_path) == usage_bytes >= 100_000
 
 
 def test_cache_above_half_of_its_volume_is_cleared(tmp_path: Path) -> None:

@@ -307,7 +307,7 @@ def test_static_site_is_detected_in_common_output_directory(tmp_path: Path) -> N
     (tmp_path / "public").mkdir()
     (tmp_path / "public" / "index.html").touch()
     assert static.detect(tmp_path) == "Static"
-    assert static._root(tmp_path, "") == tmp_path / "public"
+    assert static._document_root(tmp_path, "") == tmp_path / "public"
 
 
 @pytest.mark.parametrize("text", ["root public", "nosuch: x", "root: x\n!!"])
@@ -321,7 +321,7 @@ def test_invalid_staticfile_line_is_reported(tmp_path: Path, text: str) -> None:
 def test_static_root_must_be_inside_repository(tmp_path: Path, root: str) -> None:
     (tmp_path / "a;b").mkdir()
     with pytest.raises(BuildError, match="not a directory in this repository"):
-        static._root(tmp_path, root)
+        static._document_root(tmp_path, root)
 
 
 def _choose(app: Path, work: Path, url: str = "") -> detect.Detection:
@@ -390,7 +390,7 @@ def test_language_buildpacks_take_precedence_over_dockerfile(tmp_path: Path, fil
 
 def test_dockerfile_gets_only_variables_that_it_declares() -> None:
     text = "FROM scratch\narg A\nARG B=1 C\nRUN --mount=type=secret,id=D --mount=id=E,type=secret cat $F\n# ARG F\n"
-    options, build_env = dockerfile.variables(text, dict.fromkeys("ACDEF", "value"))
+    options, build_env = dockerfile.build_variables(text, dict.fromkeys("ACDEF", "value"))
     assert options == ["--build-arg=A", "--build-arg=C", "--secret=id=D,env=D", "--secret=id=E,env=E"]
     assert build_env == dict.fromkeys("ACDE", "value")
 

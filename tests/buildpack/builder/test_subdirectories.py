@@ -65,7 +65,7 @@ async def test_only_workspace_dependencies_trigger_rebuild(tmp_path: Path) -> No
         old = (await git("rev-parse", "HEAD")).text.strip()
         await git.commit({changed_file: "1"})
         new = (await git("rev-parse", "HEAD")).text.strip()
-        assert await repositories.are_same(git.directory, old, new, paths, {}) is is_same, changed_file
+        assert await repositories.have_same_files(git.directory, old, new, paths, {}) is is_same, changed_file
 
 
 @pytest.mark.parametrize("directory", ["nosuch", "../..", "file", "link"])

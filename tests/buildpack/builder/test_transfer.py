@@ -40,11 +40,14 @@ def server_that_drops(connections: int) -> Iterator[tuple[str, list[bytes]]]:
 
 def test_upload_restarts_from_the_beginning_after_a_dropped_connection() -> None:
     content = bytes(range(256)) * 4096
-    with server_that_drops(transfer.ATTEMPTS - 1) as (url, bodies):
+    with server_that_drops(transfer.ATTEMPTS_MAX - 1) as (url, bodies):
         transfer.upload(url, "failed to upload", io.BytesIO(content), len(content))
     assert bodies == [content]
 
 
 def test_upload_fails_if_every_connection_is_dropped() -> None:
-    with server_that_drops(transfer.ATTEMPTS) as (url, _), pytest.raises(BuildError, match="blob store is unreachable"):
+    with (
+        server_that_drops(transfer.ATTEMPTS_MAX) as (url, _),
+        pytest.raises(BuildError, match="blob store is unreachable"),
+    ):
         transfer.upload(url, "failed to upload", io.BytesIO(b"x"), 1)

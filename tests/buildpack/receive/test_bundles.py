@@ -227,7 +227,7 @@ async def test_record_with_stale_revision_is_refused(tmp_path: Path, cluster: Cl
             await bundle_store.record("id", StoredChain(), first)
         with pytest.raises(PushOvertaken):
             await bundle_store.record("id", StoredChain(), second)
-        assert await bundle_store.all() == {"id": first}
+        assert await bundle_store.all_chains() == {"id": first}
 
 
 async def test_push_lock_of_dead_instance_expires(tmp_path: Path, cluster: Cluster) -> None:

@@ -171,7 +171,7 @@ async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volu
     ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
         cluster_restore = ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services))
-        await asyncio.wait_for(cluster_restore.remove_apps("backup", records, may_remove=False), 60)
+        await asyncio.wait_for(cluster_restore.remove_apps("backup", records, may_remove_apps=False), 60)
     assert host.volumes == {original_volume.name_on_host}
 
 

@@ -107,7 +107,7 @@ for attempt in range(2):
         with store.begin_upload() as upload:
             for _ in range(64):
                 upload.write(b"x" * 65536)
-            upload.finish(is_durable=True)
+            upload.finish(should_sync=True)
         sys.exit("the upload unexpectedly fit")
     except InsufficientStorage as error:
         print(error.message)

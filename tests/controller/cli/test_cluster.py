@@ -56,7 +56,7 @@ def test_unreachable_cluster_is_added_with_a_warning(bare_flynn: FlynnRunner) ->
 def test_domain_defaults_to_the_git_host(bare_flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     verified_clusters: list[ClusterProfile] = []
 
-    def check(cluster: ClusterProfile, *, has_git: bool) -> ClusterProfile:
+    def check(cluster: ClusterProfile, *, has_explicit_git_address: bool) -> ClusterProfile:
         verified_clusters.append(cluster)
         return cluster
 

@@ -10,7 +10,7 @@ import pytest
 from controller.daemon import Controller
 from controller.errors import AppHasVolumes, ArtifactNotFound
 from controller.scheduler import gc
-from controller.state.store import VOLUME_BYTES
+from controller.state.store import DEFAULT_VOLUME_BYTES
 from controller.types import (
     App,
     NewApp,
@@ -57,7 +57,7 @@ async def test_volumes_and_caches_have_a_size_and_are_deleted_with_their_app(
         await app_with_volume(client, host, name)
     other_volumes = {name for name in host.volumes if name.startswith("other.")}
     sizes = {volume.name.partition("+")[0]: volume.size_bytes for spec in host.starts for volume in spec.volumes}
-    assert sizes["example.data"] == VOLUME_BYTES
+    assert sizes["example.data"] == DEFAULT_VOLUME_BYTES
     assert sizes["example.build-cache"] == 64 * MIB
     assert [volume.name for volume in await client.volumes("example")] == ["data"]
     with pytest.raises(AppHasVolumes, match="volumes with data: data"):

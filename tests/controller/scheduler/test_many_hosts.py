@@ -50,7 +50,7 @@ async def other_host(
     async with other_host.serve():
         await registration.enter_async_context(other_host.register())
         await async_wait_until(
-            "both hosts are reachable", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
+            "both hosts are reachable", lambda: len(controller.hosts.fleet.with_tags({}, only_reachable=True)) == 2
         )
         yield other_host
         await registration.aclose()

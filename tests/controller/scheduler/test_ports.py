@@ -58,7 +58,7 @@ async def test_successive_and_concurrent_leaders_agree_on_reservations(raw_store
     assert numbers_of(await new_leader.assign(job("first"), 1)) == first
     second = numbers_of(await new_leader.assign(job("second"), 1))
     third = numbers_of(await old_leader.assign(job("third"), 1))
-    assert len(first | second | third) == 3 * ports.BLOCK_PORTS
+    assert len(first | second | third) == 3 * ports.PORTS_PER_BLOCK
 
 
 async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw_store: Store) -> None:
@@ -73,7 +73,7 @@ async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw_store: Sto
 async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped_them(
     raw_store: Store, discovery: DiscoveryDaemon, short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.BLOCK_PORTS))
+    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.PORTS_PER_BLOCK))
     reservations = PortReservations(raw_store)
     only_block = numbers_of(await reservations.assign(job("deleted"), 1))
 

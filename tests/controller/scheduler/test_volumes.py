@@ -321,7 +321,7 @@ async def test_volume_deleted_under_a_running_job_is_reported(
     cluster: FakeCluster, shop: App, raw_store: Store
 ) -> None:
     async def is_reported() -> bool:
-        report = await raw_store.get(problems.KEY)
+        report = await raw_store.get(problems.PROBLEMS_KEY)
         return report is not None and b"of app shop is missing from node two" in report.value
 
     async def is_cleared() -> bool:

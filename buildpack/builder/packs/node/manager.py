@@ -19,7 +19,7 @@ from typing import Any
 from buildpack.builder import context, debian, output
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.node import runtime
-from buildpack.builder.packs.node.workspace import LOCKS
+from buildpack.builder.packs.node.workspace import MANAGER_BY_LOCK_FILE
 
 MODERN_YARN = "@yarnpkg/cli-dist"
 """Yarn 2 and later. The npm package `yarn` stops at version 1."""
@@ -58,13 +58,13 @@ def requested_manager(root: Path, package: Mapping[str, Any]) -> PackageManager:
         return PackageManager(
             name, MODERN_YARN if is_modern else name, version, (algorithm, digest) if algorithm else None
         )
-    lock_files = [name for name in LOCKS if (root / name).exists()]
-    if len({LOCKS[name] for name in lock_files}) > 1:
+    lock_files = [name for name in MANAGER_BY_LOCK_FILE if (root / name).exists()]
+    if len({MANAGER_BY_LOCK_FILE[name] for name in lock_files}) > 1:
         raise BuildError(
             f"Multiple lock files found: {', '.join(lock_files)}",
             "Keep only the lock file of the package manager that you use, or set packageManager in package.json.",
         )
-    name = LOCKS[lock_files[0]] if lock_files else "npm"
+    name = MANAGER_BY_LOCK_FILE[lock_files[0]] if lock_files else "npm"
     engine = context.section(package, "engines").get(name)
     engine_range = engine.strip() if isinstance(engine, str) else ""
     if name in ("npm", "bun"):
@@ -96,7 +96,9 @@ def provide_manager(ctx: context.BuildContext, root: Path, manager: PackageManag
             return replace(manager, version=stack_version)
     key = hashlib.sha256(repr(manager).encode()).hexdigest()[:32]
     cache_entry = ctx.cache / "managers" / key
-    if not (cache_entry.is_dir() if _EXACT_VERSION.fullmatch(manager.version) else debian.is_recent(cache_entry)):
+    if not (
+        cache_entry.is_dir() if _EXACT_VERSION.fullmatch(manager.version) else debian.is_cache_entry_fresh(cache_entry)
+    ):
         _fetch(ctx, manager, cache_entry)
     ctx.copy(cache_entry, home, "Failed to copy the package manager")
     manifest = json.loads((home / "lib" / "node_modules" / manager.package / "package.json").read_text("utf-8"))
@@ -139,8 +141,8 @@ def _link_committed_yarn(script: Path, home: Path) -> PackageManager:
     link.parent.mkdir(parents=True, exist_ok=True)
     link.symlink_to(os.path.relpath(script.resolve(), link.parent.resolve()))
     output.step(f"Using {script.name} from the repository")
-    is_old = script.name.startswith(("yarn-0.", "yarn-1."))
-    return PackageManager("yarn", "yarn" if is_old else MODERN_YARN, script.name)
+    is_classic_yarn = script.name.startswith(("yarn-0.", "yarn-1."))
+    return PackageManager("yarn", "yarn" if is_classic_yarn else MODERN_YARN, script.name)
 
 
 def _fetch(ctx: context.BuildContext, manager: PackageManager, cache_entry: Path) -> None:
@@ -151,7 +153,7 @@ def _fetch(ctx: context.BuildContext, manager: PackageManager, cache_entry: Path
     def npm(*arguments: str) -> None:
         command = [*runtime.stack_npm(ctx), *arguments]
         message = f"Failed to install {manager.name} {manager.version}"
-        runtime.for_registry(ctx).run(command, message, "See npm's output above.", cwd=staging, silent=True)
+        runtime.with_registry_settings(ctx).run(command, message, "See npm's output above.", cwd=staging, silent=True)
 
     output.step(f"Downloading {manager.name} {manager.version}")
     npm("pack", f"{manager.package}@{manager.version}")

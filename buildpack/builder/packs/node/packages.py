@@ -18,11 +18,19 @@ from typing import Any
 from buildpack.builder import context, output
 from buildpack.builder.packs.node import workspace
 from buildpack.builder.packs.node.manager import PackageManager, yarn_setting
-from buildpack.builder.packs.node.workspace import LOCKS
+from buildpack.builder.packs.node.workspace import MANAGER_BY_LOCK_FILE
 
 INSTALL_SCRIPTS = ("preinstall", "install", "postinstall", "prepare")
 """Lifecycle scripts that run during an install. Yarn 2 and later does not run `prepare`."""
-_CACHE_KEY_FILES = {"package.json", ".npmrc", ".yarnrc", ".yarnrc.yml", "pnpm-workspace.yaml", ".pnpmfile.cjs", *LOCKS}
+_CACHE_KEY_FILES = {
+    "package.json",
+    ".npmrc",
+    ".yarnrc",
+    ".yarnrc.yml",
+    "pnpm-workspace.yaml",
+    ".pnpmfile.cjs",
+    *MANAGER_BY_LOCK_FILE,
+}
 _PRUNE_FAILED = "Failed to prune devDependencies"
 _CACHE_FAILED = "Failed to access the build cache"
 _NEXT_CACHE = Path(".next/cache")
@@ -40,9 +48,9 @@ class Dependencies:
     node_version: str
 
     @property
-    def _lock(self) -> str:
+    def _lock_file_name(self) -> str:
         """The name of the lock file, or an empty string if there is none."""
-        names = (name for name, tool in LOCKS.items() if tool == self.manager.name)
+        names = (name for name, tool in MANAGER_BY_LOCK_FILE.items() if tool == self.manager.name)
         return next((name for name in names if (self.root / name).exists()), "")
 
     @property
@@ -56,9 +64,9 @@ class Dependencies:
         output.step(f"Running {script}")
         self.ctx.run([self.manager.name, "run", script], f"The {script} script failed", cwd=directory)
 
-    def install(self, *, has_development: bool) -> None:
+    def install(self, *, with_dev_dependencies: bool) -> None:
         """Install the locked dependencies, with or without devDependencies. Raises `BuildError`."""
-        archive = self._cache_archive(has_development=has_development)
+        archive = self._cache_archive(with_dev_dependencies=with_dev_dependencies)
         if archive and archive.is_file():
             output.step("Restoring node_modules from the build cache")
             self._tar("-x", "-f", str(archive))
@@ -68,9 +76,9 @@ class Dependencies:
                     self.ctx.run(["npm", "run", "--ignore-scripts", name], f"The {name} script failed", cwd=self.root)
             return
         output.step("Installing dependencies")
-        tool, lock = self.manager.name, self._lock
+        tool, lock = self.manager.name, self._lock_file_name
         lock_hint = f" If {lock} is out of date, run `{tool} install` and commit {lock}." if lock else ""
-        command = self._install_command(has_development=has_development)
+        command = self._install_command(with_dev_dependencies=with_dev_dependencies)
         self.ctx.run(command, "Failed to install dependencies", f"See {tool}'s output above.{lock_hint}", cwd=self.root)
         if archive and (paths := self._installed_paths()):
             shutil.rmtree(archive.parent, ignore_errors=True)
@@ -108,32 +116,32 @@ class Dependencies:
         if self.manager.is_modern_yarn or self.manager.name == "bun":
             self._prune_by_manifest(manifests)
         else:
-            command = self._install_command(has_development=False, is_pruning=True)
+            command = self._install_command(with_dev_dependencies=False, is_pruning=True)
             self.ctx.run(command, _PRUNE_FAILED, cwd=self.root, silent=True)
 
-    def _install_command(self, *, has_development: bool, is_pruning: bool = False) -> list[str]:
+    def _install_command(self, *, with_dev_dependencies: bool, is_pruning: bool = False) -> list[str]:
         cache = self.ctx.cache
         match self.manager.name:
             case "npm":
-                is_old = int(self.manager.version.split(".")[0]) < 7
-                omit = f"--production={str(not has_development).lower()}" if is_old else "--omit=dev"
-                dev = "--include=dev" if has_development and not is_old else omit
+                is_before_npm_7 = int(self.manager.version.split(".")[0]) < 7
+                omit = f"--production={str(not with_dev_dependencies).lower()}" if is_before_npm_7 else "--omit=dev"
+                dev = "--include=dev" if with_dev_dependencies and not is_before_npm_7 else omit
                 if is_pruning:
                     return ["npm", "prune", dev, "--ignore-scripts"]
-                return ["npm", "ci", dev] if self._lock else ["npm", "install", dev, "--no-package-lock"]
+                return ["npm", "ci", dev] if self._lock_file_name else ["npm", "install", dev, "--no-package-lock"]
             case "pnpm":
                 prune_options = ["--ignore-scripts", "--config.modules-cache-max-age=0"] if is_pruning else []
-                lock = "--frozen-lockfile" if self._lock else "--no-frozen-lockfile"
-                prod = f"--prod={str(not has_development).lower()}"
+                lock = "--frozen-lockfile" if self._lock_file_name else "--no-frozen-lockfile"
+                prod = f"--prod={str(not with_dev_dependencies).lower()}"
                 return ["pnpm", "install", lock, prod, f"--store-dir={cache / 'pnpm'}", *prune_options]
             case "bun":
-                lock = "--frozen-lockfile" if self._lock else "--no-save"
-                return ["bun", "install", lock, *([] if has_development else ["--production"])]
+                lock = "--frozen-lockfile" if self._lock_file_name else "--no-save"
+                return ["bun", "install", lock, *([] if with_dev_dependencies else ["--production"])]
         if self.manager.is_modern_yarn:
-            return ["yarn", "install", "--immutable" if self._lock else "--no-immutable"]
+            return ["yarn", "install", "--immutable" if self._lock_file_name else "--no-immutable"]
         prune_options = ["--ignore-scripts", "--prefer-offline"] if is_pruning else []
-        lock = "--frozen-lockfile" if self._lock else "--no-lockfile"
-        production = f"--production={str(not has_development).lower()}"
+        lock = "--frozen-lockfile" if self._lock_file_name else "--no-lockfile"
+        production = f"--production={str(not with_dev_dependencies).lower()}"
         return ["yarn", "install", lock, production, "--ignore-engines", "--non-interactive", *prune_options]
 
     def _prune_by_manifest(self, manifests: Mapping[Path, Mapping[str, Any]]) -> None:
@@ -163,13 +171,15 @@ class Dependencies:
     def _tar(self, *arguments: str) -> None:
         self.ctx.run(["tar", "-I", "zstd -1 -T0", *arguments], _CACHE_FAILED, cwd=self.root)
 
-    def _cache_archive(self, *, has_development: bool) -> Path | None:
+    def _cache_archive(self, *, with_dev_dependencies: bool) -> Path | None:
         """Return the path of the cached `node_modules` archive, or None if this install cannot be cached."""
         if self.ctx.environment.get("NODE_MODULES_CACHE") == "false":
             return None
-        if self.manager.is_modern_yarn and (not self._lock or yarn_setting(self.root, "nodeLinker") != "node-modules"):
+        if self.manager.is_modern_yarn and (
+            not self._lock_file_name or yarn_setting(self.root, "nodeLinker") != "node-modules"
+        ):
             return None  # Yarn runs no script without a lock file, and installs quickly without node_modules
-        digest = hashlib.sha256(f"{self.node_version} {self.manager} {has_development}".encode())
+        digest = hashlib.sha256(f"{self.node_version} {self.manager} {with_dev_dependencies}".encode())
         settings = {
             name: value for name, value in self.ctx.app_environment.items() if name.startswith(_SETTING_PREFIXES)
         }

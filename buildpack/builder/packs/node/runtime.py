@@ -56,7 +56,11 @@ def provide_node(ctx: context.BuildContext, version_range: str) -> NodeRuntime:
         output.step(f"Resolved node version: {stack_version}")
         return NodeRuntime(stack_version, program.parent.parent)
     version = pick_version(
-        [cache_entry.name for cache_entry in (ctx.cache / "node").glob("*") if debian.is_recent(cache_entry)],
+        [
+            cache_entry.name
+            for cache_entry in (ctx.cache / "node").glob("*")
+            if debian.is_cache_entry_fresh(cache_entry)
+        ],
         version_range,
         ctx,
     )
@@ -107,7 +111,7 @@ def pick_version(versions: Sequence[str], version_range: str, ctx: context.Build
     return result.stdout.strip()
 
 
-def for_registry(ctx: context.BuildContext) -> context.BuildContext:
+def with_registry_settings(ctx: context.BuildContext) -> context.BuildContext:
     """Return a context in which npm can download build tools with the app's registry settings."""
     settings = {name: value for name, value in ctx.app_environment.items() if name.startswith(_SETTING_PREFIXES)}
     return replace(ctx, environment={**settings, **ctx.environment, **npm_settings(ctx)})
@@ -131,7 +135,9 @@ def _node_package() -> str:
 
 def _published_versions(ctx: context.BuildContext) -> list[str]:
     """Return the Node versions in the npm registry, or none if it is unreachable."""
-    result = for_registry(ctx).capture(*stack_npm(ctx), "view", _node_package(), "versions", "--json", timeout=120)
+    result = with_registry_settings(ctx).capture(
+        *stack_npm(ctx), "view", _node_package(), "versions", "--json", timeout=120
+    )
     try:
         versions = json.loads(result.stdout) if result.returncode == 0 else []
     except ValueError:
@@ -160,7 +166,7 @@ def _install_node(ctx: context.BuildContext, version: str) -> Path:
         shutil.rmtree(staging, ignore_errors=True)
         staging.mkdir(parents=True)
         command = [*stack_npm(ctx), "install", "--no-save", "--prefix", str(staging), f"{_node_package()}@{version}"]
-        for_registry(ctx).run(command, f"Failed to install node {version}", cwd=staging, silent=True)
+        with_registry_settings(ctx).run(command, f"Failed to install node {version}", cwd=staging, silent=True)
         package = staging / "node_modules" / _node_package()
         (cache_entry / "bin").mkdir(parents=True)
         if (package / "include").is_dir():

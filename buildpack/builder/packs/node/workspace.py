@@ -13,16 +13,24 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-LOCKS = {"package-lock.json": "npm", "npm-shrinkwrap.json": "npm", "yarn.lock": "yarn", "pnpm-lock.yaml": "pnpm"}
-LOCKS |= {"bun.lock": "bun", "bun.lockb": "bun"}
-_DEPENDENCIES = ("dependencies", "devDependencies", "optionalDependencies", "peerDependencies")
+MANAGER_BY_LOCK_FILE = {
+    "package-lock.json": "npm",
+    "npm-shrinkwrap.json": "npm",
+    "yarn.lock": "yarn",
+    "pnpm-lock.yaml": "pnpm",
+}
+MANAGER_BY_LOCK_FILE |= {"bun.lock": "bun", "bun.lockb": "bun"}
+_DEPENDENCY_FIELDS = ("dependencies", "devDependencies", "optionalDependencies", "peerDependencies")
 
 
 def root_of(app: Path) -> Path | None:
     """Return the root of the workspace that `app` belongs to, or None. A member has no lock file of its own."""
-    if not (app / "package.json").is_file() or any((app / name).exists() for name in LOCKS):
+    if not (app / "package.json").is_file() or any((app / name).exists() for name in MANAGER_BY_LOCK_FILE):
         return None
-    root = next((directory for directory in app.parents if any((directory / name).exists() for name in LOCKS)), app)
+    root = next(
+        (directory for directory in app.parents if any((directory / name).exists() for name in MANAGER_BY_LOCK_FILE)),
+        app,
+    )
     manifest = root / "package.json"
     has_members = manifest.is_file() and b'"workspaces"' in manifest.read_bytes()
     return root if root != app and (has_members or (root / "pnpm-workspace.yaml").is_file()) else None
@@ -55,6 +63,8 @@ def unrelated_members(root: Path, app: Path) -> list[Path]:
         directory = pending.pop()
         if directory not in needed:
             needed.add(directory)
-            dependencies = [name for kind in _DEPENDENCIES for name in by_directory.get(directory, {}).get(kind) or ()]
+            dependencies = [
+                name for kind in _DEPENDENCY_FIELDS for name in by_directory.get(directory, {}).get(kind) or ()
+            ]
             pending += [by_name[name] for name in dependencies if name in by_name]
     return [directory for directory in by_directory if not any(other.is_relative_to(directory) for other in needed)]
