@@ -65,7 +65,7 @@ def broken_links(page: Path) -> Iterator[str]:
 
 def documented_commands(text: str) -> Iterator[list[str]]:
     """Yield the `flynn` and `hostd` command lines in the `sh` blocks and code spans of a Markdown page."""
-    lines = [line for block in readme.blocks(text) for line in block]
+    lines = [line for block in readme.command_blocks(text) for line in block]
     for line in [*lines, *CODE_SPAN.findall(CODE_BLOCK.sub("", text))]:
         for match in re.finditer(r"(?:^|&& |sudo )((?:flynn|hostd) [^&|>]*)", line):
             # A match that starts inside quotes, as in ssh -c 'sudo hostd token', ends with the closing quote.
@@ -183,14 +183,14 @@ def test_documented_make_targets_exist() -> None:
 
 def test_readme_mentions_only_commands_that_are_tested() -> None:
     page = read("README.md")
-    tested = [command for block in readme.blocks(page) for command in block]
+    tested = [command for block in readme.command_blocks(page) for command in block]
     for command in re.findall(r"`((?:make|flynn|hostd|git) [^`]+)`", page):
         assert command in tested or command.endswith("--help"), f"README.md: {command} is not in any sh block"
 
 
 def test_readme_picture_shows_the_first_deployment() -> None:
-    commands = readme.blocks(read("README.md"))[2]
-    assert readme.shown_in_picture() == commands, "regenerate docs/walk.svg: python -m tests.e2e.readme"
+    commands = readme.command_blocks(read("README.md"))[2]
+    assert readme.commands_in_picture() == commands, "regenerate docs/walk.svg: python -m tests.e2e.readme"
 
 
 def test_readme_script_stops_at_the_first_failure() -> None:

@@ -30,7 +30,7 @@ ROUTER_TOKEN = "0123456789abcdef0123456789abcdef"
 
 
 @dataclass
-class Result:
+class GitResult:
     status: int
     text: str
 
@@ -77,12 +77,12 @@ class Git:
             start_new_session=True,
         )
 
-    async def __call__(self, *arguments: str) -> Result:
+    async def __call__(self, *arguments: str) -> GitResult:
         async with asyncio.timeout(DEADLINE_S):
             process = await self.start(*arguments)
             stdout, _ = await process.communicate()
         assert process.returncode is not None
-        return Result(process.returncode, stdout.decode())
+        return GitResult(process.returncode, stdout.decode())
 
     async def commit(self, files: dict[str, str], branch: str = "master") -> None:
         if not (self.directory / ".git").exists():

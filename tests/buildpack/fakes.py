@@ -62,7 +62,7 @@ class FakeController:
         self.keys: dict[str, SshKey] = {}
         self.artifacts: dict[str, Artifact] = {}
         self.releases: list[Release] = []
-        self.current: dict[str, Release] = {}
+        self.current_releases: dict[str, Release] = {}
         self.jobs: dict[str, FakeJob] = {}
         self.stopped_jobs: list[str] = []
         self.deployment_error = ""
@@ -76,7 +76,7 @@ class FakeController:
             ("GET", "/cluster", self._cluster, None),
             ("GET", "/keys/{fingerprint}", self._key, None),
             ("GET", "/apps/{app}", self._app, None),
-            ("GET", "/apps/{app}/release", self._current, None),
+            ("GET", "/apps/{app}/release", self._current_release, None),
             ("POST", "/apps/{app}/releases", self._new_release, NewRelease),
             ("GET", "/apps/{app}/jobs", self._running_jobs, None),
             ("POST", "/apps/{app}/jobs", self._run_job, NewJob),
@@ -124,8 +124,8 @@ class FakeController:
             raise AppNotFound(f"no app {call.path['app']}")
         return app
 
-    async def _current(self, call: RequestContext) -> Release:
-        release = self.current.get(call.path["app"])
+    async def _current_release(self, call: RequestContext) -> Release:
+        release = self.current_releases.get(call.path["app"])
         if release is None:
             raise NoRelease("nothing was pushed")
         return release
@@ -161,7 +161,7 @@ class FakeController:
         new: NewDeployment = call.body
         app = call.path["app"]
         if not self.deployment_error:
-            self.current[app] = next(release for release in self.releases if release.id == new.release_id)
+            self.current_releases[app] = next(release for release in self.releases if release.id == new.release_id)
         return Deployment(
             id="deployment", app_id=app, old_release_id="", new_release_id=new.release_id, status="pending", timeout_s=9
         )

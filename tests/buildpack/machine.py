@@ -32,7 +32,7 @@ CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 BUILD_ENV = {"PATH": "/usr/local/bin:/usr/bin:/bin", "PYTHONPATH": "/opt/hostd/code:/opt/hostd/deps"}
 
 # A minimal version of the root filesystem that hostd sets up for a job.
-_JOB = """
+_JOB_ROOTFS_SCRIPT = """
 set -e
 lower=$1 scratch=$2 cache=$3 code=$4 packaging=$5; shift 5
 mount --make-rprivate /
@@ -80,7 +80,7 @@ class Machine:
             "--kill-child",
             "sh",
             "-c",
-            _JOB,
+            _JOB_ROOTFS_SCRIPT,
             "job",
             *script_args,
             *job_command,
@@ -126,7 +126,7 @@ async def push(server: Server, files: Mapping[str, str], name: str = "example") 
     return result.status, result.text
 
 
-def example(name: str) -> dict[str, str]:
+def example_files(name: str) -> dict[str, str]:
     directory = REPOSITORY / "examples" / name
     excluded_dirs = {"node_modules", "__pycache__"}
     paths = [path for path in directory.rglob("*") if path.is_file() and not excluded_dirs & set(path.parts)]
@@ -179,7 +179,7 @@ async def request_paths(machine: Machine, slug: Path, paths: list[str], **header
             await process.communicate()
 
 
-async def run(machine: Machine, slug: Path, *arguments: str) -> tuple[int | None, str]:
+async def run_in_slug(machine: Machine, slug: Path, *arguments: str) -> tuple[int | None, str]:
     command = machine.command(
         ["/bin/sh", "/app/.hostd/start", "--", *arguments], {"PATH": "/usr/local/bin:/usr/bin:/bin"}, slug
     )

@@ -172,7 +172,7 @@ async def test_full_blob_store_is_reported_and_next_push_succeeds(daemons: Daemo
     assert "the blob store's disk is full" in result.text
     assert "free space on the host, then push again" in result.text
     assert (await git("rm", "-q", "noise")).status == 0
-    assert (await git("commit", "-q", "--amend", "-m", "remove noise")).status == 0  # bundles are stored there too
+    assert (await git("commit", "-q", "--amend", "-m", "remove noise")).status == 0  # bundles also use the blob store
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
 

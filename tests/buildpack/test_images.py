@@ -16,10 +16,10 @@ from tests.buildpack.machine import (
     CA_BUNDLE,
     DEADLINE_S,
     Machine,
-    example,
+    example_files,
     push,
     request_paths,
-    run,
+    run_in_slug,
     unpack_slug,
 )
 
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
 async def test_express_example_builds_and_serves(image_server: Server, machine: Machine, tmp_path: Path) -> None:
-    status, text = await push(image_server, example("nodejs"))
+    status, text = await push(image_server, example_files("nodejs"))
     assert status == 0, text
     for line in (
         "-----> Node.js app detected",
@@ -40,11 +40,11 @@ async def test_express_example_builds_and_serves(image_server: Server, machine: 
         assert line in text
     slug = unpack_slug(image_server, tmp_path / "slug")
     assert await request_paths(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
-    assert await run(machine, slug, "node", "-e", "process.exit(42)") == (42, "")
+    assert await run_in_slug(machine, slug, "node", "-e", "process.exit(42)") == (42, "")
 
 
 async def test_flask_example_builds_and_serves(image_server: Server, machine: Machine, tmp_path: Path) -> None:
-    status, text = await push(image_server, example("flask"))
+    status, text = await push(image_server, example_files("flask"))
     assert status == 0, text
     assert "-----> Python app detected" in text
     assert "-----> Installing requirements from requirements.txt" in text
@@ -54,14 +54,14 @@ async def test_flask_example_builds_and_serves(image_server: Server, machine: Ma
     assert "Hello from Flynn on port PORT" in responses["/"][1]
     script = "import os, sys, flask; print(*map(os.getenv, sys.argv[1:])); sys.exit(42)"
     names = ("WEB_CONCURRENCY", "FORWARDED_ALLOW_IPS")
-    assert await run(machine, slug, "python", "-c", script, *names) == (42, "2 *\n")
+    assert await run_in_slug(machine, slug, "python", "-c", script, *names) == (42, "2 *\n")
 
 
 @pytest.mark.parametrize("language", ["ruby", "go", "rust", "php"])
 async def test_debian_language_example_builds_and_serves(
     image_server: Server, machine: Machine, tmp_path: Path, language: str
 ) -> None:
-    status, text = await push(image_server, example(language))
+    status, text = await push(image_server, example_files(language))
     assert status == 0, text
     assert "-----> Installing Debian packages:" in text
     slug = unpack_slug(image_server, tmp_path / "slug")
@@ -78,7 +78,7 @@ async def test_java_example_builds_offline_with_debian_maven(
         ".mvn/maven.config": "-o\n-Dmaven.repo.local=/usr/share/maven-repo",
         "system.properties": "java.runtime.version=21",
     }
-    status, text = await push(image_server, example("java") | extra_files)
+    status, text = await push(image_server, example_files("java") | extra_files)
     assert status == 0, text
     assert "Maven and Java 21" in text
     slug = unpack_slug(image_server, tmp_path / "slug")
@@ -96,7 +96,7 @@ async def test_php_detects_https_from_forwarded_header(image_server: Server, mac
 
 async def test_static_example_hides_internal_files(image_server: Server, machine: Machine, tmp_path: Path) -> None:
     status, text = await push(
-        image_server, example("static") | {"Procfile": "", "404.html": "not found", "sub/index.html": "s"}
+        image_server, example_files("static") | {"Procfile": "", "404.html": "not found", "sub/index.html": "s"}
     )
     assert status == 0, text
     assert "Default types for Static -> web" in text
@@ -169,13 +169,13 @@ async def test_stack_python_is_used_regardless_of_host_python(image_server: Serv
     assert "-----> Using Python 3.13." in text
 
 
-_COMPILE = """
+_COMPILE_SCRIPT = """
 import os, pathlib
 from buildpack.builder import context
 from buildpack.builder.packs import python
 python.compile(context.BuildContext(pathlib.Path("/app"), pathlib.Path("/cache"), {}, os.environ))
 """
-_PROJECT = """
+_PYPROJECT = """
 [project]
 name = "example"
 version = "1"
@@ -195,8 +195,8 @@ iniconfig = "*"
 @pytest.mark.parametrize(
     ("tool", "project", "text", "lock"),
     [
-        ("uv", "pyproject.toml", _PROJECT, "uv lock"),
-        ("poetry", "pyproject.toml", _PROJECT, "uvx poetry==2.5.3 -n lock"),
+        ("uv", "pyproject.toml", _PYPROJECT, "uv lock"),
+        ("poetry", "pyproject.toml", _PYPROJECT, "uvx poetry==2.5.3 -n lock"),
         ("pipenv", "Pipfile", _PIPFILE, "uvx pipenv==2026.14.2 lock"),
     ],
     ids=lambda text: text if text.isalpha() else "",
@@ -206,7 +206,7 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
 ) -> None:
     script = f"""
         mkdir -p /app && cd /app && cat > {project} && {lock} >&2 || exit 9
-        compile() {{ python3 -P -c '{_COMPILE}'; }}
+        compile() {{ python3 -P -c '{_COMPILE_SCRIPT}'; }}
         compile && ls .hostd/python/lib/python*/site-packages
         sed -i s/2.1.2/2.2.0/ {project} && compile || echo REFUSED
     """
@@ -221,7 +221,7 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
     first_output, _, second_output = stdout.decode().partition("Building runtime environment")
     assert "itsdangerous==2.1.2" in first_output
     assert "iniconfig" not in stdout.decode()
-    assert f"{tool} lock" in second_output  # the command that fixes it
+    assert f"{tool} lock" in second_output  # the command that updates the lock file
     assert second_output.endswith("REFUSED\n")
 
 
@@ -257,7 +257,9 @@ async def test_custom_buildpack_runs_with_heroku_api(image_server: Server, machi
     await git.commit(pack)
     await git("push", image_server.url("example"), "master")
     environment = {"BUILDPACK_URL": "./pack", "GREETING": "hello", "PATH": "/nonsense"}
-    image_server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
+    image_server.controller.current_releases[app.id] = Release(
+        id="r", app_id=app.id, number=1, artifact_ids=(), env=environment
+    )
     result = await git("push", image_server.url("example"), "master")
     assert result.status == 0, result.text
     assert "-----> Custom app detected" in result.text
@@ -265,7 +267,10 @@ async def test_custom_buildpack_runs_with_heroku_api(image_server: Server, machi
     assert "Procfile declares types -> web" in result.text
     assert "Default types for Custom -> worker" in result.text
     assert set(image_server.controller.releases[-1].processes) == {"web", "worker"}
-    assert await run(machine, unpack_slug(image_server, tmp_path / "slug"), "sh", "-c", "echo $X") == (0, "hello\n")
+    assert await run_in_slug(machine, unpack_slug(image_server, tmp_path / "slug"), "sh", "-c", "echo $X") == (
+        0,
+        "hello\n",
+    )
 
 
 async def test_stack_has_tools_that_buildpacks_need(machine: Machine) -> None:

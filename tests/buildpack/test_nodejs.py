@@ -9,12 +9,12 @@ import pytest
 
 from controller.types import Release
 from tests.buildpack.conftest import Server
-from tests.buildpack.machine import Machine, push, request_paths, run, unpack_slug
+from tests.buildpack.machine import Machine, push, request_paths, run_in_slug, unpack_slug
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
-LOCKS = Path(__file__).with_name("locks")
-SERVER = """
+LOCK_FILE_DIR = Path(__file__).with_name("locks")
+SERVER_JS = """
 const body = require('ms')(3600000) + ' ' + require('fs').readFileSync('built', 'utf8')
 require('http').createServer((_, response) => response.end(body)).listen(process.env.PORT)
 """
@@ -22,7 +22,7 @@ YARN4_SHA = "b8e0b161ae590950fbda696e6f3ca071362768e5280c5fbfdadf064b"
 
 
 def _app(manager: str, lock: str, **package: object) -> dict[str, str]:
-    """Return an app that needs `ms` at run time and `semver` at build time, and calls its package manager in both."""
+    """Return an app that needs `ms` to run and `semver` to build, and calls its package manager in both phases."""
     name = {"npm": "package-lock.json", "pnpm": "pnpm-lock.yaml", "bun": "bun.lock"}.get(manager, "yarn.lock")
     scripts = {"build": f"{manager} run inner", "inner": "semver 1.2.3 > built", "start": "node server.js"}
     content = {
@@ -34,8 +34,8 @@ def _app(manager: str, lock: str, **package: object) -> dict[str, str]:
     }
     return {
         "package.json": json.dumps(content | package),
-        name: (LOCKS / lock).read_text(),
-        "server.js": SERVER,
+        name: (LOCK_FILE_DIR / lock).read_text(),
+        "server.js": SERVER_JS,
         "Procfile": f"web: {manager} start\n",
     }
 
@@ -65,7 +65,7 @@ async def test_package_manager_is_available_at_build_and_run_time(
     )
     slug = unpack_slug(image_server, tmp_path / "slug")
     assert await request_paths(machine, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}
-    assert (await run(machine, slug, "node", "-e", "require('semver')"))[0] == 1
+    assert (await run_in_slug(machine, slug, "node", "-e", "require('semver')"))[0] == 1
 
 
 @pytest.mark.parametrize(("manager", "lock"), [("npm", "npm"), ("yarn", "yarn4")])
@@ -146,14 +146,14 @@ async def test_workspace_member_can_use_its_workspace_dependencies(
     root = {"name": "root", "workspaces": ["apps/*", "packages/*"], "devDependencies": {"semver": "7.7.2"}}
     app = {
         "package.json": json.dumps(root),
-        "package-lock.json": (LOCKS / "workspace").read_text(),
+        "package-lock.json": (LOCK_FILE_DIR / "workspace").read_text(),
         "apps/api/package.json": json.dumps(api | {"devDependencies": {"semver": "7.7.2"}}),
-        "apps/api/server.js": SERVER.replace("'ms'", "'shared'"),
+        "apps/api/server.js": SERVER_JS.replace("'ms'", "'shared'"),
         "packages/shared/package.json": json.dumps(shared),
         "packages/shared/i.js": "module.exports = require('ms')",
     }
     environment = {"APP_BASE": "apps/api"}
-    image_server.controller.current["id-example"] = Release(
+    image_server.controller.current_releases["id-example"] = Release(
         id="r", app_id="id-example", number=1, artifact_ids=(), env=environment
     )
     status, text = await push(image_server, app)

@@ -53,10 +53,10 @@ async def test_shallow_push_is_refused_unless_server_has_history(server: Server)
     shallow = server.git("shallow")
     assert (await shallow("clone", "--quiet", "--depth", "1", git.directory.as_uri(), ".")).status == 0
     await git("push", server.url("example"), "master~1:refs/heads/master")  # having only the parent does not help
-    count = len(server.controller.jobs)
+    job_count = len(server.controller.jobs)
     result = await shallow("push", "--force", server.url("example"), "master")
     assert result.status != 0
-    assert len(server.controller.jobs) == count == 1
+    assert len(server.controller.jobs) == job_count == 1
     assert "git fetch --unshallow" in result.text
     await git("push", server.url("example"), "master")
     await shallow.commit({"number": "4"})
@@ -95,14 +95,14 @@ async def library(server: Server) -> AsyncIterator[tuple[Git, str]]:
 
 
 async def test_submodules_are_fetched_at_their_commits(server: Server, library: tuple[Git, str]) -> None:
-    other, url = library
+    library_git, url = library
     app = server.controller.add_app("example")
     git = server.git()
     await git.commit(SITE)
     result = await git("submodule", "add", "--quiet", url, "brand")
     assert result.status == 0, result.text
     await git.commit({})
-    await other.commit({"brand.txt": "newer"})
+    await library_git.commit({"brand.txt": "newer"})
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
     assert await _slug_file(server, "brand/brand.txt") == FILE_CONTENT
@@ -114,7 +114,7 @@ async def test_submodules_are_fetched_at_their_commits(server: Server, library: 
     config = {"COUNT": "1", "KEY_0": f"url.{url}.insteadOf", "VALUE_0": url.replace("/library", "/nosuch")}
     before = server.controller.releases[-1]
     environment = {f"GIT_CONFIG_{name}": text for name, text in config.items()}
-    server.controller.current[app.id] = msgspec.structs.replace(before, env=environment)
+    server.controller.current_releases[app.id] = msgspec.structs.replace(before, env=environment)
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
     assert await _slug_file(server, "brand/brand.txt") == FILE_CONTENT
@@ -170,7 +170,9 @@ async def test_lfs_files_are_deployed_and_cloned(server: Server, lfs_repository:
 async def test_lfs_files_outside_app_directory_are_cloned(server: Server, lfs_repository: Git) -> None:
     app = server.controller.add_app("example")
     environment = {"APP_BASE": "site"}
-    server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
+    server.controller.current_releases[app.id] = Release(
+        id="r", app_id=app.id, number=1, artifact_ids=(), env=environment
+    )
     for files in ({"site/index.html": "1"}, {"design/logo.bin": FILE_CONTENT[1:]}):
         await lfs_repository.commit(files)
         result = await lfs_repository("push", server.url("example"), "master")

@@ -89,8 +89,8 @@ class FakeHost:
         self.pull_can_finish.set()
         self.stop_delay_s = 0.0
         self.start_delay_s = 0.0
-        self.is_full = False
-        self.unavailable_starts = 0
+        self.is_disk_full = False
+        self.unavailable_start_count = 0
         self.history: list[tuple[str, str, str]] = []
         self._programs = programs
         if programs:  # Real daemons need certificates.
@@ -114,7 +114,7 @@ class FakeHost:
         for queue in self._queues:
             queue.put_nowait(msgspec.structs.replace(event, job=job))
 
-    def write(self, job_id: str, text: str) -> None:
+    def write_log(self, job_id: str, text: str) -> None:
         lines = self.lines.setdefault(job_id, [])
         labels = self.jobs[job_id].spec.labels
         lines.append(
@@ -160,7 +160,7 @@ class FakeHost:
             await self._run_process(spec, job)
             return
         if behaviour == "crash":
-            self.write(spec.id, "cannot find module express")
+            self.write_log(spec.id, "cannot find module express")
             self.end(spec.id, exit_status=int(spec.args[1]))
         elif behaviour == "exit":
             self.end(spec.id, status="done", exit_status=0)
@@ -257,7 +257,7 @@ class FakeHost:
         pairs = [text.partition("=") for text in request.raw.query_params.getlist("label")]
         return {key: value for key, _, value in pairs}
 
-    def _matching(self, request: RequestContext) -> list[Job]:
+    def _matching_jobs(self, request: RequestContext) -> list[Job]:
         labels = self._labels(request).items()
         return [job for job in self.jobs.values() if labels <= job.spec.labels.items()]
 
@@ -267,7 +267,9 @@ class FakeHost:
         return self.jobs[request.path["id"]]
 
     async def list_jobs(self, request: RequestContext) -> list[Job]:
-        return [job for job in self._matching(request) if not request.query_flag("active") or job.status not in ENDED]
+        return [
+            job for job in self._matching_jobs(request) if not request.query_flag("active") or job.status not in ENDED
+        ]
 
     async def active_jobs(self, _: RequestContext) -> list[Job]:
         return [job for job in self.jobs.values() if job.status not in ENDED]
@@ -278,10 +280,10 @@ class FakeHost:
     async def start(self, request: RequestContext) -> Job:
         spec: JobSpec = request.body
         await asyncio.sleep(self.start_delay_s)
-        if self.is_full:
+        if self.is_disk_full:
             raise HostFull("the disk is full")
-        if self.unavailable_starts:
-            self.unavailable_starts -= 1
+        if self.unavailable_start_count:
+            self.unavailable_start_count -= 1
             raise Unavailable("this host is starting up")
         if spec.id in self.jobs:
             return self.jobs[spec.id]
@@ -295,9 +297,10 @@ class FakeHost:
             raise PortTaken(f"port {min(fixed_ports & used_ports)} is taken")
         self.starts.append(spec)
         self.volumes |= {volume.name for volume in spec.volumes if not parse_volume_name(volume.name)}
-        is_real = any(program in spec.args for program in self._programs)
+        is_real_process = any(program in spec.args for program in self._programs)
         ports = tuple(
-            port.number or (free_port() if is_real else self._allocate_port(port, used_ports)) for port in spec.ports
+            port.number or (free_port() if is_real_process else self._allocate_port(port, used_ports))
+            for port in spec.ports
         )
         job = Job(
             spec=spec,
@@ -355,7 +358,7 @@ class FakeHost:
 
     async def log(self, request: RequestContext) -> Response:
         limit = request.query_int("lines", 1000)
-        lines = [line for job in self._matching(request) for line in self.lines.get(job.spec.id, [])]
+        lines = [line for job in self._matching_jobs(request) for line in self.lines.get(job.spec.id, [])]
         lines = sorted(lines, key=lambda line: line.timestamp)[len(lines) - min(limit, len(lines)) :]
         return await send_events(
             request, self._follow(request, lines) if request.query_flag("follow") else _iterate(lines)
@@ -366,7 +369,7 @@ class FakeHost:
             yield line
         sent_lines = {(line.job_id, line.sequence) for lines in self.lines.values() for line in lines}
         while True:
-            for job in self._matching(request):
+            for job in self._matching_jobs(request):
                 for line in self.lines.get(job.spec.id, []):
                     if (line.job_id, line.sequence) not in sent_lines:
                         sent_lines.add((line.job_id, line.sequence))
@@ -485,8 +488,8 @@ class FakeHost:
             self._is_registered = False
             await services.deregister("hostd", self.id)
 
-    async def report(self, *conditions: Condition) -> None:
-        """Publish these conditions in place of the earlier ones."""
+    async def report_conditions(self, *conditions: Condition) -> None:
+        """Replace the host's published conditions with `conditions`."""
         assert self._services is not None
         instance = next(entry for entry in await self._services.instances("hostd") if entry.id == self.id)
         meta = instance.meta | {"conditions": msgspec.json.encode(conditions).decode()}

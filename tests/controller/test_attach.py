@@ -46,13 +46,13 @@ async def test_attach_survives_a_delay_longer_than_the_ping_interval(
 
 
 async def test_exit_status_is_relayed_after_the_host_stops_accepting_input() -> None:
-    pending, received = [b"output", b"exit"], []
+    pending_frames, received = [b"output", b"exit"], []
     input_refused = asyncio.Event()
 
     class ClosedHost:
         async def receive(self) -> Any:
-            if pending:
-                return {"type": "websocket.receive", "bytes": pending.pop(0)}
+            if pending_frames:
+                return {"type": "websocket.receive", "bytes": pending_frames.pop(0)}
             return {"type": "websocket.disconnect"}
 
         async def send_bytes(self, data: bytes) -> None:

@@ -86,7 +86,7 @@ async def test_blob_store_key_is_not_sent_to_a_deregistered_instance(instances: 
 
 
 async def test_instance_on_a_failed_node_is_skipped(instances: FakeInstances) -> None:
-    """Such an instance stays registered until its lease expires, and connections to it hang."""
+    """An instance on a failed node stays registered until its lease expires, and connections to it hang."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as unresponsive_socket:
         instances.addresses = [("127.0.0.1", unresponsive_socket.getsockname()[1]), await instances.serve()]
         for _ in range(5):  # The client picks an instance at random.

@@ -24,7 +24,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app, set_up_user
 from vagrant.lab.sandbox import ROOT, Sandbox, make_sandbox, sh
 
-APPS = ROOT / "tests" / "apps"
+APPS_DIR = ROOT / "tests" / "apps"
 RESULTS_PAGE = ROOT / "docs/reference/tested-apps.md"
 _RESULTS_HEADER = """\
 # Tested apps
@@ -65,7 +65,7 @@ class SampleSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 def read_apps() -> dict[str, SampleSpec]:
-    return msgspec.convert(tomllib.loads((APPS / "apps.toml").read_text()), dict[str, SampleSpec])
+    return msgspec.convert(tomllib.loads((APPS_DIR / "apps.toml").read_text()), dict[str, SampleSpec])
 
 
 class SampleApp:
@@ -80,7 +80,7 @@ class SampleApp:
         source = self.sandbox.directory / f"{self.name}-source"
         source.mkdir()
         for name in filter(None, (self.app.base, self.name)):
-            directory = APPS / name if (APPS / name).is_dir() else ROOT / "examples" / name
+            directory = APPS_DIR / name if (APPS_DIR / name).is_dir() else ROOT / "examples" / name
             sh("cp", "-r", f"{directory}/.", str(source))
         if self.app.lock:
             (uv,) = {path.parent for path in self.sandbox.state.glob("layers/*/usr/local/bin/uv")}
@@ -108,7 +108,7 @@ class SampleApp:
         )
         return self.app.contains in page and not (self.app.excludes and self.app.excludes in page)
 
-    def first_push(self) -> float:
+    def time_first_push(self) -> float:
         """Push the app and return the seconds until it serves."""
         started_s = time.monotonic()
         error = self.push()
@@ -118,7 +118,7 @@ class SampleApp:
         wait_until(f"{self.name} shows {self.app.contains or self.app.log!r}", self.serves, 60)
         return time.monotonic() - started_s
 
-    def second_push(self) -> float:
+    def time_second_push(self) -> float:
         """Push an empty commit and return the seconds that the push took."""
         self.sandbox.run("git", "commit", "-q", "--allow-empty", "-m", "Nothing", cwd=self.directory)
         started_s = time.monotonic()
@@ -163,13 +163,13 @@ def sample_app(sandbox: Sandbox, name: str) -> Iterator[SampleApp]:
         app.remove()
 
 
-def record_times(name: str, first: str, second: str) -> None:
+def record_times(name: str, first_duration: str, second_duration: str) -> None:
     """Add or replace an app's row in docs/reference/tested-apps.md, keeping the order of apps.toml."""
     before = RESULTS_PAGE.read_text() if RESULTS_PAGE.exists() else ""
     rows = {row.split("|")[1].strip(): row for row in before.splitlines() if row.startswith("| ")}
     apps = read_apps()
     today = datetime.datetime.now(datetime.UTC).date()
-    rows[name] = f"| {name} | {apps[name].about} | {first} | {second} | {today} |"
+    rows[name] = f"| {name} | {apps[name].about} | {first_duration} | {second_duration} | {today} |"
     RESULTS_PAGE.write_text(_RESULTS_HEADER + "".join(f"{rows[app]}\n" for app in apps if app in rows))
 
 
@@ -193,11 +193,11 @@ def run_samples(sandbox: Sandbox, names: list[str], rounds: int) -> int:
     for name in names:
         try:
             with sample_app(sandbox, name) as app:
-                first_s = app.first_push()
+                first_s = app.time_first_push()
                 if rounds:
                     report = f"{rounds} broken pushes rejected, {app.push_broken_versions(rounds)} requests served"
                 else:
-                    second_s = app.second_push()
+                    second_s = app.time_second_push()
                     report = f"{first_s:6.1f} s {second_s:6.1f} s"
                     record_times(name, f"{first_s:.1f} s", f"{second_s:.1f} s")
         except AssertionError as error:

@@ -20,7 +20,7 @@ from vagrant.lab.sandbox import ROOT, Sandbox, cgroups, make_sandbox, sh
 SUITE = "trixie"
 PACKAGES = ("ca-certificates", "curl", "git", "make", "openssh-client")
 """The README's prerequisites, and the tools needed to push an app."""
-CACHE = Path("/var/cache/hostd")
+CACHE_DIR = Path("/var/cache/hostd")
 HOST_CONFIG_FILES = (
     "/etc/resolv.conf",
     "/etc/ssl/certs/ca-certificates.crt",
@@ -51,10 +51,10 @@ exec "$@"
 
 def rootfs_archive() -> Path:
     """Return the path of the root file system's tar archive, and build it if it is missing."""
-    archive = CACHE / f"{'+'.join((SUITE, *PACKAGES))}.tar"
+    archive = CACHE_DIR / f"{'+'.join((SUITE, *PACKAGES))}.tar"
     if not archive.exists():
-        CACHE.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=CACHE) as directory:
+        CACHE_DIR.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=CACHE_DIR) as directory:
             new_archive = Path(directory) / "files.tar"
             sh(
                 "mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", f"--include={','.join(PACKAGES)}",
@@ -78,7 +78,7 @@ def make_debian13() -> Iterator[Sandbox]:
             if Path(name).exists():
                 (files / name[1:]).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(name, files / name[1:])
-        for mount_point in (CACHE, ROOT):
+        for mount_point in (CACHE_DIR, ROOT):
             (files / str(mount_point)[1:]).mkdir(parents=True)
         inherited_environment = {
             name: value for name, value in sandbox.environment.items() if not name.startswith(("HOSTD_", "GIT_"))
@@ -101,7 +101,7 @@ def make_debian13() -> Iterator[Sandbox]:
 def inside(sandbox: Sandbox, *command: str) -> tuple[str, ...]:
     """Return the command line that runs `command` in Debian 13, as root in the checkout."""
     namespaces = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
-    return (*namespaces, "sh", "-c", ENTER_SCRIPT, "sh", str(sandbox.directory), str(CACHE), str(ROOT), *command)
+    return (*namespaces, "sh", "-c", ENTER_SCRIPT, "sh", str(sandbox.directory), str(CACHE_DIR), str(ROOT), *command)
 
 
 if __name__ == "__main__":

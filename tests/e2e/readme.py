@@ -8,8 +8,8 @@ import shlex
 
 from vagrant.lab.sandbox import ROOT, make_sandbox
 
-PAGE = ROOT / "README.md"
-PICTURE = ROOT / "docs" / "walk.svg"
+README_PATH = ROOT / "README.md"
+PICTURE_PATH = ROOT / "docs" / "walk.svg"
 TIMEOUT_S = 1500.0
 COLUMNS, LINE_PX, MARGIN_PX = 92, 17, 18
 STYLE = """\
@@ -21,7 +21,7 @@ rect { fill: #f6f8fa; stroke: #d1d9e0 } .typed { fill: #1f2328; font-weight: 600
 """
 
 
-def blocks(page: str) -> list[list[str]]:
+def command_blocks(page: str) -> list[list[str]]:
     """Return the commands of each `sh` block, without their comments."""
     sh_blocks = re.findall(r"^```sh\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     return [[re.sub(r"\s+# .*", "", line) for line in block.splitlines()] for block in sh_blocks]
@@ -29,7 +29,7 @@ def blocks(page: str) -> list[list[str]]:
 
 def script(page: str) -> str:
     """Return a script that prints and runs each command, and stops at the first failure."""
-    commands = [command for block in blocks(page) for command in block]
+    commands = [command for block in command_blocks(page) for command in block]
     commands.remove("make test")  # it would run this script recursively
     return "\n".join(f"echo {shlex.quote('$ ' + command)}\n{{ {command}\n}} || exit 1" for command in commands)
 
@@ -47,25 +47,25 @@ def picture(lines: list[str]) -> str:
     return "\n".join([head, f"<style>\n{STYLE}</style>", frame, *elements, "</svg>", ""])
 
 
-def shown_in_picture() -> list[str]:
+def commands_in_picture() -> list[str]:
     """Return the commands that the picture shows."""
-    return [html.unescape(line) for line in re.findall(r'class="typed".*>\$ (.*)</text>', PICTURE.read_text())]
+    return [html.unescape(line) for line in re.findall(r'class="typed".*>\$ (.*)</text>', PICTURE_PATH.read_text())]
 
 
 def main() -> None:
     from vagrant.lab.apps import set_up_user
 
-    page = PAGE.read_text()
+    page = README_PATH.read_text()
     with make_sandbox("-readme") as sandbox:
         set_up_user(sandbox)
         (sandbox.home / ".curlrc").write_text("silent\nshow-error\n")
         output = sandbox.run("bash", "-c", f"exec 2>&1\n{script(page)}", cwd=ROOT, timeout_s=TIMEOUT_S).out
-    _, _, first_push, after, *_ = blocks(page)
-    start, end = (output.index(f"$ {block[0]}\n") for block in (first_push, after))
+    _, _, first_push, next_block, *_ = command_blocks(page)
+    start, end = (output.index(f"$ {block[0]}\n") for block in (first_push, next_block))
     transcript = re.sub(r"^Warning: Permanently added .*\n|^remote: | +$", "", output[start:end], flags=re.MULTILINE)
     # Abbreviate an installer's long list of packages.
     transcript = re.sub(r"(?:^ {7}.*\n){3,}", "       ...\n", transcript, flags=re.MULTILINE)
-    PICTURE.write_text(picture(transcript.splitlines()))
+    PICTURE_PATH.write_text(picture(transcript.splitlines()))
 
 
 if __name__ == "__main__":

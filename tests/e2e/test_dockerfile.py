@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.usefixtures("registered_key"),
     pytest.mark.skipif(shutil.which("gcc") is None, reason="needs gcc to build the test server without a registry"),
 ]
-SERVER = r"""
+SERVER_SOURCE = r"""
 #include <arpa/inet.h>
 #include <fcntl.h>
 #include <signal.h>
@@ -65,7 +65,7 @@ def test_dockerfile_app_runs_with_its_image_configuration(sandbox: Sandbox) -> N
     (directory / "root.tar").write_bytes(base_rootfs())
     (directory / "Dockerfile").write_text(DOCKERFILE)
     subprocess.run(
-        ["gcc", "-static", "-w", "-xc", "-", "-o", directory / "server"], input=SERVER, text=True, check=True
+        ["gcc", "-static", "-w", "-xc", "-", "-o", directory / "server"], input=SERVER_SOURCE, text=True, check=True
     )
     sandbox.run("git", "init", "-q", "-b", "main", cwd=directory)
     commit(sandbox, directory, "Hello")

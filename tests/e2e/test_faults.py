@@ -53,7 +53,7 @@ class VersionedApp:
         self.directory.mkdir()
         self.sandbox.run("git", "init", "-q", "-b", "main", cwd=self.directory)
         self.sandbox.run("flynn", "create", "faulty", cwd=self.directory)
-        self.change()
+        self.commit_new_version()
         assert self.push().status == 0
         self.sandbox.run("flynn", "scale", "web=2", cwd=self.directory)
 
@@ -65,7 +65,7 @@ class VersionedApp:
         for path in (self.key, self.key.with_suffix(".pub")):
             path.unlink()
 
-    def change(self) -> str:
+    def commit_new_version(self) -> str:
         """Commit a new version and return the text of its page."""
         self.version += 1
         (self.directory / "index.html").write_text(f"version {self.version}")
@@ -90,7 +90,7 @@ class VersionedApp:
 
     def check_push_deploys(self) -> None:
         """Push a new version and check that it is served."""
-        page = self.change()
+        page = self.commit_new_version()
         result = self.push()
         assert result.status == 0, result.text
         self.check_serves(page)
@@ -188,13 +188,13 @@ def find_leftovers(sandbox: Sandbox) -> list[str]:
         f"cgroup {name}" for name in {path.name for path in cgroups() if path.parent.name == sandbox.name} - job_ids
     ]
     leftovers += [f"directory {path.name}" for path in (sandbox.state / "jobs").iterdir() if path.name not in job_ids]
-    inside = ("nsenter", f"--net=/run/netns/{sandbox.name}", "--")
-    ruleset = sh(*inside, "nft", "list", "ruleset")
+    nsenter_command = ("nsenter", f"--net=/run/netns/{sandbox.name}", "--")
+    ruleset = sh(*nsenter_command, "nft", "list", "ruleset")
     leftovers += [f"rule of {name}" for name in set(re.findall(r'comment "([^"]+)"', ruleset)) - job_ids]
-    links = len(re.findall(rf"^\d+: hte{sandbox.index}-", sh(*inside, "ip", "-o", "link"), re.MULTILINE))
-    networked_jobs = sum(not job["spec"]["has_host_network"] for job in all_jobs)  # type: ignore[index]
-    if not networked_jobs <= links <= networked_jobs + 4:
-        leftovers.append(f"{links} links for {networked_jobs} jobs")
+    link_count = len(re.findall(rf"^\d+: hte{sandbox.index}-", sh(*nsenter_command, "ip", "-o", "link"), re.MULTILINE))
+    networked_job_count = sum(not job["spec"]["has_host_network"] for job in all_jobs)  # type: ignore[index]
+    if not networked_job_count <= link_count <= networked_job_count + 4:
+        leftovers.append(f"{link_count} links for {networked_job_count} jobs")
     mounts = re.findall(rf"{re.escape(str(sandbox.state))}/jobs/([^/ ]+)", Path("/proc/mounts").read_text())
     leftovers += [f"mount of {name}" for name in set(mounts) - job_ids]
     return leftovers
@@ -249,7 +249,7 @@ def kill_one_job(sandbox: Sandbox, app: str) -> None:
 def test_app_keeps_serving_when_hostd_is_killed_during_a_push(
     sandbox: Sandbox, faulty_app: VersionedApp, line: str
 ) -> None:
-    before, page = faulty_app.page(), faulty_app.change()
+    before, page = faulty_app.page(), faulty_app.commit_new_version()
     with HttpLoad(sandbox, DOMAIN) as client:
         result = faulty_app.push_until(line, lambda _: restart_hostd(sandbox))
         faulty_app.check_serves(page if result.status == 0 else before)
@@ -310,7 +310,7 @@ def test_discovery_killed_under_load_loses_no_request_or_acknowledged_write(
 
 @pytest.mark.parametrize("line", ["-----> Creating release", " is up"])
 def test_deployment_resumes_after_controller_is_killed(sandbox: Sandbox, faulty_app: VersionedApp, line: str) -> None:
-    page = faulty_app.change()
+    page = faulty_app.commit_new_version()
     with HttpLoad(sandbox, DOMAIN) as client:
         result = faulty_app.push_until(line, lambda _: kill_one_job(sandbox, "controller"))
         faulty_app.check_serves(page if result.status == 0 else None)
@@ -328,9 +328,9 @@ def test_deployment_resumes_after_controller_is_killed(sandbox: Sandbox, faulty_
 
 
 def test_flynn_on_the_node_needs_no_router(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
-    data_plane = pids_named("haproxy", job=jobs_of(sandbox, "router")[0])
-    assert data_plane
-    for pid in data_plane:
+    haproxy_pids = pids_named("haproxy", job=jobs_of(sandbox, "router")[0])
+    assert haproxy_pids
+    for pid in haproxy_pids:
         os.kill(pid, signal.SIGSTOP)
     try:
         assert "timed out" in sandbox.curl(DOMAIN, "/", "-m", "1").err
@@ -338,7 +338,7 @@ def test_flynn_on_the_node_needs_no_router(sandbox: Sandbox, faulty_app: Version
         sandbox.run("flynn", "route", "add", "http", "brief.faulty.test", cwd=faulty_app.directory)
         sandbox.run("flynn", "route", "remove", "brief.faulty.test", cwd=faulty_app.directory)
     finally:
-        for pid in data_plane:
+        for pid in haproxy_pids:
             os.kill(pid, signal.SIGCONT)
     faulty_app.check_serves()
 
@@ -365,9 +365,9 @@ def test_spawner_killed_under_load_loses_no_request(sandbox: Sandbox, faulty_app
 
 def test_hostd_up_recovers_after_hostd_and_spawner_are_killed(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
     """After a power cut, systemd starts only the daemon. That must be enough to recover."""
-    page, spawner = faulty_app.page(), pid_of(sandbox, "spawner")
+    page, spawner_pid = faulty_app.page(), pid_of(sandbox, "spawner")
     kill_hostd(sandbox)
-    os.kill(spawner, signal.SIGKILL)
+    os.kill(spawner_pid, signal.SIGKILL)
     sandbox.run("hostd", "up")
     check_recovered(sandbox, faulty_app, page)
 
@@ -398,13 +398,13 @@ def small_disk(sandbox: Sandbox, size_bytes: int) -> Iterator[None]:
         sandbox.run("hostd", "up")
 
 
-def fill(directory: Path, leave_bytes: int = 0) -> Path:
+def fill_disk(directory: Path, leave_bytes: int = 0) -> Path:
     """Fill the directory's file system except for `leave_bytes`, and return the path of the filler file."""
     ballast = directory / "ballast"
     with ballast.open("wb", buffering=0) as file:
-        if (size := shutil.disk_usage(directory).free - leave_bytes - 2**20) > 0:
-            os.posix_fallocate(file.fileno(), 0, size)
-            file.seek(size)
+        if (ballast_bytes := shutil.disk_usage(directory).free - leave_bytes - 2**20) > 0:
+            os.posix_fallocate(file.fileno(), 0, ballast_bytes)
+            file.seek(ballast_bytes)
         while shutil.disk_usage(directory).free > leave_bytes:
             try:
                 file.write(b"x" * 4096)
@@ -417,11 +417,11 @@ def test_full_disk_is_reported_and_running_apps_keep_serving(sandbox: Sandbox, f
     before = faulty_app.page()
     with small_disk(sandbox, 2 * 1024**3):
         check_recovered(sandbox, faulty_app, before)
-        _push_to_a_full_disk(sandbox, faulty_app, lambda: (fill(sandbox.state), faulty_app.push())[1])
+        _push_to_a_full_disk(sandbox, faulty_app, lambda: (fill_disk(sandbox.state), faulty_app.push())[1])
         _push_to_a_full_disk(
-            sandbox, faulty_app, lambda: faulty_app.push_until("-----> Building", lambda _: fill(sandbox.state))
+            sandbox, faulty_app, lambda: faulty_app.push_until("-----> Building", lambda _: fill_disk(sandbox.state))
         )
-        ballast = fill(sandbox.state)
+        ballast = fill_disk(sandbox.state)
         restart_hostd(sandbox)
         kill_one_job(sandbox, "faulty")
         wait_until("one job is down", lambda: len(up_jobs(sandbox, "faulty")) == 1, 10)
@@ -435,7 +435,7 @@ def test_full_disk_is_reported_and_running_apps_keep_serving(sandbox: Sandbox, f
 
 def _push_to_a_full_disk(sandbox: Sandbox, faulty_app: VersionedApp, push: Callable[[], ProcessResult]) -> None:
     page = faulty_app.page()
-    faulty_app.change()
+    faulty_app.commit_new_version()
     with HttpLoad(sandbox, DOMAIN) as client:
         result = push()
     assert result.status != 0
@@ -454,7 +454,7 @@ def _build_on_a_full_disk(sandbox: Sandbox) -> None:
         {"HOSTD_STATE_DIR": str(store)},
         {"HOSTD_STATE_DIR": str(store), "HOSTD_CACHE_DIR": str(cache)},
     ):
-        ballast = fill(sandbox.state, 8 * 2**20)
+        ballast = fill_disk(sandbox.state, 8 * 2**20)
         result = sandbox.try_run("hostd", "image", "build", environment=environment)
         assert result.status != 0
         assert re.search(r"disk|space|GiB free", result.err), result.text
@@ -519,7 +519,7 @@ def test_build_that_fills_its_cache_and_slug_does_not_affect_other_apps(
 
 def test_node_recovers_from_hostd_down_during_a_push(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
     page = faulty_app.page()
-    faulty_app.change()
+    faulty_app.commit_new_version()
     down_results: list[ProcessResult] = []
     result = faulty_app.push_until("-----> Building", lambda _: down_results.append(sandbox.try_run("hostd", "down")))
     assert down_results[0].status == 0, down_results[0].text

@@ -45,7 +45,7 @@ def test_push_and_curl_work_from_outside(sandbox: Sandbox, app: VersionedApp, ru
         sandbox.run("iptables-nft", "-A", "ufw-user-input", *allow_rule.split())
         problems = network_problems(sandbox)
     assert problems == []
-    page = app.change()
+    page = app.commit_new_version()
     environment = sandbox.environment | {
         "GIT_SSH_COMMAND": f"ssh -F {sandbox.directory}/faulty_ssh -o HostName={sandbox.host_ip}"
     }

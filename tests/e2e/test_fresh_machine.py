@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.debian13 import inside, make_debian13
-from tests.e2e.readme import PAGE, script
+from tests.e2e.readme import README_PATH, script
 from vagrant.lab.sandbox import ROOT, cgroups, network_state
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
@@ -79,7 +79,9 @@ def test_progress_has_one_line_per_step_and_a_bar_on_a_terminal(tmp_path: Path) 
 def test_readme_commands_work_on_debian_13() -> None:
     with make_debian13() as sandbox:
         before = network_state(sandbox.name)
-        result = sandbox.run(*inside(sandbox, "bash", "-c", USER_SETUP + script(PAGE.read_text())), timeout_s=2300)
+        result = sandbox.run(
+            *inside(sandbox, "bash", "-c", USER_SETUP + script(README_PATH.read_text())), timeout_s=2300
+        )
         assert "Hello from Flynn on port" in result.out
         assert network_state(sandbox.name) == before
         assert not [path for path in cgroups() if sandbox.name in path.parts]

@@ -97,7 +97,7 @@ def test_slow_builds_of_one_key_do_not_block_other_keys(sandbox: Sandbox, other_
 def test_variable_set_during_release_command_is_preserved(sandbox: Sandbox) -> None:
     with sample_app(sandbox, "static") as app:
         app.flynn("volume add data:/data")
-        app.first_push()
+        app.time_first_push()
         (app.directory / "Procfile").write_text("release: echo migrating; until [ -e /data/go ]; do sleep 0.1; done\n")
         commit(sandbox, app.directory, "Migrate")
         with sandbox.start("git", "push", "flynn", "main", cwd=app.directory, stderr=subprocess.PIPE) as push:
@@ -119,7 +119,7 @@ def test_jobs_reach_tcp_routes_but_not_host_programs_on_routed_ports(sandbox: Sa
         sandbox.start("python3", "-m", "http.server", "3401", cwd=app.directory) as host_server,
     ):
         try:
-            app.first_push()
+            app.time_first_push()
             wait_until("the host's program listens", lambda: can_connect(3401))
             sandbox.try_run("flynn", "route", "add", "tcp", "-p", "3401", cwd=app.directory)
             app.flynn("route add tcp -p 3402")

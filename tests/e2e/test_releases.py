@@ -14,16 +14,16 @@ from vagrant.lab.sandbox import Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
-GUNICORN = {
+GUNICORN_APP = {
     "requirements.txt": "gunicorn==27.0.1\n",
     "Procfile": "web: gunicorn --workers 2 app:app\n",
     "app.py": "def app(environ, start):\n    start('200 OK', [])\n    return [b'fine']\n",
 }
-LAZY_IMPORT = GUNICORN | {
+LAZY_IMPORT_APP = GUNICORN_APP | {
     "app.py": "def app(environ, start):\n    import page\n    start('200 OK', [])\n    return [page.text]\n",
     "page.py": "text = b'fine'\n",
 }
-NODE = {
+NODEJS_APP = {
     "package.json": '{"name": "faulty", "version": "1.0.0"}\n',
     "Procfile": "web: node server.js\n",
     "server.js": "require('http').createServer((_, res) => res.end('fine')).listen(process.env.PORT);\n",
@@ -50,10 +50,16 @@ def push(app: VersionedApp, files: Mapping[str, str]) -> str:
 @pytest.mark.parametrize(
     ("good", "file", "fault", "reason", "max_failure_ratio"),
     [
-        (GUNICORN, "app.py", "import nosuch\n", "No module named 'nosuch'", 0),
-        (LAZY_IMPORT, "page.py", "import nosuch\n", "No module named 'nosuch'", 0),
+        (GUNICORN_APP, "app.py", "import nosuch\n", "No module named 'nosuch'", 0),
+        (LAZY_IMPORT_APP, "page.py", "import nosuch\n", "No module named 'nosuch'", 0),
         # This release receives traffic for one second, and the requests in flight fail when it crashes.
-        (NODE, "server.js", "setTimeout(() => { throw new Error('no database'); }, 1000);\n", "no database", 0.01),
+        (
+            NODEJS_APP,
+            "server.js",
+            "setTimeout(() => { throw new Error('no database'); }, 1000);\n",
+            "no database",
+            0.01,
+        ),
     ],
     ids=[
         "workers-fail-to-load",
@@ -71,6 +77,6 @@ def test_broken_release_is_rejected_and_old_release_keeps_serving(
     assert reason in push_output
     assert "Application deployed" not in push_output
     counts = {code: count for code, count in client.codes.items() if code.isdigit() or "error" in code}
-    failures = sum(count for code, count in counts.items() if code != "200")
-    assert failures <= max_failure_ratio * sum(counts.values()), client.codes
+    failure_count = sum(count for code, count in counts.items() if code != "200")
+    assert failure_count <= max_failure_ratio * sum(counts.values()), client.codes
     assert app.page() == "fine"

@@ -1,4 +1,4 @@
-"""Review apps and cron jobs. One test covers both, so that the review steps run while it waits for the cron job."""
+"""Review apps and cron jobs share one test, so that the review steps run during the wait for the cron job."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.usefixtures("registered_key")]
-REVIEW = "static-review-fix-title"
+REVIEW_APP = "static-review-fix-title"
 
 
 def test_branch_has_a_review_app_until_it_is_deleted(sandbox: Sandbox) -> None:
@@ -19,7 +19,7 @@ def test_branch_has_a_review_app_until_it_is_deleted(sandbox: Sandbox) -> None:
         app.flynn("volume add data:/data")
         app.flynn("limit set web memory=200M")
         app.flynn("healthcheck set web --path /nothing --status 404")
-        app.first_push()
+        app.time_first_push()
         app.flynn("run touch /data/real")
         app.flynn("cron add note '* * * * *' -z Europe/Berlin 'echo $SECRET >/data/note; echo noted'")
 
@@ -30,24 +30,24 @@ def test_branch_has_a_review_app_until_it_is_deleted(sandbox: Sandbox) -> None:
         warning = sandbox.run("flynn", "review", "enable", "--from", "static", cwd=app.directory).text
         assert "can now read all variables of static" in warning
         app.flynn("review enable")
-        assert f"http://{REVIEW}.flynn.test" in sandbox.run(*push, cwd=app.directory).text
-        wait_until("the branch is served", lambda: sandbox.curl(f"{REVIEW}.flynn.test").out == "A better title")
+        assert f"http://{REVIEW_APP}.flynn.test" in sandbox.run(*push, cwd=app.directory).text
+        wait_until("the branch is served", lambda: sandbox.curl(f"{REVIEW_APP}.flynn.test").out == "A better title")
         assert all(app.serves() for _ in range(4))
-        assert REVIEW in app.flynn("review")
-        assert "real" not in app.flynn(f"-a {REVIEW} run -- sh -c 'echo $SECRET; ls /data'")
-        assert "200M" in app.flynn(f"-a {REVIEW} limit")
+        assert REVIEW_APP in app.flynn("review")
+        assert "real" not in app.flynn(f"-a {REVIEW_APP} run -- sh -c 'echo $SECRET; ls /data'")
+        assert "200M" in app.flynn(f"-a {REVIEW_APP} limit")
         assert "refs/heads/main\tHEAD" in sandbox.run("git", "ls-remote", "--symref", "flynn", cwd=app.directory).out
 
         sandbox.run("git", "push", "flynn", "--delete", "fix/title", cwd=app.directory)
-        assert REVIEW not in app.flynn("apps")
-        wait_until("the review app's route is removed", lambda: sandbox.http_status(f"{REVIEW}.flynn.test") == 404)
+        assert REVIEW_APP not in app.flynn("apps")
+        wait_until("the review app's route is removed", lambda: sandbox.http_status(f"{REVIEW_APP}.flynn.test") == 404)
 
         (app.directory / "Procfile").write_text("web: false")
         commit(sandbox, app.directory, "Worse")
         assert "git push flynn :refs/heads/fix/title" in sandbox.try_run(*push, cwd=app.directory).text
-        assert REVIEW in app.flynn("apps")
+        assert REVIEW_APP in app.flynn("apps")
         sandbox.run("git", "push", "flynn", ":refs/heads/fix/title", cwd=app.directory)
-        assert REVIEW not in app.flynn("apps")
+        assert REVIEW_APP not in app.flynn("apps")
 
         app.flynn("repository reset -y")
         assert sandbox.run("git", "ls-remote", "flynn", cwd=app.directory).out == ""

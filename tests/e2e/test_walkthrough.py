@@ -200,7 +200,7 @@ class HttpLoad:
         self._stop.set()
         for thread in self._threads:
             thread.join(30)
-        self.rate = sum(self.codes.values()) / (time.monotonic() - self._started_s)
+        self.requests_per_s = sum(self.codes.values()) / (time.monotonic() - self._started_s)
 
 
 def test_second_push_deploys_without_failed_requests(sandbox: Sandbox) -> None:
@@ -213,7 +213,7 @@ def test_second_push_deploys_without_failed_requests(sandbox: Sandbox) -> None:
         wait_until("the new version serves", lambda: "Hullo" in sandbox.curl("www.example.test").out)
     assert "=====> Application deployed" in push_output
     assert set(client.codes) == {"200"}, client.codes
-    assert client.rate >= 50, client.rate
+    assert client.requests_per_s >= 50, client.requests_per_s
     assert client.bodies == {"Hello from Flynn", "Hullo from Flynn"}
     assert all("Hullo" in sandbox.curl("www.example.test").out for _ in range(6))
 
@@ -329,9 +329,9 @@ def test_run_bash_is_a_usable_terminal(sandbox: Sandbox) -> None:
         nonlocal screen
         screen = b""
         os.write(master, text.encode())
-        deadline = time.monotonic() + 20
+        deadline_s = time.monotonic() + 20
         while expected.encode() not in screen:
-            assert time.monotonic() < deadline, (expected, screen)
+            assert time.monotonic() < deadline_s, (expected, screen)
             if select.select([master], [], [], 0.2)[0]:
                 screen += os.read(master, 65536)
 

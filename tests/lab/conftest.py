@@ -83,16 +83,16 @@ def monitor(lab: Lab, node: Machine) -> Iterator[SingletonMonitor]:
 
 
 def job_nodes(machine: Machine) -> tuple[list[str], list[str]]:
-    """Return the nodes of the running `web` jobs and `clock` jobs of `page`, as this machine sees them."""
+    """Return the nodes of the running `web` jobs and `clock` jobs of `page`, as reported by this machine."""
     jobs = json.loads(machine.run("flynn", "-a", "page", "ps", "--json", timeout_s=30))
     up_jobs = sorted((job["type"], job["host_id"]) for job in jobs if job["state"] == "up")
     return [node for type, node in up_jobs if type == "web"], [node for type, node in up_jobs if type == "clock"]
 
 
-def has_full_formation(machine: Machine, without: Collection[str] = ()) -> bool:
+def has_full_formation(machine: Machine, excluded_nodes: Collection[str] = ()) -> bool:
     """Return whether `page` has its full formation, with no job on the nodes in `without`."""
     web, clock = job_nodes(machine)
-    return (len(web), len(clock)) == (3, 1) and not {*web, *clock} & {*without}
+    return (len(web), len(clock)) == (3, 1) and not {*web, *clock} & {*excluded_nodes}
 
 
 def is_serving(machine: Machine) -> bool:

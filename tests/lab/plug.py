@@ -9,8 +9,8 @@ Each round injects one of `FAULTS`, at a random moment or in the middle of one o
 - No acknowledged command or journal line is lost, every response came from the requested app, and two singleton
   processes never ran at once.
 
-Sometimes a node never returns from a power cut. The others must recover without it, and the journal must wait if its
-volume was on that node. In the next round a fresh machine joins, and the power is cut during the join.
+Sometimes a node never returns from a power cut. The other nodes must recover without it, and the journal must wait if
+its volume was on that node. In the next round a fresh machine joins, and the power is cut during the join.
 """
 
 from __future__ import annotations
@@ -113,12 +113,12 @@ class Workload:
         self.join_command = ""
         """The command that joins `joining_machine` to the cluster."""
         self.lost_node = ""
-        """The node that never returned."""
+        """The name of the node that was permanently lost."""
         self.response_times_s: list[float] = []
-        self.failures = 0
+        self.failed_request_count = 0
         self.misrouted_responses: list[str] = []
         self.diagnosis_times_s: list[float] = []
-        self.has_journal = True
+        self.has_journal_volume = True
         self.journal: list[str] = []
         self.scale, self.version, self.pushed_version = ExpectedValue("3"), ExpectedValue("0"), ExpectedValue("0")
         self.env_operations: list[Operation] = []
@@ -133,7 +133,7 @@ class Workload:
     def running(self) -> Iterator[None]:
         threads = [
             threading.Thread(target=self._repeat, args=(action,))
-            for action in (self._request_page, self._write, self._operate)
+            for action in (self._request_page, self._append_to_journal, self._run_operator_command)
         ]
         for thread in threads:
             thread.start()
@@ -172,14 +172,14 @@ class Workload:
         if self.fetch(machine, self.rng.choice(("page", "other"))):
             self.response_times_s.append(time.monotonic())
         else:
-            self.failures += 1
+            self.failed_request_count += 1
 
-    def _write(self, machine: Machine) -> None:
+    def _append_to_journal(self, machine: Machine) -> None:
         line = f"{time.monotonic():.6f}"
         if self.fetch(machine, "journal", f"/{line}", "POST"):
             self.journal.append(line)
 
-    def _operate(self, machine: Machine) -> None:
+    def _run_operator_command(self, machine: Machine) -> None:
         """Run the next operator command."""
         number = str(next(self.numbers))
         with self.operator_lock:
@@ -195,7 +195,9 @@ class Workload:
                         self.version, number, machine, "flynn", "-a", "page", "env", "set", f"VERSION={number}"
                     )
                 case "push":
-                    self._change_setting(self.pushed_version, number, machine, *self.push("page", number, machine))
+                    self._change_setting(
+                        self.pushed_version, number, machine, *self.push_command("page", number, machine)
+                    )
                 case "join":
                     with suppress(AssertionError):
                         self.join()
@@ -205,11 +207,11 @@ class Workload:
                     self._record_env_operation(machine, "get", None, "get", "NOTE")
             self.running_command = ""
 
-    def push(self, app: str, number: str, node: Machine) -> tuple[str, ...]:
+    def push_command(self, app: str, number: str, node: Machine) -> tuple[str, ...]:
         """Return the command that pushes the page to an app through one node."""
         return "bash", "-c", PUSH_SCRIPT, "bash", self.key.read_text(), str(APP_DIR), number, node.address, app
 
-    def wait_for(self, command: str, rng: random.Random) -> None:
+    def wait_until_mid_command(self, command: str, rng: random.Random) -> None:
         """Make the operator run this command, and return at a random moment while it runs."""
         self.next_command = command
         while self.running_command != command:
@@ -240,7 +242,7 @@ class Workload:
             self.misrouted_responses.append("the journal responds although its volume is lost")
         assert volumes[0]["problem"], f"flynn volume reports no problem: {volumes}"
         self.journal.clear()
-        self.has_journal = True
+        self.has_journal_volume = True
         node.run("flynn", "-a", "journal", "volume", "reset", "journal", "-y", timeout_s=COMMAND_TIMEOUT_S)
 
     def journal_nodes(self) -> list[str]:
@@ -255,9 +257,9 @@ class Workload:
         shutil.rmtree(machine.directory)
         self.lost_node = machine.name
         if machine.name in journal_nodes:
-            self.has_journal = False
+            self.has_journal_volume = False
 
-    def has_two_copies(self) -> bool:
+    def is_every_blob_replicated(self) -> bool:
         """Return whether every blob is on two nodes, so that one node can be lost."""
         blobs = "root/var/lib/hostd/volumes/blobstore/blobs/sha256"
         copies = Counter(path.name for node in self.nodes() for path in Path("/proc", str(node.pid), blobs).glob("*/*"))
@@ -295,7 +297,9 @@ class Workload:
         if self.misrouted_responses:
             count, example = len(self.misrouted_responses), self.misrouted_responses[0]
             yield f"{count} responses came from the wrong app, such as: {example}"
-        acknowledged = set(self.journal if self.has_journal else ())  # copy first, because the writer keeps running
+        acknowledged = set(
+            self.journal if self.has_journal_volume else ()
+        )  # copy first, because the writer keeps running
         written_lines = self.fetch(self.nodes()[0], "journal", "/journal").split()
         if missing := sorted(acknowledged - set(written_lines)):
             yield f"the journal lacks {len(missing)} of {len(acknowledged)} lines, such as {missing[:3]}"
@@ -341,12 +345,12 @@ def recovery_problems(workload: Workload) -> Iterator[str]:
             job.spec.labels.get("type", "") for job in jobs.values() if belongs_to("page", job) and job.is_up
         )
         leftovers = {path.name for path in Path(f"/proc/{machine.pid}/root/var/lib/hostd/jobs").iterdir()}
-        for tree in ("memory", ""):  # of cgroup v1 or v2
+        for tree in ("memory", ""):  # the cgroup v1 and v2 hierarchies
             leftovers |= {path.name for path in Path("/sys/fs/cgroup", tree, machine.link, "hostd").glob("*/")}
         yield from (f"{machine.name} has leftovers of job {name}" for name in leftovers - set(jobs))
-    if not workload.has_journal and not workload.lost_node:
+    if not workload.has_journal_volume and not workload.lost_node:
         workload.reset_journal()
-    if workload.has_journal and not workload.fetch(machines[0], "journal", "/journal"):
+    if workload.has_journal_volume and not workload.fetch(machines[0], "journal", "/journal"):
         yield "the journal does not respond"
     formation = json.loads(machines[0].run("flynn", "-a", "page", "scale", "--json", timeout_s=COMMAND_TIMEOUT_S))
     if not workload.scale.may_be(str(formation.get("web"))):
@@ -361,7 +365,7 @@ def recovery_problems(workload: Workload) -> Iterator[str]:
     for machine in machines:
         for finding in findings_of(machine):
             is_expected = finding["node"] == workload.lost_node or (
-                finding["app"] == "journal" and not workload.has_journal
+                finding["app"] == "journal" and not workload.has_journal_volume
             )
             if not (workload.lost_node and is_expected):
                 yield f"{machine.name}: {finding['message']}"
@@ -400,12 +404,12 @@ class Round:
 
     fault: str
     target: str
-    during: str = ""
-    loses_one: bool = False
+    concurrent_command: str = ""
+    loses_node: bool = False
 
     def __str__(self) -> str:
-        during = f" during a {self.during}" if self.during else ""
-        return f"{self.fault} ({self.target}){during}" + ", and one never returns" * self.loses_one
+        during = f" during a {self.concurrent_command}" if self.concurrent_command else ""
+        return f"{self.fault} ({self.target}){during}" + ", and one never returns" * self.loses_node
 
 
 def random_round(rng: random.Random, workload: Workload, faults: Sequence[str]) -> Round:
@@ -413,12 +417,12 @@ def random_round(rng: random.Random, workload: Workload, faults: Sequence[str]) 
     target = rng.choice(("one", "the store's leader", "the controller", "two", "all"))
     if workload.lost_node:
         return Round("power", target, "join")
-    during = rng.choice(("", "scale", "deploy", "push"))
-    can_lose = len(workload.nodes()) > 2 and workload.has_two_copies()
+    concurrent_command = rng.choice(("", "scale", "deploy", "push"))
+    can_lose_node = len(workload.nodes()) > 2 and workload.is_every_blob_replicated()
     fault = rng.choices(faults, [3 if name == "power" else 1 for name in faults])[0]
-    if fault == "power" or (fault == "rebuild" and not can_lose):
-        return Round("power", target, during, can_lose and rng.random() < NODE_LOSS_PROBABILITY)
-    return Round(fault, "one" if target in ("two", "all") else target, during)
+    if fault == "power" or (fault == "rebuild" and not can_lose_node):
+        return Round("power", target, concurrent_command, can_lose_node and rng.random() < NODE_LOSS_PROBABILITY)
+    return Round(fault, "one" if target in ("two", "all") else target, concurrent_command)
 
 
 def expect_diagnosis(workload: Workload, victims: Sequence[Machine], kinds: Collection[str]) -> None:
@@ -426,13 +430,13 @@ def expect_diagnosis(workload: Workload, victims: Sequence[Machine], kinds: Coll
     observer = next(node for node in workload.nodes() if node not in victims)
     names = {victim.name for victim in victims if victim != workload.joining_machine}
 
-    def is_reported() -> bool:
+    def are_victims_reported() -> bool:
         findings = findings_of(observer)
         assert names <= {finding["node"] for finding in findings if finding["kind"] in kinds}, findings
         return True
 
     started_s = time.monotonic()
-    wait_until(f"doctor on {observer.name} reports {kinds} for {names}", is_reported, DIAGNOSIS_TIMEOUT_S)
+    wait_until(f"doctor on {observer.name} reports {kinds} for {names}", are_victims_reported, DIAGNOSIS_TIMEOUT_S)
     workload.diagnosis_times_s.append(time.monotonic() - started_s)
 
 
@@ -441,7 +445,7 @@ def power_cut(workload: Workload, rng: random.Random, round: Round, victims: lis
     journal_nodes = workload.journal_nodes()
     cut_power(victims)
     stopped_machines = rng.sample(victims, len(victims))
-    lost_machines = [stopped_machines.pop()] if round.loses_one else []
+    lost_machines = [stopped_machines.pop()] if round.loses_node else []
     if not workload.nodes():  # doctor needs a node to run on
         first = next(machine for machine in stopped_machines if machine != workload.joining_machine)
         first.power_on()
@@ -557,15 +561,15 @@ def recover(workload: Workload, deadline_s: float) -> tuple[list[str], str]:
 def run_round(workload: Workload, rng: random.Random, round: Round, times: RecoveryTimes) -> list[str]:
     """Run one round, and return the problems that remain after it."""
     print(round, end=": ", flush=True)
-    if round.during == "join":
+    if round.concurrent_command == "join":
         workload.prepare_replacement()
     with workload.operator_lock:
         for machine in workload.nodes() if round.fault == "clock" else ():
             if machine.install_clock() and (problems := recover(workload, time.monotonic() + RECOVERY_TIMEOUT_S)[0]):
                 return problems
     victims = choose_victims(workload, rng, round.target)
-    if round.during:
-        workload.wait_for(round.during, rng)
+    if round.concurrent_command:
+        workload.wait_until_mid_command(round.concurrent_command, rng)
     else:
         time.sleep(rng.uniform(0, 4))
     with FAULTS[round.fault](workload, rng, round, victims):
@@ -589,18 +593,18 @@ def run_round(workload: Workload, rng: random.Random, round: Round, times: Recov
         return problems or list(workload.violations())
 
 
-def create_cluster(workload: Workload, count: int) -> None:
+def create_cluster(workload: Workload, node_count: int) -> None:
     """Create the cluster and deploy the apps."""
     if workload.etcd:
         set_store(workload.lab.add(), workload.etcd)
         workload.lab["a"].run("make", "up", cwd=str(ROOT))
-    while len(nodes := workload.lab.machines()) < count:
+    while len(nodes := workload.lab.machines()) < node_count:
         workload.lab.add_node()
     nodes[0].run(
         "bash", "-c", SETUP_SCRIPT, "bash", workload.key.with_suffix(".pub").read_text(), workload.monitor.address
     )
     for app in ("page", "journal", "other"):
-        nodes[0].run(*workload.push(app, "0", nodes[0]))
+        nodes[0].run(*workload.push_command(app, "0", nodes[0]))
     nodes[0].run("flynn", "-a", "page", "scale", "web=3", "clock=singleton")
     nodes[0].run("flynn", "-a", "other", "scale", "web=2")
     nodes[0].run("flynn", "-a", "journal", "volume", "add", "journal:/data")
@@ -611,13 +615,13 @@ def run(
     rounds: Iterable[Round | None],
     *,
     seed: int,
-    nodes: int,
+    node_count: int,
     etcd: EtcdCluster | None = None,
     faults: Sequence[str] = (*FAULTS,),
 ) -> list[str]:
     """Create a cluster and run the rounds until one fails. `None` is a random round. Return the problems found."""
     rng, times, workload = random.Random(seed), RecoveryTimes(), Workload(lab, seed, etcd)
-    create_cluster(workload, nodes)
+    create_cluster(workload, node_count)
     with workload.running():
         with workload.operator_lock:
             if problems := recover(workload, time.monotonic() + RECOVERY_TIMEOUT_S)[0]:
@@ -627,7 +631,7 @@ def run(
             if problems := run_round(workload, rng, round or random_round(rng, workload, faults), times):
                 break
     print(f"{number} rounds; {times}; slowest diagnosis: {max(workload.diagnosis_times_s):.1f} s")
-    print(f"requests served: {len(workload.response_times_s)}, failed: {workload.failures}")
+    print(f"requests served: {len(workload.response_times_s)}, failed: {workload.failed_request_count}")
     print(f"lines in the journal: {len(workload.journal)}")
     print(f"variables set and read: {len(workload.env_operations)}; clock processes: {len(workload.monitor.lifetimes)}")
     return problems
@@ -653,7 +657,7 @@ def main() -> int:
         faults = ["power"]
     with etcd_cluster(lab.directory, f"198.18.{lab.number}.1") if is_on_etcd else nullcontext() as etcd:
         problems = run(
-            lab, [None] * arguments.rounds, seed=arguments.seed, nodes=arguments.nodes, etcd=etcd, faults=faults
+            lab, [None] * arguments.rounds, seed=arguments.seed, node_count=arguments.nodes, etcd=etcd, faults=faults
         )
     if problems:
         print(

@@ -37,7 +37,7 @@ renice -n -19 $$ >/dev/null # otherwise a busy machine sends the signal after th
 until grep -q "$2" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
 kill -9 $!
 """
-PUSH = """
+PUSH_SCRIPT = """
 set -e
 cd hello
 echo Again >index.html
@@ -93,7 +93,7 @@ def test_fresh_node_restores_the_lost_cluster(lab: Lab, saved_files: Path) -> No
     assert run_in_app(new_node, "cat /data/note") == "saved\n"
     for name in (".ssh", "hello"):
         copy_path(saved_files / name, home / name)
-    new_node.run("bash", "-c", PUSH)
+    new_node.run("bash", "-c", PUSH_SCRIPT)
     assert new_node.run("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1") == "Again\n"
     assert run_in_app(new_node, "cat /data/note") == "saved\n"
     refusal = new_node.try_run("hostd", "restore", BACKUP_FILE)

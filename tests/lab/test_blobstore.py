@@ -19,7 +19,7 @@ read AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
 export AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
 exec hostd blobstore s3 "$1"
 """
-PUSH = "cd hello && EMAIL=me@lab.test git commit -q --allow-empty -m Again && git push -o rebuild flynn main"
+PUSH_SCRIPT = "cd hello && EMAIL=me@lab.test git commit -q --allow-empty -m Again && git push -o rebuild flynn main"
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +33,7 @@ def switch_to_s3(machine: Machine, s3: S3Server, secret: str) -> ProcessResult:
 
 
 def push(machine: Machine) -> ProcessResult:
-    return machine.try_run("sh", "-c", PUSH)
+    return machine.try_run("sh", "-c", PUSH_SCRIPT)
 
 
 def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Server) -> None:

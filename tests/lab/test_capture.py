@@ -19,7 +19,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
-PUSH = """
+PUSH_SCRIPT = """
 set -e
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
 cd hello
@@ -28,7 +28,7 @@ git add .
 git commit -q -m Marker
 git push "ssh://git@$1:2222/hello.git" main
 """
-PLATFORM = ("controller", "blobstore", "gitreceive", "router")
+PLATFORM_APPS = ("controller", "blobstore", "gitreceive", "router")
 
 
 @contextmanager
@@ -55,7 +55,7 @@ def encodings(secret: str) -> list[bytes]:
 
 def platform_jobs(machine: Machine) -> list[Job]:
     jobs = machine.request("api/hostd.sock", "/jobs", list[Job])
-    return [job for job in jobs if job.spec.labels.get("app_name") in PLATFORM]
+    return [job for job in jobs if job.spec.labels.get("app_name") in PLATFORM_APPS]
 
 
 def platform_keys(machine: Machine) -> dict[str, str]:
@@ -65,18 +65,18 @@ def platform_keys(machine: Machine) -> dict[str, str]:
     return {key: name for name, value in keys for key in re.findall("[0-9a-f]{32,}", value)}
 
 
-def is_served_by_both(machine: Machine, other_node: Machine) -> bool:
-    def names(node: Machine) -> set[str]:
+def platform_runs_on_both_nodes(machine: Machine, other_node: Machine) -> bool:
+    def running_apps(node: Machine) -> set[str]:
         return {job.spec.labels["app_name"] for job in platform_jobs(node) if job.is_up}
 
-    return names(machine) == names(other_node) == set(PLATFORM)
+    return running_apps(machine) == running_apps(other_node) == set(PLATFORM_APPS)
 
 
 @pytest.fixture
 def other_node(lab: Lab, node: Machine) -> Iterator[Machine]:
     """A second node. The platform's logs are printed afterwards, which pytest shows if the test fails."""
     machine = lab.add_node()
-    wait_until("the platform runs on both nodes", lambda: is_served_by_both(node, machine), 240)
+    wait_until("the platform runs on both nodes", lambda: platform_runs_on_both_nodes(node, machine), 240)
     yield machine
     for member in (node, machine):
         for job in platform_jobs(member):
@@ -97,7 +97,7 @@ def test_no_key_or_variable_is_sent_between_nodes_in_cleartext(
             for _ in range(2):
                 assert variable in machine.run("flynn", "-a", "hello", "env")
         for _ in range(2):
-            node.run("bash", "-c", PUSH, "bash", other_node.address, source)
+            node.run("bash", "-c", PUSH_SCRIPT, "bash", other_node.address, source)
         other_node.run("hostd", "backup", "/root/backup.tar.zst")
         for machine in (node, other_node) * 2:
             machine.run("curl", "-fsS", "-H", "Host: hello.flynn.test", "-b", f"control={cookie}", "http://127.0.0.1")

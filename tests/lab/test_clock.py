@@ -10,7 +10,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
-CERTIFICATES = ("cat", "/var/lib/hostd/tls/server.pem", "/var/lib/hostd/tls/member.pem")
+READ_CERTIFICATES_COMMAND = ("cat", "/var/lib/hostd/tls/server.pem", "/var/lib/hostd/tls/member.pem")
 
 
 def reaches(source: Machine, target: Machine) -> bool:
@@ -23,15 +23,15 @@ def test_node_100_days_behind_stays_in_the_cluster(lab: Lab) -> None:
     first, second = lab.add_node(), lab.add_node()
     wait_until("the platform runs on the new node", lambda: "router" in second.run("hostd", "ps"), 120)
     wait_until("its layers are unpacked", lambda: not list(second.root.glob("var/lib/hostd/layers/new-*")), 120)
-    before = second.run(*CERTIFICATES)
+    before = second.run(*READ_CERTIFICATES_COMMAND)
     second.set_clock_offset(-100 * 86400)
     second.run("sync")
     cut_power([second])
     second.power_on()
     wait_until("the nodes reach each other", lambda: reaches(first, second) and reaches(second, first), 60)
-    status = ("discovery/discovery.sock", "/status", StoreStatus)
-    wait_until("the store has a leader", lambda: second.request(*status).leader_id == first.name, 60)
+    status_request = ("discovery/discovery.sock", "/status", StoreStatus)
+    wait_until("the store has a leader", lambda: second.request(*status_request).leader_id == first.name, 60)
     second.run("hostd", "tag", second.name, "clock=wrong")
     second.set_clock_offset(0)
     assert reaches(first, second)
-    assert second.run(*CERTIFICATES) == before
+    assert second.run(*READ_CERTIFICATES_COMMAND) == before

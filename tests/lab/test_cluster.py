@@ -37,9 +37,9 @@ def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
         new_node, started_s = lab.add(is_empty=True), time.monotonic()
         lab.nft(f"add rule bridge lab cut iifname {new_node.link} oifname outside drop")
         assert join(new_node, join_command(node)) == 0
-        joined_s = time.monotonic() - started_s
+        join_time_s = time.monotonic() - started_s
         wait_until("the new node serves the app", partial(is_serving, new_node), 180)
-        print(f"{new_node.name} joined after {joined_s:.1f} s and served after {time.monotonic() - started_s:.1f} s")
+        print(f"{new_node.name} joined after {join_time_s:.1f} s and served after {time.monotonic() - started_s:.1f} s")
         lab.heal()
     return lab.machines()
 
@@ -75,11 +75,11 @@ def test_push_survives_loss_of_the_receiving_node(nodes: Sequence[Machine]) -> N
         ssh = "GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' EMAIL=me@lab.test"
         return user.try_run("bash", "-c", f"export {ssh}; {command}", cwd="/root/hello")
 
-    def all_accept_pushes() -> bool:
+    def all_nodes_accept_pushes() -> bool:
         names = [member.name for member in nodes]
         return all(hosts_of_app(user, app) == names for app in ("gitreceive", "blobstore"))
 
-    wait_until("every node accepts pushes", all_accept_pushes, 180)
+    wait_until("every node accepts pushes", all_nodes_accept_pushes, 180)
     push = git(f"git commit --allow-empty -qm more; git push ssh://git@{lost_node.address}:2222/hello.git main")
     assert push.status == 0, push.text
     cut_power([lost_node])
@@ -91,7 +91,7 @@ def test_push_survives_loss_of_the_receiving_node(nodes: Sequence[Machine]) -> N
     git("git commit --allow-empty -qm next")
     wait_until("the next push works", lambda: git("git push flynn main").status == 0, 120)
     lost_node.power_on()
-    wait_until("every node accepts pushes", all_accept_pushes, 180)
+    wait_until("every node accepts pushes", all_nodes_accept_pushes, 180)
 
 
 def test_token_admits_only_one_machine(lab: Lab, nodes: Sequence[Machine]) -> None:

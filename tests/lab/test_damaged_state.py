@@ -13,7 +13,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
-STATE = "/var/lib/hostd"
+STATE_DIR = "/var/lib/hostd"
 
 
 def is_healthy(machine: Machine) -> bool:
@@ -22,13 +22,13 @@ def is_healthy(machine: Machine) -> bool:
 
 
 def volumes(machine: Machine) -> set[str]:
-    return set(machine.run("ls", f"{STATE}/volumes").split())
+    return set(machine.run("ls", f"{STATE_DIR}/volumes").split())
 
 
 def corrupt_and_reboot(machine: Machine, *names: str) -> None:
     """Replace each file with zeros. The daemon keeps the old inode, so it cannot overwrite the damage."""
     for name in names:
-        machine.run("sh", "-c", f"rm -f {name} {name}-wal; head -c 8192 /dev/zero >{name}; sync {name}", cwd=STATE)
+        machine.run("sh", "-c", f"rm -f {name} {name}-wal; head -c 8192 /dev/zero >{name}; sync {name}", cwd=STATE_DIR)
     cut_power([machine])
     machine.power_on()
 
@@ -36,7 +36,7 @@ def corrupt_and_reboot(machine: Machine, *names: str) -> None:
 def test_single_node_replaces_its_damaged_database(node: Machine) -> None:
     before = volumes(node)
     corrupt_and_reboot(node, "hostd.db")
-    wait_until("the damaged database is renamed", lambda: "hostd.db.damaged" in node.run("ls", STATE), 60)
+    wait_until("the damaged database is renamed", lambda: "hostd.db.damaged" in node.run("ls", STATE_DIR), 60)
     node.run("hostd", "up")  # waits for the daemon
     node.run("hostd", "bootstrap", timeout_s=90)
     wait_until("node a serves", partial(is_serving, node), 90)
@@ -49,16 +49,16 @@ def test_member_recovers_without_an_operator(lab: Lab, node: Machine) -> None:
     before = volumes(b)
     corrupt_and_reboot(b, "nodes.json", "hostd.db")
     wait_until("node b has recovered", partial(is_healthy, b), 90)
-    b.run("cmp", "nodes.json", "nodes.json.backup", cwd=STATE)
-    assert "restored it from" in b.run("cat", f"{STATE}/hostd.log")
+    b.run("cmp", "nodes.json", "nodes.json.backup", cwd=STATE_DIR)
+    assert "restored it from" in b.run("cat", f"{STATE_DIR}/hostd.log")
     assert volumes(b) >= before
 
 
 def test_roster_from_another_node_replaces_two_damaged_files(lab: Lab, node: Machine) -> None:
     b = lab["b"]
     corrupt_and_reboot(b, "nodes.json", "nodes.json.backup")
-    wait_until("node b logs the error", lambda: "both unusable" in b.run("cat", f"{STATE}/hostd.log"), 60)
+    wait_until("node b logs the error", lambda: "both unusable" in b.run("cat", f"{STATE_DIR}/hostd.log"), 60)
     b.run("hostd", "down")
-    b.run("tee", f"{STATE}/nodes.json", stdin=node.run("cat", f"{STATE}/nodes.json"))
+    b.run("tee", f"{STATE_DIR}/nodes.json", stdin=node.run("cat", f"{STATE_DIR}/nodes.json"))
     b.run("hostd", "up")
     wait_until("node b has recovered", partial(is_healthy, b), 90)

@@ -1,4 +1,4 @@
-"""`hostd doctor` on a healthy node names each fault while it lasts, and finds nothing once it has ended."""
+"""`hostd doctor` on a healthy node reports each fault while it lasts, and reports nothing after it ends."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ import pytest
 from discovery.types import StoreStatus
 from hostd.types import NodeStatus
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
-from tests.e2e.readme import PAGE, blocks
+from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.conftest import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
@@ -51,7 +51,7 @@ def page(machine: Machine) -> str:
     return machine.try_run("curl", "-s", "-m", "5", "-H", "Host: hello.flynn.test", "http://127.0.0.1").out
 
 
-def restart(machine: Machine) -> None:
+def restart_hostd(machine: Machine) -> None:
     """Restart hostd as `systemctl restart hostd` would. Jobs keep running."""
     machine.run("sh", "-c", "pid=$(cat /run/hostd/hostd.pid); kill $pid; tail --pid=$pid -f /dev/null; hostd up")
 
@@ -65,7 +65,7 @@ def test_snapshot_migrates_cluster_to_etcd_and_back(node: Machine, etcd: EtcdClu
     node.run("hostd", "discovery", "snapshot", "save", "to-etcd")
     set_store(node, etcd)
     node.run("hostd", "discovery", "snapshot", "restore", "to-etcd")
-    restart(node)
+    restart_hostd(node)
     wait_until(
         "the controller uses etcd", lambda: node.try_run("flynn", "-a", "hello", "scale", "web=3").status == 0, 60
     )
@@ -74,7 +74,7 @@ def test_snapshot_migrates_cluster_to_etcd_and_back(node: Machine, etcd: EtcdClu
 
     node.run("hostd", "discovery", "snapshot", "save", "from-etcd")
     node.run("rm", "/etc/hostd/hostd.toml")
-    restart(node)
+    restart_hostd(node)
     node.run("hostd", "discovery", "snapshot", "restore", "from-etcd", "--discard-current")
     wait_until(
         "the controller uses the built-in store",
@@ -91,7 +91,7 @@ def test_readme_commands_work_on_etcd(lab: Lab, etcd: EtcdCluster) -> None:
     first_node = lab.add()
     set_store(first_node, etcd)
     first_node.run("make", "up", cwd=str(ROOT))
-    _, setup_commands, push_commands, later_commands, *_ = blocks(PAGE.read_text())
+    _, setup_commands, push_commands, later_commands, *_ = command_blocks(README_PATH.read_text())
     run_lines(first_node, [USER_SETUP, *setup_commands], str(ROOT))
     assert "Hello from Flynn" in run_lines(first_node, push_commands, "/root/hello")
     etcd.kill(killed_member := etcd.leader())

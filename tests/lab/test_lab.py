@@ -75,9 +75,9 @@ def test_faults_take_effect_and_can_be_undone(node: Machine) -> None:
         node.set_clock_offset(offset_s)
         assert abs(float(node.run("date", "+%s")) - clock.now_s() - offset_s) < 60
 
-        def is_shifted(offset_s: int = offset_s) -> bool:
+        def is_controller_clock_shifted(offset_s: int = offset_s) -> bool:
             with suppress(ServiceError):
                 return abs(controller_offset_s() - offset_s) < 60
             return False
 
-        wait_until("the controller has the same clock", is_shifted, 90)
+        wait_until("the controller has the same clock", is_controller_clock_shifted, 90)

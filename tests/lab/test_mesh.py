@@ -15,7 +15,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
-NAT = """
+NAT_RULES = """
 table ip router {
     chain out { type nat hook postrouting priority srcnat; udp sport 51820 masquerade to :40000; }
     chain in { type filter hook input priority filter; udp dport 51820 ct state new drop; }
@@ -32,7 +32,7 @@ def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
     for _ in range(2):
         new_node = lab.add()
         if new_node.name == "c":
-            new_node.run("nft", "-f", "-", stdin=NAT)
+            new_node.run("nft", "-f", "-", stdin=NAT_RULES)
             new_node.run("sh", "-c", "mkdir -p /etc/hostd; echo 'mesh_mtu = 1400' >>/etc/hostd/hostd.toml")
         new_node.run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["line"])
     return lab.machines()
@@ -118,7 +118,7 @@ def test_cluster_recovers_from_power_cut(nodes: Sequence[Machine]) -> None:
     for node in reversed(nodes):
         node.power_on()
         if node.name == "c":
-            node.run("nft", "-f", "-", stdin=NAT)
+            node.run("nft", "-f", "-", stdin=NAT_RULES)
     wait_until("the app serves", lambda: is_serving(nodes[0]), 120)
     wait_until("every node runs a job again", lambda: hosts_of_app(nodes[0]) == {"a", "b", "c"}, 120)
 

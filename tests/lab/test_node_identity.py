@@ -21,7 +21,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
-VOLUME = "/var/lib/hostd/volumes/marker"
+VOLUME_DIR = "/var/lib/hostd/volumes/marker"
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +90,7 @@ def test_node_rejoins_after_an_address_change(lab: Lab) -> None:
 
 def test_removed_node_stops_its_jobs_and_rejoins_with_its_volumes(lab: Lab) -> None:
     b, c, old_uuid = lab["b"], lab["c"], status(lab["c"]).uuid
-    c.run("mkdir", VOLUME)
+    c.run("mkdir", VOLUME_DIR)
     assert "hostd rotate" in b.run("hostd", "remove", "c")
     started_s = time.monotonic()
     for service in ("hostd", "controller", "router"):
@@ -104,7 +104,7 @@ def test_removed_node_stops_its_jobs_and_rejoins_with_its_volumes(lab: Lab) -> N
     c.run("sh", stdin=token(b)["line"])
     wait_until("node c has rejoined", partial(all_nodes_up, b, "abc"), 90)
     wait_until("node c serves", partial(is_serving, c), 90)
-    c.run("test", "-d", VOLUME)
+    c.run("test", "-d", VOLUME_DIR)
     assert status(c).uuid != old_uuid
 
 
@@ -115,10 +115,10 @@ def test_token_admits_one_machine_and_is_revoked_on_its_removal(lab: Lab) -> Non
     c.run("sh", stdin=join_token["line"])
     wait_until("the rebuilt node is up", partial(all_nodes_up, lab["b"], "abc"), 90)
     roster = msgspec.json.decode(c.run("cat", "/var/lib/hostd/nodes.json"), type=Roster)
-    first = roster.nodes["c"]
+    roster_entry = roster.nodes["c"]
     cloned_request = JoinRequest(
-        host_id="c", uuid=first.uuid, certificate=first.certificate, secret="0" * 32, address=first.address,
-        mesh_key="A" * 43 + "=", mesh_port=51820,
+        host_id="c", uuid=roster_entry.uuid, certificate=roster_entry.certificate, secret="0" * 32,
+        address=roster_entry.address, mesh_key="A" * 43 + "=", mesh_port=51820,
     )  # fmt: skip
     client = SyncHttpClient(
         join_token["url"].removesuffix("/join"), key=join_token["secret"], tls=unverified_tls_context()
@@ -157,8 +157,8 @@ def test_old_majority_stops_its_jobs_after_force_new_cluster(lab: Lab) -> None:
 
 def test_purge_works_on_a_joined_node(lab: Lab) -> None:
     b = lab["b"]
-    b.run("mkdir", "-p", VOLUME)
+    b.run("mkdir", "-p", VOLUME_DIR)
     result = b.try_run("hostd", "purge", "--yes")  # exits nonzero, because a lab's state directory is a mount point
     assert "marker" in result.out
-    assert [path for path in (VOLUME, "/opt/hostd/venv") if (b.root / path[1:]).exists()] == [], result.text
+    assert [path for path in (VOLUME_DIR, "/opt/hostd/venv") if (b.root / path[1:]).exists()] == [], result.text
     assert "hostd0" not in b.run("ip", "link")

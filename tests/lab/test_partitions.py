@@ -50,7 +50,7 @@ def test_minority_rejects_writes_and_cluster_recovers(lab: Lab, monitor: Singlet
         for name in majority_nodes:
             wait_until(
                 "all jobs run in the majority",
-                lambda name=name: has_full_formation(lab[name], without=leaderless_nodes),  # type: ignore[misc]
+                lambda name=name: has_full_formation(lab[name], excluded_nodes=leaderless_nodes),  # type: ignore[misc]
                 60,
             )
         with ThreadPoolExecutor() as pool:

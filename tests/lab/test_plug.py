@@ -11,16 +11,16 @@ from vagrant.lab.cluster import Lab
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 ROUNDS = (
     Round("power", "all", "push"),
-    Round("power", "the store's leader", "deploy", loses_one=True),
+    Round("power", "the store's leader", "deploy", loses_node=True),
     Round("power", "the controller", "join"),
 )
 
 
 def test_cluster_recovers_from_power_cuts(lab: Lab) -> None:
-    assert plug.run(lab, ROUNDS, seed=1, nodes=3) == []
+    assert plug.run(lab, ROUNDS, seed=1, node_count=3) == []
 
 
 @pytest.mark.scenario
 def test_cluster_recovers_from_every_kind_of_fault(lab: Lab) -> None:
     rounds = [Round(fault, "the controller", "deploy") for fault in plug.FAULTS]
-    assert plug.run(lab, rounds, seed=1, nodes=3) == []
+    assert plug.run(lab, rounds, seed=1, node_count=3) == []

@@ -17,8 +17,8 @@ from vagrant.lab.machine import Machine, cut_power
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
 BACKUP_FILE = "/root/cluster.tar.zst"
 FLYNN = ("flynn", "-a", "hello")
-RESTORE = ("hostd", "restore", "--app", "hello", BACKUP_FILE)
-SETUP = """
+RESTORE_COMMAND = ("hostd", "restore", "--app", "hello", BACKUP_FILE)
+SETUP_SCRIPT = """
 set -e
 flynn -a hello scale web=1
 flynn -a hello volume add data:/data -s 64M
@@ -32,7 +32,7 @@ cd other
 flynn create other
 git push -q flynn main
 """
-PUSH = """
+PUSH_SCRIPT = """
 set -e
 cd hello
 echo Again >index.html
@@ -69,7 +69,7 @@ def app_state(node: Machine) -> object:
     )
 
 
-def other_jobs(node: Machine) -> set[str]:
+def unrelated_job_ids(node: Machine) -> set[str]:
     ids = (job["spec"]["id"] for job in json.loads(node.run("hostd", "ps", "--json")))
     return {id for id in ids if id.startswith(("other-web", "router-"))}
 
@@ -80,7 +80,7 @@ def volume_copies(machine: Machine) -> list[Path]:
 
 @pytest.fixture(scope="module")
 def saved_state(node: Machine) -> object:
-    node.run("bash", "-c", SETUP)
+    node.run("bash", "-c", SETUP_SCRIPT)
     node.run("hostd", "backup", BACKUP_FILE)
     return app_state(node)
 
@@ -88,11 +88,11 @@ def saved_state(node: Machine) -> object:
 @pytest.fixture
 def other_jobs_unaffected(node: Machine, saved_state: object) -> Iterator[None]:
     """Check that the other app and the router were not restarted, and that the old key still works."""
-    before = other_jobs(node)
+    before = unrelated_job_ids(node)
     assert len(before) == 2
     yield
     print(node.try_run(*FLYNN, "ps", "-a").text, node.try_run(*FLYNN, "volume").text)
-    assert other_jobs(node) == before
+    assert unrelated_job_ids(node) == before
     assert node.run("curl", "-s", "-H", "Host: other.flynn.test", "http://127.0.0.1") == "Hello\n"
 
 
@@ -104,22 +104,22 @@ def check_restored(node: Machine, saved_state: object) -> None:
 
 @pytest.mark.usefixtures("other_jobs_unaffected")
 def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, saved_state: object) -> None:
-    node.run("bash", "-c", PUSH)
+    node.run("bash", "-c", PUSH_SCRIPT)
     node.run(*FLYNN, "route", "add", "http", "new.hello.test")
     node.run(*FLYNN, "cron", "remove", "cleanup")
     node.run(*FLYNN, "run", "--", "touch", "/data/newer")
-    refusal = node.try_run(*RESTORE)
+    refusal = node.try_run(*RESTORE_COMMAND)
     assert (refusal.status, "--overwrite" in refusal.text) == (75, True), refusal.text
     unknown_app_restore = node.try_run("hostd", "restore", "--app", "controller", BACKUP_FILE)
     assert (unknown_app_restore.status, "it contains: hello, other" in unknown_app_restore.text) == (66, True), (
         unknown_app_restore.text
     )
 
-    node.run("bash", "-c", RUN_AND_KILL, "-", "Copying volume", *RESTORE, "--overwrite")
+    node.run("bash", "-c", RUN_AND_KILL, "-", "Copying volume", *RESTORE_COMMAND, "--overwrite")
     assert node.run("curl", "-s", "-H", "Host: new.hello.test", "http://127.0.0.1") == "Again\n"
     node.run(*FLYNN, "run", "--", "ls", "/data/newer")
-    node.run("bash", "-c", RUN_AND_KILL, "-", "is in place", *RESTORE, "--overwrite")
-    assert "Resuming" in node.run(*RESTORE)
+    node.run("bash", "-c", RUN_AND_KILL, "-", "is in place", *RESTORE_COMMAND, "--overwrite")
+    assert "Resuming" in node.run(*RESTORE_COMMAND)
     check_restored(node, saved_state)
 
 
@@ -128,14 +128,14 @@ def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Ma
     node.run(*FLYNN, "delete", "-y", "--with-volumes", cwd="/")
     for route_args, message in ((("http", "www.hello.test"), "www.hello.test"), (("tcp", "-p", "3306"), "port 3306")):
         node.run("flynn", "-a", "other", "route", "add", *route_args)
-        refusal = node.try_run(*RESTORE)
+        refusal = node.try_run(*RESTORE_COMMAND)
         assert (refusal.status, f"{message} is now routed to app other" in refusal.text) == (75, True), refusal.text
         node.run(*refusal.text.rpartition("hint: ")[2].splitlines()[0].split())
     node.run("flynn", "create", "hello", cwd="/")
-    refusal = node.try_run(*RESTORE, "--overwrite")
+    refusal = node.try_run(*RESTORE_COMMAND, "--overwrite")
     assert (refusal.status, "belongs to another app" in refusal.text) == (75, True), refusal.text
     node.run(*FLYNN, "delete", "-y", cwd="/")
-    node.run(*RESTORE)
+    node.run(*RESTORE_COMMAND)
     check_restored(node, saved_state)
 
 
@@ -153,7 +153,7 @@ def test_volume_that_was_lost_with_its_node_is_restored(lab: Lab, node: Machine,
         partial_restore.text
     )
     wait_until("the app still waits for its volume", lambda: "restore --app hello" in node.run(*FLYNN, "ps"))
-    node.run(*RESTORE, "--overwrite")
+    node.run(*RESTORE_COMMAND, "--overwrite")
     check_restored(node, saved_state)
 
 
@@ -164,7 +164,7 @@ def test_app_is_restored_in_another_cluster(lab: Lab, node: Machine, saved_state
         shutil.rmtree(machine.directory)
     new_node = lab.add_node()
     shutil.copy(tmp_path / "backup", f"/proc/{new_node.pid}/root{BACKUP_FILE}")
-    new_node.run(*RESTORE)
+    new_node.run(*RESTORE_COMMAND)
     wait_until("the app serves", lambda: is_serving(new_node), 60)
     assert "other" not in new_node.run("flynn", "apps")
     new_node.run(*FLYNN, "run", "--", "sha256sum", "-c", "/data/sum")

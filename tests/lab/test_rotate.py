@@ -16,8 +16,8 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
-TLS = "/var/lib/hostd/tls"
-PUSH = """
+TLS_DIR = "/var/lib/hostd/tls"
+PUSH_SCRIPT = """
 set -e
 cd hello
 date +%N >stamp.html
@@ -33,7 +33,7 @@ until grep -qF "$1" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
 sleep 0.3
 kill -9 $!
 """
-HANDSHAKE = """
+HANDSHAKE_SCRIPT = """
 import socket, ssl, sys
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -90,19 +90,21 @@ def ports_accepting(machine: Machine, certificate: str) -> list[int]:
     (machine.root / "root/probe.pem").write_text(certificate)
     gateway = machine.request("api/hostd.sock", "/status", HostStatus).gateway
     listeners = ((machine.address, 1113), (gateway, 1111), (machine.address, 4001))
-    return [port for host, port in listeners if machine.run("python3", "-c", HANDSHAKE, host, str(port)) == "True\n"]
+    return [
+        port for host, port in listeners if machine.run("python3", "-c", HANDSHAKE_SCRIPT, host, str(port)) == "True\n"
+    ]
 
 
 def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[Machine]) -> None:
     a, b, c = nodes
-    keys, member = keys_of(a), c.run("cat", f"{TLS}/member.pem")
-    old_ca = Authority.parse(*(a.run("cat", f"{TLS}/{name}").encode() for name in ("ca.pem", "ca.key")))
+    keys, member_certificate = keys_of(a), c.run("cat", f"{TLS_DIR}/member.pem")
+    old_ca = Authority.parse(*(a.run("cat", f"{TLS_DIR}/{name}").encode() for name in ("ca.pem", "ca.key")))
     host_key = platform_jobs(a)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"]
-    token = json.loads(a.run("hostd", "token", "--json"))["url"]
-    assert a.try_run("curl", "-skm", "5", token).status == 0
+    token_url = json.loads(a.run("hostd", "token", "--json"))["url"]
+    assert a.try_run("curl", "-skm", "5", token_url).status == 0
     a.run("cp", ".flynnrc", "old.flynnrc")
     assert key_statuses(a, keys) == ["200"] * 3
-    assert ports_accepting(a, member) == [1113, 1111, 4001]
+    assert ports_accepting(a, member_certificate) == [1113, 1111, 4001]
 
     addresses, started_s = [machine.address for machine in nodes], time.monotonic()
     with (
@@ -120,18 +122,18 @@ def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[M
         assert key_statuses(machine, keys) == ["401"] * 3
         assert key_statuses(machine, keys_of(machine)) == ["200"] * 3
         for certificate in (
-            member,
+            member_certificate,
             old_ca.issue_member(c.name).decode(),
             old_ca.issue_client("x", role="controller").decode(),
         ):
             assert ports_accepting(machine, certificate) == []
         assert "hello" in machine.run("flynn", "apps")
     assert platform_jobs(a)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"] != host_key
-    assert a.try_run("curl", "-skm", "5", token).status == 7  # without a token the port is closed
+    assert a.try_run("curl", "-skm", "5", token_url).status == 7  # without a token the port is closed
     a.run("cp", "old.flynnrc", ".flynnrc")
     assert a.try_run("flynn", "apps").status != 0
     a.run("sh", "-c", output.splitlines()[-1])
-    a.run("bash", "-c", PUSH)
+    a.run("bash", "-c", PUSH_SCRIPT)
 
 
 def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> None:
@@ -148,7 +150,7 @@ def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> Non
     assert key_statuses(node, keys_of(node)) == ["200"] * 3
     for machine in nodes:
         assert "hello" in machine.run("flynn", "apps")
-    node.run("bash", "-c", PUSH)
+    node.run("bash", "-c", PUSH_SCRIPT)
 
 
 def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) -> None:
@@ -161,13 +163,13 @@ def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) 
         c.run("hostd", "rotate")
     assert [request for request in requests if request.failure] == []
     assert key_statuses(a, keys) == ["401"] * 3
-    a.run("bash", "-c", PUSH)
+    a.run("bash", "-c", PUSH_SCRIPT)
 
 
 def test_node_that_is_down_stops_the_rotation_before_any_change(nodes: list[Machine]) -> None:
     a, _, c = nodes
-    before = a.run("cat", f"{TLS}/ca.pem")
+    before = a.run("cat", f"{TLS_DIR}/ca.pem")
     cut_power([c])
     refusal = a.try_run("hostd", "rotate")
     assert (refusal.status, f"hostd remove {c.name}" in refusal.text) == (69, True), refusal.text
-    assert a.run("cat", f"{TLS}/ca.pem") == before
+    assert a.run("cat", f"{TLS_DIR}/ca.pem") == before

@@ -44,7 +44,7 @@ def test_node_loss_fails_only_requests_in_flight(lab: Lab, monitor: SingletonMon
         started_s = time.monotonic()
         wait_until(
             "all jobs run on other nodes",
-            lambda: has_full_formation(other_nodes[0], without={victim.name}),
+            lambda: has_full_formation(other_nodes[0], excluded_nodes={victim.name}),
             FAILOVER_TIMEOUT_S,
         )
         elapsed_s = time.monotonic() - started_s
@@ -60,7 +60,7 @@ def test_node_loss_fails_only_requests_in_flight(lab: Lab, monitor: SingletonMon
 
 def test_jobs_leave_a_drained_node_and_return_after_undrain(lab: Lab, monitor: SingletonMonitor) -> None:
     lab["a"].run("hostd", "drain", "c")
-    wait_until("the jobs have moved", lambda: has_full_formation(lab["a"], without={"c"}), 30)
+    wait_until("the jobs have moved", lambda: has_full_formation(lab["a"], excluded_nodes={"c"}), 30)
     lab["a"].run("hostd", "undrain", "c")
     lab["a"].run("flynn", "-a", "page", "scale", "web=5")
     assert "c" in job_nodes(lab["a"])[0]

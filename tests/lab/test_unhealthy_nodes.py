@@ -14,7 +14,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
-PUSH = """
+PUSH_SCRIPT = """
 cd hello
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
 git commit -q --allow-empty -m Again && git push flynn main
@@ -46,7 +46,7 @@ def blobs_on(machine: Machine) -> set[str]:
     return set(machine.run("hostd", "exec", job_id, "--", "find", "/data/blobs/sha256", "-type", "f").split())
 
 
-def leader(machines: list[Machine]) -> Machine | None:
+def leader_node(machines: list[Machine]) -> Machine | None:
     request = {"key": base64.b64encode(CONTROLLER_LEADER.encode()).decode()}
     entries = machines[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
     holder = base64.b64decode(entries[0]["value"]).decode() if entries else ""
@@ -61,13 +61,13 @@ def web_jobs(machine: Machine) -> dict[str, str]:
 
 
 def test_thawed_leader_does_not_stop_newer_jobs(lab: Lab) -> None:
-    wait_until("a controller is the leader", lambda: leader(lab.machines()), 30)
-    frozen_node = leader(lab.machines())
+    wait_until("a controller is the leader", lambda: leader_node(lab.machines()), 30)
+    frozen_node = leader_node(lab.machines())
     assert frozen_node is not None
     other_nodes = [machine for machine in lab.machines() if machine != frozen_node]
     frozen_node.freeze()
     try:
-        wait_until("another controller is the leader", lambda: leader(other_nodes), 60)
+        wait_until("another controller is the leader", lambda: leader_node(other_nodes), 60)
         deploy = ("flynn", "-a", "hello", "env", "set", "V=2")
         wait_until("the release is deployed", lambda: other_nodes[0].try_run(*deploy, timeout_s=60).status == 0, 90)
         deployed_jobs = web_jobs(other_nodes[0])
@@ -80,18 +80,18 @@ def test_thawed_leader_does_not_stop_newer_jobs(lab: Lab) -> None:
 
 
 def test_deploys_scaling_and_pushes_work_while_one_disk_is_full(lab: Lab, node: Machine) -> None:
-    full_node = leader(lab.machines()[1:]) or lab["b"]
+    full_node = leader_node(lab.machines()[1:]) or lab["b"]
     full_node.fill_disk()
     try:
         wait_until(
             "the leader is on a healthy node",
-            lambda: leader([machine for machine in lab.machines() if machine != full_node]),
+            lambda: leader_node([machine for machine in lab.machines() if machine != full_node]),
             60,
         )
         node.run("flynn", "-a", "hello", "scale", "web=3", timeout_s=60)
         node.run("flynn", "-a", "hello", "env", "set", "V=3", timeout_s=90)
         for _ in range(3):
-            node.run("bash", "-c", PUSH, timeout_s=120)
+            node.run("bash", "-c", PUSH_SCRIPT, timeout_s=120)
         assert full_node.name not in web_jobs(node).values()
     finally:
         full_node.free_disk()
@@ -110,7 +110,7 @@ def test_wrong_clock_does_not_delay_restarts_or_deploys(lab: Lab, node: Machine)
         victim = jobs_on(lab["c"], "hello")[0]
         lab["c"].run("kill", "-KILL", str(victim.pid))
         wait_until("the job is replaced", lambda: len(web_jobs(node).keys() - {victim.spec.id}) == 3, 30)
-        wait_until("the leader is on another node", lambda: leader(lab.machines()[:2]), 60)
+        wait_until("the leader is on another node", lambda: leader_node(lab.machines()[:2]), 60)
     finally:
         lab["c"].set_clock_offset(0)
     node.run("flynn", "-a", "hello", "env", "set", "V=4", timeout_s=90)

@@ -27,9 +27,9 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pyt
 
 T = TypeVar("T")
 FAILURE_TIMEOUT_S = 90
-HOSTD, STORE = "hostd/daemon.py", "discovery/daemon.py"
-FAIL = "raise RuntimeError('planted failure')"
-FAIL_IF_JOINED = f"if os.uname().nodename != 'a': {FAIL}"
+HOSTD_SOURCE, STORE_SOURCE = "hostd/daemon.py", "discovery/daemon.py"
+FAIL_STATEMENT = "raise RuntimeError('planted failure')"
+FAIL_IF_JOINED = f"if os.uname().nodename != 'a': {FAIL_STATEMENT}"
 CHECKOUT = "/root/checkout"
 
 
@@ -76,7 +76,7 @@ def make_checkout(machine: Machine, path: str, statement: str) -> None:
     file.write_text(file.read_text().replace(anchor, f"{anchor}    {statement}\n"))
 
 
-def run(machine: Machine, *command: str) -> ProcessResult:
+def run_in_checkout(machine: Machine, *command: str) -> ProcessResult:
     started_s = time.monotonic()
     result = machine.try_run(*command, cwd=CHECKOUT, timeout_s=300)
     print(f"$ {' '.join(command)}  # {time.monotonic() - started_s:.1f} s\n{result.text}")
@@ -104,52 +104,54 @@ def app_jobs(machine: Machine) -> dict[str, str]:
 
 
 @contextmanager
-def assert_app_unaffected(cluster: Sequence[Machine], *, may_move: bool = False) -> Iterator[None]:
+def assert_app_unaffected(cluster: Sequence[Machine], *, jobs_may_move: bool = False) -> Iterator[None]:
     before = app_jobs(cluster[0])
     with http_load("hello", [machine.address for machine in cluster]) as requests:
         yield
     print(f"{len(requests)} requests")
     assert requests
     assert not [request for request in requests if request.failure]
-    if may_move:
+    if jobs_may_move:
         wait_until("the app has one job on each node", lambda: sorted(app_jobs(cluster[0]).values()) == [*"abc"], 120)
     else:
         assert app_jobs(cluster[0]) == before
 
 
-@pytest.mark.parametrize("path", [HOSTD, STORE])
-@pytest.mark.parametrize("statement", [FAIL, FAIL_IF_JOINED], ids=["everywhere", "on-joined-nodes"])
+@pytest.mark.parametrize("path", [HOSTD_SOURCE, STORE_SOURCE])
+@pytest.mark.parametrize("statement", [FAIL_STATEMENT, FAIL_IF_JOINED], ids=["everywhere", "on-joined-nodes"])
 def test_broken_version_is_rolled_back_on_every_node(cluster: Sequence[Machine], path: str, statement: str) -> None:
     first = cluster[0]
     old_version = versions(first)[0]
     make_checkout(first, path, statement)
     with assert_app_unaffected(cluster):
         started_s = time.monotonic()
-        result = run(first, "make", "up")
+        result = run_in_checkout(first, "make", "up")
         if statement == FAIL_IF_JOINED:
             assert result.status == 0
             assert old_version not in versions(first)
             started_s = time.monotonic()
-            result = run(first, "hostd", "update")
+            result = run_in_checkout(first, "hostd", "update")
         elapsed_s = time.monotonic() - started_s
     assert result.status != 0
     assert "planted failure" in result.err
-    assert ("hostd did not start" if path == HOSTD else "the store exited") in result.err
+    assert ("hostd did not start" if path == HOSTD_SOURCE else "the store exited") in result.err
     assert_cluster_runs(cluster, old_version)
     assert elapsed_s < FAILURE_TIMEOUT_S
 
 
-@pytest.mark.parametrize("path", [HOSTD, STORE])
+@pytest.mark.parametrize("path", [HOSTD_SOURCE, STORE_SOURCE])
 def test_version_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str) -> None:
     first = cluster[0]
     old_version = versions(first)[0]
     make_checkout(first, path, "signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()")
-    with assert_app_unaffected(cluster, may_move=path == STORE):  # without its store, the node's lease expires
+    with assert_app_unaffected(
+        cluster, jobs_may_move=path == STORE_SOURCE
+    ):  # without its store, the node's lease expires
         started_s = time.monotonic()
-        result = run(first, "make", "up")
+        result = run_in_checkout(first, "make", "up")
         elapsed_s = time.monotonic() - started_s
     assert result.status != 0
-    assert ("hostd did not start (timed out" if path == HOSTD else "the store is not healthy") in result.err
+    assert ("hostd did not start (timed out" if path == HOSTD_SOURCE else "the store is not healthy") in result.err
     assert_cluster_runs(cluster, old_version)
     assert elapsed_s < FAILURE_TIMEOUT_S
 
@@ -157,10 +159,10 @@ def test_version_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str
 def test_update_replaces_every_component_and_no_request_fails(cluster: Sequence[Machine]) -> None:
     first = cluster[0]
     old_version = versions(first)[0]
-    make_checkout(first, STORE, "pass")
+    make_checkout(first, STORE_SOURCE, "pass")
     with assert_app_unaffected(cluster):
-        assert run(first, "make", "up").status == 0
-        result = run(first, "hostd", "update")
+        assert run_in_checkout(first, "make", "up").status == 0
+        result = run_in_checkout(first, "hostd", "update")
     new_version = versions(first)[0]
     assert result.status == 0
     assert f"The cluster runs version {new_version}." in result.out
@@ -171,7 +173,7 @@ def test_update_replaces_every_component_and_no_request_fails(cluster: Sequence[
 def test_power_cut_during_an_update_boots_the_old_version(cluster: Sequence[Machine]) -> None:
     machine = cluster[0]
     old_version = versions(machine)[0]
-    make_checkout(machine, STORE, "signal.pause()")
+    make_checkout(machine, STORE_SOURCE, "signal.pause()")
     command = machine.command("make", "up", cwd=CHECKOUT)
     with subprocess.Popen(command, env=machine.environment(), stdout=subprocess.DEVNULL):
         wait_until("the new store hangs", lambda: old_version not in versions(machine)[:2], 120)
@@ -185,9 +187,9 @@ def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Seque
     old_version = versions(first)[0]
     cut_power([down_node])
     wait_until("node c is down", lambda: not node_list(first)[2].is_up, 60)
-    make_checkout(first, HOSTD, "pass")
-    assert run(first, "make", "up").status == 0
-    result = run(first, "hostd", "update")
+    make_checkout(first, HOSTD_SOURCE, "pass")
+    assert run_in_checkout(first, "make", "up").status == 0
+    result = run_in_checkout(first, "hostd", "update")
     assert result.status == 0
     assert "c is down and was skipped" in result.out
     new_version = versions(first)[0]
@@ -202,10 +204,10 @@ def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Seque
 
 
 def test_make_up_reports_a_store_without_quorum(cluster: Sequence[Machine]) -> None:
-    make_checkout(cluster[0], HOSTD, "pass")
+    make_checkout(cluster[0], HOSTD_SOURCE, "pass")
     cut_power(cluster[1:])
     started_s = time.monotonic()
-    result = run(cluster[0], "make", "up")
+    result = run_in_checkout(cluster[0], "make", "up")
     assert result.status != 0
     assert "the store is down" in result.err
     assert time.monotonic() - started_s < FAILURE_TIMEOUT_S

@@ -25,8 +25,8 @@ from tests.support.waiting import async_wait_until
 from tests.support.web import Session, serving
 
 needs_haproxy = pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
-RSA = ("-newkey", "rsa:2048")
-EC = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
+RSA_KEY_OPTIONS = ("-newkey", "rsa:2048")
+EC_KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 
 
 def free_port() -> int:
@@ -58,7 +58,7 @@ async def get(settings: HaproxySettings, host: str, path: str = "/") -> tuple[in
         return response.status, await response.text()
 
 
-def make_pair(directory: Path, *options: str) -> tuple[str, str]:
+def make_certificate_and_key(directory: Path, *options: str) -> tuple[str, str]:
     files = ["-keyout", str(directory / "key"), "-out", str(directory / "crt")]
     command = ["openssl", "req", "-x509", "-days", "2", "-subj", "/CN=a.test", *files, *options]
     subprocess.run(command, check=True, capture_output=True)

@@ -9,10 +9,10 @@ import pytest
 from router.client import route_key, validate_route
 from router.errors import InvalidCertificate, InvalidRoute
 from router.types import Route
-from tests.router.helpers import EC, RSA, make_pair
+from tests.router.helpers import EC_KEY_OPTIONS, RSA_KEY_OPTIONS, make_certificate_and_key
 
 
-def http(domain: str, path: str = "/") -> Route:
+def http_route(domain: str, path: str = "/") -> Route:
     return Route(id="1", kind="http", service="web", domain=domain, path=path)
 
 
@@ -21,17 +21,19 @@ def http(domain: str, path: str = "/") -> Route:
 )
 def test_invalid_domain_is_rejected(domain: str) -> None:
     with pytest.raises(InvalidRoute):
-        validate_route(http(domain))
+        validate_route(http_route(domain))
 
 
 @pytest.mark.parametrize("path", ["/a b/", "/a?x=1", "/a\n/", "/" + "x" * 600])
 def test_invalid_path_is_rejected(path: str) -> None:
     with pytest.raises(InvalidRoute):
-        validate_route(http("a.test", path))
+        validate_route(http_route("a.test", path))
 
 
 def test_domain_and_path_are_normalized() -> None:
-    assert route_key(validate_route(http("WWW.Example.Test.", "api"))) == "/router/routes/http/www.example.test/api/"
+    assert (
+        route_key(validate_route(http_route("WWW.Example.Test.", "api"))) == "/router/routes/http/www.example.test/api/"
+    )
 
 
 @pytest.mark.parametrize("port", [80, 443, 0, 70000])
@@ -46,11 +48,11 @@ def test_certificate_without_key_is_rejected() -> None:
 
 
 def test_unusable_certificate_is_rejected_with_a_reason(tmp_path: Path) -> None:
-    valid_certificate, key = make_pair(tmp_path, *RSA, "-nodes")
-    other_certificate, other_key = make_pair(tmp_path, *RSA, "-nodes")
+    valid_certificate, key = make_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-nodes")
+    other_certificate, other_key = make_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-nodes")
     invalid_pairs = {
-        "passphrase": make_pair(tmp_path, *RSA, "-passout", "pass:secret"),
-        "key too small": make_pair(tmp_path, "-newkey", "rsa:1024", "-nodes"),
+        "passphrase": make_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-passout", "pass:secret"),
+        "key too small": make_certificate_and_key(tmp_path, "-newkey", "rsa:1024", "-nodes"),
         "key values mismatch": (valid_certificate, other_key),
         "bad base64": (valid_certificate + other_certificate.replace("M", "!", 3), key),
         "bad end line": (valid_certificate, key[:300]),
@@ -72,7 +74,7 @@ def test_unusable_certificate_is_rejected_with_a_reason(tmp_path: Path) -> None:
     for certificate, private_key in (
         (valid_certificate, key),
         (valid_certificate + other_certificate, key),
-        make_pair(tmp_path, *EC),
+        make_certificate_and_key(tmp_path, *EC_KEY_OPTIONS),
     ):
         validate_route(
             Route(id="1", kind="http", service="web", domain="a.test", certificate=certificate, private_key=private_key)

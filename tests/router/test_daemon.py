@@ -25,7 +25,15 @@ from router.errors import RouteExists, RouteNotFound
 from router.haproxy.config import HaproxySettings
 from router.table import RoutingTable, build_table
 from router.types import Route
-from tests.router.helpers import backend, free_port, get, make_pair, needs_haproxy, running_discovery, wait_for_status
+from tests.router.helpers import (
+    backend,
+    free_port,
+    get,
+    make_certificate_and_key,
+    needs_haproxy,
+    running_discovery,
+    wait_for_status,
+)
 from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
@@ -130,7 +138,7 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
     settings = HaproxySettings(
         directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
     )
-    certificate, key = make_pair(short_dir, "-newkey", "rsa:2048", "-passout", "pass:secret")
+    certificate, key = make_certificate_and_key(short_dir, "-newkey", "rsa:2048", "-passout", "pass:secret")
     encrypted_key_route = Route(
         id="locked", kind="http", service="web", domain="b.test", certificate=certificate, private_key=key
     )

@@ -33,13 +33,13 @@ class TrafficGenerator:
 
     def __init__(self, settings: HaproxySettings) -> None:
         self._urls = (f"http://127.0.0.1:{settings.http_port}", f"https://127.0.0.1:{settings.https_port}")
-        self.responses = 0
+        self.response_count = 0
         self.failures: list[str] = []
         self.is_stopped = False
 
     async def run(self) -> None:
         while not self.is_stopped:
-            url = self._urls[(self.responses + len(self.failures)) % 2]
+            url = self._urls[(self.response_count + len(self.failures)) % 2]
             try:
                 async with (
                     asyncio.timeout(10),
@@ -47,15 +47,15 @@ class TrafficGenerator:
                 ):
                     if response.status >= 400:
                         raise OSError(response.status)
-                    self.responses += 1
+                    self.response_count += 1
             except OSError as error:
                 self.failures.append(repr(error))
                 await asyncio.sleep(0)  # Some errors are raised without yielding to the event loop.
 
     async def wait_until_served(self) -> None:
         """Wait for 100 more responses, so that a single failure is 1% of them."""
-        target = self.responses + 100
-        await async_wait_until("a.test has served 100 more requests", lambda: self.responses >= target, 20)
+        target = self.response_count + 100
+        await async_wait_until("a.test has served 100 more requests", lambda: self.response_count >= target, 20)
 
 
 @asynccontextmanager
@@ -69,10 +69,10 @@ async def background_traffic(settings: HaproxySettings) -> AsyncIterator[Traffic
             await traffic.wait_until_served()
         finally:
             traffic.is_stopped = True  # Let the last request finish, so that it closes its connection.
-    assert len(traffic.failures) <= traffic.responses / 100, (traffic.responses, traffic.failures[:5])
+    assert len(traffic.failures) <= traffic.response_count / 100, (traffic.response_count, traffic.failures[:5])
 
 
-def tcp(port: int) -> Route:
+def tcp_route(port: int) -> Route:
     return Route(id=f"t{port}", kind="tcp", service="web", port=port)
 
 
@@ -99,11 +99,11 @@ async def test_port_in_use_affects_only_its_own_route(settings: HaproxySettings,
             async with background_traffic(settings):
                 with listening_on(port, *options):
                     for number in range(3):
-                        routes = [route("web", "a.test"), tcp(port), route(f"new{number}", f"n{number}.test")]
+                        routes = [route("web", "a.test"), tcp_route(port), route(f"new{number}", f"n{number}.test")]
                         await proxy.apply(build_table(routes, instances | {f"new{number}": [instance]}))
                         assert list(proxy.port_errors) == [port]
                         assert (await get(settings, f"n{number}.test"))[0] == 200
-                await proxy.apply(build_table([route("web", "a.test"), tcp(port)], instances))
+                await proxy.apply(build_table([route("web", "a.test"), tcp_route(port)], instances))
                 assert not proxy.port_errors
                 async with Session().get(f"http://127.0.0.1:{port}/") as response:
                     assert response.status == 200
@@ -113,7 +113,7 @@ async def test_port_in_use_affects_only_its_own_route(settings: HaproxySettings,
 
 async def test_tcp_route_cannot_take_the_https_port(haproxy: Haproxy, settings: HaproxySettings) -> None:
     async with backend("web") as instance:
-        await haproxy.apply(build_table([route("web", "a.test"), tcp(settings.https_port)], {"web": [instance]}))
+        await haproxy.apply(build_table([route("web", "a.test"), tcp_route(settings.https_port)], {"web": [instance]}))
         assert list(haproxy.port_errors) == [settings.https_port]
         async with background_traffic(settings):
             pass
@@ -124,7 +124,7 @@ async def test_port_lost_between_bind_and_listen_affects_no_other_route(
 ) -> None:
     port = free_port()
     async with backend("web") as instance:
-        table = build_table([route("web", "a.test"), tcp(port)], {"web": [instance]})
+        table = build_table([route("web", "a.test"), tcp_route(port)], {"web": [instance]})
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}))
         pid = haproxy.pid
         async with background_traffic(settings):
@@ -178,7 +178,7 @@ async def stalled(haproxy: Haproxy) -> AsyncIterator[Instance]:
             yield stalled
 
 
-async def connections(haproxy: Haproxy) -> int:
+async def connection_count(haproxy: Haproxy) -> int:
     lines = (await haproxy._api.command("show info")).splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("CurrConns:"))
 
@@ -187,18 +187,18 @@ async def send_stalled_request(settings: HaproxySettings, haproxy: Haproxy) -> a
     """Send a request for stalled.test, and return once HAProxy has forwarded it."""
     _, writer = await asyncio.open_connection("127.0.0.1", settings.http_port)
     writer.write(b"GET / HTTP/1.1\r\nHost: stalled.test\r\n\r\n")
-    await async_wait_until("the request reaches the backend", lambda: requests_to(haproxy, "stalled"), 10)
+    await async_wait_until("the request reaches the backend", lambda: active_request_count(haproxy, "stalled"), 10)
     return writer
 
 
-async def requests_to(haproxy: Haproxy, service: str) -> int:
+async def active_request_count(haproxy: Haproxy, service: str) -> int:
     lines = (await haproxy._api.command("show stat")).splitlines()
     return next(
         int(line.split(",")[4]) for line in lines if line.startswith(f"http-{service}-") and ",BACKEND," in line
     )
 
 
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+H2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 END_STREAM, END_HEADERS = 1, 4
 
 
@@ -216,8 +216,8 @@ def h2_request(stream: int, flags: int) -> bytes:
         ("https_port", b"", 6),
         ("http_port", b"GET / HTTP/1.1\r\nHost: stalled.test\r\n", 6),
         ("http_port", b"POST / HTTP/1.1\r\nHost: stalled.test\r\nContent-Length: 9\r\n\r\n1", 6),
-        ("http_port", PREFACE, 6),
-        ("http_port", PREFACE + h2_request(1, flags=0), 6),
+        ("http_port", H2_PREFACE, 6),
+        ("http_port", H2_PREFACE + h2_request(1, flags=0), 6),
     ],
     ids=["one-address", "silent", "silent-tls", "half-request", "half-body", "silent-h2", "half-request-h2"],
 )
@@ -235,7 +235,7 @@ async def test_5100_idle_clients_do_not_starve_other_apps(
                     sock = stack.enter_context(socket.socket())
                     sock.settimeout(20)
                     sock.bind((f"127.0.0.{66 + number % addresses}", 0))
-                    with suppress(ConnectionError):  # HAProxy is expected to reject some.
+                    with suppress(ConnectionError):  # HAProxy is expected to reject some connections.
                         sock.connect(("127.0.0.1", getattr(settings, port)))
                         sock.sendall(payload)
 
@@ -243,7 +243,7 @@ async def test_5100_idle_clients_do_not_starve_other_apps(
             await traffic.wait_until_served()
 
         async def has_recovered() -> bool:
-            return await connections(haproxy) <= 100
+            return await connection_count(haproxy) <= 100
 
         await async_wait_until("HAProxy has closed the idle connections", has_recovered, RECOVERY_TIMEOUT_S)
 
@@ -270,7 +270,7 @@ async def test_health_check_is_answered_at_the_connection_limit(
 @pytest.mark.usefixtures("stalled")
 async def test_one_client_cannot_exhaust_connections_with_http2(haproxy: Haproxy, settings: HaproxySettings) -> None:
     """Fifty connections with a hundred requests each would need 5,000 backend connections."""
-    payload = PREFACE + b"".join(h2_request(stream, END_HEADERS | END_STREAM) for stream in range(1, 200, 2))
+    payload = H2_PREFACE + b"".join(h2_request(stream, END_HEADERS | END_STREAM) for stream in range(1, 200, 2))
     async with background_traffic(settings) as traffic:
         clients = [
             await asyncio.open_connection("127.0.0.1", settings.http_port, local_addr=("127.0.0.66", 0))
@@ -279,7 +279,7 @@ async def test_one_client_cannot_exhaust_connections_with_http2(haproxy: Haproxy
         for _, writer in clients:
             writer.write(payload)
         await traffic.wait_until_served()
-        assert 0 < await requests_to(haproxy, "stalled") <= settings.source_connections_max
+        assert 0 < await active_request_count(haproxy, "stalled") <= settings.source_connections_max
         for _, writer in clients:
             writer.close()
 
@@ -288,24 +288,24 @@ async def test_old_process_exits_with_its_last_client(
     haproxy: Haproxy, settings: HaproxySettings, stalled: Instance
 ) -> None:
     writer = await send_stalled_request(settings, haproxy)
-    await haproxy.apply(build_table([route("stalled", "stalled.test"), tcp(free_port())], {"stalled": [stalled]}))
-    (old,) = haproxy._old_processes
-    assert old.returncode is None
+    await haproxy.apply(build_table([route("stalled", "stalled.test"), tcp_route(free_port())], {"stalled": [stalled]}))
+    (old_process,) = haproxy._old_processes
+    assert old_process.returncode is None
     writer.close()
-    await asyncio.wait_for(old.wait(), RECOVERY_TIMEOUT_S)
+    await asyncio.wait_for(old_process.wait(), RECOVERY_TIMEOUT_S)
 
 
 async def test_old_processes_are_limited_and_keep_their_connections(
     haproxy: Haproxy, settings: HaproxySettings, stalled: Instance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next reload waits for one of them to exit. Changes that need no reload are still applied."""
+    """The next reload waits for an old process to exit. Changes that need no reload are still applied."""
     monkeypatch.setattr(haproxy_module, "OLD_PROCESSES_MAX", 2)
     routes = [route("stalled", "stalled.test")]
     writers = []
     for number in range(4):
         writers.append(await send_stalled_request(settings, haproxy))
         routes.append(route("stalled", f"n{number}.test"))
-        routes.append(tcp(free_port()))
+        routes.append(tcp_route(free_port()))
         await haproxy.apply(build_table(routes, {"stalled": [stalled]}))
         assert (len(haproxy._old_processes), haproxy.is_reload_deferred) == (min(number + 1, 2), number >= 2)
         assert haproxy.serves(routes[-2])

@@ -61,11 +61,16 @@ async def test_only_workspace_dependencies_trigger_rebuild(tmp_path: Path) -> No
     shutil.copytree(git.directory, copy)
     paths = source.select_subdirectory(copy, "api")
     repositories = Repositories(tmp_path, tmp_path, reserve_bytes=0)
-    for changed_file, is_same in (("web/x", True), ("tiny/x", False), ("tsconfig.json", False), ("api/x", False)):
+    for changed_file, is_app_unchanged in (
+        ("web/x", True),
+        ("tiny/x", False),
+        ("tsconfig.json", False),
+        ("api/x", False),
+    ):
         old = (await git("rev-parse", "HEAD")).text.strip()
         await git.commit({changed_file: "1"})
         new = (await git("rev-parse", "HEAD")).text.strip()
-        assert await repositories.have_same_files(git.directory, old, new, paths, {}) is is_same, changed_file
+        assert await repositories.have_same_files(git.directory, old, new, paths, {}) is is_app_unchanged, changed_file
 
 
 @pytest.mark.parametrize("directory", ["nosuch", "../..", "file", "link"])
@@ -93,10 +98,10 @@ async def test_unchanged_source_is_rebuilt_after_platform_update(
     server: Server, cluster: Cluster, tmp_path: Path
 ) -> None:
     server.controller.add_app("example")
-    old = cluster.settings(f"http://127.0.0.1:{server.blobstore_port}", tmp_path / "updated")
-    updated = replace(old, build=replace(old.build, stack_artifact="newer"))
+    old_settings = cluster.settings(f"http://127.0.0.1:{server.blobstore_port}", tmp_path / "updated")
+    updated_settings = replace(old_settings, build=replace(old_settings.build, stack_artifact="newer"))
     git = server.git()
-    async with daemon.running(updated, activator.listen("127.0.0.1", 0)) as port:
+    async with daemon.running(updated_settings, activator.listen("127.0.0.1", 0)) as port:
         for target in (server, replace(server, port=port)):
             await git.commit({"index.html": "1"})
             result = await git("push", target.url("example"), "master")
@@ -106,7 +111,9 @@ async def test_unchanged_source_is_rebuilt_after_platform_update(
 async def test_push_that_does_not_affect_app_skips_build(server: Server) -> None:
     app = server.controller.add_app("example")
     environment = {"APP_BASE": "/site/"}
-    server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
+    server.controller.current_releases[app.id] = Release(
+        id="r", app_id=app.id, number=1, artifact_ids=(), env=environment
+    )
     git = server.git()
 
     async def push(files: dict[str, str]) -> str:
@@ -116,19 +123,23 @@ async def test_push_that_does_not_affect_app_skips_build(server: Server) -> None
         return result.text
 
     assert "Building subdirectory site" in await push({"site/index.html": "1", "other/file": "1"})
-    count = len(server.controller.jobs)
+    job_count = len(server.controller.jobs)
     assert "No changes affect this app, keeping the current release" in await push({"other/file": "2"})
-    assert len(server.controller.jobs) == count
+    assert len(server.controller.jobs) == job_count
     assert "Application deployed" in await push({"site/index.html": "2"})
-    current = server.controller.current[app.id]
-    server.controller.current[app.id] = msgspec.structs.replace(current, env=environment | {"BUILT_WITH": "this"})
+    current = server.controller.current_releases[app.id]
+    server.controller.current_releases[app.id] = msgspec.structs.replace(
+        current, env=environment | {"BUILT_WITH": "this"}
+    )
     assert "Application deployed" in await push({"other/file": "3"})
 
 
 async def test_workspace_with_many_packages_is_accepted(server: Server) -> None:
     app = server.controller.add_app("example")
     environment = {"APP_BASE": "site", "BUILDPACK_URL": "static"}
-    server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
+    server.controller.current_releases[app.id] = Release(
+        id="r", app_id=app.id, number=1, artifact_ids=(), env=environment
+    )
     other_packages = {f"packages/{'long' * 10}-{number}/package.json": "{}" for number in range(100)}
     root = {"package.json": '{"workspaces": ["*"]}', "yarn.lock": ""}
     git = server.git()

@@ -15,10 +15,10 @@ from buildpack.builder.errors import BuildError
 
 
 @contextmanager
-def server_that_drops(connections: int) -> Iterator[tuple[str, list[bytes]]]:
+def server_that_drops(drop_count: int) -> Iterator[tuple[str, list[bytes]]]:
     """Yield the URL of a server that drops its first `connections` connections, and the bodies that it receives."""
     bodies: list[bytes] = []
-    drops = iter(range(connections))
+    drops = iter(range(drop_count))
 
     class Handler(BaseHTTPRequestHandler):
         def handle(self) -> None:

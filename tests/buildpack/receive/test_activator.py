@@ -31,7 +31,7 @@ class ActivatorJob:
     process: asyncio.subprocess.Process
     server: Server
 
-    def daemons(self) -> list[int]:
+    def daemon_pids(self) -> list[int]:
         pid = self.process.pid
         return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
@@ -40,7 +40,7 @@ class ActivatorJob:
         return await probe("127.0.0.1", self.server.port, HealthCheck(kind="http", path="/ping"))
 
     async def wait_until_daemon_exits(self) -> None:
-        await async_wait_until("git-receive has exited", lambda: not self.daemons(), DEADLINE_S)
+        await async_wait_until("git-receive has exited", lambda: not self.daemon_pids(), DEADLINE_S)
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ async def test_daemon_exits_when_idle_and_lingers_after_push(job: ActivatorJob) 
     await job.wait_until_daemon_exits()
     socket.create_connection(("127.0.0.1", job.server.port)).close()
     assert [await job.health_error() for _ in range(3)] == [""] * 3
-    assert not job.daemons()
+    assert not job.daemon_pids()
 
     job.server.controller.add_app("example")
     git = job.server.git()
@@ -109,9 +109,9 @@ async def test_unauthenticated_client_keeps_daemon_running_only_while_connected(
 
 
 async def test_clients_that_connect_during_exit_are_served_by_next_daemon(job: ActivatorJob) -> None:
-    (first_pid,) = job.daemons()
+    (first_pid,) = job.daemon_pids()
     os.kill(first_pid, signal.SIGTERM)
-    await async_wait_until("git-receive has exited", lambda: job.daemons() != [first_pid], DEADLINE_S)
+    await async_wait_until("git-receive has exited", lambda: job.daemon_pids() != [first_pid], DEADLINE_S)
     os.kill(job.process.pid, signal.SIGSTOP)
     connections = [await asyncio.open_connection("127.0.0.1", job.server.port) for _ in range(5)]
     os.kill(job.process.pid, signal.SIGCONT)
@@ -122,10 +122,10 @@ async def test_clients_that_connect_during_exit_are_served_by_next_daemon(job: A
 
 
 async def test_hung_daemon_fails_health_check_and_dead_daemon_ends_job(job: ActivatorJob) -> None:
-    (daemon,) = job.daemons()
-    os.kill(daemon, signal.SIGSTOP)
+    (daemon_pid,) = job.daemon_pids()
+    os.kill(daemon_pid, signal.SIGSTOP)
     assert "no response" in await job.health_error()
-    os.kill(daemon, signal.SIGKILL)
+    os.kill(daemon_pid, signal.SIGKILL)
     assert await asyncio.wait_for(job.process.wait(), DEADLINE_S) == 128 + signal.SIGKILL
 
 

@@ -1,4 +1,4 @@
-"""Several git-receive and blob store instances: any of them can accept a push, and any can be lost afterwards."""
+"""Several git-receive and blob store instances: any node can accept a push, and the push survives its loss."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Nodes:
         result = await git("push", self.server(name).url("example"), *(refs or ("main",)))
         assert result.status == 0, result.text
 
-    async def log(self, name: str) -> list[str]:
+    async def commit_subjects(self, name: str) -> list[str]:
         """Clone from a node and return the commit subjects, newest first."""
         git = self.server(name).git(f"clone-{len(list(self.scratch.glob('home/*')))}")
         result = await git("clone", "--quiet", self.server(name).url("example"), ".")
@@ -95,17 +95,17 @@ async def test_push_is_visible_on_all_nodes_and_survives_node_loss(nodes: Nodes)
     await _commit(git, "first")
     await git("tag", "v1")
     await nodes.push("one", git, "main", "v1")
-    assert await nodes.log("two") == ["first"]
+    assert await nodes.commit_subjects("two") == ["first"]
     await _commit(git, "second")
     await nodes.push("two", git, "main", ":v1")
     await nodes.destroy("two")
-    assert await nodes.log("one") == ["second", "first"]
+    assert await nodes.commit_subjects("one") == ["second", "first"]
     assert "v1" not in (await git("ls-remote", nodes.server("one").url("example"))).text
     await nodes.start("three")
     await _commit(git, "third")
     await nodes.push("three", git)
     await nodes.destroy("one")
-    assert await nodes.log("three") == ["third", "second", "first"]
+    assert await nodes.commit_subjects("three") == ["third", "second", "first"]
     assert len((await nodes.chain()).bundles) > 1
 
 
@@ -152,7 +152,7 @@ async def test_blob_store_failure_is_reported_and_next_push_succeeds(nodes: Node
     assert "Push again" in output.decode()
     await nodes.push("one", git)
     await nodes.stores.start(source_node, key=BLOBSTORE_KEY)
-    assert await nodes.log("two") == ["first"]
+    assert await nodes.commit_subjects("two") == ["first"]
 
 
 async def test_unrecorded_local_repository_is_stored_at_startup(nodes: Nodes) -> None:
@@ -165,7 +165,7 @@ async def test_unrecorded_local_repository_is_stored_at_startup(nodes: Nodes) ->
     await nodes.start("one")
     async with Store(nodes.cluster.store_url) as store:
         await async_wait_until("the repository is recorded", lambda: store.get(REPOSITORIES + "id-example"), DEADLINE_S)
-    assert await nodes.log("two") == ["old"]
+    assert await nodes.commit_subjects("two") == ["old"]
 
 
 async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
@@ -191,21 +191,21 @@ async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
         return await nodes.chain() != before
 
     await async_wait_until("a new bundle is recorded", is_restored, DEADLINE_S)
-    assert await nodes.log("two") == ["d", "c", "b", "a"]
+    assert await nodes.commit_subjects("two") == ["d", "c", "b", "a"]
 
 
 async def test_damaged_local_copy_is_rebuilt(nodes: Nodes) -> None:
     git = nodes.server("one").git()
     await _commit(git, "first")
     await nodes.push("one", git)
-    assert await nodes.log("two") == ["first"]
+    assert await nodes.commit_subjects("two") == ["first"]
     await _commit(git, "second")
     await nodes.push("one", git)
     for pack in (nodes.scratch / "two" / "repos" / "id-example.git").glob("objects/pack/*"):
         pack.unlink()
     refusal = await git("clone", nodes.server("two").url("example"), "copy")
     assert "this copy of the repository was damaged" in refusal.text
-    assert await nodes.log("two") == ["second", "first"]
+    assert await nodes.commit_subjects("two") == ["second", "first"]
 
 
 async def test_conflicting_refs_are_refused_before_build(nodes: Nodes) -> None:
@@ -258,17 +258,17 @@ async def test_lost_repository_accepts_a_push_but_an_unreachable_one_does_not(no
     assert result.status == 0, result.text
     assert "repository was lost" in result.text
     await nodes.start("four")
-    assert await nodes.log("four") == ["second", "first"]
+    assert await nodes.commit_subjects("four") == ["second", "first"]
 
 
 async def test_reset_empties_the_copies_on_all_nodes(nodes: Nodes) -> None:
     git, other = nodes.server("one").git(), nodes.server("one").git("other")
     await _commit(git, "old")
     await nodes.push("one", git, "main", "main:refs/tags/v1")
-    assert await nodes.log("two") == ["old"]
+    assert await nodes.commit_subjects("two") == ["old"]
     async with Store(nodes.cluster.store_url) as store:
         await ControllerStore(store).reset_repository(nodes.cluster.controller.apps["example"])
     await _commit(other, "unrelated")
     await nodes.push("one", other)
-    assert await nodes.log("two") == ["unrelated"]
+    assert await nodes.commit_subjects("two") == ["unrelated"]
     assert "v1" not in (await git("ls-remote", nodes.server("two").url("example"))).text

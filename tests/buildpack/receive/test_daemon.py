@@ -80,7 +80,9 @@ async def test_slug_and_repository_are_deleted_with_their_app(server: Server) ->
 async def test_slug_above_unpacked_limit_is_refused(server: Server) -> None:
     app = server.controller.add_app("greedy")
     environment = {"BUILDPACK_URL": "./pack"}
-    server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
+    server.controller.current_releases[app.id] = Release(
+        id="r", app_id=app.id, number=1, artifact_ids=(), env=environment
+    )
     git = server.git()
     script = '#!/bin/sh\ntruncate -s 5G "$1/zeros"\n'
     await git.commit({"pack/bin/detect": "#!/bin/sh\necho Greedy\n", "pack/bin/compile": script})
@@ -108,25 +110,30 @@ async def test_build_job_is_batch_job_without_credentials(server: Server) -> Non
     git = server.git()
     await git.commit(SITE)
     await git("push", server.url("example"), "master")
-    new = server.controller.jobs["job-0"].request
-    assert new.artifact_ids == ("build",)
-    assert not new.inherits_env
-    assert [volume.name for volume in new.volumes] == ["build-cache"]
-    assert BLOBSTORE_KEY not in str(new.env)
-    assert new.resources.is_batch
+    build_job = server.controller.jobs["job-0"].request
+    assert build_job.artifact_ids == ("build",)
+    assert not build_job.inherits_env
+    assert [volume.name for volume in build_job.volumes] == ["build-cache"]
+    assert BLOBSTORE_KEY not in str(build_job.env)
+    assert build_job.resources.is_batch
 
 
 async def test_second_push_keeps_environment_and_process_settings(server: Server) -> None:
     app = server.controller.add_app("example")
-    before = ProcessType(
+    old_process = ProcessType(
         resources=Resources(memory_bytes=7),
         env={"A": "1"},
         ports=(Port(service="other"),),
         tags={"ssd": "true"},
         is_singleton=True,
     )
-    server.controller.current[app.id] = Release(
-        id="r", app_id=app.id, number=1, artifact_ids=(), env={"SECRET": "s"}, processes={"web": before, "old": before}
+    server.controller.current_releases[app.id] = Release(
+        id="r",
+        app_id=app.id,
+        number=1,
+        artifact_ids=(),
+        env={"SECRET": "s"},
+        processes={"web": old_process, "old": old_process},
     )
     git = server.git()
     await git.commit(SITE)
@@ -135,7 +142,7 @@ async def test_second_push_keeps_environment_and_process_settings(server: Server
     release = server.controller.releases[0]
     assert release.env == {"SECRET": "s"}
     assert list(release.processes) == ["web"]
-    assert msgspec.structs.replace(release.processes["web"], args=()) == before
+    assert msgspec.structs.replace(release.processes["web"], args=()) == old_process
     assert "SECRET" in server.controller.jobs["job-0"].request.env["APP_ENV"]
 
 
@@ -146,9 +153,11 @@ async def test_new_process_type_inherits_common_volumes(server: Server) -> None:
         VolumeMount(name="d", path="/d"),
         VolumeMount(name="l", path="/l"),
     )
-    before = {"web": ProcessType(volumes=(logs, data)), "old": ProcessType(volumes=(data,))}
-    before["agent"] = ProcessType(is_global=True)
-    server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), processes=before)
+    old_processes = {"web": ProcessType(volumes=(logs, data)), "old": ProcessType(volumes=(data,))}
+    old_processes["agent"] = ProcessType(is_global=True)
+    server.controller.current_releases[app.id] = Release(
+        id="r", app_id=app.id, number=1, artifact_ids=(), processes=old_processes
+    )
     git = server.git()
     await git.commit({**SITE, "Procfile": "worker: sleep 1\n"})
     result = await git("push", server.url("example"), "master")
@@ -161,7 +170,9 @@ async def test_configuration_changed_during_build_is_released(server: Server) ->
     app, default_command = server.controller.add_app("example"), server.controller.command
 
     def command(new: NewJob) -> list[str]:
-        server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env={"A": "1"})
+        server.controller.current_releases[app.id] = Release(
+            id="r", app_id=app.id, number=1, artifact_ids=(), env={"A": "1"}
+        )
         return default_command(new)
 
     server.controller.command = command
@@ -238,7 +249,7 @@ async def _push_expecting_refusal(server: Server, files: dict[str, str]) -> str:
     result = await git("push", server.url("example"), "master")
     assert result.status != 0, result.text
     assert "pre-receive hook declined" in result.text
-    assert server.controller.current == {}
+    assert server.controller.current_releases == {}
     assert server.temporary_blobs() == []
     refs = await git("ls-remote", server.url("example"))
     assert refs.text.strip() == ""
@@ -282,7 +293,7 @@ async def test_release_command_runs_before_deployment(server: Server) -> None:
     git = server.git()
     await git.commit(SITE | {"Procfile": "web: true\nrelease: ./migrate\n"})
     result = await git("push", server.url("example"), "master")
-    assert (result.status != 0, controller.current) == (True, {})
+    assert (result.status != 0, controller.current_releases) == (True, {})
     assert " !     the release command exited with status 3" in result.text
     status = 0
     result = await git("push", server.url("example"), "master")

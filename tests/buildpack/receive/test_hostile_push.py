@@ -25,7 +25,7 @@ def pack_of(git: Git) -> bytes:
     )
 
 
-async def send(server: Server, command: str, data: bytes) -> str:
+async def run_ssh_command(server: Server, command: str, data: bytes) -> str:
     """Run an SSH command with `data` as its input, and return both of its output streams."""
     async with (
         asyncio.timeout(DEADLINE_S),
@@ -48,7 +48,7 @@ async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Serve
     marker = server.scratch / "marker"
     ref = f"refs/heads/main\n{ZERO_ID} --output={marker} refs/tags/x"
     commands = packet(f"shallow {commit}") + packet(f"{ZERO_ID} {commit} {ref}\0report-status") + b"0000"
-    response = await send(server, "git-receive-pack example", commands + pack)
+    response = await run_ssh_command(server, "git-receive-pack example", commands + pack)
     assert not marker.exists()
     assert "invalid ref" in response
     assert not server.controller.releases
@@ -56,13 +56,13 @@ async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Serve
 
 async def test_restricted_key_cannot_discover_which_apps_exist(server: Server) -> None:
     server.restrict_key("key", server.controller.add_app("allowed").id)
-    before = await send(server, "git-upload-pack other", b"0000")
+    before = await run_ssh_command(server, "git-upload-pack other", b"0000")
     server.controller.add_app("other")
-    assert await send(server, "git-upload-pack other", b"0000") == before
+    assert await run_ssh_command(server, "git-upload-pack other", b"0000") == before
     assert "may not use the app other" in before
 
 
-def commit_repeated(git: Git, content: bytes, depth: int) -> str:
+def commit_repeated_file(git: Git, content: bytes, depth: int) -> str:
     """Return a tiny commit that has 10**depth copies of one file."""
 
     def run(*arguments: str, stdin: bytes = b"") -> str:
@@ -84,7 +84,7 @@ async def test_tiny_push_of_a_huge_tree_is_refused(server: Server, size_bytes: i
     git = server.git()
     await git.commit({})
     result = await git(
-        "push", server.url("example"), f"{commit_repeated(git, bytes(size_bytes), depth)}:refs/heads/main"
+        "push", server.url("example"), f"{commit_repeated_file(git, bytes(size_bytes), depth)}:refs/heads/main"
     )
     assert result.status != 0
     assert reason in result.text
@@ -118,7 +118,7 @@ def put_object(content: str, suffix: str = "", size_bytes: int | None = None) ->
 )
 async def test_invalid_lfs_request_stores_nothing(server: Server, operation: str, data: bytes, reason: str) -> None:
     server.controller.add_app("example")
-    assert reason in await send(server, f"git-lfs-transfer example {operation}", data)
+    assert reason in await run_ssh_command(server, f"git-lfs-transfer example {operation}", data)
     assert not list((server.blobs / "sha256").glob("*/*"))
 
 
@@ -128,6 +128,6 @@ async def test_lfs_quota_is_per_app_and_persists_across_sessions(
     monkeypatch.setattr(lfs_quota, "APP_BYTES_MAX", 10)
     for name in ("example", "other"):
         server.controller.add_app(name)
-        assert "status 200" in await send(server, f"git-lfs-transfer {name} upload", put_object("marker"))
-    assert "quota" in await send(server, "git-lfs-transfer example upload", put_object("second"))
+        assert "status 200" in await run_ssh_command(server, f"git-lfs-transfer {name} upload", put_object("marker"))
+    assert "quota" in await run_ssh_command(server, "git-lfs-transfer example upload", put_object("second"))
     assert len(list((server.blobs / "sha256").glob("*/*"))) == 1

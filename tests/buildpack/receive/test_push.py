@@ -7,31 +7,36 @@ import pytest
 from buildpack.errors import PushRefused
 from buildpack.receive.push import HookRequest, PushTarget, select_target
 
-ZERO_ID, A, B = "0" * 40, "a" * 40, "b" * 40
+ZERO_ID, COMMIT_A, COMMIT_B = "0" * 40, "a" * 40, "b" * 40
 
 
 def test_main_or_master_is_deployed_when_pushed_with_other_refs() -> None:
-    assert select_target([f"{ZERO_ID} {A} refs/heads/main"]) == PushTarget(A, "main")
-    assert select_target([f"{B} {A} refs/heads/master", f"{ZERO_ID} {B} refs/tags/v1"]) == PushTarget(A, "master")
-    assert select_target([f"{ZERO_ID} {B} refs/heads/feature", f"{ZERO_ID} {A} refs/heads/main"]) == PushTarget(
-        A, "main"
-    )
-    assert select_target([f"{ZERO_ID} {A} refs/heads/main", f"{ZERO_ID} {A} refs/heads/master"]) == PushTarget(
-        A, "main"
-    )
+    assert select_target([f"{ZERO_ID} {COMMIT_A} refs/heads/main"]) == PushTarget(COMMIT_A, "main")
+    assert select_target(
+        [f"{COMMIT_B} {COMMIT_A} refs/heads/master", f"{ZERO_ID} {COMMIT_B} refs/tags/v1"]
+    ) == PushTarget(COMMIT_A, "master")
+    assert select_target(
+        [f"{ZERO_ID} {COMMIT_B} refs/heads/feature", f"{ZERO_ID} {COMMIT_A} refs/heads/main"]
+    ) == PushTarget(COMMIT_A, "main")
+    assert select_target(
+        [f"{ZERO_ID} {COMMIT_A} refs/heads/main", f"{ZERO_ID} {COMMIT_A} refs/heads/master"]
+    ) == PushTarget(COMMIT_A, "main")
 
 
 @pytest.mark.parametrize(
     ("updates", "message"),
     [
-        ([f"{ZERO_ID} {A} refs/heads/caf\ufffd"], "not UTF-8"),
+        ([f"{ZERO_ID} {COMMIT_A} refs/heads/caf\ufffd"], "not UTF-8"),
         ([], "must include a change"),
-        ([f"{ZERO_ID} {A} refs/heads/feature"], "must include a change"),
-        ([f"{ZERO_ID} {A} refs/tags/main"], "must include a change"),
-        ([f"{ZERO_ID} {A} refs/heads/x/main"], "must include a change"),
-        ([f"{A} {ZERO_ID} refs/heads/main"], "cannot be deleted"),
-        ([f"{ZERO_ID} {A} refs/heads/main", f"{ZERO_ID} {B} refs/heads/master"], "different commits"),
-        ([f"{ZERO_ID} {A} refs/heads/main", f"{ZERO_ID} {B} refs/tags/{'d/' * 1500}x"], "longer than 255 characters"),
+        ([f"{ZERO_ID} {COMMIT_A} refs/heads/feature"], "must include a change"),
+        ([f"{ZERO_ID} {COMMIT_A} refs/tags/main"], "must include a change"),
+        ([f"{ZERO_ID} {COMMIT_A} refs/heads/x/main"], "must include a change"),
+        ([f"{COMMIT_A} {ZERO_ID} refs/heads/main"], "cannot be deleted"),
+        ([f"{ZERO_ID} {COMMIT_A} refs/heads/main", f"{ZERO_ID} {COMMIT_B} refs/heads/master"], "different commits"),
+        (
+            [f"{ZERO_ID} {COMMIT_A} refs/heads/main", f"{ZERO_ID} {COMMIT_B} refs/tags/{'d/' * 1500}x"],
+            "longer than 255 characters",
+        ),
     ],
 )
 def test_undeployable_push_is_refused(updates: list[str], message: str) -> None:
@@ -40,31 +45,36 @@ def test_undeployable_push_is_refused(updates: list[str], message: str) -> None:
 
 
 def test_review_apps_allow_pushing_one_other_branch_or_deleting_branches() -> None:
-    new, deleted = f"{ZERO_ID} {A} refs/heads/fix/it", f"{B} {ZERO_ID} refs/heads/old"
-    assert select_target([new, deleted], has_reviews=True) == PushTarget(A, "fix/it")
-    assert select_target([new, f"{ZERO_ID} {B} refs/heads/main"], has_reviews=True) == PushTarget(B, "main")
+    new, deleted = f"{ZERO_ID} {COMMIT_A} refs/heads/fix/it", f"{COMMIT_B} {ZERO_ID} refs/heads/old"
+    assert select_target([new, deleted], has_reviews=True) == PushTarget(COMMIT_A, "fix/it")
+    assert select_target([new, f"{ZERO_ID} {COMMIT_B} refs/heads/main"], has_reviews=True) == PushTarget(
+        COMMIT_B, "main"
+    )
     assert select_target([deleted], has_reviews=True) is None
     with pytest.raises(PushRefused, match="one branch"):
-        select_target([new, f"{ZERO_ID} {A} refs/heads/other"], has_reviews=True)
+        select_target([new, f"{ZERO_ID} {COMMIT_A} refs/heads/other"], has_reviews=True)
     with pytest.raises(PushRefused, match="cannot be deleted"):
-        select_target([f"{A} {ZERO_ID} refs/heads/main"], has_reviews=True)
+        select_target([f"{COMMIT_A} {ZERO_ID} refs/heads/main"], has_reviews=True)
 
 
 @pytest.mark.parametrize(
     "line",
     [
         f"{ZERO_ID} --output=marker refs/heads/main",
-        f"-{A[1:]} {A} refs/heads/main",
-        f"{ZERO_ID} {A}0 refs/heads/main",
-        f"{ZERO_ID} {A}",
-        f"{ZERO_ID} {A} HEAD",
-        f"{ZERO_ID} {A} refs/main",
-        *(f"{ZERO_ID} {A} refs/heads/{name}" for name in ("../x", "a b", "a\rb", ".a", "a.lock", "a/", "a@{1}", "a:b")),
+        f"-{COMMIT_A[1:]} {COMMIT_A} refs/heads/main",
+        f"{ZERO_ID} {COMMIT_A}0 refs/heads/main",
+        f"{ZERO_ID} {COMMIT_A}",
+        f"{ZERO_ID} {COMMIT_A} HEAD",
+        f"{ZERO_ID} {COMMIT_A} refs/main",
+        *(
+            f"{ZERO_ID} {COMMIT_A} refs/heads/{name}"
+            for name in ("../x", "a b", "a\rb", ".a", "a.lock", "a/", "a@{1}", "a:b")
+        ),
     ],
 )
 def test_malformed_hook_line_is_refused(tmp_path: Path, line: str) -> None:
     with pytest.raises(PushRefused, match="invalid ref"):
-        HookRequest.parse({}, f"{ZERO_ID} {A} refs/heads/main\n{line}\n", tmp_path)
+        HookRequest.parse({}, f"{ZERO_ID} {COMMIT_A} refs/heads/main\n{line}\n", tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -78,4 +88,4 @@ def test_malformed_hook_line_is_refused(tmp_path: Path, line: str) -> None:
 )
 def test_malformed_hook_environment_is_refused(tmp_path: Path, env: dict[str, str]) -> None:
     with pytest.raises(PushRefused):
-        HookRequest.parse(env, f"{ZERO_ID} {A} refs/heads/main\n", tmp_path)
+        HookRequest.parse(env, f"{ZERO_ID} {COMMIT_A} refs/heads/main\n", tmp_path)

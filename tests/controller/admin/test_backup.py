@@ -35,28 +35,28 @@ from tests.controller.fake_host import DIGEST, FakeHost
 APP_ID, PLATFORM_APP_ID, DELETED_APP_ID = ("1" * 32), ("2" * 32), ("3" * 32)
 
 
-def item(key: str, value: bytes = b"", *, lease: int = 0) -> KeyValue:
+def key_value(key: str, value: bytes = b"", *, lease: int = 0) -> KeyValue:
     return KeyValue(key=key, value=value, create_revision=1, mod_revision=1, version=1, lease=lease)
 
 
 def test_backup_excludes_node_state_system_apps_and_deleted_apps() -> None:
     included = [
-        item("/bootstrap/controller-key", b'{"value":"key"}'),
-        item("/buildpack/repositories/" + APP_ID, b"{}"),
-        item(keyspace.app(APP_ID), b"{}"),
-        item(keyspace.deployment("a" * 32), APP_ID.encode()),
-        item("/patroni/config", b"{}"),
+        key_value("/bootstrap/controller-key", b'{"value":"key"}'),
+        key_value("/buildpack/repositories/" + APP_ID, b"{}"),
+        key_value(keyspace.app(APP_ID), b"{}"),
+        key_value(keyspace.deployment("a" * 32), APP_ID.encode()),
+        key_value("/patroni/config", b"{}"),
     ]
     excluded = [
-        item("/bootstrap/app-controller", encode({"id": PLATFORM_APP_ID})),
-        item("/buildpack/pushes/" + APP_ID, lease=7),
-        item("/discoverd/nodes/a", b"{}"),
-        item(keyspace.app_name("controller"), PLATFORM_APP_ID.encode()),
-        item(keyspace.release(PLATFORM_APP_ID, "b" * 32), b"{}"),
-        item(keyspace.deployment("c" * 32), PLATFORM_APP_ID.encode()),
-        item(keyspace.deployment_events("c" * 32) + "1", b"{}"),
-        item(keyspace.deleted(DELETED_APP_ID), b"1"),
-        item(keyspace.volume(DELETED_APP_ID, "data"), b"{}"),
+        key_value("/bootstrap/app-controller", encode({"id": PLATFORM_APP_ID})),
+        key_value("/buildpack/pushes/" + APP_ID, lease=7),
+        key_value("/discoverd/nodes/a", b"{}"),
+        key_value(keyspace.app_name("controller"), PLATFORM_APP_ID.encode()),
+        key_value(keyspace.release(PLATFORM_APP_ID, "b" * 32), b"{}"),
+        key_value(keyspace.deployment("c" * 32), PLATFORM_APP_ID.encode()),
+        key_value(keyspace.deployment_events("c" * 32) + "1", b"{}"),
+        key_value(keyspace.deleted(DELETED_APP_ID), b"1"),
+        key_value(keyspace.volume(DELETED_APP_ID, "data"), b"{}"),
     ]
     assert portable_records([*excluded, *included]) == [BackupRecord(pair.key, pair.value) for pair in included]
 

@@ -117,10 +117,10 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
         with pytest.raises(Forbidden):
             await client.apps()
 
-    before, starts = running_jobs(bare_host), len(bare_host.starts)
+    before, start_count = running_jobs(bare_host), len(bare_host.starts)
     await run_bootstrap(discovery, manifest)
     assert capsys.readouterr().out.splitlines()[-1] == last_line
-    assert (running_jobs(bare_host), len(bare_host.starts)) == (before, starts)
+    assert (running_jobs(bare_host), len(bare_host.starts)) == (before, start_count)
 
 
 async def test_git_receive_and_its_route_share_a_token_after_every_run(

@@ -22,7 +22,7 @@ from tests.controller.client import ControllerClient
 from tests.controller.conftest import KEY, PUSH_KEY, running_app
 from tests.controller.fake_host import FakeHost
 
-BODIES = {
+REQUEST_BODIES = {
     "MoveVolume": {"host_id": "one"},
     "NewArtifact": {"kind": "image", "layers": []},
     "NewDeployment": {"release_id": "v1"},
@@ -37,8 +37,8 @@ BODIES = {
 """A well-formed body for each type with required fields. None of them is a request that a push would make."""
 
 ALL_ENDPOINTS = {f"{endpoint.method} {endpoint.path}" for endpoint in api.ENDPOINTS}
-PUBLIC = {"GET /ping", "GET /openapi.json"}
-PUSH_ON_SYSTEM_APP = PUBLIC | {"GET /cluster", "GET /apps/{app}", "GET /artifacts", "GET /keys/{fingerprint}"}
+PUBLIC_ENDPOINTS = {"GET /ping", "GET /openapi.json"}
+PUSH_ON_SYSTEM_APP = PUBLIC_ENDPOINTS | {"GET /cluster", "GET /apps/{app}", "GET /artifacts", "GET /keys/{fingerprint}"}
 PUSH_ON_ORDINARY_APP = PUSH_ON_SYSTEM_APP | {
     "GET /apps/{app}/jobs",
     "GET /apps/{app}/release",
@@ -65,7 +65,7 @@ def fill_path(path: str, params: dict[str, str]) -> str:
 
 
 async def request_status(http: HttpClient, endpoint: ApiEndpoint, params: dict[str, str]) -> int:
-    body = msgspec.json.encode(BODIES.get(endpoint.body_type.__name__, {})) if endpoint.body_type else b""
+    body = msgspec.json.encode(REQUEST_BODIES.get(endpoint.body_type.__name__, {})) if endpoint.body_type else b""
     status, _ = await http.exchange(endpoint.method, fill_path(endpoint.path, params), data=body, timeout_s=20)
     return status
 
@@ -101,8 +101,8 @@ async def test_every_route_checks_the_permission_of_its_endpoint(
 @pytest.mark.parametrize(
     ("key", "is_system_app", "expected", "denied_status"),
     [
-        pytest.param("", False, PUBLIC, 401, id="no-key"),
-        pytest.param("x" * 32, False, PUBLIC, 401, id="unknown-key"),
+        pytest.param("", False, PUBLIC_ENDPOINTS, 401, id="no-key"),
+        pytest.param("x" * 32, False, PUBLIC_ENDPOINTS, 401, id="unknown-key"),
         pytest.param(PUSH_KEY, False, PUSH_ON_ORDINARY_APP, 403, id="push-key"),
         pytest.param(PUSH_KEY, True, PUSH_ON_SYSTEM_APP, 403, id="push-key-on-system-app"),
         pytest.param(KEY, False, ALL_ENDPOINTS, 403, id="cluster-key"),

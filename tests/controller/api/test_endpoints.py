@@ -49,7 +49,7 @@ from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNo
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.router.helpers import EC, make_pair
+from tests.router.helpers import EC_KEY_OPTIONS, make_certificate_and_key
 from tests.support.waiting import async_wait_until
 
 PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7b3nXoVx8tsxIvN me@laptop"
@@ -224,11 +224,11 @@ async def test_one_off_job_retries_a_restarting_host_until_the_timeout(
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
-    host.unavailable_starts = 2
+    host.unavailable_start_count = 2
     job = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
     assert [spec.id for spec in host.starts] == [job.id]
     monkeypatch.setattr(jobs, "HOSTS_TIMEOUT_S", 0.5)
-    host.unavailable_starts = 1_000_000
+    host.unavailable_start_count = 1_000_000
     with pytest.raises(Unavailable):
         await client.run_job("example", NewJob(args=("serve",), is_detached=True))
     assert len(host.starts) == 1
@@ -302,7 +302,7 @@ async def test_log_merges_jobs_by_time_and_filters_by_type(client: ControllerCli
     await running_app(client, host)
     first, second = host.up_jobs()
     for text, job in (("a", first), ("b", second), ("c", first)):
-        host.write(job.spec.id, text)
+        host.write_log(job.spec.id, text)
     assert [line.text async for line in client.log("example")] == ["a", "b", "c"]
     assert [line.text async for line in client.log("example", lines=1)] == ["c"]
     assert [line.text async for line in client.log("example", type="clock")] == []
@@ -312,13 +312,13 @@ async def test_log_merges_jobs_by_time_and_filters_by_type(client: ControllerCli
 async def test_following_the_log_streams_new_lines(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
     job_id = host.up_jobs()[0].spec.id
-    host.write(job_id, "before")
+    host.write_log(job_id, "before")
     texts = []
     async with asyncio.timeout(10):
         async for line in client.log("example", is_following=True):
             texts.append(line.text)
             if line.text == "before":
-                host.write(job_id, "after")
+                host.write_log(job_id, "after")
             else:
                 break
     assert texts == ["before", "after"]
@@ -332,14 +332,14 @@ async def test_log_includes_hosts_that_join(
     other_host = FakeHost("two", discovery.directory / "two", discovery.address)
     texts = []
     async with other_host.serve(), asyncio.timeout(20):
-        host.write(first.spec.id, "from one")
+        host.write_log(first.spec.id, "from one")
         async for line in client.log("example", is_following=True):
             texts.append(line.text)
             if line.text == "from one":
                 async with other_host.register():
                     await client.scale("example", Scale(processes={"web": 2}))
                     await async_wait_until("a job is up on the second host", lambda: other_host.up_jobs())
-                    other_host.write(other_host.up_jobs()[0].spec.id, "from two")
+                    other_host.write_log(other_host.up_jobs()[0].spec.id, "from two")
                     break
         # Otherwise the wait below can be satisfied by the old registration, just before the controller drops it.
         await async_wait_until("the controller has dropped the second host", lambda: "two" not in controller.hosts.all)
@@ -377,7 +377,7 @@ def renew_certificate(key: Path) -> str:
 async def test_route_certificate_is_replaced_in_place(client: ControllerClient, tmp_path: Path) -> None:
     await client.create_app(NewApp(name="example"))
     await client.create_app(NewApp(name="other"))
-    old_certificate, key = make_pair(tmp_path, *EC)
+    old_certificate, key = make_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
     route = await client.add_route("example", NewRoute(domain="a.test", certificate=old_certificate, private_key=key))
     renewed_certificate = renew_certificate(tmp_path / "key")
     changed_route = await client.change_route("example", route.id, RouteChange(certificate=renewed_certificate))
@@ -385,7 +385,7 @@ async def test_route_certificate_is_replaced_in_place(client: ControllerClient, 
         msgspec.structs.replace(route, certificate=renewed_certificate),
         False,
     )
-    other_certificate, other_key = make_pair(tmp_path, *EC)
+    other_certificate, other_key = make_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
     with pytest.raises(InvalidCertificate, match="MISMATCH"):
         await client.change_route("example", route.id, RouteChange(certificate=other_certificate))
     with pytest.raises(RouteNotFound):
@@ -409,7 +409,7 @@ async def test_route_certificate_is_replaced_in_place(client: ControllerClient, 
 
 async def test_route_private_keys_are_never_returned(client: ControllerClient, tmp_path: Path) -> None:
     await client.create_app(NewApp(name="example"))
-    certificate, key = make_pair(tmp_path, *EC)
+    certificate, key = make_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
     await client.add_route("example", NewRoute(domain="a.test", certificate=certificate, private_key=key))
     assert all(not route.private_key for route in await client.all_routes())
 

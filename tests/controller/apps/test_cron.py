@@ -45,13 +45,13 @@ def advance_hours(monkeypatch: pytest.MonkeyPatch) -> AdvanceClock:
     return lambda hours: offsets_s.append(hours * 3600)
 
 
-async def wait_for_runs(controller: Controller, *states: str, waiting: str = "") -> Schedule:
+async def wait_for_runs(controller: Controller, *states: str, waiting_reason: str = "") -> Schedule:
     """Wait until the runs of the only schedule, newest first, have these states."""
     schedules = controller.desired.schedules.values()
     await async_wait_until(
         f"the runs have the states {states}",
         lambda: any(
-            tuple(run.state for run in schedule.runs) == states and waiting in schedule.waiting
+            tuple(run.state for run in schedule.runs) == states and waiting_reason in schedule.waiting
             for schedule in schedules
         ),
     )
@@ -138,7 +138,7 @@ async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
     advance_hours(1)
     await wait_for_runs(controller, "running")
     advance_hours(1)
-    await wait_for_runs(controller, "running", waiting="has not ended")
+    await wait_for_runs(controller, "running", waiting_reason="has not ended")
     advance_hours(1)
     assert (await wait_for_runs(controller, "missed", "running")).runs[0].reason == "the previous run has not ended"
     assert len(host.jobs) == 1
@@ -151,7 +151,7 @@ async def test_run_waits_for_the_first_release_and_records_its_failure(
     app = await client.create_app(NewApp(name="example"))
     await Schedules(controller.store).add(app, replace(HOURLY, args=("crash", "7")))
     advance_hours(1)
-    await wait_for_runs(controller, waiting="no release")
+    await wait_for_runs(controller, waiting_reason="no release")
     await client.create_deployment(app.id, NewDeployment(release_id=(await new_release(client, app)).id))
     schedule = await wait_for_runs(controller, "failed")
     assert (schedule.runs[0].reason, schedule.waiting) == ("exit status 7", "")

@@ -39,16 +39,16 @@ async def wait_finished(client: ControllerClient, deployment: Deployment) -> tup
     return await client.deployment(deployment.id), events
 
 
-def min_jobs_up(host: FakeHost, from_index: int, before: Sequence[str]) -> int:
+def min_jobs_up(host: FakeHost, from_index: int, initial_job_ids: Sequence[str]) -> int:
     """Replay the host's history and return the minimum number of jobs that were up at once."""
-    up = set(before)
-    minimum = len(up)
+    up_job_ids = set(initial_job_ids)
+    minimum = len(up_job_ids)
     for job_id, _, kind in host.history[from_index:]:
         if kind == "up":
-            up.add(job_id)
+            up_job_ids.add(job_id)
         elif kind in ("stopping", "ended"):
-            up.discard(job_id)
-        minimum = min(minimum, len(up))
+            up_job_ids.discard(job_id)
+        minimum = min(minimum, len(up_job_ids))
     return minimum
 
 
@@ -238,7 +238,7 @@ async def test_deployment_continues_after_a_leader_election(
         await async_wait_until(
             "the first new job is up", lambda: any(j.spec.labels["release"] == release.id for j in host.up_jobs())
         )
-        await successor.store.raw.delete("/controller/leader")  # Force an election, which either can win.
+        await successor.store.raw.delete("/controller/leader")  # Force an election; either controller can win.
         async with ControllerClient(f"http://127.0.0.1:{successor.port}", KEY) as successor_client:
             finished_deployment, _ = await wait_finished(successor_client, deployment)
     assert finished_deployment.status == "complete"
@@ -256,9 +256,9 @@ async def test_deleting_the_app_ends_its_deployment(client: ControllerClient, ho
 
 async def test_empty_release_and_invalid_timeout_are_rejected(client: ControllerClient) -> None:
     await client.create_app(NewApp(name="example"))
-    empty = await client.create_release("example", NewRelease(artifact_ids=()))
+    empty_release = await client.create_release("example", NewRelease(artifact_ids=()))
     with pytest.raises(Invalid):
-        await client.create_deployment("example", NewDeployment(release_id=empty.id))
+        await client.create_deployment("example", NewDeployment(release_id=empty_release.id))
     with pytest.raises(Invalid):
         await client.change_app("example", AppChange(deploy_timeout_s=0))
 
@@ -277,27 +277,31 @@ counts = st.dictionaries(st.sampled_from(["web", "clock", "x-web"]), st.integers
 
 @given(counts, counts, st.sets(st.sampled_from(["web", "clock", "x-web"])), st.booleans(), st.booleans())
 def test_plan_keeps_the_counts_of_all_remaining_types(
-    old: dict[str, int], new: dict[str, int], types: set[str], is_same: bool, is_first: bool
+    old_counts: dict[str, int],
+    new_counts: dict[str, int],
+    types: set[str],
+    is_same_release: bool,
+    is_first_deployment: bool,
 ) -> None:
-    app = App(id="a", name="example", release_id="r2" if is_same else "r1")
+    app = App(id="a", name="example", release_id="r2" if is_same_release else "r1")
     release = Release(
         id="r2", app_id="a", number=2, artifact_ids=("x",), processes={type: ProcessType() for type in types}
     )
     formations = [
-        Formation(app_id="a", release_id="r1", processes=old),
-        Formation(app_id="a", release_id="r2", processes=new),
+        Formation(app_id="a", release_id="r1", processes=old_counts),
+        Formation(app_id="a", release_id="r2", processes=new_counts),
     ]
-    request = NewDeployment(release_id="r2", processes={"web": 1} if is_first else {})
+    request = NewDeployment(release_id="r2", processes={"web": 1} if is_first_deployment else {})
     deployment = plan(app, release, formations, request, id="d", now_s=1)
     assert deployment.timeout_s == app.deploy_timeout_s
     assert set(deployment.processes) <= types
-    assert deployment.old_release_id == ("" if is_same else "r1")
-    if not is_same:
-        assert all(deployment.processes.get(type, 0) >= old.get(type, 0) for type in types)
-        assert deployment.old_processes == old
-    is_running = any(deployment.old_processes.values())
-    assert is_noop(deployment, request) == (not is_running and not is_first)
-    if is_first and "web" in types and not is_running and not new:
+    assert deployment.old_release_id == ("" if is_same_release else "r1")
+    if not is_same_release:
+        assert all(deployment.processes.get(type, 0) >= old_counts.get(type, 0) for type in types)
+        assert deployment.old_processes == old_counts
+    has_old_jobs = any(deployment.old_processes.values())
+    assert is_noop(deployment, request) == (not has_old_jobs and not is_first_deployment)
+    if is_first_deployment and "web" in types and not has_old_jobs and not new_counts:
         assert deployment.processes == {"web": 1}
 
 
@@ -305,8 +309,8 @@ async def test_rollback_during_a_deployment_creates_no_release(client: Controlle
     app = await running_app(client, host, count=1)
     second = await new_release(client, app)
     await wait_finished(client, await client.create_deployment("example", NewDeployment(release_id=second.id)))
-    slow = await new_release(client, app, "slow")
-    await client.create_deployment("example", NewDeployment(release_id=slow.id))
+    slow_release = await new_release(client, app, "slow")
+    await client.create_deployment("example", NewDeployment(release_id=slow_release.id))
     with pytest.raises(DeploymentInProgress):
         await client.create_deployment("example", NewDeployment(release_id=app.release_id))
     assert len(await client.releases("example")) == 3

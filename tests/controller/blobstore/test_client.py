@@ -35,7 +35,7 @@ async def test_streaming_a_missing_blob_raises_not_found(stores: Stores) -> None
 
 
 async def test_locating_all_blobs_fails_if_an_instance_is_unreachable(stores: Stores) -> None:
-    """A backup relies on this, because a partial listing would silently omit blobs."""
+    """A backup relies on this error, because a partial listing would silently omit blobs."""
     await stores.start("one")
     client = BlobClient(ADDRESS, "key", instances=[stores.url("one"), "http://127.0.0.1:1"])
     with pytest.raises(Unavailable):

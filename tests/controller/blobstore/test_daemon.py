@@ -23,7 +23,7 @@ from discovery.wire.http.client import HttpClient
 from tests.support.web import Session
 
 CONTENT = b"x" * 3_000_000
-HEX = hashlib.sha256(CONTENT).hexdigest()
+DIGEST_HEX = hashlib.sha256(CONTENT).hexdigest()
 
 
 @pytest.fixture
@@ -41,25 +41,25 @@ async def _body(raw: bytes) -> AsyncIterator[bytes]:
 async def test_store_read_list_and_delete_require_the_key(base_url: str) -> None:
     async with HttpClient(base_url, key="old") as authorized_client, HttpClient(base_url) as anonymous_client:
         with pytest.raises(Unauthorized):
-            await anonymous_client.request("PUT", f"/sha256/{HEX}", data=_body(CONTENT))
+            await anonymous_client.request("PUT", f"/sha256/{DIGEST_HEX}", data=_body(CONTENT))
         with pytest.raises(BlobNotFound):
-            await authorized_client.request("GET", f"/sha256/{HEX}")
-        blob = await authorized_client.request("PUT", f"/sha256/{HEX}", into=Blob, data=_body(CONTENT))
-        assert blob == Blob(digest=f"sha256:{HEX}", size_bytes=len(CONTENT))
-        assert await authorized_client.request("GET", f"/sha256/{HEX}") == CONTENT
+            await authorized_client.request("GET", f"/sha256/{DIGEST_HEX}")
+        blob = await authorized_client.request("PUT", f"/sha256/{DIGEST_HEX}", into=Blob, data=_body(CONTENT))
+        assert blob == Blob(digest=f"sha256:{DIGEST_HEX}", size_bytes=len(CONTENT))
+        assert await authorized_client.request("GET", f"/sha256/{DIGEST_HEX}") == CONTENT
         with pytest.raises(Unauthorized):
-            await anonymous_client.request("GET", f"/sha256/{HEX}")
+            await anonymous_client.request("GET", f"/sha256/{DIGEST_HEX}")
         with pytest.raises(Unauthorized):
             await anonymous_client.request("GET", "/sha256")
         with pytest.raises(Unauthorized):
-            await anonymous_client.request("DELETE", f"/sha256/{HEX}")
+            await anonymous_client.request("DELETE", f"/sha256/{DIGEST_HEX}")
         assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == [blob]
-        await authorized_client.request("DELETE", f"/sha256/{HEX}")
+        await authorized_client.request("DELETE", f"/sha256/{DIGEST_HEX}")
         assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == []
 
 
 async def test_head_ranges_and_bearer_keys_work(base_url: str) -> None:
-    session, url = Session(), f"{base_url}/sha256/{HEX}"
+    session, url = Session(), f"{base_url}/sha256/{DIGEST_HEX}"
     async with session.request("PUT", url, CONTENT, headers={"Authorization": "Bearer new"}) as response:
         assert response.status == 200
     async with session.request("HEAD", url, headers={"Authorization": "Bearer new"}) as response:
@@ -74,7 +74,7 @@ async def test_head_ranges_and_bearer_keys_work(base_url: str) -> None:
 async def test_digest_mismatch_is_refused(base_url: str) -> None:
     async with HttpClient(base_url, key="new") as authorized_client:
         with pytest.raises(DigestMismatch):
-            await authorized_client.request("PUT", f"/sha256/{HEX}", data=_body(CONTENT[:-1]))
+            await authorized_client.request("PUT", f"/sha256/{DIGEST_HEX}", data=_body(CONTENT[:-1]))
         with pytest.raises(Invalid):
             await authorized_client.request("PUT", "/sha256/xyz", data=_body(CONTENT))
         assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == []
@@ -121,10 +121,10 @@ async def test_upload_ticket_is_single_use_and_limited_in_size(base_url: str) ->
         0
     ] == TicketRefused.http_status
     assert (await _request_with_ticket("DELETE", url))[0] == TicketRefused.http_status
-    assert (await client.commit_temp(base_url, "some-slug")).digest == f"sha256:{HEX}"
-    assert client.layer_url(f"sha256:{HEX}") == f"{base_url}/sha256/{HEX}"
+    assert (await client.commit_temp(base_url, "some-slug")).digest == f"sha256:{DIGEST_HEX}"
+    assert client.layer_url(f"sha256:{DIGEST_HEX}") == f"{base_url}/sha256/{DIGEST_HEX}"
     async with HttpClient(base_url, key="new") as authorized_client:
-        assert await authorized_client.request("GET", f"/sha256/{HEX}") == CONTENT
+        assert await authorized_client.request("GET", f"/sha256/{DIGEST_HEX}") == CONTENT
     await client.delete_temp(base_url, "some-slug")
     with pytest.raises(BlobNotFound):
         await client.commit_temp(base_url, "some-slug")
@@ -152,23 +152,23 @@ async def test_storing_a_blob_again_resets_its_age(base_url: str, tmp_path: Path
         await client.put_temp(base_url, "some-slug", _body(CONTENT))
         await client.commit_temp(base_url, "some-slug")
         (path,) = (tmp_path / "sha256").glob("*/*")
-        await client.delete(base_url, f"sha256:{HEX}", min_age_s=600)
+        await client.delete(base_url, f"sha256:{DIGEST_HEX}", min_age_s=600)
         assert len(await client.list_blobs(base_url)) == 1
         os.utime(path, (0, 0))  # the second iteration stores an old blob again
-    await client.delete(base_url, f"sha256:{HEX}", min_age_s=600)
+    await client.delete(base_url, f"sha256:{DIGEST_HEX}", min_age_s=600)
     assert await client.list_blobs(base_url) == []
-    await client.delete(base_url, f"sha256:{HEX}", min_age_s=600)
+    await client.delete(base_url, f"sha256:{DIGEST_HEX}", min_age_s=600)
 
 
 @asynccontextmanager
-async def truncating_proxy(base_url: str, after_bytes: int, *, has_ranges: bool = True) -> AsyncIterator[str]:
+async def truncating_proxy(base_url: str, after_bytes: int, *, supports_ranges: bool = True) -> AsyncIterator[str]:
     """Yield the URL of a proxy to a blob store that cuts off every response after `after_bytes`."""
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", urlsplit(base_url).port)
         with closing(writer), closing(upstream_writer):
             head = (await reader.readuntil(b"\r\n\r\n"))[:-2] + b"Connection: close\r\n\r\n"
-            upstream_writer.write(head if has_ranges else head.replace(b"Range:", b"Ignored:"))
+            upstream_writer.write(head if supports_ranges else head.replace(b"Range:", b"Ignored:"))
             writer.write((await upstream_reader.read())[:after_bytes])
 
     async with await asyncio.start_server(relay, "127.0.0.1") as server:
@@ -185,9 +185,9 @@ async def test_interrupted_download_is_resumed(base_url: str, tmp_path: Path) ->
 
 
 async def test_download_is_not_resumed_if_the_server_ignores_the_range(base_url: str, tmp_path: Path) -> None:
-    digest = f"sha256:{HEX}"
+    digest = f"sha256:{DIGEST_HEX}"
     await BlobClient(base_url, "new").store(digest, _body(CONTENT), timeout_s=30)
-    async with truncating_proxy(base_url, 300_000, has_ranges=False) as proxy_url, asyncio.timeout(10):
+    async with truncating_proxy(base_url, 300_000, supports_ranges=False) as proxy_url, asyncio.timeout(10):
         with pytest.raises(Unavailable, match="cannot resume the download"):
             await BlobClient(proxy_url, "new").fetch(digest, tmp_path / "fetched")
     assert (tmp_path / "fetched").stat().st_size <= 300_000

@@ -14,7 +14,7 @@ from controller.blobstore.errors import BlobExists, BlobNotFound, BlobTooLarge, 
 from discovery.wire.errors import Invalid
 
 CONTENT = b"content"
-HEX = hashlib.sha256(CONTENT).hexdigest()
+DIGEST_HEX = hashlib.sha256(CONTENT).hexdigest()
 
 
 @pytest.fixture
@@ -29,16 +29,16 @@ def _files(directory: Path) -> list[str]:
 def test_blob_is_stored_under_its_digest(store: BlobDisk) -> None:
     with store.begin_upload() as upload:
         upload.write(CONTENT)
-        blob = store.commit(upload, HEX)
-    assert (blob.digest, blob.size_bytes) == (f"sha256:{HEX}", len(CONTENT))
-    assert store.find(HEX).read_bytes() == CONTENT
+        blob = store.commit(upload, DIGEST_HEX)
+    assert (blob.digest, blob.size_bytes) == (f"sha256:{DIGEST_HEX}", len(CONTENT))
+    assert store.find(DIGEST_HEX).read_bytes() == CONTENT
     assert store.list() == [blob]
 
 
 def test_digest_mismatch_leaves_no_file(store: BlobDisk) -> None:
     with pytest.raises(DigestMismatch), store.begin_upload() as upload:  # noqa: PT012
         upload.write(CONTENT + b"!")
-        store.commit(upload, HEX)
+        store.commit(upload, DIGEST_HEX)
     assert _files(store.directory) == []
 
 
@@ -67,8 +67,8 @@ def test_temporary_blob_expires_unless_committed(store: BlobDisk) -> None:
     assert store.sweep(150.0, 3600) == 1
     with pytest.raises(BlobNotFound):
         store.find_temp("first-name")
-    assert store.commit_temp("second-name").digest == f"sha256:{HEX}"
-    assert _files(store.directory) == [f"sha256/{HEX[:2]}/{HEX}"]
+    assert store.commit_temp("second-name").digest == f"sha256:{DIGEST_HEX}"
+    assert _files(store.directory) == [f"sha256/{DIGEST_HEX[:2]}/{DIGEST_HEX}"]
 
 
 def test_incomplete_uploads_are_deleted_at_startup(store: BlobDisk) -> None:
@@ -83,7 +83,9 @@ def test_upload_cannot_use_the_reserve(tmp_path: Path) -> None:
         store.begin_upload(size_bytes=1)
 
 
-@pytest.mark.parametrize("text", ["", "..", HEX.upper(), HEX + "0", "../" + HEX, HEX[:-1] + "\n"])
+@pytest.mark.parametrize(
+    "text", ["", "..", DIGEST_HEX.upper(), DIGEST_HEX + "0", "../" + DIGEST_HEX, DIGEST_HEX[:-1] + "\n"]
+)
 def test_invalid_digest_is_refused(text: str) -> None:
     with pytest.raises(Invalid):
         parse_hex(text)

@@ -23,8 +23,8 @@ from tests.support.waiting import async_wait_until
 
 CONTENT = random.Random(1).randbytes(40_000_000)
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()
-SMALL = b"small"
-SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL).hexdigest()
+SMALL_CONTENT = b"small"
+SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL_CONTENT).hexdigest()
 
 
 async def test_blob_is_stored_on_two_of_three_instances_and_readable_from_either(
@@ -32,7 +32,7 @@ async def test_blob_is_stored_on_two_of_three_instances_and_readable_from_either
 ) -> None:
     for name in ("one", "two", "three"):
         await stores.start(name)
-    assert await store_blob(stores.url("one"), SMALL) == SMALL_DIGEST
+    assert await store_blob(stores.url("one"), SMALL_CONTENT) == SMALL_DIGEST
     holders = stores.instances_with(SMALL_DIGEST)
     assert len(holders) == 2
     assert "one" in holders
@@ -43,16 +43,16 @@ async def test_blob_is_stored_on_two_of_three_instances_and_readable_from_either
         path = await ArtifactFetcher(images, resolve=stores.resolve).fetch(
             ADDRESS + await stores.readable_path(SMALL_DIGEST), SMALL_DIGEST
         )
-        assert path.read_bytes() == SMALL
+        assert path.read_bytes() == SMALL_CONTENT
         await stores.start(name)
 
 
 async def test_two_instances_on_one_disk_count_as_one_copy(stores: Stores) -> None:
-    """This happens during a deployment, while the old and the new instance both run."""
+    """The old and the new instance share a disk while both run during a deployment."""
     await stores.start("old", directory="disk")
     await stores.start("new", directory="disk")
     await stores.start("other")
-    await store_blob(stores.url("old"), SMALL)
+    await store_blob(stores.url("old"), SMALL_CONTENT)
     assert stores.instances_with(SMALL_DIGEST) == {"other"}
     assert stores.blob_path("disk", SMALL_DIGEST).exists()
 
@@ -62,7 +62,7 @@ async def test_second_node_receives_replicas_without_the_repair_delay(
 ) -> None:
     monkeypatch.setattr(replication, "FAST_SCAN_INTERVAL_S", 0.05)
     await stores.start("one")
-    await store_blob(stores.url("one"), SMALL)
+    await store_blob(stores.url("one"), SMALL_CONTENT)
     await stores.start("two")
     await async_wait_until(
         "both instances have the blob", lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"}
@@ -76,7 +76,7 @@ async def test_replicas_are_restored_after_a_node_loses_its_data(
         monkeypatch.setattr(replication, name, 0.05)
     await stores.start("one")
     await stores.start("two")
-    await store_blob(stores.url("one"), SMALL)
+    await store_blob(stores.url("one"), SMALL_CONTENT)
     assert stores.instances_with(SMALL_DIGEST) == {"one", "two"}
     await stores.stop("one")
     shutil.rmtree(stores.root / "one")
@@ -171,7 +171,7 @@ async def test_upload_fails_if_every_other_disk_is_full(stores: Stores) -> None:
     await stores.start("one")
     await stores.start("two", reserve_mib=2**30)
     with pytest.raises(InsufficientStorage):
-        await store_blob(stores.url("one"), SMALL)
+        await store_blob(stores.url("one"), SMALL_CONTENT)
     await stores.start("three")
-    await store_blob(stores.url("one"), SMALL)
+    await store_blob(stores.url("one"), SMALL_CONTENT)
     assert stores.instances_with(SMALL_DIGEST) == {"one", "three"}

@@ -26,8 +26,8 @@ from tests.support.waiting import async_wait_until
 
 CONTENT = random.Random(1).randbytes(12_000_000)  # more than one part of an upload
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()
-SMALL = b"small"
-SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL).hexdigest()
+SMALL_CONTENT = b"small"
+SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL_CONTENT).hexdigest()
 
 
 @pytest.fixture
@@ -46,10 +46,10 @@ async def test_blobs_are_stored_only_in_the_bucket_and_served_by_every_instance(
 ) -> None:
     for name in ("one", "two"):
         await stores.start(name, bucket=encode_access(s3.access()))
-    for content in (CONTENT, SMALL, SMALL):
+    for content in (CONTENT, SMALL_CONTENT, SMALL_CONTENT):
         await store_blob(stores.url("one"), content)
     assert stores.instances_with(DIGEST) == stores.instances_with(SMALL_DIGEST) == set()
-    assert sorted(s3.objects().values()) == [len(SMALL), len(CONTENT)]
+    assert sorted(s3.objects().values()) == [len(SMALL_CONTENT), len(CONTENT)]
     for name in ("one", "two"):
         client = BlobClient(stores.url(name), "key")
         await client.fetch(DIGEST, tmp_path / "blob")
@@ -102,8 +102,8 @@ async def test_s3_outage_is_reported_and_pending_blobs_are_uploaded_afterwards(
     with pytest.raises(Unavailable, match=f"{s3.url}/blobs cannot be used: no response"):
         await client.fetch(DIGEST, tmp_path / "blob")
     with pytest.raises(Unavailable, match=f"{s3.url}/blobs cannot be used: no response"):
-        await store_blob(client.address, SMALL)
-    await client.fetch(SMALL_DIGEST, tmp_path / "blob")  # served from the disk until S3 is back
+        await store_blob(client.address, SMALL_CONTENT)
+    await client.fetch(SMALL_DIGEST, tmp_path / "blob")  # served from the disk until S3 recovers
     s3.resume()
     await async_wait_until("the blob has left the disks", lambda: not stores.instances_with(SMALL_DIGEST))
     assert len(s3.objects()) == 2

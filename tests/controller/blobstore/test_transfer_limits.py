@@ -33,7 +33,7 @@ from tests.support.waiting import async_wait_until
 
 CONTENT = bytes(10 * MIB)
 DIGEST = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
-PATH = f"/sha256/{DIGEST[7:]}"
+BLOB_PATH = f"/sha256/{DIGEST[7:]}"
 
 
 async def body(content: bytes) -> AsyncIterator[bytes]:
@@ -46,7 +46,7 @@ class Daemon:
 
     pid: int
     port: int
-    tls: Path
+    tls_dir: Path
 
     @property
     def base_url(self) -> str:
@@ -54,13 +54,13 @@ class Daemon:
 
     @property
     def peer(self) -> ServicePeer:
-        return ServicePeer("blobstore", TlsFiles(self.tls / "ca.pem"))
+        return ServicePeer("blobstore", TlsFiles(self.tls_dir / "ca.pem"))
 
     @property
     def client(self) -> BlobClient:
         return BlobClient(self.base_url, "key", peer=self.peer)
 
-    def peak_bytes(self) -> int:
+    def peak_memory_bytes(self) -> int:
         return int(re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{self.pid}/status").read_text())[0]) * 1024
 
 
@@ -98,29 +98,29 @@ async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blo
     async with HttpClient(server.base_url, peer=server.peer) as job:
         for query in ({}, {"ticket": ""}, {"ticket": other_blob_ticket}):
             with pytest.raises(Unauthorized):
-                await job.request("GET", PATH, query=query)
-        assert await job.request("GET", PATH, query={"ticket": valid_ticket}) == CONTENT
+                await job.request("GET", BLOB_PATH, query=query)
+        assert await job.request("GET", BLOB_PATH, query={"ticket": valid_ticket}) == CONTENT
         await server.client.delete_temp(server.base_url, "some-lfs")
         with pytest.raises(TicketRefused):
-            await job.request("GET", PATH, query={"ticket": valid_ticket})
+            await job.request("GET", BLOB_PATH, query={"ticket": valid_ticket})
 
     async def resolve(_: str) -> list[tuple[str, int]]:
         return [("127.0.0.1", server.port)]
 
-    node = TlsFiles(server.tls / "ca.pem", server.tls / "member.pem")
+    node = TlsFiles(server.tls_dir / "ca.pem", server.tls_dir / "member.pem")
     artifacts = ArtifactFetcher(ImageStore(tmp_path / "host"), resolve=resolve, service_tls=node.client_context)
-    assert (await artifacts.fetch(f"https://blobstore.discoverd{PATH}", DIGEST)).read_bytes() == CONTENT
+    assert (await artifacts.fetch(f"https://blobstore.discoverd{BLOB_PATH}", DIGEST)).read_bytes() == CONTENT
     async with HttpClient(server.base_url, peer=ServicePeer("blobstore", node)) as host:
         with pytest.raises(Unauthorized):
-            await host.request("DELETE", PATH)
+            await host.request("DELETE", BLOB_PATH)
 
 
 @pytest.mark.parametrize("attack", ["ticket", "key", "pipeline"])
 async def test_1024_stalled_readers_stay_within_the_memory_limit(server: Daemon, attack: str) -> None:
     token = await server.client.create_read_ticket([server.base_url], "some-lfs", [DIGEST], ttl_s=600)
     request = {
-        "ticket": f"GET {PATH}?ticket={token} HTTP/1.1\r\n\r\n",
-        "key": f"GET {PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n",
+        "ticket": f"GET {BLOB_PATH}?ticket={token} HTTP/1.1\r\n\r\n",
+        "key": f"GET {BLOB_PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n",
         "pipeline": "GET /openapi.json HTTP/1.1\r\n\r\n" * 500,
     }[attack]
     context = server.peer.files.client_context()
@@ -140,10 +140,10 @@ async def test_1024_stalled_readers_stay_within_the_memory_limit(server: Daemon,
         await server.client.put_temp(server.base_url, "some-source", body(b"x"))
         if attack != "key":  # only the platform has the key, and its downloads share one pool
             async with HttpClient(server.base_url, key="key", peer=server.peer) as http:
-                assert await http.request("GET", PATH, timeout_s=20) == CONTENT
-        print(f"peak memory: {server.peak_bytes() // MIB} MiB")
+                assert await http.request("GET", BLOB_PATH, timeout_s=20) == CONTENT
+        print(f"peak memory: {server.peak_memory_bytes() // MIB} MiB")
         # The job's limit is 1 GiB. asyncio's TLS read buffers alone take 256 MiB for these connections.
-        assert server.peak_bytes() < 600 * MIB
+        assert server.peak_memory_bytes() < 600 * MIB
 
 
 @pytest.mark.timing
@@ -157,11 +157,11 @@ async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monk
         reader, writer = (
             stack.enter_context(socket.create_connection(("127.0.0.1", stores.ports["one"]))) for _ in range(2)
         )
-        reader.sendall(f"GET {PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n".encode())
+        reader.sendall(f"GET {BLOB_PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n".encode())
         writer.sendall(b"PUT /temp/some-name HTTP/1.1\r\nAuthorization: Bearer key\r\nContent-Length: 9\r\n\r\nx")
         await async_wait_until("the upload has started", lambda: any(incoming.iterdir()))
         await async_wait_until("the stalled upload is deleted", lambda: not any(incoming.iterdir()))
-        await store_blob(stores.url("one"), b"other")  # these need the slots that the stalled clients had
+        await store_blob(stores.url("one"), b"other")  # these transfers need the stalled clients' slots
         await BlobClient(stores.url("one"), "key").fetch(DIGEST, stores.root / "fetched")
 
 

@@ -37,7 +37,7 @@ DOMAIN = "example.test"
 
 
 class FakeController:
-    """State and request handlers. `faults` names the failures to inject, and `delay_s` delays every response."""
+    """An in-memory controller. `faults` names the failures to inject, and `delay_s` delays every response."""
 
     def __init__(self) -> None:
         self.host_count = 1
@@ -48,10 +48,10 @@ class FakeController:
         self.deployments: list[types.Deployment] = []
         self.routes: list[Route] = []
         self.volumes: dict[str, list[types.AppVolume]] = {}
-        self.problems: dict[str, str] = {}
-        self.waiting: dict[str, str] = {}
+        self.route_problems: dict[str, str] = {}
+        self.waiting_reasons: dict[str, str] = {}
         self.keys: list[types.SshKey] = []
-        self.lines: list[LogLine] = []
+        self.log_lines: list[LogLine] = []
         self.new_jobs: list[types.NewJob] = []
         self.requests: list[str] = []
         self.frames: list[frames.Frame] = []
@@ -73,7 +73,7 @@ class FakeController:
         return app
 
     def add_release(self, name: str, **fields: Any) -> types.Release:
-        app = self.find(name)
+        app = self.find_app(name)
         defaults: dict[str, Any] = {
             "artifact_ids": ("slug1",),
             "processes": {
@@ -93,7 +93,7 @@ class FakeController:
         return release
 
     def add_job(self, name: str, type: str = "web", state: types.JobState = "up", **fields: Any) -> types.AppJob:
-        app = self.find(name)
+        app = self.find_app(name)
         job = types.AppJob(
             id=self.new_id("job"),
             app_id=app.id,
@@ -107,7 +107,7 @@ class FakeController:
         self.jobs[job.id] = job
         return job
 
-    def find(self, name: str) -> types.App:
+    def find_app(self, name: str) -> types.App:
         for app in self.apps.values():
             if name in (app.id, app.name):
                 return app
@@ -134,31 +134,31 @@ class FakeController:
         return app
 
     async def get_app(self, call: server.RequestContext) -> types.App:
-        return self.find(call.path["app"])
+        return self.find_app(call.path["app"])
 
     async def change_app(self, call: server.RequestContext) -> types.App:
-        app = msgspec.structs.replace(self.find(call.path["app"]), deploy_timeout_s=call.body.deploy_timeout_s)
+        app = msgspec.structs.replace(self.find_app(call.path["app"]), deploy_timeout_s=call.body.deploy_timeout_s)
         self.apps[app.id] = app
         return app
 
     async def list_volumes(self, call: server.RequestContext) -> list[types.AppVolume]:
-        return self.volumes.get(self.find(call.path["app"]).id, [])
+        return self.volumes.get(self.find_app(call.path["app"]).id, [])
 
     async def delete_app(self, call: server.RequestContext) -> types.AppDeleted:
-        app = self.find(call.path["app"])
+        app = self.find_app(call.path["app"])
         del self.apps[app.id]
         removed_routes = [route for route in self.routes if route.owner == app.id]
         self.routes = [route for route in self.routes if route.owner != app.id]
-        volumes = len(self.volumes.pop(app.id, [])) if call.query_flag("volumes") else 0
+        volume_count = len(self.volumes.pop(app.id, [])) if call.query_flag("volumes") else 0
         return types.AppDeleted(
-            app_id=app.id, routes=len(removed_routes), releases=len(self.releases[app.id]), volumes=volumes
+            app_id=app.id, routes=len(removed_routes), releases=len(self.releases[app.id]), volumes=volume_count
         )
 
     async def list_releases(self, call: server.RequestContext) -> list[types.Release]:
-        return self.releases[self.find(call.path["app"]).id][::-1]
+        return self.releases[self.find_app(call.path["app"]).id][::-1]
 
     async def create_release(self, call: server.RequestContext) -> types.Release:
-        app = self.find(call.path["app"])
+        app = self.find_app(call.path["app"])
         release = types.Release(
             id=self.new_id("release"),
             app_id=app.id,
@@ -171,24 +171,24 @@ class FakeController:
 
     async def get_release(self, call: server.RequestContext) -> types.Release:
         reference = call.path["release"]
-        for release in self.releases[self.find(call.path["app"]).id]:
+        for release in self.releases[self.find_app(call.path["app"]).id]:
             if reference in (release.id, f"v{release.number}"):
                 return release
         raise ReleaseNotFound(f"no release {reference!r}")
 
     async def current_release(self, call: server.RequestContext) -> types.Release:
-        app = self.find(call.path["app"])
+        app = self.find_app(call.path["app"])
         if not app.release_id:
             raise NoRelease(f"{app.name} has no release yet", hint="git push flynn main")
         return next(release for release in self.releases[app.id] if release.id == app.release_id)
 
-    async def set_current(self, call: server.RequestContext) -> types.Release:
-        app = self.find(call.path["app"])
+    async def set_current_release(self, call: server.RequestContext) -> types.Release:
+        app = self.find_app(call.path["app"])
         self.apps[app.id] = msgspec.structs.replace(app, release_id=call.body.release_id)
         return await self.current_release(call)
 
     async def formations(self, call: server.RequestContext) -> list[types.Formation]:
-        app = self.find(call.path["app"])
+        app = self.find_app(call.path["app"])
         return [types.Formation(app_id=app.id, release_id=app.release_id, processes=self.process_counts[app.id])]
 
     async def scale(self, call: server.RequestContext) -> types.Formation:
@@ -208,7 +208,7 @@ class FakeController:
         if "unavailable" in self.faults:
             self.faults.discard("unavailable")
             raise Unavailable("the controller is starting")
-        app = self.find(call.path["app"])
+        app = self.find_app(call.path["app"])
         self._schedule(app)
         jobs = [job for job in self.jobs.values() if job.app_id == app.id]
         return (
@@ -219,7 +219,7 @@ class FakeController:
         if "waiting_unavailable" in self.faults:
             self.faults.discard("waiting_unavailable")
             raise Unavailable("the controller is starting")
-        return self.waiting
+        return self.waiting_reasons
 
     async def list_empty(self, _: object) -> list[object]:
         return []
@@ -228,13 +228,13 @@ class FakeController:
         """Advance every job by one state, and start or stop jobs to match the formation."""
         if "stuck" in self.faults:
             return
-        steps: dict[str, types.JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
+        next_states: dict[str, types.JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
         if "crash" in self.faults:
-            steps["starting"] = "crashed"
+            next_states["starting"] = "crashed"
         for kind, count in self.process_counts[app.id].items():
             jobs = [job for job in self.jobs.values() if job.app_id == app.id and job.type == kind]
             for job in jobs:
-                state = steps.get(job.state, job.state)
+                state = next_states.get(job.state, job.state)
                 status = 1 if state == "crashed" else None
                 self.jobs[job.id] = msgspec.structs.replace(job, state=state, exit_status=status)
             active_jobs = [
@@ -283,7 +283,7 @@ class FakeController:
         return server.SENT
 
     async def create_deployment(self, call: server.RequestContext) -> types.Deployment:
-        app = self.find(call.path["app"])
+        app = self.find_app(call.path["app"])
         status: types.DeploymentStatus = "failed" if "deploy" in self.faults else "complete"
         error = "web job0099 crashed with exit status 1" if status == "failed" else ""
         now = clock.now_s()
@@ -342,7 +342,7 @@ class FakeController:
         async def lines() -> AsyncIterator[LogLine]:
             matching_lines = [
                 line
-                for line in self.lines
+                for line in self.log_lines
                 if call.query.get("type", line.labels["type"]) == line.labels["type"]
                 and call.query.get("job", line.job_id) == line.job_id
             ]
@@ -356,15 +356,15 @@ class FakeController:
         return await server.send_events(call, lines())
 
     async def list_routes(self, call: server.RequestContext) -> list[RouteStatus]:
-        app = self.find(call.path["app"])
+        app = self.find_app(call.path["app"])
         return [
-            RouteStatus(**msgspec.structs.asdict(route), problem=self.problems.get(route.id, ""))
+            RouteStatus(**msgspec.structs.asdict(route), problem=self.route_problems.get(route.id, ""))
             for route in self.routes
             if route.owner == app.id
         ]
 
     async def add_route(self, call: server.RequestContext) -> Route:
-        app = self.find(call.path["app"])
+        app = self.find_app(call.path["app"])
         new_route: types.NewRoute = call.body
         if new_route.kind == "http" and (new_route.domain, new_route.path) in {
             (route.domain, route.path) for route in self.routes
@@ -403,7 +403,7 @@ class FakeController:
             sha256="SHA256:" + base64.b64encode(hashlib.sha256(raw).digest()).decode().rstrip("="),
             public_key=f"{kind} {blob}",
             comment=comment[0] if comment else "",
-            apps=tuple(self.find(app).id for app in call.body.apps),
+            apps=tuple(self.find_app(app).id for app in call.body.apps),
         )
         if any(existing.fingerprint == key.fingerprint for existing in self.keys):
             raise SshKeyExists(f"key {key.sha256} is already registered")
@@ -443,7 +443,7 @@ class FakeController:
             ("POST", "/apps/{app}/releases", self.create_release, types.NewRelease),
             ("GET", "/apps/{app}/releases/{release}", self.get_release, None),
             ("GET", "/apps/{app}/release", self.current_release, None),
-            ("PUT", "/apps/{app}/release", self.set_current, types.ReleaseRef),
+            ("PUT", "/apps/{app}/release", self.set_current_release, types.ReleaseRef),
             ("GET", "/apps/{app}/formations", self.formations, None),
             ("PUT", "/apps/{app}/scale", self.scale, types.Scale),
             ("GET", "/apps/{app}/deployments", self.list_deployments, None),

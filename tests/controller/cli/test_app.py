@@ -10,19 +10,19 @@ from controller.types import AppVolume
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake import KEY, FakeController
 
-URL = "ssh://git@git.example.test:2222/example.git"
+GIT_URL = "ssh://git@git.example.test:2222/example.git"
 
 
 def test_create_adds_the_app_and_the_remote(flynn: FlynnRunner, controller: FakeController, repository: Path) -> None:
     assert flynn.ok("create", "example") == "Created example\n"
-    assert git.remotes() == {"flynn": URL}
+    assert git.remotes() == {"flynn": GIT_URL}
     assert [app.name for app in controller.apps.values()] == ["example"]
 
 
 def test_create_outside_a_repository_prints_the_url(flynn: FlynnRunner) -> None:
     result = flynn("create", "example")
     assert (result.code, result.out) == (0, "Created example\n")
-    assert URL in result.err
+    assert GIT_URL in result.err
 
 
 def test_create_without_a_name_prints_the_generated_name(flynn: FlynnRunner, repository: Path) -> None:
@@ -37,7 +37,7 @@ def test_create_keeps_an_existing_remote(flynn: FlynnRunner, controller: FakeCon
     assert "-y" in result.err
     assert controller.apps == {}
     flynn.ok("create", "-r", "other", "example")
-    assert git.remotes() == {"flynn": "https://elsewhere.test/x", "other": URL}
+    assert git.remotes() == {"flynn": "https://elsewhere.test/x", "other": GIT_URL}
     flynn.ok("create", "-y", "second")
     assert git.remotes()["flynn"].endswith("/second.git")
     flynn.ok("create", "-r", "", "third")
@@ -75,17 +75,17 @@ def test_info_shows_addresses_release_and_scale(flynn: FlynnRunner, controller: 
     flynn.ok("create", "example")
     assert "none yet" in flynn.ok("-a", "example", "info")
     controller.add_release("example")
-    controller.process_counts[controller.find("example").id] = {"web": 3}
+    controller.process_counts[controller.find_app("example").id] = {"web": 3}
     text = flynn.ok("info", "-a", "example")
     assert text.splitlines() == [
         "=== example",
-        f"Git URL:  {URL}",
+        f"Git URL:  {GIT_URL}",
         "Web URL:  http://example.example.test",
         "Release:  v1",
         "Scale:    web=3",
     ]
     info = json.loads(flynn.ok("-a", "example", "info", "--json"))
-    assert (info["git_url"], info["processes"]) == (URL, {"web": 3})
+    assert (info["git_url"], info["processes"]) == (GIT_URL, {"web": 3})
 
 
 def test_delete_removes_app_and_remote(flynn: FlynnRunner, controller: FakeController, repository: Path) -> None:

@@ -18,7 +18,7 @@ def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def latest_env(controller: FakeController) -> dict[str, str]:
-    return controller.releases[controller.find("example").id][-1].env
+    return controller.releases[controller.find_app("example").id][-1].env
 
 
 def test_variables_can_be_listed_and_read(flynn: FlynnRunner, app: str) -> None:
@@ -35,7 +35,7 @@ def test_set_creates_and_deploys_a_release(flynn: FlynnRunner, controller: FakeC
     assert lines[0] == "Created release v2"
     assert [line.split(" ==> ")[1] for line in lines[1:-1]] == ["web job0099 starting", "web job0099 up"]
     assert lines[-1].startswith("Deployed v2 in ")
-    release = controller.releases[controller.find("example").id][-1]
+    release = controller.releases[controller.find_app("example").id][-1]
     assert (release.artifact_ids, release.meta, set(release.processes)) == (
         ("slug1",),
         {"git": "abc"},
@@ -51,7 +51,7 @@ def test_unset_removes_a_variable(flynn: FlynnRunner, controller: FakeController
 
 def test_variable_can_be_set_for_one_process_type(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("env", "set", "-t", "worker", "QUEUE=q")
-    release = controller.releases[controller.find("example").id][-1]
+    release = controller.releases[controller.find_app("example").id][-1]
     assert release.processes["worker"].env == {"QUEUE": "q"}
     assert release.env == {"COLOUR": "blue", "A": "1"}
     assert flynn.ok("env", "-t", "worker") == "QUEUE=q\n"
@@ -61,7 +61,7 @@ def test_variable_can_be_set_for_one_process_type(flynn: FlynnRunner, controller
 
 def test_unchanged_value_creates_no_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("env", "set", "A=1") == "nothing to change\n"
-    assert len(controller.releases[controller.find("example").id]) == 1
+    assert len(controller.releases[controller.find_app("example").id]) == 1
 
 
 def test_variables_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeController) -> None:
@@ -86,7 +86,7 @@ def test_deployment_is_followed_after_the_controller_freezes(
     flynn: FlynnRunner, controller: FakeController, app: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deployment, "STREAM_READ_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(deployment, "RECONNECT_TIMEOUT_S", 0.2)  # The read timeout must not count toward this.
+    monkeypatch.setattr(deployment, "RECONNECT_TIMEOUT_S", 0.2)  # This limit must exclude the read timeout.
     controller.faults.add("freeze")
     assert flynn.ok("env", "set", "X=1").splitlines()[-1].startswith("Deployed v2")
 

@@ -20,7 +20,7 @@ from controller.admin.bootstrap import secrets
 from controller.cli import config
 from tests.controller.cli.conftest import FlynnRunner
 
-FIRST, SECOND = "127.0.0.2", "127.0.0.3"
+FIRST_ADDRESS, SECOND_ADDRESS = "127.0.0.2", "127.0.0.3"
 
 
 class Nodes:
@@ -31,7 +31,7 @@ class Nodes:
         (directory / "server.pem").write_text(self.certificate["certificate"] + self.certificate["private_key"])
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(directory / "server.pem")
-        self.host_key, self.addresses, self.port = secrets.ssh_key(), [FIRST], 0
+        self.host_key, self.addresses, self.port = secrets.ssh_key(), [FIRST_ADDRESS], 0
         self.posts: list[str] = []
         self.servers: dict[str, ThreadingHTTPServer] = {}
         nodes = self
@@ -45,14 +45,27 @@ class Nodes:
             def do_POST(self) -> None:
                 nodes.posts.append(self.path)
 
-        for address in (FIRST, SECOND):
+        for address in (FIRST_ADDRESS, SECOND_ADDRESS):
             server = self.servers[address] = ThreadingHTTPServer((address, self.port), Handler)
             server.socket, self.port = context.wrap_socket(server.socket, server_side=True), server.server_port
             threading.Thread(target=server.serve_forever, args=(0.05,)).start()
 
-    def add(self, flynn: FlynnRunner, git_port: int = 2222) -> None:
+    def add_cluster(self, flynn: FlynnRunner, git_port: int = 2222) -> None:
         url, pin = f"https://controller.example.test:{self.port}", self.certificate["pin"]
-        flynn.ok("cluster", "add", "-f", "-p", pin, "-a", FIRST, "-g", f"{FIRST}:{git_port}", "lab", url, "k" * 16)
+        flynn.ok(
+            "cluster",
+            "add",
+            "-f",
+            "-p",
+            pin,
+            "-a",
+            FIRST_ADDRESS,
+            "-g",
+            f"{FIRST_ADDRESS}:{git_port}",
+            "lab",
+            url,
+            "k" * 16,
+        )
 
     def freeze(self, address: str) -> None:
         """Stop serving. The kernel still accepts connections."""
@@ -69,19 +82,19 @@ def nodes(home: Path) -> Iterator[Nodes]:
 
 
 def test_client_learns_a_new_node_and_fails_over_to_it(bare_flynn: FlynnRunner, nodes: Nodes) -> None:
-    nodes.add(bare_flynn)
-    nodes.addresses.append(SECOND)
+    nodes.add_cluster(bare_flynn)
+    nodes.addresses.append(SECOND_ADDRESS)
     bare_flynn.ok("apps")
-    nodes.freeze(FIRST)
+    nodes.freeze(FIRST_ADDRESS)
     started_s = time.monotonic()
     bare_flynn.ok("apps")
     assert time.monotonic() - started_s < 8
-    assert config.load().find("lab").addresses == (SECOND, FIRST)
+    assert config.load().find("lab").addresses == (SECOND_ADDRESS, FIRST_ADDRESS)
 
 
 def test_post_that_may_have_been_executed_is_not_repeated(bare_flynn: FlynnRunner, nodes: Nodes) -> None:
-    nodes.addresses.append(SECOND)
-    nodes.add(bare_flynn)
+    nodes.addresses.append(SECOND_ADDRESS)
+    nodes.add_cluster(bare_flynn)
     assert bare_flynn("create", "site").code != 0
     assert nodes.posts == ["/apps"]
 
@@ -100,14 +113,23 @@ def test_ssh_fails_over_and_trusts_the_current_host_key(bare_flynn: FlynnRunner,
             process_factory=lambda process: process.exit(7),
         ):
             port = str(listener.getsockname()[1])
-            command = ["ssh", "-F", f"{home}/.ssh/config", "-oBatchMode=yes", "-p", port, f"git@{FIRST}", "true"]
+            command = [
+                "ssh",
+                "-F",
+                f"{home}/.ssh/config",
+                "-oBatchMode=yes",
+                "-p",
+                port,
+                f"git@{FIRST_ADDRESS}",
+                "true",
+            ]
             return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
 
-    nodes.addresses.append(SECOND)
-    with socket.create_server((SECOND, 0)) as listener:
-        nodes.add(bare_flynn, listener.getsockname()[1])
+    nodes.addresses.append(SECOND_ADDRESS)
+    with socket.create_server((SECOND_ADDRESS, 0)) as listener:
+        nodes.add_cluster(bare_flynn, listener.getsockname()[1])
         nodes.host_key = secrets.ssh_key()
-        nodes.add(bare_flynn, listener.getsockname()[1])
-        nodes.freeze(FIRST)
+        nodes.add_cluster(bare_flynn, listener.getsockname()[1])
+        nodes.freeze(FIRST_ADDRESS)
         result = asyncio.run(run_ssh(listener))
     assert result.returncode == 7, result.stderr

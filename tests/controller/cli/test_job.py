@@ -61,7 +61,7 @@ def test_ps_names_the_nodes_if_there_are_several(flynn: FlynnRunner, controller:
 
 
 def test_ps_reports_why_jobs_are_waiting(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
-    controller.waiting = {"web": "no nodes are available"}
+    controller.waiting_reasons = {"web": "no nodes are available"}
     assert flynn.ok("ps").splitlines()[-1] == "web is waiting: no nodes are available"
     assert "waiting" not in flynn.ok("ps", "-t", "worker")
     assert flynn.ok("ps", "-q") == ""

@@ -24,7 +24,7 @@ def initial_release(controller: FakeController, monkeypatch: pytest.MonkeyPatch)
 
 
 def latest_release(controller: FakeController, name: str = "example") -> Release:
-    return controller.releases[controller.find(name).id][-1]
+    return controller.releases[controller.find_app(name).id][-1]
 
 
 @given(st.integers(1, 999), st.sampled_from(["", "K", "M", "G", "T"]))
@@ -145,7 +145,7 @@ def test_change_during_a_deployment_creates_no_release(
     flynn: FlynnRunner, controller: FakeController, initial_release: Release, command: str
 ) -> None:
     flynn.ok("env", "set", "B=1")
-    deploying = latest_release(controller)
+    deploying_release = latest_release(controller)
     controller.deployments[0] = msgspec.structs.replace(controller.deployments[0], status="running", finished_at=0)
     assert "a deployment of this app is in progress" in flynn(*command.split()).err
-    assert latest_release(controller) == deploying
+    assert latest_release(controller) == deploying_release

@@ -17,7 +17,7 @@ from tests.controller.cli.fake import FakeController
 def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     monkeypatch.setenv("FLYNN_APP", "example")
-    controller.lines = [
+    controller.log_lines = [
         LogLine(
             job_id="job1",
             sequence=0,
@@ -101,7 +101,9 @@ def test_control_sequences_are_escaped_only_on_a_terminal(
     flynn: FlynnRunner, controller: FakeController, app: str
 ) -> None:
     text = "\x1b]0;title\x07\x1b[31mred\x1b[0m"
-    controller.lines = [LogLine(job_id="job1", sequence=0, timestamp=1, stream=1, text=text, labels={"type": "web"})]
+    controller.log_lines = [
+        LogLine(job_id="job1", sequence=0, timestamp=1, stream=1, text=text, labels={"type": "web"})
+    ]
     command = [sys.executable, "-m", "controller.cli.main", "log", "-r"]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     assert subprocess.run(command, env=environment, capture_output=True, check=True).stdout == f"{text}\n".encode()

@@ -84,12 +84,12 @@ def test_tcp_route_is_added_and_its_port_is_validated(flynn: FlynnRunner, contro
 def test_list_shows_routes_and_their_problems(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("route", "add", "http", "www.example.test")
     flynn.ok("route", "add", "tcp", "-p", "3306", "-s", "db")
-    controller.problems["route0003"] = "not served: port 3306: Address already in use"
+    controller.route_problems["route0003"] = "not served: port 3306: Address already in use"
     lines = [line.split() for line in flynn.ok("route").splitlines()]
     assert lines == [
         ["ROUTE", "SERVICE", "ID", "STICKY", "TLS", "PROBLEM"],
         ["http:www.example.test", "example-web", "route0002", "no"],
-        ["tcp:3306", "db", "route0003", "no", *controller.problems["route0003"].split()],
+        ["tcp:3306", "db", "route0003", "no", *controller.route_problems["route0003"].split()],
     ]
     assert json.loads(flynn.ok("routes", "--json"))[0]["domain"] == "www.example.test"
 

@@ -130,7 +130,7 @@ def test_mode_is_deployed_and_cleared_by_a_count_above_one(
 
 def test_waiting_reason_is_reported_once(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.faults.add("stuck")
-    controller.waiting = {"web": "no eligible node: is being drained (one)", "worker": "another"}
+    controller.waiting_reasons = {"web": "no eligible node: is being drained (one)", "worker": "another"}
     result = flynn("scale", "--timeout", "0.5", "web=1")
     assert result.out.count("==> web is waiting: no eligible node: is being drained (one)") == 1
     assert "another" not in result.out

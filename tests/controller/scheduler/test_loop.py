@@ -33,11 +33,11 @@ async def deploy_app(client: ControllerClient, name: str, process: ProcessType, 
 
 async def test_scaling_up_and_down_keeps_the_oldest_job(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
-    first = up_job_ids(host)
+    first_job_ids = up_job_ids(host)
     await client.scale("example", Scale(processes={"web": 4}))
     await async_wait_until("four jobs are up", lambda: len(host.up_jobs()) == 4)
     await client.scale("example", Scale(processes={"web": 1}))
-    await async_wait_until("only the first job remains", lambda: up_job_ids(host) == first)
+    await async_wait_until("only the first job remains", lambda: up_job_ids(host) == first_job_ids)
     assert len(host.starts) == 4
 
 
@@ -67,8 +67,8 @@ async def test_job_rejected_by_its_host_is_listed_with_the_reason(client: Contro
     async def failed_jobs() -> list[AppJob]:
         return [job for job in await client.jobs("example", include_ended=True) if job.state == "failed"]
 
-    failed = await async_wait_until("the rejected job is listed", failed_jobs, 10)
-    assert failed[0].error == "the job spec is invalid"
+    rejected_jobs = await async_wait_until("the rejected job is listed", failed_jobs, 10)
+    assert rejected_jobs[0].error == "the job spec is invalid"
     assert await client.jobs("example") == []
 
 
@@ -210,7 +210,7 @@ async def test_old_events_are_pruned(
     scheduler = loop.Scheduler(controller.store, controller.desired, controller.hosts, controller.routes)
     monkeypatch.setattr("controller.state.store.EVENTS_MAX", 3)
 
-    async def count_after_sweep() -> int:
+    async def event_count_after_sweep() -> int:
         await scheduler.sweep()
         kinds = Counter[str]()
         async for event in client.events(since=0):
@@ -220,9 +220,9 @@ async def test_old_events_are_pruned(
         return kinds.total()
 
     for _ in range(50):  # an event that is written after one sweep is pruned by the next
-        if await count_after_sweep() == 4:
+        if await event_count_after_sweep() == 4:
             break
-    assert await count_after_sweep() == 4
+    assert await event_count_after_sweep() == 4
 
 
 async def test_jobs_without_app_labels_are_ignored(client: ControllerClient, host: FakeHost) -> None:

@@ -275,7 +275,7 @@ async def test_jobs_avoid_an_unhealthy_node_unless_all_are_unhealthy(
     client: ControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
 ) -> None:
     for fake, name, expected in ((host, "first", (0, 2)), (other_host, "second", (1, 3))):
-        await fake.report(Condition("disk", "the disk is full", blocks_placement=True))
+        await fake.report_conditions(Condition("disk", "the disk is full", blocks_placement=True))
         await async_wait_until(
             "the controller sees the condition",
             lambda id=fake.id: controller.hosts.all[id].conditions,  # type: ignore[misc]
@@ -287,11 +287,11 @@ async def test_jobs_avoid_an_unhealthy_node_unless_all_are_unhealthy(
 async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app(
     client: ControllerClient, host: FakeHost, other_host: FakeHost
 ) -> None:
-    host.is_full = True
+    host.is_disk_full = True
     app = await deploy_app(client, "example", 2)
     await async_wait_until("host two runs both jobs", lambda: up_counts(host, other_host) == (0, 2), 10)
     assert (await client.run_job(app.id, NewJob(args=("exit",), is_detached=True))).host_id == "two"
-    host.is_full = False
+    host.is_disk_full = False
     await deploy_app(client, "second", 2)
     await async_wait_until("another app uses both hosts", lambda: up_counts(host, other_host) == (1, 3))
 
@@ -303,10 +303,10 @@ async def test_a_node_is_used_again_soon_after_a_single_failed_start(
     controller: Controller,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    host.is_full = True
+    host.is_disk_full = True
     app = await deploy_app(client, "example", 1)
     await async_wait_until("host two runs the job", lambda: up_counts(host, other_host) == (0, 1), 10)
-    host.is_full = False
+    host.is_disk_full = False
     monkeypatch.setattr("controller.scheduler.hosts.FAILURE_PENALTY_S", 1.0)
     await async_wait_until("the failure has expired", lambda: not controller.hosts.failures((app.id, "job")))
     await client.scale(app.id, Scale(processes={"job": 2}))
@@ -316,13 +316,13 @@ async def test_a_node_is_used_again_soon_after_a_single_failed_start(
 async def test_failures_on_an_unhealthy_node_are_cleared_when_it_recovers(
     client: ControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
 ) -> None:
-    host.is_full = True
+    host.is_disk_full = True
     app = await deploy_app(client, "example", 1)
     await async_wait_until("host two runs the job", lambda: up_counts(host, other_host) == (0, 1), 10)
-    await host.report(Condition("disk", "the disk is full", blocks_placement=True))
+    await host.report_conditions(Condition("disk", "the disk is full", blocks_placement=True))
     await async_wait_until("the controller sees the condition", lambda: controller.hosts.all["one"].conditions)
     assert controller.hosts.failures((app.id, "job"))
-    await host.report()
+    await host.report_conditions()
     await async_wait_until("the failure is cleared", lambda: not controller.hosts.failures((app.id, "job")), 10)
 
 

@@ -61,9 +61,9 @@ def test_the_order_of_hosts_does_not_matter(hosts: list[HostLoad]) -> None:
 
 
 @given(st.integers(1, 5), st.integers(0, 40))
-def test_a_batch_spreads_evenly(host_count: int, jobs: int) -> None:
+def test_a_batch_spreads_evenly(host_count: int, job_count: int) -> None:
     fleet = Fleet(HostLoad(str(number)) for number in range(host_count))
-    for number in range(jobs):
+    for number in range(job_count):
         chosen_host = place(Constraints(WORKLOAD), fleet.by_load())
         assert chosen_host is not None
         fleet.put(ObservedJob(str(number), GROUP, chosen_host, "pending"))

@@ -28,7 +28,7 @@ def job(app_id: str, number: int = 0) -> JobSpec:
     return JobSpec(id="job", layers=(), args=(), ports=(Port(number=number),), labels={"app": app_id, "type": "web"})
 
 
-def numbers_of(spec: JobSpec) -> set[int]:
+def reserved_ports_of(spec: JobSpec) -> set[int]:
     return {number for first, last in spec.ports[0].ranges for number in range(first, last + 1)}
 
 
@@ -39,7 +39,7 @@ async def test_apps_get_disjoint_ports_that_grow_with_their_scale(client: Contro
     await async_wait_until("all jobs are up", lambda: len(host.up_jobs()) == 21)
     ports_by_app: dict[str, set[int]] = {small.id: set(), large.id: set()}
     for spec in host.starts:
-        ports_by_app[spec.labels["app"]] |= numbers_of(spec)
+        ports_by_app[spec.labels["app"]] |= reserved_ports_of(spec)
     assert ports_by_app[small.id]
     assert len(ports_by_app[large.id]) >= 20
     assert ports_by_app[small.id].isdisjoint(ports_by_app[large.id])
@@ -54,10 +54,10 @@ async def test_an_app_cannot_choose_ports_in_the_assigned_ranges(client: Control
 
 async def test_successive_and_concurrent_leaders_agree_on_reservations(raw_store: Store) -> None:
     old_leader, new_leader = PortReservations(raw_store), PortReservations(raw_store)
-    first = numbers_of(await old_leader.assign(job("first"), 1))
-    assert numbers_of(await new_leader.assign(job("first"), 1)) == first
-    second = numbers_of(await new_leader.assign(job("second"), 1))
-    third = numbers_of(await old_leader.assign(job("third"), 1))
+    first = reserved_ports_of(await old_leader.assign(job("first"), 1))
+    assert reserved_ports_of(await new_leader.assign(job("first"), 1)) == first
+    second = reserved_ports_of(await new_leader.assign(job("second"), 1))
+    third = reserved_ports_of(await old_leader.assign(job("third"), 1))
     assert len(first | second | third) == 3 * ports.PORTS_PER_BLOCK
 
 
@@ -75,9 +75,9 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
 ) -> None:
     monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.PORTS_PER_BLOCK))
     reservations = PortReservations(raw_store)
-    only_block = numbers_of(await reservations.assign(job("deleted"), 1))
+    only_block = reserved_ports_of(await reservations.assign(job("deleted"), 1))
 
-    async def is_reusable(*node_addresses: str) -> bool:
+    async def is_block_reusable(*node_addresses: str) -> bool:
         await reservations.release_unused({"new"}, node_addresses)
 
         async def is_replied_or_released() -> bool:
@@ -88,7 +88,7 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
         await async_wait_until("the router has replied or the block is released", is_replied_or_released, 20)
         await reservations.release_unused({"new"}, node_addresses)
         try:
-            return numbers_of(await reservations.assign(job("new"), 1)) == only_block
+            return reserved_ports_of(await reservations.assign(job("new"), 1)) == only_block
         except Conflict:
             return False
 
@@ -99,9 +99,9 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
         await services.register(Instance(id="one", service="deleted-web", host="127.0.0.1", port=57003))
         router = Router(settings, raw_store, services, "127.0.0.1")
         router_task = group.create_task(router.run())
-        assert not await is_reusable("127.0.0.1"), "the router still has an instance on a reserved port"
+        assert not await is_block_reusable("127.0.0.1"), "the router still has an instance on a reserved port"
         await services.deregister("deleted-web", "one")
         await async_wait_until("the router has dropped the instance", lambda: not router._instances)
-        assert not await is_reusable("127.0.0.1", "192.0.2.9"), "the router of another node has not replied"
-        assert await is_reusable("127.0.0.1")
+        assert not await is_block_reusable("127.0.0.1", "192.0.2.9"), "the router of another node has not replied"
+        assert await is_block_reusable("127.0.0.1")
         router_task.cancel()

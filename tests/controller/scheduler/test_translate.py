@@ -86,18 +86,23 @@ def test_ports_of_the_process_type_are_kept() -> None:
 
 
 def test_web_check_accepts_any_http_response_unless_overridden_or_tcp_routed() -> None:
-    def kind(process: ProcessType, *tcp_services: str, type: str = "web") -> str:
+    def check_kind(process: ProcessType, *tcp_services: str, type: str = "web") -> str:
         return ports_of("example", type, process, tcp_services=tcp_services)[0].check.kind
 
     port = Port(service="example-web")  # an explicit port with the default check
-    assert kind(ProcessType()) == kind(ProcessType(ports=(port,))) == kind(ProcessType(), "other-web") == "http-any"
+    assert (
+        check_kind(ProcessType())
+        == check_kind(ProcessType(ports=(port,)))
+        == check_kind(ProcessType(), "other-web")
+        == "http-any"
+    )
     slow_port = Port(service="example-web", check=HealthCheck(start_timeout_s=300))
     assert ports_of("example", "web", ProcessType(ports=(slow_port,)))[0].check == HealthCheck(
         kind="http-any", start_timeout_s=300
     )
-    assert kind(ProcessType(), "example-web") == kind(ProcessType(ports=(port,)), "example-web") == "tcp"
-    assert kind(ProcessType(ports=(port,)), type="db") == "tcp"
-    assert kind(ProcessType(ports=(Port(service="example-web", check=HealthCheck(kind="http")),))) == "http"
+    assert check_kind(ProcessType(), "example-web") == check_kind(ProcessType(ports=(port,)), "example-web") == "tcp"
+    assert check_kind(ProcessType(ports=(port,)), type="db") == "tcp"
+    assert check_kind(ProcessType(ports=(Port(service="example-web", check=HealthCheck(kind="http")),))) == "http"
 
 
 def test_grant_mounts_the_host_directory_at_the_same_path() -> None:

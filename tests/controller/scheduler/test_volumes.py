@@ -22,8 +22,8 @@ from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
-DATA = VolumeMount(name="data", path="/data")
-WEB = {"web": ProcessType(args=("serve",), volumes=(DATA,))}
+DATA_MOUNT = VolumeMount(name="data", path="/data")
+WEB_PROCESSES = {"web": ProcessType(args=("serve",), volumes=(DATA_MOUNT,))}
 
 
 @pytest.fixture(autouse=True)
@@ -40,10 +40,10 @@ class FakeCluster:
         self.one, self.two, self.nodes = one, two, nodes
         self.registration = AsyncExitStack()
 
-    async def start_two(self) -> None:
+    async def start_node_two(self) -> None:
         await self.registration.enter_async_context(self.two.register())
 
-    async def stop_two(self) -> None:
+    async def stop_node_two(self) -> None:
         await self.registration.aclose()
         for job in self.two.up_jobs():
             self.two.end(job.spec.id)
@@ -57,11 +57,13 @@ async def cluster(discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store) 
     for id in ("one", "two"):
         await two_nodes.nodes.add(Node(id=id, address="127.0.0.1"))
     async with two_nodes.two.serve(), two_nodes.registration:
-        await two_nodes.start_two()
+        await two_nodes.start_node_two()
         yield two_nodes
 
 
-async def deploy_shop(client: ControllerClient, cluster: FakeCluster, processes: dict[str, ProcessType] = WEB) -> App:
+async def deploy_shop(
+    client: ControllerClient, cluster: FakeCluster, processes: dict[str, ProcessType] = WEB_PROCESSES
+) -> App:
     """Deploy `shop` with its volumes on node two, after loading node one with a filler app."""
     for name, process_types, host in (("filler", None, cluster.one), ("shop", processes, cluster.two)):
         app = await client.create_app(NewApp(name=name))
@@ -102,14 +104,14 @@ async def test_app_waits_when_its_node_returns_without_the_volume(
     cluster: FakeCluster, client: ControllerClient, shop: App
 ) -> None:
     (original,) = cluster.two.volumes
-    await cluster.stop_two()
+    await cluster.stop_node_two()
     await wait_for_reason(client, "volume data of app shop is on node two, which is down")
     cluster.two.volumes.clear()
-    await cluster.start_two()
+    await cluster.start_node_two()
     reason = await wait_for_reason(client, "volume data of app shop is missing from node two")
     assert "flynn -a shop volume reset data" in reason
     assert "hostd restore --app shop --overwrite FILE" in reason
-    release = await new_release(client, shop, processes=WEB)
+    release = await new_release(client, shop, processes=WEB_PROCESSES)
     with pytest.raises(VolumeUnavailable, match="missing from node two"):
         await client.create_deployment("shop", NewDeployment(release_id=release.id))
     with pytest.raises(VolumeUnavailable, match="missing from node two"):
@@ -122,7 +124,7 @@ async def test_app_waits_when_its_node_returns_without_the_volume(
 async def test_volume_is_adopted_on_another_node_only_after_its_node_was_removed(
     cluster: FakeCluster, client: ControllerClient, shop: App
 ) -> None:
-    await cluster.stop_two()
+    await cluster.stop_node_two()
     cluster.one.volumes |= cluster.two.volumes
     await wait_for_reason(client, "which is down")
     await asyncio.sleep(3 * volume_manager.INVENTORY_INTERVAL_S)  # allow time for an unexpected adoption
@@ -136,7 +138,7 @@ async def test_volume_is_adopted_on_another_node_only_after_its_node_was_removed
 async def test_removing_a_node_that_is_down_names_its_volumes(
     cluster: FakeCluster, client: ControllerClient, shop: App
 ) -> None:
-    await cluster.stop_two()
+    await cluster.stop_node_two()
     await cluster.nodes.check_no_volumes("one")
     with pytest.raises(NodeHasVolumes, match="would be lost: data of app shop"):
         await cluster.nodes.check_no_volumes("two")
@@ -146,13 +148,13 @@ async def test_old_copy_is_neither_used_nor_deleted_when_it_returns_after_a_rese
     cluster: FakeCluster, client: ControllerClient, shop: App
 ) -> None:
     (original,) = cluster.two.volumes
-    await cluster.registration.aclose()  # a partition: its job keeps running
+    await cluster.registration.aclose()  # a partition: node two's job keeps running
     await cluster.nodes.remove("two")
     await wait_for_reason(client, "was on node two, which was removed")
     assert (await client.volumes("shop"))[0].node_state == "removed"
     await client.reset_volume("shop", "data")
     await async_wait_until("the app runs on a new volume", lambda: mounted_volumes(cluster.one))
-    await cluster.start_two()
+    await cluster.start_node_two()
     await async_wait_until(
         "only the new volume is used", lambda: not mounted_volumes(cluster.two) and mounted_volumes(cluster.one)
     )
@@ -179,7 +181,7 @@ async def test_interrupted_creation_is_finished_on_another_node(
     app = await client.create_app(NewApp(name="shop"))
     unfinished_volume = VolumeRecord(app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id="lost")
     assert await store.swap_volumes((None, unfinished_volume))
-    release = await new_release(client, app, processes=WEB)
+    release = await new_release(client, app, processes=WEB_PROCESSES)
     await client.create_deployment("shop", NewDeployment(release_id=release.id, processes={"web": 3}))
     await async_wait_until(
         "all jobs are up", lambda: len(mounted_volumes(cluster.one) + mounted_volumes(cluster.two)) == 3
@@ -188,7 +190,7 @@ async def test_interrupted_creation_is_finished_on_another_node(
 
 
 async def test_move_includes_the_other_volumes_of_the_process(cluster: FakeCluster, client: ControllerClient) -> None:
-    mounts = (DATA, VolumeMount(name="logs", path="/logs"))
+    mounts = (DATA_MOUNT, VolumeMount(name="logs", path="/logs"))
     await deploy_shop(client, cluster, {"web": ProcessType(args=("serve",), volumes=mounts)})
     with pytest.raises(NotFound):
         await client.move_volume("shop", "data", "nosuch")
@@ -222,23 +224,23 @@ async def test_unfinished_move_leaves_the_original_in_use(
     cluster.one.pull_can_finish.clear()
     await client.move_volume("shop", "data", "one")
     await async_wait_until("the volume is being copied", lambda: cluster.one.pulls)
-    await (cluster.stop_two() if "down" in error else client.move_volume("shop", "data", "two"))
+    await (cluster.stop_node_two() if "down" in error else client.move_volume("shop", "data", "two"))
     volume = await wait_for_volume(client, lambda volume: not volume.moving_to)
     assert (volume.host_id, volume.error) == ("two", error)
     if "down" in error:
-        await cluster.start_two()
+        await cluster.start_node_two()
     await async_wait_until("the app runs on the original", lambda: mounted_volumes(cluster.two) == [original])
 
 
 async def test_process_type_with_data_cannot_become_global(client: ControllerClient, shop: App) -> None:
     with pytest.raises(Invalid, match="would start empty"):
-        await new_release(client, shop, processes={"web": ProcessType(volumes=(DATA,), is_global=True)})
+        await new_release(client, shop, processes={"web": ProcessType(volumes=(DATA_MOUNT,), is_global=True)})
 
 
 async def test_deleting_an_app_does_not_wait_for_a_removed_node(
     cluster: FakeCluster, client: ControllerClient, shop: App, store: ControllerStore
 ) -> None:
-    await cluster.stop_two()
+    await cluster.stop_node_two()
     await cluster.nodes.remove("two")
     await client.delete_app("shop", with_volumes=True)
 
@@ -257,11 +259,11 @@ async def test_copy_of_an_abandoned_move_is_kept_until_the_original_is_reachable
     await async_wait_until("the volume is being copied", lambda: cluster.one.pulls)
     copy = "shop.data+" + cluster.one.pulls[0].name.rpartition(".")[2]
     cluster.one.volumes.add(copy)  # the copy is complete, but the source fails before the switch
-    await cluster.stop_two()
+    await cluster.stop_node_two()
     await wait_for_volume(client, lambda volume: not volume.moving_to)
     await asyncio.sleep(5 * volume_manager.INVENTORY_INTERVAL_S)  # allow time for an unexpected deletion
     assert cluster.one.volumes == {copy}
-    await cluster.start_two()
+    await cluster.start_node_two()
     await async_wait_until("the app runs on the original", lambda: mounted_volumes(cluster.two) == [original])
     await async_wait_until("the copy is deleted", lambda: not cluster.one.volumes)
 
@@ -278,7 +280,7 @@ async def test_original_is_kept_if_the_target_is_lost_right_after_a_move(
     cluster.one.has_stuck_volumes = True
     cluster.two.pull_can_finish.set()
     await wait_for_volume(client, lambda volume: volume.host_id == "two")
-    await cluster.stop_two()
+    await cluster.stop_node_two()
     await wait_for_reason(client, "which is down")
     cluster.one.has_stuck_volumes = False
     await client.reset_volume("shop", "data")
@@ -294,14 +296,14 @@ async def test_global_and_ordinary_process_types_cannot_share_a_volume(client: C
         await new_release(client, shop, processes=processes)
 
 
-@pytest.mark.parametrize("agent_volumes", [(), (DATA,)])
+@pytest.mark.parametrize("agent_volumes", [(), (DATA_MOUNT,)])
 async def test_rollback_to_a_release_with_a_global_process_type_keeps_the_data(
     host: FakeHost, client: ControllerClient, agent_volumes: tuple[VolumeMount, ...]
 ) -> None:
     app = await client.create_app(NewApp(name="shop"))
     agent = ProcessType(args=("serve",), volumes=agent_volumes, is_global=True)
     old_release = await new_release(client, app, processes={"web": ProcessType(args=("serve",)), "agent": agent})
-    current_release = await new_release(client, app, processes=WEB)
+    current_release = await new_release(client, app, processes=WEB_PROCESSES)
 
     async def deploy(request: NewDeployment) -> None:
         deployment = await client.create_deployment("shop", request)
@@ -320,15 +322,15 @@ async def test_rollback_to_a_release_with_a_global_process_type_keeps_the_data(
 async def test_volume_deleted_under_a_running_job_is_reported(
     cluster: FakeCluster, shop: App, raw_store: Store
 ) -> None:
-    async def is_reported() -> bool:
+    async def is_missing_volume_reported() -> bool:
         report = await raw_store.get(problems.PROBLEMS_KEY)
         return report is not None and b"of app shop is missing from node two" in report.value
 
-    async def is_cleared() -> bool:
-        return not await is_reported()
+    async def is_report_cleared() -> bool:
+        return not await is_missing_volume_reported()
 
     original = cluster.two.volumes.pop()
-    await async_wait_until("the missing volume is reported", is_reported, 20)
+    await async_wait_until("the missing volume is reported", is_missing_volume_reported, 20)
     assert cluster.two.up_jobs()
     cluster.two.volumes.add(original)
-    await async_wait_until("the report is cleared", is_cleared, 20)
+    await async_wait_until("the report is cleared", is_report_cleared, 20)

@@ -145,6 +145,6 @@ async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
     async with other_host.serve(), other_host.register(), running_controller(discovery, "on-one"):
         await wait_for_leader(raw_store, "on-one")
         async with running_controller(discovery, "on-two"):
-            await host.report(condition)
+            await host.report_conditions(condition)
             await wait_for_leader(raw_store, "on-two")
         await wait_for_leader(raw_store, "on-one")

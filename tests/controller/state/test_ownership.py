@@ -48,7 +48,7 @@ def with_volume(name: str) -> dict[str, ProcessType]:
     return {"web": ProcessType(args=("serve",), volumes=(VolumeMount(name=name, path="/data"),))}
 
 
-def volumes(release: Release) -> list[str]:
+def volume_names(release: Release) -> list[str]:
     return [volume.name for process in release.processes.values() for volume in process.volumes]
 
 
@@ -63,10 +63,10 @@ async def two_apps(client: ControllerClient) -> tuple[App, App]:
 async def system_app(client: ControllerClient, store: ControllerStore) -> App:
     """Create a system app directly in the store, as bootstrap does."""
     app = await store.create_app(validation.app(NewApp(name="router"), 1, is_system=True))
-    artifact = (await new_release(client, await client.create_app(NewApp(name="template")))).artifact_ids
+    artifact_ids = (await new_release(client, await client.create_app(NewApp(name="template")))).artifact_ids
     for id in ("old", "new"):
         web = ProcessType(args=("serve",), grants=("discovery",), env={"KEY": "secret"})
-        new = NewRelease(id=id, artifact_ids=artifact, env={"KEY": "secret"}, processes={"web": web})
+        new = NewRelease(id=id, artifact_ids=artifact_ids, env={"KEY": "secret"}, processes={"web": web})
         await store.create_release(validation.release(new, app, 1))
     return await store.change_app(app.id, lambda app: msgspec.structs.replace(app, release_id="new"))
 
@@ -147,12 +147,12 @@ async def test_key_sent_to_the_router_over_plain_http_is_rejected(client: Contro
 async def test_app_cannot_mount_another_apps_volume(client: ControllerClient, host: FakeHost) -> None:
     owner, other = await two_apps(client)
     original = await new_release(client, owner, processes=with_volume("data"))
-    assert volumes(original) == [f"{owner.id}.data"]
+    assert volume_names(original) == [f"{owner.id}.data"]
     copied_release = NewRelease(artifact_ids=original.artifact_ids, processes=original.processes)
-    assert volumes(await client.create_release(owner.id, copied_release)) == volumes(original)
+    assert volume_names(await client.create_release(owner.id, copied_release)) == volume_names(original)
     for name in ("data", f"{owner.id}.data", "gitreceive"):
         release = await new_release(client, other, processes=with_volume(name))
-        assert volumes(release) == [f"{other.id}.{name}"]
+        assert volume_names(release) == [f"{other.id}.{name}"]
         await client.set_release(other.id, release.id)
         mount = VolumeMount(name=name, path="/data")
         await client.run_job(other.id, NewJob(args=("serve",), volumes=(mount,), is_detached=True))
@@ -186,8 +186,8 @@ async def test_bare_service_name_stays_with_the_app_that_already_has_it(
     web = msgspec.structs.replace(with_volume("data")["web"], ports=(Port(service="postgres"),))
     await store.create_release(msgspec.structs.replace(template, id="old", processes={"web": web}))
     second_release = await new_release(client, owner, processes={"web": web})
-    assert (volumes(second_release), second_release.processes["web"].ports) == ([f"{owner.id}.data"], web.ports)
-    assert volumes(await new_release(client, other, processes=with_volume("data"))) == [f"{other.id}.data"]
+    assert (volume_names(second_release), second_release.processes["web"].ports) == ([f"{owner.id}.data"], web.ports)
+    assert volume_names(await new_release(client, other, processes=with_volume("data"))) == [f"{other.id}.data"]
     assert (await client.add_route("owner", NewRoute(domain="a.test", service="postgres"))).service == "postgres"
     for rejected_processes in (with_service("postgres"), {"web": web}):
         with pytest.raises(Invalid):

@@ -23,7 +23,7 @@ from router.haproxy.config import SPARE_BACKENDS, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import Route
-from tests.router.helpers import backend, free_port, get, make_pair, needs_haproxy, route
+from tests.router.helpers import backend, free_port, get, make_certificate_and_key, needs_haproxy, route
 from tests.support.web import Session
 
 pytestmark = needs_haproxy
@@ -86,11 +86,11 @@ async def test_instances_change_without_a_reload_and_without_a_failed_request(
 async def test_connections_to_a_server_added_at_run_time_are_reused(
     haproxy: Haproxy, settings: HaproxySettings
 ) -> None:
-    connections = 0
+    connection_count = 0
 
     async def app(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal connections
-        connections += 1
+        nonlocal connection_count
+        connection_count += 1
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             while await reader.readuntil(b"\r\n\r\n"):
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
@@ -106,7 +106,7 @@ async def test_connections_to_a_server_added_at_run_time_are_reused(
         async with HttpClient(f"http://127.0.0.1:{settings.http_port}") as client:
             for _ in range(50):
                 assert await client.exchange("GET", "/", headers={"Host": "a.test"}, timeout_s=20) == (200, b"")
-        assert connections <= 2  # Usually one, but HAProxy closes an idle connection if the client is slow.
+        assert connection_count <= 2  # Usually one, but HAProxy closes an idle connection if the client is slow.
         await haproxy.stop()
 
 
@@ -136,10 +136,12 @@ async def test_reload_under_load_loses_no_request(haproxy: Haproxy, settings: Ha
 async def test_rules_for_known_services_change_without_a_reload(haproxy: Haproxy, settings: HaproxySettings) -> None:
     async with backend("one") as one, backend("two") as two:
         instances = {"one": [one], "two": [two]}
-        first = [route("one", "a.test"), route("two", "b.test")]
-        await haproxy.apply(build_table(first, instances))
+        initial_routes = [route("one", "a.test"), route("two", "b.test")]
+        await haproxy.apply(build_table(initial_routes, instances))
         pid = haproxy.pid
-        await haproxy.apply(build_table([*first, route("two", "a.test", "/api/"), route("one", "c.test")], instances))
+        await haproxy.apply(
+            build_table([*initial_routes, route("two", "a.test", "/api/"), route("one", "c.test")], instances)
+        )
         assert [(await get(settings, host, path))[1] for host, path in (("a.test", "/"), ("a.test", "/api/x"))] == [
             "one http",
             "two http",
@@ -255,8 +257,8 @@ async def test_sni_selects_the_routes_certificate(haproxy: Haproxy, settings: Ha
 async def test_tls_follows_mozilla_intermediate_profile(
     haproxy: Haproxy, settings: HaproxySettings, tmp_path: Path
 ) -> None:
-    """Guideline 6.0. Uses an RSA key, which would also allow old ciphers without forward secrecy."""
-    certificate, key = make_pair(tmp_path, "-newkey", "rsa:2048", "-nodes")
+    """Checks guideline version 6.0 with an RSA key, which would also allow old ciphers without forward secrecy."""
+    certificate, key = make_certificate_and_key(tmp_path, "-newkey", "rsa:2048", "-nodes")
     await haproxy.apply(build_table([route("web", "a.test", certificate=certificate, private_key=key)], {}))
 
     def accepts_ciphers(*ciphers: str) -> bool:
@@ -294,7 +296,7 @@ async def test_tls_follows_mozilla_intermediate_profile(
         "AES128-SHA",
         "ECDHE-RSA-AES128-SHA",
         *allowed_ciphers,
-    } < known_ciphers  # It also includes DHE if OpenSSL supports it.
+    } < known_ciphers  # Also includes DHE ciphers if OpenSSL supports them.
     assert all([await asyncio.to_thread(accepts_ciphers, name) for name in allowed_ciphers])
     assert not await asyncio.to_thread(accepts_ciphers, *(known_ciphers - allowed_ciphers))
     assert not await accepts_handshake("-tls1_1", "-cipher", "ALL:@SECLEVEL=0")
@@ -331,7 +333,7 @@ async def test_client_cannot_strip_proxy_headers_with_the_connection_header(
 
 
 async def test_forged_proxy_headers_are_removed(haproxy: Haproxy, settings: HaproxySettings) -> None:
-    forged = {
+    forged_headers = {
         "X-Forwarded-For": "6.6.6.6",
         "X-FORWARDED-HOST": "evil.test",
         "x-forwarded-proto": "https",
@@ -348,7 +350,9 @@ async def test_forged_proxy_headers_are_removed(haproxy: Haproxy, settings: Hapr
     async with backend("web") as instance:
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}))
         url = f"http://127.0.0.1:{settings.http_port}/headers"
-        async with Session().get(url, headers={"Host": "a.test", "X_Custom": "preserved", **forged}) as response:
+        async with Session().get(
+            url, headers={"Host": "a.test", "X_Custom": "preserved", **forged_headers}
+        ) as response:
             received = await response.json()
     assert not [pair for pair in received if "6.6.6.6" in pair[1] or "evil" in pair[1]]
     forwarded = {name: value for name, value in received if name.startswith("x-forwarded") or name == "x_custom"}
@@ -453,12 +457,12 @@ async def test_sticky_client_stays_on_its_server_while_others_change(
     haproxy: Haproxy, settings: HaproxySettings
 ) -> None:
     async with backend("one") as one, backend("two") as two:
-        sticky = [route("web", "a.test", is_sticky=True)]
-        await haproxy.apply(build_table(sticky, {}))
+        sticky_routes = [route("web", "a.test", is_sticky=True)]
+        await haproxy.apply(build_table(sticky_routes, {}))
         pid = haproxy.pid
         headers = {"Host": "a.test"}
         for instances, expected in (([one], "one"), ([one, two], "one"), ([two], "two"), ([one, two], "two")):
-            await haproxy.apply(build_table(sticky, {"web": instances}))
+            await haproxy.apply(build_table(sticky_routes, {"web": instances}))
             for _ in range(4):
                 assert await get_with_cookies(settings, headers) == f"{expected} http"
         assert haproxy.pid == pid
