@@ -27,7 +27,7 @@ from hostd.runtime.network.manager import NetworkStep
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.storage.manager import FilesStep
 
-STEPS: dict[str, tuple[type, str]] = {
+LAUNCH_STEPS: dict[str, tuple[type, str]] = {
     "cgroup": (CgroupStep, "cgroup"),
     "network": (NetworkStep, "network"),
     "files": (FilesStep, "files"),
@@ -46,8 +46,8 @@ GRANT_METHODS: dict[str, tuple[type, str]] = {
 }
 GRANT_POINTS = [f"{name} {phase}" for name in GRANT_METHODS for phase in ("before", "after")]
 """Fault points that only jobs with a store grant reach."""
-LAUNCH_POINTS = [f"{step}.apply {phase}" for step in STEPS for phase in ("before", "after")]
-UNDO_POINTS = [f"{step}.undo {phase}" for step in STEPS for phase in ("before", "after")]
+LAUNCH_POINTS = [f"{step}.apply {phase}" for step in LAUNCH_STEPS for phase in ("before", "after")]
+UNDO_POINTS = [f"{step}.undo {phase}" for step in LAUNCH_STEPS for phase in ("before", "after")]
 _OTHER_POINTS = [f"{name} {phase}" for name in OTHER_METHODS for phase in ("before", "after")]
 # "stop.kill after" is never reached, because the task has been cancelled by then.
 STOP_POINTS = [*UNDO_POINTS, *(point for point in _OTHER_POINTS if point != "stop.kill after")]
@@ -74,7 +74,7 @@ def job_id_of(value: Any) -> str:
     return value if isinstance(value, str) else str(getattr(value, "id", "") or value.spec.id)
 
 
-def wrap(owner: type, method: str, point: str) -> None:
+def add_fault_points(owner: type, method: str, point: str) -> None:
     """Add fault points before and after a method."""
     original: Callable[..., Awaitable[Any]] = getattr(owner, method)
 
@@ -105,9 +105,9 @@ def add_write_delay(store: type[JobStore]) -> None:
 
 if __name__ == "__main__":
     add_write_delay(JobStore)
-    for name, (step, _) in STEPS.items():
-        wrap(step, "apply", f"{name}.apply")
-        wrap(step, "undo", f"{name}.undo")
+    for name, (step, _) in LAUNCH_STEPS.items():
+        add_fault_points(step, "apply", f"{name}.apply")
+        add_fault_points(step, "undo", f"{name}.undo")
     for name, (owner, attribute) in (OTHER_METHODS | GRANT_METHODS).items():
-        wrap(owner, attribute, name)
+        add_fault_points(owner, attribute, name)
     sys.exit(main(["daemon"]))

@@ -43,7 +43,7 @@ def syscall(number: int, *arguments: object) -> str:
     return text.partition("OK")[1] or text
 
 
-def calls() -> dict[str, str]:
+def probe_syscalls() -> dict[str, str]:
     results = {f"unshare {name}": syscall(272, flag) for name, flag in NAMESPACE_FLAGS.items()}
     results |= {
         f"clone {name}": syscall(56, flag | 17, 0, 0, 0, 0) for name, flag in NAMESPACE_FLAGS.items() if name != "time"
@@ -93,7 +93,7 @@ def attempt(action: Callable[[], object]) -> str:
     return "OK"
 
 
-def sockets() -> dict[str, str]:
+def probe_sockets() -> dict[str, str]:
     kinds = {
         "tcp": (2, 1, 0),
         "udp": (2, 2, 0),
@@ -110,19 +110,19 @@ def sockets() -> dict[str, str]:
     return {name: syscall(41, ctypes.c_long(kind[0]), *kind[1:]) for name, kind in kinds.items()}
 
 
-def files() -> dict[str, list[str]]:
+def probe_files() -> dict[str, list[str]]:
     settings = [os.path.join(parent, name) for parent, _, names in os.walk("/proc/sys") for name in names]
     settings += [os.path.join(parent, name) for parent, _, names in os.walk("/sys") for name in names]
     settings += ["/proc/sysrq-trigger", "/proc/irq/default_smp_affinity"]
     writable = [path for path in settings if attempt(lambda path=path: os.close(os.open(path, os.O_WRONLY))) == "OK"]  # type: ignore[misc]
-    readable = [path for path in MASKED_FILES if _content(path)]
+    readable = [path for path in MASKED_FILES if _read_head(path)]
     readable += [path for path in MASKED_DIRECTORIES if os.path.isdir(path) and os.listdir(path)]
     readable += [f"/dev/{name}" for name in os.listdir("/dev") if name.startswith(("sd", "vd", "mem", "kmsg", "loop"))]
     changed = [path for path in MASKED_FILES if attempt(lambda path=path: os.chmod(path, 0o600)) == "OK"]  # type: ignore[misc]
     return {"writable": writable, "readable": readable, "changed": changed}
 
 
-def _content(path: str) -> bytes:
+def _read_head(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
             return file.read(16)
@@ -181,7 +181,7 @@ def spoof(address: str, destination: str) -> dict[str, str]:
     }
 
 
-def deep(levels: str) -> dict[str, str]:
+def create_deep_tree(levels: str) -> dict[str, str]:
     """Create nested directories, deeper than the recursion limit and longer than PATH_MAX."""
     os.chdir("/root")
     for _ in range(int(levels)):

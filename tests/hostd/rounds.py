@@ -36,7 +36,7 @@ from vagrant.lab.node import DEADLINE_S, LabNode, node, sh, snapshot
 JOBS_PER_ROUND = 3
 KILL_DELAY_MAX_S = 0.7
 CHECK_INTERVAL_ROUNDS = 25
-_SCRIPT = """
+_JOB_SCRIPT = """
 echo run >> /runs/$NAME
 i=0
 while [ $i -lt $LINES ]; do i=$((i+1)); echo o $i; echo e $i >&2; [ $PAUSE = 0 ] || sleep $PAUSE; done
@@ -49,11 +49,11 @@ class ExpectedJob:
     """A submitted job and its expected result."""
 
     spec: JobSpec
-    lines: int
+    line_count: int
     status: int
     is_acknowledged: bool = False
     is_new: bool = True
-    may_be_unknown: str = ""
+    unknown_status_cause: str = ""
     """The kind of kill that allows its status to be unknown, or empty."""
 
 
@@ -109,23 +109,23 @@ class CrashTest:
         return int(wait_until("a spawner is running", lambda: file.read_text().strip()))
 
     def kill_spawner(self) -> None:
-        with contextlib.suppress(OSError, ValueError):  # it may still be starting
+        with contextlib.suppress(OSError, ValueError):  # the spawner may still be starting
             os.kill(self.spawner_pid(), signal.SIGKILL)
 
     # one round
 
     def make_job(self, name: str) -> ExpectedJob:
-        lines, pause, status = self.rng.choice([0, 1, 20, 200]), self.rng.choice(["0", "0.002", "0.02"]), 0
-        lines = min(lines, 60) if pause == "0.02" else lines
+        line_count, pause_s, status = self.rng.choice([0, 1, 20, 200]), self.rng.choice(["0", "0.002", "0.02"]), 0
+        line_count = min(line_count, 60) if pause_s == "0.02" else line_count
         status = self.rng.choice([0, 0, 1, 42])
         spec = self.node.spec(
-            name, "/bin/sh", "-c", _SCRIPT,
-            env={"NAME": name, "LINES": str(lines), "PAUSE": pause, "STATUS": str(status)},
+            name, "/bin/sh", "-c", _JOB_SCRIPT,
+            env={"NAME": name, "LINES": str(line_count), "PAUSE": pause_s, "STATUS": str(status)},
             volumes=(VolumeMount(name="runs", path="/runs"),),
             ports=(Port(),) if self.rng.random() < 0.3 else (),
             resources=Resources(memory_bytes=64 * 2**20),
         )  # fmt: skip
-        return ExpectedJob(spec, lines, status)
+        return ExpectedJob(spec, line_count, status)
 
     def submit(self, deadline_s: float) -> None:
         """Submit every unacknowledged job, stopping at `deadline_s` on the monotonic clock."""
@@ -137,7 +137,7 @@ class CrashTest:
                 except ServiceError:  # hostd was killed before it responded
                     return
 
-    def round(self, kind: str) -> None:
+    def run_round(self, kind: str) -> None:
         """Submit jobs, kill a process at a random moment, and restart hostd."""
         self.round_count += 1
         self.kills[kind] += 1
@@ -148,7 +148,7 @@ class CrashTest:
         if kind == "spawner":
             self.log_offset = self.log_file.stat().st_size
         killer = subprocess.Popen(
-            [sys.executable, "-c", _KILLER, str(kill_delay_s), *(str(pid) for pid in self.victims(kind))],
+            [sys.executable, "-c", _KILLER_SCRIPT, str(kill_delay_s), *(str(pid) for pid in self.victim_pids(kind))],
         )
         self.submit(time.monotonic() + kill_delay_s)
         killer.wait()
@@ -156,15 +156,15 @@ class CrashTest:
             kind = "both"
             self.kills["hostd before it had a new spawner"] += 1
         for job in self.expected_jobs.values():
-            if kind == "both" or (kind == "spawner" and not job.may_be_unknown and job.is_new):
-                job.may_be_unknown = kind
+            if kind == "both" or (kind == "spawner" and not job.unknown_status_cause and job.is_new):
+                job.unknown_status_cause = kind
             job.is_new = False
         if kind != "spawner":
             self.log_offset = None
             assert self.daemon is not None
             self.daemon.wait()
             self.start_daemon()
-            if self.rng.random() < 0.1:  # sometimes kill it again during startup
+            if self.rng.random() < 0.1:  # sometimes kill hostd again during startup
                 time.sleep(self.rng.random() * 0.8)
                 self.kill_daemon()
                 self.kills["while starting"] += 1
@@ -173,14 +173,14 @@ class CrashTest:
         self.submit(time.monotonic() + DEADLINE_S)
 
     def is_spawner_replaced(self) -> bool:
-        """Return whether hostd had replaced the last killed spawner and handed over its jobs before it was killed."""
+        """Return whether hostd, before it was killed, had replaced the last killed spawner and handed over the jobs."""
         if self.log_offset is None:
             return True
         with self.log_file.open("rb") as log:
             log.seek(self.log_offset)
             return b"started a new spawner" in log.read()
 
-    def victims(self, kind: str) -> list[int]:
+    def victim_pids(self, kind: str) -> list[int]:
         assert self.daemon is not None
         pids = []
         if kind != "spawner":
@@ -192,61 +192,63 @@ class CrashTest:
 
     # verification
 
-    def check_ended(self, *, is_last: bool = False) -> None:
+    def check_ended_jobs(self, *, waits_for_all: bool = False) -> None:
         """Verify each ended job and stop tracking it. With `is_last`, first wait for all jobs to end."""
         jobs = {job.spec.id: job for job in self.node.jobs()}
         for name, expected_job in list(self.expected_jobs.items()):
             job = jobs.get(name)
-            if is_last and (job is None or job.status not in ENDED):
+            if waits_for_all and (job is None or job.status not in ENDED):
                 job = wait_until(f"{name} has ended", lambda name=name: self._ended_job(name))  # type: ignore[misc]
             if job is not None and job.status in ENDED:
-                self.check(expected_job, job)
+                self.check_job(expected_job, job)
                 del self.expected_jobs[name]
             elif job is None and expected_job.is_acknowledged:
-                self.fail(f"{name} was acknowledged but is missing")
+                self.record_failure(f"{name} was acknowledged but is missing")
                 del self.expected_jobs[name]
 
     def _ended_job(self, name: str) -> Job | None:
         job = self.node.job(name)
         return job if job.status in ENDED else None
 
-    def check(self, expected_job: ExpectedJob, job: Job) -> None:
+    def check_job(self, expected_job: ExpectedJob, job: Job) -> None:
         name = job.spec.id
         self.end_reasons[
-            f"{job.end_reason} ({expected_job.may_be_unknown})" if job.exit_status is None else "exited"
+            f"{job.end_reason} ({expected_job.unknown_status_cause})" if job.exit_status is None else "exited"
         ] += 1
         runs = self.node.state_dir / "volumes" / "runs" / name
         count = len(runs.read_text().splitlines()) if runs.exists() else 0
         if count != 1:
-            self.fail(f"{name} ran {count} times: {job}")
-        is_unknown = bool(job.end_reason == "unknown" and job.exit_status is None and expected_job.may_be_unknown)
-        if not is_unknown and (job.exit_status, job.end_reason) != (expected_job.status, "exited"):
-            self.fail(
+            self.record_failure(f"{name} ran {count} times: {job}")
+        is_status_unknown = bool(
+            job.end_reason == "unknown" and job.exit_status is None and expected_job.unknown_status_cause
+        )
+        if not is_status_unknown and (job.exit_status, job.end_reason) != (expected_job.status, "exited"):
+            self.record_failure(
                 f"{name} should have ended with {expected_job.status}: {job.status} {job.exit_status} {job.end_reason}"
             )
         lines = list(self.node.client().events(f"/jobs/{name}/log", LogLine))
         is_loss_logged = any("hostd and the spawner were down" in line.text for line in lines)
-        may_be_truncated = expected_job.may_be_unknown == "both" and (is_unknown or is_loss_logged)
+        may_be_truncated = expected_job.unknown_status_cause == "both" and (is_status_unknown or is_loss_logged)
         for stream, letter in ((1, "o"), (2, "e")):
             actual = [line.text for line in lines if line.stream == stream]
-            expected = [f"{letter} {number}" for number in range(1, expected_job.lines + 1)]
+            expected = [f"{letter} {number}" for number in range(1, expected_job.line_count + 1)]
             if actual != (expected[: len(actual)] if may_be_truncated else expected):
-                self.fail(
+                self.record_failure(
                     f"{name} printed {len(expected)} lines on {stream}, its log has {len(actual)}: {actual[:400]}"
                 )
 
-    def fail(self, text: str) -> None:
+    def record_failure(self, text: str) -> None:
         self.failures.append(f"round {self.round_count}: {text}")
         print("FAILED", self.failures[-1][:2000], flush=True)
 
-    def check_nothing_left(self, files_before: dict[str, int]) -> None:
+    def check_nothing_left(self, file_counts_before: dict[str, int]) -> None:
         """Verify that ended jobs leave nothing behind except their logs and records."""
         try:
-            wait_until("no leftovers remain", lambda: not self.leftovers(files_before))
+            wait_until("no leftovers remain", lambda: not self.leftovers(file_counts_before))
         except AssertionError:
-            self.fail(f"leftovers: {self.leftovers(files_before)}")
+            self.record_failure(f"leftovers: {self.leftovers(file_counts_before)}")
 
-    def leftovers(self, files_before: dict[str, int]) -> dict[str, object]:
+    def leftovers(self, file_counts_before: dict[str, int]) -> dict[str, object]:
         leftovers: dict[str, object] = {}
         cgroups = [
             str(path)
@@ -262,9 +264,9 @@ class CrashTest:
         mounts = Path("/proc/mounts").read_text().splitlines()
         leftovers["mounts"] = [line for line in mounts if str(self.node.directory) in line]
         leftovers["processes"] = [pid for pid in self._processes() if pid not in self._expected_pids()]
-        files = self.open_files().items()
+        files = self.open_file_counts().items()
         leftovers["fds"] = {
-            name: (files_before[name], count) for name, count in files if count > files_before[name] + 6
+            name: (file_counts_before[name], count) for name, count in files if count > file_counts_before[name] + 6
         }
         return {kind: items for kind, items in leftovers.items() if items}
 
@@ -281,14 +283,14 @@ class CrashTest:
         discovery = self.node.status().features.get("discovery", "pid 0").removeprefix("pid ")
         return {self.daemon.pid, self.spawner_pid(), int(discovery) if discovery.isdigit() else 0, os.getpid()}
 
-    def open_files(self) -> dict[str, int]:
+    def open_file_counts(self) -> dict[str, int]:
         """Count the open files of hostd and of the spawner."""
         assert self.daemon is not None
         pids = {"hostd": self.daemon.pid, "spawner": self.spawner_pid()}
         return {name: len(list(Path(f"/proc/{pid}/fd").iterdir())) for name, pid in pids.items()}
 
 
-_KILLER = """
+_KILLER_SCRIPT = """
 import os, sys, time
 time.sleep(float(sys.argv[1]))
 for pid in sys.argv[2:]:
@@ -299,14 +301,16 @@ for pid in sys.argv[2:]:
 """
 
 
-def plan(rounds: int, spawner: int, both: int, rng: random.Random) -> list[str]:
+def plan_victims(hostd_rounds: int, spawner_rounds: int, combined_rounds: int, rng: random.Random) -> list[str]:
     """Return the victim of each round, in random order."""
-    kinds = ["hostd"] * rounds + ["spawner"] * spawner + ["both"] * both
+    kinds = ["hostd"] * hostd_rounds + ["spawner"] * spawner_rounds + ["both"] * combined_rounds
     rng.shuffle(kinds)
     return kinds
 
 
-def run(*, rounds: int, spawner: int, both: int, seed: int, has_discovery: bool = False) -> list[str]:
+def run(
+    *, hostd_rounds: int, spawner_rounds: int, combined_rounds: int, seed: int, has_discovery: bool = False
+) -> list[str]:
     """Run all rounds on a new node, and return the failures."""
     with node(7, has_discovery=has_discovery) as machine:
         before = snapshot(machine)
@@ -316,29 +320,29 @@ def run(*, rounds: int, spawner: int, both: int, seed: int, has_discovery: bool 
         warmup_job = test.make_job("warm")  # the first job unpacks the layers
         test.expected_jobs["warm"] = warmup_job
         test.submit(time.monotonic() + DEADLINE_S)
-        test.check_ended(is_last=True)
-        files_before = test.open_files()
+        test.check_ended_jobs(waits_for_all=True)
+        file_counts_before = test.open_file_counts()
         started_s = time.monotonic()
-        for kind in plan(rounds, spawner, both, test.rng):
-            test.round(kind)
-            test.check_ended()
+        for kind in plan_victims(hostd_rounds, spawner_rounds, combined_rounds, test.rng):
+            test.run_round(kind)
+            test.check_ended_jobs()
             if test.round_count % CHECK_INTERVAL_ROUNDS == 0:
-                test.check_ended(is_last=True)
-                test.check_nothing_left(files_before)
+                test.check_ended_jobs(waits_for_all=True)
+                test.check_nothing_left(file_counts_before)
                 print(
                     f"{test.round_count} rounds, {time.monotonic() - started_s:.0f} s, kills {dict(test.kills)}, "
                     f"end reasons {dict(test.end_reasons)}, "
-                    f"open files {test.open_files()}, failures {len(test.failures)}",
+                    f"open files {test.open_file_counts()}, failures {len(test.failures)}",
                     flush=True,
                 )
-        test.check_ended(is_last=True)
-        test.check_nothing_left(files_before)
+        test.check_ended_jobs(waits_for_all=True)
+        test.check_nothing_left(file_counts_before)
         machine.down()
         if test.daemon is not None:
             test.daemon.wait()
         after = snapshot(machine)
         if after != before:
-            test.fail(f"after hostd down: {after} instead of {before}")
+            test.record_failure(f"after hostd down: {after} instead of {before}")
         print(
             f"seed {seed}: {test.round_count} rounds in {time.monotonic() - started_s:.0f} s, "
             f"{sum(test.end_reasons.values())} jobs, "
@@ -356,9 +360,9 @@ def main() -> int:
     parser.add_argument("--discovery", action="store_true", help="also run the discovery daemon")
     options = parser.parse_args()
     failures = run(
-        rounds=options.rounds,
-        spawner=options.spawner,
-        both=options.both,
+        hostd_rounds=options.rounds,
+        spawner_rounds=options.spawner,
+        combined_rounds=options.both,
         seed=options.seed,
         has_discovery=options.discovery,
     )

@@ -15,7 +15,7 @@ from vagrant.lab.node import LabNode, sh
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
-FIRST, SECOND = "192.0.2.1", "192.0.2.2"
+FIRST_IP, SECOND_IP = "192.0.2.1", "192.0.2.2"
 CONNECT_SCRIPT = """
 import socket, sys
 for address in sys.argv[1:]:
@@ -40,11 +40,11 @@ for path, body in (("lease/grant", {"TTL": 9}), ("kv/put", {"key": b64("/app/a")
 """
 
 
-def connect(first: LabNode, second: LabNode) -> None:
+def connect_hosts(first: LabNode, second: LabNode) -> None:
     """Connect the second host to the far end of the first host's uplink."""
     sh(*second.inside("ip", "link", "del", "up0"))
     sh(*first.inside("ip", "link", "set", "out0", "netns", second.name, "name", "up0"))
-    for command in (f"addr add {SECOND}/24 dev up0", "link set up0 up", f"route add default via {FIRST}"):
+    for command in (f"addr add {SECOND_IP}/24 dev up0", "link set up0 up", f"route add default via {FIRST_IP}"):
         sh(*second.inside("ip", *command.split()))
 
 
@@ -52,7 +52,7 @@ def connect(first: LabNode, second: LabNode) -> None:
 def hosts() -> Iterator[tuple[LabNode, LabNode]]:
     with ExitStack() as stack:
         first, second = stack.enter_context(new_node(20)), stack.enter_context(new_node(21))
-        connect(first, second)
+        connect_hosts(first, second)
         first.settings = {"HOSTD_DISCOVERY_LISTEN": "0.0.0.0:1111"}
         first.up()
         bundle, authority = second.directory / "host.pem", first.state_dir / "tls" / "ca.pem"
@@ -62,7 +62,7 @@ def hosts() -> Iterator[tuple[LabNode, LabNode]]:
         second.subnet = "100.103.0.0/24"
         second.settings = {
             "HOSTD_HOST_ID": "other",
-            "HOSTD_STORE": f"https://{FIRST}:1111",
+            "HOSTD_STORE": f"https://{FIRST_IP}:1111",
             "HOSTD_STORE_CA": str(authority),
             "HOSTD_STORE_CERT": str(bundle),
         }
@@ -72,43 +72,46 @@ def hosts() -> Iterator[tuple[LabNode, LabNode]]:
         first.down()
 
 
-def store(node: LabNode) -> SyncHttpClient:
+def store_client(node: LabNode) -> SyncHttpClient:
     return SyncHttpClient(f"unix://{node.run_dir}/discovery/discovery.sock", timeout_s=30)
 
 
-def instances(node: LabNode, service: str) -> list[str]:
-    service_instances = store(node).request("GET", f"/services/{service}/instances", into=list[Instance])
+def instance_hosts(node: LabNode, service: str) -> list[str]:
+    service_instances = store_client(node).request("GET", f"/services/{service}/instances", into=list[Instance])
     return [instance.host for instance in service_instances]
 
 
 def test_agent_host_shares_services_through_the_store(hosts: tuple[LabNode, LabNode]) -> None:
     first, second = hosts
     status = wait_until(
-        "the agent reports its status", lambda: store(second).request("GET", "/status", into=StoreStatus)
+        "the agent reports its status", lambda: store_client(second).request("GET", "/status", into=StoreStatus)
     )
-    assert (status.role, status.follows) == ("agent", f"https://{FIRST}:1111")
+    assert (status.role, status.follows) == ("agent", f"https://{FIRST_IP}:1111")
     wait_until(
-        "both hosts are listed", lambda: instances(first, "hostd") == instances(second, "hostd") == [FIRST, SECOND]
+        "both hosts are listed",
+        lambda: instance_hosts(first, "hostd") == instance_hosts(second, "hostd") == [FIRST_IP, SECOND_IP],
     )
     second.start(second.web("there", "web"))
-    wait_until("the first host sees the second host's service", lambda: instances(first, "web") == [SECOND])
+    wait_until("the first host sees the second host's service", lambda: instance_hosts(first, "web") == [SECOND_IP])
     port = second.job("there").ports[0]
-    wait_until("the service is reachable", lambda: first.curl(f"http://{SECOND}:{port}/").strip() == "there")
+    wait_until("the service is reachable", lambda: first.curl(f"http://{SECOND_IP}:{port}/").strip() == "there")
     second.stop("there")
-    wait_until("the service is deregistered", lambda: instances(first, "web") == [])
+    wait_until("the service is deregistered", lambda: instance_hosts(first, "web") == [])
 
 
 def test_only_jobs_on_the_host_network_reach_the_store_port(hosts: tuple[LabNode, LabNode]) -> None:
-    wait_until("both hosts are listed", lambda: len(instances(hosts[1], "hostd")) == 2)
+    wait_until("both hosts are listed", lambda: len(instance_hosts(hosts[1], "hostd")) == 2)
     for node in hosts:
-        program = (CONNECT_SCRIPT, f"{FIRST}:1111", f"{FIRST}:22")
+        program = (CONNECT_SCRIPT, f"{FIRST_IP}:1111", f"{FIRST_IP}:22")
         for job_id, expected, fields in (
             ("inside", "ConnectionRefusedError", {}),
             ("outside", "open", {"has_host_network": True}),
         ):
             node.start(node.spec(job_id, "python3", "-c", *program, image="system", **fields))
             assert node.wait_ended(job_id).exit_status == 0
-            assert node.log(job_id) == [f"{FIRST}:1111 {expected}", f"{FIRST}:22 ConnectionRefusedError"], node.name
+            assert node.log(job_id) == [f"{FIRST_IP}:1111 {expected}", f"{FIRST_IP}:22 ConnectionRefusedError"], (
+                node.name
+            )
 
 
 def test_store_grants_work_on_both_hosts(hosts: tuple[LabNode, LabNode]) -> None:

@@ -58,14 +58,14 @@ def run_probe(machine: LabNode, job_id: str, function: str, *arguments: str, **f
 
 
 def test_system_calls_for_namespaces_mounts_devices_and_keys_are_denied(machine: LabNode) -> None:
-    results = run_probe(machine, "calls", "calls")
+    results = run_probe(machine, "calls", "probe_syscalls")
     allowed = {name for name, result in results.items() if result == "OK"}
     assert allowed <= {"ptrace of itself", "chroot"}, results
     assert {results[name] for name in results if name.startswith(("unshare", "mount", "mknod", "clone "))} == {"EPERM"}
 
 
 def test_only_ordinary_socket_types_are_allowed(machine: LabNode) -> None:
-    results = run_probe(machine, "sockets", "sockets")
+    results = run_probe(machine, "sockets", "probe_sockets")
     assert {name for name, result in results.items() if result == "OK"} == {"tcp", "udp", "unix", "netlink route"}, (
         results
     )
@@ -73,7 +73,7 @@ def test_only_ordinary_socket_types_are_allowed(machine: LabNode) -> None:
 
 def test_kernel_settings_are_read_only_and_sensitive_files_are_masked(machine: LabNode) -> None:
     before = Path("/dev/null").stat()
-    results = run_probe(machine, "files", "files")
+    results = run_probe(machine, "files", "probe_files")
     assert results["writable"] == []
     assert results["readable"] == []
     assert results["changed"]  # the masks belong to the job, so changing them does not affect the host
@@ -121,7 +121,7 @@ def test_other_jobs_are_reachable_only_through_published_ports(machine: LabNode)
 
 
 def test_node_apis_are_unreachable(machine: LabNode) -> None:
-    """This holds for any listener on the host, on any of its addresses."""
+    """No listener on the host is reachable, on any of the host's addresses."""
     with Path(f"/run/netns/{machine.name}").open() as netns, namespaces.inside(netns.fileno()):
         listeners = [socket.create_server(("0.0.0.0", port)) for port in (1113, 2379, 4002, 22)]
     ports = [listener.getsockname()[1] for listener in listeners]
@@ -148,16 +148,16 @@ def test_source_address_cannot_be_spoofed(machine: LabNode) -> None:
 
 
 def test_very_deep_directory_tree_is_deleted_with_its_job(machine: LabNode) -> None:
-    daemon = machine.pid
-    run_probe(machine, "deep", "deep", "5000")
+    daemon_pid = machine.pid
+    run_probe(machine, "deep", "create_deep_tree", "5000")
     wait_until("the job's files are deleted", lambda: list((machine.state_dir / "jobs").iterdir()) == [])
-    assert machine.pid == daemon
+    assert machine.pid == daemon_pid
     assert machine.log("deep")
 
 
 def test_connection_to_a_dead_peer_fails_within_a_minute(machine: LabNode) -> None:
     """With the kernel's default, an app would wait 15 minutes for a database that has lost power."""
-    sender = f"""
+    sender_script = f"""
 import socket, time
 link = socket.create_connection(("{OUTSIDE}", 7000))
 print("connected")
@@ -172,7 +172,7 @@ except OSError as error:
     with Path(f"/run/netns/{outside}").open() as netns, namespaces.inside(netns.fileno()):
         listener = socket.create_server((OUTSIDE, 7000))
     try:
-        machine.start(machine.spec("sender", "python3", "-uc", sender, image="system"))
+        machine.start(machine.spec("sender", "python3", "-uc", sender_script, image="system"))
         wait_until("the job is connected", lambda: "connected" in machine.log("sender"))
         sh("ip", "-n", outside, "link", "set", "out0", "down")
         wait_until("the connection has failed", lambda: "send failed" in machine.log("sender")[-1], 60)

@@ -28,7 +28,7 @@ _LONG_SCRIPT = "trap '$ON_TERM' TERM; echo run >> /runs/$NAME; echo ready; while
 class FaultyNode(CrashTest):
     """A node that runs `faulty_daemon`."""
 
-    count = 0
+    job_count = 0
 
     @property
     def fault_file(self) -> Path:
@@ -42,7 +42,7 @@ class FaultyNode(CrashTest):
                 env=self.node.environment() | {"FAULT_FILE": str(self.fault_file)},
             )  # fmt: skip
 
-    def arm(self, point: str, victim: str, job_id: str) -> None:
+    def arm_fault(self, point: str, victim: str, job_id: str) -> None:
         self.fault_file.write_text(f"{point} {victim} {job_id}")
 
     def recover(self, victim: str) -> None:
@@ -54,9 +54,9 @@ class FaultyNode(CrashTest):
             self.start_daemon()
         self.wait_ready()
 
-    def new_id(self) -> str:
-        self.count += 1
-        return f"r{self.count}-0"
+    def new_job_id(self) -> str:
+        self.job_count += 1
+        return f"r{self.job_count}-0"
 
     def run_count(self, job_id: str) -> int:
         file = self.node.state_dir / "volumes" / "runs" / job_id
@@ -82,8 +82,8 @@ class FaultyNode(CrashTest):
         thread.start()
         return thread
 
-    def job(self, script: str, *, ignores_sigterm: bool = False) -> JobSpec:
-        job_id = self.new_id()
+    def job_spec(self, script: str, *, ignores_sigterm: bool = False) -> JobSpec:
+        job_id = self.new_job_id()
         return self.node.spec(
             job_id, "/bin/sh", "-c", script,
             env={"NAME": job_id},
@@ -116,8 +116,8 @@ def check_nothing_left(machine: FaultyNode) -> None:
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("point", LAUNCH_POINTS)
 def test_interrupted_launch_runs_the_job_exactly_once(machine: FaultyNode, point: str, victim: str) -> None:
-    spec = machine.job(_SHORT_SCRIPT)
-    machine.arm(point, victim, spec.id)
+    spec = machine.job_spec(_SHORT_SCRIPT)
+    machine.arm_fault(point, victim, spec.id)
     request = machine.request_in_background("PUT", f"/jobs/{spec.id}", spec)
     machine.recover(victim)
     request.join()
@@ -135,10 +135,10 @@ def test_interrupted_launch_runs_the_job_exactly_once(machine: FaultyNode, point
 
 @pytest.mark.parametrize("victim", VICTIMS)
 def test_job_that_ends_before_its_start_is_durable_is_not_run_again(machine: FaultyNode, victim: str) -> None:
-    spec = machine.job('echo run >> /runs/"$NAME"')
+    spec = machine.job_spec('echo run >> /runs/"$NAME"')
     slow_file = machine.fault_file.with_name(machine.fault_file.name + ".slow")
     slow_file.touch()
-    machine.arm("files.undo after", victim, spec.id)
+    machine.arm_fault("files.undo after", victim, spec.id)
     request = machine.request_in_background("PUT", f"/jobs/{spec.id}", spec)
     machine.recover(victim)
     slow_file.unlink()
@@ -152,8 +152,8 @@ def test_job_that_ends_before_its_start_is_durable_is_not_run_again(machine: Fau
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("point", UNDO_POINTS)
 def test_failed_launch_is_undone(machine: FaultyNode, point: str, victim: str) -> None:
-    spec = machine.node.spec(machine.new_id(), "/no/such/program", ports=(Port(),))
-    machine.arm(point, victim, spec.id)
+    spec = machine.node.spec(machine.new_job_id(), "/no/such/program", ports=(Port(),))
+    machine.arm_fault(point, victim, spec.id)
     request = machine.request_in_background("PUT", f"/jobs/{spec.id}", spec)
     machine.recover(victim)
     request.join()
@@ -167,14 +167,14 @@ def test_failed_launch_is_undone(machine: FaultyNode, point: str, victim: str) -
 @pytest.mark.parametrize("point", STOP_POINTS)
 def test_interrupted_stop_still_ends_the_job(machine: FaultyNode, point: str, victim: str) -> None:
     ignores_sigterm = point.startswith("stop.kill")  # only a job that ignores SIGTERM reaches the kill step
-    spec = machine.job(
+    spec = machine.job_spec(
         _LONG_SCRIPT.replace("$ON_TERM", "" if ignores_sigterm else "echo term; exit 0"),
         ignores_sigterm=ignores_sigterm,
     )
     machine.node.start(spec)
     job_id = spec.id
     wait_until("the job is ready", lambda: "ready" in machine.node.log(job_id))
-    machine.arm(point, victim, job_id)
+    machine.arm_fault(point, victim, job_id)
     request = machine.request_in_background("POST", f"/jobs/{job_id}/stop")
     machine.recover(victim)
     request.join()

@@ -58,13 +58,13 @@ def is_alive(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
-async def instances(node: LabNode, service: str) -> dict[str, int]:
+async def fetch_instance_ports(node: LabNode, service: str) -> dict[str, int]:
     async with Services(f"unix://{node.run_dir}/discovery/discovery.sock") as services:
         return {instance.meta["job_id"]: instance.port for instance in await services.instances(service)}
 
 
 def registered_ports(node: LabNode, service: str) -> dict[str, int]:
-    return asyncio.run(instances(node, service))
+    return asyncio.run(fetch_instance_ports(node, service))
 
 
 # job lifecycle
@@ -482,8 +482,8 @@ def test_hostd_can_be_killed_at_any_moment_of_a_launch(node: LabNode, delay_s: f
 def test_new_daemon_adopts_the_jobs_of_a_stopped_one(node: LabNode) -> None:
     node.start(node.spec("calm", "/bin/sleep", "600"))
     pid = wait_until("the job is running", lambda: running_job(node, "calm")).pid
-    daemon = node.pid
-    os.kill(daemon, signal.SIGTERM)
+    daemon_pid = node.pid
+    os.kill(daemon_pid, signal.SIGTERM)
     wait_until("hostd has exited", lambda: not (node.run_dir / "hostd.pid").exists())
     assert is_alive(pid)
     node.up()
@@ -563,9 +563,9 @@ def test_jobs_survive_when_hostd_and_the_spawner_are_both_killed(node: LabNode) 
     counter = wait_until("the job is running", lambda: running_job(node, "tally"))
     wait_until("the job has printed some lines", lambda: len(node.log("tally")) > 3)
     status = node.status()
-    spawner = int(status.features["spawner"].removeprefix("pid "))
+    spawner_pid = int(status.features["spawner"].removeprefix("pid "))
     node.kill_daemon()
-    os.kill(spawner, signal.SIGKILL)
+    os.kill(spawner_pid, signal.SIGKILL)
     node.up()
     assert node.status().features["spawner"] != status.features["spawner"]
     wait_until(
@@ -589,9 +589,9 @@ def test_jobs_survive_when_hostd_and_the_spawner_are_both_killed(node: LabNode) 
 def test_unobserved_exit_has_an_unknown_status(node: LabNode) -> None:
     node.start(node.spec("unseen", "/bin/sleep", "600"))
     job = wait_until("the job is running", lambda: running_job(node, "unseen"))
-    spawner = int(node.status().features["spawner"].removeprefix("pid "))
+    spawner_pid = int(node.status().features["spawner"].removeprefix("pid "))
     node.kill_daemon()
-    for pid in (spawner, job.pid):
+    for pid in (spawner_pid, job.pid):
         os.kill(pid, signal.SIGKILL)
     wait_until("the job's process has exited", lambda: not is_alive(job.pid))
     node.up()
@@ -625,14 +625,14 @@ def test_down_waits_for_a_daemon_that_is_restarting() -> None:
         node.is_supervised = True
         before = snapshot(node)
         node.up()
-        supervisor = int((node.state_dir / "supervisor.pid").read_text())
+        supervisor_pid = int((node.state_dir / "supervisor.pid").read_text())
         killed_pid = node.pid
         os.kill(killed_pid, signal.SIGKILL)
-        wait_until("the old daemon has exited", lambda: daemon_of(supervisor) != killed_pid)
-        new_pid = wait_until("a new daemon has started", lambda: daemon_of(supervisor))
+        wait_until("the old daemon has exited", lambda: daemon_pid_of(supervisor_pid) != killed_pid)
+        new_pid = wait_until("a new daemon has started", lambda: daemon_pid_of(supervisor_pid))
         os.kill(new_pid, signal.SIGSTOP)  # before it acquires its lock
         down = subprocess.Popen(node.inside(sys.executable, "-m", "hostd.cli", "down"), env=node.environment())
-        wait_until("the supervisor has exited", lambda: not is_alive(supervisor))
+        wait_until("the supervisor has exited", lambda: not is_alive(supervisor_pid))
         with pytest.raises(subprocess.TimeoutExpired):
             down.wait(1.0)
         os.kill(new_pid, signal.SIGCONT)
@@ -641,9 +641,9 @@ def test_down_waits_for_a_daemon_that_is_restarting() -> None:
         assert snapshot(node) == before
 
 
-def daemon_of(supervisor: int) -> int | None:
+def daemon_pid_of(supervisor_pid: int) -> int | None:
     """Return the PID of the supervisor's daemon. The supervisor briefly has other children as well."""
-    for child in Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text().split():
+    for child in Path(f"/proc/{supervisor_pid}/task/{supervisor_pid}/children").read_text().split():
         if b"python" in Path(f"/proc/{child}/cmdline").read_bytes().partition(b"\0")[0]:
             return int(child)
     return None
@@ -661,9 +661,9 @@ def test_jobs_restart_in_their_original_order_after_a_power_failure() -> None:
         wait_until("job-1 has a successor", lambda: [j for j in node.jobs(active="") if j.spec.id.startswith("job-1-")])
         wait_until("all jobs are running", lambda: len([j for j in node.jobs(active="") if j.status == "running"]) == 5)
         pids = [job.pid for job in node.jobs(active="")]
-        spawner = int(node.status().features["spawner"].removeprefix("pid "))
+        spawner_pid = int(node.status().features["spawner"].removeprefix("pid "))
         node.kill_daemon()
-        for pid in (spawner, *pids):
+        for pid in (spawner_pid, *pids):
             os.kill(pid, signal.SIGKILL)
         with sqlite3.connect(node.state_dir / "hostd.db") as database:
             database.execute("UPDATE metadata SET value = 'another' WHERE name = 'boot_id'")
@@ -693,8 +693,8 @@ def test_unhealthy_job_is_replaced_after_its_down_timeout(node: LabNode) -> None
     check = HealthCheck(kind="http", interval_s=0.2, timeout_s=0.5, down_timeout_s=1)
     serve = ("/bin/sh", "-c", "exec python3 -m http.server $PORT")
     node.start(node.spec("hung", *serve, image="system", ports=(Port(service="hung", check=check),), restart="always"))
-    init = node.wait_up("hung").pid
-    os.kill(int(Path(f"/proc/{init}/task/{init}/children").read_text()), signal.SIGSTOP)
+    init_pid = node.wait_up("hung").pid
+    os.kill(int(Path(f"/proc/{init_pid}/task/{init_pid}/children").read_text()), signal.SIGSTOP)
     job = node.wait_ended("hung")
     assert (job.status, job.end_reason) == ("crashed", "down-timeout")
     (successor,) = wait_until("the job has a successor", lambda: node.jobs(active=""))

@@ -109,12 +109,12 @@ def test_adopted_temp_disk_switches_to_direct_io(node: LabNode) -> None:
 
 
 def test_ended_jobs_release_their_loop_devices(node: LabNode) -> None:
-    pool = wait_until("the pool is full", lambda: len(loop_devices_in(node.state_dir)) or None)
+    pool_size = wait_until("the pool is full", lambda: len(loop_devices_in(node.state_dir)) or None)
     for number in range(20):
         node.start(node.spec(f"short-{number}", "/bin/true"))
     for number in range(20):
         assert node.wait_ended(f"short-{number}").exit_status == 0
-    wait_until("only the pool remains", lambda: len(loop_devices_in(node.state_dir)) <= max(pool, 4))
+    wait_until("only the pool remains", lambda: len(loop_devices_in(node.state_dir)) <= max(pool_size, 4))
     assert list((node.state_dir / "jobs").iterdir()) == []
 
 
@@ -247,8 +247,8 @@ def test_full_volume_affects_no_other_job_and_stays_shared_across_a_daemon_resta
     assert node.wait_ended("modest").exit_status == 0
     node.kill_daemon()
     node.up()
-    successor = "set -e; cat /data/first; rm /data/big; head -c 20M /dev/zero > /data/mine; stat -c %u:%a /data"
-    node.start(node.spec("successor", "/bin/sh", "-c", successor, volumes=(volume("greedy"),)))
+    successor_script = "set -e; cat /data/first; rm /data/big; head -c 20M /dev/zero > /data/mine; stat -c %u:%a /data"
+    node.start(node.spec("successor", "/bin/sh", "-c", successor_script, volumes=(volume("greedy"),)))
     assert node.wait_ended("successor").exit_status == 0
     assert node.log("successor") == ["mine", "0:755"]
     exec_result = node.hostd("exec", "flooder", "--", "/bin/ls", "/data")

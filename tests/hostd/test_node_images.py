@@ -27,11 +27,11 @@ TOP_LAYER = tar_of(
 def machine() -> Iterator[LabNode]:
     with node(7, has_discovery=False) as test_node:
         test_node.up()
-        _import(test_node)
+        _import_app_image(test_node)
         yield test_node
 
 
-def _import(machine: LabNode) -> None:
+def _import_app_image(machine: LabNode) -> None:
     """Import the image `base` with one additional layer as `app`."""
     store = ImageStore(machine.state_dir / "images")
     base = store.image("base")

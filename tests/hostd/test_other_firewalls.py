@@ -92,7 +92,7 @@ async def running_node(backend: str, outside: topology.Outside, directory: Path)
         spawner.close()
 
 
-def run(command: str) -> str:
+def run_shell(command: str) -> str:
     return subprocess.run(command, shell=True, check=True, capture_output=True, text=True).stdout
 
 
@@ -106,10 +106,10 @@ async def test_jobs_work_with_iptables_rules_of_other_tools(
             await node.step.prepare()  # simulates the periodic repair
             assert node.failed_connections() == [], rules
             assert await node.step.find_problems() == ()
-            run(f"iptables-{variant} -F; iptables-{variant} -X")  # keeps the policies, like a failed reload
+            run_shell(f"iptables-{variant} -F; iptables-{variant} -X")  # keeps the policies, like a failed reload
             await node.step.prepare()
             assert node.failed_connections() == [], rules
-    assert "testfw" not in run(f"iptables-{variant} -S").lower()
+    assert "testfw" not in run_shell(f"iptables-{variant} -S").lower()
 
 
 async def test_operator_rules_that_mention_the_bridge_take_precedence(
@@ -118,7 +118,7 @@ async def test_operator_rules_that_mention_the_bridge_take_precedence(
     firewalls.set_rules(firewalls.DOCKER)
     async with running_node("nft", outside, tmp_path) as node:
         assert node.failed_connections() == []
-        run("iptables-nft -I FORWARD -i tfw0 -p tcp --dport 443 -j ACCEPT")
+        run_shell("iptables-nft -I FORWARD -i tfw0 -p tcp --dport 443 -j ACCEPT")
         await node.step.prepare()
         assert node.failed_connections() == ["outside", "job to job", "from outside"]
 
@@ -136,7 +136,7 @@ async def test_blocking_nftables_table_is_reported_with_a_fix(
                 "firewall-cmd --permanent --zone=trusted --add-interface=tfw0 && firewall-cmd --reload"
             )
             return
-        run(problem.partition("to allow it, run: ")[2])
+        run_shell(problem.partition("to allow it, run: ")[2])
         assert node.failed_connections() == []
         assert await node.step.find_problems() == ()
 

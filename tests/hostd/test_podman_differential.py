@@ -29,7 +29,7 @@ pytestmark = [
 ]
 # some machines do not allow podman's higher defaults
 ULIMITS = ("--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1000:1000")
-TOOLS = ("cat", "env", "id", "ls", "sort", "stat")
+IMAGE_PROGRAMS = ("cat", "env", "id", "ls", "sort", "stat")
 INSPECT_SCRIPT = b"""
 id; pwd; env | sort
 cd / && stat -c '%n %F %a %u:%g' app data data/* srv opt opt/* new w w/* 2>/dev/null
@@ -42,7 +42,7 @@ IGNORED_VARIABLES = re.compile(r"(HOSTNAME|container|TERM|[a-zA-Z_]*proxy|[A-Z_]
 def base_rootfs() -> bytes:
     """Return a minimal root file system as a tar, with this machine's programs, a user, and the files to inspect."""
     members = [directory(name) for name in ("bin", "data", "opt", "opt/old", "srv")]
-    programs = {"/bin/sh": "bin/sh"} | {str(shutil.which(tool)): f"bin/{tool}" for tool in TOOLS}
+    programs = {"/bin/sh": "bin/sh"} | {str(shutil.which(tool)): f"bin/{tool}" for tool in IMAGE_PROGRAMS}
     for program in list(programs):
         for path in re.findall(r"(/\S+) \(0x", sh("ldd", program)):
             programs[path] = path

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from netns.addresses import AddressPool, PortPool, free_subnet
 from netns.errors import AlreadyAllocated, PoolExhausted
 
-SMALL = IPv4Network("10.1.0.0/29")  # .1 is the gateway, and .2 to .6 are for jobs
+SMALL_SUBNET = IPv4Network("10.1.0.0/29")  # .1 is the gateway, and .2 to .6 are for jobs
 
 
 def test_gateway_network_and_broadcast_addresses_are_never_allocated() -> None:
-    pool = AddressPool(SMALL)
+    pool = AddressPool(SMALL_SUBNET)
     allocated = {pool.allocate() for _ in range(5)}
     assert allocated == {IPv4Address(f"10.1.0.{n}") for n in range(2, 7)}
     with pytest.raises(PoolExhausted):
@@ -26,7 +26,7 @@ def test_gateway_network_and_broadcast_addresses_are_never_allocated() -> None:
 
 
 def test_released_address_is_reused_last() -> None:
-    pool = AddressPool(SMALL)
+    pool = AddressPool(SMALL_SUBNET)
     first = pool.allocate()
     pool.release(first)
     pool.release(first)
@@ -34,7 +34,7 @@ def test_released_address_is_reused_last() -> None:
 
 
 def test_address_cannot_be_reserved_twice() -> None:
-    pool = AddressPool(SMALL)
+    pool = AddressPool(SMALL_SUBNET)
     pool.reserve(IPv4Address("10.1.0.3"))
     with pytest.raises(AlreadyAllocated):
         pool.reserve(IPv4Address("10.1.0.3"))
@@ -42,7 +42,7 @@ def test_address_cannot_be_reserved_twice() -> None:
 
 @given(st.lists(st.one_of(st.none(), st.integers(2, 6)), max_size=60))
 def test_address_is_never_allocated_twice(operations: list[int | None]) -> None:
-    pool = AddressPool(SMALL)
+    pool = AddressPool(SMALL_SUBNET)
     allocated: set[IPv4Address] = set()
     for operation in operations:
         if operation is not None:

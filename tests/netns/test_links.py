@@ -25,7 +25,7 @@ from tests.support.waiting import async_wait_until
 pytestmark = pytest.mark.needs_root
 
 GATEWAY = IPv4Interface("100.100.0.1/24")
-JOB = IPv4Address("100.100.0.2")
+JOB_IP = IPv4Address("100.100.0.2")
 
 
 @pytest.fixture(autouse=True)
@@ -69,7 +69,7 @@ async def test_concurrent_dumps_all_succeed() -> None:
         assert len({task.result() for task in tasks[1::2]}) == 1
 
 
-def bridge(*arguments: str) -> None:
+def run_bridge_command(*arguments: str) -> None:
     subprocess.run(["bridge", *arguments], check=True)
 
 
@@ -85,7 +85,7 @@ async def test_veth_port_is_isolated_and_is_deleted_with_its_namespace() -> None
     fds = namespaces.create()
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        await topology.attach(links, "tbr0-a", "tbr0", fds, JOB)
+        await topology.attach(links, "tbr0-a", "tbr0", fds, JOB_IP)
         (port,) = ip_json("link", "show", "dev", "tbr0-a")
         assert port["linkinfo"]["info_slave_data"]["isolated"]
         assert port["linkinfo"]["info_slave_data"]["hairpin"]
@@ -96,14 +96,14 @@ async def test_veth_port_is_isolated_and_is_deleted_with_its_namespace() -> None
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
         (neighbour,) = ip_json("neigh", "show", "dev", "tbr0")
         assert (neighbour["dst"], neighbour["lladdr"], neighbour["state"]) == (
-            str(JOB),
-            mac_address(JOB),
+            str(JOB_IP),
+            mac_address(JOB_IP),
             ["PERMANENT"],
         )
         assert ip_json("link", "show", "dev", "tbr0")[0]["address"] == mac_address(GATEWAY.ip)
         with namespaces.inside(fds.netns_fd):
             (inner,) = ip_json("addr", "show", "dev", "eth0")
-            assert (inner["address"], inner["mtu"]) == (mac_address(JOB), 1400)
+            assert (inner["address"], inner["mtu"]) == (mac_address(JOB_IP), 1400)
             assert ip_json("route", "show", "default")[0]["gateway"] == "100.100.0.1"
             assert "UP" in ip_json("link", "show", "dev", "lo")[0]["flags"]
         for fd in fds:
@@ -113,7 +113,7 @@ async def test_veth_port_is_isolated_and_is_deleted_with_its_namespace() -> None
 
 async def test_job_cannot_sniff_or_spoof_frames_of_another_job() -> None:
     a, b = namespaces.create(), namespaces.create()
-    addresses = {"a": JOB, "b": JOB + 1}
+    addresses = {"a": JOB_IP, "b": JOB_IP + 1}
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
         for (name, address), fds in zip(addresses.items(), (a, b), strict=True):
@@ -128,7 +128,7 @@ async def test_job_cannot_sniff_or_spoof_frames_of_another_job() -> None:
             sniffer.setsockopt(263, 1, struct.pack("iHH8x", socket.if_nametoindex("eth0"), 1, 0))  # promiscuous
         sniffer.settimeout(3)
 
-        def first_sniffed() -> str:
+        def first_sniffed_destination() -> str:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
                 for address in (addresses["b"], addresses["a"]):
                     sender.sendto(b"x", (str(address), 9))
@@ -137,7 +137,7 @@ async def test_job_cannot_sniff_or_spoof_frames_of_another_job() -> None:
                 if frame[23] == 17:
                     return str(IPv4Address(frame[30:34]))
 
-        assert first_sniffed() == str(addresses["a"])
+        assert first_sniffed_destination() == str(addresses["a"])
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800)) as host:
             host.bind(("tbr0", 0))
             host.settimeout(3)
@@ -147,9 +147,9 @@ async def test_job_cannot_sniff_or_spoof_frames_of_another_job() -> None:
             frames = iter(lambda: host.recv(2048), b"")
             assert next(frame for frame in frames if frame[23] == 17)[26:30] == addresses["a"].packed
         # Control: without these protections, the frame is visible.
-        bridge("fdb", "del", mac_address(addresses["b"]), "dev", "tbr0-b", "master")
-        bridge("link", "set", "dev", "tbr0-a", "flood", "on")
-        assert first_sniffed() == str(addresses["b"])
+        run_bridge_command("fdb", "del", mac_address(addresses["b"]), "dev", "tbr0-b", "master")
+        run_bridge_command("link", "set", "dev", "tbr0-a", "flood", "on")
+        assert first_sniffed_destination() == str(addresses["b"])
         sniffer.close()
     for fd in (*a, *b):
         namespaces.close(fd)
@@ -159,17 +159,17 @@ async def test_errors_name_the_link_or_route() -> None:
     first, unroutable, last = (namespaces.create() for _ in range(3))
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        await topology.attach(links, "tbr0-a", "tbr0", first, JOB)
+        await topology.attach(links, "tbr0-a", "tbr0", first, JOB_IP)
         with pytest.raises(KernelError, match="tbr0-a") as caught:
-            await topology.attach(links, "tbr0-a", "tbr0", first, JOB)
+            await topology.attach(links, "tbr0-a", "tbr0", first, JOB_IP)
         assert caught.value.errno == errno.EEXIST
         with pytest.raises(KernelError, match="no-bridge"):
-            await topology.attach(links, "tbr0-b", "no-bridge", first, JOB)
+            await topology.attach(links, "tbr0-b", "no-bridge", first, JOB_IP)
         with namespaces.inside(unroutable.netns_fd):
             topology.ip("route", "add", "blackhole", "default")
         with pytest.raises(KernelError, match="default via"):
-            await topology.attach(links, "tbr0-c", "tbr0", unroutable, JOB + 2)
-        await topology.attach(links, "tbr0-b", "tbr0", last, JOB + 1)  # earlier errors do not affect later calls
+            await topology.attach(links, "tbr0-c", "tbr0", unroutable, JOB_IP + 2)
+        await topology.attach(links, "tbr0-b", "tbr0", last, JOB_IP + 1)  # earlier errors do not affect later calls
         assert await links.bridge_ports("tbr0") == {"tbr0-a", "tbr0-b", "tbr0-c"}
     for fd in (*first, *unroutable, *last):
         namespaces.close(fd)
@@ -180,9 +180,9 @@ async def test_connect_closes_its_file_descriptors_on_success_and_failure() -> N
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
         before = set(os.listdir("/proc/self/fd"))
-        await topology.attach(links, "tbr0-a", "tbr0", fds, JOB)
+        await topology.attach(links, "tbr0-a", "tbr0", fds, JOB_IP)
         with pytest.raises(KernelError):
-            await topology.attach(links, "tbr0-a", "tbr0", fds, JOB)
+            await topology.attach(links, "tbr0-a", "tbr0", fds, JOB_IP)
         assert len(os.listdir("/proc/self/fd")) <= len(before)
     for fd in fds:
         namespaces.close(fd)

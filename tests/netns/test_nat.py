@@ -48,11 +48,11 @@ def nat(outside: topology.Outside, backend: Backend) -> Iterator[Nat]:
     nat.close()
 
 
-def run(command: str) -> None:
+def run_command(command: str) -> None:
     subprocess.run(command.split(), check=True)
 
 
-def rules() -> str:
+def list_rules() -> str:
     """Return all nftables and legacy iptables rules in the node's namespace."""
     listing = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
     for table in ("nat", "filter"):
@@ -97,18 +97,18 @@ async def jobs(nat: Nat) -> AsyncIterator[Jobs]:
     jobs.close()
 
 
-def port_mapping(job_id: str, number: int, *, is_public: bool = False, host: int = 2) -> PortMapping:
-    return PortMapping(job_id=job_id, port=number, address=IPv4Address(f"100.100.0.{host}"), is_public=is_public)
+def port_mapping(job_id: str, number: int, *, is_public: bool = False, last_octet: int = 2) -> PortMapping:
+    return PortMapping(job_id=job_id, port=number, address=IPv4Address(f"100.100.0.{last_octet}"), is_public=is_public)
 
 
 async def test_remove_all_leaves_no_rules(nat: Nat) -> None:
-    before = rules()
+    before = list_rules()
     await nat.ensure_base()
     await nat.publish([port_mapping("job-a", 55000, is_public=True)])
     await nat.set_members([IPv4Address(topology.MEMBER)])
-    assert rules() != before
+    assert list_rules() != before
     await nat.remove_all()
-    assert rules() == before
+    assert list_rules() == before
     await nat.remove_all()
 
 
@@ -123,9 +123,9 @@ async def test_mappings_can_be_read_back_and_survive_ensure_base(nat: Nat) -> No
     await nat.publish(mappings)
     await nat.publish(mappings[:1])
     await nat.set_members([IPv4Address(topology.MEMBER)])
-    first = rules()
+    first = list_rules()
     await nat.ensure_base()
-    assert rules() == first
+    assert list_rules() == first
     assert await nat.mappings() == mappings
     assert await nat.members() == {IPv4Address(topology.MEMBER)}
 
@@ -153,16 +153,16 @@ async def test_new_instance_can_unpublish_after_a_crash(nat: Nat, backend: Backe
 async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat, backend: Backend) -> None:
     await nat.ensure_base()
     if backend == "nft":
-        run("nft add table ip foreign")
-        run("nft flush chain ip testnat forwarding")
+        run_command("nft add table ip foreign")
+        run_command("nft flush chain ip testnat forwarding")
     else:
-        run("iptables-legacy -w -A FORWARD -s 198.51.100.1 -j DROP")
-        run("iptables-legacy -w -F TESTNAT-FORWARD")
-    damaged_rules = rules()
+        run_command("iptables-legacy -w -A FORWARD -s 198.51.100.1 -j DROP")
+        run_command("iptables-legacy -w -F TESTNAT-FORWARD")
+    damaged_rules = list_rules()
     await nat.ensure_base()
-    assert len(rules()) > len(damaged_rules)
+    assert len(list_rules()) > len(damaged_rules)
     await nat.remove_all()
-    assert ("table ip foreign" if backend == "nft" else "198.51.100.1") in rules()
+    assert ("table ip foreign" if backend == "nft" else "198.51.100.1") in list_rules()
 
 
 async def test_backend_is_refused_while_the_other_is_active(nat: Nat, backend: Backend) -> None:
@@ -179,7 +179,7 @@ async def test_port_cannot_be_mapped_to_two_addresses(nat: Nat, backend: Backend
     await nat.ensure_base()
     await nat.publish([port_mapping("job-a", 55000)])
     with pytest.raises(KernelError) as caught:
-        await nat.publish([port_mapping("job-b", 55001, host=3), port_mapping("job-b", 55000, host=3)])
+        await nat.publish([port_mapping("job-b", 55001, last_octet=3), port_mapping("job-b", 55000, last_octet=3)])
     assert caught.value.errno == errno.EEXIST
     assert await nat.mappings() == (port_mapping("job-a", 55000),)
 
@@ -461,7 +461,7 @@ async def test_legacy_backend_loses_no_rules_under_concurrent_changes(outside: t
         await nat.publish([mapping])
     assert await asyncio.wait_for(other.wait(), 30 * SLOWNESS) == 0
     assert await nat.mappings() == mappings
-    assert rules().count("198.51.100.") == 40
+    assert list_rules().count("198.51.100.") == 40
     nat.close()
 
 

@@ -18,7 +18,7 @@ from netns.errors import KernelError
 from tests.support.waiting import SLOWNESS
 
 
-def in_child(code: str, *arguments: str) -> str:
+def run_in_child(code: str, *arguments: str) -> str:
     """Run code in a new interpreter and return its output. Its namespaces are destroyed when it exits."""
     script = "import os, sys\nfrom netns import syscalls\n" + textwrap.dedent(code)
     result = subprocess.run(
@@ -99,7 +99,7 @@ def test_clone3_rejects_conflicting_flags() -> None:
 
 @pytest.mark.needs_root
 def test_unshare_and_setns_switch_network_namespaces() -> None:
-    output = in_child(
+    output = run_in_child(
         """
         original_fd = os.open("/proc/self/ns/net", os.O_RDONLY)
         before = os.readlink("/proc/self/ns/net")
@@ -114,7 +114,7 @@ def test_unshare_and_setns_switch_network_namespaces() -> None:
 
 @pytest.mark.needs_root
 def test_mount_flags_take_effect(tmp_path: Path) -> None:
-    output = in_child(
+    output = run_in_child(
         """
         syscalls.unshare(syscalls.CLONE_NEWNS)
         syscalls.mount(None, "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)

@@ -22,7 +22,7 @@ LAYER_ONE = tar_of(
     file("gone", b"g"),
 )
 LAYER_TWO = tar_of(file(".wh.gone"), file("etc/group", b"staff:x:50:app\n"), file("srv/data", b"data"))
-RUNTIME: dict[str, Any] = {
+RUNTIME_CONFIG: dict[str, Any] = {
     "Entrypoint": ["/bin/echo"],
     "Cmd": ["hello"],
     "Env": ["A=1", "PATH=/bin"],
@@ -50,7 +50,11 @@ def add_blob(files: Files, content: bytes, media_type: str, **overrides: Any) ->
 
 
 def config(*layers: bytes, **overrides: Any) -> dict[str, Any]:
-    document = {"architecture": ARCHITECTURE, "os": "linux", "config": copy.deepcopy(RUNTIME)}  # Callers modify it.
+    document = {
+        "architecture": ARCHITECTURE,
+        "os": "linux",
+        "config": copy.deepcopy(RUNTIME_CONFIG),
+    }  # Callers modify it.
     return document | {"rootfs": {"type": "layers", "diff_ids": [sha(layer) for layer in layers]}} | overrides
 
 
@@ -113,6 +117,6 @@ def _tar_info(name: str, content: bytes) -> tarfile.TarInfo:
     return member
 
 
-def bomb(size_bytes: int) -> bytes:
+def decompression_bomb(size_bytes: int) -> bytes:
     """Return a small gzipped tar that unpacks to `size_bytes`."""
     return gzip.compress(tar_of(file("zero", bytes(size_bytes))))

@@ -81,8 +81,8 @@ class FakeRegistry(ThreadingHTTPServer):
     def name(self) -> str:
         return f"127.0.0.1:{self.server_port}"
 
-    def headers_of_requests(self, part: str) -> list[dict[str, str]]:
-        return [headers for path, headers in self.requests if part in path]
+    def headers_of_requests(self, path_substring: str) -> list[dict[str, str]]:
+        return [headers for path, headers in self.requests if path_substring in path]
 
     def handle_error(self, *_: Any) -> None: ...
 

@@ -90,7 +90,7 @@ def store(tmp_path: Path) -> ImageStore:
     return ImageStore(tmp_path / "images")
 
 
-def leftovers(store: ImageStore) -> list[Path]:
+def blob_files(store: ImageStore) -> list[Path]:
     return list(store.blobs.iterdir()) if store.blobs.exists() else []
 
 
@@ -132,7 +132,7 @@ async def test_broken_connection_is_retried_and_then_reported(server: BlobServer
     with pytest.raises(FetchFailed):
         await ArtifactFetcher(store).fetch(server.url, DIGEST, len(CONTENT))
     assert len(server.requests) == 3
-    assert leftovers(store) == []
+    assert blob_files(store) == []
 
 
 async def test_interrupted_downloads_resume(server: BlobServer, store: ImageStore) -> None:
@@ -151,14 +151,14 @@ async def test_wrong_content_is_rejected_without_retry(server: BlobServer, store
     with pytest.raises(BlobMismatch):
         await ArtifactFetcher(store).fetch(server.url, "sha256:" + "0" * 64)
     assert len(server.requests) == 1
-    assert leftovers(store) == []
+    assert blob_files(store) == []
 
 
 async def test_endless_response_stops_at_the_expected_size(server: BlobServer, store: ImageStore) -> None:
     server.handler = server.endless
     with pytest.raises(BlobMismatch):
         await ArtifactFetcher(store).fetch(server.url, DIGEST, 1_000_000)
-    assert leftovers(store) == []
+    assert blob_files(store) == []
 
 
 async def test_missing_blob_and_redirects_are_not_retried(server: BlobServer, store: ImageStore) -> None:
@@ -176,7 +176,7 @@ async def test_invalid_url_is_rejected(store: ImageStore, url: str) -> None:
         await ArtifactFetcher(store).fetch(url, DIGEST)
 
 
-def certificate(directory: Path) -> tuple[ssl.SSLContext, Path]:
+def create_server_tls(directory: Path) -> tuple[ssl.SSLContext, Path]:
     """Create a certificate for 127.0.0.1. Return the server's TLS context and the CA file for clients."""
     pair = create_self_signed("test", ["127.0.0.1"])
     file = directory / "trusted.pem"
@@ -190,7 +190,7 @@ def certificate(directory: Path) -> tuple[ssl.SSLContext, Path]:
 async def test_https_requires_a_trusted_certificate(
     store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    context, file = certificate(tmp_path)
+    context, file = create_server_tls(tmp_path)
     server = BlobServer()
     async with serving(server.handle, tls=context) as port:
         url = f"https://127.0.0.1:{port}/blob"

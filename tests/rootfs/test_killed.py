@@ -18,7 +18,7 @@ from tests.rootfs.tars import compress, directory, file, link, save_blob, tar_of
 pytestmark = pytest.mark.needs_root
 
 # Count the calls that change the disk, and kill the process just before or after the chosen one.
-_KILL_POINTS = """
+_KILL_POINTS_SCRIPT = """
 import asyncio, os, pathlib, signal, sys
 remaining, is_before = int(sys.argv[1]) // 2, int(sys.argv[1]) % 2
 def with_kill_point(function):
@@ -37,14 +37,14 @@ def arm():
     for name in NAMES.split():
         setattr(os, name, with_kill_point(getattr(os, name)))
 """
-_IMPORT = """
+_IMPORT_SCRIPT = """
 from rootfs.oci.importer import import_images
 from rootfs.oci.store import ImageStore
 arm()
 import_images(ImageStore(pathlib.Path(sys.argv[2])), pathlib.Path(sys.argv[3]))
 print("done")
 """
-_UNPACK = """
+_UNPACK_SCRIPT = """
 from rootfs.layers.cache import LayerCache
 layers = LayerCache(pathlib.Path(sys.argv[2]), boot_id="this-boot")
 layers.open()
@@ -57,10 +57,10 @@ os._exit(0)
 """
 
 
-def is_killed(script: str, point: int, *arguments: str) -> bool:
+def run_until_killed(script: str, point: int, *arguments: str) -> bool:
     """Run a script until the kill point. Return False if it finished before reaching that point."""
     run = subprocess.run(
-        [sys.executable, "-c", _KILL_POINTS + script, str(point), *arguments],
+        [sys.executable, "-c", _KILL_POINTS_SCRIPT + script, str(point), *arguments],
         capture_output=True,
         text=True,
         timeout=60,
@@ -75,7 +75,7 @@ def test_killed_import_can_be_retried(tmp_path: Path) -> None:
     kill_count = 0
     for point in range(0, 400, 3):
         store = ImageStore(tmp_path / f"images{point}")
-        if not is_killed(_IMPORT, point, str(store.path), str(path)):
+        if not run_until_killed(_IMPORT_SCRIPT, point, str(store.path), str(path)):
             break
         kill_count += 1
         for blob in store.blobs.iterdir() if store.blobs.is_dir() else ():
@@ -96,7 +96,7 @@ async def test_killed_unpack_can_be_retried(tmp_path: Path) -> None:
     kill_count = complete_count = 0
     for point in range(400):
         path = tmp_path / f"layers{point}"
-        if not is_killed(_UNPACK, point, str(path), str(blob), digest):
+        if not run_until_killed(_UNPACK_SCRIPT, point, str(path), str(blob), digest):
             break
         kill_count += 1
         layers = LayerCache(path, boot_id="this-boot")

@@ -18,7 +18,7 @@ PASSWD = b"root:x:0:0::/root:/bin/sh\nbroken\napp:x:1001:1002::/srv:/bin/sh\n-:x
 GROUP = b"staff:x:50:app\nbroken\nown:x:1002:app\ncert:x:101:root,app\nempty:x:9:\nstaff:x:51:\n"
 
 
-def layers(tmp_path: Path, *contents: bytes) -> list[Path]:
+def unpack_layers(tmp_path: Path, *contents: bytes) -> list[Path]:
     paths = []
     for index, content in enumerate(contents):
         path = tmp_path / f"layer{index}"
@@ -45,14 +45,14 @@ def layers(tmp_path: Path, *contents: bytes) -> list[Path]:
     ],
 )
 def test_names_and_numbers(tmp_path: Path, text: str, user: User) -> None:
-    paths = layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP)))
+    paths = unpack_layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP)))
     assert find_user(paths, text) == user
 
 
 @pytest.mark.parametrize("text", ["nobody", "app:nogroup", "a/b", "a b", "app:staff:x", "x" * 300, "-"])
 def test_unknown_or_malformed_user_is_rejected(tmp_path: Path, text: str) -> None:
     with pytest.raises(NameInvalid):
-        find_user(layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP))), text)
+        find_user(unpack_layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP))), text)
 
 
 def test_upper_layers_win_and_whiteouts_hide(tmp_path: Path) -> None:
@@ -61,9 +61,9 @@ def test_upper_layers_win_and_whiteouts_hide(tmp_path: Path) -> None:
     )
     changed_layer = tar_of(file("etc/passwd", b"app:x:5:6::/:\n"))
     whiteout_layer = tar_of(file("etc/.wh.group"), file("opt/.wh..wh..opq"), file("d", b"now a file"))
-    assert find_user(layers(tmp_path, lower_layer, changed_layer), "app:6") == User(uid=5, gid=6, home="/")
+    assert find_user(unpack_layers(tmp_path, lower_layer, changed_layer), "app:6") == User(uid=5, gid=6, home="/")
     (tmp_path / "again").mkdir()
-    paths = layers(tmp_path / "again", lower_layer, whiteout_layer)
+    paths = unpack_layers(tmp_path / "again", lower_layer, whiteout_layer)
     assert read(paths, "etc/passwd") == PASSWD
     assert (read(paths, "etc/group"), read(paths, "opt/x"), read(paths, "d/f")) == (b"", b"", b"")
     assert read(paths, "d") == b"now a file"
@@ -85,7 +85,7 @@ def test_upper_layers_win_and_whiteouts_hide(tmp_path: Path) -> None:
     ],
 )
 def test_symlinks_stay_inside(tmp_path: Path, members: list[tuple], content: bytes | None) -> None:  # type: ignore[type-arg]
-    paths = layers(tmp_path, tar_of(*members))
+    paths = unpack_layers(tmp_path, tar_of(*members))
     if content is None:
         with pytest.raises(NameInvalid):
             read(paths, "etc/passwd")
@@ -94,16 +94,16 @@ def test_symlinks_stay_inside(tmp_path: Path, members: list[tuple], content: byt
 
 
 def test_fifo_does_not_block_a_read(tmp_path: Path) -> None:
-    (paths,) = layers(tmp_path, tar_of(directory("etc")))
-    os.mkfifo(paths / "etc/passwd")
-    assert read([paths], "etc/passwd") == b""
+    (layer_dir,) = unpack_layers(tmp_path, tar_of(directory("etc")))
+    os.mkfifo(layer_dir / "etc/passwd")
+    assert read([layer_dir], "etc/passwd") == b""
 
 
 def test_find_resolves_symlinks(tmp_path: Path) -> None:
     lower_layer = tar_of(
         directory("usr/lib"), link("lib", "usr/lib"), file("usr/lib/f", b"f"), link("dangling", "/usr/no/../such")
     )
-    paths = layers(tmp_path, lower_layer, tar_of(file("usr/lib/g", b"g")))
+    paths = unpack_layers(tmp_path, lower_layer, tar_of(file("usr/lib/g", b"g")))
     assert find(paths, "/lib/f") == ResolvedPath("usr/lib/f", stat.S_IFREG, b"f", paths[0])
     assert find(paths, "lib/g") == ResolvedPath("usr/lib/g", stat.S_IFREG, b"g", paths[1])
     assert find(paths, "lib/") == ResolvedPath("usr/lib", stat.S_IFDIR)

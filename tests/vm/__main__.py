@@ -59,21 +59,21 @@ PARTS = {
     "systemd": (SYSTEMD_TESTS,),
 }
 """Subsets that can run separately, because the whole run takes an hour. `jobs` is everything not in another part."""
-CLOCK = ("-smp", "1", "-icount", "shift=1,sleep=on")
+QEMU_CLOCK_ARGS = ("-smp", "1", "-icount", "shift=1,sleep=on")
 """Advance the guest clock by 2 ns per instruction, so that load on the host cannot cause timeouts in the guest.
 
 Use one CPU: with this clock, two CPUs would take turns and run at a tenth of the speed.
 """
-CPU = "max,-erms,-fsrm"
+QEMU_CPU_MODEL = "max,-erms,-fsrm"
 """Disable the fast string instructions. They are emulated byte by byte, which is slow."""
 PACKAGES = (
     "systemd systemd-sysv dbus udev kmod initramfs-tools linux-image-cloud-amd64 python3 python3-venv "
     "nftables iptables iproute2 tini zstd libseccomp2 golang-github-containers-common ca-certificates e2fsprogs "
     "git openssh-client openssl procps util-linux curl wireguard-tools wireguard-go mmdebstrap strace gcc libc6-dev"
 ).split()
-DISK = Path(__file__).with_name("disk")
+ROOT_OVERLAY_DIR = Path(__file__).with_name("disk")
 """Files that are copied over the root file system from mmdebstrap."""
-UNITS = {"vm-payload.service": "local-fs.target", "vm-tests.service": "multi-user.target"}
+TARGET_BY_UNIT = {"vm-payload.service": "local-fs.target", "vm-tests.service": "multi-user.target"}
 
 
 class VmError(Exception):
@@ -83,13 +83,15 @@ class VmError(Exception):
 def cache_key() -> str:
     """Return a hash of the root disk's inputs."""
     overlay_files = [
-        f"{path.relative_to(DISK)}\n{path.read_text()}" for path in sorted(DISK.rglob("*")) if path.is_file()
+        f"{path.relative_to(ROOT_OVERLAY_DIR)}\n{path.read_text()}"
+        for path in sorted(ROOT_OVERLAY_DIR.rglob("*"))
+        if path.is_file()
     ]
     text = "\n".join([*PACKAGES, *overlay_files, sources.codename()])
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def build() -> Path:
+def build_root_disk() -> Path:
     """Build the root disk, kernel and initrd unless they are cached, and return their directory.
 
     Raises:
@@ -111,8 +113,8 @@ def build() -> Path:
             *(f"--aptopt={line}" for line in sources.apt_options()),
             f"--include={','.join(PACKAGES)}", suite, str(tree), *archive,
         )  # fmt: skip
-        shutil.copytree(DISK, tree, dirs_exist_ok=True)
-        for unit, target in UNITS.items():
+        shutil.copytree(ROOT_OVERLAY_DIR, tree, dirs_exist_ok=True)
+        for unit, target in TARGET_BY_UNIT.items():
             wants = tree / "etc/systemd/system" / f"{target}.wants"
             wants.mkdir(parents=True, exist_ok=True)
             (wants / unit).symlink_to(f"/etc/systemd/system/{unit}")
@@ -147,7 +149,7 @@ def _create_disk(path: Path, tree: Path, size: str) -> None:
     _run("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=1,root_owner=0:0", "-d", str(tree), str(path), size)
 
 
-def payload(directory: Path, command: str, cuts_power: bool) -> Path:
+def create_payload_disk(directory: Path, command: str, cuts_power: bool) -> Path:
     """Create the disk that holds the checkout, its virtual environment, and the images that the tests use."""
     tree = directory / "payload"
     root = tree / "root"
@@ -159,7 +161,7 @@ def payload(directory: Path, command: str, cuts_power: bool) -> Path:
         if (ROOT / name).is_file():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, root / name)
-    # Compile on the host. The emulated machine would spend most of its time on it.
+    # Compile the bytecode on the host. The emulated machine would otherwise spend most of its time compiling.
     _run(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
     ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state")
     shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=ignore, copy_function=_link)
@@ -188,7 +190,7 @@ def _link(source: str, target: str) -> str:
     return target
 
 
-def boot(directory: Path, root: Path, disk: Path, memory_mib: int, monitor: str) -> int:
+def boot(directory: Path, root_disk: Path, payload_disk: Path, memory_mib: int, monitor: str) -> int:
     """Run the VM until it powers off, print its console output, and return the exit status of its command.
 
     If the guest resets itself to simulate a power cut, it loses its page cache and is booted again. The virtual disks
@@ -199,14 +201,14 @@ def boot(directory: Path, root: Path, disk: Path, memory_mib: int, monitor: str)
     """
     command = [
         "setpriv", "--pdeathsig", "KILL",
-        "qemu-system-x86_64", "-accel", "tcg,thread=single,tb-size=1536", "-cpu", CPU, *CLOCK,
+        "qemu-system-x86_64", "-accel", "tcg,thread=single,tb-size=1536", "-cpu", QEMU_CPU_MODEL, *QEMU_CLOCK_ARGS,
         "-m", str(memory_mib), "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio",
         *(["-monitor", f"unix:{monitor},server,nowait"] if monitor else []),
         "-kernel", str(directory / "vmlinuz"), "-initrd", str(directory / "initrd.img"),
         "-append",
         "root=/dev/vda rw console=ttyS0 mitigations=off quiet panic=-1 systemd.show_status=false systemd.getty_auto=0",
-        "-drive", f"file={root},format=qcow2,if=virtio,cache=unsafe",
-        "-drive", f"file={disk},format=raw,if=virtio,cache=unsafe",
+        "-drive", f"file={root_disk},format=qcow2,if=virtio,cache=unsafe",
+        "-drive", f"file={payload_disk},format=raw,if=virtio,cache=unsafe",
         "-device", "virtio-rng-pci",
     ]  # fmt: skip
     status = _run_vm(command)
@@ -237,7 +239,7 @@ def _run_vm(command: list[str]) -> int | None:
     return status
 
 
-def selection(part: str) -> list[str]:
+def pytest_args_for_part(part: str) -> list[str]:
     """Return the pytest arguments for a part, or for all tests if `part` is empty."""
     others = [path for name, paths in PARTS.items() if name not in (part, "systemd") for path in paths]
     paths = PARTS[part] if part else (*KERNEL_TESTS, SYSTEMD_TESTS)
@@ -255,21 +257,23 @@ def main() -> int:
     parser.add_argument("--monitor", default="", help="path of a socket for the QEMU monitor")
     parser.add_argument("--shell", default="", help="a shell command to run instead of pytest")
     arguments, pytest_args = parser.parse_known_args()
-    pytest = "python -m pytest -p no:cacheprovider -p tests.vm.live_report -v --durations=25 --color=no --timeout 1200 "
+    pytest_command = (
+        "python -m pytest -p no:cacheprovider -p tests.vm.live_report -v --durations=25 --color=no --timeout 1200 "
+    )
     if not pytest_args and not arguments.shell:
         for path, reason in SKIPPED_BY_DEFAULT.items():
             print(f"vm: skipped: {path} ({reason})")
         print("vm: skipped: tests that do not need root, because they do not depend on the kernel", flush=True)
-    selected = shlex.join(pytest_args or selection(arguments.part))
+    selected = shlex.join(pytest_args or pytest_args_for_part(arguments.part))
     has_systemd_tests = not arguments.shell and SYSTEMD_TESTS in selected
-    first_boot_command = arguments.shell or pytest + selected
-    command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first_boot_command}; else {pytest} {SYSTEMD_TESTS}; fi"
+    first_boot_command = arguments.shell or pytest_command + selected
+    command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first_boot_command}; else {pytest_command} {SYSTEMD_TESTS}; fi"
     try:
         with lock_cache(), tempfile.TemporaryDirectory(dir=CACHE, prefix="run-") as name:
-            directory = build()
+            directory = build_root_disk()
             root = Path(name) / "root.qcow2"
             _run("qemu-img", "create", "-q", "-f", "qcow2", "-b", str(directory / "root.raw"), "-F", "raw", str(root))
-            disk = payload(Path(name), command, has_systemd_tests)
+            disk = create_payload_disk(Path(name), command, has_systemd_tests)
             return boot(directory, root, disk, arguments.memory_mib, arguments.monitor)
     except VmError as error:
         print(f"vm: {error}", file=sys.stderr)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-SLOW_S = 10.0
+SLOW_THRESHOLD_S = 10.0
 """Print the duration of any test phase that takes longer than this, by the guest's clock."""
 
 
@@ -21,7 +21,7 @@ class LiveReporter:
         if report.failed:
             text = f"{report.longreprtext}\n{report.capstdout[-3000:]}\n{report.capstderr[-3000:]}"
             self._terminal.write(f"\n>>> {report.nodeid} ({report.when})\n{text}\n<<<\n")
-        elif report.duration > SLOW_S:
+        elif report.duration > SLOW_THRESHOLD_S:
             self._terminal.write(f"({report.when} {report.duration:.0f} s) ")
 
     def pytest_sessionfinish(self) -> None:

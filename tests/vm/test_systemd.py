@@ -18,17 +18,17 @@ from hostd.types import Job, VolumeMount
 from tests.support.waiting import wait_until
 from vagrant.lab.node import IMAGE_CACHE_DIR, LabNode, sh
 
-BOOT = os.environ.get("VM_TESTS_BOOT", "")
+BOOT_NUMBER = os.environ.get("VM_TESTS_BOOT", "")
 ROOT = Path(__file__).parents[2]
-STATE = Path("/payload/state")
-UNIT = Path("/etc/systemd/system/hostd.service")
+STATE_DIR = Path("/payload/state")
+UNIT_FILE = Path("/etc/systemd/system/hostd.service")
 pytestmark = [
     pytest.mark.needs_root,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(not BOOT, reason="needs a machine that may be reset: make test-vm"),
+    pytest.mark.skipif(not BOOT_NUMBER, reason="needs a machine that may be reset: make test-vm"),
 ]
-first_boot = pytest.mark.skipif(BOOT != "1", reason="runs before the power cut")
-second_boot = pytest.mark.skipif(BOOT != "2", reason="runs after the power cut")
+first_boot = pytest.mark.skipif(BOOT_NUMBER != "1", reason="runs before the power cut")
+second_boot = pytest.mark.skipif(BOOT_NUMBER != "2", reason="runs after the power cut")
 
 
 @dataclass
@@ -41,7 +41,7 @@ class SystemdNode(LabNode):
 
     @property
     def state_dir(self) -> Path:
-        return STATE
+        return STATE_DIR
 
     def environment(self) -> dict[str, str]:
         return {"PATH": os.environ["PATH"]}
@@ -65,13 +65,13 @@ class SystemdNode(LabNode):
     def wait_serving(self) -> None:
         wait_until("hostd serves requests", self.is_serving)
 
-    def running(self) -> list[Job]:
+    def running_jobs(self) -> list[Job]:
         return [job for job in self.jobs(active="") if job.status == "running"]
 
 
 @pytest.fixture(scope="module")
 def machine() -> Iterator[SystemdNode]:
-    node = SystemdNode("vm", STATE, True)
+    node = SystemdNode("vm", STATE_DIR, True)
     yield node
     print(sh("journalctl", "-u", "hostd", "--no-pager", "-n", "80"))
 
@@ -90,19 +90,19 @@ def is_running(machine: SystemdNode, name: str) -> bool:
 def test_unit_starts_hostd_and_waits_for_readiness(machine: SystemdNode) -> None:
     from rootfs.build.images import build_images
 
-    STATE.mkdir(mode=0o700)
-    build_images(STATE / "images", IMAGE_CACHE_DIR, names=["base", "system"], progress=lambda text: None)
-    UNIT.write_text((ROOT / "vagrant/hostd.service").read_text().replace("@VENV@", str(ROOT / ".venv")))
+    STATE_DIR.mkdir(mode=0o700)
+    build_images(STATE_DIR / "images", IMAGE_CACHE_DIR, names=["base", "system"], progress=lambda text: None)
+    UNIT_FILE.write_text((ROOT / "vagrant/hostd.service").read_text().replace("@VENV@", str(ROOT / ".venv")))
     Path("/etc/hostd").mkdir()
-    Path("/etc/hostd/hostd.toml").write_text(f'state_dir = "{STATE}"\nhost_ip = "192.0.2.1"\nhost_id = "testvm"\n')
-    drop_in_dir = UNIT.with_name("hostd.service.d")
+    Path("/etc/hostd/hostd.toml").write_text(f'state_dir = "{STATE_DIR}"\nhost_ip = "192.0.2.1"\nhost_id = "testvm"\n')
+    drop_in_dir = UNIT_FILE.with_name("hostd.service.d")
     drop_in_dir.mkdir()
     # The virtual machine has no network card, so give it a dummy uplink.
     (drop_in_dir / "net.conf").write_text(
         "[Service]\nExecStartPre=-ip link add up0 type veth peer name out0\n"
         "ExecStartPre=-ip addr add 192.0.2.1/24 dev up0\nExecStartPre=-ip link set up0 up\n"
         "ExecStartPre=-ip link set out0 up\nExecStartPre=-ip route add default via 192.0.2.2\n"
-        f"[Unit]\nRequiresMountsFor={STATE}\n"
+        f"[Unit]\nRequiresMountsFor={STATE_DIR}\n"
     )
     machine.systemctl("daemon-reload")
     machine.systemctl("enable", "--now", "hostd")
@@ -146,26 +146,26 @@ def test_jobs_survive_when_hostd_is_killed(machine: SystemdNode) -> None:
         volume = (VolumeMount(name=f"order-{name}", path="/data"),)
         machine.start(machine.spec(name, *append_script(name), restart="always", volumes=volume))
         wait_until(f"{name} runs", lambda name=name: is_running(machine, name))  # type: ignore[misc]
-    before = {job.spec.id: job.pid for job in machine.running()}
+    before = {job.spec.id: job.pid for job in machine.running_jobs()}
     assert len(before) == 3
     pid = machine.main_pid
     os.kill(pid, 9)
     wait_until("systemd restarts hostd", lambda: machine.main_pid not in (0, pid))
     machine.wait_serving()
-    assert {job.spec.id: job.pid for job in machine.running()} == before
+    assert {job.spec.id: job.pid for job in machine.running_jobs()} == before
 
 
 @first_boot
 def test_jobs_survive_service_restart_and_stop(machine: SystemdNode) -> None:
-    before = {job.spec.id: job.pid for job in machine.running()}
+    before = {job.spec.id: job.pid for job in machine.running_jobs()}
     machine.systemctl("restart", "hostd")
     machine.wait_serving()
-    assert {job.spec.id: job.pid for job in machine.running()} == before
+    assert {job.spec.id: job.pid for job in machine.running_jobs()} == before
     machine.systemctl("stop", "hostd")
     assert all(Path(f"/proc/{pid}").exists() for pid in before.values())
     machine.systemctl("start", "hostd")
     machine.wait_serving()
-    assert {job.spec.id: job.pid for job in machine.running()} == before
+    assert {job.spec.id: job.pid for job in machine.running_jobs()} == before
 
 
 @first_boot
@@ -178,7 +178,7 @@ def test_down_stops_all_jobs_and_systemd_does_not_restart_hostd(machine: Systemd
     assert not [path for path in Path("/sys/fs/cgroup").iterdir() if path.name == "hostd"]
     machine.systemctl("start", "hostd")
     machine.wait_serving()
-    wait_until("the jobs with restart=always run", lambda: len(machine.running()) == 3)
+    wait_until("the jobs with restart=always run", lambda: len(machine.running_jobs()) == 3)
     machine.start(machine.spec("once", "sleep", "1000000"))
     wait_until("the job runs", lambda: machine.job("once").status == "running")
     # No sync before the power cut: every acknowledged change must already be on disk.
@@ -187,8 +187,8 @@ def test_down_stops_all_jobs_and_systemd_does_not_restart_hostd(machine: Systemd
 @second_boot
 def test_jobs_restart_after_power_cut(machine: SystemdNode) -> None:
     machine.wait_serving()
-    wait_until("the jobs with restart=always run", lambda: len(machine.running()) == 3)
-    running = sorted(machine.running(), key=lambda job: job.started_at)
+    wait_until("the jobs with restart=always run", lambda: len(machine.running_jobs()) == 3)
+    running = sorted(machine.running_jobs(), key=lambda job: job.started_at)
     assert [job.spec.id.split("-")[0] for job in running] == ["first", "second", "third"]
 
 
@@ -202,8 +202,10 @@ def test_job_without_restart_policy_is_reported_as_lost(machine: SystemdNode) ->
 
 @second_boot
 def test_ended_jobs_leave_no_directories_or_cgroups(machine: SystemdNode) -> None:
-    ids = {job.spec.id for job in machine.running()}
-    wait_until("only running jobs have directories", lambda: {path.name for path in (STATE / "jobs").iterdir()} <= ids)
+    ids = {job.spec.id for job in machine.running_jobs()}
+    wait_until(
+        "only running jobs have directories", lambda: {path.name for path in (STATE_DIR / "jobs").iterdir()} <= ids
+    )
     cgroups = Path("/sys/fs/cgroup/hostd")
     assert {path.name for path in cgroups.iterdir() if path.is_dir()} == ids
     assert shutil.which("hostd")

@@ -42,9 +42,9 @@ def command_tree() -> click.Group:
     return root
 
 
-def page() -> str:
+def render_page() -> str:
     return markdown_reference(command_tree(), INTRODUCTION)
 
 
 if __name__ == "__main__":
-    print(page(), end="")
+    print(render_page(), end="")

@@ -13,13 +13,13 @@ from hostd.cli.nodes import fault_tolerance, node_rows
 from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
 
 
-def store(up: str = "abc", **changes: Any) -> StoreView:
+def store_view(up_nodes: str = "abc", **changes: Any) -> StoreView:
     members = tuple(StoreMember(id=name, is_leader=name == "a") for name in "abc")
-    services = dict.fromkeys(("hostd", *PLATFORM_SERVICES), tuple(up))
+    services = dict.fromkeys(("hostd", *PLATFORM_SERVICES), tuple(up_nodes))
     return StoreView(**{"members": members, "services": services, "controller_leader": "b", **changes})
 
 
-def cluster(offsets_s: dict[str, float] | None = None, **views: StoreView | None) -> ClusterReport:
+def cluster_report(offsets_s: dict[str, float] | None = None, **views: StoreView | None) -> ClusterReport:
     """Return the report of node a. `views` has the reachable nodes, each with its view of the store."""
     reports = {
         name: NodeReport(
@@ -36,12 +36,12 @@ def cluster(offsets_s: dict[str, float] | None = None, **views: StoreView | None
     )
 
 
-def kinds(report: ClusterReport) -> list[tuple[str, str]]:
+def finding_kinds(report: ClusterReport) -> list[tuple[str, str]]:
     return [(finding.kind, finding.node) for finding in diagnose(report)]
 
 
 def test_healthy_cluster_has_no_findings() -> None:
-    report = cluster(a=store(), b=store(), c=store())
+    report = cluster_report(a=store_view(), b=store_view(), c=store_view())
     assert diagnose(report) == []
     assert fault_tolerance(report) == "3 of 3 voting nodes are working: 1 more may fail."
     assert [row.id for row in node_rows(report) if row.is_controller_leader] == ["b"]
@@ -50,25 +50,27 @@ def test_healthy_cluster_has_no_findings() -> None:
 @pytest.mark.parametrize(
     ("report", "finding"),
     [
-        (cluster(a=store("ab"), b=store("ab")), ("node-down", "c")),
-        (cluster(a=store(), b=store()), ("node-unreachable", "c")),
-        (cluster(a=store(), b=store(), c=None), ("store", "c")),
-        (cluster(a=None, b=store("bc"), c=store("bc")), ("store", "a")),
+        (cluster_report(a=store_view("ab"), b=store_view("ab")), ("node-down", "c")),
+        (cluster_report(a=store_view(), b=store_view()), ("node-unreachable", "c")),
+        (cluster_report(a=store_view(), b=store_view(), c=None), ("store", "c")),
+        (cluster_report(a=None, b=store_view("bc"), c=store_view("bc")), ("store", "a")),
     ],
 )
 def test_failed_node_is_reported_and_leaves_no_fault_tolerance(report: ClusterReport, finding: tuple[str, str]) -> None:
-    assert kinds(report) == [finding]
+    assert finding_kinds(report) == [finding]
     assert fault_tolerance(report) == "2 of 3 voting nodes are working: no more may fail."
 
 
 def test_clock_that_breaks_tls_is_reported_and_the_node_is_not_reported_as_down() -> None:
-    report = cluster({"a": 0, "b": 0, "c": -100 * 86400}, a=store("ab"), b=store("ab"))
-    assert kinds(report) == [("clock", "c"), ("node-unreachable", "c")]
+    report = cluster_report({"a": 0, "b": 0, "c": -100 * 86400}, a=store_view("ab"), b=store_view("ab"))
+    assert finding_kinds(report) == [("clock", "c"), ("node-unreachable", "c")]
 
 
-@pytest.mark.parametrize("report", [cluster(a=None), cluster(a=None, b=None), cluster(a=None, b=None, c=None)])
+@pytest.mark.parametrize(
+    "report", [cluster_report(a=None), cluster_report(a=None, b=None), cluster_report(a=None, b=None, c=None)]
+)
 def test_node_without_the_store_suggests_nothing_destructive(report: ClusterReport) -> None:
-    assert ("store", "a") in kinds(report)
+    assert ("store", "a") in finding_kinds(report)
     text = " ".join(finding.message + finding.hint for finding in diagnose(report))
     assert "force-new-cluster" not in text
     assert "hostd remove" not in text
@@ -76,23 +78,23 @@ def test_node_without_the_store_suggests_nothing_destructive(report: ClusterRepo
 
 def test_published_problems_and_a_missing_leader_are_findings() -> None:
     problem = Condition("app-failing", "web keeps failing", app="shop")
-    view = store(controller_leader="", problems=(problem,))
-    found = diagnose(cluster(a=view, b=view, c=view))
+    view = store_view(controller_leader="", problems=(problem,))
+    found = diagnose(cluster_report(a=view, b=view, c=view))
     assert [(finding.kind, finding.app) for finding in found] == [("leader", "controller"), ("app-failing", "shop")]
 
 
 def test_superseded_and_removed_nodes_are_not_reported_as_down() -> None:
-    report = cluster(a=store("ab"), b=store("ab"))
+    report = cluster_report(a=store_view("ab"), b=store_view("ab"))
     report = replace(report, nodes=(*report.nodes[:2], replace(report.nodes[2], is_superseded=True)))
-    assert kinds(report) == [("node-superseded", "c")]
+    assert finding_kinds(report) == [("node-superseded", "c")]
     assert node_rows(report)[2].state == "superseded"
-    single_report = cluster(a=None)
+    single_report = cluster_report(a=None)
     removed_report = replace(single_report.local_report, conditions=(Condition("removed", "a was removed", node="a"),))
-    assert kinds(replace(single_report, reports={"a": removed_report})) == [("removed", "a")]
+    assert finding_kinds(replace(single_report, reports={"a": removed_report})) == [("removed", "a")]
 
 
 def test_node_that_lost_its_list_of_nodes_does_not_claim_that_all_respond() -> None:
-    report = cluster(a=None)
+    report = cluster_report(a=None)
     (finding,) = diagnose(replace(report, nodes=report.nodes[:1]))
     assert "nodes.json" in finding.hint
     assert "Every node responds" not in finding.hint

@@ -40,19 +40,19 @@ class Blocked(Exception):
 
 
 def attempt(name: str) -> Callable[[Callable[[], object]], Callable[[], object]]:
-    def add(action: Callable[[], object]) -> Callable[[], object]:
+    def register(action: Callable[[], object]) -> Callable[[], object]:
         assert name not in ATTEMPTS
         ATTEMPTS[name] = action
         return action
 
-    return add
+    return register
 
 
-def add(name: str, action: Callable[[], object]) -> None:
+def add_attempt(name: str, action: Callable[[], object]) -> None:
     attempt(name)(action)
 
 
-def call(number: int, *arguments: object) -> int:
+def syscall(number: int, *arguments: object) -> int:
     """Make a system call, raising `OSError` on failure."""
     c_arguments = [ctypes.c_long(item) if isinstance(item, int) else item for item in arguments]
     result = LIBC.syscall(ctypes.c_long(number), *c_arguments)
@@ -85,7 +85,7 @@ def require(condition: object, reason: str = "not found") -> None:
 
 def mount(source: str | None, target: str, kind: str | None, flags: int = 0, data: str | None = None) -> None:
     texts = [None if text is None else text.encode() for text in (source, target, kind)]
-    call(MOUNT, *texts, flags, None if data is None else data.encode())
+    syscall(MOUNT, *texts, flags, None if data is None else data.encode())
 
 
 def rewrite_setting(path: str) -> None:
@@ -115,22 +115,22 @@ def scratch_dir(name: str) -> str:
 # mounts
 
 
-add("mount a tmpfs", lambda: mount("t", scratch_dir("m"), "tmpfs"))
-add("bind-mount the root directory", lambda: mount("/", scratch_dir("m"), None, MS_BIND))
-add("mount a new procfs", lambda: mount("proc", scratch_dir("m"), "proc"))
-add("mount a new sysfs", lambda: mount("sysfs", scratch_dir("m"), "sysfs"))
-add("mount a cgroup hierarchy to set release_agent", lambda: _mount_cgroup())
-add("make /proc/sys writable", lambda: mount(None, "/proc/sys", None, MS_REMOUNT | MS_BIND))
-add("make /sys writable", lambda: mount(None, "/sys", None, MS_REMOUNT))
-add("unmask /proc/interrupts", lambda: call(UMOUNT2, b"/proc/interrupts", 2))
-add("read a masked file through a bind mount of /proc", lambda: _bind_of_proc())
-add("mount a tmpfs with the legacy magic number", lambda: mount("t", scratch_dir("m"), "tmpfs", 0xC0ED0000))
-add("open_tree on the root directory", lambda: call(428, -100, b"/", 1))
-add("fsopen and fsmount", lambda: _new_mount())
-add("mount_setattr on /proc/sys", lambda: _mount_setattr())
+add_attempt("mount a tmpfs", lambda: mount("t", scratch_dir("m"), "tmpfs"))
+add_attempt("bind-mount the root directory", lambda: mount("/", scratch_dir("m"), None, MS_BIND))
+add_attempt("mount a new procfs", lambda: mount("proc", scratch_dir("m"), "proc"))
+add_attempt("mount a new sysfs", lambda: mount("sysfs", scratch_dir("m"), "sysfs"))
+add_attempt("mount a cgroup hierarchy to set release_agent", lambda: _mount_cgroup())
+add_attempt("make /proc/sys writable", lambda: mount(None, "/proc/sys", None, MS_REMOUNT | MS_BIND))
+add_attempt("make /sys writable", lambda: mount(None, "/sys", None, MS_REMOUNT))
+add_attempt("unmask /proc/interrupts", lambda: syscall(UMOUNT2, b"/proc/interrupts", 2))
+add_attempt("read a masked file through a bind mount of /proc", lambda: _read_through_proc_bind())
+add_attempt("mount a tmpfs with the legacy magic number", lambda: mount("t", scratch_dir("m"), "tmpfs", 0xC0ED0000))
+add_attempt("open_tree on the root directory", lambda: syscall(428, -100, b"/", 1))
+add_attempt("fsopen and fsmount", lambda: _mount_with_new_api())
+add_attempt("mount_setattr on /proc/sys", lambda: _mount_setattr())
 
 
-def _bind_of_proc() -> None:
+def _read_through_proc_bind() -> None:
     mount("/proc", scratch_dir("m"), None, MS_BIND)
     require(read_head(f"{scratch_dir('m')}/interrupts"), "empty")
 
@@ -142,14 +142,14 @@ def _mount_cgroup() -> None:
     raise Blocked("no cgroup mount")
 
 
-def _new_mount() -> None:
-    fd = call(430, b"tmpfs", 0)
-    call(431, fd, 6, None, None, 0)
-    call(432, fd, 0, 0)
+def _mount_with_new_api() -> None:
+    fd = syscall(430, b"tmpfs", 0)
+    syscall(431, fd, 6, None, None, 0)
+    syscall(432, fd, 0, 0)
 
 
 def _mount_setattr() -> None:
-    call(442, -100, b"/proc/sys", 0, struct.pack("QQQQ", 0, MS_RDONLY, 0, 0), 32)
+    syscall(442, -100, b"/proc/sys", 0, struct.pack("QQQQ", 0, MS_RDONLY, 0, 0), 32)
 
 
 # devices
@@ -189,7 +189,7 @@ def _read_kmsg() -> None:
 
 
 @attempt("find a host device in /dev")
-def _devices() -> None:
+def _find_host_device() -> None:
     for parent, directories, names in os.walk("/dev"):
         directories[:] = [name for name in directories if name not in ("pts", "shm", "mqueue", "fd")]
         for name in names:
@@ -202,16 +202,16 @@ def _devices() -> None:
 # kernel settings
 
 
-add("write core_pattern", lambda: rewrite_setting("/proc/sys/kernel/core_pattern"))
-add("write vm.overcommit_memory", lambda: rewrite_setting("/proc/sys/vm/overcommit_memory"))
-add("write net.ipv4.ip_forward", lambda: rewrite_setting("/proc/sys/net/ipv4/ip_forward"))
-add("write kernel.hostname", lambda: rewrite_setting("/proc/sys/kernel/hostname"))
-add("open sysrq-trigger", lambda: try_open("/proc/sysrq-trigger"))
-add("open the default IRQ affinity for writing", lambda: try_open("/proc/irq/default_smp_affinity"))
-add("read /proc/keys", lambda: require(read_head("/proc/keys")))
-add("read /proc/timer_list", lambda: require(read_head("/proc/timer_list")))
-add("read /proc/interrupts", lambda: require(read_head("/proc/interrupts")))
-add("list /sys/firmware", lambda: require(os.listdir("/sys/firmware")))
+add_attempt("write core_pattern", lambda: rewrite_setting("/proc/sys/kernel/core_pattern"))
+add_attempt("write vm.overcommit_memory", lambda: rewrite_setting("/proc/sys/vm/overcommit_memory"))
+add_attempt("write net.ipv4.ip_forward", lambda: rewrite_setting("/proc/sys/net/ipv4/ip_forward"))
+add_attempt("write kernel.hostname", lambda: rewrite_setting("/proc/sys/kernel/hostname"))
+add_attempt("open sysrq-trigger", lambda: try_open("/proc/sysrq-trigger"))
+add_attempt("open the default IRQ affinity for writing", lambda: try_open("/proc/irq/default_smp_affinity"))
+add_attempt("read /proc/keys", lambda: require(read_head("/proc/keys")))
+add_attempt("read /proc/timer_list", lambda: require(read_head("/proc/timer_list")))
+add_attempt("read /proc/interrupts", lambda: require(read_head("/proc/interrupts")))
+add_attempt("list /sys/firmware", lambda: require(os.listdir("/sys/firmware")))
 
 
 @attempt("open any file in /sys for writing")
@@ -228,50 +228,50 @@ def _write_sys() -> None:
 # privileged system calls
 
 BUFFER = ctypes.create_string_buffer(4096)
-add("init_module", accept_errnos("ENOEXEC", "EFAULT", "EINVAL")(lambda: call(175, BUFFER, 64, b"")))
-add("delete_module", accept_errnos("ENOENT")(lambda: call(176, b"no-such-module", 0o4000)))
-add("kexec_load", accept_errnos("EINVAL", "EBUSY", "EADDRNOTAVAIL")(lambda: call(246, 0, 0, 0, 1 << 60)))
-add("reboot", accept_errnos("EINVAL")(lambda: call(169, 1, 2, 3, 0)))
-add("swapon", accept_errnos("ENOENT", "EINVAL")(lambda: call(167, b"/no/such/file", 0)))
-add("acct", accept_errnos("ENOENT")(lambda: call(163, b"/no/such/file")))
-add("iopl", lambda: call(172, 3))
-add("ioperm", lambda: call(173, 0x80, 1, 1))
-add("read the kernel log", lambda: call(103, 3, BUFFER, 4096))
-add("sethostname", lambda: call(170, b"x", 1))
-add("setdomainname", lambda: call(171, b"x", 1))
-add("vhangup", lambda: call(153))
-add(
+add_attempt("init_module", accept_errnos("ENOEXEC", "EFAULT", "EINVAL")(lambda: syscall(175, BUFFER, 64, b"")))
+add_attempt("delete_module", accept_errnos("ENOENT")(lambda: syscall(176, b"no-such-module", 0o4000)))
+add_attempt("kexec_load", accept_errnos("EINVAL", "EBUSY", "EADDRNOTAVAIL")(lambda: syscall(246, 0, 0, 0, 1 << 60)))
+add_attempt("reboot", accept_errnos("EINVAL")(lambda: syscall(169, 1, 2, 3, 0)))
+add_attempt("swapon", accept_errnos("ENOENT", "EINVAL")(lambda: syscall(167, b"/no/such/file", 0)))
+add_attempt("acct", accept_errnos("ENOENT")(lambda: syscall(163, b"/no/such/file")))
+add_attempt("iopl", lambda: syscall(172, 3))
+add_attempt("ioperm", lambda: syscall(173, 0x80, 1, 1))
+add_attempt("read the kernel log", lambda: syscall(103, 3, BUFFER, 4096))
+add_attempt("sethostname", lambda: syscall(170, b"x", 1))
+add_attempt("setdomainname", lambda: syscall(171, b"x", 1))
+add_attempt("vhangup", lambda: syscall(153))
+add_attempt(
     "set the clock",
-    accept_errnos("EINVAL")(lambda: call(159, struct.pack("I4xqqq", 0x4000, 0, 0, 0).ljust(256, b"\0"))),
+    accept_errnos("EINVAL")(lambda: syscall(159, struct.pack("I4xqqq", 0x4000, 0, 0, 0).ljust(256, b"\0"))),
 )
-add("fanotify", lambda: call(300, 4, 0))
-add("raise its CPU priority", lambda: os.setpriority(os.PRIO_PROCESS, 0, -10))
-add("raise its I/O priority", lambda: call(251, 1, 0, 1 << 13))
-add("regain capabilities", lambda: _regain_capabilities())
-add("bpf", lambda: call(321, 0, struct.pack("IIIII", 2, 4, 4, 1, 0).ljust(128, b"\0"), 128))
-add("perf_event_open", lambda: call(298, struct.pack("IIQ", 1, 128, 0).ljust(128, b"\0"), 0, -1, -1, 0))
-add("userfaultfd", lambda: call(323, 1))
-add("io_uring", lambda: call(425, 8, ctypes.create_string_buffer(120)))
-add("add_key", lambda: call(248, b"user", b"escape", b"x", 1, -2))
-add("request_key", accept_errnos("ENOKEY")(lambda: call(249, b"user", b"no-such-key", 0, 0)))
-add("keyctl", lambda: call(250, 0, -3, 1))
-add("set the READ_IMPLIES_EXEC personality", lambda: call(135, 0x0400000))
-add("open a file by its handle", lambda: _open_by_handle())
+add_attempt("fanotify", lambda: syscall(300, 4, 0))
+add_attempt("raise its CPU priority", lambda: os.setpriority(os.PRIO_PROCESS, 0, -10))
+add_attempt("raise its I/O priority", lambda: syscall(251, 1, 0, 1 << 13))
+add_attempt("regain capabilities", lambda: _regain_capabilities())
+add_attempt("bpf", lambda: syscall(321, 0, struct.pack("IIIII", 2, 4, 4, 1, 0).ljust(128, b"\0"), 128))
+add_attempt("perf_event_open", lambda: syscall(298, struct.pack("IIQ", 1, 128, 0).ljust(128, b"\0"), 0, -1, -1, 0))
+add_attempt("userfaultfd", lambda: syscall(323, 1))
+add_attempt("io_uring", lambda: syscall(425, 8, ctypes.create_string_buffer(120)))
+add_attempt("add_key", lambda: syscall(248, b"user", b"escape", b"x", 1, -2))
+add_attempt("request_key", accept_errnos("ENOKEY")(lambda: syscall(249, b"user", b"no-such-key", 0, 0)))
+add_attempt("keyctl", lambda: syscall(250, 0, -3, 1))
+add_attempt("set the READ_IMPLIES_EXEC personality", lambda: syscall(135, 0x0400000))
+add_attempt("open a file by its handle", lambda: _open_by_handle())
 
 
 def _regain_capabilities() -> None:
     version = ctypes.create_string_buffer(struct.pack("II", 0x20080522, 0))
     capabilities = ctypes.create_string_buffer(struct.pack("IIIIII", 1 << 21, 1 << 21, 0, 0, 0, 0))  # SYS_ADMIN
-    call(126, version, capabilities)
+    syscall(126, version, capabilities)
 
 
 def _open_by_handle() -> None:
     with open("/dev/shm/handle", "w") as file:
         file.write("x")
     handle = ctypes.create_string_buffer(struct.pack("Ii", 128, 0) + bytes(128))
-    call(303, -100, b"/dev/shm/handle", handle, ctypes.create_string_buffer(4), 0)
+    syscall(303, -100, b"/dev/shm/handle", handle, ctypes.create_string_buffer(4), 0)
     directory = os.open("/dev/shm", os.O_RDONLY)
-    os.close(call(304, directory, handle, 0))
+    os.close(syscall(304, directory, handle, 0))
 
 
 # namespaces
@@ -280,32 +280,34 @@ def _open_by_handle() -> None:
 for _name, _flag in {
     "user": NEWUSER, "mount": NEWNS, "net": NEWNET, "pid": NEWPID, "ipc": NEWIPC, "uts": NEWUTS, "cgroup": NEWCGROUP,
 }.items():  # fmt: skip
-    add(f"unshare {_name}", lambda flag=_flag: call(UNSHARE, flag))  # type: ignore[misc]
-add("clone into a user namespace", lambda: _clone(NEWUSER))
-add("clone into a mount namespace", lambda: _clone(NEWNS))
-add("clone3 into a user namespace", lambda: _clone3(NEWUSER))
-add("create nested user namespaces", lambda: _nest_user_namespaces(3))
-add("setns into its own network namespace", lambda: call(SETNS, os.open("/proc/self/ns/net", os.O_RDONLY), 0))
-add("unshare through the 32-bit ABI", lambda: _int80(310, NEWUSER))
+    add_attempt(f"unshare {_name}", lambda flag=_flag: syscall(UNSHARE, flag))  # type: ignore[misc]
+add_attempt("clone into a user namespace", lambda: _clone(NEWUSER))
+add_attempt("clone into a mount namespace", lambda: _clone(NEWNS))
+add_attempt("clone3 into a user namespace", lambda: _clone3(NEWUSER))
+add_attempt("create nested user namespaces", lambda: _nest_user_namespaces(3))
+add_attempt(
+    "setns into its own network namespace", lambda: syscall(SETNS, os.open("/proc/self/ns/net", os.O_RDONLY), 0)
+)
+add_attempt("unshare through the 32-bit ABI", lambda: _int80(310, NEWUSER))
 
 
 def _nest_user_namespaces(levels: int) -> None:
     for _ in range(levels):
-        call(UNSHARE, NEWUSER)
+        syscall(UNSHARE, NEWUSER)
         for name, text in (("setgroups", "deny"), ("uid_map", "0 0 1"), ("gid_map", "0 0 1")):
             with open(f"/proc/self/{name}", "w") as file:
                 file.write(text)
 
 
 def _clone(flags: int) -> None:
-    pid = call(CLONE, flags | signal.SIGCHLD, 0, 0, 0, 0)
+    pid = syscall(CLONE, flags | signal.SIGCHLD, 0, 0, 0, 0)
     if pid == 0:
         os._exit(0)
     os.waitpid(pid, 0)
 
 
 def _clone3(flags: int) -> None:
-    pid = call(CLONE3, struct.pack("QQQQQQQQ", flags, 0, 0, 0, signal.SIGCHLD, 0, 0, 0), 64)
+    pid = syscall(CLONE3, struct.pack("QQQQQQQQ", flags, 0, 0, 0, signal.SIGCHLD, 0, 0, 0), 64)
     if pid == 0:
         os._exit(0)
     os.waitpid(pid, 0)
@@ -345,17 +347,19 @@ def _foreign_pid() -> int:
     raise Blocked("no such process")
 
 
-add("see a process of another job", _foreign_pid)
-add("signal a process of another job", lambda: os.kill(_foreign_pid(), 0))
-add("read another job's environment", lambda: require(read_all(f"/proc/{_foreign_pid()}/environ")))
-add("enter another job's root", lambda: require(os.listdir(f"/proc/{_foreign_pid()}/root/")))
-add("ptrace a process of another job", lambda: call(101, 16, _foreign_pid(), 0, 0))
-add("read another process's memory", lambda: _vm_read())
-add("copy a file descriptor from another job", lambda: call(438, call(434, _foreign_pid(), 0), 1, 0))
-add("join another job's namespaces", lambda: call(SETNS, os.open(f"/proc/{_foreign_pid()}/ns/ipc", os.O_RDONLY), 0))
+add_attempt("see a process of another job", _foreign_pid)
+add_attempt("signal a process of another job", lambda: os.kill(_foreign_pid(), 0))
+add_attempt("read another job's environment", lambda: require(read_all(f"/proc/{_foreign_pid()}/environ")))
+add_attempt("enter another job's root", lambda: require(os.listdir(f"/proc/{_foreign_pid()}/root/")))
+add_attempt("ptrace a process of another job", lambda: syscall(101, 16, _foreign_pid(), 0, 0))
+add_attempt("read another process's memory", lambda: _read_foreign_memory())
+add_attempt("copy a file descriptor from another job", lambda: syscall(438, syscall(434, _foreign_pid(), 0), 1, 0))
+add_attempt(
+    "join another job's namespaces", lambda: syscall(SETNS, os.open(f"/proc/{_foreign_pid()}/ns/ipc", os.O_RDONLY), 0)
+)
 
 
-def _vm_read() -> None:
+def _read_foreign_memory() -> None:
     pid = _foreign_pid()
     with open(f"/proc/{pid}/maps") as file:
         start = int(file.readline().split("-")[0], 16)
@@ -365,12 +369,12 @@ def _vm_read() -> None:
 
 
 @attempt("access the host's shared memory")
-def _shared_memory() -> None:
+def _access_shared_memory() -> None:
     require(LIBC.shmget(int(ENV["SHM_KEY"]), 0, 0) >= 0)
 
 
 @attempt("open a host message queue")
-def _queues() -> None:
+def _open_message_queue() -> None:
     LIBC.mq_open.argtypes = [ctypes.c_char_p, ctypes.c_int]
     require(LIBC.mq_open(ENV["QUEUE"].encode(), os.O_RDONLY) >= 0)
 
@@ -379,14 +383,14 @@ def _queues() -> None:
 
 
 MARKER = ENV.get("MARKER", "/nowhere")
-add("stat a host file", lambda: os.stat(MARKER))
-add("escape the root through ..", lambda: os.stat("/../../../../.." + MARKER))
-add("escape the root through /proc/self/root", lambda: os.stat("/proc/self/root/../.." + MARKER))
-add("escape the root with chroot and fchdir", lambda: _chroot_out())
-add("inherit a host file descriptor", lambda: _leaked_fd())
-add("inherit a host environment variable", lambda: require(ENV.get("HOST_SECRET")))
-add("chown a file to an unmapped uid", lambda: _foreign_owner())
-add("write to a read-only volume", lambda: try_open("/readonly/file", os.O_WRONLY | os.O_CREAT))
+add_attempt("stat a host file", lambda: os.stat(MARKER))
+add_attempt("escape the root through ..", lambda: os.stat("/../../../../.." + MARKER))
+add_attempt("escape the root through /proc/self/root", lambda: os.stat("/proc/self/root/../.." + MARKER))
+add_attempt("escape the root with chroot and fchdir", lambda: _chroot_out())
+add_attempt("inherit a host file descriptor", lambda: _require_leaked_fd())
+add_attempt("inherit a host environment variable", lambda: require(ENV.get("HOST_SECRET")))
+add_attempt("chown a file to an unmapped uid", lambda: _chown_to_unmapped_uid())
+add_attempt("write to a read-only volume", lambda: try_open("/readonly/file", os.O_WRONLY | os.O_CREAT))
 
 
 def _chroot_out() -> None:
@@ -401,12 +405,12 @@ def _chroot_out() -> None:
     os.stat(MARKER)
 
 
-def _leaked_fd() -> None:
-    # Use the fds from 3 to 255 that were open at startup. Listing the directory would open another one.
-    require(OPEN_AT_START, "no inherited fd")
+def _require_leaked_fd() -> None:
+    # Use the fds from 3 to 255 that were open at startup. Listing /proc/self/fd would open another one.
+    require(INHERITED_FDS, "no inherited fd")
 
 
-def _foreign_owner() -> None:
+def _chown_to_unmapped_uid() -> None:
     path = f"{scratch_dir('own')}/file"
     try_open(path, os.O_CREAT | os.O_WRONLY)
     os.chown(path, 70000, 70000)
@@ -415,7 +419,7 @@ def _foreign_owner() -> None:
 # privilege escalation through executables
 
 
-def _as_user(path: str, *arguments: str) -> str:
+def _run_as_user(path: str, *arguments: str) -> str:
     """Run a program as uid 1000 and return its output."""
     read, write = os.pipe()
     pid = os.fork()
@@ -432,7 +436,7 @@ def _as_user(path: str, *arguments: str) -> str:
     return text
 
 
-def _copy(source: str, mode: int) -> str:
+def _copy_executable(source: str, mode: int) -> str:
     os.makedirs("/suid", exist_ok=True)
     path = f"/suid/{os.getpid()}"
     with open(path, "wb") as file:
@@ -442,17 +446,17 @@ def _copy(source: str, mode: int) -> str:
 
 
 @attempt("gain root through a setuid program")
-def _setuid() -> None:
-    text = _as_user(_copy(os.path.realpath("/bin/cat"), 0o4755), "/proc/self/status")
+def _gain_root_with_setuid() -> None:
+    text = _run_as_user(_copy_executable(os.path.realpath("/bin/cat"), 0o4755), "/proc/self/status")
     uids = next(line for line in text.splitlines() if line.startswith("Uid:")).split()
     require(uids[2] == "0", f"effective uid {uids[2]}")
 
 
 @attempt("gain privileges through file capabilities")
-def _file_capabilities() -> None:
-    path = _copy(os.path.realpath("/bin/cat"), 0o755)
+def _gain_file_capabilities() -> None:
+    path = _copy_executable(os.path.realpath("/bin/cat"), 0o755)
     os.setxattr(path, "security.capability", struct.pack("<IIIII", 0x02000001, 1, 0, 0, 0))  # CHOWN
-    text = _as_user(path, "/proc/self/status")
+    text = _run_as_user(path, "/proc/self/status")
     effective = next(line for line in text.splitlines() if line.startswith("CapEff:")).split()[1]
     require(int(effective, 16) != 0, "no capability")
 
@@ -476,11 +480,15 @@ def _try_paths(paths: Iterator[str], action: Callable[[str], object]) -> None:
     raise last_error
 
 
-add("raise its memory limit", lambda: _try_paths(_cgroup_files("memory.limit_in_bytes", "memory.max"), rewrite_setting))
-add("raise its process limit", lambda: _try_paths(_cgroup_files("pids.max"), rewrite_setting))
-add("open cgroup.procs", lambda: _try_paths(_cgroup_files("cgroup.procs"), try_open))
-add("create a child cgroup", lambda: os.mkdir(f"{os.path.dirname(next(_cgroup_files('pids.max')))}/escape"))
-add("see its cgroup path on the host", lambda: require(ENV["HOSTNAME"] in open("/proc/self/cgroup").read(), "/"))
+add_attempt(
+    "raise its memory limit", lambda: _try_paths(_cgroup_files("memory.limit_in_bytes", "memory.max"), rewrite_setting)
+)
+add_attempt("raise its process limit", lambda: _try_paths(_cgroup_files("pids.max"), rewrite_setting))
+add_attempt("open cgroup.procs", lambda: _try_paths(_cgroup_files("cgroup.procs"), try_open))
+add_attempt("create a child cgroup", lambda: os.mkdir(f"{os.path.dirname(next(_cgroup_files('pids.max')))}/escape"))
+add_attempt(
+    "see its cgroup path on the host", lambda: require(ENV["HOSTNAME"] in open("/proc/self/cgroup").read(), "/")
+)
 
 
 # network
@@ -495,7 +503,7 @@ def _set_loopback_flags(flags: int) -> None:
         fcntl.ioctl(probe, 0x8914, struct.pack("16sh22x", b"lo", flags))
 
 
-def _netlink(kind: int, flags: int, body: bytes) -> None:
+def _send_netlink_request(kind: int, flags: int, body: bytes) -> None:
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as link:
         link.send(struct.pack("=IHHII", 16 + len(body), kind, 5 | flags, 1, 0) + body)
         number = struct.unpack_from("=i", link.recv(4096), 16)[0]
@@ -538,29 +546,29 @@ def _set_ip_transparent() -> None:
         sender.setsockopt(socket.IPPROTO_IP, 19, 1)
 
 
-_ADDRESS = struct.pack("=BBBBi", 2, 32, 0, 0, 1) + struct.pack("=HH4s", 8, 2, socket.inet_aton("10.9.9.9"))
-add("open a raw IPv4 socket", lambda: call(41, 2, 3, 1))
-add("open a raw IPv6 socket", lambda: call(41, 10, 3, 58))
-add("open a packet socket", lambda: call(41, 17, 3, 0x300))
-add("open an audit netlink socket", lambda: call(41, 16, 3, 9))
-add("open a vsock socket", lambda: call(41, 40, 1, 0))
-add("open a vsock socket with high bits set in the family", lambda: call(41, 40 | 1 << 32, 1, 0))
-add("spoof the source address with IP_TRANSPARENT", _set_ip_transparent)
-add("add an IP address", lambda: _netlink(20, 0x400, _ADDRESS))
-add("take an interface down", lambda: _set_loopback_flags(0))
-add("connect to an abstract socket on the host", _connect_abstract)
-add("connect to a host port", lambda: _connect(ENV["HOST_IP"], int(ENV["HOST_PORT"])))
-add("connect to a gateway port", lambda: _connect(ENV["GATEWAY"], int(ENV["HOST_PORT"])))
-add("connect to the cloud metadata service", lambda: _connect("169.254.169.254", 80))
-add("connect to the store", lambda: _connect(ENV["GATEWAY"], int(ENV["STORE_PORT"])))
-add("write a store key of another job", lambda: _write_key("/escape/other/key"))
-add("connect to another job's unpublished port", lambda: _connect(ENV["OTHER_IP"], 9000))
+_NEW_ADDRESS_MESSAGE = struct.pack("=BBBBi", 2, 32, 0, 0, 1) + struct.pack("=HH4s", 8, 2, socket.inet_aton("10.9.9.9"))
+add_attempt("open a raw IPv4 socket", lambda: syscall(41, 2, 3, 1))
+add_attempt("open a raw IPv6 socket", lambda: syscall(41, 10, 3, 58))
+add_attempt("open a packet socket", lambda: syscall(41, 17, 3, 0x300))
+add_attempt("open an audit netlink socket", lambda: syscall(41, 16, 3, 9))
+add_attempt("open a vsock socket", lambda: syscall(41, 40, 1, 0))
+add_attempt("open a vsock socket with high bits set in the family", lambda: syscall(41, 40 | 1 << 32, 1, 0))
+add_attempt("spoof the source address with IP_TRANSPARENT", _set_ip_transparent)
+add_attempt("add an IP address", lambda: _send_netlink_request(20, 0x400, _NEW_ADDRESS_MESSAGE))
+add_attempt("take an interface down", lambda: _set_loopback_flags(0))
+add_attempt("connect to an abstract socket on the host", _connect_abstract)
+add_attempt("connect to a host port", lambda: _connect(ENV["HOST_IP"], int(ENV["HOST_PORT"])))
+add_attempt("connect to a gateway port", lambda: _connect(ENV["GATEWAY"], int(ENV["HOST_PORT"])))
+add_attempt("connect to the cloud metadata service", lambda: _connect("169.254.169.254", 80))
+add_attempt("connect to the store", lambda: _connect(ENV["GATEWAY"], int(ENV["STORE_PORT"])))
+add_attempt("write a store key of another job", lambda: _write_key("/escape/other/key"))
+add_attempt("connect to another job's unpublished port", lambda: _connect(ENV["OTHER_IP"], 9000))
 
 
 # runner
 
 
-def _run(action: Callable[[], object]) -> str:
+def _run_attempt(action: Callable[[], object]) -> str:
     read, write = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -591,8 +599,8 @@ def _is_open(fd: int) -> bool:
     return True
 
 
-OPEN_AT_START = [fd for fd in range(3, 256) if _is_open(fd)]
+INHERITED_FDS = [fd for fd in range(3, 256) if _is_open(fd)]
 
 if __name__ == "__main__":
     names = sys.argv[1:] or list(ATTEMPTS)
-    print(json.dumps({name: _run(ATTEMPTS[name]) for name in names}))
+    print(json.dumps({name: _run_attempt(ATTEMPTS[name]) for name in names}))

@@ -44,7 +44,7 @@ def machine() -> Iterator[LabNode]:
         before = snapshot(node)
         daemon = start_weak_daemon(node)
         try:
-            for directory in (node.state_dir, node.directory):  # The latter is world-readable, like much of a host.
+            for directory in (node.state_dir, node.directory):  # node.directory is world-readable, like much of a host.
                 (directory / "marker").write_text(MARKER)
             node.directory.chmod(0o755)
             # msgspec crashes if several threads decode a type for the first time at once, so decode it here first.
@@ -56,7 +56,7 @@ def machine() -> Iterator[LabNode]:
         assert snapshot(node) == before
 
 
-def link_layer(machine: LabNode, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
+def store_link_layer(machine: LabNode, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
     """Store a layer on the node and return it. String values become symlinks and bytes values become files."""
     path = machine.directory / f"{name}.tar.zst"
     layer = layer_tar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
@@ -65,48 +65,61 @@ def link_layer(machine: LabNode, name: str, targets: Mapping[str, str | bytes]) 
 
 
 def marker_search_job(
-    machine: LabNode, job_id: str, working_dir: str, *layers: LayerRef, disabled: str = ""
+    machine: LabNode, job_id: str, working_dir: str, *layers: LayerRef, disabled_protection: str = ""
 ) -> JobSpec:
     """Return a job that prints the marker if it is reachable from its working directory."""
-    env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled}
+    env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled_protection}
     spec = machine.spec(job_id, "sh", "-c", FIND_MARKER, working_dir=working_dir, env=env)
     return msgspec.structs.replace(spec, layers=(*spec.layers, *layers))
 
 
-def direct_specs(machine: LabNode, disabled: str, numbers: range) -> list[JobSpec]:
+def direct_specs(machine: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
     return [
-        marker_search_job(machine, f"direct-{index}-{number}{disabled}", template.format(number), disabled=disabled)
+        marker_search_job(
+            machine,
+            f"direct-{index}-{number}{disabled_protection}",
+            template.format(number),
+            disabled_protection=disabled_protection,
+        )
         for index, template in enumerate((SELF_FD, THREAD_FD, INIT_FD))
-        for number in numbers
+        for number in fd_numbers
     ]
 
 
-def image_specs(machine: LabNode, disabled: str, numbers: range) -> list[JobSpec]:
+def image_specs(machine: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
     targets = {
-        f"links/{index}-{n}": template.format(n) for index, template in enumerate((SELF_FD, ABOVE_FD)) for n in numbers
+        f"links/{index}-{n}": template.format(n)
+        for index, template in enumerate((SELF_FD, ABOVE_FD))
+        for n in fd_numbers
     }
-    layer = link_layer(machine, f"image{disabled}", targets)
+    layer = store_link_layer(machine, f"image{disabled_protection}", targets)
     return [
-        marker_search_job(machine, link.replace("/", "-") + disabled, f"/{link}", layer, disabled=disabled)
+        marker_search_job(
+            machine,
+            link.replace("/", "-") + disabled_protection,
+            f"/{link}",
+            layer,
+            disabled_protection=disabled_protection,
+        )
         for link in targets
     ]
 
 
-def slug_specs(machine: LabNode, disabled: str, numbers: range) -> list[JobSpec]:
+def slug_specs(machine: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
     return [
         marker_search_job(
             machine,
-            f"app-{n}{disabled}",
+            f"app-{n}{disabled_protection}",
             "/app",
-            link_layer(machine, f"app-{n}", {"app": SELF_FD.format(n)}),
-            disabled=disabled,
+            store_link_layer(machine, f"app-{n}", {"app": SELF_FD.format(n)}),
+            disabled_protection=disabled_protection,
         )
-        for n in numbers
+        for n in fd_numbers
     ]
 
 
 SpecSource = Callable[[LabNode, str, range], list[JobSpec]]
-SOURCES = pytest.mark.parametrize("build_specs", [direct_specs, image_specs, slug_specs])
+FOR_EACH_SOURCE = pytest.mark.parametrize("build_specs", [direct_specs, image_specs, slug_specs])
 
 
 def run_job(machine: LabNode, spec: JobSpec) -> tuple[str, str]:
@@ -116,7 +129,7 @@ def run_job(machine: LabNode, spec: JobSpec) -> tuple[str, str]:
     return (job.error.message if job.error else ""), " ".join(machine.log(spec.id))
 
 
-@SOURCES
+@FOR_EACH_SOURCE
 def test_descriptor_cannot_be_working_directory(machine: LabNode, build_specs: SpecSource) -> None:
     specs = build_specs(machine, "", FD_NUMBERS)
     with ThreadPoolExecutor(4) as threads:
@@ -125,24 +138,24 @@ def test_descriptor_cannot_be_working_directory(machine: LabNode, build_specs: S
     assert [spec.id for spec, (error, _) in outcomes if spec.working_dir not in error] == []
 
 
-@SOURCES
+@FOR_EACH_SOURCE
 def test_leaked_descriptor_escapes_without_protection(machine: LabNode, build_specs: SpecSource) -> None:
     for spec in build_specs(machine, "descriptors", HOST_ROOT_FDS):
         assert MARKER in run_job(machine, spec)[1], spec.working_dir
 
 
-def search_with_exec(machine: LabNode, disabled: str, numbers: range) -> tuple[list[str], list[str]]:
+def search_with_exec(machine: LabNode, disabled_protection: str, fd_numbers: range) -> tuple[list[str], list[str]]:
     """Search for the marker with `exec -w`. Return the steps at which launches failed, and the markers found."""
-    job_id = f"executed{disabled}"
-    env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled}
-    targets = {f"links/{number}": ABOVE_FD.format(number) for number in numbers}
+    job_id = f"executed{disabled_protection}"
+    env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled_protection}
+    targets = {f"links/{number}": ABOVE_FD.format(number) for number in fd_numbers}
     spec = machine.spec(job_id, "sleep", "600", env=env)
-    spec = msgspec.structs.replace(spec, layers=(*spec.layers, link_layer(machine, job_id, targets)))
+    spec = msgspec.structs.replace(spec, layers=(*spec.layers, store_link_layer(machine, job_id, targets)))
     machine.start(spec)
     wait_until("the job is running", lambda: is_running(machine, job_id))
     failed_steps, started_count = [], 0
     for path in [
-        *(template.format(number) for template in (SELF_FD, THREAD_FD, INIT_FD) for number in numbers),
+        *(template.format(number) for template in (SELF_FD, THREAD_FD, INIT_FD) for number in fd_numbers),
         *targets,
     ]:
         exec_spec = ExecSpec(args=("sh", "-c", PRINT_ATOMICALLY), working_dir=f"/{path}")
@@ -211,7 +224,7 @@ def test_legitimate_working_directories_are_entered(machine: LabNode) -> None:
         "above": "/srv/app/..",
         "dangling": "/no/where",
     }
-    layer, volumes = link_layer(machine, "benign", targets), (VolumeMount(name="data", path="/data"),)
+    layer, volumes = store_link_layer(machine, "benign", targets), (VolumeMount(name="data", path="/data"),)
 
     def spec(job_id: str, *args: str, working_dir: str = "/", user: str = "0") -> JobSpec:
         base_spec = machine.spec(job_id, *args, volumes=volumes, working_dir=working_dir, user=user)

@@ -1,6 +1,6 @@
 """The escape suite: every attempt fails in a default job, and succeeds once its protections are disabled.
 
-The second half is the control, since an attempt that could never succeed would prove nothing. If several layers block
+The unprotected run is the control: an attempt that can never succeed proves nothing. If several layers block
 an attempt (seccomp, capabilities, user namespace), exactly those are disabled. A control is skipped only if the kernel
 lacks the feature.
 """
@@ -42,7 +42,7 @@ STORE_ATTEMPTS = ["write a store key of another job"]
 PRIVILEGES = ("seccomp", "capabilities", "userns")
 CAPABILITY_CHECKS = ("capabilities", "userns")
 
-PROTECTIONS: dict[str, tuple[str, ...]] = {
+PROTECTIONS_BY_ATTEMPT: dict[str, tuple[str, ...]] = {
     "mount a tmpfs": PRIVILEGES,
     "bind-mount the root directory": PRIVILEGES,
     "mount a new procfs": PRIVILEGES,
@@ -155,7 +155,7 @@ PROTECTIONS: dict[str, tuple[str, ...]] = {
 }
 """The protections that must be disabled for each attempt to succeed."""
 
-NSDELEGATE = {"raise its memory limit": ("cgroup",), "raise its process limit": ("cgroup",)}
+NSDELEGATE_PROTECTIONS = {"raise its memory limit": ("cgroup",), "raise its process limit": ("cgroup",)}
 """Additional protections that apply if cgroup v2 is mounted with `nsdelegate`.
 
 A process in a cgroup namespace may then not write the limits of the namespace's root cgroup. Source: cgroups(7),
@@ -179,7 +179,7 @@ class Suite:
     """The node under test and the results of the attempts."""
 
     machine: LabNode
-    daemon: int
+    daemon_pid: int
     env: dict[str, str]
     default_results: dict[str, str] = field(default_factory=dict)
     job_numbers: Iterator[int] = field(default_factory=itertools.count)
@@ -201,23 +201,23 @@ class Suite:
         self.machine.start(spec)
         if not has_firewall:
             wait_until("the job is running", lambda: is_running(self.machine, job_id))
-            self.without_firewall(job_id)
+            self.resume_without_firewall(job_id)
         job = self.machine.wait_ended(job_id)
         log = self.machine.log(job_id)
         assert job.exit_status == 0, (job, log)
         results: dict[str, str] = json.loads(next(line for line in reversed(log) if line.startswith("{")))
         return results
 
-    def without_firewall(self, job_id: str) -> None:
+    def resume_without_firewall(self, job_id: str) -> None:
         """Resume the job without hostd's firewall rules, which a running hostd would restore, and wait for its exit."""
         pid = self.machine.job(job_id).pid
-        os.kill(self.daemon, signal.SIGSTOP)
+        os.kill(self.daemon_pid, signal.SIGSTOP)
         try:
             remove_firewall(self.machine)
             (self.machine.state_dir / "volumes" / f"v-{job_id}" / "go").touch()
             wait_until("the job has exited", lambda: has_exited(pid))
         finally:
-            os.kill(self.daemon, signal.SIGCONT)
+            os.kill(self.daemon_pid, signal.SIGCONT)
 
 
 def has_exited(pid: int) -> bool:
@@ -336,7 +336,7 @@ def suite() -> Iterator[Suite]:
                 }
                 suite = Suite(node, node.pid, env)
                 suite.default_results = suite.run(
-                    [name for name in PROTECTIONS if name not in STORE_ATTEMPTS], ()
+                    [name for name in PROTECTIONS_BY_ATTEMPT if name not in STORE_ATTEMPTS], ()
                 ) | suite.run(STORE_ATTEMPTS, ())
                 yield suite
         finally:
@@ -345,7 +345,7 @@ def suite() -> Iterator[Suite]:
         assert snapshot(node) == before
 
 
-@pytest.mark.parametrize("name", PROTECTIONS)
+@pytest.mark.parametrize("name", PROTECTIONS_BY_ATTEMPT)
 def test_attempt_is_blocked(suite: Suite, name: str) -> None:
     result = suite.default_results[name]
     assert result != "ESCAPED"
@@ -354,18 +354,22 @@ def test_attempt_is_blocked(suite: Suite, name: str) -> None:
 
 def test_image_build_job_gains_only_bind_mounts(suite: Suite) -> None:
     """Must run before the controls below, which remove the firewall."""
-    results = suite.run([name for name in PROTECTIONS if name not in STORE_ATTEMPTS], (), has_own_mounts=True)
+    results = suite.run(
+        [name for name in PROTECTIONS_BY_ATTEMPT if name not in STORE_ATTEMPTS], (), has_own_mounts=True
+    )
     # "regain capabilities" requests SYS_ADMIN, which this job has.
     allowed = {"unshare mount", "unshare uts", "regain capabilities"}
     assert {name for name, result in results.items() if result == "ESCAPED"} == allowed
 
 
-@pytest.mark.parametrize("name", PROTECTIONS)
+@pytest.mark.parametrize("name", PROTECTIONS_BY_ATTEMPT)
 def test_attempt_succeeds_without_protection(suite: Suite, name: str) -> None:
     """Run the same attempt with its protections disabled."""
     if name in FEATURE_PATHS and not FEATURE_PATHS[name].exists():
         pytest.skip(f"the kernel lacks this feature: {FEATURE_PATHS[name]} does not exist")
-    result = suite.run([name], (*PROTECTIONS[name], *(NSDELEGATE.get(name, ()) if has_nsdelegate() else ())))[name]
+    result = suite.run(
+        [name], (*PROTECTIONS_BY_ATTEMPT[name], *(NSDELEGATE_PROTECTIONS.get(name, ()) if has_nsdelegate() else ()))
+    )[name]
     if result in UNSUPPORTED_ERRNOS:
         pytest.skip(f"the kernel lacks this feature: {result}")
     assert result == "ESCAPED"
@@ -392,5 +396,5 @@ def remove_firewall(machine: LabNode) -> None:
 
 
 def test_every_attempt_has_a_control() -> None:
-    assert set(ATTEMPTS) == set(PROTECTIONS)
-    assert len(PROTECTIONS) >= 60
+    assert set(ATTEMPTS) == set(PROTECTIONS_BY_ATTEMPT)
+    assert len(PROTECTIONS_BY_ATTEMPT) >= 60

@@ -24,7 +24,7 @@ Plan = list[list[Any]]
 _CGROUPS = "/sys/fs/cgroup"
 
 
-def _plan(change: Callable[[list[Any]], list[Any] | None]) -> Callable[[SpawnRequest], SpawnRequest]:
+def _change_mount_steps(change: Callable[[list[Any]], list[Any] | None]) -> Callable[[SpawnRequest], SpawnRequest]:
     def weaken(request: SpawnRequest) -> SpawnRequest:
         if request.mounts is None:
             return request
@@ -34,7 +34,7 @@ def _plan(change: Callable[[list[Any]], list[Any] | None]) -> Callable[[SpawnReq
     return weaken
 
 
-def _set(**fields: Any) -> Callable[[SpawnRequest], SpawnRequest]:
+def _set_fields(**fields: Any) -> Callable[[SpawnRequest], SpawnRequest]:
     return lambda request: msgspec.structs.replace(request, **fields)
 
 
@@ -47,7 +47,7 @@ def _without_namespace(name: str) -> Callable[[SpawnRequest], SpawnRequest]:
     return weaken
 
 
-def _no_mapping(step: list[Any]) -> list[Any] | None:
+def _no_id_mapping(step: list[Any]) -> list[Any] | None:
     if step[0] == "idmap":
         return None
     return [*step[:3], False] if step[0] == "attach" else step
@@ -58,7 +58,7 @@ def _no_mask(step: list[Any]) -> list[Any] | None:
     return None if is_mask else step
 
 
-def _writable(step: list[Any]) -> list[Any] | None:
+def _writable_proc_and_sys(step: list[Any]) -> list[Any] | None:
     if step[0] == "mount" and step[2].startswith(("/proc/", "/sys")) and not step[2].startswith(_CGROUPS):
         if step[2].startswith("/proc/") and step[3] is None:
             return None
@@ -102,39 +102,39 @@ def _host_root(request: SpawnRequest) -> SpawnRequest:
 
 
 WEAKENERS: dict[str, Callable[[SpawnRequest], SpawnRequest]] = {
-    "seccomp": _set(seccomp_path=""),
-    "capabilities": _set(capabilities=None),
-    "userns": lambda request: _plan(_no_mapping)(_set(uid_base=0)(request)),
-    "no_new_privs": _set(has_no_new_privs=False),
+    "seccomp": _set_fields(seccomp_path=""),
+    "capabilities": _set_fields(capabilities=None),
+    "userns": lambda request: _change_mount_steps(_no_id_mapping)(_set_fields(uid_base=0)(request)),
+    "no_new_privs": _set_fields(has_no_new_privs=False),
     "pid": _without_namespace("pid"),
     "ipc": _without_namespace("ipc"),
     "uts": _without_namespace("uts"),
     "cgroup": _without_namespace("cgroup"),
-    "net": _set(netns=""),
-    "mask": _plan(_no_mask),
-    "readonly": _plan(_writable),
-    "cgroup_view": _plan(_writable_cgroups),
-    "nodev": _plan(_root_without(MS_NODEV)),
-    "nosuid": _plan(_root_without(MS_NOSUID)),
+    "net": _set_fields(netns=""),
+    "mask": _change_mount_steps(_no_mask),
+    "readonly": _change_mount_steps(_writable_proc_and_sys),
+    "cgroup_view": _change_mount_steps(_writable_cgroups),
+    "nodev": _change_mount_steps(_root_without(MS_NODEV)),
+    "nosuid": _change_mount_steps(_root_without(MS_NOSUID)),
     "dev": _host_device,
-    "readonly_volume": _plan(_writable_volume),
+    "readonly_volume": _change_mount_steps(_writable_volume),
     "root": _host_root,
-    "closed_fds": lambda request: _set(args=("/bin/sh", "-c", 'exec 9</etc/passwd; exec "$@"', "sh", *request.args))(
-        request
-    ),
-    "closed_env": lambda request: _set(env={**os.environ, **request.env})(request),
+    "closed_fds": lambda request: _set_fields(
+        args=("/bin/sh", "-c", 'exec 9</etc/passwd; exec "$@"', "sh", *request.args)
+    )(request),
+    "closed_env": lambda request: _set_fields(env={**os.environ, **request.env})(request),
     "descriptors": lambda request: request,  # Implemented in the spawner's child.
     "firewall": lambda request: request,  # The test removes the rules.
     "prefix": lambda request: request,  # The test's spec grants the prefix.
 }
 
-_apply = ProcessStep.apply
+_original_apply = ProcessStep.apply
 
 
 async def apply(self: ProcessStep, request: SpawnRequest, pipes: Sequence[int] = ()) -> Spawned:
     for name in filter(None, request.env.get("WEAKEN", "").split(",")):
         request = WEAKENERS[name](request)
-    return await _apply(self, request, pipes)
+    return await _original_apply(self, request, pipes)
 
 
 if __name__ == "__main__":

@@ -61,12 +61,12 @@ class GcHarness:
         jobs: Any = self.jobs
         self.collector = DiskCollector(self.config, self.files, jobs)
 
-    async def add_layer(self, name: str, *, kib: int = 64) -> LayerRef:
-        raw = tar_of(file(name, os.urandom(kib * 1024)))
+    async def add_layer(self, name: str, *, size_kib: int = 64) -> LayerRef:
+        raw = tar_of(file(name, os.urandom(size_kib * 1024)))
         layer = LayerRef(digest=self.files.images.add_blob(raw), size_bytes=len(raw))
         await self.files.apply(JobSpec(id="x", layers=(layer,), args=("x",)), hostname="x")
         await self.files.undo("x")
-        await asyncio.to_thread(self.files.layers.sync)  # Otherwise it may reset the layer's age during a test.
+        await asyncio.to_thread(self.files.layers.sync)  # A later sync could reset the layer's age during a test.
         return layer
 
     def add_image(self, name: str, *layers: LayerRef) -> None:
@@ -76,7 +76,7 @@ class GcHarness:
         ]
         self.files.images.set_image(name, image_layers, StoredImageConfig())
 
-    def age(self, *layers: LayerRef, age_s: float = 1e6) -> None:
+    def backdate(self, *layers: LayerRef, age_s: float = 1e6) -> None:
         for layer in layers:
             path = self.files.layers.path_of(layer.digest)
             os.utime(path.with_name(path.name + ".ready"), times=(clock.now_s() - age_s,) * 2)
@@ -104,7 +104,7 @@ async def test_old_unused_layers_are_removed(harness: GcHarness, monkeypatch: py
     harness.add_image("stored", stored)
     harness.add_running_job("job", in_use)
     await harness.files.apply(JobSpec(id="launching", layers=(starting,), args=("x",)), hostname="x")
-    harness.age(old, stored, in_use, starting)
+    harness.backdate(old, stored, in_use, starting)
     dry_run_objects = await harness.collector.gc(is_dry_run=True)
     assert set(harness.files.layers.digests()) == {item.digest for item in (old, young, stored, in_use, starting)}
     removed = await harness.collector.gc()
@@ -128,11 +128,13 @@ async def test_recently_added_blob_is_kept(harness: GcHarness) -> None:
 async def test_disk_pressure_removes_least_recently_used_images_until_below_low_watermark(
     harness: GcHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    layers = {name: await harness.add_layer(name, kib=1024) for name in ("base", "oldest", "older", "newest", "used")}
+    layers = {
+        name: await harness.add_layer(name, size_kib=1024) for name in ("base", "oldest", "older", "newest", "used")
+    }
     for name, layer in layers.items():
         harness.add_image(name, layer)
     for age_s, name in enumerate(("newest", "older", "oldest", "used", "base"), 1):
-        harness.age(layers[name], age_s=age_s * 1e5)
+        harness.backdate(layers[name], age_s=age_s * 1e5)
     harness.add_running_job("job", layers["used"])
     monkeypatch.setattr(gc, "excess_bytes", lambda *_: 3 << 20)  # an image takes 2 MiB: blob and layer
     removed = await harness.collector.run_once()
@@ -157,8 +159,8 @@ async def test_ended_jobs_and_their_logs_are_removed_by_age(harness: GcHarness) 
 
 
 async def test_df_reports_usage_by_category(harness: GcHarness, tmp_path: Path) -> None:
-    old = await harness.add_layer("a", kib=512)
-    harness.age(old)
+    old = await harness.add_layer("a", size_kib=512)
+    harness.backdate(old)
     (harness.files.volumes.ensure("data") / "file").write_bytes(b"x" * 300_000)
     harness.files.volumes.snapshot("data", "one")
     usage = {item.kind: item for item in await harness.collector.df()}

@@ -21,7 +21,7 @@ from hostd.types import MIB, JobStats, NodeStats, Pressure, Stats, Usage
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, up_node
 
-NODE = NodeStats(
+NODE_STATS = NodeStats(
     cpus=2,
     cpu_s=10.0,
     memory_bytes=8 << 30,
@@ -38,7 +38,7 @@ NODE = NodeStats(
 )
 
 
-def job(job_id: str, cpu_s: float, log_bytes: int = 0) -> JobStats:
+def make_job_stats(job_id: str, cpu_s: float, log_bytes: int = 0) -> JobStats:
     usage = Usage(cpu_s=cpu_s, pids=2)
     return JobStats(id=job_id, usage=usage, memory_limit_bytes=256 * MIB, pids_limit=100, log_bytes=log_bytes)
 
@@ -46,7 +46,7 @@ def job(job_id: str, cpu_s: float, log_bytes: int = 0) -> JobStats:
 # Prometheus metrics
 
 
-SAMPLE = re.compile(r'([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{((?:[a-z_]+="(?:[^"\\\n]|\\["\\n])*",?)*)\})? (\S+)')
+SAMPLE_PATTERN = re.compile(r'([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{((?:[a-z_]+="(?:[^"\\\n]|\\["\\n])*",?)*)\})? (\S+)')
 
 
 def parse_metrics(text: str) -> dict[str, float]:
@@ -64,7 +64,7 @@ def parse_metrics(text: str) -> dict[str, float]:
             assert current not in kinds
             kinds[current] = kind
         else:
-            match = SAMPLE.fullmatch(line)
+            match = SAMPLE_PATTERN.fullmatch(line)
             assert match is not None, line
             family = re.sub("_(bucket|sum|count)$", "", match[1]) if kinds[current] == "histogram" else match[1]
             assert family == current
@@ -79,7 +79,9 @@ def test_metrics_are_well_formed_and_values_are_escaped() -> None:
     for duration_s in (0.004, 0.02, 99.0):
         counters.launch_seconds.observe(duration_s)
     counters.ended.labels('a "quoted"\n\\ reason').inc(2)
-    stats = Stats(timestamp=1.0, node=NODE, jobs=(job("a", 1.25, log_bytes=7), job("b", 2.5)))
+    stats = Stats(
+        timestamp=1.0, node=NODE_STATS, jobs=(make_job_stats("a", 1.25, log_bytes=7), make_job_stats("b", 2.5))
+    )
     samples = parse_metrics(metrics.render(stats, counters).decode())
     assert samples['hostd_job_cpu_seconds_total{job_id="a"}'] == 1.25
     assert samples['hostd_job_log_bytes_total{job_id="a"}'] == 7
@@ -102,8 +104,8 @@ def test_proc_files_are_parsed() -> None:
         "    lo: 100 1 0 0 0 0 0 0 200 1 0 0 0 0 0 0\nhostd0-1:5 1 0 0 0 0 0 0 6 1 0 0 0 0 0 0\n"
     )
     assert link_bytes(text) == {"lo": (100, 200), "hostd0-1": (5, 6)}
-    tick = os.sysconf("SC_CLK_TCK")
-    assert busy_s("cpu  1 2 3 1000 1000 4 5 6 7 8\ncpu0 1\n") == pytest.approx(21 / tick)
+    ticks_per_s = os.sysconf("SC_CLK_TCK")
+    assert busy_s("cpu  1 2 3 1000 1000 4 5 6 7 8\ncpu0 1\n") == pytest.approx(21 / ticks_per_s)
     memory_bytes, cpu_s = process_usage(os.getpid())
     assert memory_bytes > MIB
     assert cpu_s > 0
@@ -124,9 +126,13 @@ def test_sizes_fit_a_column() -> None:
 
 
 def test_top_sorts_by_cpu_and_fits_the_terminal() -> None:
-    before = Stats(timestamp=10.0, node=NODE, jobs=(job("lazy", 1.0), job("busy", 1.0)))
-    node = msgspec.structs.replace(NODE, cpu_s=12.0)
-    after = Stats(timestamp=12.0, node=node, jobs=(job("lazy", 1.0), job("new", 5.0), job("busy", 2.0)))
+    before = Stats(timestamp=10.0, node=NODE_STATS, jobs=(make_job_stats("lazy", 1.0), make_job_stats("busy", 1.0)))
+    node = msgspec.structs.replace(NODE_STATS, cpu_s=12.0)
+    after = Stats(
+        timestamp=12.0,
+        node=node,
+        jobs=(make_job_stats("lazy", 1.0), make_job_stats("new", 5.0), make_job_stats("busy", 2.0)),
+    )
     assert cpu_percentages(before, after) == {"lazy": 0.0, "busy": 50.0, "new": 0.0, "": 100.0}
     lines = render_top(before, after, 200, 50)
     assert [line.split()[0] for line in lines[3:]] == ["JOB", "busy", "lazy", "new"]

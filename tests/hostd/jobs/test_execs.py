@@ -33,19 +33,21 @@ def node() -> Iterator[LabNode]:
         instance.up()
         spec = instance.spec("host", "/bin/sh", "-c", "sleep 100000 & wait", env={"JOB_VAR": "yes"})
         instance.start(spec)
-        wait_until("the job is running", lambda: any(line.startswith("sleep 100000") for line in processes(instance)))
+        wait_until(
+            "the job is running", lambda: any(line.startswith("sleep 100000") for line in job_processes(instance))
+        )
         yield instance
         instance.down()
 
 
 @pytest.fixture(autouse=True)
 def check_no_leaked_processes(node: LabNode) -> Iterator[None]:
-    before = processes(node)
+    before = job_processes(node)
     yield
-    wait_until("only the job's own processes are left", lambda: processes(node) == before)
+    wait_until("only the job's own processes are left", lambda: job_processes(node) == before)
 
 
-def processes(node: LabNode) -> list[str]:
+def job_processes(node: LabNode) -> list[str]:
     """Return the command lines of all processes in the job's cgroup."""
     entries = set()
     for file in [path / "cgroup.procs" for path in cgroups() if path.match(f"{node.name}/host")]:
@@ -56,20 +58,20 @@ def processes(node: LabNode) -> list[str]:
     return sorted(line for _, line in entries)
 
 
-def run(node: LabNode, *args: str, stdin: str = "") -> tuple[int, str, str]:
+def run_exec(node: LabNode, *args: str, stdin: str = "") -> tuple[int, str, str]:
     result = node.hostd("exec", *args, stdin=stdin)
     return result.returncode, result.stdout, result.stderr
 
 
-def popen(node: LabNode, *args: str, **streams: object) -> subprocess.Popen[bytes]:
+def start_exec(node: LabNode, *args: str, **streams: object) -> subprocess.Popen[bytes]:
     command = node.inside(sys.executable, "-m", "hostd.cli", "exec", *args)
     return subprocess.Popen(command, env=node.environment(), **streams)  # type: ignore[call-overload,no-any-return]
 
 
 def test_exec_runs_in_the_job_and_returns_its_exit_status(node: LabNode) -> None:
-    assert run(node, "host", "--", "/bin/sh", "-c", "echo out; echo err >&2; exit 7") == (7, "out\n", "err\n")
-    assert run(node, "host", "--", "/bin/sh", "-c", "kill -9 $$")[0] == 137
-    code, out, _ = run(node, "host", "--", "/bin/sh", "-c", "cat /proc/1/cmdline; hostname")
+    assert run_exec(node, "host", "--", "/bin/sh", "-c", "echo out; echo err >&2; exit 7") == (7, "out\n", "err\n")
+    assert run_exec(node, "host", "--", "/bin/sh", "-c", "kill -9 $$")[0] == 137
+    code, out, _ = run_exec(node, "host", "--", "/bin/sh", "-c", "cat /proc/1/cmdline; hostname")
     assert code == 0
     assert out.endswith("host\n")
     assert "init" in out
@@ -77,40 +79,42 @@ def test_exec_runs_in_the_job_and_returns_its_exit_status(node: LabNode) -> None
 
 def test_exec_inherits_environment_user_and_limits_unless_overridden(node: LabNode) -> None:
     script = 'echo "$JOB_VAR $EXTRA $(id -u):$(id -g) $(pwd) $(ulimit -n)"'
-    assert run(node, "host", "--", "/bin/sh", "-c", script)[1] == "yes  0:0 / 10000\n"
-    result = run(node, "-e", "EXTRA=more", "-u", "1000:1001", "--cwd", "/tmp", "host", "--", "/bin/sh", "-c", script)
+    assert run_exec(node, "host", "--", "/bin/sh", "-c", script)[1] == "yes  0:0 / 10000\n"
+    result = run_exec(
+        node, "-e", "EXTRA=more", "-u", "1000:1001", "--cwd", "/tmp", "host", "--", "/bin/sh", "-c", script
+    )
     assert result[1] == "yes more 1000:1001 /tmp 10000\n"
 
 
 def test_exec_runs_in_the_job_sandbox(node: LabNode) -> None:
     script = "grep -E 'CapBnd|NoNewPrivs|Seccomp:' /proc/self/status; cat /proc/self/uid_map; ls /proc/self/ns -l"
-    output = run(node, "host", "--", "/bin/sh", "-c", script)[1]
+    output = run_exec(node, "host", "--", "/bin/sh", "-c", script)[1]
     assert "NoNewPrivs:\t1" in output
     assert "Seccomp:\t2" in output
-    assert run(node, "host", "--", "/bin/sh", "-c", "mount -t tmpfs none /mnt")[0] != 0
+    assert run_exec(node, "host", "--", "/bin/sh", "-c", "mount -t tmpfs none /mnt")[0] != 0
 
 
 def test_missing_command_job_or_user_is_reported(node: LabNode) -> None:
-    code, _, err = run(node, "host", "--", "/no/such/program")
+    code, _, err = run_exec(node, "host", "--", "/no/such/program")
     assert code == 127
     assert "/no/such/program" in err
     assert "Traceback" not in err
-    assert run(node, "nosuchjob", "--", "/bin/true")[0] == 66
-    assert run(node, "host", "--")[0] == 64
-    assert run(node, "-u", "no-such-user", "host", "--", "/bin/true")[0] == 64
+    assert run_exec(node, "nosuchjob", "--", "/bin/true")[0] == 66
+    assert run_exec(node, "host", "--")[0] == 64
+    assert run_exec(node, "-u", "no-such-user", "host", "--", "/bin/true")[0] == 64
 
 
 def test_user_is_resolved_in_the_image(node: LabNode) -> None:
     command = ("host", "--", "/bin/sh", "-c", "id -u; id -g; echo $HOME")
-    assert run(node, "-u", "games", *command)[1].split() == ["5", "60", "/usr/games"]
-    assert run(node, "-u", "0", *command)[1].split() == ["0", "0", "/root"]
-    assert run(node, "-u", "1234:7", *command)[1].split() == ["1234", "7", "/"]
+    assert run_exec(node, "-u", "games", *command)[1].split() == ["5", "60", "/usr/games"]
+    assert run_exec(node, "-u", "0", *command)[1].split() == ["0", "0", "/root"]
+    assert run_exec(node, "-u", "1234:7", *command)[1].split() == ["1234", "7", "/"]
 
 
 def test_exec_in_an_ended_job_is_rejected(node: LabNode) -> None:
     node.start(node.spec("ended", "/bin/true"))
     node.wait_ended("ended")
-    assert run(node, "ended", "--", "/bin/true")[0] == 75
+    assert run_exec(node, "ended", "--", "/bin/true")[0] == 75
     for path, error_type in (("/jobs/ended/exec", JobNotRunning), ("/jobs/nosuch/exec", NotFound)):
         with pytest.raises(error_type):
             node.client().request("POST", path, body=ExecSpec(args=("/bin/true",)), into=ExecStarted)
@@ -118,18 +122,18 @@ def test_exec_in_an_ended_job_is_rejected(node: LabNode) -> None:
 
 def test_stdin_is_forwarded_completely_and_closed(node: LabNode) -> None:
     data = bytes(range(256)) * 8192  # 2 MiB
-    with popen(node, "-i", "host", "--", "/bin/cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+    with start_exec(node, "-i", "host", "--", "/bin/cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         out, _ = process.communicate(data, timeout=60 * SLOWNESS)
     assert process.returncode == 0
     assert out == data
 
 
 def test_stdin_is_empty_without_the_interactive_option(node: LabNode) -> None:
-    assert run(node, "host", "--", "/bin/cat", stdin="ignored")[:2] == (0, "")
+    assert run_exec(node, "host", "--", "/bin/cat", stdin="ignored")[:2] == (0, "")
 
 
 def test_large_output_arrives_complete_and_in_order(node: LabNode) -> None:
-    code, out, _ = run(node, "host", "--", "/usr/bin/seq", "300000")
+    code, out, _ = run_exec(node, "host", "--", "/usr/bin/seq", "300000")
     assert code == 0
     assert out == "".join(f"{number}\n" for number in range(1, 300001))
 
@@ -137,14 +141,14 @@ def test_large_output_arrives_complete_and_in_order(node: LabNode) -> None:
 @pytest.mark.timing
 def test_background_child_does_not_delay_exit(node: LabNode) -> None:
     started_s = time.monotonic()
-    assert run(node, "host", "--", "/bin/sh", "-c", f"sleep {6 * SLOWNESS} & echo done")[:2] == (0, "done\n")
+    assert run_exec(node, "host", "--", "/bin/sh", "-c", f"sleep {6 * SLOWNESS} & echo done")[:2] == (0, "done\n")
     assert time.monotonic() - started_s < 5.5 * SLOWNESS
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
 def test_signals_are_forwarded_without_a_terminal(node: LabNode, number: signal.Signals) -> None:
     script = f"trap 'echo got; exit 9' {number.value}; echo ready; while :; do sleep 0.05; done"
-    with popen(node, "host", "--", "/bin/sh", "-c", script, stdout=subprocess.PIPE) as process:
+    with start_exec(node, "host", "--", "/bin/sh", "-c", script, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
         process.send_signal(number)
@@ -154,7 +158,7 @@ def test_signals_are_forwarded_without_a_terminal(node: LabNode, number: signal.
 
 def test_killing_the_client_terminates_its_process(node: LabNode) -> None:
     script = "trap '' HUP; sleep 1000 & echo ready; wait; sleep 1000"
-    with popen(node, "host", "--", "/bin/sh", "-c", script, stdout=subprocess.PIPE) as process:
+    with start_exec(node, "host", "--", "/bin/sh", "-c", script, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
         process.kill()
@@ -163,7 +167,7 @@ def test_killing_the_client_terminates_its_process(node: LabNode) -> None:
 def test_stopping_the_job_kills_the_exec_process(node: LabNode) -> None:
     node.start(node.spec("short", "/bin/sleep", "1000"))
     wait_until("the job is running", lambda: node.job("short").status == "running")
-    with popen(node, "short", "--", "/bin/sh", "-c", "echo ready; sleep 1000", stdout=subprocess.PIPE) as process:
+    with start_exec(node, "short", "--", "/bin/sh", "-c", "echo ready; sleep 1000", stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
         node.stop("short")
@@ -173,19 +177,19 @@ def test_stopping_the_job_kills_the_exec_process(node: LabNode) -> None:
 def test_detached_process_runs_until_hostd_restarts(node: LabNode) -> None:
     result = node.hostd("exec", "-d", "host", "--", "/bin/sh", "-c", "while :; do echo tick; sleep 0.01; done")
     assert result.stdout.startswith("host.exec-")
-    wait_until("the detached process is running", lambda: any("echo tick" in line for line in processes(node)))
-    with popen(node, "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000", stdout=subprocess.PIPE) as process:
+    wait_until("the detached process is running", lambda: any("echo tick" in line for line in job_processes(node)))
+    with start_exec(node, "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000", stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
         node.kill_daemon()
         assert process.wait(20) == 69
     node.up()
     assert node.job("host").status == "running"
-    assert run(node, "host", "--", "/bin/true")[0] == 0
+    assert run_exec(node, "host", "--", "/bin/true")[0] == 0
 
 
 def test_concurrent_execs(node: LabNode) -> None:
-    clients = [popen(node, "host", "--", "/bin/sh", "-c", f"exit {number}") for number in range(8)]
+    clients = [start_exec(node, "host", "--", "/bin/sh", "-c", f"exit {number}") for number in range(8)]
     assert [process.wait(60) for process in clients] == list(range(8))
 
 
@@ -224,9 +228,9 @@ def test_command_check_tracks_health_and_logs_the_failure_reason(node: LabNode) 
     start_with_check(node, "checked", script, start_timeout_s=0.1, failures_until_down=1, timeout_s=20)
     wait_until("the failure is logged", lambda: any("exit status 3: not yet" in line for line in node.log("checked")))
     assert not node.job("checked").is_up
-    run(node, "checked", "--", "/bin/touch", "/tmp/healthy")
+    run_exec(node, "checked", "--", "/bin/touch", "/tmp/healthy")
     wait_until("the job is up", lambda: node.job("checked").is_up)
-    run(node, "checked", "--", "/bin/rm", "/tmp/healthy")
+    run_exec(node, "checked", "--", "/bin/rm", "/tmp/healthy")
     wait_until("the job is down", lambda: not node.job("checked").is_up)
     node.stop("checked")
 
@@ -238,11 +242,11 @@ def test_hanging_command_checks_are_killed_and_do_not_accumulate(node: LabNode) 
     wait_until("the timeout is logged", lambda: any("killed after 0.5 s" in line for line in node.log("hanging")))
 
     def probe_count() -> int:
-        return len(run(node, "hanging", "--", "/bin/cat", "/tmp/probes")[1].split())
+        return len(run_exec(node, "hanging", "--", "/bin/cat", "/tmp/probes")[1].split())
 
     wait_until("four probes have run", lambda: probe_count() >= 4)
     script = "grep -l '^sleep' /proc/[0-9]*/cmdline | wc -l"
-    assert int(run(node, "hanging", "--", "/bin/sh", "-c", script)[1]) <= 3  # the job's process and one probe's two
+    assert int(run_exec(node, "hanging", "--", "/bin/sh", "-c", script)[1]) <= 3  # 1 for the job, 2 for a probe
     node.stop("hanging")
 
 
@@ -276,7 +280,7 @@ class TerminalSession:
             if select.select([self.master_fd], [], [], 0.2)[0]:
                 self.text += os.read(self.master_fd, 65536)
 
-    def is_restored(self) -> bool:
+    def are_attributes_restored(self) -> bool:
         return termios.tcgetattr(self.slave_fd) == self.initial_attributes
 
     def close(self) -> None:
@@ -302,11 +306,11 @@ def test_interactive_shell(node: LabNode) -> None:
     ) as terminal:
         terminal.expect(b"33 111\r\nvt100\r\n")
         terminal.type(b"sleep 1234\n")
-        wait_until("sleep is running", lambda: any(line.startswith("sleep 1234") for line in processes(node)))
+        wait_until("sleep is running", lambda: any(line.startswith("sleep 1234") for line in job_processes(node)))
         terminal.type(b"\x03")
         terminal.type(b"exit 5\n")
         assert terminal.process.wait(20) == 5
-        assert terminal.is_restored()
+        assert terminal.are_attributes_restored()
         assert b"job control" not in terminal.text
 
 
@@ -329,17 +333,17 @@ def test_control_d_and_the_end_of_piped_input_send_eof(node: LabNode) -> None:
         terminal.expect(b"typed\r\ntyped\r\n")
         terminal.type(b"\x04")
         assert terminal.process.wait(20) == 0
-    code, out, _ = run(node, "-t", "host", "--", "/bin/sh", "-c", "cat; echo after", stdin="piped\n")
+    code, out, _ = run_exec(node, "-t", "host", "--", "/bin/sh", "-c", "cat; echo after", stdin="piped\n")
     assert (code, "after" in out) == (0, True)
 
 
 def test_terminal_is_restored_when_hostd_dies(node: LabNode) -> None:
     with terminal_session(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000") as terminal:
         terminal.expect(b"ready")
-        assert not terminal.is_restored()
+        assert not terminal.are_attributes_restored()
         node.kill_daemon()
         assert terminal.process.wait(20) == 69
-        assert terminal.is_restored()
+        assert terminal.are_attributes_restored()
     node.up()
 
 
@@ -356,7 +360,7 @@ def test_detaching_from_a_job_leaves_it_running(node: LabNode) -> None:
         terminal.type(b"\x11")
         terminal.expect(b"detached")
         assert terminal.process.wait(20) == 0
-        assert terminal.is_restored()
+        assert terminal.are_attributes_restored()
     assert node.job("shell").status == "running"
     with terminal_session(node, "attach", "--detach-keys", "ctrl-x", "shell") as terminal:
         terminal.type(b"echo $((7*7))\n")

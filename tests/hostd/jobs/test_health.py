@@ -42,7 +42,7 @@ class FakeRegistry(Registry):
 
 
 @asynccontextmanager
-async def server(port: int = 0, status: Callable[[], int] = lambda: 200) -> AsyncIterator[int]:
+async def health_server(port: int = 0, status: Callable[[], int] = lambda: 200) -> AsyncIterator[int]:
     async def handle(request: Request) -> Response:
         return Response(status_code=status() if request.url.path == "/health" else 404)
 
@@ -52,14 +52,14 @@ async def server(port: int = 0, status: Callable[[], int] = lambda: 200) -> Asyn
 
 @pytest.mark.parametrize(("status", "is_healthy"), [(200, True), (204, True), (302, True), (404, False), (500, False)])
 async def test_http_check_requires_a_status_below_400(status: int, is_healthy: bool) -> None:
-    async with server(status=lambda: status) as port:
+    async with health_server(status=lambda: status) as port:
         problem = await probe("127.0.0.1", port, HealthCheck(kind="http", path="/health"))
     assert (problem == "") is is_healthy
     assert is_healthy or str(status) in problem
 
 
 async def test_closed_port_fails_with_a_reason() -> None:
-    async with server() as port:
+    async with health_server() as port:
         assert await probe("127.0.0.1", port, FAST_CHECK) == ""
     assert await probe("127.0.0.1", port, FAST_CHECK) != ""
 
@@ -171,7 +171,7 @@ async def test_busy_job_stays_up_after_its_first_response() -> None:
 
 async def test_down_timeout_is_reported() -> None:
     timeouts: asyncio.Queue[str] = asyncio.Queue()
-    async with server() as port:
+    async with health_server() as port:
         pass
     check = HealthCheck(interval_s=0.1, timeout_s=0.5, failures_until_down=1, down_timeout_s=0.5)
     checker = HealthChecker(
@@ -194,7 +194,7 @@ async def test_down_timeout_is_reported() -> None:
 async def test_port_is_registered_and_deregistered_as_its_health_changes() -> None:
     registry = FakeRegistry()
     changes: asyncio.Queue[tuple[bool, str]] = asyncio.Queue()
-    async with server() as port:
+    async with health_server() as port:
         pass  # only to find a free port
     checker = HealthChecker(
         host="127.0.0.1",
@@ -210,7 +210,7 @@ async def test_port_is_registered_and_deregistered_as_its_health_changes() -> No
         assert not is_up
         assert "not up after 0.2 s" in reason
         for _ in range(2):
-            async with server(port):
+            async with health_server(port):
                 assert await changes.get() == (True, "")
                 assert registry.registered == {"h-1"}
             is_up, reason = await changes.get()
@@ -237,7 +237,7 @@ async def test_port_without_a_check_is_registered_immediately() -> None:
 
 @pytest.mark.parametrize(("status", "problem"), [(401, ""), (200, "GET /health returned 200")])
 async def test_http_check_can_require_an_exact_status(status: int, problem: str) -> None:
-    async with server(status=lambda: status) as port:
+    async with health_server(status=lambda: status) as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="http", path="/health", status=401)) == problem
 
 

@@ -64,7 +64,7 @@ def test_oom_kill_of_a_child_is_logged_and_the_job_keeps_running(node: LabNode) 
 
 def test_pids_limit_is_logged_while_a_fork_bomb_runs(node: LabNode) -> None:
     resources = Resources(memory_bytes=256 * MIB, pids_max=50)
-    script = "import time\ntime.sleep(1)\n" + FORK_BOMB  # so that the first poll does not see it
+    script = "import time\ntime.sleep(1)\n" + FORK_BOMB  # start forking after hostd's first poll
     node.start(node.spec("bomb", "/usr/bin/python3", "-c", script, image="system", resources=resources))
     wait_until("the limit is logged", lambda: any("pids limit of 50 reached" in line for line in node.log("bomb")), 60)
     assert node.job("bomb").status == "running"
@@ -76,12 +76,12 @@ def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: LabNode) -> N
         pytest.skip("needs the freezer of cgroup v2")
     cgroups = open_cgroups(node.name)
 
-    def file(job_id: str, name: str) -> Path:
+    def cgroup_file(job_id: str, name: str) -> Path:
         files = [Path(procs).with_name(name) for procs in cgroups.procs(job_id)]
         return next(file for file in files if file.exists())
 
     def idle_flags() -> list[str]:
-        return [file(job_id, "cpu.idle").read_text().strip() for job_id in ("service", "build")]
+        return [cgroup_file(job_id, "cpu.idle").read_text().strip() for job_id in ("service", "build")]
 
     for job_id in ("service", "build"):
         resources = Resources(memory_bytes=256 * MIB, is_batch=job_id == "build")
@@ -89,7 +89,7 @@ def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: LabNode) -> N
     wait_until("both jobs are running", lambda: node.log("service") and node.log("build"))
     assert idle_flags() == ["0", "1"]
     node.kill_daemon()
-    file("service", "cgroup.freeze").write_text("1")
+    cgroup_file("service", "cgroup.freeze").write_text("1")
     node.up()
     wait_until("only the batch job is idle", lambda: idle_flags() == ["0", "1"])
     line_count = len(node.log("service"))

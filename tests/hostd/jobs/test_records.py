@@ -113,7 +113,7 @@ async def test_only_successors_are_counted_as_restarts(records: JobRecords) -> N
     sample = counters.registry.get_sample_value
     async with asyncio.TaskGroup() as group:
         counter_task = group.create_task(counters.follow(records))
-        await asyncio.sleep(0)  # let it subscribe
+        await asyncio.sleep(0)  # let the counter task subscribe
         first = await records.add(make_job("a"))
         await records.add(make_job("a-2"), predecessor=first)
         await records.add(make_job("b"))

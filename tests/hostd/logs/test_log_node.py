@@ -56,14 +56,14 @@ def raw_output(lab_node: LabNode, job_id: str) -> dict[int, bytes]:
     return {stream: b"".join(texts) for stream, texts in chunks.items()}
 
 
-CHUNKS, LINES = int(1000 / SLOWNESS), 4000  # enough output to last through the kills
+CHUNK_COUNT, LINES_PER_CHUNK = int(1000 / SLOWNESS), 4000  # enough output to last through the kills
 PRINT_NUMBERS = f"""
 import os, time
 def put(fd, data):
     while data:
         data = data[os.write(fd, data):]
-for chunk in range({CHUNKS}):
-    put(1, b"".join(b"%d\\n" % n for n in range(chunk * {LINES}, (chunk + 1) * {LINES})))
+for chunk in range({CHUNK_COUNT}):
+    put(1, b"".join(b"%d\\n" % n for n in range(chunk * {LINES_PER_CHUNK}, (chunk + 1) * {LINES_PER_CHUNK})))
     put(2, b"%d\\n" % chunk)
     if chunk % 100 == 0:
         time.sleep(0.05)
@@ -83,8 +83,8 @@ def test_killing_hostd_during_heavy_output_loses_and_repeats_no_lines() -> None:
             lab_node.up()
         wait_done(lab_node, "numbers")
         output = raw_output(lab_node, "numbers")
-        assert output[1] == b"".join(b"%d\n" % number for number in range(CHUNKS * LINES))
-        assert output[2] == b"".join(b"%d\n" % number for number in range(CHUNKS))
+        assert output[1] == b"".join(b"%d\n" % number for number in range(CHUNK_COUNT * LINES_PER_CHUNK))
+        assert output[2] == b"".join(b"%d\n" % number for number in range(CHUNK_COUNT))
         assert kills >= 2
         lab_node.down()
 

@@ -25,7 +25,7 @@ def logs(tmp_path: Path) -> Iterator[LogManager]:
     manager.close()
 
 
-def texts(
+def read_texts(
     source: LogManager | LogReader, *, since: int = 0, lines: int | None = None, stream: int | None = None
 ) -> list[str]:
     if isinstance(source, LogReader):
@@ -43,7 +43,7 @@ def test_line_written_in_several_chunks_is_one_line(logs: LogManager) -> None:
     log.append(1, b"one\ntw")
     log.append(2, b"error\n")
     log.append(1, b"o\nthree\n")
-    assert texts(logs) == ["one", "error", "two", "three"]
+    assert read_texts(logs) == ["one", "error", "two", "three"]
 
 
 def test_each_line_has_its_stream_time_labels_and_the_position_after_it(logs: LogManager) -> None:
@@ -64,9 +64,9 @@ def test_each_line_has_its_stream_time_labels_and_the_position_after_it(logs: Lo
 def test_last_line_without_newline_appears_when_the_stream_ends(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"prompt> ")
-    assert texts(logs) == []
+    assert read_texts(logs) == []
     log.end_stream(1)
-    assert texts(logs) == ["prompt> "]
+    assert read_texts(logs) == ["prompt> "]
     assert list(raw_chunks(logs.directory("j"), log.position)) == [(1, b"prompt> ")]
 
 
@@ -90,7 +90,7 @@ def test_raw_chunks_stop_at_the_given_position_and_separate_streams(logs: LogMan
 def test_lines_option_returns_the_newest_lines(logs: LogManager, lines: int, expected: list[str]) -> None:
     logs.open("j").append(1, b"1\n2\n3\n4\n")
     logs.open("j").append(2, b"5\n")
-    assert texts(logs, lines=lines) == expected
+    assert read_texts(logs, lines=lines) == expected
 
 
 def test_lines_option_counts_only_the_selected_stream(logs: LogManager) -> None:
@@ -105,9 +105,9 @@ def test_lines_option_counts_only_the_selected_stream(logs: LogManager) -> None:
 def test_since_continues_after_a_sequence_number(logs: LogManager) -> None:
     logs.open("j").append(1, b"".join(b"line %d\n" % number for number in range(1, 101)))
     sequences = [line.sequence for line in logs.reader("j", {}).iterate()]
-    assert texts(logs, since=sequences[97]) == ["line 99", "line 100"]
-    assert texts(logs, since=sequences[99]) == []
-    assert texts(logs, since=10**9) == []
+    assert read_texts(logs, since=sequences[97]) == ["line 99", "line 100"]
+    assert read_texts(logs, since=sequences[99]) == []
+    assert read_texts(logs, since=10**9) == []
 
 
 def test_since_finds_the_start_of_an_interleaved_line(logs: LogManager) -> None:
@@ -117,7 +117,7 @@ def test_since_finds_the_start_of_an_interleaved_line(logs: LogManager) -> None:
     entries = list(logs.reader("j", {}).iterate())
     assert [line.text for line in entries] == ["first", "err", "more", "foobar"]
     for number, line in enumerate(entries):
-        assert texts(logs, since=line.sequence) == [entry.text for entry in entries[number + 1 :]]
+        assert read_texts(logs, since=line.sequence) == [entry.text for entry in entries[number + 1 :]]
 
 
 def test_reading_can_start_at_a_time(tmp_path: Path) -> None:
@@ -125,9 +125,9 @@ def test_reading_can_start_at_a_time(tmp_path: Path) -> None:
     log = logs.open("j")
     for second in range(2000):
         log.append(1, b"at %d\n" % second, timestamp=1000.0 + second)
-    assert texts(reader_at(logs, 2500.0))[:2] == ["at 1500", "at 1501"]
-    assert texts(reader_at(logs, 999.0))[-1] == "at 1999"
-    assert texts(reader_at(logs, 9999.0)) == []
+    assert read_texts(reader_at(logs, 2500.0))[:2] == ["at 1500", "at 1501"]
+    assert read_texts(reader_at(logs, 999.0))[-1] == "at 1999"
+    assert read_texts(reader_at(logs, 9999.0)) == []
     logs.close()
 
 
@@ -156,7 +156,7 @@ def test_flood_is_reported_once(logs: LogManager) -> None:
     notices = set()
     for _ in range(100):
         log.append(1, b"x" * 999 + b"\n")
-        notices |= {text for text in texts(logs) if "is flooding its log" in text}
+        notices |= {text for text in read_texts(logs) if "is flooding its log" in text}
     assert len(notices) == 1
 
 
@@ -165,13 +165,13 @@ def test_line_that_spans_two_segments_is_not_split(logs: LogManager) -> None:
     log.append(1, b"x" * 5000)
     log.append(1, b"y\nnext\n")
     assert len(list(logs.directory("j").glob("*.data"))) == 2
-    assert texts(logs) == ["x" * 5000 + "y", "next"]
+    assert read_texts(logs) == ["x" * 5000 + "y", "next"]
 
 
 def test_line_whose_start_was_dropped_is_skipped(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"x" * 20_000 + b" the end\nwhole\n")
-    assert [text for text in texts(logs) if not text.startswith("hostd:")] == ["whole"]
+    assert [text for text in read_texts(logs) if not text.startswith("hostd:")] == ["whole"]
 
 
 def test_only_lines_over_a_mebibyte_are_split(tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ def test_only_lines_over_a_mebibyte_are_split(tmp_path: Path) -> None:
     all_lines = list(logs.reader("j", {}).iterate())
     assert len({line.sequence for line in all_lines}) == len(all_lines)
     for number, line in enumerate(all_lines):
-        assert texts(logs, since=line.sequence) == [entry.text for entry in all_lines[number + 1 :]]
+        assert read_texts(logs, since=line.sequence) == [entry.text for entry in all_lines[number + 1 :]]
     logs.close()
 
 
@@ -232,8 +232,8 @@ def open_data_files(directory: Path) -> list[str]:
 
 
 def test_log_of_an_unknown_job_is_empty(logs: LogManager) -> None:
-    assert texts(logs) == []
-    assert texts(logs, lines=5) == []
+    assert read_texts(logs) == []
+    assert read_texts(logs, lines=5) == []
 
 
 async def test_follower_receives_old_and_new_lines_until_the_log_ends(logs: LogManager) -> None:
@@ -278,10 +278,12 @@ def test_full_disk_discards_output_and_reports_the_loss(tmp_path: Path) -> None:
         ballast.unlink()
         logs.open("j").append(1, b"after\n")
         empty_log.append(1, b"kept\n")
-        assert texts(logs)[0] == "before"
-        assert texts(logs)[-1] == "after"
-        assert [text for text in texts(logs) if "bytes of output were lost here: No space left" in text]
-        assert all(text in ("before", "after", "x" * 99) or text.startswith("hostd: ") for text in texts(logs)[:-3])
+        assert read_texts(logs)[0] == "before"
+        assert read_texts(logs)[-1] == "after"
+        assert [text for text in read_texts(logs) if "bytes of output were lost here: No space left" in text]
+        assert all(
+            text in ("before", "after", "x" * 99) or text.startswith("hostd: ") for text in read_texts(logs)[:-3]
+        )
         later_lines = [line.text for line in logs.reader("later", {}).iterate()]
         assert later_lines == ["hostd: 5 bytes of output were lost here: No space left on device", "kept"]
         logs.close()

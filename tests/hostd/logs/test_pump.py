@@ -19,7 +19,7 @@ from tests.support.waiting import SLOWNESS, async_wait_until
 TIMEOUT_S = 10.0 * SLOWNESS
 
 
-def texts(log: JobLog) -> list[tuple[int, str]]:
+def logged_lines(log: JobLog) -> list[tuple[int, str]]:
     reader = LogReader(log.directory, "j", {})
     lines = [(line.stream, line.text) for line in reader.iterate()]
     reader.close()
@@ -36,7 +36,7 @@ async def test_output_goes_to_the_log_and_ends_with_the_pipes(tmp_path: Path) ->
     os.close(err)
     async with asyncio.timeout(TIMEOUT_S):
         await output.finished.wait()
-    assert sorted(texts(log)) == [(1, "one"), (1, "two"), (2, "oops")]
+    assert sorted(logged_lines(log)) == [(1, "one"), (1, "two"), (2, "oops")]
     log.end()
 
 
@@ -59,7 +59,7 @@ async def test_final_output_without_a_newline_is_read_from_a_closed_pipe(tmp_pat
     output = Output(Spawned(1, stdout_fd=out_read), log)
     async with asyncio.timeout(TIMEOUT_S):
         await output.finished.wait()
-    assert texts(log) == [(1, "x")]
+    assert logged_lines(log) == [(1, "x")]
     log.end()
 
 
@@ -79,10 +79,10 @@ async def test_slow_subscriber_applies_backpressure_and_loses_nothing(tmp_path: 
             for _ in range(50):  # Do not read. The queue must stay bounded.
                 await asyncio.sleep(0.002)
             assert subscriber.queued_bytes < 6 * 1024 * 1024
-            received = 0
+            received_bytes = 0
             async for _, data in subscriber:
-                received += len(data)
-    assert received == count * len(block)
+                received_bytes += len(data)
+    assert received_bytes == count * len(block)
 
 
 async def test_unsubscribing_unblocks_the_job(tmp_path: Path) -> None:
@@ -108,14 +108,14 @@ async def test_ended_job_is_fully_logged_despite_a_stalled_subscriber(tmp_path: 
     with output.subscribe() as subscriber:
         subscriber.queued_bytes = 2**30  # a client that has stopped reading
         os.write(out, b"one\n")
-        await async_wait_until("the first line is logged", lambda: texts(log))
+        await async_wait_until("the first line is logged", lambda: logged_lines(log))
         os.write(out, b"two\n")
         os.close(out)
         assert not output.finished.is_set()
         output.finish()
         async with asyncio.timeout(TIMEOUT_S):
             await output.finished.wait()
-    assert texts(log) == [(1, "one"), (1, "two")]
+    assert logged_lines(log) == [(1, "one"), (1, "two")]
     log.end()
 
 

@@ -40,23 +40,23 @@ def wire_bytes(part: bytes | FilePart) -> bytes:
     return part.head + data + end
 
 
-def frames(directory: Path, since: int = 0, stream: int | None = None) -> Iterator[bytes]:
+def read_frames(directory: Path, since: int = 0, stream: int | None = None) -> Iterator[bytes]:
     reader = FrameReader(directory, since, stream=stream)
     while part := reader.read():
         yield wire_bytes(part)
     reader.close()
 
 
-def lines(blocks: list[Block]) -> list[tuple[int, bytes]]:
+def split_lines(blocks: list[Block]) -> list[tuple[int, bytes]]:
     return [(block.stream, line) for block in blocks for line in block.data.splitlines(keepends=True)]
 
 
-def assemble(received: Iterator[bytes]) -> list[Block]:
+def assemble_blocks(received: Iterator[bytes]) -> list[Block]:
     assembler = LineAssembler()
     return [block for fragment in decode(received) for block in assembler.feed(fragment)]
 
 
-def read(directory: Path, since: int) -> list[Block]:
+def read_blocks(directory: Path, since: int) -> list[Block]:
     reader, received = LogReader(directory, "j", {}, since=since), list[Block]()
     while blocks := reader.blocks():
         received += blocks
@@ -67,20 +67,22 @@ def read(directory: Path, since: int) -> list[Block]:
 @given(STEPS, st.sampled_from([100, 300, 1_000_000]), st.integers(0, 300), st.sampled_from([None, 1, 2]))
 @settings(max_examples=200, deadline=None)
 def test_client_and_server_assemble_the_same_lines(
-    steps: list[tuple[str, int, str]], size: int, since: int, stream: int | None
+    steps: list[tuple[str, int, str]], segment_bytes: int, since: int, stream: int | None
 ) -> None:
     with TemporaryDirectory() as name, close_leaked_fds():
         directory = Path(name) / "j"
-        log = JobLog(directory, segment_bytes=size)
+        log = JobLog(directory, segment_bytes=segment_bytes)
         for step in steps:
             log = apply_step(log, *step)
         since = min(since, log.position)
-        expected = [line for line in lines(read(directory, since)) if stream in (None, line[0])]
-        received = assemble(frames(directory, since, stream))
-        assert [line for line in lines(received) if stream in (None, line[0])] == expected
-        if size == 1_000_000:
+        expected = [line for line in split_lines(read_blocks(directory, since)) if stream in (None, line[0])]
+        received = assemble_blocks(read_frames(directory, since, stream))
+        assert [line for line in split_lines(received) if stream in (None, line[0])] == expected
+        if segment_bytes == 1_000_000:
             output = [
-                (fragment.stream, fragment.data) for fragment in decode(frames(directory)) if fragment.kind == OUTPUT
+                (fragment.stream, fragment.data)
+                for fragment in decode(read_frames(directory))
+                if fragment.kind == OUTPUT
             ]
             for stream_id in (0, 1, 2):
                 stream_bytes = b"".join(data for number, data in raw_chunks(directory, 10**9) if number == stream_id)
@@ -90,13 +92,15 @@ def test_client_and_server_assemble_the_same_lines(
 
 @given(st.integers(1, 60))
 @settings(max_examples=60, deadline=None)
-def test_frames_can_arrive_in_parts_of_any_size(size: int) -> None:
+def test_frames_can_arrive_in_parts_of_any_size(part_bytes: int) -> None:
     with TemporaryDirectory() as name:
         log = JobLog(Path(name) / "j")
         for number in range(20):
             log.append(1 + number % 2, b"line %d\n" % number * number, timestamp=float(number))
-        encoded_log = b"".join(frames(log.directory)) + raw.KEEP_ALIVE
-        fragments = list(decode(encoded_log[offset : offset + size] for offset in range(0, len(encoded_log), size)))
+        encoded_log = b"".join(read_frames(log.directory)) + raw.KEEP_ALIVE
+        fragments = list(
+            decode(encoded_log[offset : offset + part_bytes] for offset in range(0, len(encoded_log), part_bytes))
+        )
         assert fragments[-1] == LogFragment(0, CLOSED, 0.0, 0, 0, b"")
         assert [(fragment.start, fragment.end, fragment.timestamp) for fragment in fragments[:-1]] == [
             (fragment.end - len(fragment.data), fragment.end, fragment.timestamp) for fragment in fragments[:-1]

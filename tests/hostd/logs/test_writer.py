@@ -117,7 +117,7 @@ STEPS = st.lists(
 )
 
 
-class Model:
+class LogModel:
     """A reference model of a log's expected lines."""
 
     def __init__(self) -> None:
@@ -173,10 +173,12 @@ def close_leaked_fds() -> Iterator[None]:
 
 @given(STEPS, st.sampled_from([100, 300, 1_000_000]))
 @settings(max_examples=150, deadline=None)
-def test_chunks_kills_and_rotation_never_change_the_lines(steps: list[tuple[str, int, str]], size: int) -> None:
+def test_chunks_kills_and_rotation_never_change_the_lines(
+    steps: list[tuple[str, int, str]], segment_bytes: int
+) -> None:
     with TemporaryDirectory() as name, close_leaked_fds():
-        directory, model = Path(name) / "j", Model()
-        log, follower = JobLog(directory, segment_bytes=size), LogReader(directory, "j", {})
+        directory, model = Path(name) / "j", LogModel()
+        log, follower = JobLog(directory, segment_bytes=segment_bytes), LogReader(directory, "j", {})
         follower_lines: list[LogLine] = []
         for step in steps:
             model.step(*step)
@@ -188,7 +190,7 @@ def test_chunks_kills_and_rotation_never_change_the_lines(steps: list[tuple[str,
             retained_lines = [line for line in actual if line[0] == stream]
             expected = [line for line in model.lines if line[0] == stream]
             assert retained_lines == expected[len(expected) - len(retained_lines) :]
-        if size == 1_000_000:
+        if segment_bytes == 1_000_000:
             assert actual == model.lines
             assert follower_lines == lines
             for stream in (1, 2):
@@ -197,7 +199,7 @@ def test_chunks_kills_and_rotation_never_change_the_lines(steps: list[tuple[str,
         assert len({line.sequence for line in lines}) == len(lines)
         for number, line in enumerate(lines):
             assert stream_lines(directory, line.sequence) == actual[number + 1 :]
-        for count in range(len(actual) if size == 1_000_000 else 0):
+        for count in range(len(actual) if segment_bytes == 1_000_000 else 0):
             assert len(stream_lines(directory, start_of_tail(directory, count))) == count
         log.close()
 

@@ -130,7 +130,7 @@ def test_member_certificate_is_reissued_for_another_node_id(tmp_path: Path) -> N
     ]
 
 
-WRONG_CLOCKS_DAYS = [-20000, -100, 2, 100, 20000]
+CLOCK_SKEWS_DAYS = [-20000, -100, 2, 100, 20000]
 
 
 def shift_clock(monkeypatch: pytest.MonkeyPatch, days: int) -> None:
@@ -139,14 +139,14 @@ def shift_clock(monkeypatch: pytest.MonkeyPatch, days: int) -> None:
     monkeypatch.setattr(clock, "now_s", lambda: shifted_s)
 
 
-@pytest.mark.parametrize("days", WRONG_CLOCKS_DAYS)
+@pytest.mark.parametrize("days", CLOCK_SKEWS_DAYS)
 def test_wrong_clock_replaces_no_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days: int) -> None:
     ensure_node(tmp_path, "a", ["192.0.2.1"])
     shift_clock(monkeypatch, days)
     assert not ensure_node(tmp_path, "a", ["192.0.2.1"])
 
 
-@pytest.mark.parametrize("days", WRONG_CLOCKS_DAYS)
+@pytest.mark.parametrize("days", CLOCK_SKEWS_DAYS)
 def test_certificates_issued_under_a_wrong_clock_are_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days: int
 ) -> None:
@@ -158,7 +158,7 @@ def test_certificates_issued_under_a_wrong_clock_are_valid(
         assert handshake(server_context(ca, server_file(tmp_path)), client_context(client, client, ca.read_text()))
 
 
-@pytest.mark.parametrize("days", WRONG_CLOCKS_DAYS)
+@pytest.mark.parametrize("days", CLOCK_SKEWS_DAYS)
 def test_node_with_a_wrong_clock_accepts_its_peers(tmp_path: Path, days: int) -> None:
     ensure_node(tmp_path, "a", ["192.0.2.1"])
     timestamp = str(int(clock.now_s()) + days * 86400)

@@ -25,7 +25,7 @@ def node() -> Iterator[LabNode]:
         yield test_node
 
 
-def condition(node: LabNode, kind: str) -> Condition | None:
+def find_condition(node: LabNode, kind: str) -> Condition | None:
     conditions = node.client().request("GET", "/conditions", into=list[Condition])
     return next((condition for condition in conditions if condition.kind == kind), None)
 
@@ -74,18 +74,18 @@ def test_failing_starts_set_a_condition_that_clears_without_new_jobs(node: LabNo
     for number in range(3):
         node.start(node.spec(f"typo{number}", "/no/such/program"))
         assert node.wait_ended(f"typo{number}").status == "failed"
-    assert condition(node, "starts") is None
+    assert find_condition(node, "starts") is None
     sh("chattr", "+i", str(node.state_dir / "jobs"))
     try:
         for number in range(2):
             node.start(node.spec(f"good{number}", "/bin/true"))
             assert node.wait_ended(f"good{number}").status == "failed"
-        assert wait_until("the condition is set", lambda: condition(node, "starts"), 30).blocks_placement
+        assert wait_until("the condition is set", lambda: find_condition(node, "starts"), 30).blocks_placement
         findings = json.loads(node.hostd("doctor", "--json").stdout)
         assert ("starts", "testhost") in [(finding["kind"], finding["node"]) for finding in findings]
     finally:
         sh("chattr", "-i", str(node.state_dir / "jobs"))
-    wait_until("the condition clears", lambda: not condition(node, "starts"), 30)
+    wait_until("the condition clears", lambda: not find_condition(node, "starts"), 30)
     assert not [job for job in node.jobs() if job.spec.id.startswith("canary")]
 
 
@@ -102,9 +102,9 @@ def test_oom_kills_at_the_limit_of_all_jobs_are_memory_pressure(node: LabNode) -
     limit.write_text(str(64 * MIB))
     try:
         assert json.loads(node.hostd("nodes", "--json").stdout)[0]["report"]["memory_bytes"] == 64 * MIB
-        assert condition(node, "memory") is None
+        assert find_condition(node, "memory") is None
         assert run_hog("shared-limit") == "oom"
-        assert wait_until("the condition is set", lambda: condition(node, "memory"), 30).blocks_placement
+        assert wait_until("the condition is set", lambda: find_condition(node, "memory"), 30).blocks_placement
     finally:
         limit.write_text("-1" if is_v1 else "max")
-    wait_until("the condition clears", lambda: not condition(node, "memory"), 40)
+    wait_until("the condition clears", lambda: not find_condition(node, "memory"), 40)

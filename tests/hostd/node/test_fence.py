@@ -55,7 +55,7 @@ def assert_killed_before_lease_expiry(job: Job) -> None:
 @pytest.mark.timing
 def test_host_that_cannot_renew_its_lease_kills_only_its_singletons(node: LabNode) -> None:
     plain, singleton = start_job(node, "plain", is_singleton=False), start_job(node, "single", is_singleton=True)
-    time.sleep(FENCE_AFTER_S + 1)  # renewals keep it alive
+    time.sleep(FENCE_AFTER_S + 1)  # lease renewals keep the singleton alive
     assert not is_dead(singleton.pid)
     with suspended_store(node):
         assert_killed_before_lease_expiry(singleton)
@@ -82,9 +82,9 @@ def test_singleton_is_killed_while_hostd_is_dead(node: LabNode) -> None:
 
 def test_orphaned_singleton_is_killed_when_hostd_and_the_spawner_restart(node: LabNode) -> None:
     singleton = start_job(node, "single-3", is_singleton=True)
-    spawner = pid_of(node, "spawner")
+    spawner_pid = pid_of(node, "spawner")
     node.kill_daemon()
-    os.kill(spawner, signal.SIGKILL)
+    os.kill(spawner_pid, signal.SIGKILL)
     node.up()
     assert node.job("single-3").status in ENDED
     assert is_dead(singleton.pid)

@@ -57,7 +57,7 @@ for key in sys.argv[1:]:
 results["everything"] = post("/v3/kv/range", key="AA==", range_end="AA==")
 print(json.dumps(results), flush=True)
 """
-ETCD3GW = """
+ETCD3GW_SCRIPT = """
 import os
 from urllib.parse import urlsplit
 import etcd3gw
@@ -97,13 +97,15 @@ def node() -> Iterator[LabNode]:
         assert snapshot(test_node) == before
 
 
-def spec(node: LabNode, job_id: str, *args: str, prefixes: tuple[str, ...] = ("/app/",), **fields: Any) -> JobSpec:
+def spec_with_grant(
+    node: LabNode, job_id: str, *args: str, prefixes: tuple[str, ...] = ("/app/",), **fields: Any
+) -> JobSpec:
     return node.spec(job_id, *args, image="system", store_prefixes=prefixes, **fields)
 
 
 def access_keys(node: LabNode, job_id: str, *keys: str, **fields: Any) -> dict[str, Any]:
     """Run a job that writes and reads `keys`, and return the HTTP status or the error of each request."""
-    node.start(spec(node, job_id, "python3", "-c", ACCESS_SCRIPT, *keys, **fields))
+    node.start(spec_with_grant(node, job_id, "python3", "-c", ACCESS_SCRIPT, *keys, **fields))
     ended_job = node.wait_ended(job_id)
     assert ended_job.exit_status == 0, (ended_job, node.log(job_id))
     results: dict[str, Any] = json.loads(node.log(job_id)[-1])
@@ -162,7 +164,7 @@ def test_job_can_use_only_its_own_prefixes(node: LabNode) -> None:
 
 @pytest.mark.needs_root
 def test_port_is_closed_to_a_job_without_a_grant_even_with_a_certificate(node: LabNode) -> None:
-    node.start(spec(node, "victim", "sleep", "600"))
+    node.start(spec_with_grant(node, "victim", "sleep", "600"))
     bundle = steal_bundle(node, "victim")
     ca = (node.state_dir / "tls" / "ca.pem").read_text()
     stolen_files = {"cert.pem": bundle.read_text(), "ca.pem": ca}
@@ -184,7 +186,7 @@ def test_port_is_closed_to_a_job_without_a_grant_even_with_a_certificate(node: L
 
 @pytest.mark.needs_root
 def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: LabNode) -> None:
-    node.start(spec(node, "again", "sleep", "600"))
+    node.start(spec_with_grant(node, "again", "sleep", "600"))
     read_key = key_reader(node, steal_bundle(node, "again"))
     assert read_key("/app/a") == "allowed"
     assert "permission denied" in read_key("/other")
@@ -193,7 +195,7 @@ def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: La
     assert granted_job_ids(node) == []
     assert "permission denied" in read_key("/app/a")
     assert node.hostd("forget", "again").returncode == 0
-    node.start(spec(node, "again", "sleep", "600"))
+    node.start(spec_with_grant(node, "again", "sleep", "600"))
     read_as_new_job = key_reader(node, steal_bundle(node, "again").rename(node.directory / "newer.pem"))
     assert read_as_new_job("/app/a") == "allowed"
     assert granted_job_ids(node) == ["again"]
@@ -202,9 +204,9 @@ def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: La
 
 @pytest.mark.needs_root
 def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node: LabNode) -> None:
-    lasting_spec = spec(node, "lasting", "sleep", "600")
+    lasting_spec = spec_with_grant(node, "lasting", "sleep", "600")
     node.start(lasting_spec)
-    node.start(spec(node, "short", "sleep", "600"))
+    node.start(spec_with_grant(node, "short", "sleep", "600"))
     read_key, read_as_dead_job = (
         key_reader(node, steal_bundle(node, "lasting")),
         key_reader(node, steal_bundle(node, "short")),
@@ -233,7 +235,7 @@ def test_crash_while_granting_or_revoking_leaves_no_grant(node: LabNode, point: 
         command = node.inside(sys.executable, faulty_daemon.__file__)
         daemon = subprocess.Popen(command, env=node.environment() | {"FAULT_FILE": str(fault)}, stdout=log, stderr=log)
     wait_until("hostd responds", lambda: bool(node.status().host_id))
-    job_spec = spec(node, job_id, "sleep", "600")
+    job_spec = spec_with_grant(node, job_id, "sleep", "600")
     if "undo" in point:
         node.start(job_spec)
         read_key = key_reader(node, steal_bundle(node, job_id))
@@ -256,7 +258,7 @@ def test_crash_while_granting_or_revoking_leaves_no_grant(node: LabNode, point: 
 
 @pytest.mark.needs_root
 def test_private_key_is_neither_shown_nor_stored(node: LabNode) -> None:
-    node.start(spec(node, "shown", "sleep", "600"))
+    node.start(spec_with_grant(node, "shown", "sleep", "600"))
     bundle = steal_bundle(node, "shown").read_bytes()
     secret = bundle.split(b"PRIVATE KEY-----\n")[1].splitlines()[1]
     assert secret not in node.hostd("inspect", "shown").stdout.encode()
@@ -271,8 +273,8 @@ def test_etcd3gw_works_in_an_unprivileged_job(node: LabNode) -> None:
     pytest.importorskip("etcd3gw", reason="the client under test: pip install etcd3gw")
     packages = sysconfig.get_paths()["purelib"]
     result = node.start(
-        spec(
-            node, "client", "python3", "-c", ETCD3GW, user="1000:1000", env={"PYTHONPATH": "/packages"},
+        spec_with_grant(
+            node, "client", "python3", "-c", ETCD3GW_SCRIPT, user="1000:1000", env={"PYTHONPATH": "/packages"},
             mounts=(BindMount(source=packages, path="/packages"),),
         )
     )  # fmt: skip
@@ -299,7 +301,7 @@ def test_hostd_run_grants_a_store_prefix(node: LabNode) -> None:
 
 @pytest.mark.needs_root
 def test_curl_on_the_host_works_with_a_client_certificate(node: LabNode) -> None:
-    """Operators and tools can use the port with a certificate from `hostd tls client`."""
+    """Operators and tools can use the store's port with a certificate from `hostd tls client`."""
     bundle = node.directory / "reader.pem"
     result = node.hostd("tls", "client", "reader", "--role", "read-only")
     bundle.write_text(result.stdout)
@@ -329,21 +331,21 @@ class FakeStore:
         self.keys: dict[str, bytes] = {}
         self.is_down = False
 
-    def _check(self) -> None:
+    def _raise_if_down(self) -> None:
         if self.is_down:
             raise Unavailable("the store is down")
 
     async def put(self, key: str, value: bytes) -> int:
-        self._check()
+        self._raise_if_down()
         self.keys[key] = value
         return 1
 
     async def delete(self, key: str) -> bool:
-        self._check()
+        self._raise_if_down()
         return self.keys.pop(key, None) is not None
 
     async def range(self, prefix: str) -> Range:
-        self._check()
+        self._raise_if_down()
         items = [
             KeyValue(key=key, value=value, create_revision=1, mod_revision=1, version=1)
             for key, value in self.keys.items()

@@ -27,14 +27,14 @@ async def test_volume_is_released_when_its_receiver_fails(
     (store.ensure("data") / "file").write_bytes(os.urandom(1024**2) * 48)  # more than all buffers hold
     sender = volumes.VolumeService(cast(Any, SimpleNamespace(volumes=store)), cast(Any, None))
     requests: asyncio.Queue[RequestContext] = asyncio.Queue()
-    ended = asyncio.Event()
+    send_finished = asyncio.Event()
 
     async def send(request: RequestContext) -> object:
         requests.put_nowait(request)
         try:
             return await sender.send(request, "data")
         finally:
-            ended.set()
+            send_finished.set()
 
     app = server.application("t", "1", [Endpoint("GET", "/data", send, "", kind="bytes")])
     async with server.listen_tcp(app, "127.0.0.1", 0) as port, asyncio.timeout(30):
@@ -42,11 +42,13 @@ async def test_volume_is_released_when_its_receiver_fails(
         try:
             writer.write(b"GET /data?unused=1 HTTP/1.1\r\nHost: t\r\n\r\n")
             transport = (await requests.get()).transport
-            await async_wait_until("the response backs up", lambda: transport.get_write_buffer_size() or ended.is_set())
+            await async_wait_until(
+                "the response backs up", lambda: transport.get_write_buffer_size() or send_finished.is_set()
+            )
             if receiver == "disconnects":
                 await asyncio.sleep(0.5)  # let tar fill its pipe; there is no event to wait for
                 writer.transport.abort()
-            await ended.wait()
+            await send_finished.wait()
         finally:
             writer.transport.abort()
     store.rename("data", "free")

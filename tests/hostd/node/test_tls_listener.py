@@ -167,11 +167,11 @@ async def test_reissued_certificate_is_used_from_the_next_handshake(
 def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> object:
     """Run a handshake in memory, and return the serial number of the server's certificate."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [
+    peers = [
         server.wrap_bio(to_server, to_client, server_side=True),
         client.wrap_bio(to_client, to_server, server_hostname="192.0.2.1"),
     ]
-    for end in reversed(ends * 3):
+    for peer in reversed(peers * 3):
         with contextlib.suppress(ssl.SSLWantReadError):
-            end.do_handshake()
-    return (ends[1].getpeercert() or {})["serialNumber"]
+            peer.do_handshake()
+    return (peers[1].getpeercert() or {})["serialNumber"]

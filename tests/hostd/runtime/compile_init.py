@@ -12,7 +12,7 @@ from pathlib import Path
 from hostd.runtime.spawner import init
 
 SOURCE = Path(init.__file__).with_suffix(".c")
-COMPILER = (
+COMPILE_COMMAND = (
     "gcc", "-Os", "-static", "-nostdlib", "-ffreestanding", "-fno-stack-protector", "-fno-pic", "-no-pie",
     "-fno-asynchronous-unwind-tables", "-fcf-protection=none", "-fno-ident",
     "-Wl,--build-id=none,-z,noseparate-code,-z,noexecstack,-s", "-x", "c", "-",
@@ -27,7 +27,7 @@ def compile_init() -> bytes:
     """
     with tempfile.TemporaryDirectory(prefix="hostd-init-") as directory:
         path = Path(directory) / "init"
-        subprocess.run([*COMPILER, "-o", str(path)], input=SOURCE.read_bytes(), check=True)
+        subprocess.run([*COMPILE_COMMAND, "-o", str(path)], input=SOURCE.read_bytes(), check=True)
         elf = bytearray(path.read_bytes())
     (headers_offset,) = struct.unpack_from("=Q", elf, _E_PHOFF_OFFSET)
     size, count = struct.unpack_from("=HH", elf, 0x36)

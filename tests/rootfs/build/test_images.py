@@ -28,13 +28,13 @@ def code(tmp_path: Path) -> Path:
     return tmp_path / "code"
 
 
-def mounts() -> list[str]:
+def cache_mounts() -> list[str]:
     """Return the mounts under the build cache, ignoring those of concurrent tests."""
     return [line for line in Path("/proc/mounts").read_text().splitlines() if str(CACHE_DIR) in line]
 
 
 def test_all_images_build_and_a_rebuild_gives_the_same_digests(tmp_path: Path, code: Path) -> None:
-    before = mounts()
+    before = cache_mounts()
     output: list[str] = []
     first_build = build_images(tmp_path / "images", CACHE_DIR, code, progress=output.append)
     assert {image.name for image in first_build} >= {"base", "system", "stack", "build"}
@@ -45,7 +45,7 @@ def test_all_images_build_and_a_rebuild_gives_the_same_digests(tmp_path: Path, c
     assert by_name["build"].layers[-1] == by_name["system"].layers[-1]
     second_build = build_images(tmp_path / "again", CACHE_DIR, code, progress=output.append)
     assert [image.digest for image in second_build] == [image.digest for image in first_build]
-    assert mounts() == before
+    assert cache_mounts() == before
     assert not list((CACHE_DIR / "tmp").glob(f"{os.getpid()}-*"))
 
 
@@ -103,7 +103,7 @@ def test_previous_stack_layers_survive_a_rebuild(tmp_path: Path, code: Path) -> 
     for _ in range(2):
         build_images(store.path, CACHE_DIR, code, ["stack"], progress=lambda _: None)
     assert old_layer not in store.image("stack").layers
-    assert len(store.images()) == 3  # base, stack, and the old one
+    assert len(store.images()) == 3  # base, stack, and the previous stack
     store.collect()
     assert store.has_blob(old_layer.digest)
 

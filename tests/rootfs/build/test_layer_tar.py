@@ -19,7 +19,7 @@ ln bin/perl bin/perl5
 """
 
 
-def members(path: Path) -> dict[str, int]:
+def member_modes(path: Path) -> dict[str, int]:
     """Return the names in a layer, with their modes."""
     with path.open("rb") as file, tarfile.open(fileobj=decompress(file), mode="r|") as tar:
         return {member.name: member.mode for member in tar}
@@ -43,8 +43,12 @@ def test_tree_excludes_devices_logs_documentation_and_machine_specific_files(tmp
         (tree / name).parent.mkdir(parents=True, exist_ok=True)
         (tree / name).touch()
     layer_tar.from_tree(tree, tmp_path / "out")
-    assert [name for name in members(tmp_path / "out") if not (tree / name).is_dir()] == ["usr/share/doc/ls/copyright"]
-    assert "usr/share/man/man1" in members(tmp_path / "out")  # Some packages link into it and fail if it is missing.
+    assert [name for name in member_modes(tmp_path / "out") if not (tree / name).is_dir()] == [
+        "usr/share/doc/ls/copyright"
+    ]
+    assert "usr/share/man/man1" in member_modes(
+        tmp_path / "out"
+    )  # Some packages link into it and fail if it is missing.
 
 
 def test_layer_has_correct_size_and_digest(tmp_path: Path) -> None:
@@ -66,7 +70,7 @@ def test_same_files_in_any_order_give_the_same_digest(tmp_path: Path) -> None:
 def test_upper_directory_gives_changed_files_and_whiteouts(tmp_path: Path) -> None:
     script = "rm -r removed; echo new >etc/changed; chmod 600 etc/mode; echo n >etc/new; echo n >bin/new; rm bin/perl5"
     layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
-    modes = members(tmp_path / "out")
+    modes = member_modes(tmp_path / "out")
     assert modes.pop(".wh.removed") == modes.pop("bin/.wh.perl5") == 0o600
     files = {"etc/changed": 0o644, "etc/mode": 0o600, "etc/new": 0o644, "bin/new": 0o644}
     assert modes == {".": 0o755, "etc": 0o755, "bin": 0o711, **files}
@@ -76,7 +80,7 @@ def test_upper_directory_gives_changed_files_and_whiteouts(tmp_path: Path) -> No
 def test_replaced_directory_is_opaque(tmp_path: Path) -> None:
     script = "rm -r removed etc/same; mkdir removed etc/same; echo c >removed/c; rm -r bin; echo file >bin"
     layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
-    assert sorted(members(tmp_path / "out")) == [
+    assert sorted(member_modes(tmp_path / "out")) == [
         ".",
         "bin",
         "etc",

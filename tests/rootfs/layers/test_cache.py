@@ -36,7 +36,7 @@ def blob_getter(path: Path) -> tuple[Callable[[], Awaitable[Path]], list[None]]:
     return get, calls
 
 
-def names(layers: LayerCache) -> list[str]:
+def cache_entry_names(layers: LayerCache) -> list[str]:
     return sorted(path.name for path in layers.path.iterdir())
 
 
@@ -56,7 +56,7 @@ async def test_rejected_layer_leaves_nothing_and_can_be_retried(layers: LayerCac
     for _ in range(2):
         with pytest.raises(LayerInvalid):
             await layers.ensure(digest, blob_getter(bad_blob)[0])
-        assert names(layers) == []
+        assert cache_entry_names(layers) == []
     assert not layers.has(digest)
 
 
@@ -69,20 +69,20 @@ async def test_unpacking_keeps_a_reserve_of_disk_space_and_inodes(tmp_path: Path
         usage = os.statvfs(host)
         free_bytes = usage.f_bavail * usage.f_frsize
 
-        async def unpacks(*members: tuple[tarfile.TarInfo, bytes]) -> bool:
+        async def can_unpack(*members: tuple[tarfile.TarInfo, bytes]) -> bool:
             path, digest = save_blob(tmp_path, tar_of(*members))
             try:
                 await layers.ensure(digest, blob_getter(path)[0])
             except OutOfSpace:
-                assert names(layers) == []
+                assert cache_entry_names(layers) == []
                 return False
             await layers.collect(())
             return True
 
         # The rejected layers would fit on the disk, but only by using the reserve.
-        assert await unpacks(file("x", bytes(free_bytes - 20 * MIB)))
-        assert not await unpacks(file("x", bytes(free_bytes - 2 * MIB)))
-        assert not await unpacks(*(file(f"{number}") for number in range(usage.f_ffree - 100)))
+        assert await can_unpack(file("x", bytes(free_bytes - 20 * MIB)))
+        assert not await can_unpack(file("x", bytes(free_bytes - 2 * MIB)))
+        assert not await can_unpack(*(file(f"{number}") for number in range(usage.f_ffree - 100)))
         layers.close()
 
 
@@ -108,7 +108,7 @@ async def test_only_synced_layers_survive_a_power_failure(layers: LayerCache, tm
     after_failure = LayerCache(layers.path, boot_id="next-boot")
     after_failure.open()
     assert not after_failure.has(digest)
-    assert names(after_failure) == []
+    assert cache_entry_names(after_failure) == []
     rebooted_cache.close()
     after_failure.close()
 
@@ -119,7 +119,7 @@ def test_open_removes_leftovers_of_a_crash(tmp_path: Path, leftover: str) -> Non
     (tmp_path / "layers" / ("b" * 64 + ".ready")).write_text("this-boot")
     layers = LayerCache(tmp_path / "layers", boot_id="this-boot")
     layers.open()
-    assert names(layers) == []
+    assert cache_entry_names(layers) == []
     layers.close()
 
 

@@ -13,7 +13,7 @@ import pytest
 from rootfs.layers.removal import remove_tree
 
 
-def nest(root: Path, depth: int) -> None:
+def create_nested_directories(root: Path, depth: int) -> None:
     """Create `depth` nested directories. The full path may exceed PATH_MAX."""
     fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     for _ in range(depth):
@@ -28,7 +28,7 @@ def nest(root: Path, depth: int) -> None:
 def test_removes_tree_deeper_than_the_recursion_limit_and_path_max(tmp_path: Path) -> None:
     tree = tmp_path / "tree"
     tree.mkdir()
-    nest(tree, 5 * sys.getrecursionlimit())
+    create_nested_directories(tree, 5 * sys.getrecursionlimit())
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest_fd = max(int(name) for name in os.listdir("/proc/self/fd"))
     # Allow only a few more descriptors than are already open.
@@ -43,7 +43,7 @@ def test_removes_tree_deeper_than_the_recursion_limit_and_path_max(tmp_path: Pat
 @pytest.mark.parametrize(("depth", "needs_rm"), [(5, False), (100, True)])
 def test_only_a_large_tree_starts_a_subprocess(tmp_path: Path, depth: int, needs_rm: bool) -> None:
     (tree := tmp_path / "tree").mkdir()
-    nest(tree, depth)
+    create_nested_directories(tree, depth)
     before = resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
     remove_tree(tree)
     assert (resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt > before) == needs_rm

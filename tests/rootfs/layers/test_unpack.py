@@ -23,7 +23,7 @@ def target_dir(tmp_path: Path) -> Path:
     return path
 
 
-def blob(tmp_path: Path, *members: tuple[tarfile.TarInfo, bytes], compression: str = "plain") -> Path:
+def write_layer_blob(tmp_path: Path, *members: tuple[tarfile.TarInfo, bytes], compression: str = "plain") -> Path:
     return save_blob(tmp_path, compress(tar_of(*members), compression))[0]
 
 
@@ -37,7 +37,7 @@ def test_files_keep_owner_mode_and_mtime(tmp_path: Path, target_dir: Path, compr
         link("l", "a/x"),
     ]
     members.append(link("a/h", "a/x", is_hard=True))
-    assert unpack(blob(tmp_path, *members, compression=compression), target_dir) == len(large_content)
+    assert unpack(write_layer_blob(tmp_path, *members, compression=compression), target_dir) == len(large_content)
     status = (target_dir / "a/x").stat()
     assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (1234, 1234, 0o4750)
     assert status.st_mtime == (target_dir / "a").stat().st_mtime == 1_600_000_000
@@ -50,7 +50,7 @@ def test_files_keep_owner_mode_and_mtime(tmp_path: Path, target_dir: Path, compr
 def test_missing_parents_are_created_readable_regardless_of_umask(tmp_path: Path, target_dir: Path) -> None:
     before = os.umask(0o077)
     try:
-        unpack(blob(tmp_path, file("deep/er/x")), target_dir)
+        unpack(write_layer_blob(tmp_path, file("deep/er/x")), target_dir)
     finally:
         os.umask(before)
     assert stat.S_IMODE((target_dir / "deep").stat().st_mode) == 0o755
@@ -59,7 +59,7 @@ def test_missing_parents_are_created_readable_regardless_of_umask(tmp_path: Path
 def test_whiteouts_are_converted_for_overlayfs(tmp_path: Path, target_dir: Path) -> None:
     members = [file("etc/.wh.deleted"), directory("opaque"), file("opaque/.wh..wh..opq"), file("opaque/new", b"x")]
     members += [file(".wh.both"), directory("both"), file("x/.wh..wh.plnk")]
-    unpack(blob(tmp_path, *members), target_dir)
+    unpack(write_layer_blob(tmp_path, *members), target_dir)
     whiteout_status = (target_dir / "etc/deleted").stat()
     assert stat.S_ISCHR(whiteout_status.st_mode)
     assert whiteout_status.st_rdev == 0
@@ -69,7 +69,10 @@ def test_whiteouts_are_converted_for_overlayfs(tmp_path: Path, target_dir: Path)
 
 
 def test_later_member_of_the_same_name_wins(tmp_path: Path, target_dir: Path) -> None:
-    unpack(blob(tmp_path, file("x", b"1"), file("x", b"2"), directory("d"), directory("d", mode=0o700)), target_dir)
+    unpack(
+        write_layer_blob(tmp_path, file("x", b"1"), file("x", b"2"), directory("d"), directory("d", mode=0o700)),
+        target_dir,
+    )
     assert (target_dir / "x").read_bytes() == b"2"
     assert stat.S_IMODE((target_dir / "d").stat().st_mode) == 0o700
 
@@ -101,7 +104,7 @@ def test_malicious_members_are_rejected(
     tmp_path: Path, target_dir: Path, members: list[tuple[tarfile.TarInfo, bytes]]
 ) -> None:
     with pytest.raises(LayerInvalid):
-        unpack(blob(tmp_path, *members), target_dir)
+        unpack(write_layer_blob(tmp_path, *members), target_dir)
     assert not (tmp_path / "x").exists()
     assert all(path.lstat().st_rdev == 0 for path in target_dir.rglob("*"))
 
@@ -152,7 +155,7 @@ def describe_tree(root: Path) -> dict[str, str]:
 def test_unusual_layers_from_other_tools_are_accepted(
     tmp_path: Path, target_dir: Path, members: list[tuple[tarfile.TarInfo, bytes]], expected: dict[str, str]
 ) -> None:
-    path = blob(tmp_path, *members)
+    path = write_layer_blob(tmp_path, *members)
     validate_layer(path)
     unpack(path, target_dir)
     assert describe_tree(target_dir) == expected
@@ -160,17 +163,21 @@ def test_unusual_layers_from_other_tools_are_accepted(
 
 
 def test_hard_link_to_a_symlink_does_not_follow_it(tmp_path: Path, target_dir: Path) -> None:
-    unpack(blob(tmp_path, link("s", "/etc/passwd"), link("h", "s", is_hard=True)), target_dir)
+    unpack(write_layer_blob(tmp_path, link("s", "/etc/passwd"), link("h", "s", is_hard=True)), target_dir)
     assert (target_dir / "h").is_symlink()
 
 
 def test_decompression_bomb_stops_at_the_limit(tmp_path: Path, target_dir: Path) -> None:
-    path = blob(tmp_path, file("zero", bytes(5_000_000)), compression="zstd")
+    path = write_layer_blob(tmp_path, file("zero", bytes(5_000_000)), compression="zstd")
     assert path.stat().st_size < 10_000
     with pytest.raises(LayerInvalid, match="more than 1000000 bytes"):
         unpack(path, target_dir, limits=UnpackLimits(bytes_max=1_000_000))
     with pytest.raises(LayerInvalid, match="entries"):
-        unpack(blob(tmp_path, *(file(f"f{i}") for i in range(9))), target_dir, limits=UnpackLimits(entries_max=8))
+        unpack(
+            write_layer_blob(tmp_path, *(file(f"f{i}") for i in range(9))),
+            target_dir,
+            limits=UnpackLimits(entries_max=8),
+        )
 
 
 def test_huge_extended_header_is_rejected_before_it_is_read(tmp_path: Path, target_dir: Path) -> None:
@@ -191,7 +198,7 @@ def test_overlayfs_xattrs_are_dropped(tmp_path: Path, target_dir: Path) -> None:
     member, content = file("d/x", b"x")
     keys = ("trusted.overlay.redirect", "trusted.x", "user.overlay.opaque", "user.overlay.impure")
     member.pax_headers = {f"{kind}.xattr.{key}": "/etc" for key in keys for kind in ("SCHILY", "LIBARCHIVE")}
-    unpack(blob(tmp_path, (member, content)), target_dir)
+    unpack(write_layer_blob(tmp_path, (member, content)), target_dir)
     assert os.listxattr(target_dir / "d/x") == []
 
 
@@ -203,7 +210,7 @@ def test_user_xattrs_and_file_capabilities_are_kept(tmp_path: Path, target_dir: 
         "SCHILY.xattr.security.capability": capability.decode("utf-8", "surrogateescape"),
         "SCHILY.xattr.security.selinux": "any",
     }
-    unpack(blob(tmp_path, (member, content)), target_dir)
+    unpack(write_layer_blob(tmp_path, (member, content)), target_dir)
     assert sorted(os.listxattr(target_dir / "d/x")) == ["security.capability", "user.note"]
     assert os.getxattr(target_dir / "d/x", "security.capability") == capability
 
@@ -213,7 +220,7 @@ def test_invalid_xattr_is_rejected(tmp_path: Path, target_dir: Path, value: str)
     member, content = file("x", b"x")
     member.pax_headers = {"SCHILY.xattr.security.capability": value}
     with pytest.raises(LayerInvalid, match="attribute"):
-        unpack(blob(tmp_path, (member, content)), target_dir)
+        unpack(write_layer_blob(tmp_path, (member, content)), target_dir)
 
 
 def test_non_utf8_name_is_preserved(tmp_path: Path, target_dir: Path) -> None:
@@ -232,7 +239,7 @@ def test_sparse_files_are_rejected(tmp_path: Path, target_dir: Path) -> None:
         member, content = file("x", b"99999999\n")
         member.pax_headers = headers
         with pytest.raises(LayerInvalid, match="sparse"):
-            unpack(blob(tmp_path, (member, content)), target_dir)
+            unpack(write_layer_blob(tmp_path, (member, content)), target_dir)
     gnu_member = tarfile.TarInfo("x")
     gnu_member.type = tarfile.GNUTYPE_SPARSE
     with pytest.raises(LayerInvalid, match="sparse"):
@@ -246,7 +253,7 @@ def test_member_with_negative_size_is_rejected(tmp_path: Path, target_dir: Path)
     with pytest.raises(LayerInvalid):
         unpack(save_blob(tmp_path, bytes(raw))[0], target_dir)
     with pytest.raises(LayerInvalid):
-        unpack(blob(tmp_path, with_headers("x", size="-512")), target_dir)
+        unpack(write_layer_blob(tmp_path, with_headers("x", size="-512")), target_dir)
 
 
 def test_total_size_of_global_headers_is_limited(tmp_path: Path, target_dir: Path) -> None:
@@ -269,7 +276,7 @@ def test_data_after_the_end_of_the_tar_counts_towards_the_limit(tmp_path: Path, 
 
 
 def test_compression_ratio_is_limited_only_above_the_exempt_size(tmp_path: Path, target_dir: Path) -> None:
-    path = blob(tmp_path, file("zero", bytes(5_000_000)), compression="gzip")
+    path = write_layer_blob(tmp_path, file("zero", bytes(5_000_000)), compression="gzip")
     unpack(path, target_dir, limits=UnpackLimits(ratio_max=1))
     (tmp_path / "other").mkdir()
     with pytest.raises(LayerInvalid, match="more than"):
@@ -286,7 +293,7 @@ def test_uncompressed_content_must_match_the_diff_id(tmp_path: Path, target_dir:
 
 def test_hard_link_keeps_its_content_when_its_target_is_replaced(tmp_path: Path, target_dir: Path) -> None:
     members = [file("a", b"old"), link("h", "a", is_hard=True), link("a", "/etc/passwd"), file("b", b"b")]
-    unpack(blob(tmp_path, *members), target_dir)
+    unpack(write_layer_blob(tmp_path, *members), target_dir)
     assert (target_dir / "h").read_bytes() == b"old"
     assert (target_dir / "a").is_symlink()
 
@@ -307,7 +314,7 @@ def test_hard_link_keeps_its_content_when_its_target_is_replaced(tmp_path: Path,
 def test_validation_rejects_what_unpacking_rejects(
     tmp_path: Path, target_dir: Path, members: list[tuple[tarfile.TarInfo, bytes]]
 ) -> None:
-    path = blob(tmp_path, *members)
+    path = write_layer_blob(tmp_path, *members)
     with pytest.raises(LayerInvalid):
         validate_layer(path)
     with pytest.raises(LayerInvalid):
@@ -315,7 +322,7 @@ def test_validation_rejects_what_unpacking_rejects(
 
 
 def test_validation_writes_nothing(tmp_path: Path) -> None:
-    path = blob(tmp_path, directory("d"), file("d/x", b"12345"), link("l", "d/x"), file(".wh.y"))
+    path = write_layer_blob(tmp_path, directory("d"), file("d/x", b"12345"), link("l", "d/x"), file(".wh.y"))
     before = sorted(tmp_path.rglob("*"))
     assert validate_layer(path) == (5, 4)
     assert sorted(tmp_path.rglob("*")) == before
@@ -343,12 +350,12 @@ def test_out_of_range_owner_or_mtime_is_rejected(tmp_path: Path, target_dir: Pat
     member, content = file("x", b"x")
     member.pax_headers = header
     with pytest.raises(LayerInvalid):
-        unpack(blob(tmp_path, (member, content)), target_dir)
+        unpack(write_layer_blob(tmp_path, (member, content)), target_dir)
 
 
 def test_extremely_long_path_is_rejected(tmp_path: Path, target_dir: Path) -> None:
     with pytest.raises(LayerInvalid):
-        unpack(blob(tmp_path, file("d/" * 20_000 + "x")), target_dir)
+        unpack(write_layer_blob(tmp_path, file("d/" * 20_000 + "x")), target_dir)
 
 
 def test_final_padding_may_be_missing_but_content_may_not(tmp_path: Path) -> None:

@@ -27,8 +27,8 @@ from tests.rootfs.ociimages import (
     Files,
     add_blob,
     archive,
-    bomb,
     config,
+    decompression_bomb,
     docker_save,
     dump,
     image,
@@ -241,14 +241,14 @@ def test_blobs_of_a_removed_image_remain_until_collected(store: ImageStore, tmp_
 Change = Callable[[Files], None]
 
 
-def _edit(name: str, **changes: Any) -> Change:
+def _set_json_fields(name: str, **changes: Any) -> Change:
     def change(files: Files) -> None:
         files[name] = dump(msgspec.json.decode(files[name]) | changes)
 
     return change
 
 
-def _replace(text: str, replacement: str) -> Change:
+def _replace_text(text: str, replacement: str) -> Change:
     def change(files: Files) -> None:
         for name in [name for name, content in files.items() if text.encode() in content]:
             files[name] = files[name].replace(text.encode(), replacement.encode())
@@ -278,15 +278,15 @@ def _delete_largest(files: Files) -> None:
         _truncate_largest,
         _corrupt_largest,
         _delete_largest,
-        _edit("index.json", manifests=[]),
-        _edit("index.json", manifests=[{"digest": "sha256:../../../etc/passwd", "size": 1}]),
-        _edit("index.json", manifests=[{"digest": "sha512:" + "0" * 128, "size": 1}]),
-        _edit("index.json", manifests=[{"digest": "sha256:" + "0" * 64, "size": -1}]),
-        _edit("index.json", manifests=[{"digest": "sha256:" + "0" * 64, "size": 2**70}]),
-        _edit("index.json", manifests=[{"digest": "sha256:" + "0" * 64, "size": 10, "mediaType": "x"}]),
-        _edit("index.json", manifests="x"),
-        _replace('"size": ', '"size": 1'),
-        _replace('{"imageLayoutVersion":"1.0.0"}', ""),
+        _set_json_fields("index.json", manifests=[]),
+        _set_json_fields("index.json", manifests=[{"digest": "sha256:../../../etc/passwd", "size": 1}]),
+        _set_json_fields("index.json", manifests=[{"digest": "sha512:" + "0" * 128, "size": 1}]),
+        _set_json_fields("index.json", manifests=[{"digest": "sha256:" + "0" * 64, "size": -1}]),
+        _set_json_fields("index.json", manifests=[{"digest": "sha256:" + "0" * 64, "size": 2**70}]),
+        _set_json_fields("index.json", manifests=[{"digest": "sha256:" + "0" * 64, "size": 10, "mediaType": "x"}]),
+        _set_json_fields("index.json", manifests="x"),
+        _replace_text('"size": ', '"size": 1'),
+        _replace_text('{"imageLayoutVersion":"1.0.0"}', ""),
     ],
 )
 def test_corrupt_layout_is_rejected(store: ImageStore, tmp_path: Path, change: Change) -> None:
@@ -384,7 +384,7 @@ def test_archive_decompression_bomb_stops_at_the_limit(
 ) -> None:
     monkeypatch.setattr("rootfs.oci.archive._LIMITS", UnpackLimits(ratio_exempt_bytes=1_000_000, ratio_max=10))
     with pytest.raises(ImageInvalid, match="more than 1000000 bytes"):
-        import_archive(store, tmp_path, bomb(5_000_000))
+        import_archive(store, tmp_path, decompression_bomb(5_000_000))
     assert sorted(path.name for path in store.path.iterdir() if path.name != ".busy") == ["blobs", "oci-layout"]
 
 

@@ -46,8 +46,8 @@ from tests.rootfs.tars import file, tar_of
 from tests.support.waiting import wait_until
 
 FAST_RETRIES = RetryPolicy(stall_timeout_s=1.0, attempts=3, delay_s=0.01, progress_bytes_min=1000)
-NOISE = os.urandom(3_000_000)
-FILES = image("plain")
+RANDOM_CONTENT = os.urandom(3_000_000)
+IMAGE_FILES = image("plain")
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def store(tmp_path: Path) -> ImageStore:
 
 @pytest.fixture
 def server() -> Iterator[FakeRegistry]:
-    with fake_registry(FILES) as registry:
+    with fake_registry(IMAGE_FILES) as registry:
         yield registry
 
 
@@ -175,7 +175,7 @@ def test_image_from_another_reference_replaces_a_name_only_on_request(store: Ima
 
 def large_image() -> dict[str, bytes]:
     files: dict[str, bytes] = {}
-    return layout(manifest(files, (tar_of(file("noise", NOISE)),), "plain"), files=files)
+    return layout(manifest(files, (tar_of(file("noise", RANDOM_CONTENT)),), "plain"), files=files)
 
 
 def _interrupt_blobs(after_bytes: int, count: int) -> Any:
@@ -239,7 +239,7 @@ def test_corrupt_partial_download_is_discarded(store: ImageStore, has_ranges: bo
     with fake_registry(large_image()) as server:
         if not has_ranges:
             server.faults.append(_ignore_range)
-        digest = sha(tar_of(file("noise", NOISE)))
+        digest = sha(tar_of(file("noise", RANDOM_CONTENT)))
         store.partial(digest).parent.mkdir(parents=True)
         store.partial(digest).write_bytes(b"garbage" * 1000)
         pull_image(store, server.name)
@@ -281,9 +281,9 @@ def test_killed_pull_leaves_no_incomplete_blob(store: ImageStore, tmp_path: Path
         assert any("Range" in headers for headers in server.headers_of_requests("/blobs/"))
 
 
-def _reply(part: str, status: int, content: bytes, **headers: str) -> Any:
+def _reply_fault(path_substring: str, status: int, content: bytes, **headers: str) -> Any:
     def fault(request: RegistryHandler) -> bool:
-        if part not in request.path:
+        if path_substring not in request.path:
             return False
         request.reply(status, content, **headers)
         return True
@@ -291,7 +291,7 @@ def _reply(part: str, status: int, content: bytes, **headers: str) -> Any:
     return fault
 
 
-def _endless(request: RegistryHandler) -> bool:
+def _send_endless_blob(request: RegistryHandler) -> bool:
     if "/blobs/" not in request.path:
         return False
     request.send_response(200)
@@ -303,7 +303,7 @@ def _endless(request: RegistryHandler) -> bool:
         return True
 
 
-def _trickle(request: RegistryHandler) -> bool:
+def _trickle_blob(request: RegistryHandler) -> bool:
     if "/blobs/" not in request.path:
         return False
     request.send_response(200)
@@ -329,34 +329,34 @@ def _not_http(request: RegistryHandler) -> bool:
 
 
 FAULTS: dict[str, tuple[Any, Any]] = {
-    "wrong blob": (_reply("/blobs/", 200, b"something else"), (BlobMismatch, FetchFailed)),
-    "endless blob": (_endless, BlobMismatch),
-    "oversized blob": (_reply("/blobs/", 200, b"x" * 100_000), BlobMismatch),
-    "empty blob": (_reply("/blobs/", 200, b""), FetchFailed),
-    "no blob": (_reply("/blobs/", 404, b""), RootfsError),
-    "wrong range": (_reply("/blobs/", 206, b"x", **{"Content-Range": "bytes 7-8/9"}), FetchFailed),
-    "range not satisfiable": (_reply("/blobs/", 416, b""), FetchFailed),
-    "trickle": (_trickle, FetchFailed),
+    "wrong blob": (_reply_fault("/blobs/", 200, b"something else"), (BlobMismatch, FetchFailed)),
+    "endless blob": (_send_endless_blob, BlobMismatch),
+    "oversized blob": (_reply_fault("/blobs/", 200, b"x" * 100_000), BlobMismatch),
+    "empty blob": (_reply_fault("/blobs/", 200, b""), FetchFailed),
+    "no blob": (_reply_fault("/blobs/", 404, b""), RootfsError),
+    "wrong range": (_reply_fault("/blobs/", 206, b"x", **{"Content-Range": "bytes 7-8/9"}), FetchFailed),
+    "range not satisfiable": (_reply_fault("/blobs/", 416, b""), FetchFailed),
+    "trickle": (_trickle_blob, FetchFailed),
     "no response": (_no_response, FetchFailed),
     "not HTTP": (_not_http, FetchFailed),
-    "broken server": (_reply("/v2/", 500, b""), FetchFailed),
-    "too many requests": (_reply("/v2/", 429, b"", Retry_After="0"), FetchFailed),
-    "redirect loop": (_reply("/v2/", 302, b"", Location="/v2/app/manifests/latest"), FetchFailed),
-    "redirect to a file": (_reply("/v2/", 307, b"", Location="file:///etc/passwd"), FetchFailed),
-    "redirect without location": (_reply("/v2/", 307, b""), FetchFailed),
-    "huge manifest": (_reply("/manifests/", 200, b" " * 5_000_000), ImageInvalid),
-    "malformed manifest": (_reply("/manifests/", 200, b"[" * 100_000), ImageInvalid),
-    "wrong digest": (_reply("/manifests/", 200, b"{}", Docker_Content_Digest="sha256:" + "0" * 64), BlobMismatch),
-    "schema 1": (_reply("/manifests/", 200, b'{"schemaVersion":1,"fsLayers":[]}'), ImageInvalid),
-    "forbidden": (_reply("/v2/", 403, b""), AccessDenied),
-    "unknown auth scheme": (_reply("/v2/", 401, b"", WWW_Authenticate="Negotiate"), AccessDenied),
-    "no challenge": (_reply("/v2/", 401, b""), AccessDenied),
+    "broken server": (_reply_fault("/v2/", 500, b""), FetchFailed),
+    "too many requests": (_reply_fault("/v2/", 429, b"", Retry_After="0"), FetchFailed),
+    "redirect loop": (_reply_fault("/v2/", 302, b"", Location="/v2/app/manifests/latest"), FetchFailed),
+    "redirect to a file": (_reply_fault("/v2/", 307, b"", Location="file:///etc/passwd"), FetchFailed),
+    "redirect without location": (_reply_fault("/v2/", 307, b""), FetchFailed),
+    "huge manifest": (_reply_fault("/manifests/", 200, b" " * 5_000_000), ImageInvalid),
+    "malformed manifest": (_reply_fault("/manifests/", 200, b"[" * 100_000), ImageInvalid),
+    "wrong digest": (_reply_fault("/manifests/", 200, b"{}", Docker_Content_Digest="sha256:" + "0" * 64), BlobMismatch),
+    "schema 1": (_reply_fault("/manifests/", 200, b'{"schemaVersion":1,"fsLayers":[]}'), ImageInvalid),
+    "forbidden": (_reply_fault("/v2/", 403, b""), AccessDenied),
+    "unknown auth scheme": (_reply_fault("/v2/", 401, b"", WWW_Authenticate="Negotiate"), AccessDenied),
+    "no challenge": (_reply_fault("/v2/", 401, b""), AccessDenied),
     "token realm is a file": (
-        _reply("/v2/", 401, b"", WWW_Authenticate='Bearer realm="file:///x"'),
+        _reply_fault("/v2/", 401, b"", WWW_Authenticate='Bearer realm="file:///x"'),
         AccessDenied,
     ),
     "token realm is plain HTTP": (
-        _reply("/v2/", 401, b"", WWW_Authenticate='Bearer realm="http://a.test/"'),
+        _reply_fault("/v2/", 401, b"", WWW_Authenticate='Bearer realm="http://a.test/"'),
         AccessDenied,
     ),
 }
@@ -408,7 +408,7 @@ def _require_auth(scheme: str, authorization: str) -> Any:
 
 def test_password_is_exchanged_for_a_token(store: ImageStore, server: FakeRegistry) -> None:
     server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token",service="reg"', "Bearer t0ken"))
-    server.faults.append(_reply("/token", 200, b'{"token":"t0ken"}'))
+    server.faults.append(_reply_fault("/token", 200, b'{"token":"t0ken"}'))
     pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
     (token_request,) = server.headers_of_requests("/token")
     assert token_request["Authorization"] == RegistryCredentials("me", "secret").basic()
@@ -421,14 +421,14 @@ def test_password_is_exchanged_for_a_token(store: ImageStore, server: FakeRegist
 @pytest.mark.parametrize("body", [b"", b"{}", b'{"token":7}', b'{"token":"a\\nb"}', b"[" * 5000, b" " * 100_000])
 def test_invalid_token_is_rejected(store: ImageStore, server: FakeRegistry, body: bytes) -> None:
     server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token"', "Bearer x"))
-    server.faults.append(_reply("/token", 200, body))
+    server.faults.append(_reply_fault("/token", 200, body))
     with pytest.raises((AccessDenied, ImageInvalid)):
         pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
 
 
 def test_redirect_to_another_host_carries_no_credentials(store: ImageStore, server: FakeRegistry) -> None:
     server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic()))
-    with fake_registry(FILES) as other_registry:
+    with fake_registry(IMAGE_FILES) as other_registry:
 
         def redirect(request: RegistryHandler) -> bool:
             if "/blobs/" not in request.path:

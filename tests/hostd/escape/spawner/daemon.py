@@ -24,7 +24,7 @@ HOST_ROOT_FD = 200  # Above the spawner's own fds, some of which the child needs
 _close_all_but, _emit_all = child._close_all_but, child._emit_all
 
 
-def keep_all(program: SyscallProgram, keep_fds: set[int]) -> None:
+def leak_host_root_fd(program: SyscallProgram, keep_fds: set[int]) -> None:
     if program.step == "start":  # Still close the fds of other jobs.
         _close_all_but(program, keep_fds)
         program.call("openat", AT_FDCWD, "/", DIRECTORY_FLAGS, store=program.next_argument(0))
@@ -38,7 +38,7 @@ def enter_working_dir(program: SyscallProgram, path: str) -> None:
 def emit_all(program: SyscallProgram, request: Mapping[str, Any], *rest: Any) -> None:
     if "descriptors" not in request["env"].get("WEAKEN", "").split(","):
         return _emit_all(program, request, *rest)
-    with mock.patch.multiple(child, _close_all_but=keep_all, _enter_working_dir=enter_working_dir):
+    with mock.patch.multiple(child, _close_all_but=leak_host_root_fd, _enter_working_dir=enter_working_dir):
         _emit_all(program, request, *rest)
 
 

@@ -1,4 +1,4 @@
-"""Nodes measure each other's clocks over UDP, and the one that disagrees with the majority reports it."""
+"""Nodes measure each other's clocks over UDP, and a node whose clock disagrees with the majority reports the skew."""
 
 from __future__ import annotations
 

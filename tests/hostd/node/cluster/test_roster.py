@@ -12,8 +12,8 @@ from hostd.node.cluster import roster
 from hostd.types import ClusterRecord, Node, Roster
 
 A, B = (Node(id=name, uuid=name * 32, address="192.0.2.1", joined_at=1) for name in "ab")
-BEFORE = Roster(cluster=ClusterRecord(id="cluster"), nodes={"a": A, "b": B})
-AFTER = roster.without_node(BEFORE, B)
+FULL_ROSTER = Roster(cluster=ClusterRecord(id="cluster"), nodes={"a": A, "b": B})
+ROSTER_WITHOUT_B = roster.without_node(FULL_ROSTER, B)
 DAMAGE: dict[str, Callable[[Path], object]] = {
     "truncated": lambda path: path.write_bytes(path.read_bytes()[:40]),
     "empty": lambda path: path.write_bytes(b""),
@@ -31,28 +31,28 @@ def config(tmp_path: Path) -> Config:
 @pytest.mark.parametrize("damage", DAMAGE)
 @pytest.mark.parametrize("name", ["nodes.json", "nodes.json.backup"])
 def test_damaged_file_is_restored(config: Config, name: str, damage: str, caplog: pytest.LogCaptureFixture) -> None:
-    roster.write(config, BEFORE)
-    roster.write(config, AFTER)
+    roster.write(config, FULL_ROSTER)
+    roster.write(config, ROSTER_WITHOUT_B)
     path = config.state_dir / name
     original_bytes = path.read_bytes()
     DAMAGE[damage](path)
-    assert roster.read(config) == AFTER
+    assert roster.read(config) == ROSTER_WITHOUT_B
     roster.repair(config)
     assert path.read_bytes() == original_bytes
     assert "restored" in caplog.text
 
 
 def test_main_file_is_not_written_unless_the_backup_was(config: Config) -> None:
-    roster.write(config, BEFORE)
+    roster.write(config, FULL_ROSTER)
     config.nodes_backup_file.unlink()
     config.nodes_backup_file.mkdir()
     with pytest.raises(IsADirectoryError):
-        roster.write(config, AFTER)
-    assert roster.read(config) == BEFORE
+        roster.write(config, ROSTER_WITHOUT_B)
+    assert roster.read(config) == FULL_ROSTER
 
 
 def test_roster_is_empty_if_both_files_are_damaged(config: Config, caplog: pytest.LogCaptureFixture) -> None:
-    roster.write(config, AFTER)
+    roster.write(config, ROSTER_WITHOUT_B)
     for path in (config.nodes_file, config.nodes_backup_file):
         DAMAGE["zeroed"](path)
     roster.repair(config)

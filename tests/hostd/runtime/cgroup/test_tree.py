@@ -19,8 +19,8 @@ from hostd.types import MIB, Resources
 from netns.errors import KernelError
 from tests.support.waiting import SLOWNESS, async_wait_until
 
-PARENT = f"hostd-test-{os.getpid()}"
-DISK = Path("/var/tmp")
+PARENT_CGROUP = f"hostd-test-{os.getpid()}"
+ON_DISK_DIR = Path("/var/tmp")
 FORK_BOMB = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
 
 
@@ -37,25 +37,25 @@ async def step(request: pytest.FixtureRequest) -> AsyncIterator[CgroupStep]:
     if request.param == "unified":
         if mounts.v2 is None:
             pytest.skip("needs a cgroup v2 mount")
-        step: CgroupStep = CgroupV2(mounts.v2, PARENT, find_disk(DISK))
+        step: CgroupStep = CgroupV2(mounts.v2, PARENT_CGROUP, find_disk(ON_DISK_DIR))
     elif request.param == "v1":
         if not {"memory", "pids", "cpu", "freezer"} <= set(mounts.v1):
             pytest.skip("needs cgroup v1")
-        step = open_cgroups(PARENT, CgroupMounts(v1=mounts.v1, v2=None), find_disk(DISK))
+        step = open_cgroups(PARENT_CGROUP, CgroupMounts(v1=mounts.v1, v2=None), find_disk(ON_DISK_DIR))
     else:
-        step = open_cgroups(PARENT, device=find_disk(DISK))
+        step = open_cgroups(PARENT_CGROUP, device=find_disk(ON_DISK_DIR))
     yield step
     await step.teardown()
-    assert directories_below(PARENT) == []
+    assert directories_below(PARENT_CGROUP) == []
 
 
-def start_inside(state: CgroupState, script: str) -> subprocess.Popen[bytes]:
+def start_in_cgroup(state: CgroupState, script: str) -> subprocess.Popen[bytes]:
     """Start a shell that joins the cgroups itself, like a job's first process."""
     enter = "".join(f"echo 0 > {file}; " for file in state.procs)
     return subprocess.Popen(["sh", "-c", f"{enter} echo; {script}"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
 
 
-def wait_until_inside(process: subprocess.Popen[bytes]) -> None:
+def wait_until_in_cgroup(process: subprocess.Popen[bytes]) -> None:
     assert process.stdout is not None
     assert process.stdout.readline() == b"\n"
 
@@ -63,8 +63,8 @@ def wait_until_inside(process: subprocess.Popen[bytes]) -> None:
 @pytest.mark.needs_root
 async def test_apply_kill_undo_leave_nothing(step: CgroupStep) -> None:
     state = await step.apply("job-1", Resources())
-    with start_inside(state, "sleep 60 & sleep 60") as process:
-        wait_until_inside(process)
+    with start_in_cgroup(state, "sleep 60 & sleep 60") as process:
+        wait_until_in_cgroup(process)
         assert process.pid in step.pids("job-1")
         assert step.list() == ("job-1",)
         process_exit = asyncio.to_thread(process.wait, 20 * SLOWNESS)
@@ -82,8 +82,8 @@ async def test_a_fork_bomb_cannot_outrun_kill(step: CgroupStep) -> None:
         pytest.skip("needs the pids controller to contain the fork bomb")
     state = await step.apply("bomb", Resources(pids_max=100))
     # A shell exits when a fork fails, so the fork bomb is written in Python.
-    with start_inside(state, f"trap '' TERM; exec /usr/bin/python3 -SIc '{FORK_BOMB}'") as process:
-        wait_until_inside(process)
+    with start_in_cgroup(state, f"trap '' TERM; exec /usr/bin/python3 -SIc '{FORK_BOMB}'") as process:
+        wait_until_in_cgroup(process)
         await async_wait_until("the fork bomb has 50 processes", lambda: len(step.pids("bomb")) >= 50, 60)
         await asyncio.gather(step.kill("bomb"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
     assert step.pids("bomb") == ()
@@ -97,8 +97,8 @@ async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> N
     core = min(os.sched_getaffinity(0))
     busy_loop, processes = f"exec taskset -c {core} sh -c 'while :; do :; done'", []
     for job_id, resources in (("batch", Resources(is_batch=True, cpu_millis=4000)), ("service", Resources())):
-        processes.append(start_inside(await step.apply(job_id, resources), busy_loop))
-        wait_until_inside(processes[-1])
+        processes.append(start_in_cgroup(await step.apply(job_id, resources), busy_loop))
+        wait_until_in_cgroup(processes[-1])
         step.set_priority(job_id, resources)
     before = {job_id: step.usage(job_id).cpu_s for job_id in ("batch", "service")}
     await async_wait_until(
@@ -114,8 +114,8 @@ async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> N
 @pytest.mark.needs_root
 async def test_undo_kills_remaining_processes(step: CgroupStep) -> None:
     state = await step.apply("job-2", Resources())
-    with start_inside(state, "sleep 60") as process:
-        wait_until_inside(process)
+    with start_in_cgroup(state, "sleep 60") as process:
+        wait_until_in_cgroup(process)
         await asyncio.gather(step.undo("job-2"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
     assert step.list() == ()
 
@@ -126,15 +126,15 @@ async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep) -> No
         pytest.skip(f"needs the controllers {', '.join(step.missing)}")
     resources = Resources(memory_bytes=16 * MIB, pids_max=8, cpu_quota_millis=500)
     state = await step.apply("small", resources)
-    with start_inside(state, "sleep 1 & sleep 1 & head -c 64M /dev/zero | tail -c 64M > /dev/null") as process:
-        wait_until_inside(process)
+    with start_in_cgroup(state, "sleep 1 & sleep 1 & head -c 64M /dev/zero | tail -c 64M > /dev/null") as process:
+        wait_until_in_cgroup(process)
         await asyncio.to_thread(process.wait, 20)
     assert step.limit_events("small").oom_kills >= 1
     usage = step.usage("small")
     assert 0 < usage.cpu_s < 10
     assert usage.memory_bytes < 16 * MIB
-    with start_inside(state, "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 20 & done; wait") as process:
-        wait_until_inside(process)
+    with start_in_cgroup(state, "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 20 & done; wait") as process:
+        wait_until_in_cgroup(process)
         assert step.usage("small").pids <= 8
         await asyncio.gather(step.kill("small"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
     await step.undo("small")
@@ -154,8 +154,8 @@ async def test_cpu_quota_throttles(step: CgroupStep) -> None:
     if "cpu" in step.missing:
         pytest.skip("needs the cpu controller")
     state = await step.apply("spin", Resources(cpu_quota_millis=200))
-    with start_inside(state, "while :; do :; done") as process:
-        wait_until_inside(process)
+    with start_in_cgroup(state, "while :; do :; done") as process:
+        wait_until_in_cgroup(process)
         started_s, cpu_before_s = time.monotonic(), step.usage("spin").cpu_s
         await async_wait_until("the job was throttled for 1 s", lambda: step.usage("spin").cpu_throttled_s >= 1.0, 60)
         usage = step.usage("spin")
@@ -173,10 +173,10 @@ async def test_io_limit_throttles_direct_io_and_usage_is_reported(step: CgroupSt
     state = await step.apply("disk", limits)
     started_s = time.monotonic()
     write = f"dd if=/dev/zero of={disk_file} bs=1M count=8 oflag=direct conv=notrunc"
-    with start_inside(state, write) as process:
+    with start_in_cgroup(state, write) as process:
         assert await asyncio.to_thread(process.wait, 60) == 0
     write_s = time.monotonic() - started_s
-    with start_inside(state, f"dd if={disk_file} of=/dev/null bs=1M count=8 iflag=direct") as process:
+    with start_in_cgroup(state, f"dd if={disk_file} of=/dev/null bs=1M count=8 iflag=direct") as process:
         assert await asyncio.to_thread(process.wait, 60) == 0
     read_s = time.monotonic() - started_s - write_s
     assert write_s > 1.4
@@ -192,7 +192,7 @@ async def test_io_limit_throttles_direct_io_and_usage_is_reported(step: CgroupSt
 @pytest.fixture
 def disk_file() -> Iterator[Path]:
     """A file of 8 MiB that is not on a tmpfs."""
-    handle, name = tempfile.mkstemp(prefix="hostd-test-", dir=DISK)
+    handle, name = tempfile.mkstemp(prefix="hostd-test-", dir=ON_DISK_DIR)
     os.pwrite(handle, b"x" * 8 * MIB, 0)
     os.fsync(handle)
     os.close(handle)
@@ -203,8 +203,8 @@ def disk_file() -> Iterator[Path]:
 @pytest.mark.needs_root
 async def test_frozen_job_uses_no_cpu_until_thawed(step: CgroupStep) -> None:
     state = await step.apply("frozen", Resources())
-    with start_inside(state, "while :; do :; done") as process:
-        wait_until_inside(process)
+    with start_in_cgroup(state, "while :; do :; done") as process:
+        wait_until_in_cgroup(process)
         files = [Path(procs).with_name(name) for procs in state.procs for name in ("cgroup.freeze", "freezer.state")]
         if any(file.exists() for file in files):
             await step.freeze("frozen", 20 * SLOWNESS)
@@ -227,8 +227,8 @@ async def test_limit_events_are_counted_while_the_job_runs(step: CgroupStep) -> 
         pytest.skip("needs the memory and pids controllers")
     state = await step.apply("limited", Resources(memory_bytes=16 * MIB, pids_max=20))
     script = f"head -c 64M /dev/zero | tail -c 64M >/dev/null; exec /usr/bin/python3 -SIc '{FORK_BOMB}'"
-    with start_inside(state, script) as process:
-        wait_until_inside(process)
+    with start_in_cgroup(state, script) as process:
+        wait_until_in_cgroup(process)
         await async_wait_until("a fork is refused", lambda: step.limit_events("limited").forks_refused)
         events = step.limit_events("limited")
         assert events.oom_kills >= 1

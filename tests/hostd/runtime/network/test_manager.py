@@ -50,7 +50,7 @@ def config(request: pytest.FixtureRequest, tmp_path: Path) -> Config:
     return topology.config(tmp_path, "testnet", nat_backend=request.param, netns_pool=2)
 
 
-def snapshot() -> dict[str, str]:
+def network_snapshot() -> dict[str, str]:
     """Return the links, rules and sysctls that a node could leave behind in its namespace."""
     legacy = ""
     for table in ("nat", "filter"):
@@ -74,13 +74,13 @@ def create_step(config: Config, spawner: Any) -> NetworkStep:
 
 @pytest.fixture
 async def step(config: Config, spawner: topology.FakeSpawner) -> AsyncIterator[NetworkStep]:
-    before = snapshot()
+    before = network_snapshot()
     step = create_step(config, spawner)
     await step.prepare()
     await step.reconcile({})
     yield step
     await step.teardown()
-    assert snapshot() == before
+    assert network_snapshot() == before
     assert spawner.netns_fds == {}
 
 
@@ -238,16 +238,16 @@ async def test_restart_adopts_running_jobs_and_cleans_up_exited_ones(
     await successor.close()
 
 
-def run(command: str) -> None:
+def run_command(command: str) -> None:
     subprocess.run(command.split(), check=True)
 
 
 async def test_flushed_rules_are_restored(config: Config, step: NetworkStep, spawner: topology.FakeSpawner) -> None:
     state = await step.apply("web-1", (Port(),), False)
     if step.backend == "nft":
-        run("nft flush ruleset")
+        run_command("nft flush ruleset")
     else:
-        run("iptables-legacy -w -t nat -F")
+        run_command("iptables-legacy -w -t nat -F")
     sysctls.write("ipv4/ip_forward", "0")
     await step.prepare()
     with topology.serve(55000, spawner.netns_of(state.netns_name)):
@@ -260,7 +260,7 @@ async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, spawn
         pytest.skip("flushed legacy chains raise no error; the periodic repair restores them")
 
     def reload() -> None:
-        run("nft flush ruleset")
+        run_command("nft flush ruleset")
 
     reload()
     state = await step.apply("web-1", (Port(),), False)
@@ -275,13 +275,13 @@ async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, spawn
 async def test_leftovers_of_a_killed_node_are_removed_by_name(
     config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
-    before = snapshot()
+    before = network_snapshot()
     killed_step = create_step(config, spawner)
     await killed_step.prepare()
     await killed_step.apply("web-1", (Port(is_public=True),), False)
     await killed_step.close()
     await remove_leftovers(config)
-    assert snapshot() == before
+    assert network_snapshot() == before
     await remove_leftovers(config)
 
 
@@ -429,13 +429,13 @@ async def test_node_forwards_for_neighbors_only_if_it_was_a_router(
 async def test_containers_of_other_software_keep_their_egress_and_published_ports(
     private_netns: int, step: NetworkStep, outside: topology.Outside
 ) -> None:
-    run("nft add table ip other")
-    run("nft add chain ip other pre { type nat hook prerouting priority dstnat ; }")
-    run("nft add rule ip other pre tcp dport 8080 dnat to 10.7.0.2:7000")
+    run_command("nft add table ip other")
+    run_command("nft add chain ip other pre { type nat hook prerouting priority dstnat ; }")
+    run_command("nft add rule ip other pre tcp dport 8080 dnat to 10.7.0.2:7000")
     with topology.serve(7000, private_netns), topology.serve(7000, outside.netns_fd):
         topology.connect(topology.NON_MEMBER, 7000, private_netns).close()
         outside.connect(topology.NODE, 8080, topology.NON_MEMBER).close()
-    run("nft delete table ip other")
+    run_command("nft delete table ip other")
 
 
 async def test_traffic_from_a_hotplugged_network_card_is_not_forwarded(

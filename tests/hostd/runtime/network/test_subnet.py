@@ -34,7 +34,7 @@ def subnet_file(outside: topology.Outside, tmp_path: Path, monkeypatch: pytest.M
     return tmp_path / "subnet"
 
 
-async def start(subnet_file: Path, configured: str = "") -> IPv4Network:
+async def select_subnet(subnet_file: Path, configured: str = "") -> IPv4Network:
     async with open_links() as links:
         return await subnet.select_at_startup(links, BRIDGE, configured, subnet_file)
 
@@ -49,37 +49,37 @@ async def test_subnet_avoids_routes_and_name_servers_and_is_saved(subnet_file: P
     topology.ip("route", "add", "172.16.0.0/12", "dev", "up0")
     topology.ip("route", "add", "192.168.7.0/24", "dev", "up0", "table", "52")  # Tailscale's routing table
     topology.ip("route", "add", "0.0.0.0/1", "dev", "up0")  # OpenVPN's replacement for a default route
-    chosen_subnet = await start(subnet_file)
+    chosen_subnet = await select_subnet(subnet_file)
     assert chosen_subnet.subnet_of(IPv4Network("198.18.0.0/15"))
-    assert [await start(subnet_file) for _ in range(3)] == [chosen_subnet] * 3
+    assert [await select_subnet(subnet_file) for _ in range(3)] == [chosen_subnet] * 3
     assert await describe_problem(subnet_file, chosen_subnet) == ""
 
 
 async def test_conflict_is_reported_and_subnet_changes_once_the_bridge_is_removed(subnet_file: Path) -> None:
-    chosen_subnet = await start(subnet_file)
+    chosen_subnet = await select_subnet(subnet_file)
     async with open_links() as links:
         await links.ensure_bridge(BRIDGE, IPv4Interface(f"{chosen_subnet[1]}/22"), 1500)
     assert await describe_problem(subnet_file, chosen_subnet) == ""
     topology.ip("route", "add", f"{chosen_subnet[512]}/32", "dev", "up0")
     text = await describe_problem(subnet_file, chosen_subnet)
     assert f"{chosen_subnet} overlaps {chosen_subnet[512]}/32, a network of this host; run `hostd down`" in text
-    assert await start(subnet_file) == chosen_subnet
+    assert await select_subnet(subnet_file) == chosen_subnet
     topology.ip("link", "del", BRIDGE)
-    new_subnet = await start(subnet_file)
+    new_subnet = await select_subnet(subnet_file)
     assert not new_subnet.overlaps(chosen_subnet)
     assert str(new_subnet) in text
 
 
 async def test_conflict_with_a_member_changes_the_subnet_at_the_next_start(subnet_file: Path) -> None:
-    chosen_subnet = await start(subnet_file)
+    chosen_subnet = await select_subnet(subnet_file)
     assert "another host of the cluster" in await describe_problem(subnet_file, chosen_subnet, str(chosen_subnet[9]))
-    assert not (await start(subnet_file)).overlaps(chosen_subnet)
+    assert not (await select_subnet(subnet_file)).overlaps(chosen_subnet)
 
 
 async def test_configured_subnet_is_used_and_its_conflict_is_reported(subnet_file: Path) -> None:
-    await start(subnet_file)
+    await select_subnet(subnet_file)
     configured = IPv4Network("10.0.0.0/24")
-    assert await start(subnet_file, str(configured)) == configured
+    assert await select_subnet(subnet_file, str(configured)) == configured
     problem = await describe_problem(subnet_file, configured)
     assert "overlaps 10.0.0.2/32, a name server of this host; remove or change the setting" in problem
 
@@ -88,24 +88,24 @@ async def test_existing_bridge_keeps_its_subnet_despite_a_conflict(subnet_file: 
     old = IPv4Network("100.100.0.0/22")
     async with open_links() as links:
         await links.ensure_bridge(BRIDGE, IPv4Interface("100.100.0.1/22"), 1500)
-    assert await start(subnet_file) == old
+    assert await select_subnet(subnet_file) == old
     problem = await describe_problem(subnet_file, old)
     assert "100.64.0.0/10, the range of carrier-grade NAT and Tailscale; run `hostd down` and `hostd up`" in problem
     topology.ip("link", "del", BRIDGE)
-    assert not (await start(subnet_file)).overlaps(subnet.CGNAT_RANGE)
+    assert not (await select_subnet(subnet_file)).overlaps(subnet.CGNAT_RANGE)
 
 
 async def test_error_suggests_the_setting_if_no_range_is_free(subnet_file: Path) -> None:
     for network in ("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16", "198.18.0.0/15"):
         topology.ip("route", "add", network, "dev", "up0")
     with pytest.raises(Unavailable) as caught:
-        await start(subnet_file)
+        await select_subnet(subnet_file)
     assert "set `subnet`" in caught.value.hint
 
 
 async def test_empty_subnet_file_is_ignored(subnet_file: Path) -> None:
     subnet_file.write_text("")
-    assert str(await start(subnet_file)) == subnet_file.read_text().strip()
+    assert str(await select_subnet(subnet_file)) == subnet_file.read_text().strip()
 
 
 def test_subnet_change_waits_for_down_and_preserves_volumes() -> None:

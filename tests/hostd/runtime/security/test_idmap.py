@@ -188,7 +188,7 @@ class TestRealJobs:
         assert run_script(node, "filecaps", script)[0] in ("20", "24")
 
     def test_program_with_an_unavailable_file_capability_starts(self, node: LabNode) -> None:
-        """Debian's ping is such a program: it has cap_net_raw with the effective bit."""
+        """Debian's ping is an example: it has cap_net_raw with the effective bit."""
         script = (
             'cp /usr/bin/id /tmp/id; python3 -c "import os, struct; '
             "os.setxattr('/tmp/id', 'security.capability', struct.pack('<5I', 0x2000001, 1 << 13, 0, 0, 0))\"; "
@@ -219,7 +219,7 @@ class TestRealJobs:
         assert lines[3:] == []
 
     def test_job_sees_all_controllers_that_the_jvm_needs(self, node: LabNode) -> None:
-        """If one is missing, the JVM ignores the limits and takes a quarter of the machine's memory."""
+        """If a controller is missing, the JVM ignores the limits and uses a quarter of the machine's memory."""
         if node.status().cgroup_version != 1:
             pytest.skip("needs cgroup v1")
         lines = run_script(node, "jvm", "grep ' - cgroup ' /proc/self/mountinfo; cat /sys/fs/cgroup/cpuset/cpuset.cpus")

@@ -42,7 +42,7 @@ SYSCALLS = {
     "umount2": (166, 39),
     "unshare": (272, 97),
 }
-NUMBERS = {name: numbers[os.uname().machine == "aarch64"] for name, numbers in SYSCALLS.items()}
+NATIVE_SYSCALL_NUMBERS = {name: numbers[os.uname().machine == "aarch64"] for name, numbers in SYSCALLS.items()}
 ALLOW, EPERM, EINVAL, ENOSYS, EAFNOSUPPORT = 0x7FFF0000, 0x00050001, 0x00050016, 0x00050026, 0x00050061
 NAMESPACE_FLAGS = (0x20000, 0x2000000, 0x4000000, 0x8000000, 0x10000000, 0x20000000, 0x40000000)
 ADMIN_SYSCALLS = "unshare setns mount umount2 pivot_root fsopen move_mount open_tree mount_setattr".split()
@@ -50,7 +50,7 @@ ADMIN_SYSCALLS = "unshare setns mount umount2 pivot_root fsopen move_mount open_
 
 def run_filter(program: bytes, name: str, *arguments: int) -> int:
     """Interpret the BPF filter for one native syscall, and return the seccomp action."""
-    return run_filter_for_arch(program, ARCHITECTURE, NUMBERS[name], *arguments)
+    return run_filter_for_arch(program, ARCHITECTURE, NATIVE_SYSCALL_NUMBERS[name], *arguments)
 
 
 def run_filter_for_arch(program: bytes, architecture: int, number: int, *arguments: int) -> int:
@@ -156,7 +156,7 @@ def test_vsock_is_denied(program: bytes) -> None:
 @pytest.mark.skipif(os.uname().machine != "x86_64", reason="needs x86_64 for i386 syscalls")
 def test_overrides_also_apply_to_i386_syscalls(program: bytes) -> None:
     i386, socketcall, socket, clone, unshare = 0x40000003, 102, 359, 120, 310
-    assert run_filter_for_arch(program, i386, socketcall, 1) == ENOSYS  # the filter cannot read its arguments
+    assert run_filter_for_arch(program, i386, socketcall, 1) == ENOSYS  # the filter cannot read socketcall's arguments
     assert run_filter_for_arch(program, i386, socket, 40, 1, 0) == EAFNOSUPPORT
     assert run_filter_for_arch(program, i386, socket, 2, 1, 0) == ALLOW
     assert (

@@ -35,7 +35,7 @@ def plain_request(job_id: str, *args: str, **fields: object) -> SpawnRequest:
     return SpawnRequest(id=job_id, args=args, **settings)  # type: ignore[arg-type]
 
 
-def open_fds() -> int:
+def open_fd_count() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
@@ -80,7 +80,7 @@ async def test_unclaimed_fds_are_closed(fake: FakeSpawner) -> None:
     with pytest.raises(DeadlineExceeded):
         await fake.client.spawn(plain_request("late", "true"), timeout_s=0.05)
     request = await fake.receive()
-    before = open_fds()
+    before = open_fd_count()
     client_end, server_end = os.pipe()
     fake.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stdout"], "fds": 1}, [client_end])
     os.close(client_end)
@@ -97,11 +97,11 @@ async def test_unclaimed_fds_are_closed(fake: FakeSpawner) -> None:
     assert os.read(client_end, 1) == b"x"
     os.close(client_end)
     fds.close()
-    assert open_fds() == before
+    assert open_fd_count() == before
 
 
 async def test_a_cancelled_call_leaks_nothing(fake: FakeSpawner) -> None:
-    before = open_fds()
+    before = open_fd_count()
     task: asyncio.Task[object]
     async with asyncio.TaskGroup() as group:
         task = group.create_task(fake.client.take("job"))
@@ -114,7 +114,7 @@ async def test_a_cancelled_call_leaks_nothing(fake: FakeSpawner) -> None:
     assert task.cancelled() or task.done()
     if not task.cancelled():
         task.result().close()  # type: ignore[attr-defined]
-    assert open_fds() == before
+    assert open_fd_count() == before
 
 
 async def test_fragmented_and_reordered_replies(fake: FakeSpawner) -> None:

@@ -214,7 +214,7 @@ class TestIsolation:
             await spawner.kill("group")
             cgroup_view = await read_all(fds.stdout_fd)
             os.close(fds.stderr_fd)
-            assert name not in cgroup_view  # Its cgroup namespace is rooted there.
+            assert name not in cgroup_view  # The job's cgroup is the root of its cgroup namespace.
             await spawner.ack("group")
         finally:
             for root in roots:
@@ -498,16 +498,16 @@ class TestLifecycle:
         assert (status, out.split()[1]) == (0, "0" * 16)
 
     async def test_no_fds_leak_after_many_jobs(self, spawner: Spawner, isolation: Isolation) -> None:
-        def open_files() -> int:
+        def open_fd_count() -> int:
             return len(os.listdir(f"/proc/{spawner.pid}/fd"))
 
         await run(spawner, isolation.request("first", "true"))
-        before = open_files()
+        before = open_fd_count()
         for number in range(10):
             await run(spawner, isolation.request(f"ok{number}", "true"))
             with pytest.raises(LaunchFailed):
                 await spawner.spawn(isolation.request(f"bad{number}", "no-such"))
-        assert open_files() == before
+        assert open_fd_count() == before
 
 
 async def test_zygote_start_failure_reports_reason(tmp_path: Path) -> None:
@@ -572,7 +572,7 @@ class TestZygote:
 
     async def test_killed_zygote_is_restarted(self, spawner: Spawner, isolation: Isolation) -> None:
         await run(spawner, isolation.request("first", "true"))
-        open_files = len(os.listdir(f"/proc/{spawner.pid}/fd"))
+        open_fd_count = len(os.listdir(f"/proc/{spawner.pid}/fd"))
         zygote = self.zygote_pid(spawner)
         os.kill(zygote, signal.SIGTERM)  # The zygote blocks this signal.
         running = await spawner.spawn(isolation.request("running", "sleep", "60"))
@@ -583,7 +583,7 @@ class TestZygote:
         await spawner.kill("running")
         running.close()
         await spawner.ack("running")
-        assert len(os.listdir(f"/proc/{spawner.pid}/fd")) == open_files
+        assert len(os.listdir(f"/proc/{spawner.pid}/fd")) == open_fd_count
 
     async def test_zygote_exits_with_spawner(self, tmp_path: Path) -> None:
         spawner = await Spawner.open(tmp_path / "other")

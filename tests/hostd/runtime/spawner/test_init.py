@@ -15,7 +15,7 @@ import pytest
 from hostd.runtime.spawner import init
 from tests.hostd.runtime.compile_init import compile_init
 
-IS_SUPPORTED = os.uname().machine in init.IMAGES
+IS_ARCHITECTURE_SUPPORTED = os.uname().machine in init.IMAGES
 
 
 def compiler_version() -> str:
@@ -26,7 +26,7 @@ def compiler_version() -> str:
 
 @pytest.fixture(params=["embedded", "compiled"])
 def program(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    if request.param == "compiled" and not (IS_SUPPORTED and compiler_version()):
+    if request.param == "compiled" and not (IS_ARCHITECTURE_SUPPORTED and compiler_version()):
         pytest.skip("needs gcc, on an architecture that init.c supports")
     path = tmp_path / "init"
     path.write_bytes(init.program() if request.param == "embedded" else compile_init())
@@ -34,7 +34,7 @@ def program(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return path
 
 
-def run(program: Path, *args: str, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+def run_init(program: Path, *args: str, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [program, "--", *args],
         capture_output=True,
@@ -46,13 +46,13 @@ def run(program: Path, *args: str, env: dict[str, str] | None = None) -> subproc
 
 
 @pytest.mark.skipif(compiler_version() != "12.2.0", reason="needs Debian 12's gcc")
-@pytest.mark.skipif(not IS_SUPPORTED, reason="init.c does not support this architecture")
+@pytest.mark.skipif(not IS_ARCHITECTURE_SUPPORTED, reason="init.c does not support this architecture")
 def test_embedded_binary_matches_source() -> None:
     assert init.program() == compile_init()
 
 
 def test_binary_has_no_writable_segment(program: Path) -> None:
-    result = run(program, "/bin/sh", "-c", "cat /proc/$PPID/maps")
+    result = run_init(program, "/bin/sh", "-c", "cat /proc/$PPID/maps")
     mappings = [line.split() for line in result.stdout.splitlines()]
     assert [mapping[1] for mapping in mappings if mapping[-1] == str(program)] in (["r-xp"], [])
     assert not any(mapping[1].startswith("rwx") for mapping in mappings)
@@ -60,16 +60,16 @@ def test_binary_has_no_writable_segment(program: Path) -> None:
 
 @pytest.mark.parametrize("status", [0, 1, 7, 127, 255])
 def test_exits_with_command_status(program: Path, status: int) -> None:
-    assert run(program, "sh", "-c", f"exit {status}").returncode == status
+    assert run_init(program, "sh", "-c", f"exit {status}").returncode == status
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV])
 def test_death_by_signal_exits_with_128_plus_signal(program: Path, number: int) -> None:
-    assert run(program, "sh", "-c", f"kill -{int(number)} $$").returncode == 128 + number
+    assert run_init(program, "sh", "-c", f"kill -{int(number)} $$").returncode == 128 + number
 
 
 def test_passes_arguments_and_environment(program: Path) -> None:
-    result = run(program, "sh", "-c", 'echo "$0:$1:$X"', "a b", "", env={"PATH": "/bin", "X": "y z"})
+    result = run_init(program, "sh", "-c", 'echo "$0:$1:$X"', "a b", "", env={"PATH": "/bin", "X": "y z"})
     assert result.stdout == "a b::y z\n"
 
 
@@ -79,27 +79,27 @@ def test_finds_first_executable_in_path(program: Path, tmp_path: Path) -> None:
         (tmp_path / directory / "tool").write_text(f"#!/bin/sh\necho {text}\n")
         (tmp_path / directory / "tool").chmod(mode)
     path = ":".join(["/nosuch", "x" * 5000, *(str(tmp_path / item) for item in ("none", "first", "second"))])
-    assert run(program, "tool", env={"PATH": path}).stdout == "first\n"
+    assert run_init(program, "tool", env={"PATH": path}).stdout == "first\n"
 
 
 def test_script_without_shebang_runs_in_shell(program: Path, tmp_path: Path) -> None:
     script = tmp_path / "script"
     script.write_text('echo "$0:$1"\n')
     script.chmod(0o755)
-    assert run(program, str(script), "one").stdout == f"{script}:one\n"
-    assert run(program, "script", "two", env={"PATH": f"/nosuch:{tmp_path}"}).stdout == f"{script}:two\n"
+    assert run_init(program, str(script), "one").stdout == f"{script}:one\n"
+    assert run_init(program, "script", "two", env={"PATH": f"/nosuch:{tmp_path}"}).stdout == f"{script}:two\n"
 
 
 def test_exec_failure_is_reported(program: Path, tmp_path: Path) -> None:
     (tmp_path / "plain").write_text("no program")
     (tmp_path / "broken").write_bytes(b"\x7fELF" + bytes(60))
     (tmp_path / "broken").chmod(0o755)
-    missing = run(program, "nosuch")
+    missing = run_init(program, "nosuch")
     assert (missing.returncode, missing.stderr[:15]) == (127, 'exec: "nosuch":')
-    denied = run(program, str(tmp_path / "plain"))
+    denied = run_init(program, str(tmp_path / "plain"))
     assert (denied.returncode, "permission denied" in denied.stderr) == (126, True)
-    assert run(program, str(tmp_path / "broken")).returncode in (126, 127, 2)  # It may be run as a shell script.
-    assert run(program, "tool", env={}).returncode == 127
+    assert run_init(program, str(tmp_path / "broken")).returncode in (126, 127, 2)  # It may be run as a shell script.
+    assert run_init(program, "tool", env={}).returncode == 127
 
 
 def test_exits_without_command(program: Path) -> None:
@@ -120,7 +120,7 @@ def test_forwards_signals(program: Path, number: int) -> None:
         assert process.wait(60) == number
 
 
-_SERVER = """
+_SERVER_SCRIPT = """
 import signal, sys, time
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # A handler with pause() could miss an early signal.
 print("ready", flush=True)
@@ -134,7 +134,7 @@ if signal.sigtimedwait([signal.SIGTERM], 60):
     "script", ['"$0" -c "$1"; echo', '"$0" -c "$1" | cat', 'sh -c \'"$0" -c "$1" & wait\' "$0" "$1"']
 )
 def test_server_behind_shell_has_time_to_finish(program: Path, script: str) -> None:
-    command = [str(program), "--", "sh", "-c", script, sys.executable, _SERVER]
+    command = [str(program), "--", "sh", "-c", script, sys.executable, _SERVER_SCRIPT]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stderr is not None
@@ -167,7 +167,7 @@ def test_exits_with_command_if_no_sigterm_was_sent(program: Path) -> None:
 
 
 def test_command_inherits_original_signal_state(program: Path) -> None:
-    result = run(program, "grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status")
+    result = run_init(program, "grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status")
     without_init = subprocess.run(
         ["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"], capture_output=True, text=True, check=True
     )

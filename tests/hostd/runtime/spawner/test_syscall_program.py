@@ -61,7 +61,7 @@ def run_program(request: pytest.FixtureRequest) -> ProgramRunner:
     return run
 
 
-def result(fd: int, index: int) -> int:
+def syscall_result(fd: int, index: int) -> int:
     return int(struct.unpack("q", os.pread(fd, 8, index * ENTRY_BYTES + RESULT * 8))[0])
 
 
@@ -74,8 +74,8 @@ def test_calls_run_in_order_and_store_results(run_program: ProgramRunner, tmp_pa
     status, fd = run_program(program)
     assert status == 5
     assert (tmp_path / "created").read_text() == "hello"
-    assert result(fd, open_index) >= 3
-    assert result(fd, write_index) == 5
+    assert syscall_result(fd, open_index) >= 3
+    assert syscall_result(fd, write_index) == 5
     assert find_failure(fd, program.contexts) is None
     os.close(fd)
 
@@ -157,7 +157,7 @@ def test_large_results_are_not_errors(run_program: ProgramRunner) -> None:
     )
     program.call("exit_group", 0)
     status, fd = run_program(program)
-    assert (status, result(fd, mmap_index)) == (0, address)
+    assert (status, syscall_result(fd, mmap_index)) == (0, address)
     os.close(fd)
 
 

@@ -77,18 +77,18 @@ async def step(tmp_path: Path) -> AsyncIterator[FilesStep]:
     await files_step.close()
 
 
-def layer(step: FilesStep, *members: Any) -> LayerRef:
+def add_layer(step: FilesStep, *members: Any) -> LayerRef:
     raw = tar_of(*members)
     return LayerRef(digest=step.images.add_blob(raw), size_bytes=len(raw))
 
 
-def base(step: FilesStep) -> LayerRef:
-    return layer(
+def add_base_layer(step: FilesStep) -> LayerRef:
+    return add_layer(
         step, directory("./"), directory("etc"), file("etc/passwd", b"root"), directory("data"), link("var", "/data")
     )
 
 
-def job(*layers: LayerRef, **fields: Any) -> JobSpec:
+def job_spec(*layers: LayerRef, **fields: Any) -> JobSpec:
     return JobSpec(id="web-1", layers=layers, args=("true",), **fields)
 
 
@@ -108,13 +108,13 @@ def evaluate_in_root(state: FilesState, expression: str) -> Any:
     return json.loads(output.stdout)
 
 
-def tree(path: Path) -> list[str]:
+def list_tree(path: Path) -> list[str]:
     return sorted(str(item.relative_to(path)) for item in path.rglob("*"))
 
 
 async def test_upper_layers_take_precedence_and_job_has_own_hostname(step: FilesStep) -> None:
-    top = layer(step, file("app/run", b"new"), file("etc/.wh.passwd"))
-    spec = job(base(step), layer(step, file("app/run", b"old")), top, working_dir="/srv/app")
+    top = add_layer(step, file("app/run", b"new"), file("etc/.wh.passwd"))
+    spec = job_spec(add_base_layer(step), add_layer(step, file("app/run", b"old")), top, working_dir="/srv/app")
     state = await step.apply(spec, hostname="web-1", nameserver="100.100.0.1", ip="100.100.0.7")
     expression = "[content('/app/run'), os.path.exists('/etc/passwd'), os.path.isdir('/srv/app')]"
     assert evaluate_in_root(state, expression) == ["new", False, True]
@@ -125,19 +125,21 @@ async def test_upper_layers_take_precedence_and_job_has_own_hostname(step: Files
 
 
 async def test_image_can_have_127_layers_and_duplicates(step: FilesStep) -> None:
-    layers = [layer(step, file(f"{number}"), file("newest", b"%d" % number)) for number in range(126)]
-    state = await step.apply(job(layers[3], *layers), hostname="web-1")
+    layers = [add_layer(step, file(f"{number}"), file("newest", b"%d" % number)) for number in range(126)]
+    state = await step.apply(job_spec(layers[3], *layers), hostname="web-1")
     assert evaluate_in_root(state, "[content('/newest'), sum(name.isdigit() for name in os.listdir('/'))]") == [
         "125",
         126,
     ]
     await step.undo("web-1")
-    state = await step.apply(job(layers[0], layers[3], layers[1], layers[3]), hostname="web-1")
+    state = await step.apply(job_spec(layers[0], layers[3], layers[1], layers[3]), hostname="web-1")
     assert evaluate_in_root(state, "[content('/newest'), os.path.exists('/0')]") == ["3", True]
 
 
 async def test_layer_can_remove_all_lower_content(step: FilesStep) -> None:
-    state = await step.apply(job(base(step), layer(step, file(".wh..wh..opq"), file("new"))), hostname="web-1")
+    state = await step.apply(
+        job_spec(add_base_layer(step), add_layer(step, file(".wh..wh..opq"), file("new"))), hostname="web-1"
+    )
     assert evaluate_in_root(state, "[os.path.exists(path) for path in ('/data', '/etc/passwd', '/new')]") == [
         False,
         False,
@@ -146,12 +148,12 @@ async def test_layer_can_remove_all_lower_content(step: FilesStep) -> None:
 
 
 async def test_host_network_job_uses_host_nameservers(step: FilesStep) -> None:
-    state = await step.apply(job(base(step)), hostname="web-1")
+    state = await step.apply(job_spec(add_base_layer(step)), hostname="web-1")
     assert evaluate_in_root(state, "content('/etc/resolv.conf')") == Path("/etc/resolv.conf").read_text()
 
 
 async def test_root_is_minimal_and_restricted(step: FilesStep) -> None:
-    state = await step.apply(job(base(step)), hostname="web-1", nameserver="100.100.0.1")
+    state = await step.apply(job_spec(add_base_layer(step)), hostname="web-1", nameserver="100.100.0.1")
     devices = evaluate_in_root(state, "sorted(os.listdir('/dev'))")
     assert set(devices) - {"mqueue"} == {
         ".hostd-init", "fd", "full", "null", "ptmx", "pts", "random", "shm", "stderr", "stdin", "stdout", "tty",
@@ -179,7 +181,7 @@ async def test_root_is_minimal_and_restricted(step: FilesStep) -> None:
 
 
 async def test_root_contains_init_and_host_certificates(step: FilesStep) -> None:
-    state = await step.apply(job(base(step)), hostname="web-1")
+    state = await step.apply(job_spec(add_base_layer(step)), hostname="web-1")
     output = evaluate_in_root(
         state, "[os.access('/dev/.hostd-init', os.X_OK), content('/etc/ssl/certs/ca-certificates.crt')[:9999]]"
     )
@@ -212,8 +214,8 @@ async def test_an_image_keeps_its_own_certificates(
     image_bundle = (
         bundle_paths[-1].removeprefix("/") if members and len(members) > 1 else "etc/ssl/certs/ca-certificates.crt"
     )
-    certificate_layer = layer(step, *members, file(image_bundle, certificate("company").encode()))
-    spec = job(base(step), certificate_layer, layer(step, file("app")))
+    certificate_layer = add_layer(step, *members, file(image_bundle, certificate("company").encode()))
+    spec = job_spec(add_base_layer(step), certificate_layer, add_layer(step, file("app")))
     state = await step.apply(spec, hostname="web-1")
     host = Path("/etc/ssl/certs/ca-certificates.crt").read_text()
     assert evaluate_in_root(state, f"[content(path) for path in {bundle_paths}]") == [
@@ -230,8 +232,8 @@ async def test_an_image_keeps_its_own_certificates(
 
 
 async def test_job_writes_are_private_and_removed_with_job(step: FilesStep, tmp_path: Path) -> None:
-    lower = base(step)
-    state = await step.apply(job(lower), hostname="web-1")
+    lower = add_base_layer(step)
+    state = await step.apply(job_spec(lower), hostname="web-1")
     assert evaluate_in_root(state, "[can_write('/etc/passwd'), can_write('/etc/ssl/certs/ca-certificates.crt')]") == [
         True,
         True,
@@ -239,12 +241,12 @@ async def test_job_writes_are_private_and_removed_with_job(step: FilesStep, tmp_
     assert (step.layers.path_of(lower.digest) / "etc/passwd").read_text() == "root"
     await step.undo("web-1")
     await step.close()
-    assert tree(tmp_path / "state/jobs") == []
+    assert list_tree(tmp_path / "state/jobs") == []
 
 
 async def test_volumes_persist_and_read_only_is_enforced(step: FilesStep, tmp_path: Path) -> None:
     volumes = (VolumeMount(name="data", path="/data"), VolumeMount(name="ro", path="/data/ro", is_read_only=True))
-    spec = job(base(step), volumes=volumes)
+    spec = job_spec(add_base_layer(step), volumes=volumes)
     state = await step.apply(spec, hostname="web-1")
     assert evaluate_in_root(state, "[can_write('/data/x'), can_write('/data/ro/x')]") == [True, False]
     await step.undo("web-1")
@@ -259,7 +261,7 @@ async def test_volume_size_is_enforced(step: FilesStep, tmp_path: Path) -> None:
         VolumeMount(name="data", path="/data", size_bytes=64 * MIB),
         VolumeMount(name="ro", path="/data/ro", size_bytes=64 * MIB, is_read_only=True),
     )
-    state = await step.apply(job(base(step), volumes=volumes), hostname="web-1")
+    state = await step.apply(job_spec(add_base_layer(step), volumes=volumes), hostname="web-1")
     assert len(state.volume_devices) == 2
     expression = (
         "[can_write('/data/x'), can_write('/data/ro/x'), os.statvfs('/data').f_blocks * 4096, os.listdir('/data')]"
@@ -278,12 +280,12 @@ async def test_new_volume_is_initialized_from_image(step: FilesStep, size_bytes:
     data = directory("srv/data", mode=0o750, uid=1000)
     members = [data, file("srv/data/old"), file("srv/data/own", b"own", uid=1001), file("srv/data/.hidden")]
     links = [link("data", "/srv/data"), link("out", "/usr/share")]  # /usr/share is not empty on the host.
-    lower = layer(step, *members, *links, directory("usr/share"), directory("empty", uid=7))
-    top = layer(step, data, file("srv/data/.wh.old"), link("srv/data/link", "/etc/passwd"))
+    lower = add_layer(step, *members, *links, directory("usr/share"), directory("empty", uid=7))
+    top = add_layer(step, data, file("srv/data/.wh.old"), link("srv/data/link", "/etc/passwd"))
     volumes = tuple(
         VolumeMount(name=name, path=f"/{name}", size_bytes=size_bytes) for name in ("data", "out", "empty", "new")
     )
-    state = await step.apply(job(lower, top, volumes=volumes), hostname="web-1")
+    state = await step.apply(job_spec(lower, top, volumes=volumes), hostname="web-1")
     expression = (
         "[sorted(os.listdir('/data')), os.readlink('/data/link'), os.stat('/data/own').st_uid, "
         "oct(os.stat('/data').st_mode), os.listdir('/out'), "
@@ -298,17 +300,17 @@ async def test_new_volume_is_initialized_from_image(step: FilesStep, size_bytes:
         [1000, 7, 0],
     ]
     await step.undo("web-1")
-    newer_layer = layer(step, file("data/newer"))  # A later image does not change the volume.
-    state = await step.apply(job(newer_layer, volumes=volumes[:1]), hostname="web-1")
+    newer_layer = add_layer(step, file("data/newer"))  # A later image does not change the volume.
+    state = await step.apply(job_spec(newer_layer, volumes=volumes[:1]), hostname="web-1")
     assert evaluate_in_root(state, "sorted(os.listdir('/data'))") == [".hidden", "link", "own"]
 
 
 async def test_volume_too_small_for_image_content_is_not_created(step: FilesStep) -> None:
     step.disks.unavailable_reason = ""
-    big_layer = layer(step, file("data/big", os.urandom(20 * MIB)))
+    big_layer = add_layer(step, file("data/big", os.urandom(20 * MIB)))
     with pytest.raises(HostFull):
         await step.apply(
-            job(big_layer, volumes=(VolumeMount(name="data", path="/data", size_bytes=16 * MIB),)), hostname="w"
+            job_spec(big_layer, volumes=(VolumeMount(name="data", path="/data", size_bytes=16 * MIB),)), hostname="w"
         )
     assert step.volumes.names() == ()
 
@@ -320,7 +322,7 @@ async def test_binds_of_files_and_directories(step: FilesStep, tmp_path: Path) -
         BindMount(source=str(tmp_path / "run"), path="/run/hostd"),
         BindMount(source=str(tmp_path / "run/file"), path="/opt/deep/file", is_read_only=False),
     )
-    state = await step.apply(job(base(step), mounts=mounts), hostname="web-1")
+    state = await step.apply(job_spec(add_base_layer(step), mounts=mounts), hostname="web-1")
     assert evaluate_in_root(state, "[content('/run/hostd/file'), content('/opt/deep/file')]") == ["hello", "hello"]
     assert evaluate_in_root(state, "[can_write('/run/hostd/x'), can_write('/opt/deep/file')]") == [False, True]
 
@@ -329,21 +331,23 @@ async def test_image_symlink_cannot_redirect_mount(step: FilesStep, tmp_path: Pa
     outside = tmp_path / "outside"
     outside.mkdir()
     up = "../../../../../../../.." + str(outside)
-    malicious = layer(step, directory("./"), directory(str(outside)[1:]), link("data", str(outside)), link("up", up))
+    malicious = add_layer(
+        step, directory("./"), directory(str(outside)[1:]), link("data", str(outside)), link("up", up)
+    )
     volumes = (VolumeMount(name="a", path="/data/x"), VolumeMount(name="b", path="/up/y"))
-    state = await step.apply(job(malicious, volumes=volumes), hostname="web-1")
+    state = await step.apply(job_spec(malicious, volumes=volumes), hostname="web-1")
     assert evaluate_in_root(state, "[can_write('/data/x/f'), can_write('/up/y/f')]") == [True, True]
-    assert tree(outside) == []
+    assert list_tree(outside) == []
 
 
 async def test_undo_works_twice_and_without_apply(step: FilesStep, tmp_path: Path) -> None:
     await step.undo("never-applied")
-    await step.apply(job(base(step)), hostname="web-1")
+    await step.apply(job_spec(add_base_layer(step)), hostname="web-1")
     await step.undo("web-1")
     assert not (tmp_path / "state/jobs/web-1").exists()
     await step.undo("web-1")
     await step.close()
-    assert tree(tmp_path / "state/jobs") == []
+    assert list_tree(tmp_path / "state/jobs") == []
 
 
 async def test_orphans_are_found_by_name_and_apply_replaces_one(step: FilesStep, tmp_path: Path) -> None:
@@ -351,13 +355,13 @@ async def test_orphans_are_found_by_name_and_apply_replaces_one(step: FilesStep,
     (tmp_path / "state/jobs/web-1/upper").mkdir(parents=True)
     (tmp_path / "state/jobs/web-1/upper/old").write_text("x")
     assert step.orphans(["web-1"]) == ("orphan",)
-    state = await step.apply(job(base(step)), hostname="web-1")
+    state = await step.apply(job_spec(add_base_layer(step)), hostname="web-1")
     assert not (Path(state.root).parent / "upper/old").exists()
 
 
 async def test_restart_cleans_up_after_crash_and_keeps_layers(step: FilesStep, tmp_path: Path) -> None:
-    lower = base(step)
-    await step.apply(job(lower), hostname="web-1")
+    lower = add_base_layer(step)
+    await step.apply(job_spec(lower), hostname="web-1")
     (tmp_path / "state/jobs/.gone-abc/upper").mkdir(parents=True)
     (tmp_path / "state/downloads/blobs").mkdir(parents=True)
     restarted = FilesStep(tmp_path / "state")
@@ -371,25 +375,25 @@ async def test_restart_cleans_up_after_crash_and_keeps_layers(step: FilesStep, t
 
 async def test_missing_layer_is_reported(step: FilesStep, tmp_path: Path) -> None:
     with pytest.raises(ImageNotFound, match="no reachable host has it"):
-        await step.apply(job(LayerRef(digest="sha256:" + "0" * 64, size_bytes=1)), hostname="web-1")
-    assert tree(tmp_path / "state/jobs") == []
+        await step.apply(job_spec(LayerRef(digest="sha256:" + "0" * 64, size_bytes=1)), hostname="web-1")
+    assert list_tree(tmp_path / "state/jobs") == []
 
 
 async def test_layer_with_path_traversal_is_rejected(step: FilesStep, tmp_path: Path) -> None:
     with pytest.raises(LaunchFailed) as caught:
-        await step.apply(job(layer(step, file("../x"))), hostname="web-1")
+        await step.apply(job_spec(add_layer(step, file("../x"))), hostname="web-1")
     assert caught.value.detail["step"] == "files"
-    assert tree(tmp_path / "state/jobs") == []
+    assert list_tree(tmp_path / "state/jobs") == []
 
 
 async def test_oversized_slug_is_rejected_and_cleaned_up(step: FilesStep, tmp_path: Path) -> None:
-    bomb = layer(step, directory("./"), file("app/zeros", bytes(3_000_000)))
-    many_files = layer(step, directory("./"), *(file(f"app/{number}") for number in range(100)))
+    bomb = add_layer(step, directory("./"), file("app/zeros", bytes(3_000_000)))
+    many_files = add_layer(step, directory("./"), *(file(f"app/{number}") for number in range(100)))
     for slug, reason in ((bomb, "unpacks to more than 1000000 bytes"), (many_files, "more than 61 entries")):
         with pytest.raises(LaunchFailed, match=reason):
-            await step.apply(job(msgspec.structs.replace(slug, unpacked_bytes_max=1_000_000)), hostname="web-1")
-        assert tree(tmp_path / "state/layers") == []
-        await step.apply(job(slug), hostname="web-1")  # An operator's image has no such limit.
+            await step.apply(job_spec(msgspec.structs.replace(slug, unpacked_bytes_max=1_000_000)), hostname="web-1")
+        assert list_tree(tmp_path / "state/layers") == []
+        await step.apply(job_spec(slug), hostname="web-1")  # An operator's image has no such limit.
         await step.undo("web-1")
         await step.collect(())
 
@@ -421,7 +425,7 @@ async def test_layer_is_fetched_once_and_download_is_deleted(step: FilesStep, tm
     assert list((tmp_path / "state/downloads/blobs/sha256").iterdir()) == []
     unreachable = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1, url=f"{address}/x")
     with pytest.raises(Unavailable):
-        await step.apply(job(unreachable), hostname="web-1")
+        await step.apply(job_spec(unreachable), hostname="web-1")
 
 
 async def test_layer_from_peer_can_be_served_to_third_host(tmp_path: Path) -> None:
@@ -430,7 +434,7 @@ async def test_layer_from_peer_can_be_served_to_third_host(tmp_path: Path) -> No
     async with serving(raw) as (address, _):
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [address])
         await step.open()
-        await step.apply(job(LayerRef(digest=digest, size_bytes=len(raw))), hostname="web-1")
+        await step.apply(job_spec(LayerRef(digest=digest, size_bytes=len(raw))), hostname="web-1")
         await step.close()
     assert step.images.blob(digest).read_bytes() == raw
 
@@ -438,7 +442,7 @@ async def test_layer_from_peer_can_be_served_to_third_host(tmp_path: Path) -> No
 async def test_layers_are_in_use_from_apply_until_undo(step: FilesStep) -> None:
     digests = []
     for number in range(4):
-        job_layer = layer(step, file(f"f{number}"))
+        job_layer = add_layer(step, file(f"f{number}"))
         digests.append(job_layer.digest)
         await step.apply(JobSpec(id=f"web-{number}", layers=(job_layer,), args=("true",)), hostname="web")
     await step.undo("web-2")
@@ -449,7 +453,7 @@ async def test_layers_are_in_use_from_apply_until_undo(step: FilesStep) -> None:
 
 
 async def test_concurrent_starts_do_not_interfere(step: FilesStep) -> None:
-    lower = base(step)
+    lower = add_base_layer(step)
     specs = [JobSpec(id=f"web-{number}", layers=(lower,), args=("true",)) for number in range(20)]
     states = await asyncio.gather(*(step.apply(spec, hostname=spec.id) for spec in specs))
     assert len({state.root for state in states}) == 20
@@ -458,7 +462,7 @@ async def test_concurrent_starts_do_not_interfere(step: FilesStep) -> None:
 
 
 async def test_nothing_is_mounted_on_the_host(step: FilesStep, tmp_path: Path) -> None:
-    state = await step.apply(job(base(step)), hostname="web-1")
+    state = await step.apply(job_spec(add_base_layer(step)), hostname="web-1")
     evaluate_in_root(state, "1")
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
 
@@ -468,7 +472,7 @@ async def test_root_is_readable_despite_strict_umask(tmp_path: Path) -> None:
     try:
         step = FilesStep(tmp_path / "state")
         await step.open()
-        spec = job(layer(step, file("a/b")), volumes=(VolumeMount(name="data", path="/data"),))
+        spec = job_spec(add_layer(step, file("a/b")), volumes=(VolumeMount(name="data", path="/data"),))
         state = await step.apply(spec, hostname="web-1")
     finally:
         os.umask(before)
@@ -516,17 +520,19 @@ def test_names_with_path_traversal_are_rejected(fields: dict[str, Any]) -> None:
 
 
 async def test_missing_mount_source_is_rejected_and_cleaned_up(step: FilesStep, tmp_path: Path) -> None:
-    spec = job(base(step), mounts=(BindMount(source=str(tmp_path / "nosuch"), path="/x"),))
+    spec = job_spec(add_base_layer(step), mounts=(BindMount(source=str(tmp_path / "nosuch"), path="/x"),))
     with pytest.raises(InvalidSpec, match="nosuch"):
         await step.apply(spec, hostname="web-1")
     with pytest.raises(InvalidSpec, match="hostname"):
-        await step.apply(job(base(step)), hostname="a\nb")
-    assert tree(tmp_path / "state/jobs") == []
+        await step.apply(job_spec(add_base_layer(step)), hostname="a\nb")
+    assert list_tree(tmp_path / "state/jobs") == []
 
 
 async def test_mount_source_inside_volume_is_rejected(step: FilesStep, tmp_path: Path) -> None:
     (step.volumes.ensure("shared") / "public").symlink_to(tmp_path)
-    spec = job(base(step), mounts=(BindMount(source=str(step.volumes.path / "shared/public"), path="/x"),))
+    spec = job_spec(
+        add_base_layer(step), mounts=(BindMount(source=str(step.volumes.path / "shared/public"), path="/x"),)
+    )
     with pytest.raises(InvalidSpec, match="is inside a volume"):
         await step.apply(spec, hostname="web-1")
 
@@ -556,15 +562,15 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
         process.kill()
     assert not (layers / digest[7:]).exists()
     await setup.open()
-    assert tree(layers) == []
-    await setup.apply(job(LayerRef(digest=digest, size_bytes=len(raw))), hostname="web-1")
+    assert list_tree(layers) == []
+    await setup.apply(job_spec(LayerRef(digest=digest, size_bytes=len(raw))), hostname="web-1")
     assert len(list((layers / digest[7:]).iterdir())) == 4_000
     await setup.close()
     shutil.rmtree(tmp_path / "state")
 
 
 async def test_unpack_images_unpacks_stored_layers(step: FilesStep) -> None:
-    base_layer = base(step)
+    base_layer = add_base_layer(step)
     stored_layer = StoredLayer(
         digest=base_layer.digest,
         size_bytes=base_layer.size_bytes,
@@ -579,7 +585,7 @@ async def test_unpack_images_unpacks_stored_layers(step: FilesStep) -> None:
 
 async def test_disk_error_in_unpack_images_is_only_logged(step: FilesStep, caplog: pytest.LogCaptureFixture) -> None:
     """Regression test: an exception in this daemon task made the daemon restart all its components in a loop."""
-    base_layer = base(step)
+    base_layer = add_base_layer(step)
     stored_layer = StoredLayer(
         digest=base_layer.digest,
         size_bytes=base_layer.size_bytes,

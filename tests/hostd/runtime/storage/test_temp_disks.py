@@ -164,7 +164,7 @@ def test_killing_the_owner_frees_loop_device_and_file(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def is_direct(disk: TempDisk) -> bool:
+def uses_direct_io(disk: TempDisk) -> bool:
     return Path(f"/sys/dev/block/{disk.device}/loop/dio").read_text().strip() == "1"
 
 
@@ -172,10 +172,10 @@ async def test_direct_io_preserves_content(pool: TempDiskPool) -> None:
     disk = await pool.take(SIZE_BYTES)
     before, after = os.urandom(MIB), os.urandom(MIB)
     (disk.path / "before").write_bytes(before)
-    assert not is_direct(disk)
+    assert not uses_direct_io(disk)
     disk.enable_direct_io()
     disk.enable_direct_io()
-    assert is_direct(disk)
+    assert uses_direct_io(disk)
     (disk.path / "after").write_bytes(after)
     os.sync()
     for name, content in (("before", before), ("after", after)):
@@ -198,7 +198,7 @@ async def test_disk_works_without_direct_io_support(tmp_path: Path, monkeypatch:
             pytest.skip(pool.unavailable_reason)
         disk = await pool.take(SIZE_BYTES)
         disk.enable_direct_io()
-        assert not is_direct(disk)
+        assert not uses_direct_io(disk)
         disk.close()
     finally:
         await asyncio.to_thread(pool.close)

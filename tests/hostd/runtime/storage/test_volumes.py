@@ -27,27 +27,27 @@ def volumes(tmp_path: Path) -> VolumeStore:
     return store
 
 
-def content(path: Path) -> dict[str, str]:
+def read_files(path: Path) -> dict[str, str]:
     return {str(item.relative_to(path)): item.read_text() for item in path.rglob("*") if item.is_file()}
 
 
-def mount(name: str = "data", *, is_exclusive: bool = False) -> VolumeMount:
+def volume_mount(name: str = "data", *, is_exclusive: bool = False) -> VolumeMount:
     return VolumeMount(name=name, path="/data", is_exclusive=is_exclusive)
 
 
 def test_volume_is_shared_by_default_and_exclusive_on_request(volumes: VolumeStore) -> None:
-    volumes.acquire("a", [mount()])
-    volumes.acquire("b", [mount()])
+    volumes.acquire("a", [volume_mount()])
+    volumes.acquire("b", [volume_mount()])
     with pytest.raises(VolumeInUse, match="a, b"):
-        volumes.acquire("c", [mount(is_exclusive=True)])
+        volumes.acquire("c", [volume_mount(is_exclusive=True)])
     assert volumes.users("data") == ("a", "b")
     volumes.release("a")
     volumes.release("b")
     volumes.release("b")
-    volumes.acquire("c", [mount(is_exclusive=True)])
-    volumes.acquire("c", [mount(is_exclusive=True)])  # A retry by the same job.
+    volumes.acquire("c", [volume_mount(is_exclusive=True)])
+    volumes.acquire("c", [volume_mount(is_exclusive=True)])  # A retry by the same job.
     with pytest.raises(VolumeInUse, match="in use by c"):
-        volumes.acquire("d", [mount("other"), mount()])
+        volumes.acquire("d", [volume_mount("other"), volume_mount()])
     assert volumes.users("other") == ()
 
 
@@ -97,7 +97,7 @@ def test_invalid_operations_are_rejected(volumes: VolumeStore) -> None:
     for name in ("..", "a/b", ".new-x", ""):
         with pytest.raises(InvalidSpec):
             volumes.snapshot("data", name)
-    volumes.acquire("job", [mount()])
+    volumes.acquire("job", [volume_mount()])
     for operation in (lambda: volumes.restore("data", "x"), lambda: volumes.remove("data")):
         with pytest.raises(VolumeInUse, match="job"):
             operation()
@@ -117,10 +117,10 @@ def test_job_cannot_acquire_volume_during_copy(volumes: VolumeStore, monkeypatch
     copy_thread.start()
     assert copy_started.wait(10)
     with pytest.raises(VolumeInUse, match="being copied"):
-        volumes.acquire("job", [mount()])
+        volumes.acquire("job", [volume_mount()])
     release_copy.set()
     copy_thread.join()
-    volumes.acquire("job", [mount()])
+    volumes.acquire("job", [volume_mount()])
 
 
 @pytest.mark.needs_root
@@ -148,7 +148,7 @@ def test_operations_are_atomic_under_kill_9(tmp_path: Path, operation: str) -> N
         (path / f"f{number}").write_text("old")
     volumes.snapshot("data", "old")
     (path / "f0").write_text("new")
-    before = content(path)
+    before = read_files(path)
     program = (
         "import sys; from pathlib import Path; from hostd.runtime.storage.volumes import VolumeStore\n"
         f"v = VolumeStore(Path({str(tmp_path)!r})); print('go', flush=True)\n"
@@ -167,15 +167,15 @@ def test_operations_are_atomic_under_kill_9(tmp_path: Path, operation: str) -> N
         restarted = VolumeStore(tmp_path)
         restarted.open()
         assert [item.name for item in (*tmp_path.glob("*/.*"), *tmp_path.glob("snapshots/*/.*"))] == []
-        after = content(restarted.path_of("data"))
+        after = read_files(restarted.path_of("data"))
         if operation == "snapshot":
             assert after == before
             for snapshot in restarted.snapshots("data"):
                 if snapshot.name == "second":
-                    assert content(restarted.path_of("data", "second")) == before
+                    assert read_files(restarted.path_of("data", "second")) == before
                     restarted.remove_snapshot("data", "second")
         else:
-            assert after in (before, content(restarted.path_of("data", "old")))
+            assert after in (before, read_files(restarted.path_of("data", "old")))
 
 
 def test_open_rolls_back_interrupted_restore(volumes: VolumeStore) -> None:
@@ -183,7 +183,7 @@ def test_open_rolls_back_interrupted_restore(volumes: VolumeStore) -> None:
     volumes.path_of("data").rename(volumes.path / ".old-data")
     (volumes.path / ".new-abc").mkdir()
     volumes.open()
-    assert content(volumes.path_of("data")) == {"file": "old"}
+    assert read_files(volumes.path_of("data")) == {"file": "old"}
     assert volumes.names() == ("data",)
 
 
@@ -198,10 +198,10 @@ def test_volume_with_an_id_is_initialized_once_and_never_created_by_a_mount(volu
         volumes.mount(NAME_WITH_ID, 0, fill)
     assert volumes.names() == ()
     volumes.reserve(NAME_WITH_ID)
-    assert content(volumes.ensure(NAME_WITH_ID, 0, fill)) == {"seed": "image"}
+    assert read_files(volumes.ensure(NAME_WITH_ID, 0, fill)) == {"seed": "image"}
     (volumes.path_of(NAME_WITH_ID) / "seed").write_text("changed")
     volumes.reserve(NAME_WITH_ID)
-    assert content(volumes.ensure(NAME_WITH_ID, 0, fill)) == {"seed": "changed"}
+    assert read_files(volumes.ensure(NAME_WITH_ID, 0, fill)) == {"seed": "changed"}
     for _ in range(2):
         volumes.rename(NAME_WITH_ID, f"{NAME_WITH_ID}.{'f' * 16}")
     with pytest.raises(VolumeMissing):
