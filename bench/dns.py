@@ -29,7 +29,7 @@ from bench.support.wrk import free_ports
 from discovery.client import Store
 from discovery.types import Instance, Put
 
-SERVICES, INSTANCES = 1000, 10
+SERVICE_COUNT, INSTANCES_PER_SERVICE = 1000, 10
 DURATION_S = 2.0
 START_TIMEOUT_S = 30.0
 QUERIES_IN_FLIGHT = 64
@@ -40,8 +40,8 @@ _SO_TIMESTAMPNS = 35
 
 
 def instances() -> Iterator[Instance]:
-    for service in range(SERVICES):
-        for number in range(INSTANCES):
+    for service in range(SERVICE_COUNT):
+        for number in range(INSTANCES_PER_SERVICE):
             host = f"10.{service // 250}.{service % 250}.{number + 1}"
             yield Instance(id=f"h{number}-55000", service=f"service-{service}", host=host, port=55000)
 
@@ -70,7 +70,9 @@ def encode_query(name: str, query_type: int) -> bytes:
 
 def random_queries() -> list[bytes]:
     rng = random.Random(1)
-    return [encode_query(f"service-{rng.randrange(SERVICES)}.discoverd", rng.choice((_A, _SRV))) for _ in range(20_000)]
+    return [
+        encode_query(f"service-{rng.randrange(SERVICE_COUNT)}.discoverd", rng.choice((_A, _SRV))) for _ in range(20_000)
+    ]
 
 
 def connect(port: int) -> socket.socket:
@@ -86,7 +88,7 @@ def check_response(response: bytes) -> None:
         raise RuntimeError(f"DNS response has no records; header: {response[:12].hex()}")
 
 
-def queries_per_s(port: int, queries: list[bytes]) -> float:
+def measure_queries_per_s(port: int, queries: list[bytes]) -> float:
     """Return the throughput with `QUERIES_IN_FLIGHT` outstanding queries."""
     with connect(port) as sock:
         sock.settimeout(5.0)
@@ -103,7 +105,7 @@ def queries_per_s(port: int, queries: list[bytes]) -> float:
         return count / (now_s - started_s)
 
 
-def p99_ms(port: int, queries: list[bytes]) -> float:
+def measure_p99_ms(port: int, queries: list[bytes]) -> float:
     """Return the 99th percentile of the latency at `QUERIES_PER_S`.
 
     Queries are sent on schedule, without waiting for responses. Arrival times are kernel timestamps, so the client's
@@ -196,7 +198,7 @@ def measure(rounds: int) -> list[Row]:
     queries = random_queries()
 
     def measure_server(port: int) -> tuple[float, float]:
-        return queries_per_s(port, queries), p99_ms(port, queries)
+        return measure_queries_per_s(port, queries), measure_p99_ms(port, queries)
 
     with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         directory, (port, peer_port) = Path(name), free_ports(2)

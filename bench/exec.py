@@ -20,14 +20,14 @@ from bench.measure import Row, interleave, mean_ms, row
 from hostd.runtime.spawner.messages import ExecRequest
 from netns import syscalls
 
-ARGS = ("sh", "-c", "echo on; read x")
+BLOCKING_JOB_ARGS = ("sh", "-c", "echo on; read x")
 
 
 class SpawnerExecArm(SpawnerArm):
     """Execute processes through the spawner in a job that blocks on stdin."""
 
     def start_job(self) -> None:
-        request = msgspec.structs.replace(self._prepare("inside"), args=ARGS, has_stdin=True)
+        request = msgspec.structs.replace(self._prepare("inside"), args=BLOCKING_JOB_ARGS, has_stdin=True)
         self._job = self._loop.run_until_complete(self._spawner.spawn(request))
         assert os.read(self._job.stdout_fd, 3) == b"on\n"
         self._template = ExecRequest(
@@ -67,8 +67,8 @@ class CrunExecArm(CrunArm):
         command = ["crun", "--cgroup-manager=cgroupfs", "run", "-d", "--bundle", str(self._bundle), self._name]
         subprocess.run(command, check=True, stdin=self._stdin)
 
-    def round(self) -> float:
-        return mean_ms(lambda: self._call("exec", self._name, "/bin/true"), RUNS_PER_ROUND)
+    def measure_round_ms(self) -> float:
+        return mean_ms(lambda: self._run_crun("exec", self._name, "/bin/true"), RUNS_PER_ROUND)
 
     def close(self) -> None:
         subprocess.run(["crun", "delete", "-f", self._name], check=False)
@@ -85,5 +85,5 @@ def measure(rounds: int) -> list[Row]:
         with closing(SpawnerExecArm(directory, root)) as spawner, closing(CrunExecArm(directory, root)) as crun:
             spawner.start_job()
             crun.start_job()
-            samples = interleave({"ours": spawner.round, "crun": crun.round}, rounds)
+            samples = interleave({"ours": spawner.measure_round_ms, "crun": crun.measure_round_ms}, rounds)
     return [row("exec", samples["ours"], samples["crun"], "crun exec", "ms", rounds * RUNS_PER_ROUND)]

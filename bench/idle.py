@@ -72,7 +72,7 @@ def interruptible_sleep(duration_s: float) -> None:
         time.sleep(min(1.0, max(0.0, deadline_s - time.monotonic())))
 
 
-def cpu_percent(processes: Sequence[PlatformProcess]) -> list[float]:
+def measure_cpu_percent(processes: Sequence[PlatformProcess]) -> list[float]:
     """Return the CPU usage of each process over `SAMPLE_S`, as a percentage of one core."""
     before_s, started_s = [process.cpu_s() for process in processes], time.monotonic()
     interruptible_sleep(SAMPLE_S)
@@ -98,7 +98,7 @@ def measure(_: int) -> list[Row]:
         processes = platform_processes(lab)
         usage = [
             (process.name, pss_mib(process.pid), cpu)
-            for process, cpu in zip(processes, cpu_percent(processes), strict=True)
+            for process, cpu in zip(processes, measure_cpu_percent(processes), strict=True)
         ]
         if {process.pid for process in platform_processes(lab)} != {process.pid for process in processes}:
             print("idle: the platform was not idle: a process started or exited", file=sys.stderr)

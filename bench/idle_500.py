@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from bench.idle import PlatformProcess, cpu_percent, interruptible_sleep
+from bench.idle import PlatformProcess, interruptible_sleep, measure_cpu_percent
 from bench.job_start import wait_for_base_root
 from bench.job_start_network import open_peers
 from bench.measure import Row, pss_mib, row
@@ -27,21 +27,21 @@ from hostd.types import Job
 from vagrant.lab.node import LabNode, node
 from vagrant.lab.timeouts import wait_until
 
-JOBS = 500
+JOB_COUNT = 500
 SETTLE_S = 15.0
 START_TIMEOUT_S = 300.0
-PEER_JOBS = 20
-STATS_REQUESTS = 10
+PEER_JOB_COUNT = 20
+STATS_REQUEST_COUNT = 10
 
 
 @contextlib.contextmanager
 def node_with_idle_jobs() -> Iterator[tuple[LabNode, list[Job]]]:
-    """Start a node with `JOBS` running jobs."""
+    """Start a node with `JOB_COUNT` running jobs."""
     with node() as lab:
         lab.subnet = "100.102.0.0/21"
         lab.up()
         spec = lab.spec("idle", "/bin/sleep", "86400")
-        for number in range(JOBS):
+        for number in range(JOB_COUNT):
             raise_if_interrupted()
             lab.start(msgspec.structs.replace(spec, id=f"idle-{number}"))
         wait_until(
@@ -53,9 +53,9 @@ def node_with_idle_jobs() -> Iterator[tuple[LabNode, list[Job]]]:
 def stats_cpu_ms(lab: LabNode, hostd: PlatformProcess) -> float:
     """Return hostd's CPU time for one `GET /stats` over all jobs."""
     before_s = hostd.cpu_s()
-    for _ in range(STATS_REQUESTS):
+    for _ in range(STATS_REQUEST_COUNT):
         lab.client().request("GET", "/stats")
-    return (hostd.cpu_s() - before_s) / STATS_REQUESTS * 1000
+    return (hostd.cpu_s() - before_s) / STATS_REQUEST_COUNT * 1000
 
 
 def compare_job_memory(hostd_mib: float, root: Path) -> list[Row]:
@@ -66,7 +66,7 @@ def compare_job_memory(hostd_mib: float, root: Path) -> list[Row]:
         open_peers(Path(name), root) as peers,
     ):
         for peer_name, peer in peers.items():
-            for _ in range(PEER_JOBS):
+            for _ in range(PEER_JOB_COUNT):
                 raise_if_interrupted()
                 peer.run_idle()
             helper_mib = peer.helper_pss_mib()
@@ -82,7 +82,7 @@ def measure(_: int) -> list[Row]:
         hostd = PlatformProcess(lab.pid, "hostd")
         spawner = PlatformProcess(int((lab.run_dir / "spawner.pid").read_text()), "spawner")
         interruptible_sleep(SETTLE_S)
-        cpu = cpu_percent([hostd, spawner])
+        cpu = measure_cpu_percent([hostd, spawner])
         pss = [pss_mib(hostd.pid), pss_mib(spawner.pid)]
         print(f"idle_500: hostd and the spawner use {pss} MiB and {cpu} % of a core", file=sys.stderr)
         # `job.pid` is the job's init process.

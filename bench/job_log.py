@@ -24,14 +24,15 @@ from hostd.logs.segments import OUTPUT
 from hostd.types import Resources
 from vagrant.lab.node import LabNode, node
 
-LINES = 200_000
-COPIES = 20
+LINES_PER_FILE = 200_000
+FILE_COPIES = 20
 LINE_BYTES = 100
-PRINTED_BYTES = LINES * COPIES * LINE_BYTES
+PRINTED_BYTES = LINES_PER_FILE * FILE_COPIES * LINE_BYTES
 PEER_READ_LINES = 400_000
 """Only this many lines of podman's log are read, because reading all of it takes a minute."""
 SCRIPT = (
-    f"seq -f %099.0f 0 {LINES - 1} > /tmp/lines; date +%s.%N >&2; cat{' /tmp/lines' * COPIES}; date +%s.%N >&2; exit 0"
+    f"seq -f %099.0f 0 {LINES_PER_FILE - 1} > /tmp/lines; date +%s.%N >&2; "
+    f"cat{' /tmp/lines' * FILE_COPIES}; date +%s.%N >&2; exit 0"
 )
 
 
@@ -42,22 +43,22 @@ def write_mb_per_s(times: list[str]) -> float:
 
 
 def expected_lines() -> bytes:
-    return b"".join(b"%099d\n" % number for number in range(LINES))
+    return b"".join(b"%099d\n" % number for number in range(LINES_PER_FILE))
 
 
 class HostdLogArm:
-    """Write and read logs through hostd. Both methods return MB/s."""
+    """Write and read logs through hostd."""
 
     def __init__(self, lab: LabNode) -> None:
         self._lab = lab
         self._number = 0
-        self._expected_digest = hashlib.sha256(expected_lines() * COPIES).digest()
+        self._expected_digest = hashlib.sha256(expected_lines() * FILE_COPIES).digest()
 
     @property
     def _job_id(self) -> str:
         return f"b{self._number}"
 
-    def write(self) -> float:
+    def measure_write_mb_per_s(self) -> float:
         if self._number:
             self._lab.client().request("DELETE", f"/jobs/{self._job_id}")
         self._number += 1
@@ -74,12 +75,12 @@ class HostdLogArm:
         assert digest.digest() == self._expected_digest, "the log differs from the job's output"
         return write_mb_per_s(stderr.decode().split())
 
-    def read(self) -> float:
-        """Read the last job's log."""
+    def measure_read_mb_per_s(self) -> float:
+        """Read the last job's log and return the throughput."""
         started_s = time.perf_counter()
         command = self._lab.inside(sys.executable, "-m", "hostd.cli", "log", "--time", self._job_id)
         count = _count_lines(command, self._lab.environment())
-        assert count == LINES * COPIES, count
+        assert count == LINES_PER_FILE * FILE_COPIES, count
         return PRINTED_BYTES / (time.perf_counter() - started_s) / 1e6
 
 
@@ -93,7 +94,7 @@ class PodmanLogArm(peers.Podman):
         (root / "tmp").mkdir()
         self.import_image(root)
 
-    def write(self) -> float:
+    def measure_write_mb_per_s(self) -> float:
         self.run("rm", "--force", "--ignore", "logs")
         self.run("run", "-d", "--name", "logs", "--net", "none", self.cgroup_option, "--memory", "512m", peers.IMAGE,
                  "/bin/sh", "-c", SCRIPT)  # fmt: skip
@@ -102,7 +103,7 @@ class PodmanLogArm(peers.Podman):
         stderr = subprocess.run(["grep", " stderr F ", path], check=True, capture_output=True, text=True).stdout
         return write_mb_per_s([line.split()[-1] for line in stderr.splitlines()])
 
-    def read(self) -> float:
+    def measure_read_mb_per_s(self) -> float:
         """Read the first `PEER_READ_LINES` lines of the last container's log."""
         started_s = time.perf_counter()
         count = _count_lines(["sh", "-c", 'n=$1; shift; "$@" 2>/dev/null | head -n $n', "sh", str(PEER_READ_LINES),
@@ -128,8 +129,12 @@ def measure(rounds: int) -> list[Row]:
         hostd, peer = HostdLogArm(lab), PodmanLogArm(Path(name) / "podman")
         try:
             peer.build_image()
-            write_samples = interleave({"ours": hostd.write, "podman": peer.write}, rounds)
-            read_samples = interleave({"ours": hostd.read, "podman": peer.read}, rounds)
+            write_samples = interleave(
+                {"ours": hostd.measure_write_mb_per_s, "podman": peer.measure_write_mb_per_s}, rounds
+            )
+            read_samples = interleave(
+                {"ours": hostd.measure_read_mb_per_s, "podman": peer.measure_read_mb_per_s}, rounds
+            )
         finally:
             peer.close()
     return [

@@ -46,7 +46,7 @@ class HostdArm:
             if event.kind == "current":
                 break
 
-    def round(self) -> float:
+    def measure_round_ms(self) -> float:
         started_s = time.perf_counter()
         self._loop.run_until_complete(self._run(RUNS_PER_ROUND))
         return (time.perf_counter() - started_s) * 1000 / RUNS_PER_ROUND
@@ -90,5 +90,5 @@ def measure(rounds: int) -> list[Row]:
         lab.up()
         with closing(HostdArm(lab)) as hostd:
             crun = CrunArm(Path(name), wait_for_base_root(lab))
-            samples = interleave({"ours": hostd.round, "crun": crun.round}, rounds)
+            samples = interleave({"ours": hostd.measure_round_ms, "crun": crun.measure_round_ms}, rounds)
     return [row("job_start", samples["ours"], samples["crun"], "crun run", "ms", rounds * RUNS_PER_ROUND)]

@@ -49,7 +49,7 @@ class FloorArm:
         self._cgroups = JobCgroups(f"hostd-bench-floor-{os.getpid()}")
         (directory / "groups").write_text(self._cgroups.floor_config())
 
-    def round(self) -> float:
+    def measure_round_ms(self) -> float:
         command = [
             str(self._program),
             str(RUNS_PER_ROUND),
@@ -73,7 +73,7 @@ def measure(rounds: int) -> list[Row]:
         directory = Path(name)
         root = create_minimal_root(directory)
         with closing(SpawnerArm(directory, root)) as spawner, closing(FloorArm(directory, root)) as floor:
-            samples = interleave({"ours": spawner.round, "floor": floor.round}, rounds)
+            samples = interleave({"ours": spawner.measure_round_ms, "floor": floor.measure_round_ms}, rounds)
     return [
         row("job_start_floor", samples["ours"], samples["floor"], "equivalent C program", "ms", rounds * RUNS_PER_ROUND)
     ]

@@ -25,7 +25,7 @@ from hostd.types import Resources
 from vagrant.lab.node import node
 
 LIMITS = Resources(memory_bytes=256 * 2**20, cpu_quota_millis=1000, pids_max=100)
-PEER_RUNS = 3
+PEER_RUNS_PER_ROUND = 3
 PEERS: dict[str, type[Peer]] = {"docker": Docker, "podman": Podman}
 
 
@@ -51,11 +51,18 @@ def measure(rounds: int) -> list[Row]:
     with node() as lab, tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         lab.up()
         with open_peers(Path(name), wait_for_base_root(lab)) as peers, closing(HostdArm(lab, LIMITS)) as hostd:
-            arms: dict[str, Callable[[], float]] = {"ours": hostd.round}
+            arms: dict[str, Callable[[], float]] = {"ours": hostd.measure_round_ms}
             for peer_name, peer in peers.items():
-                arms[peer_name] = partial(mean_ms, peer.run_true, PEER_RUNS)
+                arms[peer_name] = partial(mean_ms, peer.run_true, PEER_RUNS_PER_ROUND)
             samples = interleave(arms, rounds)
     return [
-        row(f"job_start_{peer_name}", samples["ours"], samples[peer_name], f"{peer_name} run", "ms", rounds * PEER_RUNS)
+        row(
+            f"job_start_{peer_name}",
+            samples["ours"],
+            samples[peer_name],
+            f"{peer_name} run",
+            "ms",
+            rounds * PEER_RUNS_PER_ROUND,
+        )
         for peer_name in peers
     ]

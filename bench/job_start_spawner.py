@@ -77,7 +77,7 @@ class SpawnerArm:
         self._number = 0
         self._cgroups = JobCgroups(f"hostd-bench-{os.getpid()}")
 
-    def round(self) -> float:
+    def measure_round_ms(self) -> float:
         started_s = time.perf_counter()
         self._loop.run_until_complete(self._run(RUNS_PER_ROUND))
         return (time.perf_counter() - started_s) * 1000 / RUNS_PER_ROUND
@@ -173,14 +173,14 @@ class CrunArm:
         }
         return config
 
-    def round(self) -> float:
+    def measure_round_ms(self) -> float:
         return mean_ms(self._run_true, RUNS_PER_ROUND)
 
     def _run_true(self) -> None:
         self._number += 1
         name = f"hostd-bench-{os.getpid()}-{self._bundle.name}-{self._number}"
         self._mount()
-        self._call("--cgroup-manager=cgroupfs", "run", "--bundle", str(self._bundle), name)
+        self._run_crun("--cgroup-manager=cgroupfs", "run", "--bundle", str(self._bundle), name)
         syscalls.umount2(str(self._bundle / "merged"), syscalls.MNT_DETACH)
         for subdirectory in ("upper", "work", "merged"):
             remove_tree(self._bundle / subdirectory)
@@ -191,7 +191,7 @@ class CrunArm:
         options = f"lowerdir={self._root},upperdir={self._bundle}/upper,workdir={self._bundle}/work,volatile"
         syscalls.mount("overlay", str(self._bundle / "merged"), "overlay", syscalls.MS_NODEV, options)
 
-    def _call(self, *args: str) -> None:
+    def _run_crun(self, *args: str) -> None:
         _, status = os.waitpid(os.posix_spawn("/usr/bin/crun", ["crun", *args], {}), 0)
         assert status == 0, status
 
@@ -205,7 +205,7 @@ class ConcurrentCrunArm:
     def jobs_per_s(self) -> float:
         started_s = time.perf_counter()
         with ThreadPoolExecutor(CONCURRENCY) as threads:  # the threads only wait for crun
-            list(threads.map(lambda arm: arm.round(), self._arms))
+            list(threads.map(lambda arm: arm.measure_round_ms(), self._arms))
         return CONCURRENCY * RUNS_PER_ROUND / (time.perf_counter() - started_s)
 
 
@@ -257,7 +257,9 @@ def measure(rounds: int) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name, scratch_filesystem(Path(name)) as directory:
         root = create_minimal_root(directory)
         with closing(SpawnerArm(directory, root)) as spawner:
-            samples = interleave({"ours": spawner.round, "crun": CrunArm(directory, root).round}, rounds)
+            samples = interleave(
+                {"ours": spawner.measure_round_ms, "crun": CrunArm(directory, root).measure_round_ms}, rounds
+            )
             rates = interleave(
                 {"ours": spawner.jobs_per_s, "crun": ConcurrentCrunArm(directory, root).jobs_per_s}, rounds // 2
             )

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from bench.measure import RESULTS, Row, format_table, save
+from bench.measure import RESULTS_PATH, Row, format_table, save
 from bench.support.interrupts import is_interrupted, on_signal
 
 ROOT = Path(__file__).parent.parent
@@ -39,8 +39,8 @@ class Benchmark:
     needs_mount_namespace: bool = False
 
 
-_LOADS = ("put_1", "put_16", "put_64", "read_16")
-_STORE_ROWS = [f"store_{load}{suffix}" for load in _LOADS for suffix in ("", "_p50", "_p99")]
+_STORE_WORKLOADS = ("put_1", "put_16", "put_64", "read_16")
+_STORE_ROWS = [f"store_{load}{suffix}" for load in _STORE_WORKLOADS for suffix in ("", "_p50", "_p99")]
 BENCHMARKS = {
     "job_start": Benchmark(10, ("job_start",), needs_mount_namespace=True),
     "job_start_network": Benchmark(7, ("job_start_docker", "job_start_podman")),
@@ -182,7 +182,7 @@ def main() -> int:
                 has_failed = True
     save(rows)
     print(format_table(rows))
-    print(f"\nSaved the results to {RESULTS.relative_to(ROOT)}. See bench/README.md for what they mean.")
+    print(f"\nSaved the results to {RESULTS_PATH.relative_to(ROOT)}. See bench/README.md for what they mean.")
     print("Run `bench/run --report` to update docs/benchmarks.md.")
     return 1 if has_failed else 0
 

@@ -19,7 +19,7 @@ import msgspec
 from bench.support.interrupts import raise_if_interrupted
 
 T = TypeVar("T")
-RESULTS = Path(__file__).parent / "results.json"
+RESULTS_PATH = Path(__file__).parent / "results.json"
 
 
 @dataclass(frozen=True)
@@ -103,11 +103,11 @@ def format_table(rows: list[Row]) -> str:
 
 def load() -> list[Row]:
     """Return the rows of results.json."""
-    return msgspec.json.decode(RESULTS.read_bytes(), type=list[Row])
+    return msgspec.json.decode(RESULTS_PATH.read_bytes(), type=list[Row])
 
 
 def save(rows: list[Row]) -> None:
     """Write rows to results.json, replacing existing rows with the same names."""
     names = {r.name for r in rows}
     unchanged_rows = [r for r in load() if r.name not in names]
-    RESULTS.write_text(json.dumps([asdict(r) for r in unchanged_rows + rows], indent=1) + "\n")
+    RESULTS_PATH.write_text(json.dumps([asdict(r) for r in unchanged_rows + rows], indent=1) + "\n")

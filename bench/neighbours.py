@@ -38,12 +38,12 @@ def measure(rounds: int) -> list[Row]:
         for number in range(rounds):
             raise_if_interrupted()
             for name, latencies_ms in run_clients(node, service, ALONE_S).items():
-                alone_ms[name].append(p99(latencies_ms))
+                alone_ms[name].append(p99_ms(latencies_ms))
             specs = neighbours.hostile_specs(node, CONTENDED_S + 60, prefix=f"n{number}-")
             for spec in specs:
                 node.start(spec)
             for name, latencies_ms in run_clients(node, service, CONTENDED_S).items():
-                contended_ms[name].append(p99(latencies_ms))
+                contended_ms[name].append(p99_ms(latencies_ms))
             for spec in specs:
                 node.stop(spec.id)
             for name in alone_ms:
@@ -66,5 +66,5 @@ def run_clients(node: LabNode, service: Job, duration_s: float) -> dict[str, tup
     return {name: result.samples_ms for name, result in results.items()}
 
 
-def p99(latencies_ms: tuple[float, ...]) -> float:
+def p99_ms(latencies_ms: tuple[float, ...]) -> float:
     return neighbours.Latencies(latencies_ms, 0).percentile(99)

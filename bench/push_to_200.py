@@ -50,11 +50,11 @@ def plain_sshd(lab: Sandbox) -> Iterator[str]:
     directory.mkdir(mode=0o700)
     sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / "host_key"))
     sh("git", "init", "-q", "--bare", str(directory / "bare.git"))
-    is_locked = any(line.startswith("root:!") for line in Path("/etc/shadow").read_text().splitlines())
+    is_root_locked = any(line.startswith("root:!") for line in Path("/etc/shadow").read_text().splitlines())
     (directory / "config").write_text(
         f"Port {SSHD_PORT}\nListenAddress {lab.host_ip}\nHostKey {directory}/host_key\nPidFile none\n"
         f"AuthorizedKeysFile {lab.home}/.ssh/id_ed25519.pub\nStrictModes no\nPermitRootLogin prohibit-password\n"
-        f"PasswordAuthentication no\nUseDNS no\nUsePAM {'yes' if is_locked else 'no'}\n"
+        f"PasswordAuthentication no\nUseDNS no\nUsePAM {'yes' if is_root_locked else 'no'}\n"
     )
     privsep_dir = Path("/run/sshd")  # sshd requires it; normally its service creates it
     is_new_dir = not privsep_dir.exists()
@@ -84,7 +84,7 @@ class Site:
         self._directory.mkdir()
         self._git("init", "-q", "-b", "main")
         (self._directory / "style.css").write_text("body { margin: 2em }\n")
-        self._number = 0
+        self._commit_count = 0
         self._last_commit_by_arm = {"ours": 0, "bare": 0}
         lab.run("flynn", "key-add")
         lab.run("flynn", "create", APP, cwd=self._directory)
@@ -103,12 +103,12 @@ class Site:
 
     def commit(self) -> None:
         """Change one line of the page."""
-        self._number += 1
-        (self._directory / "index.html").write_text(f"<!doctype html>\n<p>{self._text(self._number)}</p>\n")
+        self._commit_count += 1
+        (self._directory / "index.html").write_text(f"<!doctype html>\n<p>{self._page_text(self._commit_count)}</p>\n")
         self._git("add", "-A")
-        self._git("commit", "-q", "-m", f"Round {self._number}")
+        self._git("commit", "-q", "-m", f"Round {self._commit_count}")
 
-    def _text(self, number: int) -> str:
+    def _page_text(self, number: int) -> str:
         return f"this is round {number}."
 
     @contextmanager
@@ -134,12 +134,12 @@ class Site:
     def _next_commit(self, arm: str) -> int:
         """Return the number of the arm's next commit, creating the commit if the other arm has not done so yet."""
         self._last_commit_by_arm[arm] += 1
-        if self._number < self._last_commit_by_arm[arm]:
+        if self._commit_count < self._last_commit_by_arm[arm]:
             self.commit()
         return self._last_commit_by_arm[arm]
 
     def platform_push_ms(self) -> float:
-        text = self._text(self._next_commit("ours"))
+        text = self._page_text(self._next_commit("ours"))
         started_s = time.monotonic()
         with self.running_push("flynn") as process:
             while text not in fetch_page(self._lab, self._domain):

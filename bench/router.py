@@ -22,8 +22,8 @@ from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import Route
 
-CONNECTIONS = 64
-ROUTES = 100
+CONNECTION_COUNT = 64
+ROUTE_COUNT = 100
 
 
 def start_haproxy(directory: Path, name: str, config: str, port: int) -> subprocess.Popen[bytes]:
@@ -56,10 +56,10 @@ async def _measure(rounds: int) -> list[Row]:
         try:
             processes.append(start_haproxy(directory, "backend", backend_config, backends[0]))
             processes.append(start_haproxy(directory, "plain", plain_config, plain_port))
-            routes = [Route(id=str(n), kind="http", service="web", domain=f"app{n}.test") for n in range(ROUTES)]
+            routes = [Route(id=str(n), kind="http", service="web", domain=f"app{n}.test") for n in range(ROUTE_COUNT)]
             instances = [Instance(id=str(p), service="web", host="127.0.0.1", port=p) for p in backends]
             await router.apply(build_table(routes, {"web": instances}))
-            run_wrk = partial(wrk, clients=CONNECTIONS, options=("-H", "Host: app50.test"))
+            run_wrk = partial(wrk, clients=CONNECTION_COUNT, options=("-H", "Host: app50.test"))
             arms = {"ours": partial(run_wrk, router_port), "peer": partial(run_wrk, plain_port)}
             samples = await asyncio.to_thread(interleave, arms, rounds)
         finally:

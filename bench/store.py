@@ -1,6 +1,6 @@
 """Compare our store with Debian's etcd. Both sync every write to the same disk and serve etcd's JSON API.
 
-Each cluster has `MEMBERS` members on loopback, with mutual TLS between them. wrk sends requests to the leader over
+Each cluster has three members on loopback, with mutual TLS between them. wrk sends requests to the leader over
 plain HTTP and shares the machine's cores with the servers. It uses 1,000 distinct keys with 256-byte values.
 """
 
@@ -33,14 +33,14 @@ from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.node.ca import Authority
 
-MEMBERS = 3
-CLIENTS = (1, 16, 64)
-WATCHERS = 1000
-KEYS = 100_000
-PEER = f"etcd 3.4, {MEMBERS} members"
+MEMBER_COUNT = 3
+CLIENT_COUNTS = (1, 16, 64)
+WATCHER_COUNT = 1000
+KEY_COUNT = 100_000
+PEER_NAME = f"etcd 3.4, {MEMBER_COUNT} members"
 START_TIMEOUT_S = 60.0
-_BATCH = 100
-_SCRIPT = """
+_PUTS_PER_TXN = 100
+_WRK_SCRIPT = """
 wrk.method = "POST"
 wrk.headers["Content-Type"] = "application/json"
 local number = 0
@@ -65,8 +65,8 @@ class StoreCluster:
 
     name: str
     directory: Path
-    client_ports: list[int] = field(default_factory=lambda: free_ports(MEMBERS))
-    peer_ports: list[int] = field(default_factory=lambda: free_ports(MEMBERS))
+    client_ports: list[int] = field(default_factory=lambda: free_ports(MEMBER_COUNT))
+    peer_ports: list[int] = field(default_factory=lambda: free_ports(MEMBER_COUNT))
     children: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
     def prepare(self) -> None:
@@ -80,7 +80,7 @@ class StoreCluster:
         if not self.directory.exists():
             self.directory.mkdir()
             self.prepare()
-        for number in range(MEMBERS):
+        for number in range(MEMBER_COUNT):
             with (self.directory / f"log{number}").open("ab") as log:
                 self.children.append(subprocess.Popen(self.command(number), stdout=log, stderr=log))
 
@@ -89,16 +89,16 @@ class StoreCluster:
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
             try:
-                port = self.leader()
+                port = self.leader_port()
                 post(port, "/v3/kv/range", {"key": "AA=="})
                 return port
             except ServiceError as error:
                 if time.monotonic() > deadline or any(child.poll() is not None for child in self.children):
-                    logs = [(self.directory / f"log{number}").read_text()[-1000:] for number in range(MEMBERS)]
+                    logs = [(self.directory / f"log{number}").read_text()[-1000:] for number in range(MEMBER_COUNT)]
                     raise RuntimeError(f"{self.name} is not responding: {error}: {logs}") from error
                 time.sleep(0.002)
 
-    def leader(self) -> int:
+    def leader_port(self) -> int:
         """Return the leader's client port. Raise `Unavailable` if there is no leader."""
         for port in self.client_ports:
             with contextlib.suppress(ServiceError):
@@ -123,7 +123,7 @@ class DiscoveryCluster(StoreCluster):
     def prepare(self) -> None:
         authority = Authority.create()
         (self.directory / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
-        for number in range(MEMBERS):
+        for number in range(MEMBER_COUNT):
             (self.directory / str(number)).mkdir()
             (self.directory / str(number) / "tls.pem").write_bytes(authority.issue_member(str(number)))
 
@@ -155,15 +155,15 @@ class EtcdCluster(StoreCluster):
 
 
 def measure_throughput(clusters: dict[str, StoreCluster], directory: Path, rounds: int) -> list[Row]:
-    """Measure writes at each concurrency in `CLIENTS`, and reads with 16 clients."""
+    """Measure writes at each concurrency in `CLIENT_COUNTS`, and reads with 16 clients."""
     put, get = directory / "put.lua", directory / "get.lua"
-    put.write_text(_SCRIPT.replace("PATH", "/v3/kv/put").replace("VALUE", ',"value":"\' .. value .. \'"'))
-    get.write_text(_SCRIPT.replace("PATH", "/v3/kv/range").replace("VALUE", ""))
+    put.write_text(_WRK_SCRIPT.replace("PATH", "/v3/kv/put").replace("VALUE", ',"value":"\' .. value .. \'"'))
+    get.write_text(_WRK_SCRIPT.replace("PATH", "/v3/kv/range").replace("VALUE", ""))
     rows = []
-    for script, verb, count in (*((put, "put", count) for count in CLIENTS), (get, "read", 16)):
+    for script, verb, count in (*((put, "put", count) for count in CLIENT_COUNTS), (get, "read", 16)):
 
         def load(cluster: StoreCluster, script: Path = script, count: int = count) -> WrkResult:
-            return wrk(cluster.leader(), count, ("-s", str(script)))
+            return wrk(cluster.leader_port(), count, ("-s", str(script)))
 
         samples = interleave({name: partial(load, cluster) for name, cluster in clusters.items()}, rounds)
         for suffix, attribute, unit in (
@@ -174,18 +174,18 @@ def measure_throughput(clusters: dict[str, StoreCluster], directory: Path, round
             our_samples, etcd_samples = (
                 [getattr(load, attribute) for load in samples[name]] for name in ("ours", "etcd")
             )
-            rows.append(row(f"store_{verb}_{count}{suffix}", our_samples, etcd_samples, PEER, unit))
+            rows.append(row(f"store_{verb}_{count}{suffix}", our_samples, etcd_samples, PEER_NAME, unit))
     return rows
 
 
 @contextlib.contextmanager
 def open_watches(port: int) -> Iterator[list[socket.socket]]:
-    """Open `WATCHERS` connections that each watch the same prefix."""
+    """Open `WATCHER_COUNT` connections that each watch the same prefix."""
     body = json.dumps({"create_request": {"key": b64("w/"), "range_end": b64("w0")}}).encode()
     request = b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
     sockets: list[socket.socket] = []
     try:
-        for _ in range(WATCHERS):
+        for _ in range(WATCHER_COUNT):
             sockets.append(socket.create_connection(("127.0.0.1", port), timeout=START_TIMEOUT_S))
             sockets[-1].sendall(request)
         for sock in sockets:
@@ -224,18 +224,20 @@ def measure_fan_out(clusters: dict[str, StoreCluster], rounds: int) -> Row:
     with contextlib.ExitStack() as stack:
         arms = {}
         for name, cluster in clusters.items():
-            port = cluster.leader()
+            port = cluster.leader_port()
             arms[name] = partial(fan_out_ms, port, stack.enter_context(open_watches(port)))
         samples = interleave(arms, rounds)
-    return row("store_watch_1000", samples["ours"], samples["etcd"], PEER, "ms")
+    return row("store_watch_1000", samples["ours"], samples["etcd"], PEER_NAME, "ms")
 
 
 def populate(port: int) -> None:
-    """Write `KEYS` keys with 256-byte values."""
+    """Write `KEY_COUNT` keys with 256-byte values."""
     value = b64("v" * 256)
-    for start in range(0, KEYS, _BATCH):
+    for start in range(0, KEY_COUNT, _PUTS_PER_TXN):
         raise_if_interrupted()
-        puts = [{"request_put": {"key": b64(f"full/{n:06}"), "value": value}} for n in range(start, start + _BATCH)]
+        puts = [
+            {"request_put": {"key": b64(f"full/{n:06}"), "value": value}} for n in range(start, start + _PUTS_PER_TXN)
+        ]
         post(port, "/v3/kv/txn", {"success": puts})
 
 
@@ -253,8 +255,8 @@ def measure_restart(clusters: dict[str, StoreCluster], rounds: int) -> list[Row]
         populate(cluster.wait_ready())
     samples = interleave({name: partial(restart_ms, cluster) for name, cluster in clusters.items()}, rounds)
     return [
-        row("store_restart", samples["ours"], samples["etcd"], PEER, "ms"),
-        row("store_memory", [clusters["ours"].pss_mib()], [clusters["etcd"].pss_mib()], PEER, "MiB"),
+        row("store_restart", samples["ours"], samples["etcd"], PEER_NAME, "ms"),
+        row("store_memory", [clusters["ours"].pss_mib()], [clusters["etcd"].pss_mib()], PEER_NAME, "MiB"),
     ]
 
 

@@ -25,7 +25,7 @@ from tests.hostd.cli.reference import command_tree
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack")
 GUIDE_PATTERNS = ("README.md", "examples/README.md", "docs/*.md")
-NOT_GUIDES = ("docs/benchmarks.md", "docs/measurements.md", "docs/reference/flynn.md", "docs/reference/hostd.md")
+NON_GUIDE_PAGES = ("docs/benchmarks.md", "docs/measurements.md", "docs/reference/flynn.md", "docs/reference/hostd.md")
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 CODE_SPAN = re.compile(r"`([^`]+)`")
 
@@ -41,7 +41,7 @@ def tracked_files(*patterns: str) -> list[str]:
 
 
 def guides() -> list[str]:
-    return [name for name in tracked_files(*GUIDE_PATTERNS) if name not in NOT_GUIDES]
+    return [name for name in tracked_files(*GUIDE_PATTERNS) if name not in NON_GUIDE_PAGES]
 
 
 def anchors(page: Path) -> set[str]:

@@ -15,7 +15,7 @@ PACKAGES = ("buildpack", "controller", "discovery", "hostd", "netns", "rootfs", 
 MAX_MODULES_PER_PACKAGE = 16
 MAX_FUNCTION_LINES = 50
 
-DISCOURAGED = {
+DISCOURAGED_WORDS = {
     r"somebody|anybody|everybody|whoever|him|his|himself": "name the actor: the caller, a client, the operator",
     r"nobody (?:has|is|can|may|else|knows|listens|answers|reads|needs)": "no client, no process, no node",
     r"strangers?": "unauthenticated client",
@@ -34,7 +34,7 @@ DISCOURAGED = {
 }
 """Patterns of words that this project used in place of the standard terms, each with what to write instead."""
 EXTERNAL_TERMS = ("synced_folder", "flake8-tidy-imports", "YARN_CACHE_FOLDER", "YARN_GLOBAL_FOLDER", "--cache-folder")
-UNCHECKED = ("tests/apps/", "tests/fuzz/corpus/", "tests/test_style.py", "LICENSE")
+UNCHECKED_PATHS = ("tests/apps/", "tests/fuzz/corpus/", "tests/test_style.py", "LICENSE")
 
 
 def discouraged_words(line: str) -> list[str]:
@@ -44,7 +44,7 @@ def discouraged_words(line: str) -> list[str]:
     words = re.sub(r"(?<=[a-z])(?=[A-Z])|_", " ", line).lower()
     return [
         f"{match[0]!r}: {advice}"
-        for pattern, advice in DISCOURAGED.items()
+        for pattern, advice in DISCOURAGED_WORDS.items()
         if (match := re.search(rf"\b(?:{pattern})\b", words))
     ]
 
@@ -62,7 +62,11 @@ def test_tree_uses_standard_vocabulary() -> None:
     listing = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     findings = []
     for name in listing.split("\0"):
-        if (ROOT / name).is_file() and not name.startswith(UNCHECKED) and not name.endswith((".lock", "-lock.json")):
+        if (
+            (ROOT / name).is_file()
+            and not name.startswith(UNCHECKED_PATHS)
+            and not name.endswith((".lock", "-lock.json"))
+        ):
             for number, line in enumerate([name, *(ROOT / name).read_text(errors="replace").split("\n")]):
                 findings += [f"{name}:{number}: {advice}" for advice in discouraged_words(line)]
     assert not findings, "\n".join(findings)

@@ -79,7 +79,7 @@ class PeerNamespaces:
         lines = self.log.read_text(errors="replace").strip().splitlines()
         return lines[-1][-300:] if lines else "no output"
 
-    def wait(self, probe: Sequence[str]) -> None:
+    def wait_for_probe(self, probe: Sequence[str]) -> None:
         """Wait until the `probe` command succeeds. Raise `PeerUnavailable` on timeout or if the peer exits."""
         if shutil.which(probe[0]) is None:
             raise PeerUnavailable(f"{probe[0]} is not installed")
@@ -194,7 +194,7 @@ class Podman(Peer):
         return ["sh", "-c", "echo ready >&2; exec sleep infinity"]
 
     def _wait_until_ready(self) -> None:
-        self.namespaces.wait(["grep", "-qx", "ready", str(self.namespaces.log)])
+        self.namespaces.wait_for_probe(["grep", "-qx", "ready", str(self.namespaces.log)])
         store = [
             "--root",
             f"{self._directory}/store",
@@ -222,4 +222,4 @@ class Docker(Peer):
 
     def _wait_until_ready(self) -> None:
         self.command = ["/usr/bin/docker", "-H", f"unix://{self._directory}/docker.sock"]
-        self.namespaces.wait([*self.command, "version"])
+        self.namespaces.wait_for_probe([*self.command, "version"])

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from html import escape
 
-WIDTH, LEFT, RIGHT, LINE, TOP = 860, 190, 600, 24, 58
+WIDTH_PX, AXIS_LEFT_PX, AXIS_RIGHT_PX, LINE_HEIGHT_PX, TOP_MARGIN_PX = 860, 190, 600, 24, 58
 STYLE = """
 text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 .card { fill: #ffffff; stroke: #d1d9e0 } .soft, .axis { fill: #59636e; font-size: 12px } .title { font-weight: 600 }
@@ -29,7 +29,7 @@ class Bar:
     text: str
     value: float
     target: float | None
-    is_good: bool
+    is_on_target: bool
 
 
 def draw(sections: list[tuple[str, list[Bar]]]) -> str:
@@ -39,35 +39,38 @@ def draw(sections: list[tuple[str, list[Bar]]]) -> str:
     low, high = math.log10(min(values)) - 0.08, math.log10(max(values)) + 0.08
 
     def x_of(value: float) -> float:
-        return round(LEFT + (math.log10(value) - low) / (high - low) * (RIGHT - LEFT), 1)
+        return round(AXIS_LEFT_PX + (math.log10(value) - low) / (high - low) * (AXIS_RIGHT_PX - AXIS_LEFT_PX), 1)
 
-    height = TOP + LINE * (len(bars) + len(sections)) + 14
+    height = TOP_MARGIN_PX + LINE_HEIGHT_PX * (len(bars) + len(sections)) + 14
     elements = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}">',
-        f'<style>{STYLE}</style><rect class="card" x=".5" y=".5" width="{WIDTH - 1}" height="{height - 1}" rx="8"/>',
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH_PX} {height}"'
+        f' width="{WIDTH_PX}" height="{height}">',
+        f'<style>{STYLE}</style><rect class="card" x=".5" y=".5" width="{WIDTH_PX - 1}" height="{height - 1}" rx="8"/>',
         *_legend(),
     ]
     for tick in _ticks(low, high):
         kind, x = "peer" if tick == 1 else "grid", x_of(tick)
-        elements.append(f'<line class="{kind}" x1="{x}" x2="{x}" y1="{TOP}" y2="{height - 10}"/>')
-        elements.append(f'<text class="axis" x="{x}" y="{TOP - 6}" text-anchor="middle">{_tick_text(tick)}</text>')
-    y = TOP
+        elements.append(f'<line class="{kind}" x1="{x}" x2="{x}" y1="{TOP_MARGIN_PX}" y2="{height - 10}"/>')
+        elements.append(
+            f'<text class="axis" x="{x}" y="{TOP_MARGIN_PX - 6}" text-anchor="middle">{_tick_text(tick)}</text>'
+        )
+    y = TOP_MARGIN_PX
     for title, section in sections:
-        y += LINE
+        y += LINE_HEIGHT_PX
         elements.append(f'<text class="title" x="16" y="{y - 6}">{escape(title)}</text>')
         for bar in section:
-            y += LINE
+            y += LINE_HEIGHT_PX
             elements += _bar(bar, y, x_of)
     return "\n".join([*elements, "</svg>", ""])
 
 
 def _bar(bar: Bar, y: int, x_of: Callable[[float], float]) -> list[str]:
     left, right = sorted((x_of(bar.value), x_of(1.0)))
-    kind = "good" if bar.is_good else "bad"
+    kind = "good" if bar.is_on_target else "bad"
     lines = [
         f'<text x="24" y="{y - 7}">{escape(bar.name)}</text>',
         f'<rect class="{kind}" x="{left}" y="{y - 18}" width="{max(right - left, 1.5):.1f}" height="13" rx="2"/>',
-        f'<text class="soft" x="{RIGHT + 14}" y="{y - 7}">{escape(bar.text)}</text>',
+        f'<text class="soft" x="{AXIS_RIGHT_PX + 14}" y="{y - 7}">{escape(bar.text)}</text>',
     ]
     if bar.target:
         lines.append(
@@ -82,7 +85,7 @@ def _legend() -> list[str]:
     for x, kind in ((16, "good"), (222, "bad")):
         elements.append(f'<rect class="{kind}" x="{x}" y="{y - 10}" width="22" height="11" rx="2"/>')
     labels = {44: "target met (or beats peer)", 250: "target missed (or trails peer)", 466: "target"}
-    labels[RIGHT + 14] = "ours / peer; further left is better"
+    labels[AXIS_RIGHT_PX + 14] = "ours / peer; further left is better"
     return elements + [f'<text class="soft" x="{x}" y="{y}">{text}</text>' for x, text in labels.items()]
 
 

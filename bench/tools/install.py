@@ -22,7 +22,7 @@ def time_make_up(lab: Sandbox) -> float:
     return time.monotonic() - started_s
 
 
-def measure(commit: str) -> tuple[float, float, float]:
+def measure_commit(commit: str) -> tuple[float, float, float]:
     """Return the `METRICS` of a commit."""
     with make_sandbox() as lab:
         checkout = lab.directory / "checkout"
@@ -43,7 +43,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=2)
     args = parser.parse_args()
     for _ in range(args.rounds):
-        for name, head_value, other_value in zip(METRICS, measure("HEAD"), measure(args.commit), strict=True):
+        for name, head_value, other_value in zip(
+            METRICS, measure_commit("HEAD"), measure_commit(args.commit), strict=True
+        ):
             print(f"{name}: {head_value:.1f} vs. {other_value:.1f} = {head_value / other_value:.2f}", flush=True)
 
 

@@ -19,10 +19,10 @@ from controller.scheduler.diff import JobGroup, ObservedJob, diff
 from controller.scheduler.observed import Fleet, HostInfo, workload_of
 from controller.scheduler.placement import Constraints, place
 
-PLOT = Path(__file__).parents[2] / "docs" / "scheduler.svg"
-NODES, APPS, JOBS_PER_APP = 1000, 10_000, 5
+PLOT_PATH = Path(__file__).parents[2] / "docs" / "scheduler.svg"
+NODE_COUNT, APP_COUNT, JOBS_PER_APP = 1000, 10_000, 5
 SCALES = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
-EVENTS = 300
+EVENT_SAMPLE_COUNT = 300
 SERIES = {
     "reconcile": "reconcile all apps",
     "node_loss": "reschedule after losing 10% of the nodes",
@@ -35,9 +35,9 @@ class Simulation:
 
     def __init__(self, scale: float) -> None:
         self.fleet = Fleet()
-        for number in range(round(NODES * scale)):
+        for number in range(round(NODE_COUNT * scale)):
             self.fleet.set_host(f"node-{number:04d}", HostInfo(memory_bytes=64 << 30, cpus=16))
-        groups = [JobGroup(f"app-{number:05d}", "v1", "web") for number in range(round(APPS * scale))]
+        groups = [JobGroup(f"app-{number:05d}", "v1", "web") for number in range(round(APP_COUNT * scale))]
         self.desired = {group.app_id: {group: JOBS_PER_APP} for group in groups}
         self._numbers = itertools.count()
         self.reconcile(self.desired)
@@ -77,12 +77,12 @@ def cpu_seconds(operation: Callable[[], object]) -> float:
     return time.process_time() - started_s
 
 
-def measure(scale: float) -> dict[str, float]:
+def measure_cpu_s(scale: float) -> dict[str, float]:
     """Return the CPU seconds for each of `SERIES`, on a cluster of `scale` times the full size."""
     simulation = Simulation(scale)
     gc.collect()
     cpu_s = {"reconcile": min(cpu_seconds(lambda: simulation.reconcile(simulation.desired)) for _ in range(3))}
-    cpu_s["event"] = median(cpu_seconds(simulation.replace_job) for _ in range(EVENTS))
+    cpu_s["event"] = median(cpu_seconds(simulation.replace_job) for _ in range(EVENT_SAMPLE_COUNT))
     cpu_s["node_loss"] = cpu_seconds(simulation.lose_nodes)
     return cpu_s
 
@@ -90,7 +90,7 @@ def measure(scale: float) -> dict[str, float]:
 def check_growth() -> None:
     """Assert that the cost of an event is independent of the cluster's size, and that the other costs are linear."""
     factor = 8
-    rounds = [(measure(0.01), measure(0.01 * factor)) for _ in range(5)]
+    rounds = [(measure_cpu_s(0.01), measure_cpu_s(0.01 * factor)) for _ in range(5)]
     # The best of five rounds filters out CPU frequency changes. Quadratic growth would show in every round.
     growth = {name: min(large[name] / small[name] for small, large in rounds) for name in SERIES}
     assert growth["event"] < factor / 2, growth
@@ -126,10 +126,10 @@ def draw(results: dict[int, dict[str, float]]) -> str:
     label_y = float(top)
     for name, text in sorted(SERIES.items(), key=lambda entry: -results[max(results)][entry[0]]):
         points = " ".join(f"{x(jobs)},{y(cpu_s[name])}" for jobs, cpu_s in results.items())
-        end = results[max(results)][name]
-        ms = f"{end * 1000:.0f}" if end > 0.001 else f"{end * 1000:.2f}"
+        full_size_s = results[max(results)][name]
+        ms = f"{full_size_s * 1000:.0f}" if full_size_s > 0.001 else f"{full_size_s * 1000:.2f}"
         elements.append(f'<polyline points="{points}"/>')
-        label_y = max(label_y + 18, y(end) + 4)
+        label_y = max(label_y + 18, y(full_size_s) + 4)
         elements.append(f'<text x="{right + 10}" y="{label_y}">{ms} ms: {text}</text>')
     return "\n".join([*elements, "</svg>", ""])
 
@@ -138,13 +138,13 @@ def main() -> None:
     check_growth()
     results = {}
     for scale in SCALES:
-        jobs = round(APPS * scale) * JOBS_PER_APP
-        results[jobs] = measure(scale)
+        jobs = round(APP_COUNT * scale) * JOBS_PER_APP
+        results[jobs] = measure_cpu_s(scale)
         print(
-            f"{round(NODES * scale):5} nodes {jobs:6} jobs",
+            f"{round(NODE_COUNT * scale):5} nodes {jobs:6} jobs",
             *(f"{n} {s * 1000:.3f} ms" for n, s in results[jobs].items()),
         )
-    PLOT.write_text(draw(results))
+    PLOT_PATH.write_text(draw(results))
 
 
 if __name__ == "__main__":

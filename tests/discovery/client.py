@@ -95,11 +95,11 @@ class Services(client.Services):
     async def watch_leader(self, service: str) -> AsyncGenerator[Instance | None, None]:
         """Yield the current leader of a service (`None` if there is none), and then each new one."""
         leader: Instance | None = None
-        is_current = False
+        is_caught_up = False
         async for event in self._http.events(_service_path(service, "leader"), InstanceEvent, {"follow": "true"}):
-            is_current = is_current or event.kind == "current"
+            is_caught_up = is_caught_up or event.kind == "current"
             leader = event.instance if event.kind == "leader" else leader
-            if is_current:
+            if is_caught_up:
                 yield leader
 
     async def leader(self, service: str) -> Instance | None:

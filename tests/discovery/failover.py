@@ -53,7 +53,7 @@ async def _run_once(cluster: DaemonCluster, number: int) -> float:
     return duration_s
 
 
-async def measure(runs: int, limit_s: float) -> list[float]:
+async def measure_failovers(runs: int, limit_s: float) -> list[float]:
     """Return the sorted durations of up to `runs` failovers, in seconds."""
     with tempfile.TemporaryDirectory() as directory:
         cluster = DaemonCluster(Path(directory))
@@ -78,7 +78,7 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=50)
     parser.add_argument("--limit-s", type=float, default=600.0, help="stop after this long and report the runs so far")
     args = parser.parse_args()
-    durations_s = asyncio.run(measure(args.runs, args.limit_s))
+    durations_s = asyncio.run(measure_failovers(args.runs, args.limit_s))
     median_s, p99_s = (
         statistics.median(durations_s),
         durations_s[min(len(durations_s) - 1, int(len(durations_s) * 0.99))],

@@ -27,25 +27,25 @@ RENEW_INTERVAL_S = 3.0
 
 
 @dataclass(frozen=True)
-class Size:
+class StoreSize:
     keys: int
     services: int
     instances: int
     hosts: int
 
-    def scaled(self, fraction: float) -> Size:
+    def scaled(self, fraction: float) -> StoreSize:
         counts = (self.keys, self.services, self.instances, self.hosts)
-        return Size(*(max(1, int(number * fraction)) for number in counts))
+        return StoreSize(*(max(1, int(number * fraction)) for number in counts))
 
 
-FULL_SIZE = Size(100_000, 1_000, 10_000, 1_000)
+FULL_SIZE = StoreSize(100_000, 1_000, 10_000, 1_000)
 
 
 @dataclass(frozen=True)
 class Measurements:
     """The results for one size. They describe the member unless the field name mentions the agent."""
 
-    size: Size
+    size: StoreSize
     fill_s: float
     idle_writes_per_s: float
     idle_bytes_per_s: float
@@ -105,7 +105,7 @@ async def run_concurrently(count: int, jobs: Iterable[object]) -> None:
             tasks.create_task(work())
 
 
-async def fill(address: str, size: Size) -> list[int]:
+async def fill(address: str, size: StoreSize) -> list[int]:
     """Write keys and register instances, and return the hosts' leases."""
     async with Store(address) as store, Services(address) as services:
         keys = range(size.keys)
@@ -119,7 +119,7 @@ async def fill(address: str, size: Size) -> list[int]:
         return leases
 
 
-def _instance(number: int, size: Size) -> Instance:
+def _instance(number: int, size: StoreSize) -> Instance:
     host, port = number % size.hosts, 55000 + number // size.hosts
     return Instance(
         id=f"h{host}-{port}",
@@ -180,12 +180,12 @@ async def measure_agent(process: DaemonProcess) -> tuple[float, float]:
     return sync_s, sorted(latencies_s)[len(latencies_s) // 2]
 
 
-async def measure(size: Size, directory: Path, idle_s: float) -> Measurements:
+async def measure_store(size: StoreSize, directory: Path, idle_s: float) -> Measurements:
     with daemon(directory) as process:
         start_s = time.monotonic()
         leases = await fill(process.address, size)
         fill_s = time.monotonic() - start_s
-        entries, bytes_per_s, cpu_time_s, latencies_s = await measure_idle(process, leases, idle_s)
+        entries_per_s, bytes_per_s, cpu_fraction, latencies_s = await measure_idle(process, leases, idle_s)
         rss, disk = rss_mib(process), disk_bytes(process) / 2**20
         sync_s, agent_lag_s = await measure_agent(process)
         before = status(process)
@@ -200,12 +200,12 @@ async def measure(size: Size, directory: Path, idle_s: float) -> Measurements:
     return Measurements(
         size=size,
         fill_s=fill_s,
-        idle_writes_per_s=entries,
+        idle_writes_per_s=entries_per_s,
         idle_bytes_per_s=bytes_per_s,
         renewals_per_s=len(latencies_s) / idle_s,
         renewal_p50_ms=latencies_s[len(latencies_s) // 2] * 1000,
         renewal_p99_ms=latencies_s[len(latencies_s) * 99 // 100] * 1000,
-        idle_cpu_percent=cpu_time_s * 100,
+        idle_cpu_percent=cpu_fraction * 100,
         rss_mib=rss,
         disk_mib=disk,
         restart_s=restart_s,
@@ -235,7 +235,7 @@ def main() -> None:
     for fraction in args.fractions:
         with tempfile.TemporaryDirectory(prefix="hostd-scale-") as name:
             print(
-                format_measurements(asyncio.run(measure(FULL_SIZE.scaled(fraction), Path(name), args.idle_s))),
+                format_measurements(asyncio.run(measure_store(FULL_SIZE.scaled(fraction), Path(name), args.idle_s))),
                 flush=True,
             )
 

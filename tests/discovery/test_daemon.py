@@ -22,9 +22,9 @@ from tests.discovery.conftest import DEADLINE_S, DaemonProcess
 class Writers:
     """Clients that write unique values until the first error, and record the acknowledged ones."""
 
-    def __init__(self, address: str, count: int) -> None:
+    def __init__(self, address: str, target_key_count: int) -> None:
         self.address = address
-        self.count = count
+        self.target_key_count = target_key_count
         self.acknowledged: dict[str, bytes] = {}
         self.attempted: dict[str, bytes] = {}
         self.target_reached = asyncio.Event()
@@ -40,7 +40,7 @@ class Writers:
             except ServiceError:
                 return
             self.acknowledged[key] = value
-            if len(self.acknowledged) > self.count:
+            if len(self.acknowledged) > self.target_key_count:
                 self.target_reached.set()
 
     async def run(self, writers: int, round: int) -> None:
@@ -192,7 +192,7 @@ def test_second_daemon_reports_that_the_state_is_in_use(process: DaemonProcess, 
 
 @pytest.mark.timing
 def test_idle_daemon_uses_almost_no_cpu(process: DaemonProcess) -> None:
-    def ticks() -> int:
+    def cpu_ticks() -> int:
         assert process.child is not None
         fields = Path(f"/proc/{process.child.pid}/stat").read_text().rsplit(")")[1].split()
         return int(fields[11]) + int(fields[12])
@@ -200,6 +200,6 @@ def test_idle_daemon_uses_almost_no_cpu(process: DaemonProcess) -> None:
     process.flags = ["--dns-address", "127.0.0.1:0"]
     process.start()
     time.sleep(0.5)
-    before = ticks()
+    before = cpu_ticks()
     time.sleep(3.0)
-    assert ticks() - before <= 1  # 0.33 % of a core
+    assert cpu_ticks() - before <= 1  # 0.33 % of a core

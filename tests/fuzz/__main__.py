@@ -41,7 +41,7 @@ INSTRUMENTED_PACKAGES = {
     "streams": ("discovery",),
 }
 """The packages to instrument for coverage. They must be known before the target is imported."""
-_SANDBOXED = "HOSTD_FUZZ_SANDBOXED"
+_SANDBOXED_ENV_VAR = "HOSTD_FUZZ_SANDBOXED"
 
 
 def load_target(name: str) -> Target:
@@ -52,7 +52,7 @@ def load_target(name: str) -> Target:
 
 def enter_sandbox(findings: Path) -> None:
     """Re-execute in new namespaces with a read-only root filesystem, because the target runs as root."""
-    if os.environ.get(_SANDBOXED):
+    if os.environ.get(_SANDBOXED_ENV_VAR):
         return
     findings.mkdir(parents=True, exist_ok=True)
     script = f"""
@@ -68,7 +68,9 @@ def enter_sandbox(findings: Path) -> None:
         exec "$@"
     """
     command = ["unshare", "-m", "-u", "-i", "-n", "-p", "-f", "--kill-child", "--mount-proc", "sh", "-c", script, "sh"]
-    os.execvpe("unshare", [*command, sys.executable, "-m", "tests.fuzz", *sys.argv[1:]], os.environ | {_SANDBOXED: "1"})
+    os.execvpe(
+        "unshare", [*command, sys.executable, "-m", "tests.fuzz", *sys.argv[1:]], os.environ | {_SANDBOXED_ENV_VAR: "1"}
+    )
 
 
 def main() -> int:

@@ -44,7 +44,7 @@ class Session:
     def __init__(self, name: str, target: Target, directory: Path) -> None:
         self.target = target
         self.directory = directory / name
-        self.count = 0
+        self.input_count = 0
         self.outcomes: dict[str, int] = {}
         self.findings: dict[str, str] = {}
         self.slowest_s = 0.0
@@ -52,7 +52,7 @@ class Session:
 
     def run(self, data: bytes) -> bool:
         """Run one input and return whether its outcome is new."""
-        self.count += 1
+        self.input_count += 1
         start_s = time.monotonic()
         try:
             outcome = self.target.run(data)
@@ -83,7 +83,7 @@ class Session:
             f"{outcome} {count}" for outcome, count in sorted(self.outcomes.items(), key=lambda x: -x[1])[:12]
         )
         return (
-            f"{self.count} inputs in {elapsed_s:.0f} s ({self.count / max(elapsed_s, 0.001):.0f}/s), "
+            f"{self.input_count} inputs in {elapsed_s:.0f} s ({self.input_count / max(elapsed_s, 0.001):.0f}/s), "
             f"slowest {self.slowest_s * 1000:.0f} ms, {len(self.outcomes)} outcomes ({outcomes}), "
             f"{len(self.findings)} findings"
         )

@@ -94,11 +94,11 @@ def dump(value: Any) -> bytes:
     return json.dumps(value).encode("utf-8", "surrogatepass")
 
 
-_FIELDS = {
+_TAR_HEADER_FIELDS = {
     "name": (0, 100), "mode": (100, 108), "uid": (108, 116), "gid": (116, 124), "size": (124, 136), "mtime": (136, 148),
     "type": (156, 157), "link": (157, 257), "magic": (257, 265), "major": (329, 337), "prefix": (345, 500),
 }  # fmt: skip
-_NAMES = (
+_TAR_NAMES = (
     b"../x",
     b"/etc/x",
     b"a",
@@ -111,13 +111,13 @@ _NAMES = (
     b"x" * 100,
     b"\xff\xfe",
 )
-_LINKS = (b"/", b"..", b"a", b"a/b", b"../../..", b"", b"/etc/passwd", b"x" * 100)
-_TYPES = b"0123456789gxLKSDVNM\0AXZ"
-_SIZES = (
+_TAR_LINK_TARGETS = (b"/", b"..", b"a", b"a/b", b"../../..", b"", b"/etc/passwd", b"x" * 100)
+_TAR_TYPE_FLAGS = b"0123456789gxLKSDVNM\0AXZ"
+_TAR_NUMERIC_FIELDS = (
     b"00000000000\0", b"00000000001\0", b"00000001000\0", b"77777777777\0", b"\x80" + b"\0" * 10 + b"\x01",
     b"\xff" * 12, b"\x80" + b"\xff" * 11, b"-0000000001\0",
 )  # fmt: skip
-_PAX = (
+_PAX_RECORDS = (
     b"path=../x", b"path=" + b"d/" * 2000, b"linkpath=/etc", b"size=-1", b"size=99999999999999", b"uid=-1", b"mtime=nan",
     b"mtime=1e999", b"GNU.sparse.major=1", b"GNU.sparse.map=0,1,0,5", b"SCHILY.xattr.trusted.overlay.redirect=/etc",
     b"SCHILY.xattr.user.a=b", b"SCHILY.xattr.security.capability=x", b"hdrcharset=BINARY", b"path=\xff\xfe", b"=", b"x",
@@ -170,16 +170,16 @@ def _mutate_plain_tar(data: bytes, rng: random.Random) -> bytes:
 
 
 def _mutate_header(block: bytes, rng: random.Random) -> bytes:
-    name = rng.choice(list(_FIELDS))
-    start, end = _FIELDS[name]
+    name = rng.choice(list(_TAR_HEADER_FIELDS))
+    start, end = _TAR_HEADER_FIELDS[name]
     if name in ("name", "prefix"):
-        value = rng.choice(_NAMES)
+        value = rng.choice(_TAR_NAMES)
     elif name == "link":
-        value = rng.choice(_LINKS)
+        value = rng.choice(_TAR_LINK_TARGETS)
     elif name == "type":
-        value = bytes((rng.choice(_TYPES),))
+        value = bytes((rng.choice(_TAR_TYPE_FLAGS),))
     else:
-        value = rng.choice(_SIZES) if rng.random() < 0.7 else rng.randbytes(end - start)
+        value = rng.choice(_TAR_NUMERIC_FIELDS) if rng.random() < 0.7 else rng.randbytes(end - start)
     out = bytearray(block)
     out[start:end] = value[: end - start].ljust(end - start, b"\0")
     return with_checksum(out)
@@ -195,7 +195,7 @@ def with_checksum(block: bytearray) -> bytes:
 def _pax_member(rng: random.Random) -> list[bytes]:
     records = b""
     for _ in range(rng.choice((1, 2, 5))):
-        body = b" " + rng.choice(_PAX) + b"\n"
+        body = b" " + rng.choice(_PAX_RECORDS) + b"\n"
         length = len(body) + 1
         while len(str(length)) + len(body) != length:
             length = len(str(length)) + len(body)

@@ -44,7 +44,7 @@ class SpawnerMessages:
     def open(self) -> None:
         self._dir = Path(tempfile.mkdtemp(prefix="fuzz-spawner-", dir="/run"))
         self.restarts = 0
-        self._is_dirty = False
+        self._needs_restart = False
         self._start()
 
     def _start(self) -> None:
@@ -86,11 +86,11 @@ class SpawnerMessages:
         return mutation.mutate_bytes(data, rng) if rng.random() < 0.08 else mutation.mutate_json_text(data, rng)
 
     def run(self, data: bytes) -> str:
-        if self._is_dirty:  # Do not blame this input for the previous finding.
+        if self._needs_restart:  # Do not blame this input for the previous finding.
             self._restart()
-        self._is_dirty = True
+        self._needs_restart = True
         outcome = self._run(data)
-        self._is_dirty = False
+        self._needs_restart = False
         return outcome
 
     def _restart(self) -> None:
@@ -190,8 +190,10 @@ class SpawnerMessages:
             _reap()
             other_pids = _processes() - {self.pid}
             fds = self._count_fds()
-            is_clear = not (listing["children"] or listing["netns"]) and len(other_pids) <= self._baseline_processes
-            if is_clear and fds <= self._baseline_fds:
+            is_cleaned_up = (
+                not (listing["children"] or listing["netns"]) and len(other_pids) <= self._baseline_processes
+            )
+            if is_cleaned_up and fds <= self._baseline_fds:
                 return
             # The orphans of a plain process are reparented to the fuzzer, which must kill them.
             for pid in other_pids if len(other_pids) > self._baseline_processes else ():

@@ -100,9 +100,9 @@ class DnsQueries:
         return outcome
 
     @staticmethod
-    def _check(data: bytes, answer: bytes, limit: int) -> str:
-        if len(answer) > limit:
-            raise Violation(f"the response has {len(answer)} bytes, but the limit is {limit}")
+    def _check(data: bytes, answer: bytes, limit_bytes: int) -> str:
+        if len(answer) > limit_bytes:
+            raise Violation(f"the response has {len(answer)} bytes, but the limit is {limit_bytes}")
         if answer[:2] != data[:2]:
             raise Violation("the response has the wrong ID")
         response = dns.message.from_wire(answer)
@@ -112,7 +112,7 @@ class DnsQueries:
         return f"{dns.rcode.to_text(response.rcode())} {counts} {response.flags:x}"
 
 
-REQUESTS: dict[str, type[msgspec.Struct]] = {
+REQUEST_TYPES: dict[str, type[msgspec.Struct]] = {
     "range": requests.RangeJson,
     "put": requests.PutJson,
     "delete": requests.DeleteJson,
@@ -123,7 +123,7 @@ REQUESTS: dict[str, type[msgspec.Struct]] = {
     "compact": requests.CompactJson,
 }
 _PUT_OPERATION = {"request_put": {"key": "YQ==", "value": "MQ==", "prev_kv": True, "ignore_lease": False}}
-_DOCUMENTS = (
+_SEED_REQUESTS = (
     ("range", {"key": "YQ==", "range_end": "Yg==", "limit": "5", "revision": 1, "sort_order": "DESCEND", "sort_target": 3}),
     ("put", {"key": "YQ==", "value": "MQ==", "lease": "7"}),
     ("delete", {"key": "YQ==", "rangeEnd": "AA==", "prevKv": True}),
@@ -147,13 +147,13 @@ class EtcdRequests:
     def close(self) -> None: ...
 
     def seeds(self) -> Iterable[bytes]:
-        for kind, document in _DOCUMENTS:
+        for kind, document in _SEED_REQUESTS:
             yield kind.encode() + b" " + mutation.dump(document)
 
     def mutate(self, data: bytes, rng: random.Random) -> bytes:
         kind, _, text = data.partition(b" ")
         if rng.random() < 0.05:
-            kind = rng.choice(list(REQUESTS)).encode()
+            kind = rng.choice(list(REQUEST_TYPES)).encode()
         return (
             kind
             + b" "
@@ -163,11 +163,11 @@ class EtcdRequests:
     def run(self, data: bytes) -> str:
         prefix, _, text = data.partition(b" ")
         kind = prefix.decode("ascii", "replace")
-        if kind not in REQUESTS:
+        if kind not in REQUEST_TYPES:
             return "unknown"
         state = sample_state()
         try:
-            request = requests.decode(text, REQUESTS[kind])
+            request = requests.decode(text, REQUEST_TYPES[kind])
             if not isinstance(request, requests.RangeJson | requests.PutJson | requests.DeleteJson | requests.TxnJson):
                 return f"{kind} decoded"
             operation = request.to_operation()

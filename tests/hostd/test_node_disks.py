@@ -145,7 +145,7 @@ def full_disk(directory: Path) -> Iterator[None]:
 
     def refill() -> None:
         while not stop.wait(0.0002):
-            fill(directory, is_fresh=False)
+            fill(directory, overwrite=False)
 
     with ThreadPoolExecutor(1) as threads:
         ballast = fill(directory)

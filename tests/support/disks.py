@@ -23,10 +23,10 @@ def on_small_disk(directory: Path) -> Iterator[Path]:
         subprocess.run(["umount", "-l", str(directory)], check=True)
 
 
-def fill(directory: Path, *, is_fresh: bool = True) -> Path:
-    """Fill the disk with a ballast file and return its path. Without `is_fresh`, append to the existing ballast."""
+def fill(directory: Path, *, overwrite: bool = True) -> Path:
+    """Fill the disk with a ballast file and return its path. Without `overwrite`, append to the existing ballast."""
     ballast = directory / "ballast"
-    with ballast.open("wb" if is_fresh else "ab", buffering=0) as file, contextlib.suppress(OSError):
+    with ballast.open("wb" if overwrite else "ab", buffering=0) as file, contextlib.suppress(OSError):
         while True:
             file.write(b"x" * 4096)
     return ballast

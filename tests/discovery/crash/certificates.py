@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hostd.node.ca import Authority
 
 
-def certify(work_dir: Path, members: Iterable[str]) -> Authority:
+def issue_member_certificates(work_dir: Path, members: Iterable[str]) -> Authority:
     """Create a CA and write `ca.pem` and one `ID.pem` (certificate and key) for each member."""
     work_dir.mkdir(parents=True, exist_ok=True)
     authority = Authority.create()

@@ -28,10 +28,10 @@ UNAVAILABLE, DEADLINE_EXCEEDED = 14, 4
 class RequestFailed(Exception):
     """A request failed. `outcome` says whether it may have been applied."""
 
-    def __init__(self, outcome: Outcome, reason: str, *, is_invalid: bool = False) -> None:
+    def __init__(self, outcome: Outcome, reason: str, *, is_invalid_response: bool = False) -> None:
         super().__init__(f"{outcome}: {reason}")
         self.outcome = outcome
-        self.is_invalid = is_invalid
+        self.is_invalid_response = is_invalid_response
         """Whether the response itself is a bug: an internal error or an unparsable body."""
 
 
@@ -119,7 +119,7 @@ class GatewayClient:
         """Renew a lease and return whether it exists."""
         return int((await self.call("lease/keepalive", {"ID": str(lease)}))["result"].get("TTL", 0)) > 0
 
-    async def lines(self, path: str, body: dict[str, Any]) -> AsyncGenerator[Any, None]:
+    async def stream_lines(self, path: str, body: dict[str, Any]) -> AsyncGenerator[Any, None]:
         """Open a stream and yield its decoded lines.
 
         Raises:
@@ -153,13 +153,15 @@ def _decode_response(status: int, raw: bytes) -> Any:
     try:
         body = msgspec.json.decode(raw)
     except msgspec.MsgspecError as error:
-        raise RequestFailed("unknown", f"{status}: {raw[:200]!r}", is_invalid=True) from error
+        raise RequestFailed("unknown", f"{status}: {raw[:200]!r}", is_invalid_response=True) from error
     if status == 200:
         return body
     code = body.get("code") if isinstance(body, dict) else None
-    is_invalid = code not in (UNAVAILABLE, DEADLINE_EXCEEDED)
+    is_invalid_response = code not in (UNAVAILABLE, DEADLINE_EXCEEDED)
     raise RequestFailed(
-        "refused" if code == UNAVAILABLE else "unknown", f"{status}: {raw[:200]!r}", is_invalid=is_invalid
+        "refused" if code == UNAVAILABLE else "unknown",
+        f"{status}: {raw[:200]!r}",
+        is_invalid_response=is_invalid_response,
     )
 
 

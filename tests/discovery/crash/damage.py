@@ -41,10 +41,10 @@ class ConsistencyError(AssertionError):
 
 
 class FailingDisk(DiskIO):
-    """A real disk that fails its `fail_at`-th modifying operation. With `is_permanent`, all later ones fail too."""
+    """A disk whose modifying operation number `failing_operation` fails. With `is_permanent`, later ones do too."""
 
-    def __init__(self, fail_at: int, error: int, *, is_permanent: bool) -> None:
-        self._operations_left = fail_at
+    def __init__(self, failing_operation: int, error: int, *, is_permanent: bool) -> None:
+        self._operations_left = failing_operation
         self._error = error
         self._is_permanent = is_permanent
         self.has_failed = False
@@ -201,19 +201,19 @@ class DamageRig:
             return False
         return True
 
-    async def check_disk_error(self, fail_at: int, error: int, *, is_permanent: bool) -> bool:
-        """Write while the disk fails its `fail_at`-th operation. Return whether that operation was reached."""
+    async def check_disk_error(self, failing_operation: int, error: int, *, is_permanent: bool) -> bool:
+        """Write while disk operation number `failing_operation` fails. Return whether that operation was reached."""
         self.restore()
         disk = FailingDisk(10**9, error, is_permanent=is_permanent)
         self.cluster.errors.pop(VICTIM, None)
         victim = self.cluster.start(VICTIM, disk=disk)
         await self.assert_converged()
         victim.snapshotter.limits = SnapshotLimits(4, 2**30, 5)
-        disk._operations_left = fail_at
+        disk._operations_left = failing_operation
         acknowledged_writes, refused_writes = [], []
         for number in range(WRITES_PER_DISK_ERROR):
             key = b"refuse/%d" % number
-            value = b"%d/%d/%d" % (fail_at, error, self.rng.getrandbits(60))
+            value = b"%d/%d/%d" % (failing_operation, error, self.rng.getrandbits(60))
             try:
                 await victim.propose(PutRequest(key=key, value=value), 1.0)
                 acknowledged_writes.append((key, value))
@@ -228,15 +228,16 @@ class DamageRig:
         stored_values |= {record.key: record.value for record in leader.state.snapshot().events if record.version}
         if lost_keys := [key for key, value in acknowledged_writes if stored_values.get(key) != value]:
             raise ConsistencyError(
-                f"operation {fail_at} failed with errno {error}: acknowledged keys {lost_keys} were lost"
+                f"operation {failing_operation} failed with errno {error}: acknowledged keys {lost_keys} were lost"
             )
         if applied_keys := [key for key, value in refused_writes if stored_values.get(key) == value]:
             raise ConsistencyError(
-                f"operation {fail_at} failed with errno {error}: refused keys {applied_keys} were written"
+                f"operation {failing_operation} failed with errno {error}: refused keys {applied_keys} were written"
             )
         if not await self._try_start(DISK):
             raise ConsistencyError(
-                f"operation {fail_at} failed with errno {error}: the member did not recover: {self.cluster.errors}"
+                f"operation {failing_operation} failed with errno {error}: the member did not recover: "
+                f"{self.cluster.errors}"
             )
         await self.cluster.stop(VICTIM)
         self.back_up()
@@ -254,19 +255,19 @@ def torn_lengths(directory: Path) -> list[int]:
     return list(range(ends[-4], ends[-1]))
 
 
-def tear(length: int) -> Callable[[Path], None]:
+def truncate_log(length: int) -> Callable[[Path], None]:
     return lambda directory: os.truncate(_last_segment(directory), length)
 
 
-def empty(name: str) -> Callable[[Path], None]:
+def empty_file(name: str) -> Callable[[Path], None]:
     return lambda directory: os.truncate(directory / name, 0)
 
 
-def delete(name: str) -> Callable[[Path], None]:
+def delete_file(name: str) -> Callable[[Path], None]:
     return lambda directory: (directory / name).unlink()
 
 
-def flip(name: str, bit: int) -> Callable[[Path], None]:
+def flip_bit(name: str, bit: int) -> Callable[[Path], None]:
     def damage(directory: Path) -> None:
         raw = bytearray((directory / name).read_bytes())
         raw[bit // 8] ^= 1 << bit % 8
@@ -290,19 +291,19 @@ async def run(work_dir: Path, seed: int, *, flips: int, truncations: int, disk_e
         rig = DamageRig(cluster, rng)
         await rig.fill()
         for position in _sample(torn_lengths(rig.directory), truncations, rng):
-            await rig.check_recovery(f"torn at {position}", tear(position))
+            await rig.check_recovery(f"torn at {position}", truncate_log(position))
         for name in rig.files():
             if (rig._backup / name).exists():
-                await rig.check_recovery(f"empty {name}", empty(name))
+                await rig.check_recovery(f"empty {name}", empty_file(name))
             if (rig._backup / name).exists():
-                await rig.check_recovery(f"missing {name}", delete(name))
+                await rig.check_recovery(f"missing {name}", delete_file(name))
             if (rig._backup / name).exists():
                 await rig.check_recovery(f"unreadable {name}", lambda directory: None, UnreadableFileDisk(name))
         for _ in range(flips):
             name = rng.choice(rig.files())
             size_bytes = len((rig._backup / name).read_bytes().rstrip(b"\0")) + 64
             bit = rng.randrange(8 * min(size_bytes, (rig._backup / name).stat().st_size))
-            await rig.check_recovery(f"bit {bit} of {name}", flip(name, bit))
+            await rig.check_recovery(f"bit {bit} of {name}", flip_bit(name, bit))
         for error, is_permanent in ((errno.ENOSPC, True), (errno.ENOSPC, False), (errno.EIO, True), (errno.EIO, False)):
             for position in _sample(list(range(1, 41)), disk_errors, rng):
                 rig.counts["disk errors"] += await rig.check_disk_error(position, error, is_permanent=is_permanent)

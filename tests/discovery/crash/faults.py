@@ -70,8 +70,8 @@ class Faults:
         during disk I/O.
         """
         power_cut_rng = random.Random(self.rng.random()) if self.rng.random() < power_cut_rate else None
-        is_total = self.rng.random() < 0.5
-        armed_members = [member for member in members if self.rng.random() < mid_io_rate and member.has_power_cuts]
+        discard_all_unsynced = self.rng.random() < 0.5
+        armed_members = [member for member in members if self.rng.random() < mid_io_rate and member.supports_power_cuts]
         for member in armed_members:
             member.arm_crash()
         if armed_members:
@@ -79,9 +79,9 @@ class Faults:
         for member in members:
             member.pause()
         for member in members:
-            member.kill(power_cut_rng, is_total=is_total)
+            member.kill(power_cut_rng, discard_all_unsynced=discard_all_unsynced)
         names = ",".join(member.name + "!" * (member in armed_members) for member in members)
-        self.events.append(f"{'power' if power_cut_rng and members[0].has_power_cuts else 'kill'} {names}")
+        self.events.append(f"{'power' if power_cut_rng and members[0].supports_power_cuts else 'kill'} {names}")
 
     async def drop_packets(self, source: Member, target: Member, fraction: float = 1.0) -> None:
         await self._network.drop_packets(source.name, target.name, fraction)
@@ -253,5 +253,5 @@ SCENARIOS: dict[str, tuple[Scenario, int]] = {
 """Each scenario and its relative weight."""
 
 
-def choose(rng: random.Random) -> str:
+def choose_scenario(rng: random.Random) -> str:
     return rng.choices(list(SCENARIOS), [weight for _, weight in SCENARIOS.values()])[0]

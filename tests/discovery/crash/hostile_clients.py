@@ -26,10 +26,10 @@ from tests.discovery.crash import rounds
 from tests.discovery.crash.rounds import Cluster
 from tests.discovery.crash.targets import PORT, ROOT, DaemonTarget, environment
 
-MODULE = "tests.discovery.crash.hostile_clients"
+ATTACKER_MODULE = "tests.discovery.crash.hostile_clients"
 ATTACKS = ("scan", "noise", "oversized", "idle", "certificates")
-MEMORY_BYTES_MAX = 96 * 1024 * 1024
-SAMPLES = 150
+MEMORY_GROWTH_BYTES_MAX = 96 * 1024 * 1024
+LATENCY_SAMPLE_COUNT = 150
 
 
 # The attacker, which runs in its own process
@@ -161,7 +161,7 @@ async def _latency_s(cluster: Cluster) -> float:
     """Return the median time of a write and a read."""
     store = cluster.stores["a"]
     durations_s = []
-    for _ in range(SAMPLES):
+    for _ in range(LATENCY_SAMPLE_COUNT):
         start_s = time.monotonic()
         await store.put("served", b"served:0:", wants_previous=False)
         await store.get("served")
@@ -186,7 +186,8 @@ async def run(duration_s: float, idle_count: int, kinds: Sequence[str] = ATTACKS
             before_s, baseline_bytes = await _latency_s(cluster), _memory_bytes(victim.pid)
             keys_before, _ = await cluster.stores["a"].range("t")
             process = await asyncio.create_subprocess_exec(
-                *cluster.network.inside("b", sys.executable, "-m", MODULE, "--attack", kind, "--work-dir", str(tls)),
+                *cluster.network.inside("b", sys.executable, "-m", ATTACKER_MODULE),
+                "--attack", kind, "--work-dir", str(tls),
                 "--address", cluster.network.address("a"), "--seconds", str(duration_s), "--idle", str(idle_count),
                 stdout=asyncio.subprocess.PIPE, env=environment(), cwd=ROOT,
             )  # fmt: skip
@@ -207,7 +208,7 @@ async def run(duration_s: float, idle_count: int, kinds: Sequence[str] = ATTACKS
             )
             print(lines[-1], flush=True)
             assert process.returncode == 0
-            assert growth_bytes < MEMORY_BYTES_MAX, lines[-1]
+            assert growth_bytes < MEMORY_GROWTH_BYTES_MAX, lines[-1]
             assert kind not in ("scan", "certificates") or count == 0, lines[-1]
             assert (await cluster.stores["a"].range("t"))[0] == keys_before
         assert await cluster.wait_ready()

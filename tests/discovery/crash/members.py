@@ -25,7 +25,7 @@ LOG_EVENTS = {
     "uncommitted entries replaced": "replacing uncommitted entries",
     "elections": "this member is the leader",
 }
-"""Log events to count. A run in which they never occur proves little."""
+"""Log events to count. The counts show whether a run exercised these code paths."""
 STARTS_MAX = 3
 """How many times to restart a member that exits unexpectedly, as hostd would."""
 ERROR_PATTERN = r" (ERROR|CRITICAL) |^Traceback|Task exception was never retrieved"
@@ -66,7 +66,7 @@ class Member:
         return self._work_dir / self.name / "log"
 
     @property
-    def has_power_cuts(self) -> bool:
+    def supports_power_cuts(self) -> bool:
         return self._target.is_traced
 
     @property
@@ -85,8 +85,8 @@ class Member:
             )
         self.starts += 1
 
-    def kill(self, power_cut: random.Random | None = None, *, is_total: bool = False) -> None:
-        """Send SIGKILL. If a random generator is passed as `power_cut`, also discard unsynced writes."""
+    def kill(self, power_cut_rng: random.Random | None = None, *, discard_all_unsynced: bool = False) -> None:
+        """Send SIGKILL. With `power_cut_rng`, also simulate a power cut that discards unsynced writes."""
         if self._process is None:
             return
         if not self._is_crash_armed:
@@ -98,10 +98,10 @@ class Member:
             self._process = None
         if self._target.is_traced:
             self.disk_model.replay(trace_path(self._work_dir, self.name))
-            if power_cut is None:
+            if power_cut_rng is None:
                 self.disk_model.reconcile()
             else:
-                self.disk_model.cut(power_cut, is_total=is_total)
+                self.disk_model.cut(power_cut_rng, discard_all_unsynced=discard_all_unsynced)
                 self.power_cuts += 1
 
     def arm_crash(self) -> None:

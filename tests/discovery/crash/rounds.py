@@ -31,9 +31,9 @@ from typing import TypeVar
 from tests.discovery.crash import faults
 from tests.discovery.crash.checkers.history import Observation, Operation, save
 from tests.discovery.crash.checkers.lease_holders import LeaseHolder
-from tests.discovery.crash.checkers.linearizable import Undecided, check
+from tests.discovery.crash.checkers.linearizable import SearchLimitExceeded, check
 from tests.discovery.crash.checkers.revisions import check_revisions
-from tests.discovery.crash.checkers.watchers import Change, Watcher, changes_between, differences
+from tests.discovery.crash.checkers.watchers import Change, Watcher, changes_between, check_watchers
 from tests.discovery.crash.client import GatewayClient, RequestFailed
 from tests.discovery.crash.faults import Faults
 from tests.discovery.crash.members import Member
@@ -42,11 +42,11 @@ from tests.discovery.crash.targets import Target
 from tests.discovery.crash.workload import Ledger, Workload
 
 T = TypeVar("T")
-NAMES = ("a", "b", "c")
+MEMBER_NAMES = ("a", "b", "c")
 RETAINED_ROUNDS = 5
 """Keys from older rounds are deleted to keep the state small. They must not reappear."""
 CONVERGENCE_TIMEOUT_S = 20.0
-WATCHERS, HOLDERS = 3, 3
+WATCHER_COUNT, LEASE_HOLDER_COUNT = 3, 3
 
 
 @dataclass
@@ -147,7 +147,7 @@ class Cluster:
 
 @asynccontextmanager
 async def running_cluster(target: Target) -> AsyncIterator[Cluster]:
-    with tempfile.TemporaryDirectory(prefix="crash-") as work_dir, network(NAMES) as net:
+    with tempfile.TemporaryDirectory(prefix="crash-") as work_dir, network(MEMBER_NAMES) as net:
         cluster = Cluster(target, Path(work_dir), net)
         try:
             for member in cluster.members:
@@ -165,7 +165,7 @@ class Round:
         self._cluster = cluster
         self.number = number
         self._rng = rng
-        self.scenario = scenario or faults.choose(rng)
+        self.scenario = scenario or faults.choose_scenario(rng)
         self.workload = Workload(cluster.stores, cluster.ledger, number, rng, clients)
         self.faults = Faults(cluster.members, cluster.stores, cluster.network, rng)
         self.recovery_s = 0.0
@@ -178,9 +178,9 @@ class Round:
             return []
         stores = self._cluster.stores
         first = await self._cluster.revision() + 1
-        self.watchers = [Watcher(stores, first, random.Random(self._rng.random())) for _ in range(WATCHERS)]
+        self.watchers = [Watcher(stores, first, random.Random(self._rng.random())) for _ in range(WATCHER_COUNT)]
         if self._rng.random() < 1 / 3:
-            prefixes = [f"l/{self.number:06}/{holder}-" for holder in range(HOLDERS)]
+            prefixes = [f"l/{self.number:06}/{holder}-" for holder in range(LEASE_HOLDER_COUNT)]
             self.holders = [LeaseHolder(stores, prefix, random.Random(self._rng.random())) for prefix in prefixes]
         for holder in self.holders:
             tasks.create_task(holder.run())
@@ -226,7 +226,7 @@ class Round:
         verdict.violations += self.workload.violations
         try:
             verdict.violations += [str(violation) for violation in check(self.workload.history)]
-        except Undecided as error:
+        except SearchLimitExceeded as error:
             verdict.violations.append(f"the linearizability check was inconclusive: {error}")
         verdict.violations += check_revisions(self.workload.history)
         verdict.violations += await self._compare_watches()
@@ -237,7 +237,7 @@ class Round:
             reappeared_keys = sorted(keys.keys() & self._cluster.deleted_keys)
             verdict.violations += [f"on {name}: {key} reappeared after its deletion" for key in reappeared_keys]
         if len({repr(sorted(keys.items())) for keys, _ in copies.values()}) > 1:
-            verdict.violations.append(f"members differ: {_differences(copies)}")
+            verdict.violations.append(f"members differ: {_describe_differences(copies)}")
         if self.number >= RETAINED_ROUNDS:
             await self._cluster.delete_round(self.number - RETAINED_ROUNDS)
 
@@ -248,7 +248,7 @@ class Round:
         for watcher in self.watchers:
             await watcher.wait_for_revision(last)
         expected = await self._cluster.changes(first, last)
-        return differences(self.watchers, expected, self.workload.history)
+        return check_watchers(self.watchers, expected, self.workload.history)
 
 
 @dataclass
@@ -266,7 +266,7 @@ class Report:
         return (
             f"{count['rounds']} rounds: {count['ok']} operations succeeded, {count['unknown']} unknown, "
             f"{count['refused']} refused; {count['starts']} starts, {count['cuts']} power cuts that discarded "
-            f"{count['undone']} unsynced disk operations; slowest recovery {self.slowest_recovery_s:.1f} s\n"
+            f"{count['discarded']} unsynced disk operations; slowest recovery {self.slowest_recovery_s:.1f} s\n"
             f"{count['watched']} changes watched, {count['lease renewals']} lease renewals\n"
             + "".join(f"{number} {event}, " for event, number in self.log_events.items()).rstrip(", ")
             + "\n"
@@ -344,11 +344,11 @@ def _save_failure(cluster: Cluster, history: list[Operation], verdict: Verdict, 
 
 def _add_member_counts(cluster: Cluster, report: Report) -> None:
     for member in cluster.members:
-        report.counts.update(starts=member.starts, cuts=member.power_cuts, undone=member.disk_model.lost_steps)
+        report.counts.update(starts=member.starts, cuts=member.power_cuts, discarded=member.disk_model.discarded_steps)
         report.log_events.update(member.log_events)
 
 
-def _differences(copies: dict[str, tuple[dict[str, Observation], int]]) -> str:
+def _describe_differences(copies: dict[str, tuple[dict[str, Observation], int]]) -> str:
     all_items = set.union(*({*keys.items()} for keys, _ in copies.values()))
     missing = {
         name: (revision, sorted(all_items - {*keys.items()}, key=repr)[:5]) for name, (keys, revision) in copies.items()

@@ -73,7 +73,7 @@ class Member:
 
     def __init__(self, address: str, peers: list[str], directory: Path, compact_entries: int, reads: str) -> None:
         self.keys = Keys()
-        self._reads = reads
+        self._read_mode = reads
         self.core = SyncObj(
             address,
             peers,
@@ -105,7 +105,7 @@ class Member:
         raise GatewayError(14 if reason in NOT_APPLIED_REASONS else 4)
 
     async def read(self, key: str, end: str | None) -> list[tuple[str, str, int]]:
-        if self._reads == "log":
+        if self._read_mode == "log":
             if end is not None:
                 return [tuple(entry) for entry in await self.replicate(self.keys.range, key, end)]
             entry = await self.replicate(self.keys.get, key)

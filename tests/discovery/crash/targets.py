@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hostd.node.ca import Authority
-from tests.discovery.crash.certificates import certify
+from tests.discovery.crash.certificates import issue_member_certificates
 from tests.discovery.crash.network import Network
 
 ROOT = Path(__file__).parents[3]
@@ -83,7 +83,7 @@ class DaemonTarget:
     bug: str = ""
 
     def prepare(self, work_dir: Path, network: Network) -> Authority:
-        return certify(work_dir / "tls", network.members)
+        return issue_member_certificates(work_dir / "tls", network.members)
 
     def command(self, work_dir: Path, network: Network, member: str) -> list[str]:
         initial_members = ",".join(f"{name}={network.address(name)}:{PORT}" for name in network.members)

@@ -17,7 +17,7 @@ from tests.discovery.crash import values
 from tests.discovery.crash.checkers.history import Kind, Observation, Operation, Outcome
 from tests.discovery.crash.client import GatewayClient, RequestFailed, Result
 
-REGISTERS = 5
+REGISTER_COUNT = 5
 LARGE_VALUE_BYTES = 24 * 1024
 
 
@@ -77,7 +77,7 @@ class Workload:
                 tasks.create_task(self._client(client, random.Random(self._rng.random())))
 
     def keys(self) -> list[str]:
-        return [f"r/{self._round_number:06}/{register}" for register in range(REGISTERS)]
+        return [f"r/{self._round_number:06}/{register}" for register in range(REGISTER_COUNT)]
 
     async def final_reads(self) -> None:
         """Read every register through every member after healing, retrying failed reads."""
@@ -144,7 +144,7 @@ class Workload:
             result = await calls[kind]()
         except RequestFailed as error:
             outcome = error.outcome
-            if error.is_invalid:
+            if error.is_invalid_response:
                 self.violations.append(f"{name} sent an invalid response to {kind} {key}: {error}")
         except ValueError as error:
             self.violations.append(f"{name} returned a corrupt value for {kind} {key}: {error}")

@@ -227,11 +227,11 @@ async def test_replaced_ca_is_trusted_without_a_restart(api: TlsApi) -> None:
         async with asyncio.timeout(DEADLINE_S):
             while True:
                 with contextlib.suppress(OSError):
-                    await _serial(api.port, api.context(role="host"))
+                    await _server_serial(api.port, api.context(role="host"))
                     break
                 await asyncio.sleep(0.05)
         with pytest.raises(OSError):
-            await _serial(api.port, old)
+            await _server_serial(api.port, old)
 
 
 async def test_dropping_a_ca_closes_only_its_connections(api: TlsApi) -> None:
@@ -272,14 +272,14 @@ async def test_client_without_a_trusted_certificate_is_rejected(api: TlsApi) -> 
 async def test_renewed_certificate_is_used_for_the_next_handshake(api: TlsApi) -> None:
     config = tls_listener.TlsListenerConfig("127.0.0.1", 0, api.directory / "ca.pem", api.directory / "server.pem")
     async with tls_listener.listen(config, api.daemon.application) as port:
-        first = await _serial(port, api.context(role="host"))
+        first = await _server_serial(port, api.context(role="host"))
         (api.directory / "server.pem").write_bytes(api.authority.issue_server(["127.0.0.1"]))
         async with asyncio.timeout(DEADLINE_S):
-            while await _serial(port, api.context(role="host")) == first:
+            while await _server_serial(port, api.context(role="host")) == first:
                 await asyncio.sleep(0.05)
 
 
-async def _serial(port: int, context: ssl.SSLContext) -> str:
+async def _server_serial(port: int, context: ssl.SSLContext) -> str:
     _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
     try:
         return str(writer.get_extra_info("peercert")["serialNumber"])
@@ -303,7 +303,7 @@ def certificate(unit: str, *uris: str) -> dict[str, Any]:
     }
 
 
-JOB = role_of(certificate("job", "hostd:prefix:/a/", "hostd:prefix:b%FF", "https://elsewhere"))
+JOB_ROLE = role_of(certificate("job", "hostd:prefix:/a/", "hostd:prefix:b%FF", "https://elsewhere"))
 
 
 @pytest.mark.parametrize(
@@ -325,10 +325,10 @@ def test_range_must_be_within_a_granted_prefix(key: bytes, end: bytes, is_allowe
     ]
     for operation in operations:
         if is_allowed:
-            JOB.check_operation(operation)
+            JOB_ROLE.check_operation(operation)
         else:
             with pytest.raises(RequestRefused):
-                JOB.check_operation(operation)
+                JOB_ROLE.check_operation(operation)
 
 
 def test_role_is_derived_from_the_certificate() -> None:

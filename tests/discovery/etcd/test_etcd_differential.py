@@ -117,20 +117,20 @@ class Side:
     async def watch(self, messages: list[Any], created: asyncio.Event) -> list[Json]:
         """Open a stream and set `created` once its watches exist. Return its lines when it is idle after `zend`."""
         lines: list[Json] = []
-        has_ended = False
+        has_seen_end_key = False
         pending_creates = sum("create_request" in message or "createRequest" in message for message in messages)
         body = b"\n".join(json.dumps(message).encode() for message in messages)
         async with self._session.post(self.address + "/v3/watch", data=body) as response:
             while True:
                 try:
-                    async with asyncio.timeout(0.5 if has_ended else None):
+                    async with asyncio.timeout(0.5 if has_seen_end_key else None):
                         raw = await response.line()
                 except TimeoutError:
                     response.close()
                     return lines
                 if raw.strip():
                     lines.append(self._normalize(json.loads(raw)["result"]))
-                    has_ended |= any(event["kv"]["key"] == b64("zend") for event in lines[-1].get("events", ()))
+                    has_seen_end_key |= any(event["kv"]["key"] == b64("zend") for event in lines[-1].get("events", ()))
                     pending_creates -= "created" in lines[-1]
                     if not pending_creates:
                         created.set()
@@ -231,16 +231,17 @@ async def test_ranges_match_etcd(sides: tuple[Side, Side]) -> None:
         await assert_same_replies(sides, [(prefix + "/kv/range", span)])
 
 
-def compare(**clause: Any) -> Json:
+def compare_txn(**clause: Any) -> Json:
     return {"compare": [{"key": A} | clause], "failure": [{"request_range": {"key": A}}]}
 
 
 async def test_transactions_match_etcd(sides: tuple[Side, Side]) -> None:
     put, get, delete = {"request_put": {"key": A}}, {"request_range": {"key": A}}, {"request_delete_range": {"key": A}}
-    inner = {"request_txn": {"success": [get, {"request_put": {"key": AA}}, {"request_txn": compare(version="9")}]}}
+    inner = {"request_txn": {"success": [get, {"request_put": {"key": AA}}, {"request_txn": compare_txn(version="9")}]}}
     bodies: tuple[Json, ...] = (
-        {}, {"success": [{}]}, {"compare": [{}]}, compare(), compare(target="VALUE", value=""), compare(target="VALUE"),
-        compare(target="CREATE", create_revision="0", result="EQUAL"),
+        {}, {"success": [{}]}, {"compare": [{}]}, compare_txn(), compare_txn(target="VALUE", value=""),
+        compare_txn(target="VALUE"),
+        compare_txn(target="CREATE", create_revision="0", result="EQUAL"),
         {"success": [put, get, delete]}, {"success": [put, put]}, {"success": [delete, put]},
         {"success": [{"request_put": {"key": A, "value": A, "prev_kv": True}}, get,
                      {"request_delete_range": {"key": B}}]},
@@ -248,11 +249,14 @@ async def test_transactions_match_etcd(sides: tuple[Side, Side]) -> None:
         {"success": [put, inner]}, {"success": [inner, put]},
         {"success": [{"request_txn": {"success": [put], "failure": [put]}}]},
         {"success": [{"request_txn": {"success": [put]}}, {"request_txn": {"success": [put]}}]},
-        compare(target="VERSION", version="2", result="GREATER"), compare(target="VERSION", version=1, result="LESS"),
-        compare(target="VERSION", version=1, result="NOT_EQUAL"), compare(target="VERSION", mod_revision="0"),
-        compare(target="MOD", modRevision="0", result=3), compare(target=4, lease="0"), compare(target="UP"),
-        compare(target="VALUE", value=A, result="GREATER"), compare(range_end=B, target="CREATE", result="GREATER"),
-        compare(range_end=B, target="VERSION", version=1, result="EQUAL"),
+        compare_txn(target="VERSION", version="2", result="GREATER"),
+        compare_txn(target="VERSION", version=1, result="LESS"),
+        compare_txn(target="VERSION", version=1, result="NOT_EQUAL"), compare_txn(target="VERSION", mod_revision="0"),
+        compare_txn(target="MOD", modRevision="0", result=3), compare_txn(target=4, lease="0"),
+        compare_txn(target="UP"),
+        compare_txn(target="VALUE", value=A, result="GREATER"),
+        compare_txn(range_end=B, target="CREATE", result="GREATER"),
+        compare_txn(range_end=B, target="VERSION", version=1, result="EQUAL"),
         {"success": [{"request_put": {}}]}, {"success": [{"request_range": {"key": A, "revision": "99999"}}]},
         {"success": [{"request_put": {"key": A, "lease": "9"}}, get]},
         {"failure": [{"request_put": {"key": A, "lease": "9"}}]},
@@ -340,33 +344,38 @@ WATCHED_CHANGES = [
 ]  # fmt: skip
 
 
-def create(key: str, **fields: Any) -> Json:
+def create_watch(key: str, **fields: Any) -> Json:
     return {"create_request": {"key": b64(key)} | fields}
 
 
-PREFIX = {"range_end": b64("x")}
-END_WATCH = create("zend", watch_id="99")
+PREFIX_RANGE = {"range_end": b64("x")}
+END_WATCH = create_watch("zend", watch_id="99")
 STREAMS: list[list[Any]] = [
-    [create("w")],
-    [create("w", **PREFIX, prev_kv=True)],
-    [create("w", **PREFIX), create("v", watch_id="7"), create("z")],
-    [create("w", watch_id="7"), create("v", watch_id="7")],
-    [create("w"), create("v"), {"cancel_request": {"watch_id": "0"}}],
-    [create("w"), {"cancel_request": {"watch_id": "44"}}],
-    [create("nothing"), {"progress_request": {}}],
-    [create("w", **PREFIX, filters=["NOPUT"]), create("w", **PREFIX, filters=["NODELETE"], prevKv=True)],
-    [create("w", **PREFIX, filters=[1])],
-    [create("w", watch_id="-3")],
+    [create_watch("w")],
+    [create_watch("w", **PREFIX_RANGE, prev_kv=True)],
+    [create_watch("w", **PREFIX_RANGE), create_watch("v", watch_id="7"), create_watch("z")],
+    [create_watch("w", watch_id="7"), create_watch("v", watch_id="7")],
+    [create_watch("w"), create_watch("v"), {"cancel_request": {"watch_id": "0"}}],
+    [create_watch("w"), {"cancel_request": {"watch_id": "44"}}],
+    [create_watch("nothing"), {"progress_request": {}}],
+    [
+        create_watch("w", **PREFIX_RANGE, filters=["NOPUT"]),
+        create_watch("w", **PREFIX_RANGE, filters=["NODELETE"], prevKv=True),
+    ],
+    [create_watch("w", **PREFIX_RANGE, filters=[1])],
+    [create_watch("w", watch_id="-3")],
     [{"create_request": {"key": ALL, "range_end": ALL}}],
     [{"create_request": {"range_end": ALL}}, {"create_request": {}}],
-    [create("z", range_end=b64("a"))],
-    [create("w", **PREFIX, fragment=True, progress_notify=True)],
+    [create_watch("z", range_end=b64("a"))],
+    [create_watch("w", **PREFIX_RANGE, fragment=True, progress_notify=True)],
     [{"createRequest": {"key": b64("w"), "rangeEnd": b64("x"), "watchId": "4"}}],
-    [create("w", start_revision="99999")],
+    [create_watch("w", start_revision="99999")],
 ]
 
 
-async def follow(side: Side, streams: list[list[Any]], changes: list[Request]) -> list[dict[str, list[Json]]]:
+async def collect_watch_lines(
+    side: Side, streams: list[list[Any]], changes: list[Request]
+) -> list[dict[str, list[Json]]]:
     """Open the streams, apply the changes, and return each stream's lines grouped by watch."""
     created = [asyncio.Event() for _ in streams]
     async with asyncio.timeout(2 * DEADLINE_S), asyncio.TaskGroup() as tasks:
@@ -383,7 +392,9 @@ async def follow(side: Side, streams: list[list[Any]], changes: list[Request]) -
 
 async def test_watches_match_etcd(sides: tuple[Side, Side]) -> None:
     """Lines are compared per watch, because a server may batch any number of events in a line."""
-    gateway_streams, etcd_streams = await asyncio.gather(*(follow(side, STREAMS, WATCHED_CHANGES) for side in sides))
+    gateway_streams, etcd_streams = await asyncio.gather(
+        *(collect_watch_lines(side, STREAMS, WATCHED_CHANGES) for side in sides)
+    )
     for messages, gateway_lines, etcd_lines in zip(STREAMS, gateway_streams, etcd_streams, strict=True):
         assert gateway_lines == etcd_lines, messages
 
@@ -393,13 +404,13 @@ async def test_watches_from_past_revisions_match_etcd(sides: tuple[Side, Side]) 
     await assert_same_replies(sides, [*WATCHED_CHANGES, ("/v3/kv/compaction", {"revision": start + 1})])
     streams: list[list[Any]] = [
         [
-            create("w", **PREFIX, start_revision=start),
-            create("w", **PREFIX, start_revision=start + 1),
-            create("w", **PREFIX, start_revision=start + 3, prev_kv=True),
-            create("v", start_revision="1"),
+            create_watch("w", **PREFIX_RANGE, start_revision=start),
+            create_watch("w", **PREFIX_RANGE, start_revision=start + 1),
+            create_watch("w", **PREFIX_RANGE, start_revision=start + 3, prev_kv=True),
+            create_watch("v", start_revision="1"),
         ]
     ]
-    gateway_streams, etcd_streams = await asyncio.gather(*(follow(side, streams, []) for side in sides))
+    gateway_streams, etcd_streams = await asyncio.gather(*(collect_watch_lines(side, streams, []) for side in sides))
     assert gateway_streams == etcd_streams
 
 

@@ -22,7 +22,7 @@ from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
 DEADLINE_S = 60.0
-NAMES = ("a", "b", "c")
+MEMBER_NAMES = ("a", "b", "c")
 
 
 def b64(text: str) -> str:
@@ -62,11 +62,11 @@ async def running_member(daemon: Daemon, session: Session, tasks: asyncio.TaskGr
 @pytest.fixture
 async def members(tmp_path: Path) -> AsyncIterator[list[MemberClient]]:
     authority = Authority.create()
-    addresses = {name: f"127.0.0.1:{port}" for name, port in zip(NAMES, free_ports(3), strict=True)}
+    addresses = {name: f"127.0.0.1:{port}" for name, port in zip(MEMBER_NAMES, free_ports(3), strict=True)}
     async with asyncio.TaskGroup() as tasks, AsyncExitStack() as stack:
         session = Session()
         clients = []
-        for name in NAMES:
+        for name in MEMBER_NAMES:
             ca, bundle = certify(authority, tmp_path / "tls", name)
             cluster = RaftConfig(addresses[name], addresses, ca, bundle, bundle)
             daemon = Daemon.create(tmp_path / name, name, cluster)
@@ -96,7 +96,7 @@ async def test_all_members_return_the_same_data(members: list[MemberClient]) -> 
     lists = [(await member("/v3/cluster/member/list", {}))["members"] for member in members]
     assert lists[0] == lists[1] == lists[2]
     assert {entry["name"]: entry["ID"] for entry in lists[0]} == {
-        name: status["header"]["member_id"] for name, status in zip(NAMES, statuses, strict=True)
+        name: status["header"]["member_id"] for name, status in zip(MEMBER_NAMES, statuses, strict=True)
     }
     assert all(entry["peerURLs"][0].startswith("https://127.0.0.1:") for entry in lists[0])
     assert not any("isLearner" in entry for entry in lists[0])

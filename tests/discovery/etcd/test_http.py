@@ -17,8 +17,8 @@ from discovery.wire.http import protocol, server
 from tests.discovery.conftest import DEADLINE_S, running_daemon
 from tests.support.waiting import async_wait_until
 
-PUT = b'{"key":"YQ==","value":"MQ=="}'
-GET = b'{"key":"YQ=="}'
+PUT_BODY = b'{"key":"YQ==","value":"MQ=="}'
+RANGE_BODY = b'{"key":"YQ=="}'
 
 
 def post(path: str, body: bytes, *headers: str, length: str | None = None) -> bytes:
@@ -77,7 +77,11 @@ async def store(tmp_path: Path) -> AsyncIterator[StoreServer]:
 
 async def test_connection_stays_open_after_success_and_error(store: StoreServer) -> None:
     client = await store.connect()
-    for path, body, expected in (("/v3/kv/put", PUT, 200), ("/v3/kv/put", b"{", 400), ("/v3/kv/range", GET, 200)):
+    for path, body, expected in (
+        ("/v3/kv/put", PUT_BODY, 200),
+        ("/v3/kv/put", b"{", 400),
+        ("/v3/kv/range", RANGE_BODY, 200),
+    ):
         await client.send(post(path, body, "Connection: keep-alive", "Content-Type: application/json"))
         status, headers, _ = await client.read_response()
         assert (status, headers["content-type"]) == (expected, "application/json")
@@ -93,7 +97,7 @@ async def test_pipelined_requests_are_answered_in_order(store: StoreServer) -> N
 async def test_request_may_arrive_byte_by_byte(store: StoreServer) -> None:
     client = await store.connect()
     client.writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    for byte in post("/v3/kv/put", PUT) + post("/v3/kv/range", GET):
+    for byte in post("/v3/kv/put", PUT_BODY) + post("/v3/kv/range", RANGE_BODY):
         await client.send(bytes((byte,)))
         await asyncio.sleep(0)
     assert (await client.read_response())[0] == 200
@@ -105,21 +109,21 @@ async def test_request_may_arrive_byte_by_byte(store: StoreServer) -> None:
     [
         (b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n", 200),
         (b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n", 200),
-        (post("/v3/kv/range", GET, "Expect: 100-continue"), 100),
-        (post("/v3/kv/range", GET, "Connection: close"), 200),
-        (post("/v3/kv/range", b"e\r\n" + GET + b"\r\n0\r\n\r\n", length="Transfer-Encoding: chunked"), 200),
+        (post("/v3/kv/range", RANGE_BODY, "Expect: 100-continue"), 100),
+        (post("/v3/kv/range", RANGE_BODY, "Connection: close"), 200),
+        (post("/v3/kv/range", b"e\r\n" + RANGE_BODY + b"\r\n0\r\n\r\n", length="Transfer-Encoding: chunked"), 200),
         (post("/v3/kv/range", b"", length=""), 400),
-        (post("/v3/kv/range?x=1", GET), 200),
-        (post("/v3/kv/range", GET).replace(b"HTTP/1.1", b"HTTP/1.0"), 200),
-        (post("/v3/nothing", GET), 404),
-        (post("/services", GET), 400),
-        (post("/v3/kv/range", GET, "X: " + "y" * 8200), 200),
+        (post("/v3/kv/range?x=1", RANGE_BODY), 200),
+        (post("/v3/kv/range", RANGE_BODY).replace(b"HTTP/1.1", b"HTTP/1.0"), 200),
+        (post("/v3/nothing", RANGE_BODY), 404),
+        (post("/services", RANGE_BODY), 400),
+        (post("/v3/kv/range", RANGE_BODY, "X: " + "y" * 8200), 200),
     ],
     ids=lambda value: repr(value)[:80],
 )
 async def test_uncommon_request_on_a_reused_connection_is_answered(store: StoreServer, raw: bytes, status: int) -> None:
     client = await store.connect()
-    await client.send(post("/v3/kv/put", PUT))
+    await client.send(post("/v3/kv/put", PUT_BODY))
     assert (await client.read_response())[0] == 200
     await client.send(raw)
     async with asyncio.timeout(DEADLINE_S):
@@ -129,18 +133,18 @@ async def test_uncommon_request_on_a_reused_connection_is_answered(store: StoreS
 @pytest.mark.parametrize(
     "raw",
     [
-        post("/v3/kv/put", PUT, "Content-Length: 3"),
-        post("/v3/kv/put", PUT, f"content-length: {len(PUT)}, {len(PUT)}"),
-        post("/v3/kv/put", PUT, "Transfer-Encoding: chunked"),
-        post("/v3/kv/put", PUT, "Transfer-Encoding : chunked"),
-        post("/v3/kv/put", PUT, "X: y\n folded: z"),
-        post("/v3/kv/put", PUT, "no colon"),
-        post("/v3/kv/put", PUT, "X: y\0"),
-        post("/v3/kv/put", PUT, length="Content-Length: +5"),
-        post("/v3/kv/put", PUT, length="Content-Length: 0x5"),
-        post("/v3/kv/put", PUT, length="Content-Length:"),
-        post("/v3/kv/put", PUT).replace(b"\r\n", b"\n"),
-        post("/v3/kv/put", PUT).replace(b"Host", b" Host"),
+        post("/v3/kv/put", PUT_BODY, "Content-Length: 3"),
+        post("/v3/kv/put", PUT_BODY, f"content-length: {len(PUT_BODY)}, {len(PUT_BODY)}"),
+        post("/v3/kv/put", PUT_BODY, "Transfer-Encoding: chunked"),
+        post("/v3/kv/put", PUT_BODY, "Transfer-Encoding : chunked"),
+        post("/v3/kv/put", PUT_BODY, "X: y\n folded: z"),
+        post("/v3/kv/put", PUT_BODY, "no colon"),
+        post("/v3/kv/put", PUT_BODY, "X: y\0"),
+        post("/v3/kv/put", PUT_BODY, length="Content-Length: +5"),
+        post("/v3/kv/put", PUT_BODY, length="Content-Length: 0x5"),
+        post("/v3/kv/put", PUT_BODY, length="Content-Length:"),
+        post("/v3/kv/put", PUT_BODY).replace(b"\r\n", b"\n"),
+        post("/v3/kv/put", PUT_BODY).replace(b"Host", b" Host"),
         b"POST" * 5000,
         bytes(range(256)) * 100,
     ],
@@ -169,9 +173,9 @@ async def test_client_that_pipelines_without_limit_is_disconnected(store: StoreS
     assert (await client.read_response())[0] == 200
     flooder = await store.connect()
     with suppress(ConnectionError):
-        await flooder.send(post("/v3/kv/range", GET) * 10_000)
+        await flooder.send(post("/v3/kv/range", RANGE_BODY) * 10_000)
         assert (await flooder.read_to_eof()).count(b"HTTP/1.1 200") <= protocol.PIPELINE_MAX
-    await client.send(post("/v3/kv/range", GET))
+    await client.send(post("/v3/kv/range", RANGE_BODY))
     assert (await client.read_response())[0] == 200
 
 
@@ -181,20 +185,20 @@ async def test_stalled_body_times_out_and_idle_connection_stays_open(
 ) -> None:
     monkeypatch.setattr(server, "BODY_TIMEOUT_S", 0.5)
     stalled, idle = await store.connect(), await store.connect()
-    await idle.send(post("/v3/kv/put", PUT))
+    await idle.send(post("/v3/kv/put", PUT_BODY))
     assert (await idle.read_response())[0] == 200
-    await stalled.send(post("/v3/kv/put", PUT)[:-3])
+    await stalled.send(post("/v3/kv/put", PUT_BODY)[:-3])
     assert (await stalled.read_response())[0] == 504
-    await idle.send(post("/v3/kv/range", GET))
+    await idle.send(post("/v3/kv/range", RANGE_BODY))
     assert (await idle.read_response())[0] == 200
 
 
 async def test_client_disconnect_does_not_affect_other_clients(store: StoreServer) -> None:
     client = await store.connect()
-    await client.send(post("/v3/kv/put", PUT) * 3)
+    await client.send(post("/v3/kv/put", PUT_BODY) * 3)
     client.writer.transport.abort()
     other = await store.connect()
-    await other.send(post("/v3/kv/range", GET))
+    await other.send(post("/v3/kv/range", RANGE_BODY))
     assert (await other.read_response())[0] == 200
 
 
@@ -203,7 +207,7 @@ async def test_shutdown_finishes_requests_in_flight(tmp_path: Path) -> None:
         async with server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
             idle = RawClient(*await asyncio.open_connection("127.0.0.1", port))
             busy = RawClient(*await asyncio.open_connection("127.0.0.1", port))
-            await busy.send(post("/v3/kv/put", PUT))
+            await busy.send(post("/v3/kv/put", PUT_BODY))
             await async_wait_until("the put is applied", lambda: daemon.member.state.revision > 1)
         assert (await busy.read_response())[0] == 200
         assert await idle.read_to_eof() == b""

@@ -71,10 +71,10 @@ async def voters(cluster: DaemonCluster, id: str) -> list[str]:
 
 
 async def wait_for_voters(cluster: DaemonCluster, id: str, expected: list[str]) -> None:
-    async def has_voters() -> bool:
+    async def has_expected_voters() -> bool:
         return await voters(cluster, id) == expected
 
-    await async_wait_until(f"member {id} reports the voters {expected}", has_voters, DEADLINE_S)
+    await async_wait_until(f"member {id} reports the voters {expected}", has_expected_voters, DEADLINE_S)
 
 
 async def test_any_member_can_demote_promote_and_remove(tmp_path: Path) -> None:

@@ -34,11 +34,11 @@ from tests.support.waiting import wait_until
 DEADLINE_S = 120.0
 """The timeout of one step on a loaded machine. The whole test takes about 40 s on an idle one."""
 TTL_S = 20  # Patroni's minimum.
-MEMBERS = 3
+STORE_MEMBER_COUNT = 3
 USER = "nobody"
 PASSWORD = "a-test's"
 PATRONI = Path(sys.executable).with_name("patroni")
-BINARIES = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
+POSTGRES_BIN_DIRS = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
 
 
 def wait_for_node(node: Node, description: str, probe: Callable[[], Any]) -> None:
@@ -50,7 +50,7 @@ def wait_for_node(node: Node, description: str, probe: Callable[[], Any]) -> Non
         raise
 
 
-def as_user(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
+def start_unprivileged(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a command as an unprivileged user, which PostgreSQL requires."""
     account = pwd.getpwnam(USER)
     if os.geteuid() == 0:
@@ -72,12 +72,14 @@ def with_private_shared_memory(command: list[str]) -> list[str]:
 
 
 def skip_reason() -> str:
-    if not BINARIES:
+    if not POSTGRES_BIN_DIRS:
         return "needs PostgreSQL: apt-get install postgresql-15"
     if not PATRONI.exists():
         return "needs patroni[etcd3]: make deps"
     try:  # Fails if the checkout is under a directory that the user cannot enter.
-        child = as_user([str(PATRONI), "--version"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd="/")
+        child = start_unprivileged(
+            [str(PATRONI), "--version"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd="/"
+        )
     except PermissionError:
         return f"needs {PATRONI} to be executable by {USER}: no parent directory may be private"
     return "" if child.wait(DEADLINE_S) == 0 else f"needs {PATRONI} to run as {USER}"
@@ -109,7 +111,7 @@ class Node:
             },
             "postgresql": {
                 "listen": f"127.0.0.1:{self.sql_port}", "connect_address": f"127.0.0.1:{self.sql_port}",
-                "data_dir": str(self.directory / "data"), "bin_dir": str(BINARIES[-1]),
+                "data_dir": str(self.directory / "data"), "bin_dir": str(POSTGRES_BIN_DIRS[-1]),
                 "pgpass": str(self.directory / "pgpass"), "remove_data_directory_on_diverged_timelines": True,
                 "authentication": {role: {"username": login, "password": PASSWORD} for role, login in logins.items()},
                 "parameters": {"unix_socket_directories": str(self.directory), "fsync": "off",
@@ -156,7 +158,7 @@ class Node:
         """Run a statement, assert that it succeeds, and return its output."""
         environment = os.environ | {"PGPASSWORD": PASSWORD, "PGCONNECT_TIMEOUT": "10"}
         command = [
-            str(BINARIES[-1] / "psql"),
+            str(POSTGRES_BIN_DIRS[-1] / "psql"),
             "-h",
             "127.0.0.1",
             "-p",
@@ -172,7 +174,7 @@ class Node:
         assert result.returncode == 0, result.stderr
         return result.stdout.strip()
 
-    def postmaster(self) -> int:
+    def postmaster_pid(self) -> int:
         """Return the postmaster's PID, or 0 if it is not running."""
         try:
             pid = int((self.directory / "data/postmaster.pid").read_text().split()[0])
@@ -184,7 +186,7 @@ class Node:
     def kill(self) -> None:
         """Kill Patroni and PostgreSQL together, as a power failure would."""
         assert self.child is not None
-        pid = self.postmaster()
+        pid = self.postmaster_pid()
         self.child.kill()
         if pid:
             os.kill(pid, signal.SIGKILL)
@@ -248,10 +250,10 @@ def store(directory: Path) -> Iterator[StoreCluster]:
     (directory / "job.pem").chmod(0o600)
     if os.geteuid() == 0:
         shutil.chown(directory / "job.pem", USER)
-    ports, peers = free_ports(MEMBERS), free_ports(MEMBERS)
+    ports, peers = free_ports(STORE_MEMBER_COUNT), free_ports(STORE_MEMBER_COUNT)
     member_list = ",".join(f"{number}=127.0.0.1:{port}" for number, port in enumerate(peers))
     daemons = []
-    for number in range(MEMBERS):
+    for number in range(STORE_MEMBER_COUNT):
         state = directory / f"store{number}"
         state.mkdir()
         (state / "member.pem").write_bytes(authority.issue_member(str(number)))

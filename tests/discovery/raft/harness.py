@@ -84,7 +84,7 @@ class UpstreamNode:
         for node in self.nodes.values():
             self.core._SyncObj__onNodeConnected(node)
 
-    def get(self, name: str) -> Any:
+    def private_attribute(self, name: str) -> Any:
         return getattr(self.core, f"_SyncObj__{name}")
 
     def receive(self, sender: str, **message: Any) -> None:

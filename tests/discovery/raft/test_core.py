@@ -46,7 +46,7 @@ def is_leader(member: CoreNode) -> bool:
     return member.core.is_leader
 
 
-def is_settled(member: CoreNode) -> bool:
+def is_membership_settled(member: CoreNode) -> bool:
     return member.core.is_membership_settled
 
 
@@ -184,12 +184,12 @@ def test_upstream_accepts_an_acknowledgement_from_an_earlier_term(upstream: Upst
     for value in "xyz":
         upstream.put(value)
     upstream.receive("b", type="append_entries", term=9, commit_index=1, entries=[], prevLogIdx=1, prevLogTerm=0)
-    assert upstream.get("raftLog")[-1][1] == 1, "another leader truncated the log"
+    assert upstream.private_attribute("raftLog")[-1][1] == 1, "another leader truncated the log"
     upstream.campaign()
     for id in "bc":
         upstream.receive(id, type="response_vote", term=upstream.core.raftCurrentTerm)
     upstream.put("mine")
-    own_index = upstream.get("raftLog")[-1][1]
+    own_index = upstream.private_attribute("raftLog")[-1][1]
     upstream.receive("b", type="next_node_idx", next_node_idx=6, reset=False, success=True)  # Delayed from term 1.
     upstream.tick()
     assert upstream.core.raftCommitIndex >= own_index, "committed although no follower has the entry"
@@ -253,7 +253,7 @@ def test_upstream_truncates_matching_entries(upstream: UpstreamNode) -> None:
     upstream.receive(
         "b", type="append_entries", term=1, commit_index=4, entries=entries[:1], prevLogIdx=1, prevLogTerm=0
     )
-    assert upstream.get("raftLog")[-1][1] == 2, "a duplicate message removed applied entries"
+    assert upstream.private_attribute("raftLog")[-1][1] == 2, "a duplicate message removed applied entries"
     assert upstream.core.raftCommitIndex == 2, "the commit index moved backwards"
 
 
@@ -356,9 +356,9 @@ def test_upstream_discards_entries_after_a_snapshot_on_restart(
     upstream.tick()
     # The state after a crash between writing the dump and compacting the log.
     dump: tuple[object, ...] = (None, entries[3], entries[2], set())
-    monkeypatch.setattr(upstream.get("serializer"), "deserialize", lambda: dump)
+    monkeypatch.setattr(upstream.private_attribute("serializer"), "deserialize", lambda: dump)
     upstream.core._SyncObj__loadDumpFile(clearJournal=False)
-    assert upstream.get("raftLog")[-1][1] == 5, "acknowledged entries 6 to 10 were lost"
+    assert upstream.private_attribute("raftLog")[-1][1] == 5, "acknowledged entries 6 to 10 were lost"
 
 
 def test_upstream_does_not_detect_a_corrupt_log(tmp_path: Path) -> None:
@@ -419,20 +419,20 @@ def test_upstream_allows_overlapping_membership_changes(upstream: UpstreamNode) 
 
 def test_membership_changes_do_not_overlap(node: CoreNode) -> None:
     node.become_leader()
-    assert not is_settled(node), "an entry of the current term must be committed first"
+    assert not is_membership_settled(node), "an entry of the current term must be committed first"
     node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
     node.step()
-    assert is_settled(node)
+    assert is_membership_settled(node)
     current = node.core.membership
     assert isinstance(current, Membership)
     node.core.propose_membership(current.with_new_member("d", "d:1"))
     node.step()
-    assert not is_settled(node)
+    assert not is_membership_settled(node)
     with pytest.raises(AssertionError, match="previous membership change"):
         node.core.propose_membership(current.with_new_member("e", "e:1"))
     node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
     node.step()
-    assert is_settled(node)
+    assert is_membership_settled(node)
 
 
 def test_truncated_membership_change_is_undone(node: CoreNode) -> None:
@@ -496,11 +496,11 @@ def start_promotion(directory: Path, clock: FakeClock) -> CoreNode:
     joined = added.with_incarnation("b", "b:1", 1)
     for proposed in (added, joined, joined.with_vote("b", is_voter=True)):
         member.step()
-        assert is_settled(member)
+        assert is_membership_settled(member)
         member.core.propose_membership(proposed)
         member.step()
     member.core.connected("b", 1)
-    assert not is_settled(member)
+    assert not is_membership_settled(member)
     return member
 
 
@@ -521,7 +521,7 @@ def test_acknowledged_promotion_of_a_second_voter_is_not_reverted(tmp_path: Path
     member = start_promotion(tmp_path / "a", clock)
     member.receive("b", AppendEntriesReply(member.core.term, True, member.core.last_index))
     member.step()
-    assert is_settled(member)
+    assert is_membership_settled(member)
     member.core.proposals.append(b"\x00x")
     for _ in range(8):
         clock.now_s += 0.1

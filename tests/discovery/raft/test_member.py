@@ -354,7 +354,7 @@ class SlowDisk(DiskIO):
     """A disk whose syncs can be blocked. `overlaps` records WAL operations that started during a sync."""
 
     def __init__(self) -> None:
-        self._logs: set[int] = set()
+        self._wal_fds: set[int] = set()
         self._is_syncing = False
         self.overlaps: list[str] = []
         self.released = threading.Event()
@@ -369,11 +369,11 @@ class SlowDisk(DiskIO):
         fd = super().open(path, flags)
         if path.name.startswith("journal-"):
             self._record(f"open {path.name}")
-            self._logs.add(fd)
+            self._wal_fds.add(fd)
         return fd
 
     def write(self, fd: int, raw: bytes | memoryview, offset: int) -> int:
-        if fd in self._logs:
+        if fd in self._wal_fds:
             self._record("write")
         return super().write(fd, raw, offset)
 

@@ -40,46 +40,46 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DaemonProc
         process.kill()
 
 
-async def write(process: DaemonProcess, *keys: str) -> None:
+async def write_keys(process: DaemonProcess, *keys: str) -> None:
     async with Store(process.address) as store:
         for key in keys:
             await store.put(key, b"v")
 
 
-async def keys(process: DaemonProcess) -> list[str]:
+async def stored_keys(process: DaemonProcess) -> list[str]:
     async with Store(process.address) as store:
         return [item.key for item in (await store.range("")).items]
 
 
-def run(*args: str) -> int:
+def run_discovery_cli(*args: str) -> int:
     return cli.main(["discovery", *args])
 
 
 async def test_snapshot_commands_save_and_restore_the_store(
     node: DaemonProcess, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await write(node, "a", "b")
+    await write_keys(node, "a", "b")
     file = tmp_path / "store.snapshot"
-    assert run("snapshot", "save", str(file), "--json") == 0
+    assert run_discovery_cli("snapshot", "save", str(file), "--json") == 0
     summary = json.loads(capsys.readouterr().out)
     assert (summary["keys"], summary["revision"], summary["size_bytes"]) == (2, 3, file.stat().st_size)
     assert file.stat().st_mode & 0o077 == 0
-    assert run("snapshot", "save", str(file)) == Conflict.exit_code
+    assert run_discovery_cli("snapshot", "save", str(file)) == Conflict.exit_code
     assert "--replace" in capsys.readouterr().err
-    await write(node, "c")
-    assert run("snapshot", "restore", str(file)) == Conflict.exit_code
+    await write_keys(node, "c")
+    assert run_discovery_cli("snapshot", "restore", str(file)) == Conflict.exit_code
     assert "--discard-current" in capsys.readouterr().err
-    assert await keys(node) == ["a", "b", "c"]
+    assert await stored_keys(node) == ["a", "b", "c"]
 
     node.stop()
-    assert run("snapshot", "restore", str(file), "--discard-current") == 0
+    assert run_discovery_cli("snapshot", "restore", str(file), "--discard-current") == 0
     assert "restored 2 keys as of revision 3" in capsys.readouterr().out
     node.start()
-    assert await keys(node) == ["a", "b"]
-    await write(node, "d")
+    assert await stored_keys(node) == ["a", "b"]
+    await write_keys(node, "d")
     node.kill()
     node.start()
-    assert await keys(node) == ["a", "b", "d"]
+    assert await stored_keys(node) == ["a", "b", "d"]
     async with Store(node.address) as store:
         assert (await store.range("")).revision == 3 + offline.REVISION_BUMP + 1
         with pytest.raises(Compacted):  # noqa: PT012 — a client that saw "c" at revision 4 must not resume
@@ -90,35 +90,35 @@ async def test_snapshot_commands_save_and_restore_the_store(
     shutil.rmtree(tmp_path / "lib" / "discovery")
     (tmp_path / "lib" / "discovery.before-1").rename(tmp_path / "lib" / "discovery")
     node.start()
-    assert await keys(node) == ["a", "b", "c"]
+    assert await stored_keys(node) == ["a", "b", "c"]
 
 
 async def test_running_daemon_switches_to_the_restored_store_on_restart(node: DaemonProcess, tmp_path: Path) -> None:
     """In production, hostd restarts the daemon."""
-    await write(node, "a")
+    await write_keys(node, "a")
     file = tmp_path / "store.snapshot"
-    assert run("snapshot", "save", str(file)) == 0
-    await write(node, "b")
+    assert run_discovery_cli("snapshot", "save", str(file)) == 0
+    await write_keys(node, "b")
     offline.stage_snapshot(file, tmp_path / "lib" / "discovery", may_discard=True)
     with pytest.raises(Conflict):
         offline.adopt_staged(tmp_path / "lib" / "discovery")
-    assert await keys(node) == ["a", "b"]
+    assert await stored_keys(node) == ["a", "b"]
     node.kill()
     node.start()
-    assert await keys(node) == ["a"]
+    assert await stored_keys(node) == ["a"]
     assert "switched to the staged store" in node.log
 
 
 async def test_status_members_and_metrics_describe_the_store(
     node: DaemonProcess, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await write(node, "a")
-    assert run("status", "--json") == 0
+    await write_keys(node, "a")
+    assert run_discovery_cli("status", "--json") == 0
     status = json.loads(capsys.readouterr().out)
     assert (status["role"], status["member_id"], status["keys"], status["revision"]) == ("leader", "host-1", 1, 2)
-    assert run("status") == 0
+    assert run_discovery_cli("status") == 0
     assert "revision:" in capsys.readouterr().out
-    assert run("members") == 0
+    assert run_discovery_cli("members") == 0
     assert "host-1" in capsys.readouterr().out
     text = SyncHttpClient(node.address).request("GET", "/metrics").decode()
     assert "discovery_revision 2.0\n" in text
@@ -138,16 +138,16 @@ def test_commands_give_a_hint_when_the_daemon_is_not_running(
     monkeypatch.setenv("HOSTD_STATE_DIR", str(tmp_path))
     monkeypatch.setenv("HOSTD_RUN_DIR", str(tmp_path))
     for args in (("status",), ("members",), ("snapshot", "save", str(tmp_path / "x"))):
-        assert run(*args) == 69
+        assert run_discovery_cli(*args) == 69
         assert "sudo hostd up" in capsys.readouterr().err
-    assert run("snapshot", "restore", str(tmp_path / "nothing")) == NotFound.exit_code
+    assert run_discovery_cli("snapshot", "restore", str(tmp_path / "nothing")) == NotFound.exit_code
     assert list(tmp_path.iterdir()) == []
 
 
 async def test_snapshot_truncated_or_corrupted_at_any_byte_is_refused(node: DaemonProcess, tmp_path: Path) -> None:
-    await write(node, "a", "b")
+    await write_keys(node, "a", "b")
     file, directory = tmp_path / "store.snapshot", tmp_path / "other"
-    assert run("snapshot", "save", str(file)) == 0
+    assert run_discovery_cli("snapshot", "save", str(file)) == 0
     original = file.read_bytes()
     for offset in range(len(original)):
         file.write_bytes(original[:offset])
@@ -168,10 +168,10 @@ class Crash(BaseException):
 async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
     node: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
-    await write(node, "a")
+    await write_keys(node, "a")
     file, directory = tmp_path / "store.snapshot", tmp_path / "lib" / "discovery"
-    assert run("snapshot", "save", str(file)) == 0
-    await write(node, "b")
+    assert run_discovery_cli("snapshot", "save", str(file)) == 0
+    await write_keys(node, "b")
     node.stop()
     steps_left = step
 
@@ -197,22 +197,22 @@ async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
         except Crash:
             pass
     node.start()
-    assert await keys(node) in (["a"], ["a", "b"])
+    assert await stored_keys(node) in (["a"], ["a", "b"])
     if steps_left:
-        assert await keys(node) == ["a"], "without a crash the restore must complete"
+        assert await stored_keys(node) == ["a"], "without a crash the restore must complete"
 
 
 async def test_proxy_that_saw_lost_revisions_resyncs(node: DaemonProcess, tmp_path: Path) -> None:
     file, directory = tmp_path / "store.snapshot", tmp_path / "lib" / "discovery"
-    await write(node, "a")
-    assert run("snapshot", "save", str(file)) == 0
+    await write_keys(node, "a")
+    assert run_discovery_cli("snapshot", "save", str(file)) == 0
     async with running_agent(tmp_path / "a.sock", node.address) as agent:
-        await write(node, "lost-1", "lost-2")
+        await write_keys(node, "lost-1", "lost-2")
         await async_wait_until("the proxy has the writes", lambda: agent.mirror.state.revision == 4)
         node.stop()
         offline.stage_snapshot(file, directory, may_discard=True)
         node.start()
-        await write(node, "b", "c", "d")
+        await write_keys(node, "b", "c", "d")
         await async_wait_until(
             "the proxy has resynced", lambda: agent.mirror.is_connected and agent.mirror.state.key_count == 4
         )

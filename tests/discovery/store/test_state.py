@@ -48,7 +48,7 @@ class Model:
     compacted: int = 0
     leases: dict[int, set[bytes]] = field(default_factory=dict)
 
-    def change(self, contents: dict[bytes, bytes], is_changed: bool) -> None:
+    def record_revision(self, contents: dict[bytes, bytes], is_changed: bool) -> None:
         if is_changed:
             self.revision += 1
             self.history[self.revision] = contents
@@ -103,7 +103,7 @@ def model_apply(model: Model, action: tuple[object, ...]) -> bool:
                 lease_keys.discard(key)
             if lease:
                 model.leases[lease].add(key)
-            model.change(contents, True)
+            model.record_revision(contents, True)
         case ("delete" | "delete_prefix" as kind, bytes(key)):
             deleted_keys = {
                 stored_key
@@ -116,7 +116,7 @@ def model_apply(model: Model, action: tuple[object, ...]) -> bool:
                 contents[key] = new
                 for lease_keys in model.leases.values():
                     lease_keys.discard(key)
-                model.change(contents, True)
+                model.record_revision(contents, True)
         case ("grant", int(id)):
             if id in model.leases:
                 return False
@@ -137,7 +137,7 @@ def delete_keys(model: Model, contents: dict[bytes, bytes], deleted_keys: set[by
         contents.pop(key)
         for lease_keys in model.leases.values():
             lease_keys.discard(key)
-    model.change(contents, bool(deleted_keys))
+    model.record_revision(contents, bool(deleted_keys))
 
 
 def assert_matches_model(state: State, model: Model) -> None:

@@ -67,15 +67,17 @@ RANGES = st.builds(
     min_create_revision=st.just(0) | SMALL_INTEGERS,
     max_create_revision=st.just(0) | SMALL_INTEGERS,
 )
-RESULTS = st.sampled_from(["EQUAL", "NOT_EQUAL", "GREATER", "LESS"])
+COMPARE_RESULTS = st.sampled_from(["EQUAL", "NOT_EQUAL", "GREATER", "LESS"])
 CLAUSES = st.builds(
     CompareClause,
     key=KEYS,
     target=st.sampled_from(["VERSION", "CREATE", "MOD", "LEASE"]),
-    result=RESULTS,
+    result=COMPARE_RESULTS,
     value=SMALL_INTEGERS,
     range_end=RANGE_ENDS,
-) | st.builds(CompareClause, key=KEYS, target=st.just("VALUE"), result=RESULTS, value=VALUES, range_end=RANGE_ENDS)
+) | st.builds(
+    CompareClause, key=KEYS, target=st.just("VALUE"), result=COMPARE_RESULTS, value=VALUES, range_end=RANGE_ENDS
+)
 
 
 def transactions(steps: st.SearchStrategy[object]) -> st.SearchStrategy[TxnRequest]:
@@ -127,11 +129,11 @@ class StoreMachine(RuleBasedStateMachine):
             with pytest.raises(ModelRefused):
                 self.model.apply(operation)
             return
-        known_events = len(self.model.events) if not isinstance(operation, Compact) else 0
+        previous_event_count = len(self.model.events) if not isinstance(operation, Compact) else 0
         assert outcome.result == self.model.apply(operation)
         assert outcome.revision == self.model.revision
         if not isinstance(operation, Compact):
-            assert outcome.events == [KeyEvent(*event) for event in self.model.events[known_events:]]
+            assert outcome.events == [KeyEvent(*event) for event in self.model.events[previous_event_count:]]
         if outcome.events:
             self.watches.on_applied(outcome.events)
 
@@ -155,9 +157,9 @@ class StoreMachine(RuleBasedStateMachine):
     def revoke(self, id: int) -> None:
         self.apply(LeaseRevoke(id=id))
 
-    @rule(back=st.integers(-1, 20))
-    def compact(self, back: int) -> None:
-        self.apply(Compact(revision=self.state.revision - back))
+    @rule(revisions_back=st.integers(-1, 20))
+    def compact(self, revisions_back: int) -> None:
+        self.apply(Compact(revision=self.state.revision - revisions_back))
 
     @rule(request=RANGES)
     def read(self, request: RangeRequest) -> None:
@@ -172,13 +174,15 @@ class StoreMachine(RuleBasedStateMachine):
             return
         assert result == self.model.read(request)
 
-    @rule(back=st.integers(0, 10))
-    def read_past_revision(self, back: int) -> None:
-        self.compare_read(RangeRequest(key=b"\0", range_end=b"\0", revision=max(1, self.state.revision - back)))
+    @rule(revisions_back=st.integers(0, 10))
+    def read_past_revision(self, revisions_back: int) -> None:
+        self.compare_read(
+            RangeRequest(key=b"\0", range_end=b"\0", revision=max(1, self.state.revision - revisions_back))
+        )
 
-    @rule(key=KEYS, range_end=RANGE_ENDS, back=st.integers(-2, 8))
-    def watch(self, key: bytes, range_end: bytes, back: int) -> None:
-        start = max(1, self.state.revision + 1 - back)
+    @rule(key=KEYS, range_end=RANGE_ENDS, revisions_back=st.integers(-2, 8))
+    def watch(self, key: bytes, range_end: bytes, revisions_back: int) -> None:
+        start = max(1, self.state.revision + 1 - revisions_back)
         watch = self.exit_stack.enter_context(self.watches.open(key, range_end, start))
         self.watchers.append(Watcher(watch, key, range_end, start))
 

@@ -62,7 +62,7 @@ async def test_flood_of_idle_connections_only_evicts_its_own(monkeypatch: pytest
                 new_client[1].close()
             flood[0].settimeout(5)
             with suppress(ConnectionError):
-                assert flood[0].recv(1) == b""  # It was idle longest.
+                assert flood[0].recv(1) == b""  # This connection was idle the longest.
         legitimate_client[1].close()
 
 

@@ -30,7 +30,7 @@ from discovery.wire.http.sync_client import certificate_pin
 from discovery.wire.tls.certificates import create_self_signed
 from tests.support.waiting import wait_until
 
-CLIENT = """
+CLIENT_SCRIPT = """
 import sys
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.errors import ServiceError
@@ -131,7 +131,7 @@ class Server:
             await websocket.send_bytes(frames.encode(frames.Data(frames.STDOUT, b"half")))
         return http_server.SENT
 
-    async def instant(self, ctx: http_server.RequestContext) -> Any:
+    async def exit_immediately(self, ctx: http_server.RequestContext) -> Any:
         async with http_server.open_websocket(ctx) as websocket:
             await websocket.send_bytes(frames.encode(frames.Data(frames.STDOUT, b"x" * 65536)))
             await websocket.send_bytes(frames.encode(frames.Exit(7)))
@@ -157,7 +157,7 @@ def serving(listen: Callable[[http_server.Application], AbstractAsyncContextMana
             "refuse": attach_server.refuse,
             "fail": attach_server.fail,
             "hang": attach_server.hang_up,
-            "instant": attach_server.instant,
+            "instant": attach_server.exit_immediately,
         }
         endpoints = [
             http_server.Endpoint(method="GET", path=f"/{name}", handler=handler, summary=name, kind="websocket")
@@ -213,7 +213,7 @@ def tls_server(tmp_path: Path) -> Iterator[tuple[str, str]]:
 
 
 def client_command(address: str, path: str, mode: str = "pipe") -> list[str]:
-    return [sys.executable, "-c", CLIENT, address, path, mode]
+    return [sys.executable, "-c", CLIENT_SCRIPT, address, path, mode]
 
 
 def run_path(script: str, **query: str) -> str:

@@ -31,7 +31,7 @@ class LeaseHolder:
     _lease: int = 0
     _key: str = ""
     _renewed_s: float = 0.0
-    _count: int = 0
+    _acquired_count: int = 0
     _stopping: asyncio.Event = field(default_factory=asyncio.Event)
 
     def stop(self) -> None:
@@ -44,7 +44,7 @@ class LeaseHolder:
             try:
                 await (self._renew() if self._lease else self._acquire())
             except RequestFailed as error:
-                if error.is_invalid:
+                if error.is_invalid_response:
                     self.violations.append(str(error))
             await asyncio.sleep(self.rng.uniform(*RENEW_INTERVAL_S))
 
@@ -53,9 +53,9 @@ class LeaseHolder:
         deadline_s = time.monotonic() + EXPIRY_TIMEOUT_S
         while self._lease and time.monotonic() < deadline_s:
             try:
-                await self._check_key(self._store())
+                await self._check_key(self._random_store())
             except RequestFailed as error:
-                if error.is_invalid:
+                if error.is_invalid_response:
                     self.violations.append(str(error))
             await asyncio.sleep(0.05)
         if self._lease:
@@ -63,28 +63,28 @@ class LeaseHolder:
                 f"{self._key} still exists {EXPIRY_TIMEOUT_S:g} s after renewal of its {TTL_S} s lease stopped"
             )
 
-    def _store(self) -> GatewayClient:
+    def _random_store(self) -> GatewayClient:
         return self.stores[self.rng.choice(list(self.stores))]
 
     async def _acquire(self) -> None:
         start_s = time.monotonic()
-        lease = await self._store().grant(TTL_S)
-        self._count += 1
-        self._key = f"{self.prefix}{self._count}"
-        await self._store().put(self._key, b"held", wants_previous=False, lease=lease)
+        lease = await self._random_store().grant(TTL_S)
+        self._acquired_count += 1
+        self._key = f"{self.prefix}{self._acquired_count}"
+        await self._random_store().put(self._key, b"held", wants_previous=False, lease=lease)
         self._lease, self._renewed_s = lease, start_s
         self.renewals += 1
 
     async def _renew(self) -> None:
         start_s = time.monotonic()
-        if await self._store().keep_alive(self._lease):
+        if await self._random_store().keep_alive(self._lease):
             self._renewed_s = start_s
             self.renewals += 1
         else:
             self._on_expired("the lease was reported as expired")
             return
         if self.rng.random() < 0.5:
-            await self._check_key(self._store())
+            await self._check_key(self._random_store())
 
     async def _check_key(self, store: GatewayClient) -> None:
         result = await store.get(self._key, is_raw=True)

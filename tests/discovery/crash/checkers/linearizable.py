@@ -33,7 +33,7 @@ after it, a bit mask of the linearized unknown operations, and the register's st
 """
 
 
-class Undecided(Exception):
+class SearchLimitExceeded(Exception):
     """The search exceeded `STEPS_MAX` without a result."""
 
 
@@ -53,7 +53,7 @@ def check(history: Iterable[Operation], initial: dict[str, State] | None = None)
     """Return one violation for each key that is not linearizable. `initial` holds the keys' initial states.
 
     Raises:
-        Undecided: The search for a key took more than `STEPS_MAX` steps.
+        SearchLimitExceeded: The search for a key took more than `STEPS_MAX` steps.
     """
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
@@ -91,7 +91,7 @@ class _Search:
                     return None
                 visited.add(configuration)
                 if len(visited) > STEPS_MAX:
-                    raise Undecided(
+                    raise SearchLimitExceeded(
                         f"key {self._key}: {len(self._successful)} operations, {len(self._unknown)} unknown"
                     )
                 if configuration[0] > deepest[0]:

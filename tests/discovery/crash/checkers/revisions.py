@@ -17,7 +17,7 @@ def check_revisions(history: Iterable[Operation]) -> list[str]:
     return [*_duplicate_revisions(successful), *_stale_revisions(successful)]
 
 
-def has_changed(operation: Operation) -> bool:
+def has_created_revision(operation: Operation) -> bool:
     """Return whether a successful operation created a revision."""
     if operation.kind == "cas":
         return operation.succeeded
@@ -30,7 +30,7 @@ def _duplicate_revisions(successful: list[Operation]) -> list[str]:
     by_revision: dict[int, Operation] = {}
     violations = []
     for operation in successful:
-        if has_changed(operation):
+        if has_created_revision(operation):
             other = by_revision.setdefault(operation.revision, operation)
             if other is not operation:
                 violations.append(f"revision {operation.revision} was assigned twice: {other} and {operation}")
@@ -51,7 +51,9 @@ def _stale_revisions(successful: list[Operation]) -> list[str]:
         if newest is None:
             continue
         is_stale = (
-            operation.revision <= newest.revision if has_changed(operation) else operation.revision < newest.revision
+            operation.revision <= newest.revision
+            if has_created_revision(operation)
+            else operation.revision < newest.revision
         )
         if is_stale:
             violations.append(

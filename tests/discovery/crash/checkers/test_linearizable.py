@@ -84,15 +84,15 @@ def test_checker_validates_compare_and_swap() -> None:
 # Comparison with brute force
 
 
-def brute_force(operations: list[Operation]) -> bool:
+def is_linearizable_by_brute_force(operations: list[Operation]) -> bool:
     """Try every permutation of the successful operations with every subset of the unknown writes."""
-    known = [o for o in operations if o.outcome == "ok"]
+    successful = [o for o in operations if o.outcome == "ok"]
     unknowns = [o for o in operations if o.outcome == "unknown" and o.is_write]
     return any(
         _is_valid_order(order)
         for count in range(len(unknowns) + 1)
         for subset in itertools.combinations(unknowns, count)
-        for order in itertools.permutations([*known, *subset])
+        for order in itertools.permutations([*successful, *subset])
     )
 
 
@@ -117,7 +117,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
     for number in range(draw(st.integers(1, 6))):
         start = draw(st.integers(0, 8))
         kind = draw(st.sampled_from(["get", "get", "put", "put", "cas", "delete"]))
-        is_known = draw(st.booleans()) or kind == "get"
+        is_successful = draw(st.booleans()) or kind == "get"
         observed = Observation(draw(values), draw(versions)) if kind == "get" or draw(st.booleans()) else None
         operations.append(
             Operation(
@@ -126,7 +126,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
                 key=KEY,
                 start_s=start,
                 end_s=start + draw(st.integers(0, 5)),
-                outcome="ok" if is_known else draw(st.sampled_from(["unknown", "unknown", "refused"])),
+                outcome="ok" if is_successful else draw(st.sampled_from(["unknown", "unknown", "refused"])),
                 value=draw(st.sampled_from(["a", "b", "c"])) if kind in ("put", "cas") else None,
                 expected=draw(values),
                 succeeded=draw(st.booleans()),
@@ -139,7 +139,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
 @given(small_histories())
 @settings(max_examples=500, deadline=None)
 def test_checker_agrees_with_brute_force(operations: list[Operation]) -> None:
-    assert (not check(operations)) == brute_force(operations)
+    assert (not check(operations)) == is_linearizable_by_brute_force(operations)
 
 
 # Simulated registers, correct or with one injected fault
@@ -160,11 +160,11 @@ class Register:
     def history(self, count: int, keys: int = 3, clients: int = 8) -> list[Operation]:
         rng = random.Random(self.seed)
         calls = sorted(self._calls(rng, count, keys, clients), key=lambda call: call[0])
-        fault_at = rng.randrange(count // 4, count // 2)
+        fault_index = rng.randrange(count // 4, count // 2)
         history: list[Operation] = []
         for number, (time_s, call) in enumerate(calls):
-            is_due = self.fault and not self.is_fault_injected and number >= fault_at
-            history.append(self._respond(rng, time_s, call, self.fault if is_due else ""))
+            is_fault_due = self.fault and not self.is_fault_injected and number >= fault_index
+            history.append(self._respond(rng, time_s, call, self.fault if is_fault_due else ""))
         end = max(operation.end_s for operation in history)
         for key, state in sorted(self.values.items()):
             history.append(
@@ -204,7 +204,7 @@ class Register:
         assert after is not None
         succeeded = call.kind != "cas" or state[0] == call.expected
         observed = Observation(*state) if call.kind == "get" or not succeeded or rng.random() < 0.5 else None
-        corruption = self._fault(fault, call, state, after, past)
+        corruption = self._corruption_for(fault, call, state, after, past)
         if corruption is not None:
             self.is_fault_injected = True
             call, after, observed = corruption.call or call, corruption.after or after, corruption.observed or observed
@@ -213,15 +213,17 @@ class Register:
             past.append(after)
         return msgspec.structs.replace(call, succeeded=succeeded, observed=observed if call.outcome == "ok" else None)
 
-    def _fault(self, fault: str, call: Operation, state: State, after: State, past: list[State]) -> Corruption | None:
-        is_changed = after != state and call.outcome == "ok"
-        if fault == "lost" and is_changed and call.kind != "delete":
+    def _corruption_for(
+        self, fault: str, call: Operation, state: State, after: State, past: list[State]
+    ) -> Corruption | None:
+        has_changed_state = after != state and call.outcome == "ok"
+        if fault == "lost" and has_changed_state and call.kind != "delete":
             return Corruption(after=state)
-        if fault == "twice" and is_changed and call.kind == "put":
+        if fault == "twice" and has_changed_state and call.kind == "put":
             return Corruption(after=(after[0], after[1] + 1))
         if fault == "stale" and call.kind == "get" and len(past) > 12:
             return Corruption(observed=Observation(*past[-12]))
-        if fault == "refused" and is_changed and call.kind == "put":
+        if fault == "refused" and has_changed_state and call.kind == "put":
             return Corruption(call=msgspec.structs.replace(call, outcome="refused"))
         if fault == "rolled back" and len(past) > 12 and call.kind == "get":
             return Corruption(after=past[-9])

@@ -10,7 +10,7 @@ import pytest
 from tests.discovery.crash.checkers import lease_holders
 from tests.discovery.crash.checkers.history import Observation, Operation
 from tests.discovery.crash.checkers.lease_holders import LeaseHolder
-from tests.discovery.crash.checkers.watchers import Change, Watcher, differences
+from tests.discovery.crash.checkers.watchers import Change, Watcher, check_watchers
 from tests.discovery.crash.client import GatewayClient, RequestFailed, Result
 
 EXPECTED = [Change(revision, f"k{revision}", 1, "v") for revision in (5, 6, 6, 8)]
@@ -22,7 +22,7 @@ def watcher_with(*changes: Change) -> Watcher:
 
 def test_complete_watch_has_no_violations() -> None:
     later = Change(9, "later", 1, "v")
-    assert differences([watcher_with(*EXPECTED), watcher_with(*EXPECTED, later)], EXPECTED, []) == []
+    assert check_watchers([watcher_with(*EXPECTED), watcher_with(*EXPECTED, later)], EXPECTED, []) == []
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_complete_watch_has_no_violations() -> None:
     ],
 )
 def test_missed_repeated_spurious_or_reordered_change_is_detected(changes: list[Change]) -> None:
-    assert len(differences([watcher_with(*changes)], EXPECTED, [])) == 1
+    assert len(check_watchers([watcher_with(*changes)], EXPECTED, [])) == 1
 
 
 def test_acknowledged_change_missing_from_watches_is_detected() -> None:
@@ -45,8 +45,8 @@ def test_acknowledged_change_missing_from_watches_is_detected() -> None:
     read = Operation(
         client=1, kind="get", key="other", start_s=1.0, end_s=2.0, observed=Observation(None, 0), revision=7
     )
-    assert differences([watcher_with(*EXPECTED)], EXPECTED, [delivered, read]) == []
-    assert len(differences([watcher_with(*EXPECTED)], EXPECTED, [delivered, undelivered])) == 1
+    assert check_watchers([watcher_with(*EXPECTED)], EXPECTED, [delivered, read]) == []
+    assert len(check_watchers([watcher_with(*EXPECTED)], EXPECTED, [delivered, undelivered])) == 1
 
 
 class _ScriptedClient(GatewayClient):

@@ -1,7 +1,7 @@
 """Watchers, which check that every change is delivered exactly once and in order, despite faults.
 
 Each watcher watches all keys from the start of the round. It switches to a random member after a random time or when
-its connection closes, and resumes after the last revision received. `differences` then compares each watcher's events
+its connection closes, and resumes after the last revision received. `check_watchers` compares each watcher's events
 with the events that the healed cluster reports for the same revisions.
 """
 
@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from tests.discovery.crash.checkers.history import Operation
-from tests.discovery.crash.checkers.revisions import has_changed
+from tests.discovery.crash.checkers.revisions import has_created_revision
 from tests.discovery.crash.client import GatewayClient, RequestFailed
 
 SWITCH_INTERVAL_S = 0.3, 1.5
@@ -59,7 +59,7 @@ class Watcher:
             except TimeoutError:
                 pass
             except RequestFailed as error:
-                if error.is_invalid:
+                if error.is_invalid_response:
                     self.violations.append(str(error))
             await asyncio.sleep(self.rng.uniform(0.0, 0.05))
 
@@ -73,7 +73,7 @@ class Watcher:
             await asyncio.sleep(0.02)
 
     async def _follow(self, name: str) -> None:
-        async with aclosing(changes(self.stores[name], self.last_revision + 1)) as groups:
+        async with aclosing(watch_changes(self.stores[name], self.last_revision + 1)) as groups:
             async for group in groups:
                 revisions = [self.last_revision, *(change.revision for change in group)]
                 if revisions != sorted(revisions) or revisions[0] == revisions[1]:
@@ -81,18 +81,20 @@ class Watcher:
                 self.received += group
 
 
-async def changes(store: GatewayClient, first: int) -> AsyncGenerator[list[Change], None]:
-    """Yield batches of changes from one member, starting at revision `first`.
+async def watch_changes(store: GatewayClient, first_revision: int) -> AsyncGenerator[list[Change], None]:
+    """Yield batches of changes from one member, starting at `first_revision`.
 
     Raises:
-        RequestFailed: The watch failed. `is_invalid` is set if the member cancelled it or sent an invalid response.
+        RequestFailed: The watch failed. `is_invalid_response` is set if the member cancelled it or sent invalid data.
     """
-    request = {"key": _ALL_KEYS, "range_end": _ALL_KEYS, "start_revision": str(first)}
-    async with aclosing(store.lines("watch", {"create_request": request})) as lines:
+    request = {"key": _ALL_KEYS, "range_end": _ALL_KEYS, "start_revision": str(first_revision)}
+    async with aclosing(store.stream_lines("watch", {"create_request": request})) as lines:
         async for line in lines:
             result = line.get("result", {})
             if result.get("canceled") or not result:
-                raise RequestFailed("unknown", f"a watch from revision {first} received {line}", is_invalid=True)
+                raise RequestFailed(
+                    "unknown", f"a watch from revision {first_revision} received {line}", is_invalid_response=True
+                )
             if group := [_change(event) for event in result.get("events", [])]:
                 yield group
 
@@ -102,7 +104,7 @@ async def changes_between(store: GatewayClient, first: int, last: int) -> list[C
     matching_changes: list[Change] = []
     if last < first:
         return matching_changes
-    async with asyncio.timeout(TIMEOUT_S), aclosing(changes(store, first)) as groups:
+    async with asyncio.timeout(TIMEOUT_S), aclosing(watch_changes(store, first)) as groups:
         async for group in groups:
             matching_changes += [change for change in group if change.revision <= last]
             if group[-1].revision >= last:
@@ -110,7 +112,7 @@ async def changes_between(store: GatewayClient, first: int, last: int) -> list[C
     return matching_changes
 
 
-def differences(watchers: Iterable[Watcher], expected: list[Change], history: Iterable[Operation]) -> list[str]:
+def check_watchers(watchers: Iterable[Watcher], expected: list[Change], history: Iterable[Operation]) -> list[str]:
     """Report missed and spurious changes, and acknowledged changes that no watch delivered."""
     violations: list[str] = []
     last = expected[-1].revision if expected else 0
@@ -128,7 +130,7 @@ def differences(watchers: Iterable[Watcher], expected: list[Change], history: It
             )
     delivered = {(change.revision, change.key) for change in expected}
     for operation in history:
-        is_applied = operation.outcome == "ok" and operation.revision and has_changed(operation)
+        is_applied = operation.outcome == "ok" and operation.revision and has_created_revision(operation)
         if is_applied and operation.revision <= last and (operation.revision, operation.key) not in delivered:
             violations.append(f"no watch delivered {operation}")
     return violations

@@ -76,15 +76,15 @@ class _DirectoryChange:
 
 
 class DiskModel:
-    """A model of one member's disk. Steps are numbered consecutively across traces."""
+    """A model of one member's disk. A step is one disk operation, numbered consecutively across traces."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._durable_entries: dict[str, _File] = {}
         self._pending: list[_DirectoryChange] = []
         self._step = 0
-        self.lost_steps = 0
-        """The number of steps undone by power cuts. A run that loses nothing proves nothing."""
+        self.discarded_steps = 0
+        """The number of unsynced disk operations that power cuts discarded. If it is 0, durability was not tested."""
 
     def replay(self, trace: Path) -> None:
         """Replay the trace of a dead process, then delete the trace."""
@@ -122,16 +122,17 @@ class DiskModel:
         self._step += 1
         return changed_names
 
-    def cut(self, rng: random.Random, *, is_total: bool = False) -> None:
-        """Simulate a power cut and rewrite the directory to match. With `is_total`, only synced data survives."""
+    def cut(self, rng: random.Random, *, discard_all_unsynced: bool = False) -> None:
+        """Simulate a power cut and rewrite the directory. With `discard_all_unsynced`, only synced data survives."""
         surviving_entries = dict(self._durable_entries)
-        surviving_changes = [] if is_total else _choose_survivors(self._pending, rng)
+        surviving_changes = [] if discard_all_unsynced else _choose_survivors(self._pending, rng)
         for change in surviving_changes:
             _apply_directory_change(surviving_entries, change)
         contents = {
-            name: self._surviving_contents(file, rng, is_total=is_total) for name, file in surviving_entries.items()
+            name: self._surviving_contents(file, rng, discard_all_unsynced=discard_all_unsynced)
+            for name, file in surviving_entries.items()
         }
-        self.lost_steps += len(self._pending) - len(surviving_changes)
+        self.discarded_steps += len(self._pending) - len(surviving_changes)
         for path in list(self._directory.iterdir()):
             if path.name not in IGNORED_FILES:
                 path.unlink()
@@ -141,10 +142,10 @@ class DiskModel:
         self._durable_entries = {name: _File(content) for name, content in contents.items()}
         self._pending = []
 
-    def _surviving_contents(self, file: _File, rng: random.Random, *, is_total: bool) -> bytearray:
+    def _surviving_contents(self, file: _File, rng: random.Random, *, discard_all_unsynced: bool) -> bytearray:
         content = bytearray(file.durable)
-        surviving_changes = [] if is_total else _choose_survivors(file.pending, rng)
-        self.lost_steps += len(file.pending) - len(surviving_changes)
+        surviving_changes = [] if discard_all_unsynced else _choose_survivors(file.pending, rng)
+        self.discarded_steps += len(file.pending) - len(surviving_changes)
         is_torn = rng.random() < 0.5
         for change in surviving_changes:
             for sector in _sectors(change) if is_torn and change.raw is not None else [change]:

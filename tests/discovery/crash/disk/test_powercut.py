@@ -12,7 +12,7 @@ import pytest
 from tests.discovery.crash.disk.powercut import DiskModel
 from tests.discovery.crash.disk.tracing_disk import TracingDisk
 
-CREATE = os.O_WRONLY | os.O_CREAT
+CREATE_FLAGS = os.O_WRONLY | os.O_CREAT
 
 
 class Rig:
@@ -26,7 +26,7 @@ class Rig:
         self.disk = TracingDisk(self.trace)
 
     def write(self, name: str, raw: bytes, offset: int = 0, *, is_synced: bool = True) -> None:
-        fd = self.disk.open(self.directory / name, CREATE)
+        fd = self.disk.open(self.directory / name, CREATE_FLAGS)
         self.disk.write_all(fd, raw, offset)
         if is_synced:
             self.disk.fdatasync(fd)
@@ -41,7 +41,7 @@ class Rig:
         return {path.name: path.read_bytes() for path in self.directory.iterdir()}
 
 
-def after_cuts(work_dir: Path, work: Callable[[Rig], None], count: int = 60) -> list[dict[str, bytes]]:
+def contents_after_cuts(work_dir: Path, work: Callable[[Rig], None], count: int = 60) -> list[dict[str, bytes]]:
     """Run `work` and cut the power once for each seed. Return the resulting directory contents."""
     results = []
     for seed in range(count):
@@ -57,7 +57,7 @@ def test_synced_data_survives(tmp_path: Path) -> None:
         rig.write("a", b"x" * 3000)
         rig.disk.sync_directory(rig.directory)
 
-    assert all(files == {"a": b"x" * 3000} for files in after_cuts(tmp_path, work))
+    assert all(files == {"a": b"x" * 3000} for files in contents_after_cuts(tmp_path, work))
 
 
 def test_unsynced_write_is_kept_lost_or_torn_at_a_sector(tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ def test_unsynced_write_is_kept_lost_or_torn_at_a_sector(tmp_path: Path) -> None
         rig.disk.sync_directory(rig.directory)
         rig.write("a", b"y" * 1024, 512, is_synced=False)
 
-    contents = {files["a"] for files in after_cuts(tmp_path, work)}
+    contents = {files["a"] for files in contents_after_cuts(tmp_path, work)}
     assert b"x" * 1024 in contents
     assert b"x" * 512 + b"y" * 1024 in contents
     assert b"x" * 1024 + b"y" * 512 in contents, "the second sector can survive without the first"
@@ -80,14 +80,14 @@ def test_later_writes_can_survive_without_earlier_ones(tmp_path: Path) -> None:
         rig.write("a", b"1" * 512, 0, is_synced=False)
         rig.write("a", b"2" * 512, 512, is_synced=False)
 
-    assert bytes(512) + b"2" * 512 in {files["a"] for files in after_cuts(tmp_path, work)}
+    assert bytes(512) + b"2" * 512 in {files["a"] for files in contents_after_cuts(tmp_path, work)}
 
 
 def test_new_file_can_be_lost_until_the_directory_is_synced(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"x")
 
-    results = after_cuts(tmp_path, work)
+    results = contents_after_cuts(tmp_path, work)
     assert {} in results
     assert {"a": b"x"} in results
 
@@ -99,7 +99,7 @@ def test_rename_is_atomic_but_not_durable_without_a_directory_sync(tmp_path: Pat
         rig.write("a.draft", b"new")
         rig.disk.rename(rig.directory / "a.draft", rig.directory / "a")
 
-    contents = {files["a"] for files in after_cuts(tmp_path, work)}
+    contents = {files["a"] for files in contents_after_cuts(tmp_path, work)}
     assert contents == {b"old", b"new"}
 
 
@@ -111,16 +111,16 @@ def test_rename_before_fsync_can_leave_an_empty_file(tmp_path: Path) -> None:
         rig.disk.rename(rig.directory / "a.draft", rig.directory / "a")
         rig.disk.sync_directory(rig.directory)
 
-    assert b"" in {files["a"] for files in after_cuts(tmp_path, work)}
+    assert b"" in {files["a"] for files in contents_after_cuts(tmp_path, work)}
 
 
-def test_unsynced_unlink_can_be_undone(tmp_path: Path) -> None:
+def test_unsynced_unlink_can_be_lost(tmp_path: Path) -> None:
     def work(rig: Rig) -> None:
         rig.write("a", b"x")
         rig.disk.sync_directory(rig.directory)
         rig.disk.unlink(rig.directory / "a")
 
-    assert {"a": b"x"} in after_cuts(tmp_path, work)
+    assert {"a": b"x"} in contents_after_cuts(tmp_path, work)
 
 
 def test_unsynced_data_survives_a_kill_but_not_a_later_power_cut(tmp_path: Path) -> None:
@@ -133,7 +133,7 @@ def test_unsynced_data_survives_a_kill_but_not_a_later_power_cut(tmp_path: Path)
         assert rig.contents() == {"a": b"x" * 100 + b"y" * 100}
         rig.disk = TracingDisk(rig.trace)  # The next process does not sync it either.
 
-    assert {files["a"] for files in after_cuts(tmp_path, work)} >= {b"x" * 100, b"x" * 100 + b"y" * 100}
+    assert {files["a"] for files in contents_after_cuts(tmp_path, work)} >= {b"x" * 100, b"x" * 100 + b"y" * 100}
 
 
 @pytest.mark.parametrize("torn", ["write", "create", "rename", "unlink", "truncate"])

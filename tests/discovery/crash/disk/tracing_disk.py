@@ -34,23 +34,23 @@ class TracingDisk(DiskIO):
         self._lock = threading.Lock()
         self._handles: dict[int, int] = {}
         self._next_handle = 1
-        self._steps_left = 0
+        self._steps_until_crash = 0
         self._rng = random.Random()
         self._sync_s = sync_s * self._rng.choice([0.1, 0.5, 1.0, 3.0])
         self._min_sync_s = 0.0
 
     def arm_crash(self) -> None:
         """Kill the process during one of its next few disk operations."""
-        self._steps_left = self._rng.randint(1, 5)
+        self._steps_until_crash = self._rng.randint(1, 5)
 
     def slow_down(self) -> None:
         """Make all later syncs slow."""
         self._min_sync_s = SLOW_SYNC_S
 
     def _maybe_crash(self) -> None:
-        if self._steps_left > 0:
-            self._steps_left -= 1
-            if self._steps_left == 0:
+        if self._steps_until_crash > 0:
+            self._steps_until_crash -= 1
+            if self._steps_until_crash == 0:
                 os.kill(os.getpid(), signal.SIGKILL)
 
     def open(self, path: Path, flags: int) -> int:

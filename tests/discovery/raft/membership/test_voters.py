@@ -29,7 +29,9 @@ def membership(voters: str, learners: str = "", demoted: str = "") -> Membership
     return Membership(7, tuple(peers))
 
 
-def changes(current: Membership, ready: str, lost: str = "", leader: str = "a") -> tuple[list[str], Membership]:
+def apply_voter_changes(
+    current: Membership, ready: str, lost: str = "", leader: str = "a"
+) -> tuple[list[str], Membership]:
     """Apply changes until none is due. Return them as +ID and -ID, and the final membership."""
     steps: list[str] = []
     while peer := next_change(current, leader, ready, lost):
@@ -64,13 +66,13 @@ def changes(current: Membership, ready: str, lost: str = "", leader: str = "a") 
 def test_voter_changes_follow_the_expected_sequence(
     voters: str, learners: str, ready: str, lost: str, expected: str
 ) -> None:
-    steps, _ = changes(membership(voters, learners), ready, lost)
+    steps, _ = apply_voter_changes(membership(voters, learners), ready, lost)
     assert " ".join(steps) == expected
 
 
 def test_manually_demoted_member_is_not_promoted_automatically() -> None:
-    assert changes(membership("a", "b", demoted="c"), "bc")[0] == []
-    assert changes(membership("a", "b", demoted="c").with_promotable("c"), "bc")[0] == ["+b", "+c"]
+    assert apply_voter_changes(membership("a", "b", demoted="c"), "bc")[0] == []
+    assert apply_voter_changes(membership("a", "b", demoted="c").with_promotable("c"), "bc")[0] == ["+b", "+c"]
 
 
 @given(st.data())

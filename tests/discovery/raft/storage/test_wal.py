@@ -21,7 +21,7 @@ def no_preallocation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_module, "_PREALLOCATE_BYTES", 0)
 
 
-def fill(directory: Path, count: int, *, synced: bool = True) -> list[Entry]:
+def write_entries(directory: Path, count: int, *, synced: bool = True) -> list[Entry]:
     wal = WriteAheadLog(directory)
     wal.set_term(1, "a")
     entries = []
@@ -36,7 +36,7 @@ def fill(directory: Path, count: int, *, synced: bool = True) -> list[Entry]:
     return entries
 
 
-def read(directory: Path, snapshot_index: int = 0, snapshot_term: int = 0) -> list[Entry]:
+def read_entries(directory: Path, snapshot_index: int = 0, snapshot_term: int = 0) -> list[Entry]:
     wal = WriteAheadLog(directory, snapshot_index=snapshot_index, snapshot_term=snapshot_term)
     try:
         return wal.entries
@@ -44,12 +44,12 @@ def read(directory: Path, snapshot_index: int = 0, snapshot_term: int = 0) -> li
         wal.close()
 
 
-def segment(directory: Path) -> Path:
+def last_segment(directory: Path) -> Path:
     return sorted(directory.glob("journal-*"))[-1]
 
 
 def test_entries_term_and_vote_survive_reopening(tmp_path: Path) -> None:
-    entries = fill(tmp_path, 50)
+    entries = write_entries(tmp_path, 50)
     wal = WriteAheadLog(tmp_path)
     assert wal.entries == entries
     assert (wal.term, wal.vote) == (1, "a")
@@ -57,73 +57,73 @@ def test_entries_term_and_vote_survive_reopening(tmp_path: Path) -> None:
 
 
 def test_tail_torn_at_any_byte_is_truncated_and_can_be_appended_to(tmp_path: Path) -> None:
-    entries = fill(tmp_path, 6)
-    original = segment(tmp_path).read_bytes()
+    entries = write_entries(tmp_path, 6)
+    original = last_segment(tmp_path).read_bytes()
     ends = [original.find(b"command %d" % n) + len(b"command %d" % n) for n in range(1, 7)]
     for length in range(ends[2], len(original)):
-        segment(tmp_path).write_bytes(original[:length])
+        last_segment(tmp_path).write_bytes(original[:length])
         intact_count = sum(end <= length for end in ends)
         wal = WriteAheadLog(tmp_path)
         assert wal.entries == entries[:intact_count], length
         wal.append(b"after", intact_count + 1, 1)
         wal.sync_now()
         wal.close()
-        assert read(tmp_path) == [*entries[:intact_count], (b"after", intact_count + 1, 1)]
+        assert read_entries(tmp_path) == [*entries[:intact_count], (b"after", intact_count + 1, 1)]
 
 
 def test_preallocated_zeros_are_not_a_torn_tail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(wal_module, "_PREALLOCATE_BYTES", 5000)
-    entries = fill(tmp_path, 3)
-    assert segment(tmp_path).stat().st_size > 5000
+    entries = write_entries(tmp_path, 3)
+    assert last_segment(tmp_path).stat().st_size > 5000
     wal = WriteAheadLog(tmp_path)
     wal.append(b"after", 4, 1)
     wal.sync_now()
     wal.rotate()
     wal.close()
-    assert read(tmp_path) == [*entries, (b"after", 4, 1)]
+    assert read_entries(tmp_path) == [*entries, (b"after", 4, 1)]
     assert "torn" not in caplog.text
     assert min(tmp_path.glob("journal-*")).stat().st_size < 5000
 
 
 def test_reset_discards_earlier_entries(tmp_path: Path) -> None:
-    fill(tmp_path, 5)
+    write_entries(tmp_path, 5)
     wal = WriteAheadLog(tmp_path)
     wal.reset(100, 7)
     wal.append(b"after", 101, 8)
     wal.sync_now()
     wal.close()
     assert len(list(tmp_path.glob("journal-*"))) == 1
-    assert read(tmp_path, snapshot_index=100, snapshot_term=7)[1:] == [(b"after", 101, 8)]
+    assert read_entries(tmp_path, snapshot_index=100, snapshot_term=7)[1:] == [(b"after", 101, 8)]
 
 
 def test_entries_conflicting_with_the_snapshot_are_discarded_without_a_reset_record(tmp_path: Path) -> None:
-    fill(tmp_path, 8)
-    assert read(tmp_path, snapshot_index=5, snapshot_term=9)[1:] == []
-    assert read(tmp_path, snapshot_index=5, snapshot_term=9)[1:] == []
+    write_entries(tmp_path, 8)
+    assert read_entries(tmp_path, snapshot_index=5, snapshot_term=9)[1:] == []
+    assert read_entries(tmp_path, snapshot_index=5, snapshot_term=9)[1:] == []
 
 
 def test_trailing_garbage_is_truncated(tmp_path: Path) -> None:
-    entries = fill(tmp_path, 3)
-    with segment(tmp_path).open("ab") as file:
+    entries = write_entries(tmp_path, 3)
+    with last_segment(tmp_path).open("ab") as file:
         file.write(random.Random(1).randbytes(5000))
-    assert read(tmp_path) == entries
+    assert read_entries(tmp_path) == entries
 
 
 def test_flipped_bit_never_changes_the_recovered_entries(tmp_path: Path) -> None:
     """A flip is reported as corruption, unless it is in the final `synced` record, which is truncated."""
-    entries = fill(tmp_path, 20)
-    original = segment(tmp_path).read_bytes()
+    entries = write_entries(tmp_path, 20)
+    original = last_segment(tmp_path).read_bytes()
     rng = random.Random(7)
     corruption_count = 0
     for _ in range(1000):
         raw = bytearray(original)
         offset = rng.randrange(len(raw))
         raw[offset] ^= 1 << rng.randrange(8)
-        segment(tmp_path).write_bytes(raw)
+        last_segment(tmp_path).write_bytes(raw)
         try:
-            assert read(tmp_path) == entries, offset
+            assert read_entries(tmp_path) == entries, offset
         except CorruptFile:
             corruption_count += 1
     assert corruption_count > 900
@@ -131,12 +131,12 @@ def test_flipped_bit_never_changes_the_recovered_entries(tmp_path: Path) -> None
 
 def test_unsynced_group_may_be_torn_in_the_middle(tmp_path: Path) -> None:
     """A power failure may persist a group's later sectors but not its earlier ones. The group was unacknowledged."""
-    fill(tmp_path, 20, synced=False)
-    raw = bytearray(segment(tmp_path).read_bytes()[: -wal_module._SYNCED_BYTES])
+    write_entries(tmp_path, 20, synced=False)
+    raw = bytearray(last_segment(tmp_path).read_bytes()[: -wal_module._SYNCED_BYTES])
     offset = raw.find(b"command 5")
     raw[offset : offset + 5] = bytes(5)
-    segment(tmp_path).write_bytes(raw)
-    assert len(read(tmp_path)) == 4
+    last_segment(tmp_path).write_bytes(raw)
+    assert len(read_entries(tmp_path)) == 4
 
 
 def test_missing_segment_is_corruption(tmp_path: Path) -> None:
@@ -152,7 +152,7 @@ def test_missing_segment_is_corruption(tmp_path: Path) -> None:
 
 
 def test_torn_older_segment_is_corruption(tmp_path: Path) -> None:
-    fill(tmp_path, 3)
+    write_entries(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
     wal.rotate()
     wal.close()
@@ -164,14 +164,14 @@ def test_torn_older_segment_is_corruption(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("length", range(0, 40, 3))
 def test_unfinished_segment_is_removed(tmp_path: Path, length: int) -> None:
-    entries = fill(tmp_path, 3)
+    entries = write_entries(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
     wal.rotate()
     wal.close()
-    newest = segment(tmp_path)
+    newest = last_segment(tmp_path)
     newest.write_bytes(newest.read_bytes()[:length])
     strip_closed_suffixes(tmp_path)
-    assert read(tmp_path) == entries
+    assert read_entries(tmp_path) == entries
 
 
 def strip_closed_suffixes(directory: Path) -> None:
@@ -181,20 +181,20 @@ def strip_closed_suffixes(directory: Path) -> None:
 
 
 def test_missing_snapshot_is_detected_without_later_entries(tmp_path: Path) -> None:
-    fill(tmp_path, 3)
+    write_entries(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
     last = wal.entries[-1][1]
     wal.rotate()
     wal.compact(last)
     wal.close()
     assert len(list(tmp_path.glob("journal-*"))) == 1
-    assert read(tmp_path, last, 1)[1:] == []
+    assert read_entries(tmp_path, last, 1)[1:] == []
     with pytest.raises(CorruptFile, match="a snapshot or segment is missing"):
         WriteAheadLog(tmp_path)
 
 
 def test_missing_segment_is_detected_without_later_entries(tmp_path: Path) -> None:
-    fill(tmp_path, 3)
+    write_entries(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
     wal.rotate()
     wal.close()
@@ -206,7 +206,7 @@ def test_missing_segment_is_detected_without_later_entries(tmp_path: Path) -> No
 @pytest.mark.parametrize("is_emptied", [False, True])
 def test_missing_last_segment_is_detected(tmp_path: Path, *, is_emptied: bool) -> None:
     """The last segment holds the latest acknowledged entries, and the log would appear complete without it."""
-    fill(tmp_path, 3)
+    write_entries(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
     wal.rotate()
     wal.set_term(7, "b")
@@ -214,54 +214,54 @@ def test_missing_last_segment_is_detected(tmp_path: Path, *, is_emptied: bool) -
     wal.sync_now()
     wal.close()
     if is_emptied:
-        os.truncate(segment(tmp_path), 0)
+        os.truncate(last_segment(tmp_path), 0)
     else:
-        segment(tmp_path).unlink()
+        last_segment(tmp_path).unlink()
     with pytest.raises(CorruptFile, match="segment after it is missing"):
         WriteAheadLog(tmp_path)
 
 
 def test_interrupted_rotation_is_completed_on_the_next_start(tmp_path: Path) -> None:
-    entries = fill(tmp_path, 3)
+    entries = write_entries(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
     wal.rotate()
     wal.close()
     strip_closed_suffixes(tmp_path)
-    assert read(tmp_path) == entries
-    segment(tmp_path).unlink()
+    assert read_entries(tmp_path) == entries
+    last_segment(tmp_path).unlink()
     with pytest.raises(CorruptFile, match="segment after it is missing"):
         WriteAheadLog(tmp_path)
 
 
 def test_unfinished_first_segment_is_removed(tmp_path: Path) -> None:
     (tmp_path / "journal-0000000000000001").write_bytes(b"HOST")
-    assert read(tmp_path) == []
+    assert read_entries(tmp_path) == []
 
 
 def test_newer_format_version_is_reported(tmp_path: Path) -> None:
-    fill(tmp_path, 1)
-    raw = bytearray(segment(tmp_path).read_bytes())
+    write_entries(tmp_path, 1)
+    raw = bytearray(last_segment(tmp_path).read_bytes())
     raw[11] = 9
-    segment(tmp_path).write_bytes(raw)
+    last_segment(tmp_path).write_bytes(raw)
     with pytest.raises(CorruptFile, match="format 9"):
         WriteAheadLog(tmp_path)
 
 
 def test_truncation_survives_reopening(tmp_path: Path) -> None:
-    entries = fill(tmp_path, 5)
+    entries = write_entries(tmp_path, 5)
     wal = WriteAheadLog(tmp_path)
     wal.truncate_from(4)
     wal.append(b"other", 4, 2)
     wal.sync_now()
     wal.close()
-    assert read(tmp_path) == [*entries[:3], (b"other", 4, 2)]
+    assert read_entries(tmp_path) == [*entries[:3], (b"other", 4, 2)]
 
 
 def test_entries_after_the_snapshot_survive_reopening(tmp_path: Path) -> None:
     """pysyncobj's own journal discards these entries. In one measurement it lost 50 of 50 acknowledged writes."""
-    entries = fill(tmp_path, 10)
-    assert read(tmp_path, snapshot_index=6, snapshot_term=1)[1:] == entries[6:]
-    assert read(tmp_path, snapshot_index=10, snapshot_term=1)[1:] == []
+    entries = write_entries(tmp_path, 10)
+    assert read_entries(tmp_path, snapshot_index=6, snapshot_term=1)[1:] == entries[6:]
+    assert read_entries(tmp_path, snapshot_index=10, snapshot_term=1)[1:] == []
 
 
 def test_compaction_deletes_only_covered_segments(tmp_path: Path) -> None:
@@ -275,7 +275,7 @@ def test_compaction_deletes_only_covered_segments(tmp_path: Path) -> None:
     assert [entry[1] for entry in wal.entries] == [5, 6, 7, 8, 9]
     assert len(list(tmp_path.glob("journal-*"))) == 3
     wal.close()
-    assert [entry[1] for entry in read(tmp_path, snapshot_index=5, snapshot_term=1)] == [5, 6, 7, 8, 9]
+    assert [entry[1] for entry in read_entries(tmp_path, snapshot_index=5, snapshot_term=1)] == [5, 6, 7, 8, 9]
 
 
 def test_term_and_vote_survive_rotation_and_compaction(tmp_path: Path) -> None:
@@ -297,7 +297,7 @@ def test_reserve_absorbs_writes_when_the_disk_suddenly_fills(tmp_path: Path) -> 
         pytest.skip("needs root: mounts a tmpfs")
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", str(tmp_path)], check=True)
     try:
-        entries = fill(tmp_path, 3)
+        entries = write_entries(tmp_path, 3)
         wal = WriteAheadLog(tmp_path)
         with (tmp_path / "ballast").open("wb", buffering=0) as file, contextlib.suppress(OSError):
             while True:
@@ -307,7 +307,7 @@ def test_reserve_absorbs_writes_when_the_disk_suddenly_fills(tmp_path: Path) -> 
             wal.append(*entry)
             wal.sync_now()
         wal.close()
-        assert read(tmp_path) == entries
+        assert read_entries(tmp_path) == entries
         (tmp_path / "ballast").unlink()
         WriteAheadLog(tmp_path).close()
         assert (tmp_path / "reserve").exists()

@@ -94,21 +94,21 @@ async def test_client_disconnect_closes_the_iterator(tmp_path: Path) -> None:
 async def test_disconnect_before_the_response_is_not_logged_as_an_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    has_ended = asyncio.Event()
+    handler_ended = asyncio.Event()
 
     async def handler(ctx: RequestContext) -> object:
         ctx.transport.close()  # As after a failed write: closing, but `connection_lost` has not run.
         try:
             return await server.send_events(ctx, Source().parts())
         finally:
-            has_ended.set()
+            handler_ended.set()
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
     path = tmp_path / "socket"
     async with asyncio.timeout(DEADLINE_S), server.listen_unix(server.application("t", "1", [endpoint]), path):
         _, writer = await asyncio.open_unix_connection(path)
         writer.write(b"GET /events HTTP/1.1\r\nHost: t\r\n\r\n")
-        await has_ended.wait()
+        await handler_ended.wait()
         writer.close()
     assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
 
@@ -134,24 +134,24 @@ async def test_unbounded_stream_does_not_delay_shutdown(tmp_path: Path, monkeypa
 
 async def test_handler_is_not_cancelled_after_its_response_is_complete(tmp_path: Path) -> None:
     """The handler's cleanup must finish even though the client has disconnected."""
-    has_disconnected, is_done = asyncio.Event(), asyncio.Event()
+    client_disconnected, cleanup_finished = asyncio.Event(), asyncio.Event()
 
     async def handler(ctx: RequestContext) -> object:
         await ctx.start_response("text/plain")
         try:
             return await ctx.end_response()
         finally:
-            await has_disconnected.wait()
+            await client_disconnected.wait()
             await asyncio.sleep(0.1)
-            is_done.set()
+            cleanup_finished.set()
 
     path = tmp_path / "socket"
     application = server.application("t", "1", [Endpoint(method="GET", path="/", handler=handler, summary="")])
     async with asyncio.timeout(DEADLINE_S), server.listen_unix(application, path):
         async with Session(unix=str(path)).get("/") as response:
             await response.read()
-        has_disconnected.set()
-        await is_done.wait()
+        client_disconnected.set()
+        await cleanup_finished.wait()
 
 
 async def test_accepted_connections_have_tcp_nodelay() -> None:

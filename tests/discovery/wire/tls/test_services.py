@@ -1,4 +1,4 @@
-"""A client sends its key only to a server whose certificate names the service. Both reload a replaced CA."""
+"""A client sends its key only to a server whose certificate names the service. A replaced CA is reloaded."""
 
 from __future__ import annotations
 
