@@ -193,7 +193,7 @@ class CrashTest:
     # verification
 
     def check_ended_jobs(self, *, waits_for_all: bool = False) -> None:
-        """Verify each ended job and stop tracking it. With `is_last`, first wait for all jobs to end."""
+        """Verify each ended job and stop tracking it. With `waits_for_all`, first wait for all jobs to end."""
         jobs = {job.spec.id: job for job in self.node.jobs()}
         for name, expected_job in list(self.expected_jobs.items()):
             job = jobs.get(name)
