@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -20,6 +23,28 @@ class Installation:
     network_before: dict[str, str]
     host_before: dict[str, str]
     output: str
+
+
+@pytest.fixture(scope="package", autouse=True)
+def fair_cpu_for_builds() -> Iterator[None]:
+    """Keep other test workers from starving the builds in this worker's sandboxes.
+
+    A build gets only idle CPU time. On cgroup v1 it yields to every process on the machine, and a parallel test run
+    leaves no idle time. Lab machines have their own cgroup root, so the tests in tests/lab keep the real priority.
+    """
+    done = threading.Event()
+
+    def clear_idle_flags() -> None:
+        while not done.wait(0.5):
+            for cgroup in Path("/sys/fs/cgroup/cpu").glob(f"hostd-e2e-{os.getpid()}[!0-9]*"):
+                with suppress(OSError):  # the job has ended
+                    (cgroup / "cpu.idle").write_text("0")
+
+    thread = threading.Thread(target=clear_idle_flags)
+    thread.start()
+    yield
+    done.set()
+    thread.join()
 
 
 @pytest.fixture(scope="package")
