@@ -359,9 +359,7 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
     ):
         _check_duration(f"ports.check.{name}", getattr(port.check, name), minimum_s)
     if not 1 <= port.check.failures_until_down <= 1000:
-        raise _invalid_field(
-            "ports.check.failures_until_down", port.check.failures_until_down, "1 to 1000 (a relative weight)"
-        )
+        raise _invalid_field("ports.check.failures_until_down", port.check.failures_until_down, "1 to 1000 failures")
 
 
 def _check_resources(resources: Resources) -> None:

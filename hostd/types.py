@@ -534,8 +534,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Other nodes reach the host at `host_ip`, and external clients at `external_ip`. The two differ only on a mesh.
     `network_problems` describes host settings that interfere with the jobs' network, each with a remedy.
-    `version` is the release number and the version ID, such as `0.2.0+3f2a9c01b7de`. `version_id` is the ID alone, a
-    hash of the installed source. It is empty if hostd runs from a checkout.
+    `version` is the release number, such as `0.2.0`. `version_id` is a hash of the installed source, and is empty if
+    hostd runs from a checkout.
 
     `uuid` is the node's random ID. `cluster_id` never changes. `generation` is an opaque string that changes when the
     cluster has a forced recovery or a restore. Both are empty until a new cluster's store has started.

@@ -303,7 +303,7 @@ class Workload:
         written_lines = self.fetch(self.nodes()[0], "journal", "/journal").split()
         if missing := sorted(acknowledged - set(written_lines)):
             yield f"the journal lacks {len(missing)} of {len(acknowledged)} lines, such as {missing[:3]}"
-        yield from (f"two clocks ran {overlap}" for overlap in self.monitor.overlaps())
+        yield from (f"two instances of the singleton ran {overlap}" for overlap in self.monitor.overlaps())
 
 
 def try_command(machine: Machine, *args: str) -> tuple[bool, str]:
@@ -409,7 +409,7 @@ class Round:
 
     def __str__(self) -> str:
         during = f" during a {self.concurrent_command}" if self.concurrent_command else ""
-        return f"{self.fault} ({self.target}){during}" + ", and one never returns" * self.loses_node
+        return f"{self.fault} ({self.target}){during}" + ", with one node lost permanently" * self.loses_node
 
 
 def random_round(rng: random.Random, workload: Workload, faults: Sequence[str]) -> Round:

@@ -38,7 +38,7 @@ JSON. File descriptors are sent as SCM_RIGHTS with the first byte of a message, 
     exec           request            Like `spawn`, but in all namespaces of the job `request.job_id`.
     start          id                 Sent once the paused command runs or has failed.
     signal         id, number
-    kill           id                 id, pid, status, at. Sends SIGKILL and replies once the process has exited.
+    kill           id                 id, pid, status, ended_at. Sends SIGKILL and replies after the process exits.
     close_stdin    id                 Closes the spawner's copy of the write end.
     take           id                 pid, streams. Sent once the command runs or is paused.
     adopt          process, fds       `process` is an entry of `list`, plus the names of the fds in `streams`: its
