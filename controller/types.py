@@ -301,10 +301,10 @@ RUN_TIMEOUT_S = 86400.0
 
 
 class NewSchedule(Strict, frozen=True, kw_only=True):
-    """A request to schedule a command. `times` has the five fields of crontab(5). `time_zone` is an IANA name."""
+    """A request to schedule a command. `cron_expression` follows crontab(5). `time_zone` is an IANA name."""
 
     name: str
-    times: str
+    cron_expression: str
     args: tuple[str, ...]
     time_zone: str = "UTC"
     timeout_s: float = RUN_TIMEOUT_S
@@ -324,13 +324,13 @@ class ScheduleRun(Strict, frozen=True, kw_only=True):
 class Schedule(NewSchedule, frozen=True, kw_only=True):
     """A stored schedule.
 
-    `due_at` is the time of the next run, and `waiting` explains why that run is delayed. `runs` are the recent runs,
-    newest first.
+    `due_at` is the time of the next run, and `wait_reason` explains why that run is delayed. `runs` are the recent
+    runs, newest first.
     """
 
     app_id: str
     due_at: float
-    waiting: str = ""
+    wait_reason: str = ""
     runs: tuple[ScheduleRun, ...] = ()
 
 
@@ -373,7 +373,7 @@ class DeploymentEvent(Strict, frozen=True, kw_only=True):
     job_type: str = ""
     job_id: str = ""
     job_state: str = ""
-    waiting: str = ""
+    wait_reason: str = ""
     """Why the next job of `job_type` cannot start yet."""
     error: str = ""
 

@@ -57,15 +57,17 @@ _NICKNAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-_TIMES_HINT = "quote the five crontab(5) fields, as in '30 3 * * mon-fri', or use @hourly or @daily"
+_CRON_EXPRESSION_HINT = "quote the five crontab(5) fields, as in '30 3 * * mon-fri', or use @hourly or @daily"
+
+
+def _expanded_expression(schedule: NewSchedule) -> str:
+    """Return the cron expression, with a nickname such as `@daily` expanded to its five fields."""
+    return _NICKNAMES.get(schedule.cron_expression, schedule.cron_expression)
 
 
 def _occurrences(schedule: NewSchedule, from_s: float, *, is_backward: bool = False) -> Iterator[float]:
     moment = datetime.fromtimestamp(from_s, ZoneInfo(schedule.time_zone))
-    return (
-        occurrence.timestamp()
-        for occurrence in CronSim(_NICKNAMES.get(schedule.times, schedule.times), moment, is_backward)
-    )
+    return (occurrence.timestamp() for occurrence in CronSim(_expanded_expression(schedule), moment, is_backward))
 
 
 def next_due(schedule: NewSchedule, after_s: float) -> float:
@@ -74,8 +76,11 @@ def next_due(schedule: NewSchedule, after_s: float) -> float:
 
 
 def corrected_due(schedule: Schedule, now_s: float) -> float:
-    """Return `due_at`, or an earlier time if a clock that was ahead skipped runs that are still in the future."""
-    has_fixed_time = "*" not in "".join(_NICKNAMES.get(schedule.times, schedule.times).split()[:2])
+    """Return the time of the next run, corrected for a clock that was ahead.
+
+    Such a clock moves `due_at` too far into the future. The result is never later than `due_at`.
+    """
+    has_fixed_time = "*" not in "".join(_expanded_expression(schedule).split()[:2])
     no_repeat_until_s = now_s + (NO_REPEAT_WINDOW_S if has_fixed_time else CLOCK_JUMP_S)
     due_s = next_due(schedule, now_s)
     while due_s < no_repeat_until_s and _has_run(schedule, due_s):
@@ -92,7 +97,7 @@ def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
     if not _NAME.fullmatch(new.name):
         raise Invalid(f"invalid schedule name {new.name[:60]!r}", hint="use 1 to 32 lowercase letters, digits, - and _")
     validation.job(NewJob(args=new.args))
-    if len(encode([new.times, *new.args])) > COMMAND_BYTES_MAX:
+    if len(encode([new.cron_expression, *new.args])) > COMMAND_BYTES_MAX:
         raise Invalid(f"the command has more than {COMMAND_BYTES_MAX} bytes", hint="move it into a script in the app")
     if not new.timeout_s >= 1:
         raise Invalid(f"a timeout of {new.timeout_s:g} s is too short", hint="use at least 1 s")
@@ -102,13 +107,16 @@ def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
         raise Invalid(
             f"unknown time zone {new.time_zone[:60]!r}", hint="use an IANA name such as UTC or Europe/Berlin"
         ) from error
-    if new.times not in _NICKNAMES and len(new.times.split()) != 5:
-        raise Invalid(f"invalid cron expression {new.times[:60]!r}: expected five fields", hint=_TIMES_HINT)
+    if new.cron_expression not in _NICKNAMES and len(new.cron_expression.split()) != 5:
+        raise Invalid(
+            f"invalid cron expression {new.cron_expression[:60]!r}: expected five fields", hint=_CRON_EXPRESSION_HINT
+        )
     try:
         return Schedule(**msgspec.structs.asdict(new), app_id=app.id, due_at=next_due(new, now_s))
     except (CronSimError, StopIteration, ValueError) as error:
         raise Invalid(
-            f"invalid cron expression {new.times[:60]!r}: {str(error).lower() or 'it never matches'}", hint=_TIMES_HINT
+            f"invalid cron expression {new.cron_expression[:60]!r}: {str(error).lower() or 'it never matches'}",
+            hint=_CRON_EXPRESSION_HINT,
         ) from error
 
 
@@ -249,7 +257,7 @@ class Cron:
         if second_due_s > now_s:
             return schedule
         last_due_s = max(second_due_s, next(_occurrences(schedule, now_s, is_backward=True)))
-        reason = schedule.waiting or "the cluster was down"
+        reason = schedule.wait_reason or "the cluster was down"
         if last_due_s > second_due_s:
             reason += "; later runs were also missed"
         return await self._record(
@@ -268,11 +276,11 @@ class Cron:
             new = NewJob(args=schedule.args, is_detached=True, labels={"schedule": schedule.name})
             host_id, spec = await self._jobs.place(await self._store.app(schedule.app_id), new, name=schedule.name)
         except ServiceError as error:
-            if schedule.waiting != error.message:
-                await self._compare_and_swap(schedule, replace(schedule, waiting=error.message))
+            if schedule.wait_reason != error.message:
+                await self._compare_and_swap(schedule, replace(schedule, wait_reason=error.message))
             return
         run = ScheduleRun(due_at=schedule.due_at, state="running", job_id=spec.id, started_at=clock.now_s())
-        schedule = await self._record(schedule, run, due_at=next_due(schedule, schedule.due_at), waiting="")
+        schedule = await self._record(schedule, run, due_at=next_due(schedule, schedule.due_at), wait_reason="")
         try:
             await self._jobs.start(host_id, spec)
         except ServiceError as error:

@@ -312,7 +312,7 @@ class Rollout:
         group = JobGroup(self._deployment.app_id, release_id, type)
         reason = self._scheduler.waiting.get(group.app_id, {}).get(group, "")
         if reason and reason != self._reported_waiting:
-            event = self._deployments.event(self._deployment, "running", job_type=type, waiting=reason)
+            event = self._deployments.event(self._deployment, "running", job_type=type, wait_reason=reason)
             await self._deployments.add_events(self._deployment, [event])
         self._reported_waiting = reason
 

@@ -39,7 +39,8 @@ def list_schedules(session: Session, is_json: bool) -> None:
     for schedule in schedules:
         last_run = f"{schedule.runs[0].state}, {output.age(schedule.runs[0].due_at)}" if schedule.runs else "none yet"
         next_run = _format_time(schedule.due_at)
-        rows.append((schedule.name, schedule.times, schedule.time_zone, last_run, next_run, shlex.join(schedule.args)))
+        command = shlex.join(schedule.args)
+        rows.append((schedule.name, schedule.cron_expression, schedule.time_zone, last_run, next_run, command))
     output.table(("NAME", "SCHEDULE", "TIME ZONE", "LAST RUN", "NEXT RUN", "COMMAND"), rows)
     report_problems(schedules)
 
@@ -47,8 +48,8 @@ def list_schedules(session: Session, is_json: bool) -> None:
 def report_problems(schedules: list[Schedule]) -> None:
     """Report schedules that are blocked, or that recently failed or missed a run, on stderr."""
     for schedule in schedules:
-        if schedule.waiting:
-            output.note(f"cron {schedule.name} is waiting: {schedule.waiting}")
+        if schedule.wait_reason:
+            output.note(f"cron {schedule.name} is waiting: {schedule.wait_reason}")
         # Check the last two runs, because a late run follows a missed one immediately.
         if run := next((run for run in schedule.runs[:2] if run.reason), None):
             output.note(f"cron {schedule.name} {run.state} at {_format_time(run.due_at)}: {run.reason}")
@@ -73,7 +74,9 @@ def add(session: Session, name: str, schedule: str, command: tuple[str, ...], ti
     A run is delayed while the previous one is active or no node can run it. If it has not started when the next run
     is due, it is missed, which `flynn cron` and `flynn ps` report. Its output goes to the app's log.
     """
-    body = NewSchedule(name=name, times=schedule, args=job_args(command), time_zone=time_zone, timeout_s=timeout_s)
+    body = NewSchedule(
+        name=name, cron_expression=schedule, args=job_args(command), time_zone=time_zone, timeout_s=timeout_s
+    )
     created = session.request("POST", session.app_path("schedules"), Schedule, body)
     print(f"Added {created.name}; its first run is at {_format_time(created.due_at)}")
 

@@ -114,8 +114,8 @@ def _print_event(spinner: output.Spinner, event: DeploymentEvent) -> None:
         spinner.print_line(f"{prefix} {event.job_type} {event.job_id} {event.job_state}{reason}")
     elif event.error and event.status == "running":
         spinner.print_line(f"{prefix} rolling back: {event.error.splitlines()[0]}")
-    if event.waiting:
-        spinner.print_line(f"{prefix} {event.job_type} is waiting: {event.waiting}")
+    if event.wait_reason:
+        spinner.print_line(f"{prefix} {event.job_type} is waiting: {event.wait_reason}")
 
 
 @group.command("list", example="flynn deployment")

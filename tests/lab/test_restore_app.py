@@ -62,7 +62,7 @@ def app_state(node: Machine) -> object:
     return (
         list_fields("release", "id", "number", "outcome"),
         list_fields("route", "id", "domain", "port"),
-        list_fields("cron", "name", "times"),
+        list_fields("cron", "name", "cron_expression"),
         node.run(*FLYNN, "env"),
         node.run(*FLYNN, "run", "--", "sh", "-c", "sha256sum -c /data/sum && cat /data/sum && ls /data"),
         node.run("git", "-C", "hello", "ls-remote", "flynn"),

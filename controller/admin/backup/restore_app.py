@@ -440,7 +440,7 @@ class AppRestore:
         if app.release_id:
             writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved.formation())))
         for schedule in saved.schedules:
-            restored = replace(schedule, due_at=next_due(schedule, now_s), waiting="", runs=())
+            restored = replace(schedule, due_at=next_due(schedule, now_s), wait_reason="", runs=())
             writes.append(Put(keyspace.schedule(app.id, schedule.name), encode(restored)))
         if not (await self._store.txn(guards, writes)).succeeded:
             raise Conflict(

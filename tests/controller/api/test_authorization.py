@@ -30,7 +30,7 @@ REQUEST_BODIES = {
     "NewSshKey": {"public_key": ""},
     "NewRelease": {"artifact_ids": [], "env": {"A": "b"}},
     "NewReview": {"branch": "fix"},
-    "NewSchedule": {"name": "a", "times": "* * * * *", "args": ["sh"]},
+    "NewSchedule": {"name": "a", "cron_expression": "* * * * *", "args": ["sh"]},
     "ReleaseRef": {"release_id": "v1"},
     "Scale": {"processes": {}},
 }

@@ -25,7 +25,7 @@ from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
 APP = App(id="1", name="example")
-HOURLY = NewSchedule(name="cleanup", times="@hourly", args=("exit",))
+HOURLY = NewSchedule(name="cleanup", cron_expression="@hourly", args=("exit",))
 AdvanceClock = Callable[[float], None]
 
 
@@ -45,13 +45,13 @@ def advance_hours(monkeypatch: pytest.MonkeyPatch) -> AdvanceClock:
     return lambda hours: offsets_s.append(hours * 3600)
 
 
-async def wait_for_runs(controller: Controller, *states: str, waiting_reason: str = "") -> Schedule:
+async def wait_for_runs(controller: Controller, *states: str, wait_reason: str = "") -> Schedule:
     """Wait until the runs of the only schedule, newest first, have these states."""
     schedules = controller.desired.schedules.values()
     await async_wait_until(
         f"the runs have the states {states}",
         lambda: any(
-            tuple(run.state for run in schedule.runs) == states and waiting_reason in schedule.waiting
+            tuple(run.state for run in schedule.runs) == states and wait_reason in schedule.wait_reason
             for schedule in schedules
         ),
     )
@@ -68,17 +68,19 @@ async def wait_for_runs(controller: Controller, *states: str, waiting_reason: st
     ],
 )
 def test_nightly_run_happens_once_across_daylight_saving_changes(after: str, due: str) -> None:
-    assert next_due(replace(HOURLY, times="30 2 * * *", time_zone="Europe/Berlin"), timestamp(after)) == timestamp(due)
+    assert next_due(
+        replace(HOURLY, cron_expression="30 2 * * *", time_zone="Europe/Berlin"), timestamp(after)
+    ) == timestamp(due)
 
 
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
         ({"name": "a/b"}, "invalid schedule name"),
-        ({"times": "* * * * * *"}, "five fields"),
-        ({"times": "@reboot"}, "five fields"),
-        ({"times": "61 * * * *"}, "bad minute"),
-        ({"times": "0 0 30 2 *"}, "bad day"),
+        ({"cron_expression": "* * * * * *"}, "five fields"),
+        ({"cron_expression": "@reboot"}, "five fields"),
+        ({"cron_expression": "61 * * * *"}, "bad minute"),
+        ({"cron_expression": "0 0 30 2 *"}, "bad day"),
         ({"time_zone": "Mars/Olympus"}, "unknown time zone"),
         ({"time_zone": "Europe"}, "unknown time zone"),
         ({"time_zone": ""}, "unknown time zone"),
@@ -138,7 +140,7 @@ async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
     advance_hours(1)
     await wait_for_runs(controller, "running")
     advance_hours(1)
-    await wait_for_runs(controller, "running", waiting_reason="has not ended")
+    await wait_for_runs(controller, "running", wait_reason="has not ended")
     advance_hours(1)
     assert (await wait_for_runs(controller, "missed", "running")).runs[0].reason == "the previous run has not ended"
     assert len(host.jobs) == 1
@@ -151,10 +153,10 @@ async def test_run_waits_for_the_first_release_and_records_its_failure(
     app = await client.create_app(NewApp(name="example"))
     await Schedules(controller.store).add(app, replace(HOURLY, args=("crash", "7")))
     advance_hours(1)
-    await wait_for_runs(controller, waiting_reason="no release")
+    await wait_for_runs(controller, wait_reason="no release")
     await client.create_deployment(app.id, NewDeployment(release_id=(await new_release(client, app)).id))
     schedule = await wait_for_runs(controller, "failed")
-    assert (schedule.runs[0].reason, schedule.waiting) == ("exit status 7", "")
+    assert (schedule.runs[0].reason, schedule.wait_reason) == ("exit status 7", "")
 
 
 async def test_run_whose_job_is_lost_fails_and_is_not_repeated(

@@ -97,7 +97,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/jobs/{job}"): None,
         ("GET", "/apps/{app}/jobs/{job}/attach"): None,
         ("PUT", "/apps/{app}/reviews"): NewReview(branch="fix"),
-        ("POST", "/apps/{app}/schedules"): NewSchedule(name="x", times="@daily", args=("serve",)),
+        ("POST", "/apps/{app}/schedules"): NewSchedule(name="x", cron_expression="@daily", args=("serve",)),
         ("DELETE", "/apps/{app}/schedules/{schedule}"): None,
         ("POST", "/apps/{app}/routes"): NewRoute(domain="a.test"),
         ("POST", "/apps/{app}/routes/{route}"): RouteChange(is_sticky=True),
