@@ -8,28 +8,28 @@ from hostd.types import ImageDefaults
 
 
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
-    """A git bundle in the blob store. `state` is the digest of the repository's refs after the bundle is applied."""
+    """A git bundle in the blob store. `refs_digest` identifies the repository's refs after the bundle is applied."""
 
     digest: str
     size_bytes: int
-    state: str
+    refs_digest: str
 
 
 class BundleChain(msgspec.Struct, frozen=True, kw_only=True):
     """A repository as stored in the cluster: one complete bundle, followed by incremental ones.
 
-    `head` is the ref of the deployed branch. `files` are the digests of the deployed commit's Git LFS objects.
+    `head` is the ref of the deployed branch. `lfs_digests` identify the deployed commit's Git LFS objects.
     """
 
     bundles: tuple[Bundle, ...]
     head: str
-    files: tuple[str, ...] = ()
+    lfs_digests: tuple[str, ...] = ()
 
 
 class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a build job: the buildpack used, the command of each process type, and the slug.
 
-    `files` are the digests of the source's Git LFS objects. For an app in a subdirectory, `paths` are git pathspecs for
+    `lfs_digests` identify the source's Git LFS objects. For an app in a subdirectory, `paths` are git pathspecs for
     the files that affect its build. `image` is set if the slug is a complete image that does not need the stack. An
     empty command then means the image's default command.
     """
@@ -39,6 +39,6 @@ class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     size_bytes: int
     media_type: str
-    files: tuple[str, ...] = ()
+    lfs_digests: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
     image: ImageDefaults | None = None

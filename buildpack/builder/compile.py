@@ -145,7 +145,7 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
 
 
 def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, list[str]]:
-    """Fetch the source and apply `.slugignore`. Return the `files` and `paths` fields of the `BuildResult`."""
+    """Fetch the source and apply `.slugignore`. Return the `lfs_digests` and `paths` fields of the `BuildResult`."""
     source.unpack(task.source_url, task.root)
     source.fetch_submodules(
         task.submodules, context.BuildContext(task.root, task.cache, task.app_environment, environment)
@@ -157,7 +157,7 @@ def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, l
         paths = source.select_subdirectory(task.root, task.subdirectory)
         source.apply_slugignore(task.app_dir)
     source.fetch_lfs_objects(pointers, task.blobstores, task.lfs_ticket)
-    return {"files": sorted({f"sha256:{sha256}" for sha256, _ in pointers.values()}), "paths": paths}
+    return {"lfs_digests": sorted({f"sha256:{sha256}" for sha256, _ in pointers.values()}), "paths": paths}
 
 
 def run_buildpack(pack: detect.Buildpack, task: BuildTask, environment: Mapping[str, str]) -> None:

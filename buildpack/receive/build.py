@@ -387,8 +387,8 @@ class Builder:
                 meta={"git.commit": source.commit, "buildpack": result.buildpack[:100]},
             )
         )
-        files = tuple(sorted(source.lfs_objects.intersection(result.files)))  # never another app's objects
-        return msgspec.structs.replace(result, files=files), artifact
+        lfs_digests = tuple(sorted(source.lfs_objects.intersection(result.lfs_digests)))  # never another app's objects
+        return msgspec.structs.replace(result, lfs_digests=lfs_digests), artifact
 
     # The release
 

@@ -84,7 +84,7 @@ class BundleStore:
     async def last_push_lfs_digests(self, app_id: str) -> tuple[str, ...]:
         """Return the digests of the Git LFS objects that the app's last push references."""
         entry = await self._store.get(REPOSITORIES + app_id)
-        return msgspec.json.decode(entry.value, type=BundleChain).files if entry else ()
+        return msgspec.json.decode(entry.value, type=BundleChain).lfs_digests if entry else ()
 
     async def lfs_objects(self, app_id: str) -> set[str]:
         """Return the digests of an app's LFS objects: those of its last push, and those uploaded for the next."""
@@ -172,14 +172,16 @@ class BundleStore:
             if entry is None:
                 return StoredChain()
             chain = msgspec.json.decode(entry.value, type=BundleChain)
-            states = ["", *(bundle.state for bundle in chain.bundles)]
+            refs_digests = ["", *(bundle.refs_digest for bundle in chain.bundles)]
             refs = await self._repositories.refs(repository)
-            local_state = refs_digest(refs)
+            local_digest = refs_digest(refs)
             if not chain.bundles:  # after `flynn repository reset`
                 if len(refs) > 1:
                     await self._reset_local_copy(app_id)
-            elif local_state != states[-1]:
-                applied_count = max((number for number, state in enumerate(states) if state == local_state), default=0)
+            elif local_digest != refs_digests[-1]:
+                applied_count = max(
+                    (number for number, digest in enumerate(refs_digests) if digest == local_digest), default=0
+                )
                 for bundle in chain.bundles[applied_count:]:
                     await self._apply_bundle(app_id, repository, bundle)
                 await self._repositories.set_head(repository, chain.head)
@@ -249,8 +251,10 @@ class BundleStore:
             instance, name, self._repositories.bundle(repository, refs, known_refs, quarantine)
         )
         blob = await self._blobstore.commit_temp(instance, name, app_id=repository.stem)
-        new_bundle = Bundle(digest=blob.digest, size_bytes=blob.size_bytes, state=refs_digest(refs))
-        return BundleChain(bundles=(*base_bundles, new_bundle), head=refs["HEAD"], files=chain.files if chain else ())
+        new_bundle = Bundle(digest=blob.digest, size_bytes=blob.size_bytes, refs_digest=refs_digest(refs))
+        return BundleChain(
+            bundles=(*base_bundles, new_bundle), head=refs["HEAD"], lfs_digests=chain.lfs_digests if chain else ()
+        )
 
     async def record(self, app_id: str, previous: StoredChain, chain: BundleChain) -> None:
         """Store the chain of a push. Raises `PushOvertaken` if another push was recorded since `previous` was read."""
@@ -281,5 +285,7 @@ class BundleStore:
         if stored_chain.chain == lost_chain and len(refs) > 1:
             chain = await self.upload(repository, refs, None)
             await self.record(
-                app_id, stored_chain, msgspec.structs.replace(chain, files=lost_chain.files if lost_chain else ())
+                app_id,
+                stored_chain,
+                msgspec.structs.replace(chain, lfs_digests=lost_chain.lfs_digests if lost_chain else ()),
             )

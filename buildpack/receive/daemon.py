@@ -272,11 +272,11 @@ class GitServer:
             raise AppProtected(f"{app.name} is part of the platform and cannot be deployed by a push")
         if request.service == "lfs-transfer":
             log.info("LFS %s for %s by %s", request.operation, app.name, pusher)
-            files, scratch = set(await self._bundles.last_push_lfs_digests(app.id)), self._repositories.directory
+            digests, scratch = set(await self._bundles.last_push_lfs_digests(app.id)), self._repositories.directory
             if request.operation == "upload":  # an earlier push may have omitted objects that its build did not need
-                files &= await self._blobstore.all_digests()
+                digests &= await self._blobstore.all_digests()
             quota = await self._bundles.lfs_quota(app.id)
-            return await lfs.LfsSession(process, request.operation, self._blobstore, files, scratch, quota).serve()
+            return await lfs.LfsSession(process, request.operation, self._blobstore, digests, scratch, quota).serve()
         self._repositories.check_space()
         log.info("push to %s by %s", app.name, pusher)
         push = Push(app, self._repositories.path(app.id), pusher, deadline)
@@ -344,7 +344,7 @@ class GitServer:
             layer.digest for artifact in await self._controller.artifacts() for layer in artifact.layers
         }
         for chain in (await self._bundles.all_chains()).values():
-            referenced_digests |= {*chain.files, *(bundle.digest for bundle in chain.bundles)}
+            referenced_digests |= {*chain.lfs_digests, *(bundle.digest for bundle in chain.bundles)}
         for instance, digests in digests_by_instance.items():
             for digest in sorted(digests - referenced_digests):
                 await self._blobstore.delete(instance, digest, min_age_s=UNREFERENCED_RETENTION_S)

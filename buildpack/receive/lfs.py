@@ -1,7 +1,7 @@
 """The server side of the Git LFS SSH protocol: accept uploads before a push, and serve the last push's objects.
 
 git-lfs 3.0 and later tries this protocol before HTTP. An object's ID is its SHA-256, which is also its name in the blob
-store. A push references its objects in `BundleChain.files`. Locking is not supported.
+store. A push references its objects in `BundleChain.lfs_digests`. Locking is not supported.
 
 Source: docs/proposals/ssh_adapter.md in git-lfs.
 """

@@ -346,8 +346,8 @@ class HookServer:
             chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
             release = await self._builder.deploy(source, build_output, report)
         log.info("push to %s by %s: %s is release %d", app.name, push.pusher, target.commit[:12], release.number)
-        files = {*build_output.result.files, *(chain.files if target.is_review else ())}
-        return msgspec.structs.replace(chain, files=tuple(sorted(files)))
+        lfs_digests = {*build_output.result.lfs_digests, *(chain.lfs_digests if target.is_review else ())}
+        return msgspec.structs.replace(chain, lfs_digests=tuple(sorted(lfs_digests)))
 
     async def _is_built(self, push: Push, app: App, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Return whether the current release was built from equivalent source, with the same Git LFS objects."""

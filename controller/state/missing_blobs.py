@@ -41,7 +41,7 @@ class _Bundle(msgspec.Struct):
 
 class _Repository(msgspec.Struct):
     bundles: list[_Bundle]
-    files: list[str] = []
+    lfs_digests: list[str] = []
 
 
 def find_missing(records: Mapping[str, bytes], stored_digests: Collection[str]) -> list[Condition]:
@@ -73,7 +73,7 @@ def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]
     if value := records.get(REPOSITORIES + app.id):
         repository = msgspec.json.decode(value, type=_Repository)
         needed["git repository"] = [bundle.digest for bundle in repository.bundles]
-        needed["Git LFS objects"] = repository.files
+        needed["Git LFS objects"] = repository.lfs_digests
     return needed
 
 

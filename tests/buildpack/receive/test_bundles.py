@@ -221,7 +221,7 @@ async def test_record_with_stale_revision_is_refused(tmp_path: Path, cluster: Cl
     async with Store(cluster.store_url) as store:
         bundle_store = BundleStore(store, BlobClient("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
         first, second = (
-            BundleChain(bundles=(Bundle(digest=d, size_bytes=1, state=d),), head="refs/heads/main") for d in "ab"
+            BundleChain(bundles=(Bundle(digest=d, size_bytes=1, refs_digest=d),), head="refs/heads/main") for d in "ab"
         )
         for _ in range(2):  # a retry after a lost response must succeed
             await bundle_store.record("id", StoredChain(), first)
