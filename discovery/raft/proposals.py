@@ -126,7 +126,7 @@ class Proposals:
 
     def _on_refusal(self, proposal: _Proposal, result: RpcResult | None) -> None:
         if isinstance(result, ErrorReply) and not proposal.future.done():
-            proposal.unresolved_sends -= result.is_certain
+            proposal.unresolved_sends -= result.had_no_effect
             proposal.refusal = result
             asyncio.get_running_loop().call_later(_RETRY_DELAY_S, self._submit, proposal)
 

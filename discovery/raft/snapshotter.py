@@ -164,13 +164,13 @@ class Snapshotter:
             return
         if self._has_entries_through(chunk.index, chunk.snapshot_term):
             self._receiver.discard()
-            core.outbox.append((id, SnapshotChunkReply(core.term, chunk.index, chunk.size)))
+            core.outbox.append((id, SnapshotChunkReply(core.term, chunk.index, chunk.file_size_bytes)))
             return
         received_bytes = self._receiver.write_chunk(chunk)
-        if received_bytes < chunk.size:
+        if received_bytes < chunk.file_size_bytes:
             core.outbox.append((id, SnapshotChunkReply(core.term, chunk.index, received_bytes)))
         else:
-            self._install_task = tasks.create_task(self._install(id, chunk.size))
+            self._install_task = tasks.create_task(self._install(id, chunk.file_size_bytes))
 
     def _has_entries_through(self, index: int, term: int) -> bool:
         """Return whether this member already has every entry that a snapshot covers."""

@@ -90,13 +90,13 @@ class TimeoutNow(_Message, frozen=True, tag=6):
 
 
 class SnapshotChunk(_Message, frozen=True, tag=7):
-    """Part of the leader's snapshot at (`index`, `snapshot_term`). `size` is the length of the whole file."""
+    """Part of the leader's snapshot at (`index`, `snapshot_term`). `file_size_bytes` is the length of the whole file."""
 
     term: int
     index: int
     snapshot_term: int
     offset: int
-    size: int
+    file_size_bytes: int
     data: bytes
 
 
@@ -175,11 +175,14 @@ class ProbeReply(_Message, frozen=True, tag=22):
 
 
 class ErrorReply(_Message, frozen=True, tag=23):
-    """The request failed. `is_certain` means that it had no effect. `code` is the code of a `ServiceError` class."""
+    """The request failed. `code` is the code of a `ServiceError` class.
+
+    If `had_no_effect` is false, the request may still have been applied.
+    """
 
     code: str
     message: str
-    is_certain: bool = True
+    had_no_effect: bool = True
 
 
 RpcCall = Propose | ReadIndex | RenewLeases | GetLeaseTtls | Probe | Join | MembershipChange

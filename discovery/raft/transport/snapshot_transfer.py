@@ -107,12 +107,12 @@ class SnapshotReceiver:
     def write_chunk(self, chunk: SnapshotChunk) -> int:
         """Store a chunk, and return the number of bytes received so far. Raises `OSError`."""
         # The key includes the term, because two leaders' files for the same index may differ.
-        key = (chunk.index, chunk.snapshot_term, chunk.size, chunk.term)
+        key = (chunk.index, chunk.snapshot_term, chunk.file_size_bytes, chunk.term)
         if key != self._transfer_key or self._fd < 0:
             self.discard()
             self._transfer_key = key
             self._fd = self._disk.open(self.draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
-        if chunk.offset == self._offset and self._offset + len(chunk.data) <= chunk.size:
+        if chunk.offset == self._offset and self._offset + len(chunk.data) <= chunk.file_size_bytes:
             self._offset = self._disk.write_all(self._fd, chunk.data, self._offset)
         return self._offset
 

@@ -53,7 +53,7 @@ def test_transfer_succeeds_if_the_snapshot_is_replaced(tmp_path: Path, stage: st
         chunk = sender.next_chunk("b", 3, (9, 2))
         assert chunk is not None
         assert chunk.index == 9
-    assert receiver.write_chunk(chunk) == chunk.size
+    assert receiver.write_chunk(chunk) == chunk.file_size_bytes
     assert receiver.finish().chunks == [b"old" * 100 if chunk.index == 5 else b"newer" * 100]
     sender.retain(set())
     receiver.discard()
