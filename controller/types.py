@@ -276,7 +276,7 @@ class NewJob(Strict, frozen=True, kw_only=True):
 
     An empty `release_id` means the current release. `artifact_ids`, if set, replace the release's artifacts, and
     `inherits_env=False` omits the release's environment. Unless `is_detached` is set, the job waits for a client to
-    attach. `volumes`, `resources`, `inherits_proxy` and `has_own_mounts` mirror `hostd.types.JobSpec`.
+    attach. `volumes`, `resources`, `inherits_proxy` and `can_bind_mount` mirror `hostd.types.JobSpec`.
     """
 
     args: tuple[str, ...]
@@ -291,7 +291,7 @@ class NewJob(Strict, frozen=True, kw_only=True):
     has_log: bool = True
     volumes: tuple[VolumeMount, ...] = ()
     resources: Resources = Resources()
-    has_own_mounts: bool = False
+    can_bind_mount: bool = False
     inherits_proxy: bool = False
     working_dir: str = ""
     labels: dict[str, str] = {}

@@ -98,8 +98,8 @@ def check(spec: JobSpec) -> None:
         raise _invalid_field(
             "user", spec.user, f"at most {USERNS_ID_COUNT - 1}, the highest ID in a job's user namespace"
         )
-    if spec.user_namespace == "host" and spec.has_own_mounts:
-        raise _invalid_field("has_own_mounts", True, "false if user_namespace is host")
+    if spec.user_namespace == "host" and spec.can_bind_mount:
+        raise _invalid_field("can_bind_mount", True, "false if user_namespace is host")
     if spec.hostname and not _HOSTNAME.fullmatch(spec.hostname):
         raise _invalid_field("hostname", spec.hostname, "1 to 63 letters, digits, dots and dashes")
     _check_store_prefixes(spec.store_prefixes)

@@ -309,7 +309,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.gateway if host == ANY_ADDRESS else host}:{port}" if port else ""
 
     @property
-    def guarded_ports(self) -> tuple[int, ...]:
+    def ports_closed_to_jobs(self) -> tuple[int, ...]:
         """The API, store and Raft ports, which jobs must not reach. Other nodes are assumed to use the same ones."""
         addresses = (self.discovery_listen, self.api_listen, self.raft_address, *self.store.split(","))
         ports = (address.strip().rstrip("/").rpartition(":")[2] for address in addresses)

@@ -307,7 +307,7 @@ class JobSpec(Strict, frozen=True, kw_only=True):
         has_log: If false, output goes only to attached clients.
         directories: Directories to create, owned by root, if the image lacks them.
         read_only_paths: Image directories that the job cannot change. `/` leaves `/tmp` and mounts writable.
-        has_own_mounts: Allow mount namespaces and bind mounts of the job's own files, which image builders need.
+        can_bind_mount: Allow mount namespaces and bind mounts of the job's own files, which image builders need.
         reaches_metadata: Allow connections to cloud metadata addresses. A job on the host's network can always connect.
         store_prefixes: Key prefixes in the cluster store that the job may read and write. `/app` also matches `/apple`.
             The job connects to `STORE_URL` with the files named by `STORE_CERT`, `STORE_KEY` and `STORE_CA`.
@@ -342,7 +342,7 @@ class JobSpec(Strict, frozen=True, kw_only=True):
     read_only_paths: tuple[str, ...] = ()
     resources: Resources = Resources()
     capabilities_add: tuple[str, ...] = ()
-    has_own_mounts: bool = False
+    can_bind_mount: bool = False
     has_host_network: bool = False
     reaches_metadata: bool = False
     store_prefixes: tuple[str, ...] = ()

@@ -73,7 +73,7 @@ class NatConfig:
         name: Identifies the rules. `hostd` gives the table `hostd` or the chains `HOSTD-*`.
         gateway_ports: TCP and UDP ports on the gateway that all jobs can reach.
         store: The local address and port of the store, for jobs with `AddressPolicy.reaches_store`.
-        guarded_ports: TCP ports of other members that are closed to jobs.
+        ports_closed_to_jobs: TCP ports of other members that are closed to jobs.
         member_ports: TCP ports of this host that are open only to members.
         blocked_networks: Networks that jobs cannot connect to. Members' addresses are exempt.
         flows_max: The maximum number of tracked outgoing flows per job. All jobs share the conntrack table and
@@ -85,7 +85,7 @@ class NatConfig:
     subnet: IPv4Network
     gateway_ports: tuple[int, ...] = (53,)
     store: tuple[IPv4Address, int] | None = None
-    guarded_ports: tuple[int, ...] = ()
+    ports_closed_to_jobs: tuple[int, ...] = ()
     member_ports: tuple[int, ...] = ()
     blocked_networks: tuple[IPv4Network, ...] = ()
     flows_max: int = len(JOB_SOURCE_PORTS) // 2

@@ -101,7 +101,7 @@ class LegacyNat:
         members = sorted(set(addresses))
         rules = [("MEMBERS", Rule(source=f"{address}/32", target="ACCEPT")) for address in members]
         reset = functools.partial(Rule, protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"})
-        for port in self._config.guarded_ports:
+        for port in self._config.ports_closed_to_jobs:
             rules += [("PEERS", reset(destination=f"{address}/32", port=port)) for address in members]
         for address in members:
             rules.append(("PEERS", Rule(destination=f"{address}/32", target="TO-PEER")))
@@ -134,8 +134,8 @@ class LegacyNat:
             rules += [("METADATA", accept)] * policy.reads_metadata + [("STORE", accept)] * policy.reaches_store
             if policy.mac:
                 sender = (("mac", "mac-source", policy.mac),)
-                rules.append(("PINNED", Rule(source=f"!{policy.address}/32", matches=sender, target="DROP")))
-        await self._replace_chains(("METADATA", "STORE", "PINNED"), rules)
+                rules.append(("ANTISPOOF", Rule(source=f"!{policy.address}/32", matches=sender, target="DROP")))
+        await self._replace_chains(("METADATA", "STORE", "ANTISPOOF"), rules)
 
     async def set_uplinks(self, devices: Iterable[str]) -> None:
         """Rebuild the chain of uplinks in one commit."""
@@ -369,7 +369,7 @@ def _filter_base(config: NatConfig) -> _BaseRuleset:
             "MEMBERS",
             "HOST-PORTS",
             "METADATA",
-            "PINNED",
+            "ANTISPOOF",
             "STORE",
             "PEERS",
             "PEER-JOBS",
@@ -395,7 +395,7 @@ def _from_jobs(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
     subnet, bridge = config.subnet, config.bridge
     return (
         Rule(matches=(("conntrack", "ctstate", "INVALID"),), target="DROP"),
-        Rule(target="PINNED"),
+        Rule(target="ANTISPOOF"),
         Rule(matches=_ESTABLISHED, target="ACCEPT"),
         Rule(source=f"!{subnet}", target="DROP"),
         flow_limit,
@@ -415,7 +415,7 @@ def _to_host(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
         address, number = config.store
         store = (Rule(protocol="tcp", port=number, destination=f"{address}/32", target="STORE"),)
     return (
-        Rule(target="PINNED"),
+        Rule(target="ANTISPOOF"),
         Rule(matches=_ESTABLISHED, target="ACCEPT"),
         Rule(source=f"!{config.subnet}", target="DROP"),
         flow_limit,

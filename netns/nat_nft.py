@@ -27,8 +27,8 @@ add set ip {name} public {{ type inet_proto . inet_service; }}
 add set ip {name} members {{ type ipv4_addr; }}
 add set ip {name} metadata_readers {{ type ipv4_addr; }}
 add set ip {name} store_clients {{ type ipv4_addr; }}
-add set ip {name} pinned_senders {{ type ether_addr; }}
-add set ip {name} pinned {{ type ether_addr . ipv4_addr; }}
+add set ip {name} antispoof_macs {{ type ether_addr; }}
+add set ip {name} antispoof_pairs {{ type ether_addr . ipv4_addr; }}
 add set ip {name} flows {{ type ipv4_addr; size 65535; flags dynamic; }}
 add set ip {name} uplinks {{ type ifname; }}
 add chain ip {name} from_uplink
@@ -57,14 +57,14 @@ add rule ip {name} from_uplink ct state established,related return
 add rule ip {name} from_uplink ct status dnat return
 add rule ip {name} from_uplink drop
 add rule ip {name} from_jobs ct state invalid drop
-add rule ip {name} from_jobs ether saddr @pinned_senders ether saddr . ip saddr != @pinned drop
+add rule ip {name} from_jobs ether saddr @antispoof_macs ether saddr . ip saddr != @antispoof_pairs drop
 add rule ip {name} from_jobs ct state established,related accept
 add rule ip {name} from_jobs ip saddr != {subnet} drop
 add rule ip {name} from_jobs add @flows {{ ip saddr ct count over {flows_max} }} drop
 add rule ip {name} from_jobs oifname "{bridge}" ct status dnat accept
 add rule ip {name} from_jobs oifname "{bridge}" drop
 add rule ip {name} from_jobs ip daddr {{ {metadata} }} ip saddr != @metadata_readers drop
-{guard}
+{ports_closed_to_jobs}
 add rule ip {name} from_jobs ip daddr @members meta l4proto {{ tcp, udp, icmp }} accept
 add rule ip {name} from_jobs ip daddr @members drop
 {blocked}
@@ -80,7 +80,7 @@ add rule ip {name} input iifname != "lo" meta l4proto . th dport @host_ports jum
 add rule ip {name} input iifname != "lo" ct state new ip saddr @members meta l4proto {{ tcp, udp }} \
     th sport {job_ports} jump refuse
 {member_ports}
-add rule ip {name} jobs_to_host ether saddr @pinned_senders ether saddr . ip saddr != @pinned drop
+add rule ip {name} jobs_to_host ether saddr @antispoof_macs ether saddr . ip saddr != @antispoof_pairs drop
 add rule ip {name} jobs_to_host ct state established,related accept
 add rule ip {name} jobs_to_host ip saddr != {subnet} drop
 add rule ip {name} jobs_to_host add @flows {{ ip saddr ct count over {flows_max} }} drop
@@ -103,7 +103,9 @@ add rule ip {name} to_host_ports drop
 _STORE_RULE = "add rule ip {name} jobs_to_host ip saddr @store_clients ip daddr {address} tcp dport {port} accept"
 _MEMBER_PORTS_RULE = 'add rule ip {name} input iifname != "lo" tcp dport {{ {ports} }} jump to_host_ports'
 _BLOCKED_NETWORK_RULE = "add rule ip {name} from_jobs ip daddr {network} jump refuse"
-_GUARDED_PORTS_RULE = "add rule ip {name} from_jobs ip daddr @members tcp dport {{ {ports} }} reject with tcp reset"
+_PORTS_CLOSED_TO_JOBS_RULE = (
+    "add rule ip {name} from_jobs ip daddr @members tcp dport {{ {ports} }} reject with tcp reset"
+)
 
 
 class NftNat:
@@ -118,13 +120,15 @@ class NftNat:
 
     async def ensure_base(self) -> None:
         """Rewrite the table's rules, preserving the elements of its sets."""
-        name, store, guarded_ports = self._config.name, self._config.store, self._config.guarded_ports
+        name, store, ports_closed_to_jobs = self._config.name, self._config.store, self._config.ports_closed_to_jobs
         member_ports = self._config.member_ports
         ruleset = _BASE_RULESET.format(
             name=name,
             store=_STORE_RULE.format(name=name, address=store[0], port=store[1]) if store else "",
-            guard=_GUARDED_PORTS_RULE.format(name=name, ports=", ".join(map(str, guarded_ports)))
-            if guarded_ports
+            ports_closed_to_jobs=_PORTS_CLOSED_TO_JOBS_RULE.format(
+                name=name, ports=", ".join(map(str, ports_closed_to_jobs))
+            )
+            if ports_closed_to_jobs
             else "",
             member_ports=_MEMBER_PORTS_RULE.format(name=name, ports=", ".join(map(str, member_ports)))
             if member_ports
@@ -213,12 +217,12 @@ class NftNat:
     async def set_policies(self, policies: Iterable[AddressPolicy]) -> None:
         """Replace the sets that implement per-address policies in one transaction."""
         sorted_policies = sorted(set(policies), key=lambda policy: policy.address)
-        pinned_policies = [policy for policy in sorted_policies if policy.mac]
+        antispoof_policies = [policy for policy in sorted_policies if policy.mac]
         contents = {
             "metadata_readers": [str(policy.address) for policy in sorted_policies if policy.reads_metadata],
             "store_clients": [str(policy.address) for policy in sorted_policies if policy.reaches_store],
-            "pinned_senders": [policy.mac for policy in pinned_policies],
-            "pinned": [f"{policy.mac} . {policy.address}" for policy in pinned_policies],
+            "antispoof_macs": [policy.mac for policy in antispoof_policies],
+            "antispoof_pairs": [f"{policy.mac} . {policy.address}" for policy in antispoof_policies],
         }
         self._replace_sets(contents)
 

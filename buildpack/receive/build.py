@@ -305,7 +305,7 @@ class Builder:
                 pids_max=settings.pids_max,
                 temp_disk_bytes=settings.temp_disk_bytes,
             ),
-            has_own_mounts=source.has_dockerfile,
+            can_bind_mount=source.has_dockerfile,
             inherits_proxy=True,
             labels={"purpose": "build"},
         )

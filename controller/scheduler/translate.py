@@ -244,7 +244,7 @@ def one_off_spec(
         volumes=new.volumes,
         resources=new.resources,
         read_only_paths=(PLATFORM_CODE,) if new.args == BUILD_COMMAND else (),  # builds install packages elsewhere
-        has_own_mounts=new.has_own_mounts,
+        can_bind_mount=new.can_bind_mount,
         inherits_proxy=new.inherits_proxy,
         labels=labels | {"app": app.id, "app_name": app.name, "release": release_id, "type": ""},
     )

@@ -268,7 +268,7 @@ def _resolve_capabilities(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ..
     The two differ for a job that may create only bind mounts, because the kernel requires SYS_ADMIN for those too.
     """
     capabilities = capabilities_of(spec)
-    if not spec.has_own_mounts or "SYS_ADMIN" in capabilities:
+    if not spec.can_bind_mount or "SYS_ADMIN" in capabilities:
         return capabilities, capabilities
     return (*capabilities, "SYS_ADMIN"), (*capabilities, BIND_MOUNTS)
 

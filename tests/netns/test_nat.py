@@ -327,10 +327,10 @@ async def test_gateway_is_reachable_only_from_jobs_and_the_host(
             outside.connect(GATEWAY, 53, topology.MEMBER, timeout_s=0.5)
 
 
-async def test_jobs_cannot_reach_guarded_ports_of_members(
+async def test_jobs_cannot_reach_closed_ports_of_members(
     outside: topology.Outside, backend: Backend, jobs: Jobs
 ) -> None:
-    nat = open_nat(replace(CONFIG, guarded_ports=(1111, 1113)), backend)
+    nat = open_nat(replace(CONFIG, ports_closed_to_jobs=(1111, 1113)), backend)
     try:
         await nat.ensure_base()
         with (
@@ -397,7 +397,9 @@ async def test_jobs_can_send_only_tcp_udp_and_icmp_to_members(outside: topology.
             assert socket.inet_ntoa(listener.recv(100)[16:20]) == first_to_arrive
 
 
-async def test_pinned_job_cannot_use_another_source_address(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+async def test_anti_spoofing_drops_packets_with_another_source_address(
+    nat: Nat, jobs: Jobs, outside: topology.Outside
+) -> None:
     job_address, forged_address = IPv4Address("100.100.0.2"), "100.100.0.77"
     with namespaces.inside(jobs.netns_fd("a")):
         topology.ip("addr", "add", f"{forged_address}/32", "dev", "eth0")
@@ -411,15 +413,15 @@ async def test_pinned_job_cannot_use_another_source_address(nat: Nat, jobs: Jobs
         topology.serve(7000, outside.netns_fd, is_udp=True) as remote,
         topology.serve(53, address=GATEWAY, is_udp=True) as dns,
     ):
-        for is_pinned in (False, True):
+        for has_anti_spoofing in (False, True):
             await nat.set_policies(
-                [AddressPolicy(address=job_address, mac=mac_address(job_address))] if is_pinned else []
+                [AddressPolicy(address=job_address, mac=mac_address(job_address))] if has_anti_spoofing else []
             )
             for listener, destination, port in ((remote, topology.MEMBER, 7000), (dns, GATEWAY, 53)):
                 for source in (forged_address, str(job_address)):
                     send(source, destination, port)
-                received = [listener.recv(20).decode() for _ in range(1 if is_pinned else 2)]
-                assert received == ([str(job_address)] if is_pinned else [forged_address, str(job_address)])
+                received = [listener.recv(20).decode() for _ in range(1 if has_anti_spoofing else 2)]
+                assert received == ([str(job_address)] if has_anti_spoofing else [forged_address, str(job_address)])
 
 
 async def test_flow_limit_applies_per_job(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:

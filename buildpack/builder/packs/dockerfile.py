@@ -1,6 +1,6 @@
 """Dockerfile buildpack: build the app's image with Debian's buildah, which needs no daemon.
 
-The steps run in a chroot inside the build job, which needs bind mounts (`JobSpec.has_own_mounts`). The result is
+The steps run in a chroot inside the build job, which needs bind mounts (`JobSpec.can_bind_mount`). The result is
 squashed into one layer. Intermediate layers are cached up to a size limit, so unchanged steps do not run again.
 
 Source: OCI image-spec `image-layout.md` and `config.md`; buildah-build(1).

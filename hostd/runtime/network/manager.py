@@ -56,7 +56,7 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
         ip: The address at which this host reaches the job. On the host network, this is the host's address.
         host_ports: The published port numbers, in the order of `ports`.
         ports: The ports that the job's spec requests.
-        is_pinned: The job can forge packets, so the firewall restricts it to its own source address.
+        needs_anti_spoofing: The job can forge packets, so the firewall restricts it to its own source address.
     """
 
     netns_name: str | None
@@ -64,15 +64,15 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
     host_ports: tuple[int, ...]
     ports: tuple[Port, ...] = ()
     reaches_metadata: bool = False
-    is_pinned: bool = False
+    needs_anti_spoofing: bool = False
     reaches_store: bool = False
 
     def policy(self) -> AddressPolicy | None:
         """Return the firewall policy for this job's address, or None if the default rules apply."""
-        if not self.netns_name or not (self.reaches_metadata or self.is_pinned or self.reaches_store):
+        if not self.netns_name or not (self.reaches_metadata or self.needs_anti_spoofing or self.reaches_store):
             return None
         address = IPv4Address(self.ip)
-        mac = mac_address(address) if self.is_pinned else ""
+        mac = mac_address(address) if self.needs_anti_spoofing else ""
         return AddressPolicy(
             address=address, reads_metadata=self.reaches_metadata, reaches_store=self.reaches_store, mac=mac
         )
@@ -386,7 +386,7 @@ class NetworkStep:
                 ports=ports,
                 reaches_metadata=reaches_metadata,
                 reaches_store=reaches_store,
-                is_pinned=has_network_capabilities,
+                needs_anti_spoofing=has_network_capabilities,
             )
             self._jobs[job_id] = state
             if namespace is not None:
@@ -539,7 +539,7 @@ def _nat_config(config: Config) -> NatConfig:
         bridge=config.bridge,
         subnet=IPv4Network(config.subnet),
         store=(IPv4Address(store), int(store_port)) if store else None,
-        guarded_ports=config.guarded_ports,
+        ports_closed_to_jobs=config.ports_closed_to_jobs,
         member_ports=config.member_ports,
         blocked_networks=tuple(IPv4Network(network) for network in config.blocked_networks.split(",") if network),
     )

@@ -16,7 +16,7 @@ from typing import Any
 
 _ADMIN = {"caps": ["CAP_SYS_ADMIN"]}
 BIND_MOUNTS = "BIND_MOUNTS"
-"""A pseudo-capability that replaces SYS_ADMIN in the filter of a job with `JobSpec.has_own_mounts`."""
+"""A pseudo-capability that replaces SYS_ADMIN in the filter of a job with `JobSpec.can_bind_mount`."""
 _BIND_MOUNTS = {"caps": [f"CAP_{BIND_MOUNTS}"]}
 _ADMIN_SYSCALLS = [
     "unshare",

@@ -141,9 +141,9 @@ def test_an_app_has_30_s_to_stop() -> None:
 
 def test_dockerfile_image_runs_without_the_slug_runner() -> None:
     image = Artifact(id="i", kind="slug", layers=SLUG.layers, config=ImageDefaults(cmd=("serve",), user="5:6"))
-    new_job = NewJob(args=("id",), has_own_mounts=True)
+    new_job = NewJob(args=("id",), can_bind_mount=True)
     result = one_off_spec(app=APP, release=None, new=new_job, artifacts=[image], host=HOST, id="job-1")
-    assert (result.args, result.user, result.has_own_mounts) == (("id",), "5:6", True)
+    assert (result.args, result.user, result.can_bind_mount) == (("id",), "5:6", True)
 
 
 def test_one_off_job_waits_for_its_client_unless_detached_and_cannot_forge_labels() -> None:

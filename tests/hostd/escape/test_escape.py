@@ -355,7 +355,7 @@ def test_attempt_is_blocked(suite: Suite, name: str) -> None:
 def test_image_build_job_gains_only_bind_mounts(suite: Suite) -> None:
     """Must run before the controls below, which remove the firewall."""
     results = suite.run(
-        [name for name in PROTECTIONS_BY_ATTEMPT if name not in STORE_ATTEMPTS], (), has_own_mounts=True
+        [name for name in PROTECTIONS_BY_ATTEMPT if name not in STORE_ATTEMPTS], (), can_bind_mount=True
     )
     # "regain capabilities" requests SYS_ADMIN, which this job has.
     allowed = {"unshare mount", "unshare uts", "regain capabilities"}
