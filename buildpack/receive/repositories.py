@@ -290,7 +290,7 @@ class Repositories:
 
     async def remove(self, app_id: str) -> None:
         """Remove an app's repository."""
-        trash = self.directory / f"gone-{secrets.token_hex(8)}"
+        trash = self.directory / f"trash-{secrets.token_hex(8)}"
         (self.directory / f"{app_id}.git").rename(trash)
         await asyncio.to_thread(shutil.rmtree, trash)
 

@@ -28,7 +28,7 @@ from rootfs.files import try_lock, write_durably
 
 log = logging.getLogger(__name__)
 
-CLUSTER_VERSION = UPDATES + "program"
+CLUSTER_VERSION = UPDATES + "version"
 """The ID of the last version whose rollout completed. A failed rollout returns to it."""
 PENDING = UPDATES + "pending/"
 """Key prefix. For each node UUID, it holds the ID of the version that the node must switch to as soon as it can."""

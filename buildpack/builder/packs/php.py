@@ -16,7 +16,7 @@ from buildpack.builder import conda, context, debian, output, procfile
 from buildpack.builder.errors import BuildError
 
 DEFAULT_EXTENSIONS = ("bcmath", "curl", "gd", "intl", "mbstring", "mysql", "pgsql", "sqlite3", "xml", "zip")
-CONDA_PHP_DIR = Path(".hostd/php/own")
+CONDA_PHP_DIR = Path(".hostd/php/conda")
 """The app subdirectory for PHP from conda-forge."""
 _NEWER_SERIES_SCRIPT = """
 require "Composer/Semver/autoload.php";
@@ -41,8 +41,8 @@ for file in nginx php-fpm; do
     sed -e "s|@PORT@|${PORT:?}|" -e "s|@APP@|$app|" -e "s|@RUN@|$run|" "$app/.hostd/php/$file.conf" >"$run/$file.conf"
 done
 PATH=$PATH:/usr/sbin
-if [ -d "$app/.hostd/php/own" ]; then # conda-forge's PHP has no FPM
-    PHP_FCGI_CHILDREN=8 php-cgi -c "$app/.hostd/php/own/php.ini" -b "$run/php.sock" &
+if [ -d "$app/.hostd/php/conda" ]; then # conda-forge's PHP has no FPM
+    PHP_FCGI_CHILDREN=8 php-cgi -c "$app/.hostd/php/conda/php.ini" -b "$run/php.sock" &
 else
     "$(compgen -c php-fpm | sort | tail -n 1)" -R -F -y "$run/php-fpm.conf" &
 fi

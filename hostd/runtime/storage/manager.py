@@ -59,7 +59,7 @@ from rootfs.passwd import find_user
 from rootfs.types import digest_hex
 
 _HOSTNAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,62})?")
-_TRASH_PREFIX = ".gone-"
+_TRASH_PREFIX = ".trash-"
 _LAUNCH_RECORD = "launch.json"
 _DIRECT_IO_DELAY_S = 1.0
 FETCH_STALL_TIMEOUT_S = 30.0

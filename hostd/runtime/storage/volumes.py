@@ -40,7 +40,7 @@ from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
 
 DATA, _STAGING_PREFIX, _BACKUP_PREFIX = "data", ".new-", ".old-"
-EXPORT_PREFIX = "being-read-"
+EXPORT_PREFIX = "tmp-export-"
 """The name prefix of temporary snapshots that exist while a client reads a volume."""
 _DIGEST_BLOCK_BYTES = 65536
 _log = logging.getLogger(__name__)

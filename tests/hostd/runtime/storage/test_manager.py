@@ -362,7 +362,7 @@ async def test_orphans_are_found_by_name_and_apply_replaces_one(step: FilesStep,
 async def test_restart_cleans_up_after_crash_and_keeps_layers(step: FilesStep, tmp_path: Path) -> None:
     lower = add_base_layer(step)
     await step.apply(job_spec(lower), hostname="web-1")
-    (tmp_path / "state/jobs/.gone-abc/upper").mkdir(parents=True)
+    (tmp_path / "state/jobs/.trash-abc/upper").mkdir(parents=True)
     (tmp_path / "state/downloads/blobs").mkdir(parents=True)
     restarted = FilesStep(tmp_path / "state")
     await restarted.open()
