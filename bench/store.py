@@ -37,7 +37,7 @@ MEMBER_COUNT = 3
 CLIENT_COUNTS = (1, 16, 64)
 WATCHER_COUNT = 1000
 KEY_COUNT = 100_000
-PEER_NAME = f"etcd 3.4, {MEMBER_COUNT} members"
+BASELINE_NAME = f"etcd 3.4, {MEMBER_COUNT} members"
 START_TIMEOUT_S = 60.0
 _PUTS_PER_TXN = 100
 _WRK_SCRIPT = """
@@ -174,7 +174,7 @@ def measure_throughput(clusters: dict[str, StoreCluster], directory: Path, round
             our_samples, etcd_samples = (
                 [getattr(load, attribute) for load in samples[name]] for name in ("ours", "etcd")
             )
-            rows.append(row(f"store_{verb}_{count}{suffix}", our_samples, etcd_samples, PEER_NAME, unit))
+            rows.append(row(f"store_{verb}_{count}{suffix}", our_samples, etcd_samples, BASELINE_NAME, unit))
     return rows
 
 
@@ -227,7 +227,7 @@ def measure_fan_out(clusters: dict[str, StoreCluster], rounds: int) -> Row:
             port = cluster.leader_port()
             arms[name] = partial(fan_out_ms, port, stack.enter_context(open_watches(port)))
         samples = interleave(arms, rounds)
-    return row("store_watch_1000", samples["ours"], samples["etcd"], PEER_NAME, "ms")
+    return row("store_watch_1000", samples["ours"], samples["etcd"], BASELINE_NAME, "ms")
 
 
 def populate(port: int) -> None:
@@ -255,8 +255,8 @@ def measure_restart(clusters: dict[str, StoreCluster], rounds: int) -> list[Row]
         populate(cluster.wait_ready())
     samples = interleave({name: partial(restart_ms, cluster) for name, cluster in clusters.items()}, rounds)
     return [
-        row("store_restart", samples["ours"], samples["etcd"], PEER_NAME, "ms"),
-        row("store_memory", [clusters["ours"].pss_mib()], [clusters["etcd"].pss_mib()], PEER_NAME, "MiB"),
+        row("store_restart", samples["ours"], samples["etcd"], BASELINE_NAME, "ms"),
+        row("store_memory", [clusters["ours"].pss_mib()], [clusters["etcd"].pss_mib()], BASELINE_NAME, "MiB"),
     ]
 
 

@@ -125,7 +125,10 @@ def parse_cluster(name: str, domain: str, key: str, git: str, pin: str, address:
 
 
 def _verify(cluster: config.ClusterProfile, *, has_explicit_git_address: bool) -> config.ClusterProfile:
-    """Check the key, and use the cluster's git address unless one was given. Only warn if it is unreachable."""
+    """Check the key, and use the cluster's git address unless one was given.
+
+    An unreachable controller causes only a warning.
+    """
     try:
         with output.Spinner(cluster.url):
             info = SyncControllerClient(cluster, CHECK_TIMEOUT_S).request("GET", "/cluster", into=ClusterInfo)

@@ -1,9 +1,9 @@
 """Give a job access to the store's key prefixes that its spec lists, for as long as the job runs.
 
-The job receives a certificate that names it and its prefixes, as secret files. The store accepts the certificate only
-while a matching grant key exists (`discovery.etcd.access`). That key is written before the job starts and deleted when
-it ends. If the store or hostd is down at that moment, a periodic sweep deletes the key later. Running jobs keep their
-access while hostd is down.
+hostd issues a certificate that names the job and its prefixes. The job receives it as secret files. The store accepts
+the certificate only while a matching grant key exists (`discovery.etcd.access`). That key is written before the job
+starts and deleted when the job ends. If the store or hostd is down at that moment, a periodic sweep deletes the key
+later. Running jobs keep their access while hostd is down.
 """
 
 from __future__ import annotations

@@ -36,7 +36,10 @@ _CONNECTION_ERRORS = (OSError, httptools.HttpParserError)
 
 
 class _Protocol(asyncio.StreamReaderProtocol):
-    """Closes the connection on EOF. A half-open connection would keep an exited job's network alive for a minute."""
+    """Closes the connection on EOF.
+
+    A half-open connection would keep the network namespace of an exited job in use for a minute.
+    """
 
     def eof_received(self) -> bool:
         super().eof_received()

@@ -117,17 +117,17 @@ async def test_environment_releases_and_rollback(flynn: Flynn, real_controller: 
     assert [line.split()[3] for line in deployment_lines[1:3]] == ["v4", "v3"]
 
 
-async def test_rollback_skips_refused_releases_and_keeps_volumes_and_limits(
+async def test_rollback_skips_failed_releases_and_keeps_volumes_and_limits(
     flynn: Flynn, real_controller: Controller
 ) -> None:
     async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.create_app(NewApp(name="example"))
         first = await new_release(client, app, env={"OLD": "1"})
         await client.create_deployment(app.id, NewDeployment(release_id=first.id))
-        refused_release = await new_release(client, app)
+        failed_release = await new_release(client, app)
         # Only the leader records the outcome of a release.
         await async_wait_until("the controller is the leader", lambda: real_controller.hosts.listener is not None)
-        command = NewJob(args=("crash", "1"), release_id=refused_release.id, labels={"purpose": "release"})
+        command = NewJob(args=("crash", "1"), release_id=failed_release.id, labels={"purpose": "release"})
         await client.run_job(app.id, command)
         limits = Resources(pids_max=77)
         web = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),), resources=limits)
