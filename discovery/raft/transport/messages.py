@@ -90,7 +90,7 @@ class TimeoutNow(_Message, frozen=True, tag=6):
 
 
 class SnapshotChunk(_Message, frozen=True, tag=7):
-    """Part of the leader's snapshot at (`index`, `snapshot_term`). `file_size_bytes` is the length of the whole file."""
+    """Part of the leader's snapshot at (`index`, `snapshot_term`). `file_size_bytes` is the total length."""
 
     term: int
     index: int
