@@ -151,7 +151,7 @@ async def test_other_node_version_is_downloaded_then_cached(
         ({"index.html": "", "Staticfile": "root: ../.."}, ["root '../..' is not a directory in this repository"]),
     ],
 )
-async def test_build_error_gives_reason_and_hint(
+async def test_build_error_reports_reason_and_hint(
     image_server: Server, files: dict[str, str], messages: list[str]
 ) -> None:
     status, text = await push(image_server, files)

@@ -31,7 +31,7 @@ async def wait_for_key(received: list[WatchEvent], wakeup: asyncio.Event, key: s
             await wakeup.wait()
 
 
-async def test_put_get_range_and_delete(address: str) -> None:
+async def test_stored_keys_can_be_read_listed_and_deleted(address: str) -> None:
     async with Store(address) as store:
         assert await store.get("a") is None
         revision = await store.put("a", b"\x00")
@@ -49,7 +49,7 @@ async def test_put_get_range_and_delete(address: str) -> None:
         assert await store.delete_prefix("") == 1
 
 
-async def test_compare_and_swap(address: str) -> None:
+async def test_conditional_writes_fail_on_an_existing_key_or_a_stale_revision(address: str) -> None:
     async with Store(address) as store:
         first = await store.create("a", b"1")
         with pytest.raises(TransactionFailed):

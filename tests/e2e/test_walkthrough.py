@@ -435,7 +435,7 @@ def test_unbuildable_push_reports_reason_and_deploys_nothing(sandbox: Sandbox) -
     sandbox.run("flynn", "delete", "-y", cwd=directory)
 
 
-def test_env_release_rollback_log_and_delete(sandbox: Sandbox) -> None:
+def test_app_can_be_configured_rolled_back_and_deleted(sandbox: Sandbox) -> None:
     directory = sandbox.directory / "flask"
     sandbox.run("flynn", "env", "set", "COLOUR=green", cwd=directory)
     assert sandbox.run("flynn", "env", "get", "COLOUR", cwd=directory).out == "green\n"

@@ -20,7 +20,7 @@ from hostd.types import ImageDefaults, Port
         (("/e",), ("c",), ("a",), "", ("a",)),
     ],
 )
-def test_command(
+def test_command_combines_entrypoint_cmd_and_overrides(
     entrypoint: tuple[str, ...],
     cmd: tuple[str, ...],
     args: tuple[str, ...],
@@ -46,7 +46,7 @@ def test_empty_command_is_rejected() -> None:
         ("RTMAX-1", signal.SIGRTMAX - 1),
     ],
 )
-def test_stop_signal(text: str, number: int) -> None:
+def test_stop_signal_is_converted_to_its_number(text: str, number: int) -> None:
     assert imagejob.stop_signal(ImageDefaults(stop_signal=text)) == number
 
 
@@ -56,7 +56,7 @@ def test_invalid_stop_signal_is_rejected(text: str) -> None:
         imagejob.stop_signal(ImageDefaults(stop_signal=text))
 
 
-def test_exposed_ports() -> None:
+def test_exposed_ports_are_expanded_and_sorted() -> None:
     config = ImageDefaults(exposed_ports=("53/udp", "8080", "90-91/tcp"))
     udp = Port(number=53, protocol="udp")
     assert imagejob.exposed_ports(config) == (udp, Port(number=90), Port(number=91), Port(number=8080))

@@ -105,7 +105,7 @@ def test_plan_has_a_link_to_init() -> None:
     assert any(mounts.INIT_PATH in step for step in build_plan())
 
 
-def test_probe_sees_this_kernel() -> None:
+def test_probe_finds_the_paths_to_protect_on_this_kernel() -> None:
     kernel = mounts.probe()
     assert "/proc/sys" in kernel.read_only
     assert not set(kernel.masked_files) & set(kernel.masked_dirs)

@@ -44,7 +44,7 @@ def unpack_layers(tmp_path: Path, *contents: bytes) -> list[Path]:
         ("1000620000", User(uid=1000620000, gid=0)),
     ],
 )
-def test_names_and_numbers(tmp_path: Path, text: str, user: User) -> None:
+def test_user_is_resolved_by_name_or_number(tmp_path: Path, text: str, user: User) -> None:
     paths = unpack_layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP)))
     assert find_user(paths, text) == user
 

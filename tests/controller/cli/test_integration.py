@@ -54,7 +54,7 @@ async def flynn(real_controller: Controller, home: Path) -> Flynn:
     return run
 
 
-async def test_app_lifecycle_from_create_to_delete(
+async def test_app_can_be_created_scaled_and_deleted(
     flynn: Flynn, real_controller: Controller, host: FakeHost, home: Path
 ) -> None:
     (home / ".ssh").mkdir()
@@ -97,7 +97,9 @@ async def test_app_lifecycle_from_create_to_delete(
     assert (await flynn("apps")).out.split() == ["ID", "NAME"]
 
 
-async def test_environment_releases_and_rollback(flynn: Flynn, real_controller: Controller, host: FakeHost) -> None:
+async def test_env_set_deploys_a_release_and_rollback_reverts_it(
+    flynn: Flynn, real_controller: Controller, host: FakeHost
+) -> None:
     await flynn("create", "example")
     assert (await flynn("env", "set", "EARLY=1")).out == "Created release v1\n"
     async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
@@ -200,7 +202,7 @@ async def test_change_based_on_an_outdated_release_is_rejected(flynn: Flynn, rea
     assert (await flynn("env")).out == "FIRST=1\n"
 
 
-async def test_crashing_app_accepts_variables_one_at_a_time(
+async def test_env_set_succeeds_repeatedly_while_the_app_is_crashing(
     flynn: Flynn, real_controller: Controller, host: FakeHost
 ) -> None:
     await flynn("create", "example")

@@ -96,6 +96,6 @@ def test_volume_that_no_host_would_mount_is_rejected(path: str, size_bytes: int,
         validation.job(NewJob(args=("true",), volumes=mounts))
 
 
-def test_refusal_says_that_a_system_app_cannot_be_deleted() -> None:
+def test_error_states_that_a_system_app_cannot_be_deleted() -> None:
     with pytest.raises(AppProtected, match="cannot be deleted or changed through the API"):
         validation.check_changeable(App(id="1", name="controller", meta={"system": "true"}))

@@ -132,7 +132,7 @@ async def test_status_members_and_metrics_describe_the_store(
     assert SyncHttpClient(node.address).request("GET", "/status", into=StoreStatus).leases == 0
 
 
-def test_commands_give_a_hint_when_the_daemon_is_not_running(
+def test_commands_print_a_hint_when_the_daemon_is_not_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("HOSTD_STATE_DIR", str(tmp_path))

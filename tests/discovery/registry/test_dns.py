@@ -109,7 +109,7 @@ async def test_leader_is_the_oldest_instance(port: int, daemon: Daemon) -> None:
     assert answer_texts(await query_dns(port, "leader.web.discoverd", "SRV")) == ["1 1 2 h1-2.web._i.discoverd."]
 
 
-async def test_address_families_any_queries_and_case_preservation(port: int) -> None:
+async def test_answers_match_the_query_type_and_preserve_the_case_of_the_name(port: int) -> None:
     assert answer_texts(await query_dns(port, "v6.discoverd", "AAAA")) == ["fd00::1"]
     no_data = await query_dns(port, "v6.discoverd", "A")
     assert (no_data.rcode(), no_data.answer) == (dns.rcode.NOERROR, [])

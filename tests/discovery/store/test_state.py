@@ -319,7 +319,7 @@ def test_key_belongs_to_its_latest_lease() -> None:
     assert [event.record.key for event in state.apply(LeaseRevoke(id=2)).events] == [b"a"]
 
 
-def test_prev_kv_ignore_value_and_ignore_lease() -> None:
+def test_writes_honor_prev_kv_ignore_value_and_ignore_lease() -> None:
     state = State()
     state.apply(LeaseGrant(id=1, ttl_s=5))
     state.apply(put(b"a", b"old", lease=1))

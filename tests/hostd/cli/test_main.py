@@ -148,7 +148,7 @@ def test_signals_are_accepted_by_name_or_number(name: str) -> None:
 
 
 @pytest.mark.parametrize(("line", "expected"), [("hostd ba", "backup"), ("hostd image pul", "pull")])
-def test_shell_completion(
+def test_shell_completion_prints_the_matching_candidate(
     line: str, expected: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("_HOSTD_COMPLETE", "bash_complete")

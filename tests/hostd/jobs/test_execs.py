@@ -188,7 +188,7 @@ def test_detached_process_runs_until_hostd_restarts(node: LabNode) -> None:
     assert run_exec(node, "host", "--", "/bin/true")[0] == 0
 
 
-def test_concurrent_execs(node: LabNode) -> None:
+def test_concurrent_execs_return_their_own_exit_statuses(node: LabNode) -> None:
     clients = [start_exec(node, "host", "--", "/bin/sh", "-c", f"exit {number}") for number in range(8)]
     assert [process.wait(60) for process in clients] == list(range(8))
 
@@ -300,7 +300,7 @@ def terminal_session(node: LabNode, *args: str) -> Iterator[TerminalSession]:
         instance.close()
 
 
-def test_interactive_shell(node: LabNode) -> None:
+def test_interactive_shell_handles_control_c_and_restores_the_terminal(node: LabNode) -> None:
     with terminal_session(
         node, "exec", "-t", "host", "--", "/bin/sh", "-c", "stty size; echo $TERM; exec sh"
     ) as terminal:

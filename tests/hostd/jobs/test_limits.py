@@ -45,7 +45,7 @@ def test_end_reason_and_exit_status_are_recorded(
         assert "hostd: 1 process was killed for exceeding the memory limit of 256 MiB" in node.log(job_id)
 
 
-def test_end_reasons_of_stopped_and_failed_jobs(node: LabNode) -> None:
+def test_stopped_and_failed_jobs_record_their_end_reasons(node: LabNode) -> None:
     node.start(node.spec("sleeper", "/bin/sleep", "600"))
     assert node.stop("sleeper").end_reason == "stopped"
     node.start(node.spec("nothing", "/bin/not-there"))

@@ -135,7 +135,7 @@ def talker_id(small_node: LabNode) -> str:
     return "talker"
 
 
-def test_log_command_options(small_node: LabNode, talker_id: str) -> None:
+def test_log_options_filter_and_format_the_output(small_node: LabNode, talker_id: str) -> None:
     full_log = small_node.hostd("log", talker_id)
     assert full_log.stdout.splitlines() == [*(f"out {number}" for number in range(5)), "end"]
     assert full_log.stderr.splitlines() == [f"err {number}" for number in range(5)]

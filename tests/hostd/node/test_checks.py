@@ -31,7 +31,7 @@ def find_condition(node: LabNode, kind: str) -> Condition | None:
 
 
 @needs_root
-def test_disk_condition_covers_bytes_inodes_and_a_read_only_remount(tmp_path: Path) -> None:
+def test_disk_condition_reports_low_space_low_inodes_and_a_read_only_remount(tmp_path: Path) -> None:
     settings = config.load({"host_id": "a"}, file=tmp_path / "none.toml")
 
     def check_disk(before: Condition | None = None) -> Condition | None:

@@ -33,7 +33,7 @@ def cache_mounts() -> list[str]:
     return [line for line in Path("/proc/mounts").read_text().splitlines() if str(CACHE_DIR) in line]
 
 
-def test_all_images_build_and_a_rebuild_gives_the_same_digests(tmp_path: Path, code: Path) -> None:
+def test_all_images_build_with_reproducible_digests(tmp_path: Path, code: Path) -> None:
     before = cache_mounts()
     output: list[str] = []
     first_build = build_images(tmp_path / "images", CACHE_DIR, code, progress=output.append)

@@ -59,7 +59,7 @@ def test_layer_has_correct_size_and_digest(tmp_path: Path) -> None:
     assert (tmp_path / "unpacked/a/b").read_bytes() == b"x"
 
 
-def test_same_files_in_any_order_give_the_same_digest(tmp_path: Path) -> None:
+def test_digest_is_independent_of_file_order(tmp_path: Path) -> None:
     files: list[tuple[str, bytes | str, int]] = [("a", b"1", 0o644), ("b/c", b"2", 0o755), ("b/l", "c", 0o777)]
     first = layer_tar.from_files(files, tmp_path / "1")
     assert layer_tar.from_files(reversed(files), tmp_path / "2") == first
@@ -67,7 +67,7 @@ def test_same_files_in_any_order_give_the_same_digest(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs_root
-def test_upper_directory_gives_changed_files_and_whiteouts(tmp_path: Path) -> None:
+def test_layer_from_an_upper_directory_contains_changed_files_and_whiteouts(tmp_path: Path) -> None:
     script = "rm -r removed; echo new >etc/changed; chmod 600 etc/mode; echo n >etc/new; echo n >bin/new; rm bin/perl5"
     layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
     modes = member_modes(tmp_path / "out")

@@ -55,7 +55,7 @@ def selected_sources(apt: Path, lists: Path | None = None) -> list[tuple[str, st
     return [(source.uri, source.suite) for source in sources.debian_sources("bookworm", apt, lists or apt / "lists")]
 
 
-def test_deb822_gives_release_updates_and_security(apt: Path) -> None:
+def test_release_updates_and_security_suites_are_read_from_deb822_sources(apt: Path) -> None:
     (apt / "sources.list.d/debian.sources").write_text(DEB822)
     assert selected_sources(apt) == [
         ("http://archive.invalid/debian", "bookworm"),

@@ -86,7 +86,9 @@ def assert_complete(store: ImageStore, stored: StoredImage) -> None:
 
 @pytest.mark.parametrize("archive_compression", ["plain", "gzip", "zstd"])
 @pytest.mark.parametrize("compression", ["plain", "gzip", "zstd"])
-def test_oci_archive(store: ImageStore, tmp_path: Path, archive_compression: str, compression: str) -> None:
+def test_oci_archive_is_imported_with_any_compression(
+    store: ImageStore, tmp_path: Path, archive_compression: str, compression: str
+) -> None:
     (stored,) = import_archive(store, tmp_path, archive(image(compression), archive_compression))
     assert stored.name == "app"
     assert_complete(store, stored)
@@ -106,13 +108,13 @@ def test_import_is_idempotent(store: ImageStore, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("archive_compression", ["plain", "gzip"])
-def test_docker_save(store: ImageStore, tmp_path: Path, archive_compression: str) -> None:
+def test_docker_save_archive_is_imported(store: ImageStore, tmp_path: Path, archive_compression: str) -> None:
     (stored,) = import_archive(store, tmp_path, archive(docker_save(), archive_compression))
     assert stored.name == "app-1.2"
     assert_complete(store, stored)
 
 
-def test_docker_save_with_several_names(store: ImageStore, tmp_path: Path) -> None:
+def test_docker_save_archive_is_imported_under_each_of_its_names(store: ImageStore, tmp_path: Path) -> None:
     stored = import_archive(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))))
     assert [entry.name for entry in stored] == ["one", "two-3"]
     with pytest.raises(ImageInvalid, match="--name requires exactly one"):
@@ -120,7 +122,7 @@ def test_docker_save_with_several_names(store: ImageStore, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("kind", [tarfile.SYMTYPE, tarfile.LNKTYPE])
-def test_docker_save_with_layers_as_links(store: ImageStore, tmp_path: Path, kind: bytes) -> None:
+def test_docker_save_archive_may_store_layers_as_links(store: ImageStore, tmp_path: Path, kind: bytes) -> None:
     files = docker_save()
     files["blobs/one.tar"] = files.pop("1/layer.tar")
     target = "../blobs/one.tar" if kind == tarfile.SYMTYPE else "blobs/one.tar"
@@ -178,7 +180,7 @@ def test_optional_fields_may_be_null(store: ImageStore, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("platform", [{}, {"platform": {"os": "linux", "architecture": ARCHITECTURE}}])
 @pytest.mark.parametrize("name", ["", "latest", "registry.test/app:1"])
-def test_layout_written_twice_gives_the_newer_image(
+def test_newer_image_is_imported_from_a_layout_written_twice(
     store: ImageStore, tmp_path: Path, name: str, platform: dict[str, Any]
 ) -> None:
     """skopeo leaves the older image in the index without a name."""
@@ -364,7 +366,7 @@ def test_malicious_layer_is_not_stored(store: ImageStore, tmp_path: Path, layer:
     assert [path.name for path in store.blobs.iterdir() if path.name.startswith(".")] == []
 
 
-def test_limits_of_a_layer_and_of_an_image(store: ImageStore, tmp_path: Path) -> None:
+def test_layer_or_image_above_its_limits_is_rejected(store: ImageStore, tmp_path: Path) -> None:
     files: Files = {}
     large_layers = [tar_of(file(f"zero{i}", bytes(600_000))) for i in range(2)]
     content = archive(layout(manifest(files, tuple(large_layers)), files=files))

@@ -79,7 +79,7 @@ needs_registry = pytest.mark.skipif(
 
 
 @needs_registry
-def test_pull_from_real_registry_with_password(store: ImageStore, tmp_path: Path) -> None:
+def test_image_is_pulled_from_a_real_registry_with_a_password(store: ImageStore, tmp_path: Path) -> None:
     write(tmp_path / "layout", image())
     credentials = RegistryCredentials(USER, PASSWORD)
     with real_registry(tmp_path / "registry") as name:
@@ -375,7 +375,7 @@ def test_misbehaving_registry_fails_the_pull_promptly(store: ImageStore, server:
     assert has_only_complete_blobs(store)
 
 
-def test_unreachable_registry(store: ImageStore) -> None:
+def test_error_names_the_unreachable_registry(store: ImageStore) -> None:
     with pytest.raises(FetchFailed, match=r"127\.0\.0\.1:1"):
         pull_image(store, "127.0.0.1:1")
 
@@ -487,7 +487,7 @@ def test_credentials_file_is_private_and_validated(tmp_path: Path) -> None:
         ("Bearer " + "=" * 10000, ("bearer", {})),
     ],
 )
-def test_parse_challenge(text: str, expected: tuple[str, dict[str, str]]) -> None:
+def test_challenge_is_parsed_into_scheme_and_parameters(text: str, expected: tuple[str, dict[str, str]]) -> None:
     assert parse_challenge(text) == expected
 
 
@@ -506,7 +506,7 @@ def test_parse_challenge(text: str, expected: tuple[str, dict[str, str]]) -> Non
         ("r.test/app@sha256:" + "a" * 64, "r.test/app@sha256:" + "a" * 64, "app"),
     ],
 )
-def test_parse_reference(text: str, expanded: str, local: str) -> None:
+def test_reference_is_expanded_and_mapped_to_a_local_name(text: str, expanded: str, local: str) -> None:
     assert str(parse(text, "d.test")) == expanded
     assert local_name(text) == local
 
@@ -550,5 +550,5 @@ def test_short_name_needs_a_default_registry() -> None:
         ("localhost.a", False),
     ],
 )
-def test_is_loopback(registry: str, expected: bool) -> None:
+def test_loopback_registries_are_recognized(registry: str, expected: bool) -> None:
     assert is_loopback(registry) == expected

@@ -65,7 +65,7 @@ def test_invalid_digest_is_rejected(store: ImageStore, name: str) -> None:
         store.blob(name)
 
 
-def test_image_round_trip(store: ImageStore) -> None:
+def test_stored_image_keeps_its_layers_and_configuration(store: ImageStore) -> None:
     layers = [add_layer(store, b"base"), add_layer(store, b"top")]
     config = StoredImageConfig(env={"PATH": "/bin", "A": "b=c"}, working_dir="/app", cmd=("sh",))
     image = store.set_image("web", layers, config)
@@ -90,7 +90,7 @@ def test_image_needs_its_layers(store: ImageStore) -> None:
         store.set_image("web", [StoredLayer(digest=digest(b"missing"), size_bytes=1)], StoredImageConfig())
 
 
-def test_unknown_image_and_bad_name(store: ImageStore) -> None:
+def test_unknown_image_and_invalid_name_are_rejected(store: ImageStore) -> None:
     with pytest.raises(ImageMissing):
         store.image("nosuch")
     with pytest.raises(NameInvalid):

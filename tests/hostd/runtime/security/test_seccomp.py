@@ -86,7 +86,7 @@ def test_filter_follows_the_profile(program: bytes) -> None:
     assert run_filter(program, "chroot") == ALLOW
 
 
-def test_arguments_are_compared(program: bytes) -> None:
+def test_filter_decides_by_syscall_arguments(program: bytes) -> None:
     assert run_filter(program, "personality", 0) == ALLOW
     assert run_filter(program, "personality", 0x0020000) == ALLOW
     assert run_filter(program, "personality", 0x0040000) == ENOSYS

@@ -119,7 +119,9 @@ def run_dir_of(spawner: Spawner) -> str:
 
 
 @pytest.mark.parametrize(("command", "status"), [("exit 3", 3), ("kill -9 $$", 137)])
-async def test_exit_while_no_spawner_is_running(spawner: Spawner, command: str, status: int) -> None:
+async def test_exit_while_no_spawner_is_running_is_reported_after_adoption(
+    spawner: Spawner, command: str, status: int
+) -> None:
     parent_end, child_end = os.pipe()
     fds = await spawner.spawn(plain_request("job", f"read word; {command}", has_stdin=True))
     await kill_spawner(spawner)

@@ -117,7 +117,7 @@ async def test_a_cancelled_call_leaks_nothing(fake: FakeSpawner) -> None:
     assert open_fd_count() == before
 
 
-async def test_fragmented_and_reordered_replies(fake: FakeSpawner) -> None:
+async def test_fragmented_and_reordered_replies_reach_their_callers(fake: FakeSpawner) -> None:
     async with asyncio.TaskGroup() as group:
         first = group.create_task(fake.client.kill("a"))
         first_request = await fake.receive()

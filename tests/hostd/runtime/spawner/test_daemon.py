@@ -271,7 +271,7 @@ class TestErrors:
             (("/etc",), 'exec: "/etc": permission denied'),
         ],
     )
-    async def test_missing_command(
+    async def test_missing_command_is_reported(
         self, spawner: Spawner, isolation: Isolation, args: tuple[str, ...], message: str
     ) -> None:
         with pytest.raises(LaunchFailed) as caught:

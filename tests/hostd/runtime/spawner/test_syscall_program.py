@@ -120,7 +120,7 @@ def test_branches_depend_on_result(run_program: ProgramRunner, tmp_path: Path) -
     os.close(fd)
 
 
-def test_backward_jump_and_set_word(run_program: ProgramRunner, tmp_path: Path) -> None:
+def test_backward_jump_runs_a_call_with_its_updated_argument(run_program: ProgramRunner, tmp_path: Path) -> None:
     program = SyscallProgram()
     loop_start, after = Label(), Label()
     program.jump(after)

@@ -315,7 +315,7 @@ async def test_volume_too_small_for_image_content_is_not_created(step: FilesStep
     assert step.volumes.names() == ()
 
 
-async def test_binds_of_files_and_directories(step: FilesStep, tmp_path: Path) -> None:
+async def test_files_and_directories_are_bind_mounted_read_only_by_default(step: FilesStep, tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "run/file").write_text("hello")
     mounts = (

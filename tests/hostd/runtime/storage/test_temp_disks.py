@@ -72,7 +72,9 @@ async def test_disk_size_is_enforced(pool: TempDiskPool) -> None:
     disk.close()
 
 
-async def test_concurrent_disks_of_custom_sizes(pool: TempDiskPool, tmp_path: Path) -> None:
+async def test_concurrent_requests_get_distinct_disks_of_the_requested_sizes(
+    pool: TempDiskPool, tmp_path: Path
+) -> None:
     sizes = [SIZE_BYTES] * 40 + [8 * MIB, 100 * MIB, 4096 * MIB, 65536 * MIB] + [9 * MIB + 1] * 4
     disks = await asyncio.gather(*(pool.take(size) for size in sizes))
     assert [disk.size_bytes for disk in disks[-5:]] == [65536 * MIB] + [10 * MIB] * 4

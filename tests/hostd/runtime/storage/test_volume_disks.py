@@ -164,7 +164,7 @@ def test_resize_converts_directory_volume_and_keeps_content(volumes: VolumeStore
     assert [item.name for item in volumes.path.iterdir()] == ["data"]
 
 
-def test_snapshot_and_restore_of_mounted_volume(volumes: VolumeStore) -> None:
+def test_snapshot_of_a_mounted_volume_can_be_restored(volumes: VolumeStore) -> None:
     disk = mount_volume(volumes)
     (data_dir(disk) / "file").write_text("one")
     volumes.snapshot("data", "first")
