@@ -69,6 +69,16 @@ def find(path: Path) -> tuple[int, int] | None:
     return None
 
 
+def is_attached(number: int) -> bool:
+    """Return whether a loop device has a backing file. Does not open the device, which would keep it attached."""
+    return Path(f"/sys/block/loop{number}/loop").exists()
+
+
+def is_mounted(number: int) -> bool:
+    """Return whether the ext4 on a loop device is mounted in any namespace, or by a detached mount."""
+    return Path(f"/sys/fs/ext4/loop{number}").exists()
+
+
 def open_device(number: int, access: int = os.O_RDWR) -> int:
     """Open a loop device by its number."""
     path = f"/dev/loop{number}"

@@ -19,6 +19,7 @@ import contextlib
 import errno
 import os
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -37,6 +38,7 @@ _MKFS = (
 )  # fmt: skip
 _OPTIONS = (("discard", None), ("errors", "remount-ro"))
 _FSCK_REPAIRED, _FSCK_DAMAGED = 3, 4
+_DETACH_TIMEOUT_S, _POLL_INTERVAL_S = 10.0, 0.02
 _SUPERBLOCK_BYTES = 1024  # Both the size and the offset of the superblock.
 
 
@@ -82,9 +84,26 @@ def mount(path: Path, size_bytes: int = 0) -> VolumeDisk:
 
     Raises `LaunchFailed` if `e2fsck -p` cannot repair the file system, and `OSError` if the mount fails.
     """
-    loop, number = loopdev.find(path) or _attach(path, size_bytes)
+    loop, number = _find_mounted(path) or _attach(path, size_bytes)
     with closing(loop):  # Afterwards the mount keeps the device attached.
         return VolumeDisk(loopdev.mount(number, _OPTIONS), loopdev.device(number))
+
+
+def _find_mounted(path: Path) -> tuple[int, int] | None:
+    """Like `loopdev.find`, but first let a device that is no longer mounted detach.
+
+    udev opens every loop device to probe it, which can keep the device attached after the last unmount. Reusing that
+    device would skip the file system check and the resize.
+    """
+    attached = loopdev.find(path)
+    if attached is None or loopdev.is_mounted(attached[1]):
+        return attached
+    loop, number = attached
+    os.close(loop)
+    deadline_s = time.monotonic() + _DETACH_TIMEOUT_S
+    while loopdev.is_attached(number) and not loopdev.is_mounted(number) and time.monotonic() < deadline_s:
+        time.sleep(_POLL_INTERVAL_S)
+    return loopdev.find(path)
 
 
 def _attach(path: Path, size_bytes: int) -> tuple[int, int]:

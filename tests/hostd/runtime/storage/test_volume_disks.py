@@ -7,7 +7,9 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -18,6 +20,7 @@ from hostd.runtime.storage.volume_disks import DATA, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import MIB, VolumeMount
 from tests.support.disks import on_real_disk
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs_root
 SIZE_BYTES = 64 * MIB
@@ -28,8 +31,15 @@ def volumes(tmp_path: Path) -> Iterator[VolumeStore]:
     store = VolumeStore(tmp_path)
     store.open()
     yield store
-    backing_files = [path.read_text() for path in Path("/sys/block").glob("loop*/loop/backing_file")]
-    assert [text for text in backing_files if str(tmp_path) in text] == [], "a loop device was leaked"
+    wait_until("all loop devices are detached", lambda: not has_loop_device(tmp_path))  # udev may still probe one
+
+
+def has_loop_device(directory: Path) -> bool:
+    for path in Path("/sys/block").glob("loop*/loop/backing_file"):
+        with suppress(OSError):  # the device has just been detached
+            if str(directory) in path.read_text():
+                return True
+    return False
 
 
 def mount_volume(volumes: VolumeStore, name: str = "data", size_bytes: int = SIZE_BYTES) -> VolumeDisk:
@@ -117,6 +127,16 @@ def test_interrupted_resize_is_retried(volumes: VolumeStore) -> None:
     assert volumes.size_bytes("data") == SIZE_BYTES
     mount_volume(volumes, size_bytes=2 * SIZE_BYTES).close()
     assert volumes.size_bytes("data") == 2 * SIZE_BYTES
+
+
+def test_volume_grows_although_another_process_briefly_holds_its_device(volumes: VolumeStore) -> None:
+    disk = mount_volume(volumes)
+    probe_fd = loopdev.open_device(int(disk.device.partition(":")[2]), os.O_RDONLY)  # as udev does
+    disk.close()
+    probe = threading.Timer(0.5, os.close, [probe_fd])
+    probe.start()
+    assert volumes.resize("data", 2 * SIZE_BYTES) == 2 * SIZE_BYTES
+    probe.join()
 
 
 def test_synced_data_survives_power_failure(volumes: VolumeStore) -> None:
