@@ -82,6 +82,7 @@ def test_kernel_settings_are_read_only_and_sensitive_files_are_masked(machine: L
 
 
 def test_only_the_dns_port_of_the_host_is_reachable(machine: LabNode) -> None:
+    wait_until("the DNS server listens", lambda: sh(*machine.inside("ss", "-Hltn", "sport = :53")))
     host_ports = [(HOST, "8080"), (GATEWAY, "8080"), (GATEWAY, "4001"), (GATEWAY, "22")]
     results = run_probe(
         machine, "ports", "connect", *(f"{host}:{port}" for host, port in [*host_ports, (GATEWAY, "53")])
