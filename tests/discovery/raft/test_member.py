@@ -228,7 +228,7 @@ async def test_crash_between_snapshot_and_log_compaction_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In this case unmodified pysyncobj discards all acknowledged writes after the snapshot."""
-    monkeypatch.setattr(WriteAheadLog, "compact", lambda self, index, *, keep: None)
+    monkeypatch.setattr(WriteAheadLog, "compact", lambda self, index, *, keep_entries: None)
     async with running_daemon(tmp_path) as daemon:
         daemon.member.snapshotter.limits.entries = 20
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(50)))
