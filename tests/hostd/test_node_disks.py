@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import platform
+import re
 import shutil
 import signal
 import subprocess
@@ -118,6 +120,10 @@ def test_ended_jobs_release_their_loop_devices(node: LabNode) -> None:
     assert list((node.state_dir / "jobs").iterdir()) == []
 
 
+@pytest.mark.skipif(
+    tuple(map(int, re.findall(r"\d+", platform.release())[:2])) < (6, 3),
+    reason="the small state disk is a tmpfs, which supports idmapped mounts only since Linux 6.3",
+)
 def test_jobs_restart_and_hostd_survives_on_a_full_disk() -> None:
     with new_node(8, has_discovery=False) as node, small_state_disk(node):
         node.up()
