@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ from hostd.runtime.storage import loopdev, volume_disks
 from hostd.runtime.storage.volume_disks import DATA, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import MIB, VolumeMount
+from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support.disks import on_real_disk
 from tests.support.waiting import wait_until
 
@@ -31,15 +31,7 @@ def volumes(tmp_path: Path) -> Iterator[VolumeStore]:
     store = VolumeStore(tmp_path)
     store.open()
     yield store
-    wait_until("all loop devices are detached", lambda: not has_loop_device(tmp_path))  # udev may still probe one
-
-
-def has_loop_device(directory: Path) -> bool:
-    for path in Path("/sys/block").glob("loop*/loop/backing_file"):
-        with suppress(OSError):  # the device has just been detached
-            if str(directory) in path.read_text():
-                return True
-    return False
+    wait_until("all loop devices are detached", lambda: not loop_devices_in(tmp_path))  # udev may still probe one
 
 
 def mount_volume(volumes: VolumeStore, name: str = "data", size_bytes: int = SIZE_BYTES) -> VolumeDisk:
