@@ -54,6 +54,9 @@ class Acceptor:
         self._configure_socket = configure_socket
         self._on_connected = on_connected
         self._handshakes: dict[asyncio.Task[None], None] = {}  # Used as an ordered set, oldest first.
+        self._unclaimed_sockets: set[socket.socket] = set()
+        self._is_accepting = True
+        self._has_warned = False
 
     @property
     def has_pending_handshakes(self) -> bool:
@@ -61,38 +64,57 @@ class Acceptor:
         return bool(self._handshakes)
 
     def stop_accepting(self) -> None:
-        """Leave new connections in the socket's backlog. Cancelling `serve` without this call may drop one."""
-        asyncio.get_running_loop().remove_reader(self._listener)
+        """Leave new connections in the socket's backlog, where another process can accept them."""
+        self._is_accepting = False
 
     async def serve(self, accepted: Iterable[socket.socket] = ()) -> None:
         """Serve the already `accepted` sockets and accept more until cancelled, which aborts pending handshakes."""
-        loop = asyncio.get_running_loop()
-        has_warned = False
-        async with asyncio.TaskGroup() as group:
-            for connection in accepted:
-                group.create_task(self._handshake(connection))
-            while True:
-                try:
-                    connection, _ = await loop.sock_accept(self._listener)
-                except OSError as error:
-                    if error.errno in _RESOURCE_ERRNOS:
-                        if not has_warned:
-                            log.warning("cannot accept connections: %s", error)
-                        has_warned = True
-                        await asyncio.sleep(_RETRY_DELAY_S)
-                    continue
-                has_warned = False
-                if len(self._handshakes) >= self._handshakes_max:
-                    oldest = next(iter(self._handshakes))
-                    # The task ends in a later loop iteration. Remove it now so that it is not picked twice.
-                    del self._handshakes[oldest]
-                    oldest.cancel()
-                task = group.create_task(self._handshake(connection))
-                self._handshakes[task] = None
-                task.add_done_callback(lambda task: self._handshakes.pop(task, None))
-                await asyncio.sleep(0)  # `sock_accept` does not yield to other tasks while the backlog is non-empty.
+        try:
+            async with asyncio.TaskGroup() as group:
+                for connection in accepted:
+                    self._start_handshake(group, connection)
+                while self._is_accepting:
+                    if client := await self._try_accept():
+                        self._start_handshake(group, client)
+                        await asyncio.sleep(0)  # A full backlog must not starve other tasks.
+        finally:
+            # A task that is cancelled before its first step runs none of its code, so it cannot close its socket.
+            for connection in self._unclaimed_sockets:
+                connection.close()
+
+    async def _try_accept(self) -> socket.socket | None:
+        """Return a connection from the backlog, or wait until another attempt is worthwhile and return `None`.
+
+        `loop.sock_accept` is not used, because it leaks the accepted socket if its caller is cancelled in the same
+        loop iteration.
+        """
+        try:
+            connection, _ = self._listener.accept()
+        except BlockingIOError:
+            await _wait_until_readable(self._listener)
+        except OSError as error:
+            if error.errno in _RESOURCE_ERRNOS and not self._has_warned:
+                log.warning("cannot accept connections: %s", error)
+                self._has_warned = True
+            await asyncio.sleep(_RETRY_DELAY_S if error.errno in _RESOURCE_ERRNOS else 0)
+        else:
+            self._has_warned = False
+            return connection
+        return None
+
+    def _start_handshake(self, group: asyncio.TaskGroup, connection: socket.socket) -> None:
+        if len(self._handshakes) >= self._handshakes_max:
+            oldest = next(iter(self._handshakes))
+            # The task ends in a later loop iteration. Remove it now so that it is not picked twice.
+            del self._handshakes[oldest]
+            oldest.cancel()
+        self._unclaimed_sockets.add(connection)
+        task = group.create_task(self._handshake(connection))
+        self._handshakes[task] = None
+        task.add_done_callback(lambda task: self._handshakes.pop(task, None))
 
     async def _handshake(self, connection: socket.socket) -> None:
+        self._unclaimed_sockets.remove(connection)
         try:
             connection.setblocking(False)
             self._configure_socket(connection)
@@ -116,6 +138,16 @@ class Acceptor:
         else:
             if not transport.is_closing():  # A request that arrived with the handshake may already have been rejected.
                 self._on_connected(transport)
+
+
+async def _wait_until_readable(listener: socket.socket) -> None:
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    descriptor = listener.fileno()
+    loop.add_reader(descriptor, is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(descriptor)
 
 
 def _shut_down(connection: socket.socket) -> None:

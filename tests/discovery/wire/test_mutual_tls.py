@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import resource
 import socket
 import ssl
@@ -257,6 +258,29 @@ async def test_handshake_cancelled_as_it_completes_releases_its_transport(server
             acceptor_task = group.create_task(Acceptor(listener, lambda: server.context, CancellingProtocol, 8).serve())
             with await asyncio.to_thread(client.connect):
                 await asyncio.wait_for(lost.wait(), DEADLINE_S)
+
+
+@pytest.mark.parametrize("cancels_all_tasks", [False, True])
+@pytest.mark.parametrize("loop_iterations", range(6))
+async def test_cancelled_acceptor_leaks_no_socket(
+    server: Server, loop_iterations: int, cancels_all_tasks: bool
+) -> None:
+    other_tasks = asyncio.all_tasks()
+    with warnings.catch_warnings(record=True) as caught, socket.create_server(("127.0.0.1", 0)) as listener:
+        warnings.simplefilter("always")
+        listener.setblocking(False)
+        task = asyncio.ensure_future(Acceptor(listener, lambda: server.context, asyncio.Protocol, 8).serve())
+        await asyncio.sleep(0)
+        with socket.create_connection(listener.getsockname()):
+            for _ in range(loop_iterations):
+                await asyncio.sleep(0)
+            for cancelled in asyncio.all_tasks() - other_tasks if cancels_all_tasks else [task]:
+                cancelled.cancel()
+            await asyncio.wait([task])
+        del task, cancelled
+        await asyncio.sleep(0)  # An aborted transport closes its socket in the next iteration.
+        gc.collect()
+    assert [str(warning.message) for warning in caught] == []
 
 
 @pytest.mark.timing
