@@ -9,10 +9,10 @@ PYTEST := $(VENV)/bin/python -m pytest
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-up: ## Install hostd and start a one-node cluster (root; safe to run again)
+up: ## Install hostd and start a one-node cluster (root, idempotent)
 	@$(PROVISION) up
 
-down: ## Stop all jobs and remove their kernel state; keep the data
+down: ## Stop all jobs and remove their kernel state, but keep the data
 	@$(PROVISION) down
 
 purge: ## Run make down, then delete the data, images and installed code
@@ -31,9 +31,9 @@ test-fast: deps ## Run the tests that do not need root
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap
 	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
 
-# Most tests wait more than they compute, so five files run in parallel. Tests marked `timing` run afterwards, one at a
+# Most tests are mainly idle, so five files run in parallel. Tests marked `timing` run afterwards, one at a
 # time and without the overhead of coverage. Only tests marked `flaky` are retried.
-test: images ## Install what the tests need and run them (root)
+test: images ## Install the test dependencies and run the tests (root)
 	@$(PYTEST) -n 5 --dist loadfile --no-loadscope-reorder -p tests.support.watchdog -m "not timing and not scenario" \
 		--cov --cov-report=
 	@$(PYTEST) -m "timing and not scenario"
@@ -45,10 +45,10 @@ apps: images ## Deploy about thirty sample apps and check that each serves (root
 lab: images ## Start a multi-node cluster in namespaces, for fault injection (root; N=3)
 	@$(VENV)/bin/python -m vagrant.lab up $(or $(N),3)
 
-plug-test: images ## Inject random faults and check that the cluster recovers: make plug-test ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk" (root)
+plug-test: images ## Run the fault-injection test, which checks recovery from random faults (root; ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk")
 	@$(VENV)/bin/python -m tests.lab.plug --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))
 
-scenario-test: images ## Fault scenarios on multi-node labs: removal, rotation, updates, unhealthy nodes (root, an hour; ONLY=PATTERN)
+scenario-test: images ## Test node removal, key rotation, updates and unhealthy nodes in the lab (root, an hour; ONLY=PATTERN)
 	@$(PYTEST) -m scenario tests/lab $(if $(ONLY),-k '$(ONLY)')
 
 partition-test: images ## Test every network partition of three nodes (root, 10 minutes)
@@ -58,7 +58,7 @@ test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a po
 	@$(PROVISION) packages vm
 	@$(VENV)/bin/python -m tests.vm $(if $(PART),--part $(PART))
 
-fuzz: deps ## Fuzz a parser (root; TARGET=layers SECONDS=600; faster with atheris)
+fuzz: deps ## Fuzz a parser, using atheris if available (root; TARGET=layers SECONDS=600)
 	@$(VENV)/bin/python -c 'import atheris' 2>/dev/null || $(VENV)/bin/pip install -q atheris==3.0.0 || true
 	@$(VENV)/bin/python -m tests.fuzz $(or $(TARGET),layers) --seconds $(or $(SECONDS),600)
 

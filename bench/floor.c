@@ -1,4 +1,4 @@
-/* A lower bound for the job_start_spawner benchmark: the system calls of hostd's spawner and its child, made from C.
+/* A lower bound for the job_start_spawner benchmark: the system calls of hostd's spawner and its child, issued from C.
  *
  *   floor COUNT JOBS_DIR CGROUPS SECCOMP_BPF PLAN INIT|- PROGRAM CAPABILITY_MASK
  *

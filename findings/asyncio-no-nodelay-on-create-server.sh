@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # uvicorn on a socket from socket.create_server(): each response on a keep-alive connection takes 40 ms.
 #
-# asyncio disables Nagle's algorithm only if a socket's `proto` is IPPROTO_TCP. socket.create_server() leaves it at 0,
-# and accepted sockets inherit that. uvicorn writes the headers and the body separately, so the body waits for the
+# asyncio disables Nagle's algorithm only if a socket's `proto` is IPPROTO_TCP. socket.create_server() leaves it at 0.
+# Accepted sockets inherit that value. uvicorn writes the headers and the body separately, so the body waits for the
 # client's delayed ACK.
 #
 # Observed with Python 3.11 and uvicorn 0.58.0: over 40 ms per request, or under 1 ms with TCP_NODELAY on the listener.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # cronsim: during the repeated hour at the end of daylight saving time, the "next" time can be in the past.
 #
-# For a schedule with a fixed hour and minute, cronsim counts in wall-clock time like Debian's cron, and ignores which
+# For a schedule with a fixed hour and minute, cronsim counts in wall-clock time like Debian's cron. It ignores which
 # of the two repeated hours it started in. Observed with cronsim 2.9: from 2027-10-31 02:15+01:00 in Berlin, the next
 # time for "30 2 * * *" is 02:30+02:00, which is 45 minutes earlier. Python still compares it as later, because both
 # datetimes have the same tzinfo. A scheduler that iterates from the current time therefore runs the job twice.

@@ -2,7 +2,7 @@
 # pyroute2 0.9: with two concurrent dumps on one AsyncIPRoute, the second fails with EBUSY.
 #
 # Concurrent requests that get or change a single object work. However, Linux allows only one dump at a time on a
-# netlink socket, even for different object types, and rejects another until the last part of the first has been read
+# netlink socket, even for different object types. It rejects a second dump until the first has been read completely
 # (netlink_dump_start in net/netlink/af_netlink.c). The second caller gets "(16, 'Device or resource busy')".
 #
 # Workaround: run dumps sequentially, or use a second AsyncIPRoute.

@@ -4,7 +4,7 @@
 # If links are added or removed during a dump, Linux sets NLM_F_DUMP_INTR on the reply. Entries may be missing, and the
 # caller should retry. pyroute2 0.8.1 raises NetlinkDumpInterrupted in this case. Release 0.9.7 still documents the
 # exception and catches it in IPRoute.poll, but never raises it. Code that relies on the exception gets the list without
-# an error, and the flag is only visible in the message headers.
+# an error. The flag is visible only in the message headers.
 #
 # Requires root (to create a network namespace) and python3 with venv. The flag is described in the kernel's
 # Documentation/userspace-api/netlink/intro.rst, "Dump consistency".

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # pysyncobj: importing it on Linux breaks socket.inet_ntop for the whole process.
 #
-# The package has a Windows fallback for inet_pton and inet_ntop. It installs the first only on Windows, but the second
-# on every platform. Observed with pysyncobj 0.3.17: after the import, socket.inet_ntop raises "TypeError: not_windows()
-# takes 0 positional arguments but 5 were given" for a valid address. Any other library in the process that calls it
-# fails in the same way.
+# The package has a Windows fallback for inet_pton and inet_ntop. It replaces inet_pton only on Windows, but replaces
+# inet_ntop on every platform. Observed with pysyncobj 0.3.17. After the import, socket.inet_ntop raises "TypeError:
+# not_windows() takes 0 positional arguments but 5 were given" for a valid address. Any other library in the process
+# that calls the function fails in the same way.
 #
 # Workaround: save socket.inet_ntop before the import and restore it afterwards.
 set -euo pipefail

@@ -34,7 +34,7 @@ until [ -s "$workdir/requests.log" ]; do sleep 0.1; done
 HTTPS_PROXY="http://127.0.0.1:$(head -1 "$workdir/requests.log")"
 export HTTPS_PROXY https_proxy="$HTTPS_PROXY" YARN_HTTP_RETRY=0
 
-count_requests() { # print the number of proxy requests that a command makes
+count_requests() { # print the number of proxy requests that a command sends
     local before
     before=$(wc -l <"$workdir/requests.log")
     "$@" >/dev/null 2>&1 || true

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# YARN_PRODUCTION=true makes Yarn 1 skip development packages, but makes Yarn 4 reject every command.
+# With YARN_PRODUCTION=true, Yarn 1 skips development packages, but Yarn 4 rejects every command.
 #
 # Yarn 1 reads the variable, and Heroku documents it as an app setting. Yarn 2 and later treat every YARN_* variable as
 # one of their own settings. Observed with Yarn 4.18.1: `install` and `run` fail with "Unrecognized or legacy
-# configuration settings found: production", and only `--version` works. After an upgrade of Yarn, an app that sets the
+# configuration settings found: production". Only `--version` works. After an upgrade of Yarn, an app that sets the
 # variable can neither be built nor started with `yarn start`.
 #
 # Workaround: unset the variable unless the app uses Yarn 1.

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Install and manage a node on Debian 12 or 13.
 #
-#   provision.sh packages [test|vm] install missing Debian packages (test, vm: also those that the tests need)
+#   provision.sh packages [test|vm] install missing Debian packages (test and vm add test dependencies)
 #   provision.sh venv DIR [EXTRA]   create or refresh a virtual environment with the pinned libraries
-#   provision.sh up                 install or upgrade this node; a new node starts a one-node cluster
+#   provision.sh up                 install or upgrade this node (a new node starts a one-node cluster)
 #   provision.sh join               install this node and join a cluster (run by the command from `hostd token`)
 #   provision.sh install            install this version next to the running one
-#   provision.sh activate           make this version the one that the node boots
+#   provision.sh activate           select this version as the node's boot version
 #   provision.sh platform           build this version's images and deploy the platform's apps
 #   provision.sh down               stop all jobs and daemons, and remove their kernel state
 #   provision.sh purge              run down, then delete the data and the installed code
@@ -17,8 +17,8 @@
 set -euo pipefail
 
 source_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-prefix=${HOSTD_PREFIX:-/opt/hostd}
-venv=$prefix/venv # a symlink to the boot version; hostd/node/self_update.py describes the layout
+install_prefix=${HOSTD_PREFIX:-/opt/hostd}
+boot_venv=$install_prefix/venv # a symlink to the boot version (see hostd/node/self_update.py)
 up_log=${HOSTD_UP_LOG:-/var/log/hostd-up.log}
 skips_image_build= # "yes" if the images already exist or come from other nodes
 image_build_pid=
@@ -38,34 +38,34 @@ python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
 commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore flynn)
 
-announce() { printf '%s\n' "----- $*"; }
+log_step() { printf '%s\n' "----- $*"; }
 die() { printf 'provision: %s\n' "$*" >&2; exit 1; }
 require_root() { [ "$(id -u)" = 0 ] || die "must run as root to create namespaces, cgroups and firewall rules. Try: sudo make ${1:-up}"; }
 
 # Append standard input to the log file $1, and print one line per step with its elapsed time.
-# A step starts at each line from `announce`. The last step has failed unless the input ends with "----- Done".
+# A step starts at each line from `log_step`. The last step has failed unless the input ends with "----- Done".
 # On a terminal the current line is redrawn every second, with a bar for input lines that start with DONE/TOTAL.
 show_progress() {
-    local line= chunk status title= started_s=0 bar= rewind= full=####################
-    [ ! -t 1 ] || rewind=$'\r\033[K'
+    local line= chunk status title= started_s=0 bar= clear_line= full_bar=####################
+    [ ! -t 1 ] || clear_line=$'\r\033[K'
     while true; do
         IFS= read -r -t 1 chunk && status=0 || status=$?
         line+=$chunk # a read that times out (status > 128) may return part of a line
         if [[ $status = 0 || ($status = 1 && -n $line) ]]; then
             printf '%s\n' "$line" >>"$1" || true # a full disk must not end the display
             if [[ $line = "----- "* ]]; then
-                [ -z "$title" ] || printf '%s%-30s %4d s  done\n' "$rewind" "$title" $((SECONDS - started_s))
+                [ -z "$title" ] || printf '%s%-30s %4d s  done\n' "$clear_line" "$title" $((SECONDS - started_s))
                 title=${line#----- } started_s=$SECONDS bar=
                 [ "$title" != Done ] || title=
             elif [[ $line =~ ^([0-9]+)/([1-9][0-9]*)\  ]]; then
-                printf -v bar '[%-20s] %s' "${full:0:10#${BASH_REMATCH[1]} * 20 / BASH_REMATCH[2]}" "${line%% *}"
+                printf -v bar '[%-20s] %s' "${full_bar:0:10#${BASH_REMATCH[1]} * 20 / BASH_REMATCH[2]}" "${line%% *}"
             fi
             line=
         fi
         [ "$status" != 1 ] || break
-        [[ -z $rewind || -z $title ]] || printf '%s%-30s %4d s  %s' "$rewind" "$title" $((SECONDS - started_s)) "$bar"
+        [[ -z $clear_line || -z $title ]] || printf '%s%-30s %4d s  %s' "$clear_line" "$title" $((SECONDS - started_s)) "$bar"
     done
-    [ -z "$title" ] || printf '%s%-30s %4d s  FAILED\n' "$rewind" "$title" $((SECONDS - started_s))
+    [ -z "$title" ] || printf '%s%-30s %4d s  FAILED\n' "$clear_line" "$title" $((SECONDS - started_s))
 }
 
 # The images are built from the machine's own Debian release, so check it before any other work.
@@ -75,7 +75,7 @@ require_debian() {
     [ ! -r /etc/os-release ] || . /etc/os-release
     case "$ID-$VERSION_ID-$(uname -m)" in
     debian-1[23]-x86_64 | debian-1[23]-aarch64) ;;
-    *) die "not supported: this machine runs $PRETTY_NAME ($(uname -m)). hostd needs Debian 12 or 13 on x86_64 or aarch64; a virtual machine will do." ;;
+    *) die "not supported: this machine runs $PRETTY_NAME ($(uname -m)). hostd needs Debian 12 or 13 on x86_64 or aarch64. A virtual machine is sufficient." ;;
     esac
 }
 
@@ -88,12 +88,12 @@ install_packages() {
     done
     [ ${#missing[@]} -gt 0 ] || return 0
     require_root
-    announce "Installing Debian packages"
+    log_step "Installing Debian packages"
     echo "${missing[*]}"
     # Keep the servers that the tests need from starting as system services.
-    local policy=/usr/sbin/policy-rc.d
-    if [ "${1:-}" = test ] && [ ! -e $policy ]; then
-        printf '#!/bin/sh\nexit 101\n' >$policy && chmod 755 $policy
+    local policy_rc_file=/usr/sbin/policy-rc.d
+    if [ "${1:-}" = test ] && [ ! -e $policy_rc_file ]; then
+        printf '#!/bin/sh\nexit 101\n' >$policy_rc_file && chmod 755 $policy_rc_file
         trap 'rm -f /usr/sbin/policy-rc.d' EXIT
     fi
     apt-get update -qq
@@ -106,34 +106,33 @@ pip_install() { "$1/bin/python" -m pip install -q "${@:2}" 2> >(grep -v -e DEPRE
 site_packages() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 
 # Print the entries of requirements.lock whose names match a regular expression.
-pinned() { awk -v names="^($1)==" '/^[^ #]/ { is_named = $0 ~ names } is_named' "$source_dir/requirements.lock"; }
+pinned_requirements() { awk -v names="^($1)==" '/^[^ #]/ { is_named = $0 ~ names } is_named' "$source_dir/requirements.lock"; }
 
 # Running pip takes seconds even if nothing is missing, so skip it when the hash of its inputs is unchanged.
-make_venv() {
-    local dir=$1 extra=${2:-} stamp
-    stamp=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <(echo "$extra $dir"; $python --version) | sha256sum)
-    if [ "$(cat "$dir/.stamp" 2>/dev/null)" != "$stamp" ]; then
-        announce "Installing Python libraries"
+ensure_venv() {
+    local dir=$1 extra=${2:-} inputs_hash
+    inputs_hash=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <(echo "$extra $dir"; $python --version) | sha256sum)
+    if [ "$(cat "$dir/.stamp" 2>/dev/null)" != "$inputs_hash" ]; then
+        log_step "Installing Python libraries"
         $python -m venv --without-pip "$dir" # also repairs an environment from an older Debian release and Python
-        # Unpacking Debian's own pip does what ensurepip does, in a tenth of the time.
+        # Unpacking Debian's pip wheel is equivalent to ensurepip and takes a tenth of the time.
         [ -d "$(site_packages "$dir")/pip" ] || $python -m zipfile -e /usr/share/python-wheels/pip-*.whl "$(site_packages "$dir")"
-        # Since Python 3.12 a new environment has no setuptools. Install the pinned one first, so that every build uses
-        # it.
-        pip_install "$dir" --no-compile -r "$source_dir/vagrant/build.lock" -r <(pinned 'click|msgspec|zstandard')
+        # Since Python 3.12 a new environment has no setuptools. Install the pinned version first, for all builds.
+        pip_install "$dir" --no-compile -r "$source_dir/vagrant/build.lock" -r <(pinned_requirements 'click|msgspec|zstandard')
         if [ -z "$extra$skips_image_build" ]; then start_image_build; fi
         pip_install "$dir" --no-deps --no-build-isolation -r "$source_dir/requirements.lock"
         if [ -n "$extra" ]; then
             pip_install "$dir" -e "$source_dir[$extra]"
         fi
-        sync -f "$dir"  # the stamp must not reach the disk before the files that it describes
-        printf '%s' "$stamp" >"$dir/.stamp"
+        sync -f "$dir"  # the stamp file must not reach the disk before the installed files
+        printf '%s' "$inputs_hash" >"$dir/.stamp"
     fi
 }
 
-# The stack image takes longest to build and needs only three libraries, so build it at a high priority while pip
-# installs the rest. The foreground build that follows reports any error.
+# The stack image takes longest to build and needs only three libraries. Build it at a high priority while pip
+# installs the other libraries. The foreground build that follows reports any error.
 start_image_build() {
-    PYTHONPATH=$source_dir PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$libraries/bin/python" -P -m hostd.cli image build stack >/dev/null 2>&1 &
+    PYTHONPATH=$source_dir PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$libraries_dir/bin/python" -P -m hostd.cli image build stack >/dev/null 2>&1 &
     image_build_pid=$!
     trap '[ -z "$(jobs -r)" ] || kill "$image_build_pid" 2>/dev/null || true' EXIT
 }
@@ -142,37 +141,37 @@ start_image_build() {
 install_legacy_backend() {
     case "$(iptables --version 2>/dev/null)" in
     *legacy*)
-        "$libraries/bin/python" -c 'import iptc' 2>/dev/null && return
-        announce "Installing python-iptables"
+        "$libraries_dir/bin/python" -c 'import iptc' 2>/dev/null && return
+        log_step "Installing python-iptables"
         apt-get install -y -qq --no-install-recommends gcc libc6-dev python3-dev >"$apt_output"
-        pip_install "$libraries" --no-build-isolation -r "$source_dir/vagrant/legacy.lock"
+        pip_install "$libraries_dir" --no-build-isolation -r "$source_dir/vagrant/legacy.lock"
         ;;
     esac
 }
 
-# Set `id` and `version_dir` to this version's ID and directory, and `libraries` to the directory of its libraries.
+# Set `version_id` and `version_dir` to this version's ID and directory, and `libraries_dir` to the directory of its libraries.
 identify_version() {
-    id=$(cd "$source_dir" && find -L "${sources[@]}" -type f ! -path '*/__pycache__/*' -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
-    id=${id:0:12}
-    version_dir=$prefix/programs/$id
-    libraries=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <($python --version) | sha256sum)
-    libraries=$prefix/libraries/${libraries:0:12}
+    version_id=$(cd "$source_dir" && find -L "${sources[@]}" -type f ! -path '*/__pycache__/*' -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
+    version_id=${version_id:0:12}
+    version_dir=$install_prefix/programs/$version_id
+    libraries_dir=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <($python --version) | sha256sum)
+    libraries_dir=$install_prefix/libraries/${libraries_dir:0:12}
 }
 
 # Install this version into its own directory. Nothing uses it until it is activated or an update starts it.
 install_version() {
-    local site
-    [ "$(cat "$version_dir/.program" 2>/dev/null)" != "$libraries" ] || return 0
-    announce "Installing hostd and flynn"
+    local site_packages_dir
+    [ "$(cat "$version_dir/.program" 2>/dev/null)" != "$libraries_dir" ] || return 0
+    log_step "Installing hostd and flynn"
     rm -rf "$version_dir"
     $python -m venv --without-pip "$version_dir"
-    site=$(site_packages "$version_dir")
-    site_packages "$libraries" >"$site/libraries.pth"
-    ln -s "$libraries" "$version_dir/libraries"
+    site_packages_dir=$(site_packages "$version_dir")
+    site_packages "$libraries_dir" >"$site_packages_dir/libraries.pth"
+    ln -s "$libraries_dir" "$version_dir/libraries"
     mkdir "$version_dir/source"
     (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$version_dir/source"
-    (cd "$version_dir/source" && cp -a "${python_packages[@]}" "$site/")
-    "$version_dir/bin/python" -m compileall -q -j 0 "$site"
+    (cd "$version_dir/source" && cp -a "${python_packages[@]}" "$site_packages_dir/")
+    "$version_dir/bin/python" -m compileall -q -j 0 "$site_packages_dir"
     install_command hostd hostd.cli.main
     install_command hostd-bootstrap controller.admin.bootstrap.command
     install_command hostd-backup controller.admin.backup.save
@@ -181,7 +180,7 @@ install_version() {
     install_command hostd-blobstore controller.admin.blobstore
     install_command flynn controller.cli.main
     sync -f "$version_dir"
-    printf '%s' "$libraries" >"$version_dir/.program"
+    printf '%s' "$libraries_dir" >"$version_dir/.program"
     sync "$version_dir/.program" "$version_dir"
 }
 
@@ -190,50 +189,50 @@ install_command() {
     chmod 755 "$version_dir/bin/$1"
 }
 
-# Keep this version, the boot version, the previous one, and any that a process still runs.
+# Keep this version, the boot version, the previous version, and any version that is still running.
 remove_unused_versions() {
-    local dir used
-    for dir in "$prefix"/programs/*; do
-        [ "$dir" != "$version_dir" ] && [ ! "$dir" -ef "$venv" ] && [ ! "$dir" -ef "$prefix/previous" ] || continue
+    local dir used_library_dirs
+    for dir in "$install_prefix"/programs/*; do
+        [ "$dir" != "$version_dir" ] && [ ! "$dir" -ef "$boot_venv" ] && [ ! "$dir" -ef "$install_prefix/previous" ] || continue
         pgrep -f "/programs/${dir##*/}/bin/" >/dev/null || { rm -f "$dir/.program" && rm -rf "$dir"; }
     done
-    used=$(readlink "$prefix"/programs/*/libraries || true)
-    for dir in "$prefix"/libraries/*; do
-        grep -qxF "$dir" <<<"$used" || { rm -f "$dir/.stamp" && rm -rf "$dir"; }
+    used_library_dirs=$(readlink "$install_prefix"/programs/*/libraries || true)
+    for dir in "$install_prefix"/libraries/*; do
+        grep -qxF "$dir" <<<"$used_library_dirs" || { rm -f "$dir/.stamp" && rm -rf "$dir"; }
     done
 }
 
 install_all() {
     install_packages
     identify_version
-    [ -z "${JOIN_URL:-}" ] || [ -x "$libraries/bin/python" ] || download_libraries
-    make_venv "$libraries"
+    [ -z "${JOIN_URL:-}" ] || [ -x "$libraries_dir/bin/python" ] || download_libraries
+    ensure_venv "$libraries_dir"
     install_legacy_backend
     install_version
-    announce "Running preflight checks"
+    log_step "Running preflight checks"
     # Refuse unsupported state before anything is stopped, activated or removed.
     "$version_dir/bin/python" -I -m hostd.node.state_format
     remove_unused_versions
 }
 
-# The rename of the symlink is the only step that changes what the node boots.
+# The rename of the symlink is the only step that changes the boot version.
 activate() {
     local name
     identify_version
-    [ -e "$version_dir/.program" ] || die "version $id is not installed"
-    if [ ! "$version_dir" -ef "$venv" ]; then
-        [ ! -L "$venv" ] || ln -sfn "$(readlink "$venv")" "$prefix/previous"
-        ln -sfn "programs/$id" "$venv.new"
-        mv -T "$venv.new" "$venv"
-        sync "$prefix"
+    [ -e "$version_dir/.program" ] || die "version $version_id is not installed"
+    if [ ! "$version_dir" -ef "$boot_venv" ]; then
+        [ ! -L "$boot_venv" ] || ln -sfn "$(readlink "$boot_venv")" "$install_prefix/previous"
+        ln -sfn "programs/$version_id" "$boot_venv.new"
+        mv -T "$boot_venv.new" "$boot_venv"
+        sync "$install_prefix"
     fi
     mkdir -p "$bin_dir"
     for name in "${commands[@]}"; do
-        [ "$(readlink "$bin_dir/$name")" = "$venv/bin/$name" ] || ln -sfn "$venv/bin/$name" "$bin_dir/$name"
+        [ "$(readlink "$bin_dir/$name")" = "$boot_venv/bin/$name" ] || ln -sfn "$boot_venv/bin/$name" "$bin_dir/$name"
     done
     sync "$bin_dir"
     if has_systemd; then
-        sed "s|@VENV@|$venv|g" "$source_dir/vagrant/hostd.service" >/etc/systemd/system/hostd.service.new
+        sed "s|@VENV@|$boot_venv|g" "$source_dir/vagrant/hostd.service" >/etc/systemd/system/hostd.service.new
         sync /etc/systemd/system/hostd.service.new
         mv /etc/systemd/system/hostd.service.new /etc/systemd/system/hostd.service
         rm -f /run/systemd/system/hostd.service.d/update.conf
@@ -243,32 +242,32 @@ activate() {
     fi
 }
 
-# With HOSTD_NO_SYSTEMD, a test node can run next to the one that systemd manages.
+# With HOSTD_NO_SYSTEMD, a test node can run next to a node that systemd manages.
 has_systemd() { [ -z "${HOSTD_NO_SYSTEMD:-}" ] && [ -d /run/systemd/system ]; }
 
 is_daemon_running() {
-    local lock=${HOSTD_STATE_DIR:-/var/lib/hostd}/hostd.lock
-    [ -e "$lock" ] && ! flock --nonblock "$lock" true
+    local lock_file=${HOSTD_STATE_DIR:-/var/lib/hostd}/hostd.lock
+    [ -e "$lock_file" ] && ! flock --nonblock "$lock_file" true
 }
 
 start_daemon() {
     if has_systemd; then
         # Restart rather than start: a daemon in a crash loop would otherwise keep running the previous version.
-        is_daemon_running || timeout 300 systemctl restart hostd || die "hostd did not start; see: journalctl -u hostd"
+        is_daemon_running || timeout 300 systemctl restart hostd || die "hostd did not start. See: journalctl -u hostd"
     else
-        "$venv/bin/hostd" up
+        "$boot_venv/bin/hostd" up
     fi
 }
 
 # Start a stopped node with this version. If that fails, the node keeps its previous boot version.
 start_stopped_node() {
-    local previous
-    previous=$(readlink "$venv" || true)
+    local previous_version
+    previous_version=$(readlink "$boot_venv" || true)
     activate
     (start_daemon) && return
-    if [ -n "$previous" ] && [ "$previous" != "programs/$id" ]; then
-        bash "$prefix/$previous/source/vagrant/provision.sh" activate
-        die "version $id did not start. The node keeps version ${previous##*/}; \`hostd up\` starts it."
+    if [ -n "$previous_version" ] && [ "$previous_version" != "programs/$version_id" ]; then
+        bash "$install_prefix/$previous_version/source/vagrant/provision.sh" activate
+        die "version $version_id did not start. The node keeps version ${previous_version##*/}. Run \`hostd up\` to start it."
     fi
     exit 1
 }
@@ -280,41 +279,41 @@ platform() {
 }
 
 # Concurrent runs would overwrite each other's files. --close keeps hostd from inheriting the lock.
-take_lock() {
-    local lock=${HOSTD_RUN_DIR:-/run/hostd}.lock
+acquire_lock() {
+    local lock_file=${HOSTD_RUN_DIR:-/run/hostd}.lock
     [ -z "${PROVISION_HAS_LOCK:-}" ] || return 0
-    flock --nonblock "$lock" true || announce "Waiting for another make up, down or purge to finish"
-    PROVISION_HAS_LOCK=yes exec flock --close "$lock" bash "${BASH_SOURCE[0]}" "$1"
+    flock --nonblock "$lock_file" true || log_step "Waiting for another make up, down or purge to finish"
+    PROVISION_HAS_LOCK=yes exec flock --close "$lock_file" bash "${BASH_SOURCE[0]}" "$1"
 }
 
 install_new_node() {
     activate
-    # The background build uses only one core, so let hostd start and unpack the system image on another.
+    # The background build uses only one core, so let hostd start and unpack the system image on another core.
     if [ -n "$(jobs -r)" ]; then
-        announce "Building the system image"
-        "$venv/bin/hostd" image build system
-        announce "Starting hostd"
+        log_step "Building the system image"
+        "$boot_venv/bin/hostd" image build system
+        log_step "Starting hostd"
         start_daemon
-        announce "Building the other images"
-        "$venv/bin/hostd" image build
+        log_step "Building the other images"
+        "$boot_venv/bin/hostd" image build
     else
-        announce "Building images"
-        "$venv/bin/hostd" image build
-        announce "Starting hostd"
+        log_step "Building images"
+        "$boot_venv/bin/hostd" image build
+        log_step "Starting hostd"
         start_daemon
     fi
-    announce "Starting the platform"
-    "$venv/bin/hostd-bootstrap" --hide-key --domain "$domain" --configure-cli
+    log_step "Starting the platform"
+    "$boot_venv/bin/hostd-bootstrap" --hide-key --domain "$domain" --configure-cli
     [ -z "$image_build_pid" ] || wait "$image_build_pid" || true # it may still be cleaning up
 }
 
 upgrade_node() {
     if ! is_daemon_running; then
-        announce "Starting hostd"
+        log_step "Starting hostd"
         start_stopped_node
     fi
-    announce "Updating this node"
-    "$venv/bin/hostd" update --local "$id" # run by the boot version, which can undo the update
+    log_step "Updating this node"
+    "$boot_venv/bin/hostd" update --local "$version_id" # run by the boot version, which can undo the update
     "$version_dir/bin/hostd-bootstrap" --no-steps --configure-cli
 }
 
@@ -324,7 +323,7 @@ run_up_steps() {
     skips_image_build=$1 install_all
     "$version_dir/bin/hostd-bootstrap" --check --domain "$domain"
     if [ -n "$1" ]; then upgrade_node; else install_new_node; fi
-    announce Done
+    log_step Done
 }
 
 # Print the end of the failed step's output, which contains the cause. $1 is the step's exit status.
@@ -343,7 +342,7 @@ report_failure() {
 # Print the cluster's domain. It differs from `domain` if CLUSTER_DOMAIN was set only for the first run.
 cluster_domain() {
     local query='import json, sys; print(*[c["url"] for c in json.load(sys.stdin) if c["name"] == "default"])' url
-    url=$("$venv/bin/flynn" cluster --json | $python -c "$query") && [ -n "$url" ] || url=$domain
+    url=$("$boot_venv/bin/flynn" cluster --json | $python -c "$query") && [ -n "$url" ] || url=$domain
     echo "${url#https://controller.}"
 }
 
@@ -373,9 +372,9 @@ EOF
 up() {
     require_debian
     require_root up
-    take_lock up
+    acquire_lock up
     local is_upgrade= status display=(show_progress "$up_log")
-    [ ! -x "$venv/bin/hostd" ] || is_upgrade=yes
+    [ ! -x "$boot_venv/bin/hostd" ] || is_upgrade=yes
     [ -z "${VERBOSE:-}" ] || display=(tee -a "$up_log")
     install -D -m 600 /dev/null "$up_log"
     # `|| status=$?` would disable `set -e` inside the steps. The display ignores Ctrl-C, so that an interrupted step can
@@ -393,47 +392,47 @@ up() {
 
 # Download the libraries from the cluster, atomically. This does nothing if the cluster uses a different Python version.
 download_libraries() {
-    local abi new=$prefix/libraries.new
-    abi=$($python -c "import platform, sys; print('%d.%d-%s-$prefix' % (*sys.version_info[:2], platform.machine()))")
-    rm -rf "$libraries" "$new"
-    mkdir -p "$new" "$prefix/libraries"
+    local abi download_dir=$install_prefix/libraries.new
+    abi=$($python -c "import platform, sys; print('%d.%d-%s-$install_prefix' % (*sys.version_info[:2], platform.machine()))")
+    rm -rf "$libraries_dir" "$download_dir"
+    mkdir -p "$download_dir" "$install_prefix/libraries"
     if echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/venv?for=$abi" 2>/dev/null |
-        tar --zstd -x -C "$new" 2>/dev/null && [ -d "$new/${libraries##*/}" ]; then
-        sync -f "$new"
-        mv "$new/${libraries##*/}" "$libraries"
+        tar --zstd -x -C "$download_dir" 2>/dev/null && [ -d "$download_dir/${libraries_dir##*/}" ]; then
+        sync -f "$download_dir"
+        mv "$download_dir/${libraries_dir##*/}" "$libraries_dir"
     fi
-    rm -rf "$new"
+    rm -rf "$download_dir"
 }
 
 join() {
     require_debian
     require_root join
     [ -n "${JOIN_URL:-}" ] || die "JOIN_URL is not set. Run \`hostd token\` on a node of the cluster, then run the command that it prints here."
-    take_lock join
+    acquire_lock join
     skips_image_build=yes install_all
     is_daemon_running || activate
-    "$venv/bin/hostd" join --ca "$JOIN_CA" "$JOIN_URL"
+    "$boot_venv/bin/hostd" join --ca "$JOIN_CA" "$JOIN_URL"
     unset JOIN_TOKEN  # keep the daemon from inheriting it
     start_daemon
-    "$venv/bin/hostd-bootstrap" --no-steps --configure-cli
-    "$venv/bin/hostd" nodes || true  # the node has joined, even if it is too busy unpacking images to respond
+    "$boot_venv/bin/hostd-bootstrap" --no-steps --configure-cli
+    "$boot_venv/bin/hostd" nodes || true  # the node has joined, even if it is too busy unpacking images to respond
 }
 
-# The new version installs itself, because the running one may not know the new one's requirements.
+# The new version installs itself, because its requirements may differ from those of the running version.
 install_for_update() {
     require_debian
     require_root install
-    take_lock install
+    acquire_lock install
     skips_image_build=yes install_all
 }
 
 down() {
     require_root down
-    take_lock down
+    acquire_lock down
     if has_systemd && [ -e /etc/systemd/system/hostd.service ]; then
         systemctl disable --quiet hostd 2>/dev/null || true
     fi
-    if [ -x "$venv/bin/hostd" ]; then "$venv/bin/hostd" down; else announce "hostd is not installed: nothing to stop"; fi
+    if [ -x "$boot_venv/bin/hostd" ]; then "$boot_venv/bin/hostd" down; else log_step "hostd is not installed: nothing to stop"; fi
     if has_systemd && [ -e /etc/systemd/system/hostd.service ]; then
         systemctl stop hostd 2>/dev/null || true
         rm -f /etc/systemd/system/hostd.service /run/systemd/system/hostd.service.d/update.conf
@@ -451,19 +450,19 @@ delete_paths() {
 
 purge() {
     require_root purge
-    take_lock purge
+    acquire_lock purge
     down
     local name
     for name in "${commands[@]}"; do
-        [ "$(readlink "$bin_dir/$name" 2>/dev/null)" != "$venv/bin/$name" ] || rm -f "$bin_dir/$name"
+        [ "$(readlink "$bin_dir/$name" 2>/dev/null)" != "$boot_venv/bin/$name" ] || rm -f "$bin_dir/$name"
     done
-    delete_paths "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$prefix" "$up_log"
-    announce "Removed the data and the installed code. The Debian packages remain, as do the cluster's entries in ~/.flynnrc and ~/.ssh/known_hosts."
+    delete_paths "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$install_prefix" "$up_log"
+    log_step "Removed the data and the installed code. The Debian packages remain, as do the cluster's entries in ~/.flynnrc and ~/.ssh/known_hosts."
 }
 
 case "${1:-}" in
 packages) require_debian; install_packages "${2:-}" ;;
-venv) make_venv "${2:?directory}" "${3:-}" ;;
+venv) ensure_venv "${2:?directory}" "${3:-}" ;;
 install) install_for_update ;;
 up | join | activate | platform | down | purge) "$1" ;;
 *)

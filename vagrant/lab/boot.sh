@@ -1,22 +1,22 @@
 #!/bin/sh
-# PID 1 of a lab machine, in new namespaces. It mounts the disk, writes its PID to a file, and starts hostd if hostd was
-# running before. When this process dies, the kernel kills all other processes of the machine at once.
+# PID 1 of a lab machine, in new namespaces. It mounts the disk and writes its PID to a file. It then starts hostd if
+# hostd was running before. When this process dies, the kernel kills all other processes of the machine at once.
 set -eu
-directory=$1 name=$2 link=$3 checkout=$4
+machine_dir=$1 machine_name=$2 cgroup_name=$3 checkout_dir=$4
 read -r pid _ </proc/self/stat  # /proc is still the host's, so this is the host PID
-hierarchies=$(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts)
-exec 3>"$directory/pid"
+cgroup_hierarchies=$(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts)
+exec 3>"$machine_dir/pid"
 
-hostname "$name"
-cd "$directory"
+hostname "$machine_name"
+cd "$machine_dir"
 mkdir -p base disk root
 mount -o loop,ro base.img base
 mount -o loop disk.img disk
 mkdir -p disk/files disk/work disk/state/images disk/state/layers
-mount -t overlay -o lowerdir=base/files:/,upperdir=disk/files,workdir=disk/work "$name" root
+mount -t overlay -o lowerdir=base/files:/,upperdir=disk/files,workdir=disk/work "$machine_name" root
 mount --bind disk/state root/var/lib/hostd
 mkdir -p disk/images disk/images-work
-mount -t overlay -o lowerdir=base/images,upperdir=disk/images,workdir=disk/images-work "$name" root/var/lib/hostd/images
+mount -t overlay -o lowerdir=base/images,upperdir=disk/images,workdir=disk/images-work "$machine_name" root/var/lib/hostd/images
 for layer in base/layers/*.ready; do  # bind mounts, because jobs mount overlays on these layers
     [ -e "$layer" ] || break
     [ ! -d "${layer%.ready}/opt/hostd/code" ] || continue # hostd unpacks this layer itself, so `install_clock` can write to it
@@ -26,19 +26,19 @@ for layer in base/layers/*.ready; do  # bind mounts, because jobs mount overlays
     mount --bind "base/layers/$layer" "root/var/lib/hostd/layers/$layer"
 done
 cd root
-mount -o ro,bind "$checkout" "./$checkout"
+mount -o ro,bind "$checkout_dir" "./$checkout_dir"
 mount --rbind /dev dev
 mount -t sysfs sysfs sys
 mount --rbind /sys/fs/cgroup sys/fs/cgroup
-for hierarchy in $hierarchies; do  # the machine sees its own subdirectory as the root of each hierarchy
-    mkdir "$hierarchy/$link"
+for hierarchy in $cgroup_hierarchies; do  # the machine's own subdirectory becomes the root of each hierarchy
+    mkdir "$hierarchy/$cgroup_name"
     for file in cpuset.cpus cpuset.mems; do  # no process can join the cgroup while these are empty
-        [ ! -e "$hierarchy/$file" ] || cat "$hierarchy/$file" >"$hierarchy/$link/$file"
+        [ ! -e "$hierarchy/$file" ] || cat "$hierarchy/$file" >"$hierarchy/$cgroup_name/$file"
     done
-    mount --bind "$hierarchy/$link" ".$hierarchy"
+    mount --bind "$hierarchy/$cgroup_name" ".$hierarchy"
 done
 mount -t proc proc proc
-mount --bind "$directory/boot_id" proc/sys/kernel/random/boot_id
+mount --bind "$machine_dir/boot_id" proc/sys/kernel/random/boot_id
 mount -t tmpfs -o mode=755 tmpfs run
 mount -t tmpfs -o mode=1777 tmpfs tmp
 pivot_root . mnt

@@ -1,16 +1,18 @@
 /* PID 1 of a job's PID namespace. Usage is the same as tini's: `init -- PROGRAM ARGUMENT...`.
  *
- * Looks up PROGRAM in PATH and runs it in its own process group, in the foreground of the terminal if there is one, with
- * the original signal mask. Forwards signals to it, reaps orphans, and exits with its status, or with 128+N for signal N.
+ * Looks up PROGRAM in PATH and runs it in its own process group, with the original signal mask. If there is a terminal,
+ * that group is in the foreground. Forwards signals to PROGRAM and reaps orphans. Exits with PROGRAM's status, or with
+ * 128+N for signal N.
  * If PROGRAM cannot be executed, prints the reason to stderr and exits with 126 or 127.
  *
- * SIGTERM goes to the whole process group, and init then waits until the group is empty. With `npm start`, `a | b` or a
+ * SIGTERM goes to the whole process group. init then waits until the group is empty. With `npm start`, `a | b` or a
  * script, PROGRAM is only a shell that exits at once, while the server that it started still has requests to finish. A
  * program that manages its own children should start them in a separate process group.
  *
  * This replaces tini for speed. The C library runs cpuid at every start, and each cpuid causes a VM exit. Together with
- * copying tini's page tables for the child, that took a tenth of a job's start time. This program uses no library, no
- * memory except the stack, and vfork. `init.py` holds the compiled binary and explains how to regenerate it.
+ * copying tini's page tables for the child, that took a tenth of a job's start time. This program uses no library and no
+ * memory except the stack. It starts the child with vfork. `init.py` holds the compiled binary and explains how to
+ * regenerate it.
  */
 #if defined __x86_64__
 enum { WRITE = 1, SIGACTION = 13, SIGPROCMASK = 14, IOCTL = 16, GETPID = 39, CLONE = 56, EXECVE = 59, WAIT4 = 61, KILL = 62,
