@@ -20,7 +20,7 @@ from controller.blobstore import daemon as blobstore
 from controller.types import SshKey
 from discovery.wire.http.server import listen_tcp
 from tests.buildpack.fakes import FakeController
-from tests.buildpack.machine import DEADLINE_S as DEADLINE_S
+from tests.buildpack.machine import TIMEOUT_S as TIMEOUT_S
 from tests.buildpack.machine import image_server, machine  # noqa: F401 — fixtures
 from tests.controller.blobstore.stores import Stores
 from tests.discovery.conftest import running_daemon as discovery_running
@@ -78,7 +78,7 @@ class Git:
         )
 
     async def __call__(self, *arguments: str) -> GitResult:
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             process = await self.start(*arguments)
             stdout, _ = await process.communicate()
         assert process.returncode is not None

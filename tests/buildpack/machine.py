@@ -25,7 +25,7 @@ from tests.support.web import Session
 if TYPE_CHECKING:
     from tests.buildpack.conftest import Server
 
-DEADLINE_S = 400.0
+TIMEOUT_S = 400.0
 IMAGE_CACHE = Path(os.environ.get("HOSTD_IMAGE_CACHE", "/var/cache/hostd/images"))
 CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 
@@ -159,7 +159,7 @@ async def request_paths(machine: Machine, slug: Path, paths: list[str], **header
     )
     responses: dict[str, tuple[int, str]] = {}
     try:
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 assert process.returncode is None, await process.communicate()
                 try:
@@ -186,5 +186,5 @@ async def run_in_slug(machine: Machine, slug: Path, *arguments: str) -> tuple[in
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
-    stdout, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
+    stdout, _ = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
     return process.returncode, stdout.decode()

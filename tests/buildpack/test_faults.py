@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from controller.types import BUILD_COMMAND
-from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Server
+from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, Server
 from tests.buildpack.fakes import REPOSITORY, SLOW_BUILD, wait_for_build_output
 from tests.support.waiting import async_wait_until
 
@@ -81,7 +81,7 @@ class Daemons:
             assert process.returncode is None, f"{name} exited with status {process.returncode}"
             return await _accepts_connections(port)
 
-        await async_wait_until(f"{name} is listening", is_listening, DEADLINE_S)
+        await async_wait_until(f"{name} is listening", is_listening, TIMEOUT_S)
         return process
 
     async def close(self) -> None:
@@ -100,7 +100,7 @@ async def _accepts_connections(port: int) -> bool:
 async def _stop(process: asyncio.subprocess.Process) -> None:
     if process.returncode is None:
         process.terminate()
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await process.wait()
 
 
@@ -128,7 +128,7 @@ async def test_git_receive_recovers_after_kill_during_build(daemons: Daemons) ->
     process = await git.start("push", server.url("example"), "master")
     await wait_for_build_output(server.controller)
     os.killpg(receive.pid, signal.SIGKILL)
-    stdout, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
+    stdout, _ = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
     assert process.returncode != 0, stdout.decode()
     assert server.controller.jobs["job-0"].job.args == BUILD_COMMAND
 
@@ -153,7 +153,7 @@ async def test_daemons_exit_promptly_on_sigterm(daemons: Daemons) -> None:
     await wait_for_build_output(server.controller)
     receive.terminate()
     assert await asyncio.wait_for(receive.wait(), 10) == 0
-    await asyncio.wait_for(process.communicate(), DEADLINE_S)
+    await asyncio.wait_for(process.communicate(), TIMEOUT_S)
     assert server.controller.stopped_jobs == ["job-0"]
     store.terminate()
     assert await asyncio.wait_for(store.wait(), 10) == 0

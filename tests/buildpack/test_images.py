@@ -14,7 +14,7 @@ from tests.buildpack.conftest import Server
 from tests.buildpack.machine import (
     BUILD_ENV,
     CA_BUNDLE,
-    DEADLINE_S,
+    TIMEOUT_S,
     Machine,
     example_files,
     push,
@@ -217,7 +217,7 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
-    stdout, _ = await asyncio.wait_for(process.communicate(text.encode()), DEADLINE_S)
+    stdout, _ = await asyncio.wait_for(process.communicate(text.encode()), TIMEOUT_S)
     first_output, _, second_output = stdout.decode().partition("Building runtime environment")
     assert "itsdangerous==2.1.2" in first_output
     assert "iniconfig" not in stdout.decode()

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from controller.types import Release
-from tests.buildpack.conftest import DEADLINE_S, Git, Server
+from tests.buildpack.conftest import TIMEOUT_S, Git, Server
 from tests.buildpack.receive.test_daemon import SITE
 from tests.support.waiting import async_wait_until
 
@@ -88,7 +88,7 @@ async def library(server: Server) -> AsyncIterator[tuple[Git, str]]:
     async def is_serving() -> bool:
         return (await git("ls-remote", url)).status == 0
 
-    await async_wait_until("git daemon is serving", is_serving, DEADLINE_S)
+    await async_wait_until("git daemon is serving", is_serving, TIMEOUT_S)
     yield git, url
     os.killpg(daemon.pid, 15)
     await daemon.communicate()

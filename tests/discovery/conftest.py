@@ -20,7 +20,7 @@ from discovery.wire.http import server
 from discovery.wire.http.sync_client import SyncHttpClient
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 20.0
+TIMEOUT_S = 20.0
 
 
 @asynccontextmanager
@@ -30,7 +30,7 @@ async def running_daemon(directory: Path, socket: Path | None = None) -> AsyncIt
     try:
         async with asyncio.TaskGroup() as tasks:
             daemon_tasks = [tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())]
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 await daemon.member.wait_ready()
             try:
                 if socket is None:
@@ -88,7 +88,7 @@ class DaemonProcess:
             self.wait_ready()
 
     def wait_ready(self) -> None:
-        wait_until("the daemon responds or exits", self._is_up_or_exited, DEADLINE_S)
+        wait_until("the daemon responds or exits", self._is_up_or_exited, TIMEOUT_S)
         assert self.child is not None
         assert self.child.poll() is None, self.log
 
@@ -108,7 +108,7 @@ class DaemonProcess:
     def stop(self) -> int:
         assert self.child is not None
         self.child.terminate()
-        return self.child.wait(DEADLINE_S)
+        return self.child.wait(TIMEOUT_S)
 
 
 @pytest.fixture

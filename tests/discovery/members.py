@@ -20,7 +20,7 @@ from discovery.wire.tls.identity import NODE_DOMAIN
 from hostd.node.ca import Authority
 from tests.support.waiting import async_wait_until
 
-DEADLINE_S = 30.0
+TIMEOUT_S = 30.0
 TIMING = Timing(heartbeat_s=0.05, election_s=0.4)
 
 
@@ -100,16 +100,16 @@ class Members:
         def find_leader() -> Member | None:
             return next((member for id, member in self.live.items() if member.is_leader and id not in exclude), None)
 
-        leader: Member = await async_wait_until("a leader is elected", find_leader, DEADLINE_S)
+        leader: Member = await async_wait_until("a leader is elected", find_leader, TIMEOUT_S)
         return leader
 
     async def wait_for_step_down(self, member: Member) -> None:
         """Wait until a member knows that it is no longer the leader, which may be after its successor is elected."""
-        await async_wait_until(f"{member.member_id} steps down", lambda: not member.is_leader, DEADLINE_S)
+        await async_wait_until(f"{member.member_id} steps down", lambda: not member.is_leader, TIMEOUT_S)
 
     async def wait_for_voters(self, expected: str | int) -> Member:
         """Wait until the voters are the given members (such as `abc`) or have the given count. Return the leader."""
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 leader = await self.leader()
                 voters = "".join(peer.id for peer in leader.status().members if peer.is_voter)
@@ -119,7 +119,7 @@ class Members:
 
     async def wait_all_voting(self) -> Member:
         """Wait until every member is a voter and is ready. Return the leader."""
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 statuses = [member.status() for member in self.live.values()]
                 if all(

@@ -15,7 +15,7 @@ from discovery.store.operations import Compact, DeleteRequest, PutRequest
 from discovery.types import Delete, Instance, Put, WatchEvent
 from discovery.wire.errors import Invalid, Unavailable
 from tests.discovery.client import Get, Services, Store
-from tests.discovery.conftest import DEADLINE_S, running_daemon
+from tests.discovery.conftest import TIMEOUT_S, running_daemon
 
 
 async def collect(events: AsyncIterator[WatchEvent], received: list[WatchEvent], wakeup: asyncio.Event) -> None:
@@ -25,7 +25,7 @@ async def collect(events: AsyncIterator[WatchEvent], received: list[WatchEvent],
 
 
 async def wait_for_key(received: list[WatchEvent], wakeup: asyncio.Event, key: str) -> None:
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not any(event.key == key for event in received):
             wakeup.clear()
             await wakeup.wait()
@@ -127,7 +127,7 @@ async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> 
     async with Store(address) as store, asyncio.TaskGroup() as tasks:
         await store.put("w/a", b"1")
         watch_task = tasks.create_task(collect(store.watch("w/"), events, wakeup))
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not any(event.is_current for event in events):
                 wakeup.clear()
                 await wakeup.wait()
@@ -206,7 +206,7 @@ async def test_service_watch_survives_a_daemon_restart(tmp_path: Path) -> None:
         return Instance(id=id, service="web", host="10.0.0.1", port=port)
 
     address = f"unix://{socket}"
-    async with Services(address) as services, asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
+    async with Services(address) as services, asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
         watch_task = tasks.create_task(follow(services))
         async with running_daemon(tmp_path / "state", socket):
             for id in ("a", "b"):
@@ -223,7 +223,7 @@ async def test_service_watch_survives_a_daemon_restart(tmp_path: Path) -> None:
 
 async def test_reads_are_retried_but_writes_are_not(tmp_path: Path) -> None:
     socket = tmp_path / "d.sock"
-    async with Store(f"unix://{socket}", timeout_s=DEADLINE_S) as store:
+    async with Store(f"unix://{socket}", timeout_s=TIMEOUT_S) as store:
         with pytest.raises(Unavailable):
             await store.put("a", b"1")
         read_task = asyncio.ensure_future(store.get("a"))

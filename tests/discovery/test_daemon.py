@@ -16,7 +16,7 @@ import pytest
 from discovery.client import Store
 from discovery.wire.errors import Internal, ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
-from tests.discovery.conftest import DEADLINE_S, DaemonProcess
+from tests.discovery.conftest import TIMEOUT_S, DaemonProcess
 
 
 class Writers:
@@ -55,7 +55,7 @@ async def test_sigkill_under_load_keeps_acknowledged_writes(process: DaemonProce
     process.start()
     for round in range(5):
         writers = Writers(process.address, rng.randrange(50, 300))
-        async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
+        async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
             tasks.create_task(writers.run(8, round))
             await writers.target_reached.wait()
             await asyncio.sleep(rng.random() * 0.05)
@@ -127,7 +127,7 @@ async def test_corrupt_log_is_refused_with_a_clear_message(process: DaemonProces
     segment.write_bytes(raw)
     process.start(is_expected_up=False)
     assert process.child is not None
-    assert process.child.wait(DEADLINE_S) == Internal.exit_code
+    assert process.child.wait(TIMEOUT_S) == Internal.exit_code
     assert "is corrupt at byte" in process.log
     assert "Traceback" not in process.log
 
@@ -140,7 +140,7 @@ async def test_leases_survive_a_restart_and_then_expire(process: DaemonProcess) 
         process.kill()
         process.start()
         assert await store.lease_keep_alive(lease) == 2
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             async for event in store.watch("a"):
                 if event.value is None and not event.is_current:
                     break
@@ -160,11 +160,11 @@ def test_sigterm_stops_the_daemon_promptly_despite_open_watches(process: DaemonP
 
     watch_thread = threading.Thread(target=follow)
     watch_thread.start()
-    assert received.wait(DEADLINE_S)
+    assert received.wait(TIMEOUT_S)
     assert process.child is not None
     process.child.send_signal(signal.SIGTERM)
     assert process.child.wait(1.5) == 0
-    watch_thread.join(DEADLINE_S)
+    watch_thread.join(TIMEOUT_S)
     assert not (process.directory / "d.sock").exists()
 
 
@@ -183,7 +183,7 @@ def test_second_daemon_reports_that_the_state_is_in_use(process: DaemonProcess, 
          "--state-dir", str(tmp_path / "state"), "--socket", str(tmp_path / "o")],
         capture_output=True,
         text=True,
-        timeout=DEADLINE_S,
+        timeout=TIMEOUT_S,
         cwd=Path(__file__).parents[2],
     )  # fmt: skip
     assert second_daemon.returncode == 75

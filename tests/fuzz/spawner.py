@@ -31,7 +31,7 @@ from hostd.runtime.spawner.messages import ExecRequest, SpawnRequest
 from tests.fuzz import mutation
 from tests.fuzz.harness import Violation
 
-_DEADLINE_S = 20.0
+_TIMEOUT_S = 20.0
 _LENGTH = struct.Struct(">I")
 
 
@@ -50,7 +50,7 @@ class SpawnerMessages:
     def _start(self) -> None:
         command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(self._dir)]
         env = {"PATH": os.defpath, "GLIBC_TUNABLES": NO_RSEQ}  # the same environment as under hostd
-        subprocess.run(command, check=True, stdin=subprocess.DEVNULL, timeout=_DEADLINE_S, env=env)
+        subprocess.run(command, check=True, stdin=subprocess.DEVNULL, timeout=_TIMEOUT_S, env=env)
         self.pid = int((self._dir / "spawner.pid").read_text())
         self._request([{"n": 0, "op": "hello", "protocol": 1}])
         # The first spawn starts the zygote, which stays running. Include it in the baseline.
@@ -99,7 +99,7 @@ class SpawnerMessages:
         for pid in _processes():
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
-        deadline_s = time.monotonic() + _DEADLINE_S
+        deadline_s = time.monotonic() + _TIMEOUT_S
         while _processes() and time.monotonic() < deadline_s:
             _reap()
             time.sleep(0.005)
@@ -142,7 +142,7 @@ class SpawnerMessages:
 
     def _connect(self) -> socket.socket:
         peer = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        peer.settimeout(_DEADLINE_S)
+        peer.settimeout(_TIMEOUT_S)
         peer.connect(str(self._dir / "spawner.sock"))
         return peer
 
@@ -151,7 +151,7 @@ class SpawnerMessages:
             for message in messages:
                 peer.sendall(_framed(mutation.dump(message)))
             replies = []
-            for reply in _read_replies(peer, _DEADLINE_S):
+            for reply in _read_replies(peer, _TIMEOUT_S):
                 if "n" in reply:
                     replies.append(reply)
                 if len(replies) == len(messages):
@@ -169,7 +169,7 @@ class SpawnerMessages:
             return False
 
     def _has_exited(self) -> bool:
-        deadline_s = time.monotonic() + _DEADLINE_S
+        deadline_s = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline_s and not (self._dir / "spawner.sock").exists():
             _reap()
             if not Path(f"/proc/{self.pid}").exists():
@@ -179,7 +179,7 @@ class SpawnerMessages:
 
     def _clean_up(self) -> None:
         """Remove the processes and namespaces that the input created, and check for leaks."""
-        deadline_s = time.monotonic() + _DEADLINE_S
+        deadline_s = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline_s:
             (listing,) = self._request([{"n": 0, "op": "list"}])
             for child in listing["children"]:

@@ -19,7 +19,7 @@ from controller.types import BucketAccess
 from tests.support.waiting import wait_until
 
 BUCKET, REGION = "blobs", "us-east-1"
-DEADLINE_S = 120.0
+TIMEOUT_S = 120.0
 _FULL_ACCESS_POLICY = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "s3:*", "Resource": "*"}]}
 
 
@@ -44,7 +44,7 @@ class S3Server:
         wait_until(
             "the S3 server is listening or has exited",
             lambda: self._process.poll() is not None or is_listening(),
-            DEADLINE_S,
+            TIMEOUT_S,
         )
         assert self._process.poll() is None, f"the S3 server has exited; see {directory}/s3.log"
         self.key, self.secret = self._prepare()

@@ -17,7 +17,7 @@ from starlette.types import Receive, Scope, Send
 from discovery.wire.http import server
 from discovery.wire.http.client import HttpResponse
 
-DEADLINE_S = 60.0
+TIMEOUT_S = 60.0
 INSECURE_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 """A client context that does not verify the server's certificate."""
 INSECURE_TLS.check_hostname, INSECURE_TLS.verify_mode = False, ssl.CERT_NONE
@@ -43,7 +43,7 @@ class Reply:
     async def json(self) -> Any:
         return json.loads(await self.read())
 
-    async def until(self, delimiter: bytes, timeout_s: float = DEADLINE_S) -> bytes:
+    async def until(self, delimiter: bytes, timeout_s: float = TIMEOUT_S) -> bytes:
         """Read up to and including `delimiter`, or to the end of the body."""
         async with asyncio.timeout(timeout_s):
             while delimiter not in self._buffer and (chunk := await anext(self._chunks, b"")):
@@ -51,7 +51,7 @@ class Reply:
         data, separator, self._buffer = self._buffer.partition(delimiter)
         return data + separator
 
-    async def line(self, timeout_s: float = DEADLINE_S) -> bytes:
+    async def line(self, timeout_s: float = TIMEOUT_S) -> bytes:
         return await self.until(b"\n", timeout_s)
 
     def close(self) -> None:
@@ -101,7 +101,7 @@ class Session:
             writer.write(f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode())
             send_task = asyncio.ensure_future(_send(writer, data))
             try:
-                async with asyncio.timeout(DEADLINE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     await response.read_head()
                 yield Reply(response, writer)
             finally:

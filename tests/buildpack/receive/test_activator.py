@@ -18,7 +18,7 @@ from buildpack.receive import activator
 from discovery.wire.acceptor import Acceptor
 from hostd.jobs.health import probe
 from hostd.types import HealthCheck
-from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Server
+from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, Server
 from tests.buildpack.fakes import SLOW_BUILD, wait_for_build_output
 from tests.buildpack.receive.test_daemon import SITE
 from tests.support.waiting import async_wait_until
@@ -40,7 +40,7 @@ class ActivatorJob:
         return await probe("127.0.0.1", self.server.port, HealthCheck(kind="http", path="/ping"))
 
     async def wait_until_daemon_exits(self) -> None:
-        await async_wait_until("git-receive has exited", lambda: not self.daemon_pids(), DEADLINE_S)
+        await async_wait_until("git-receive has exited", lambda: not self.daemon_pids(), TIMEOUT_S)
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ async def job(server: Server, cluster: Cluster, tmp_path: Path) -> AsyncIterator
         async def is_healthy() -> bool:
             return not await activator_job.health_error()
 
-        await async_wait_until("the health check passes", is_healthy, DEADLINE_S)
+        await async_wait_until("the health check passes", is_healthy, TIMEOUT_S)
         yield activator_job
     finally:
         with suppress(ProcessLookupError):
@@ -100,7 +100,7 @@ async def test_unauthenticated_client_keeps_daemon_running_only_while_connected(
     orphan = tmp_path / "activated" / "deleted.git"
     orphan.mkdir()
     reader, writer = await asyncio.open_connection("127.0.0.1", job.server.port)
-    assert await asyncio.wait_for(reader.readline(), DEADLINE_S) == b"SSH-2.0-hostd\r\n"
+    assert await asyncio.wait_for(reader.readline(), TIMEOUT_S) == b"SSH-2.0-hostd\r\n"
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(job.wait_until_daemon_exits(), IDLE_S)
     writer.close()
@@ -111,13 +111,13 @@ async def test_unauthenticated_client_keeps_daemon_running_only_while_connected(
 async def test_clients_that_connect_during_exit_are_served_by_next_daemon(job: ActivatorJob) -> None:
     (first_pid,) = job.daemon_pids()
     os.kill(first_pid, signal.SIGTERM)
-    await async_wait_until("git-receive has exited", lambda: job.daemon_pids() != [first_pid], DEADLINE_S)
+    await async_wait_until("git-receive has exited", lambda: job.daemon_pids() != [first_pid], TIMEOUT_S)
     os.kill(job.process.pid, signal.SIGSTOP)
     connections = [await asyncio.open_connection("127.0.0.1", job.server.port) for _ in range(5)]
     os.kill(job.process.pid, signal.SIGCONT)
     for reader, writer in connections:
         writer.write(b"SSH-2.0-test\r\n")
-        assert await asyncio.wait_for(reader.readline(), DEADLINE_S) == b"SSH-2.0-hostd\r\n"
+        assert await asyncio.wait_for(reader.readline(), TIMEOUT_S) == b"SSH-2.0-hostd\r\n"
         writer.close()
 
 
@@ -126,7 +126,7 @@ async def test_hung_daemon_fails_health_check_and_dead_daemon_ends_job(job: Acti
     os.kill(daemon_pid, signal.SIGSTOP)
     assert "no response" in await job.health_error()
     os.kill(daemon_pid, signal.SIGKILL)
-    assert await asyncio.wait_for(job.process.wait(), DEADLINE_S) == 128 + signal.SIGKILL
+    assert await asyncio.wait_for(job.process.wait(), TIMEOUT_S) == 128 + signal.SIGKILL
 
 
 def test_wait_for_client_times_out() -> None:
@@ -144,9 +144,9 @@ async def test_sigterm_during_build_stops_build(job: ActivatorJob, send: Callabl
     push_process = await git.start("push", job.server.url("example"), "master")
     await wait_for_build_output(controller)
     send(job.process.pid, signal.SIGTERM)
-    assert await asyncio.wait_for(job.process.wait(), DEADLINE_S) == 0
+    assert await asyncio.wait_for(job.process.wait(), TIMEOUT_S) == 0
     assert controller.stopped_jobs == ["job-0"]
-    await asyncio.wait_for(push_process.communicate(), DEADLINE_S)
+    await asyncio.wait_for(push_process.communicate(), TIMEOUT_S)
 
 
 async def test_client_that_connects_as_daemon_goes_idle_stays_in_backlog() -> None:

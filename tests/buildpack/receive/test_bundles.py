@@ -20,7 +20,7 @@ from controller.blobstore import client as blobstore_client
 from controller.blobstore.client import BlobClient
 from controller.state.store import ControllerStore
 from discovery.client import Store
-from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Git, Server
+from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, Git, Server
 from tests.buildpack.fakes import wait_for_build_output
 from tests.controller.blobstore.stores import ADDRESS, Stores
 from tests.support.waiting import async_wait_until
@@ -124,11 +124,11 @@ async def test_concurrent_pushes_through_two_nodes_are_serialized(
     await _commit(git, "first")
     await _commit(other, "second")
     first = await git.start("push", nodes.server("one").url("example"), "main")
-    await async_wait_until("the build has started", lambda: nodes.cluster.controller.jobs, DEADLINE_S)
+    await async_wait_until("the build has started", lambda: nodes.cluster.controller.jobs, TIMEOUT_S)
     second = await other("push", nodes.server("two").url("example"), "main")
     assert second.status != 0
     assert "another push is in progress" in second.text
-    output, _ = await asyncio.wait_for(first.communicate(), DEADLINE_S)
+    output, _ = await asyncio.wait_for(first.communicate(), TIMEOUT_S)
     assert first.returncode == 0, output.decode()
     second = await other("push", nodes.server("two").url("example"), "main")
     assert second.status != 0
@@ -146,7 +146,7 @@ async def test_blob_store_failure_is_reported_and_next_push_succeeds(nodes: Node
     source = controller.jobs["job-0"].request.env["SOURCE_URL"]
     (source_node,) = [name for name in ("one", "two") if source.startswith(nodes.stores.url(name) + "/")]
     await nodes.stores.stop(source_node)
-    output, _ = await asyncio.wait_for(push.communicate(), DEADLINE_S)
+    output, _ = await asyncio.wait_for(push.communicate(), TIMEOUT_S)
     assert push.returncode != 0
     assert "Failed to download the source: the blob store is unreachable" in output.decode()
     assert "Push again" in output.decode()
@@ -164,7 +164,7 @@ async def test_unrecorded_local_repository_is_stored_at_startup(nodes: Nodes) ->
     assert (await git("clone", "--quiet", "--bare", ".", str(bare))).status == 0
     await nodes.start("one")
     async with Store(nodes.cluster.store_url) as store:
-        await async_wait_until("the repository is recorded", lambda: store.get(REPOSITORIES + "id-example"), DEADLINE_S)
+        await async_wait_until("the repository is recorded", lambda: store.get(REPOSITORIES + "id-example"), TIMEOUT_S)
     assert await nodes.commit_subjects("two") == ["old"]
 
 
@@ -190,7 +190,7 @@ async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
     async def is_restored() -> bool:
         return await nodes.chain() != before
 
-    await async_wait_until("a new bundle is recorded", is_restored, DEADLINE_S)
+    await async_wait_until("a new bundle is recorded", is_restored, TIMEOUT_S)
     assert await nodes.commit_subjects("two") == ["d", "c", "b", "a"]
 
 

@@ -20,7 +20,7 @@ from controller.errors import InvalidName
 from controller.types import NewJob, ProcessType, Release
 from discovery.wire.errors import Invalid
 from hostd.types import Port, Resources, VolumeMount
-from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Server
+from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Server
 from tests.buildpack.fakes import SLOW_BUILD, wait_for_build_output
 from tests.buildpack.receive.test_proxyheader import header
 from tests.support.waiting import async_wait_until
@@ -322,7 +322,7 @@ async def test_killed_build_fails_push(server: Server) -> None:
     process = await git.start("push", server.url("example"), "master")
     await wait_for_build_output(server.controller)
     server.controller.kill("job-0")
-    stdout, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
+    stdout, _ = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
     assert process.returncode != 0
     assert "working" in stdout.decode()
     assert "the build was killed" in stdout.decode()
@@ -338,14 +338,14 @@ async def test_client_disconnect_stops_build(server: Server) -> None:
     await wait_for_build_output(server.controller)
     os.killpg(process.pid, signal.SIGKILL)
     await process.wait()
-    await async_wait_until("the job is stopped", lambda: server.controller.stopped_jobs == ["job-0"], DEADLINE_S)
-    await async_wait_until("the source is removed", lambda: server.temporary_blobs() == [], DEADLINE_S)
+    await async_wait_until("the job is stopped", lambda: server.controller.stopped_jobs == ["job-0"], TIMEOUT_S)
+    await async_wait_until("the source is removed", lambda: server.temporary_blobs() == [], TIMEOUT_S)
     server.controller.command = lambda new: [sys.executable, *new.args[1:]]
 
     async def push_again() -> bool:
         return (await git("push", server.url("example"), "master")).status == 0
 
-    await async_wait_until("the server has aborted the first push and accepts another", push_again, DEADLINE_S)
+    await async_wait_until("the server has aborted the first push and accepts another", push_again, TIMEOUT_S)
 
 
 async def test_concurrent_push_to_same_app_is_refused(server: Server) -> None:
@@ -360,7 +360,7 @@ async def test_concurrent_push_to_same_app_is_refused(server: Server) -> None:
     assert result.status != 0
     assert "another push to example is in progress" in result.text
     server.controller.kill("job-0")
-    await asyncio.wait_for(process.communicate(), DEADLINE_S)
+    await asyncio.wait_for(process.communicate(), TIMEOUT_S)
 
 
 async def test_unavailable_controller_is_reported(server: Server) -> None:
@@ -379,7 +379,7 @@ def _login_options(server: Server) -> dict[str, object]:
 
 async def _ssh(server: Server, command: str | None, **options: bool) -> asyncssh.SSHCompletedProcess:
     async with asyncssh.connect("127.0.0.1", server.port, **_login_options(server)) as connection:
-        return await connection.run(command, check=False, timeout=DEADLINE_S, **options)
+        return await connection.run(command, check=False, timeout=TIMEOUT_S, **options)
 
 
 @pytest.mark.parametrize("command", ["id", "git-upload-archive 'example.git'", "git-receive-pack 'a' 'b'", "sh -c id"])
@@ -438,7 +438,7 @@ async def test_client_address_is_taken_from_router_header(server: Server, caplog
     with socket.create_connection(("127.0.0.1", server.port)) as connection:
         connection.sendall(header("203.0.113.7"))
         async with asyncssh.connect(sock=connection, **_login_options(server)) as ssh:
-            await ssh.run("git-upload-pack 'example'", timeout=DEADLINE_S, input=b"0000", encoding=None)
+            await ssh.run("git-upload-pack 'example'", timeout=TIMEOUT_S, input=b"0000", encoding=None)
     assert f"clone of example by {server.fingerprint()} tester from 203.0.113.7" in caplog.text
 
 
@@ -449,7 +449,7 @@ async def test_unsigned_or_incomplete_header_closes_connection(
     monkeypatch.setattr(ssh_server, "HEADER_TIMEOUT_S", 0.2)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.write(data)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         with suppress(ConnectionError):
             assert await reader.read() == b""
     writer.close()
@@ -458,7 +458,7 @@ async def test_unsigned_or_incomplete_header_closes_connection(
 async def test_client_that_waits_for_banner_receives_it(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ssh_server, "HEADER_TIMEOUT_S", 0.2)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert (await reader.readline()).startswith(b"SSH-2.0-hostd")
     writer.close()
 
@@ -475,7 +475,7 @@ async def test_health_check_is_answered_by_daemon(server: Server) -> None:
     """A TCP check is not enough, because a hung server still accepts connections."""
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.write(b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n")
-    assert (await asyncio.wait_for(reader.read(), DEADLINE_S)).startswith(b"HTTP/1.1 200 ")
+    assert (await asyncio.wait_for(reader.read(), TIMEOUT_S)).startswith(b"HTTP/1.1 200 ")
     writer.close()
 
 
@@ -515,7 +515,7 @@ async def test_slow_builds_of_one_key_do_not_block_other_keys(server: Server) ->
     await busy_client.commit(SITE)
     await other_client.commit(SITE)
     pushes = []
-    async with asyncio.timeout(2 * DEADLINE_S):
+    async with asyncio.timeout(2 * TIMEOUT_S):
         for app, expected in zip(apps, ("working", "working", "position 1 in", "position 2 in"), strict=True):
             server.controller.add_app(app)
             pushes.append(await busy_client.start("push", server.url(app), "master"))

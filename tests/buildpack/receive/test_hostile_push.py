@@ -10,7 +10,7 @@ import asyncssh
 import pytest
 
 from buildpack.receive import lfs_quota, repositories
-from tests.buildpack.conftest import DEADLINE_S, Git, Server
+from tests.buildpack.conftest import TIMEOUT_S, Git, Server
 
 ZERO_ID = "0" * 40
 
@@ -28,7 +28,7 @@ def pack_of(git: Git) -> bytes:
 async def run_ssh_command(server: Server, command: str, data: bytes) -> str:
     """Run an SSH command with `data` as its input, and return both of its output streams."""
     async with (
-        asyncio.timeout(DEADLINE_S),
+        asyncio.timeout(TIMEOUT_S),
         asyncssh.connect(
             "127.0.0.1", server.port, username="git", client_keys=[server.key()], known_hosts=None, config=None
         ) as connection,

@@ -30,7 +30,7 @@ from discovery.raft.storage.frames import CorruptFile
 from discovery.store.codec import CodecError
 from discovery.store.operations import PutRequest, RequestRefused
 from discovery.wire.errors import DeadlineExceeded, ServiceError
-from tests.discovery.members import DEADLINE_S, Members, members
+from tests.discovery.members import TIMEOUT_S, Members, members
 
 VICTIM = "c"
 WRITES_PER_DISK_ERROR = 8
@@ -151,7 +151,7 @@ class DamageRig:
         """
         others = [member for id, member in self.cluster.live.items() if id != VICTIM]
         victim = self.cluster.live[VICTIM]
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while victim.index < max(member.index for member in others) or len({m.index for m in others}) > 1:
                 if VICTIM in self.cluster.errors:
                     raise self.cluster.errors[VICTIM]

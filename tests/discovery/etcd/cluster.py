@@ -20,7 +20,7 @@ from hostd.node import ca as node_ca
 from tests.discovery.etcd.test_etcd_differential import free_ports
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class EtcdCluster:
@@ -93,7 +93,7 @@ def etcd_cluster(directory: Path, address: str = "127.0.0.1") -> Iterator[EtcdCl
     try:
         for index in range(3):
             cluster.start(index)
-        wait_until(f"etcd has a leader (logs are in {directory})", lambda: cluster.leader() >= 0, DEADLINE_S)
+        wait_until(f"etcd has a leader (logs are in {directory})", lambda: cluster.leader() >= 0, TIMEOUT_S)
         yield cluster
     finally:
         cluster.stop()

@@ -29,7 +29,7 @@ from discovery.store.operations import (
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority
-from tests.discovery.conftest import DEADLINE_S, running_daemon
+from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.support.web import INSECURE_TLS, Session
 
 
@@ -224,7 +224,7 @@ async def test_replaced_ca_is_trusted_without_a_restart(api: TlsApi) -> None:
         old = api.context(role="host")
         api.authority = Authority.ensure(api.directory, replace=True)
         (api.directory / "server.pem").write_bytes(api.authority.issue_server(["127.0.0.1"]))
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 with contextlib.suppress(OSError):
                     await _server_serial(api.port, api.context(role="host"))
@@ -240,7 +240,7 @@ async def test_dropping_a_ca_closes_only_its_connections(api: TlsApi) -> None:
     config = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, api.directory / "server.pem")
     async with (
         tls_listener.listen(config, api.daemon.application) as port,
-        asyncio.timeout(DEADLINE_S),
+        asyncio.timeout(TIMEOUT_S),
     ):
         connections = []
         for authority in (old, new):
@@ -274,7 +274,7 @@ async def test_renewed_certificate_is_used_for_the_next_handshake(api: TlsApi) -
     async with tls_listener.listen(config, api.daemon.application) as port:
         first = await _server_serial(port, api.context(role="host"))
         (api.directory / "server.pem").write_bytes(api.authority.issue_server(["127.0.0.1"]))
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while await _server_serial(port, api.context(role="host")) == first:
                 await asyncio.sleep(0.05)
 

@@ -14,7 +14,7 @@ from discovery import client
 from discovery.daemon import Daemon
 from discovery.types import Put
 from discovery.wire.http import server
-from tests.discovery.conftest import DEADLINE_S
+from tests.discovery.conftest import TIMEOUT_S
 from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
@@ -123,7 +123,7 @@ async def test_keepalive_renews_a_lease_and_expiry_deletes_its_keys(raw: RawClie
     async def is_deleted() -> bool:
         return "kvs" not in await raw("/v3/kv/range", {"key": b64("a")})
 
-    await async_wait_until("the lease's key is deleted", is_deleted, DEADLINE_S)
+    await async_wait_until("the lease's key is deleted", is_deleted, TIMEOUT_S)
     assert "TTL" not in (await raw("/v3/lease/keepalive", {"ID": lease}))["result"]
     assert (await raw("/v3/lease/timetolive", {"ID": lease}))["TTL"] == "-1"
 
@@ -182,10 +182,10 @@ async def test_a_thousand_watchers_of_one_prefix_are_all_notified(raw: RawClient
                     all_notified.set()
                 return
 
-    async with client.Store(address) as store, asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
+    async with client.Store(address) as store, asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
         for _ in range(1000):
             tasks.create_task(follow(store))
-        await async_wait_until("all watches are created", lambda: len(daemon.watches._ranges) >= 1000, DEADLINE_S)
+        await async_wait_until("all watches are created", lambda: len(daemon.watches._ranges) >= 1000, TIMEOUT_S)
         await store.put("w/a", b"1")
         await all_notified.wait()
     assert notified == 1000
@@ -197,7 +197,7 @@ async def test_watch_is_removed_when_its_client_disconnects(raw: RawClient, daem
         await response.line()
         assert len(daemon.watches._by_key) == 1
         response.close()
-    await async_wait_until("the watch is removed", lambda: not daemon.watches._by_key, DEADLINE_S)
+    await async_wait_until("the watch is removed", lambda: not daemon.watches._by_key, TIMEOUT_S)
 
 
 async def test_status_version_and_member_endpoints_describe_the_member(raw: RawClient) -> None:

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from discovery.wire.http import server
-from tests.discovery.conftest import DEADLINE_S, running_daemon
+from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
@@ -94,7 +94,7 @@ class Side:
 
     async def wait_ready(self) -> None:
         await async_wait_until(
-            f"{self.address} accepts requests", lambda: self.post("/v3/kv/range", {"key": "AA=="}), DEADLINE_S
+            f"{self.address} accepts requests", lambda: self.post("/v3/kv/range", {"key": "AA=="}), TIMEOUT_S
         )
 
     async def clear(self) -> None:
@@ -378,7 +378,7 @@ async def collect_watch_lines(
 ) -> list[dict[str, list[Json]]]:
     """Open the streams, apply the changes, and return each stream's lines grouped by watch."""
     created = [asyncio.Event() for _ in streams]
-    async with asyncio.timeout(2 * DEADLINE_S), asyncio.TaskGroup() as tasks:
+    async with asyncio.timeout(2 * TIMEOUT_S), asyncio.TaskGroup() as tasks:
         watch_tasks = [
             tasks.create_task(side.watch([*stream, END_WATCH], event))
             for stream, event in zip(streams, created, strict=True)

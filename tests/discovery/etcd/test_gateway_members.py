@@ -21,7 +21,7 @@ from tests.discovery.members import certify, free_ports
 from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
-DEADLINE_S = 60.0
+TIMEOUT_S = 60.0
 MEMBER_NAMES = ("a", "b", "c")
 
 
@@ -71,13 +71,13 @@ async def members(tmp_path: Path) -> AsyncIterator[list[MemberClient]]:
             cluster = RaftConfig(addresses[name], addresses, ca, bundle, bundle)
             daemon = Daemon.create(tmp_path / name, name, cluster)
             clients.append(await stack.enter_async_context(running_member(daemon, session, tasks)))
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             for member in clients:
                 await member.daemon.member.wait_ready()
         await async_wait_until(
             "all members are voters",
             lambda: not any(member.daemon.member.status().is_learner for member in clients),
-            DEADLINE_S,
+            TIMEOUT_S,
         )
         yield clients
 
@@ -146,7 +146,7 @@ async def test_followers_keep_serving_after_the_leader_stops(members: list[Membe
     await members[0]("/v3/kv/put", {"key": b64("a"), "value": b64("1")})
     leader = next(member for member in members if member.daemon.member.is_leader)
     leader.task.cancel()
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         for member in members:
             if member is not leader:
                 await member("/v3/kv/put", {"key": b64("a"), "value": b64("2")})

@@ -14,7 +14,7 @@ import pytest
 
 from discovery.daemon import Daemon
 from discovery.wire.http import protocol, server
-from tests.discovery.conftest import DEADLINE_S, running_daemon
+from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.support.waiting import async_wait_until
 
 PUT_BODY = b'{"key":"YQ==","value":"MQ=="}'
@@ -39,14 +39,14 @@ class RawClient:
         await self.writer.drain()
 
     async def read_response(self) -> tuple[int, dict[str, str], Any]:
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             head = (await self.reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
             headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in head[1:] if line)}
             body = await self.reader.readexactly(int(headers["content-length"]))
         return int(head[0].split()[1]), headers, json.loads(body) if body[:1] in b"{[" else body
 
     async def read_to_eof(self) -> bytes:
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return await self.reader.read()
 
 
@@ -126,7 +126,7 @@ async def test_uncommon_request_on_a_reused_connection_is_answered(store: StoreS
     await client.send(post("/v3/kv/put", PUT_BODY))
     assert (await client.read_response())[0] == 200
     await client.send(raw)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert (await client.reader.readline()).startswith(b"HTTP/1.1 %d " % status)
 
 

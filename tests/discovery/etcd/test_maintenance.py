@@ -25,7 +25,7 @@ from tests.discovery.members import TIMING, Members, start_members
 from tests.discovery.proxy.test_agent import running_agent, wait_connected
 from tests.support.waiting import async_wait_until
 
-DEADLINE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 @dataclass
@@ -74,7 +74,7 @@ async def wait_for_voters(cluster: DaemonCluster, id: str, expected: list[str]) 
     async def has_expected_voters() -> bool:
         return await voters(cluster, id) == expected
 
-    await async_wait_until(f"member {id} reports the voters {expected}", has_expected_voters, DEADLINE_S)
+    await async_wait_until(f"member {id} reports the voters {expected}", has_expected_voters, TIMEOUT_S)
 
 
 async def test_any_member_can_demote_promote_and_remove(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ async def test_any_member_can_demote_promote_and_remove(tmp_path: Path) -> None:
         async def is_removed() -> bool:
             return leader not in [member.id for member in (await cluster.status(follower)).members]
 
-        await async_wait_until("the old leader is removed", is_removed, DEADLINE_S)
+        await async_wait_until("the old leader is removed", is_removed, TIMEOUT_S)
 
 
 async def test_forced_new_cluster_keeps_keys_and_leases(tmp_path: Path) -> None:
@@ -171,7 +171,7 @@ async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, mon
             for round in range(3):
                 leader = (await cluster.leader()).member_id
                 await cluster.stop(leader)
-                async with asyncio.timeout(DEADLINE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     while True:
                         try:
                             await store.put(f"round/{round}", b"1")

@@ -31,7 +31,7 @@ from tests.discovery.conftest import DaemonProcess
 from tests.discovery.etcd.test_etcd_differential import free_ports
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 120.0
+TIMEOUT_S = 120.0
 """The timeout of one step on a loaded machine. The whole test takes about 40 s on an idle one."""
 TTL_S = 20  # Patroni's minimum.
 STORE_MEMBER_COUNT = 3
@@ -44,7 +44,7 @@ POSTGRES_BIN_DIRS = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda
 def wait_for_node(node: Node, description: str, probe: Callable[[], Any]) -> None:
     """Call `wait_until`, and add the node's log to a timeout error."""
     try:
-        wait_until(description, probe, DEADLINE_S)
+        wait_until(description, probe, TIMEOUT_S)
     except AssertionError as error:
         error.add_note(node.log)
         raise
@@ -82,7 +82,7 @@ def skip_reason() -> str:
         )
     except PermissionError:
         return f"needs {PATRONI} to be executable by {USER}: no parent directory may be private"
-    return "" if child.wait(DEADLINE_S) == 0 else f"needs {PATRONI} to run as {USER}"
+    return "" if child.wait(TIMEOUT_S) == 0 else f"needs {PATRONI} to run as {USER}"
 
 
 class Node:
@@ -169,7 +169,7 @@ class Node:
             statement,
         ]
         result = subprocess.run(
-            command, env=environment, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+            command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )
         assert result.returncode == 0, result.stderr
         return result.stdout.strip()
@@ -190,8 +190,8 @@ class Node:
         self.child.kill()
         if pid:
             os.kill(pid, signal.SIGKILL)
-        self.child.wait(DEADLINE_S)
-        wait_until(f"{self.name}'s processes exit", lambda: not processes_of(self.directory), DEADLINE_S)
+        self.child.wait(TIMEOUT_S)
+        wait_until(f"{self.name}'s processes exit", lambda: not processes_of(self.directory), TIMEOUT_S)
 
     def close(self) -> None:
         if self.child is not None and self.child.poll() is None:
@@ -298,7 +298,7 @@ def test_postgresql_survives_store_leader_loss_and_then_fails_over(nodes: list[N
 
     old_leader = store.leader()
     old_leader.kill()
-    wait_until("the remaining members elect a leader", store.leader, DEADLINE_S)
+    wait_until("the remaining members elect a leader", store.leader, TIMEOUT_S)
     old_leader.start(is_expected_up=False)
     first_node.sql("insert into items values ('store had a new leader')")
     wait_for_node(second_node, "both rows are replicated", lambda: second_node.sql("select count(*) from items") == "2")

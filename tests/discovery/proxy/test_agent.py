@@ -31,7 +31,7 @@ from discovery.wire.http import server
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority
 from tests.discovery.client import Get, Services, Store
-from tests.discovery.conftest import DEADLINE_S, DaemonProcess, running_daemon
+from tests.discovery.conftest import TIMEOUT_S, DaemonProcess, running_daemon
 from tests.discovery.registry.test_dns import free_port
 from tests.discovery.store.test_state_model import DELETES, PUTS, TRANSACTIONS, with_relative_revisions
 from tests.support.waiting import async_wait_until
@@ -45,7 +45,7 @@ def _probe_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def wait_connected(agent: Agent) -> None:
-    await async_wait_until("the agent is connected", lambda: agent.mirror.is_connected, DEADLINE_S)
+    await async_wait_until("the agent is connected", lambda: agent.mirror.is_connected, TIMEOUT_S)
 
 
 @asynccontextmanager
@@ -159,7 +159,7 @@ async def serve_dns(agent: Agent, port: int) -> None:
 
 
 async def query_dns(port: int, name: str) -> dns.message.Message:
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             try:
                 return await dns.asyncquery.udp(dns.message.make_query(name, "A"), "127.0.0.1", timeout=1.0, port=port)
@@ -236,7 +236,7 @@ async def test_changes_compacted_while_disconnected_are_delivered_as_a_diff(
 
         (tmp_path / "link").symlink_to(tmp_path / "d.sock")
         task = tasks.create_task(watch())
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await caught_up.wait()
         assert sorted(received[:3]) == [("up", "modified"), ("up", "removed"), ("up", "unchanged")]
         del received[:]
@@ -390,7 +390,7 @@ async def test_probe_overtaken_by_the_watch_causes_no_resync(
         raw = await real_request(path, body)
         async with Store(agent.upstream.address) as store:
             revision = await store.put("a", b"1")
-        assert await agent.mirror.wait_revision(revision, DEADLINE_S)
+        assert await agent.mirror.wait_revision(revision, TIMEOUT_S)
         return raw
 
     before = agent.mirror.state.revision

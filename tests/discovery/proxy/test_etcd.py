@@ -23,7 +23,7 @@ from discovery.wire.http import server
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.contexts import client_context
 from tests.discovery.client import Services, Store
-from tests.discovery.conftest import DEADLINE_S, running_daemon
+from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
 from tests.support.waiting import async_wait_until
 
@@ -73,7 +73,7 @@ async def test_each_write_is_applied_once_across_a_leader_failure(etcd: EtcdClus
             assert await services.instances("web") == []
             with pytest.raises(LeaseNotFound):
                 await store.lease_keep_alive(lease)
-        await async_wait_until("the watch delivers the last write", lambda: WRITE_COUNT - 1 in received, DEADLINE_S)
+        await async_wait_until("the watch delivers the last write", lambda: WRITE_COUNT - 1 in received, TIMEOUT_S)
         assert received == list(range(WRITE_COUNT))
         watch_task.cancel()
         agent_task.cancel()
@@ -121,7 +121,7 @@ async def test_watch_resumes_on_a_store_with_a_lower_revision(tmp_path: Path) ->
             assert [(await anext(events)).value for _ in range(2)] == [b"8", None]
         async with running_daemon(tmp_path / "other", socket):
             await store.put("a", b"new")
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 assert (await anext(events)).value == b"new"
 
 

@@ -17,7 +17,7 @@ from tests.discovery.conftest import DaemonProcess
 from tests.discovery.members import certify, free_ports
 from tests.support.waiting import async_wait_until
 
-DEADLINE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class DaemonCluster:
@@ -47,7 +47,7 @@ class DaemonCluster:
 
     async def put(self, key: str, value: bytes) -> str:
         """Write through the first daemon that accepts the request, and return its ID."""
-        deadline_s = time.monotonic() + DEADLINE_S
+        deadline_s = time.monotonic() + TIMEOUT_S
         while True:
             for id, process in self.processes.items():
                 if process.child is None or process.child.poll() is not None:
@@ -62,7 +62,7 @@ class DaemonCluster:
             await asyncio.sleep(0.02)
 
     async def get(self, id: str, key: str) -> bytes | None:
-        deadline_s = time.monotonic() + DEADLINE_S
+        deadline_s = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 async with Store(self.processes[id].address) as store:
@@ -78,7 +78,7 @@ class DaemonCluster:
         await async_wait_until(
             "two members are promoted",
             lambda: sum(process.log.count("was promoted to voter") for process in self.processes.values()) >= 2,
-            DEADLINE_S,
+            TIMEOUT_S,
         )
 
     def leader(self) -> str:

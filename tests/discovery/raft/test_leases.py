@@ -13,7 +13,7 @@ from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.store.operations import Lease, LeaseRevoke, Outcome, PutRequest
 from discovery.wire.errors import ServiceError
-from tests.discovery.conftest import DEADLINE_S, running_daemon
+from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.discovery.members import Members, members
 from tests.support.waiting import async_wait_until
 
@@ -123,7 +123,7 @@ async def test_lease_renewed_during_another_revocation_does_not_expire(tmp_path:
         with blocked_revocations(daemon.member) as (blocked, released):
             leases._deadlines.update({first.id: 0.0, second.id: 0.0})
             leases._changed.set()
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 await blocked.wait()
             assert await leases.keep_alive(second.id) == 60
             released.set()

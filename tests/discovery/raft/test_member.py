@@ -41,7 +41,7 @@ from discovery.store.operations import (
 from discovery.store.state import State
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, ServiceError, Unavailable
 from hostd.node.ca import Authority
-from tests.discovery.conftest import DEADLINE_S, running_daemon
+from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.discovery.crash.damage import FailingDisk
 from tests.discovery.members import certify
 from tests.support.waiting import async_wait_until
@@ -200,7 +200,7 @@ async def test_no_port_is_opened(tmp_path: Path) -> None:
 
 async def wait_for_snapshot(member: Member) -> None:
     """Write until a snapshot is triggered, and wait for it to finish."""
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while member.snapshotter.save_task is None:
             await member.propose(put("filler"))
         await member.snapshotter.save_task
@@ -382,7 +382,7 @@ class SlowDisk(DiskIO):
         self._is_syncing = True
         if not self.released.is_set():
             self.blocked.set()
-            assert self.released.wait(DEADLINE_S)
+            assert self.released.wait(TIMEOUT_S)
         time.sleep(0.005)
         super().fdatasync(fd)
         self._is_syncing = False
@@ -392,7 +392,7 @@ async def test_snapshot_is_not_installed_during_a_sync(tmp_path: Path) -> None:
     """On a slow disk the sync runs in a thread, and the WAL must not be reset while that thread uses it."""
     disk = SlowDisk()
     member = Member(tmp_path, "test", disk=disk)
-    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
+    async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
         member_task = tasks.create_task(member.run())
         await member.wait_ready()
         for n in range(3):
@@ -404,7 +404,7 @@ async def test_snapshot_is_not_installed_during_a_sync(tmp_path: Path) -> None:
 
         disk.released.clear()
         write_task = tasks.create_task(_propose_ignoring_errors(member))
-        await asyncio.to_thread(disk.blocked.wait, DEADLINE_S)
+        await asyncio.to_thread(disk.blocked.wait, TIMEOUT_S)
         snapshot_loaded = asyncio.Event()
 
         def on_loaded(callback: Callable[[], None]) -> None:

@@ -12,7 +12,7 @@ from discovery.raft.member import Member
 from discovery.raft.transport.messages import ErrorReply, Join, MembershipChange, Propose, ReadIndex
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Unavailable
-from tests.discovery.members import DEADLINE_S, free_ports, members
+from tests.discovery.members import TIMEOUT_S, free_ports, members
 from tests.support.waiting import async_wait_until
 
 
@@ -48,7 +48,7 @@ async def test_another_node_cannot_take_over_a_members_name(tmp_path: Path) -> N
             lambda: is_connected(rebuilt_member, leader.member_id) and is_connected(leader, id),
         )
         for request in (Join(cluster.addresses[id], rebuilt_member.identity.incarnation), ReadIndex(), Propose(b"")):
-            result = await rebuilt_member.rpc.call(leader.member_id, request, DEADLINE_S)
+            result = await rebuilt_member.rpc.call(leader.member_id, request, TIMEOUT_S)
             assert isinstance(result, ErrorReply)
             assert "not a member" in result.message
         assert leader.core.membership == before
@@ -66,7 +66,7 @@ async def test_member_at_a_new_address_completes_the_majority(tmp_path: Path) ->
         cluster.addresses["b"] = f"127.0.0.1:{free_ports(1)[0]}"
         cluster.start("a")
         moved_member = cluster.start("b")
-        await moved_member.propose(PutRequest(key=b"marker", value=b"x"), DEADLINE_S)
+        await moved_member.propose(PutRequest(key=b"marker", value=b"x"), TIMEOUT_S)
         await async_wait_until(
             "the new address is in the membership",
             lambda: cluster.addresses["b"] in [peer.address for peer in cluster.live["a"].status().members],
@@ -90,4 +90,4 @@ async def test_forced_cluster_refuses_its_former_members(tmp_path: Path) -> None
             ReadIndex(),
             MembershipChange("remove", "a"),
         ):
-            assert isinstance(await former_member.rpc.call("c", request, DEADLINE_S), ErrorReply)
+            assert isinstance(await former_member.rpc.call("c", request, TIMEOUT_S), ErrorReply)

@@ -18,7 +18,7 @@ from discovery.raft.storage.frames import CorruptFile
 from discovery.raft.transport.messages import MembershipChange
 from discovery.store.operations import PutRequest, RangeRequest, RequestRefused
 from discovery.wire.errors import Conflict, DeadlineExceeded, NotLeader, Unavailable
-from tests.discovery.members import DEADLINE_S, Members, free_ports, members
+from tests.discovery.members import TIMEOUT_S, Members, free_ports, members
 from tests.support.waiting import async_wait_until
 
 
@@ -62,7 +62,7 @@ async def test_port_in_use_is_not_reported_as_a_disk_error(tmp_path: Path) -> No
         port = int(cluster.addresses["a"].rpartition(":")[2])
         with socket.create_server(("127.0.0.1", port)):
             cluster.start("a")
-            await asyncio.wait_for(cluster.member_tasks["a"], DEADLINE_S)
+            await asyncio.wait_for(cluster.member_tasks["a"], TIMEOUT_S)
         failure = cluster.errors.pop("a")
         assert isinstance(failure, ExceptionGroup)
         (error,) = failure.exceptions
@@ -133,7 +133,7 @@ async def test_forwarded_proposal_survives_a_leader_failure(tmp_path: Path) -> N
         writes = asyncio.gather(*(follower.propose(put(f"k{n}")) for n in range(50)))
         await asyncio.sleep(0)
         await cluster.stop(leader.member_id)
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await writes
         await cluster.leader()
         for n in range(50):
@@ -202,7 +202,7 @@ async def test_lagging_follower_receives_a_snapshot(tmp_path: Path) -> None:
         large_value = b"x" * 5000
         for round in range(5):
             await asyncio.gather(*(leader.propose(put(f"k{round}-{n}", large_value)) for n in range(100)))
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while leader._wal.entries[0][1] < 300:
                 await leader.propose(put("filler"))
         member = cluster.start(lagging_id)
@@ -305,7 +305,7 @@ async def test_partitioned_leader_stops_serving_and_rejoins_without_an_election(
         old_leader = await cluster.wait_all_voting()
         await old_leader.propose(put("a", b"1"))
         cluster.partition(old_leader.member_id)
-        read_task = asyncio.ensure_future(old_leader.read(RangeRequest(key=b"a"), timeout_s=DEADLINE_S))
+        read_task = asyncio.ensure_future(old_leader.read(RangeRequest(key=b"a"), timeout_s=TIMEOUT_S))
         new_leader = await cluster.leader(exclude=(old_leader.member_id,))
         await new_leader.propose(put("a", b"2"))
         await cluster.wait_for_step_down(old_leader)

@@ -28,7 +28,7 @@ from discovery.registry.services import Catalog
 from discovery.store.state import State
 from discovery.types import Instance, Service
 from discovery.wire.errors import Unavailable
-from tests.discovery.conftest import DEADLINE_S
+from tests.discovery.conftest import TIMEOUT_S
 from tests.support.waiting import async_wait_until
 
 HOST = "127.0.0.1"
@@ -55,7 +55,7 @@ async def running_dns_server(catalog: Catalog, resolv_conf: Path, forward_port: 
     server = DnsServer(catalog, Resolvers(resolv_conf, HOST, port=forward_port))
     async with asyncio.TaskGroup() as tasks:
         server_task = tasks.create_task(server.run(HOST, port, ready))
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await ready.wait()
         yield port
         server_task.cancel()
@@ -78,7 +78,7 @@ async def query_dns(
 ) -> dns.message.Message:
     query = dns.message.make_query(name, kind, **options)  # type: ignore[arg-type]
     send = dns.asyncquery.tcp if is_tcp else dns.asyncquery.udp
-    return await send(query, HOST, timeout=DEADLINE_S, port=port)
+    return await send(query, HOST, timeout=TIMEOUT_S, port=port)
 
 
 def answer_texts(message: dns.message.Message) -> list[str]:
@@ -148,8 +148,8 @@ async def test_idle_connections_do_not_lock_out_other_clients(port: int) -> None
 async def test_open_connections_do_not_block_shutdown(
     daemon: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dns_server, "TCP_IDLE_S", 10 * DEADLINE_S)
-    async with asyncio.timeout(DEADLINE_S):
+    monkeypatch.setattr(dns_server, "TCP_IDLE_S", 10 * TIMEOUT_S)
+    async with asyncio.timeout(TIMEOUT_S):
         async with running_dns_server(daemon.catalog, tmp_path / "resolv.conf") as port:
             reader, writer = await asyncio.open_connection(HOST, port)
             query = dns.message.make_query("web.discoverd", "A").to_wire()
@@ -243,7 +243,7 @@ async def test_truncated_responses_eventually_include_every_instance(daemon: Dae
     for number in range(60):
         await daemon.services.register(Instance(id=f"i{number}", service="big", host=f"10.1.0.{number}", port=1), 0)
     seen: set[str] = set()
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while len(seen) < 60:
             seen.update(answer_texts(await query_dns(port, "big.discoverd")))
 
@@ -376,8 +376,8 @@ async def test_bind_is_retried_until_the_address_is_free(
         port = free_port()
         holder.bind((HOST, port))
         bind_task = asyncio.ensure_future(dns_server._bind(HOST, port))
-        await async_wait_until("the bind fails", lambda: "cannot bind DNS" in caplog.text, DEADLINE_S)
-    async with asyncio.timeout(DEADLINE_S):
+        await async_wait_until("the bind fails", lambda: "cannot bind DNS" in caplog.text, TIMEOUT_S)
+    async with asyncio.timeout(TIMEOUT_S):
         for sock in await bind_task:
             sock.close()
 

@@ -13,7 +13,7 @@ from discovery.registry.services import Catalog
 from discovery.types import Instance, Service, ServiceMeta
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from tests.discovery.client import Services, Store
-from tests.discovery.conftest import DEADLINE_S
+from tests.discovery.conftest import TIMEOUT_S
 from tests.support.waiting import async_wait_until
 
 
@@ -143,7 +143,7 @@ async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> 
     async with Services(address) as services, Store(address) as store:
         await services.register(instance("a"))
         lease = await store.lease_grant(30)
-        async with asyncio.timeout(DEADLINE_S), aclosing(services.watch("web")) as events:
+        async with asyncio.timeout(TIMEOUT_S), aclosing(services.watch("web")) as events:
             async for event in events:
                 received.append((event.kind, event.instance.id if event.instance else ""))
                 if event.kind == "current":
@@ -160,7 +160,7 @@ async def test_watch_without_a_name_covers_all_services(address: str) -> None:
     received = []
     async with Services(address) as services:
         await services.register(instance("a", service="one"))
-        async with asyncio.timeout(DEADLINE_S), aclosing(services.watch()) as events:
+        async with asyncio.timeout(TIMEOUT_S), aclosing(services.watch()) as events:
             async for event in events:
                 received.append((event.kind, event.instance.service if event.instance else ""))
                 if event.kind == "current":
@@ -192,7 +192,7 @@ async def test_leader_watch_yields_every_leader_change(address: str, daemon: Dae
         lease = await store.lease_grant(30)
         for id in ("a", "b"):
             await services.register(instance(id, service="db"), lease=lease)
-        async with asyncio.timeout(DEADLINE_S), aclosing(services.watch_leader("db")) as leaders:
+        async with asyncio.timeout(TIMEOUT_S), aclosing(services.watch_leader("db")) as leaders:
             async for leader in leaders:
                 received.append(leader.id if leader else "")
                 match len(received):
@@ -208,9 +208,9 @@ async def test_leader_watch_yields_every_leader_change(address: str, daemon: Dae
         assert received == ["", "b", "a", ""]
         await services.remove("db")
         await services.register(instance("x", service="db"))
-        async with asyncio.timeout(DEADLINE_S), aclosing(services.watch_leader("db")) as leaders:
+        async with asyncio.timeout(TIMEOUT_S), aclosing(services.watch_leader("db")) as leaders:
             async for leader in leaders:
                 assert leader is not None
                 assert leader.id == "x"
                 break
-    await async_wait_until("all watches are closed", lambda: not daemon.watches.count, DEADLINE_S)
+    await async_wait_until("all watches are closed", lambda: not daemon.watches.count, TIMEOUT_S)

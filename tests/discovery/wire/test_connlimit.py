@@ -18,7 +18,7 @@ from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.http import server
 from discovery.wire.tls import certificates
 
-DEADLINE_S = 60.0
+TIMEOUT_S = 60.0
 REQUEST = b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
@@ -42,7 +42,7 @@ async def ping(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
 
 @asynccontextmanager
 async def listening() -> AsyncIterator[int]:
-    async with asyncio.timeout(DEADLINE_S), server.listen_tcp(server.application("t", "1", []), "127.0.0.1", 0) as port:
+    async with asyncio.timeout(TIMEOUT_S), server.listen_tcp(server.application("t", "1", []), "127.0.0.1", 0) as port:
         yield port
 
 
@@ -74,7 +74,7 @@ async def test_connection_is_reusable_after_a_file_response(tmp_path: Path, capl
 
     endpoint = server.Endpoint(method="GET", path="/file", handler=send, summary="", response=bytes, kind="bytes")
     app = server.application("t", "1", [endpoint])
-    async with asyncio.timeout(DEADLINE_S), server.listen_tcp(app, "127.0.0.1", 0) as port:
+    async with asyncio.timeout(TIMEOUT_S), server.listen_tcp(app, "127.0.0.1", 0) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         for _ in range(2):
             writer.write(b"GET /file HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -96,7 +96,7 @@ async def test_busy_connection_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -
 
     endpoint = server.Endpoint(method="GET", path="/slow", handler=slow, summary="", response=bytes, kind="bytes")
     app = server.application("t", "1", [endpoint])
-    async with asyncio.timeout(DEADLINE_S), server.listen_tcp(app, "127.0.0.1", 0) as port, AsyncExitStack() as stack:
+    async with asyncio.timeout(TIMEOUT_S), server.listen_tcp(app, "127.0.0.1", 0) as port, AsyncExitStack() as stack:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET /slow HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         for _ in range(2):
@@ -123,7 +123,7 @@ async def test_clients_that_never_read_do_not_lock_out_others(
 
     endpoint = server.Endpoint(method="GET", path="/large", handler=send, summary="", response=bytes, kind="bytes")
     app = server.application("t", "1", [endpoint])
-    async with asyncio.timeout(DEADLINE_S), server.listen_tcp(app, "127.0.0.1", 0) as port:
+    async with asyncio.timeout(TIMEOUT_S), server.listen_tcp(app, "127.0.0.1", 0) as port:
         with idle_connections(port, 60) as stalled_sockets:
             for sock in stalled_sockets:
                 with suppress(ConnectionError):

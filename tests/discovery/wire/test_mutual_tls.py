@@ -29,7 +29,7 @@ from discovery.wire.tls.contexts import client_context, server_context
 from hostd.node.ca import Authority
 from hostd.node.tls_listener import authorize_with
 
-DEADLINE_S = 5.0
+TIMEOUT_S = 5.0
 
 
 class Server:
@@ -80,11 +80,11 @@ def serving(directory: Path) -> Iterator[Server]:
     thread = threading.Thread(target=lambda: loop.run_until_complete(server.run(ready, stop)))
     thread.start()
     try:
-        assert ready.wait(DEADLINE_S)
+        assert ready.wait(TIMEOUT_S)
         yield server
     finally:
         loop.call_soon_threadsafe(stop.set)
-        thread.join(DEADLINE_S)
+        thread.join(TIMEOUT_S)
         assert not thread.is_alive()
         loop.close()
 
@@ -223,7 +223,7 @@ async def test_handshake_limit_holds_during_a_burst(tmp_path: Path, monkeypatch:
         sockets = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(40)]
         for sock in sockets:
             sock.setblocking(False)
-        async with asyncio.timeout(10 * DEADLINE_S), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(10 * TIMEOUT_S), asyncio.TaskGroup() as group:
             acceptor_task = group.create_task(Acceptor(listener, lambda: context, asyncio.Protocol, 8).serve())
             loop = asyncio.get_running_loop()
             for sock in sockets[:32]:
@@ -235,7 +235,7 @@ async def test_handshake_limit_holds_during_a_burst(tmp_path: Path, monkeypatch:
             acceptor_task.cancel()
         for sock in sockets[32:]:
             sock.setblocking(True)
-            sock.settimeout(DEADLINE_S)
+            sock.settimeout(TIMEOUT_S)
             with suppress(ConnectionError):
                 assert sock.recv(1) == b""
 
@@ -257,7 +257,7 @@ async def test_handshake_cancelled_as_it_completes_releases_its_transport(server
         async with asyncio.TaskGroup() as group:
             acceptor_task = group.create_task(Acceptor(listener, lambda: server.context, CancellingProtocol, 8).serve())
             with await asyncio.to_thread(client.connect):
-                await asyncio.wait_for(lost.wait(), DEADLINE_S)
+                await asyncio.wait_for(lost.wait(), TIMEOUT_S)
 
 
 @pytest.mark.parametrize("cancels_all_tasks", [False, True])
@@ -341,7 +341,7 @@ def test_shutdown_closes_a_tls_connection_whose_client_ignores_close_notify(tmp_
             connection.sendall(b"GET /v1/resource HTTP/1.1\r\nHost: x\r\n\r\n")
             assert b"204" in connection.recv(4096)
         raw = stack.enter_context(socket.fromfd(connection.fileno(), socket.AF_INET, socket.SOCK_STREAM))
-        raw.settimeout(DEADLINE_S)
+        raw.settimeout(TIMEOUT_S)
         while raw.recv(4096):  # Raises TimeoutError if the server keeps the TCP connection open.
             pass
 

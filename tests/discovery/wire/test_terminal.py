@@ -43,7 +43,7 @@ except ServiceError as error:
     print(f"{type(error).__name__}: {error.message}", file=sys.stderr)
     sys.exit(error.exit_code)
 """
-DEADLINE_S = 20.0
+TIMEOUT_S = 20.0
 
 
 class Server:
@@ -170,11 +170,11 @@ def serving(listen: Callable[[http_server.Application], AbstractAsyncContextMana
     thread = threading.Thread(target=loop.run_until_complete, args=(main(),))
     thread.start()
     try:
-        assert ready.wait(DEADLINE_S)
+        assert ready.wait(TIMEOUT_S)
         yield attach_server
     finally:
         loop.call_soon_threadsafe(stop.set)
-        thread.join(DEADLINE_S)
+        thread.join(TIMEOUT_S)
         loop.close()
 
 
@@ -222,7 +222,7 @@ def run_path(script: str, **query: str) -> str:
 
 def run_piped(address: str, script: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(
-        client_command(address, run_path(script)), input=stdin, capture_output=True, timeout=DEADLINE_S, check=False
+        client_command(address, run_path(script)), input=stdin, capture_output=True, timeout=TIMEOUT_S, check=False
     )
 
 
@@ -244,7 +244,7 @@ class Terminal:
 
     def read_until(self, expected: bytes) -> bytes:
         """Read until `expected` appears, and return all output since the previous call."""
-        deadline_s = time.monotonic() + DEADLINE_S
+        deadline_s = time.monotonic() + TIMEOUT_S
         while expected not in self.output:
             assert time.monotonic() < deadline_s, (expected, self.output)
             if select.select([self.master_fd], [], [], 0.1)[0]:
@@ -259,7 +259,7 @@ class Terminal:
         return termios.tcgetattr(self.master_fd)
 
     def wait(self) -> int:
-        deadline_s = time.monotonic() + DEADLINE_S
+        deadline_s = time.monotonic() + TIMEOUT_S
         while True:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             if pid:
@@ -309,14 +309,14 @@ def test_attach_works_over_tls_with_a_pin_and_an_explicit_address(tls_server: tu
     address, pin = tls_server
     payload = os.urandom(3_000_000)
     command = [*client_command(address, run_path("cat; exit 4")), pin]
-    result = subprocess.run(command, input=payload, capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(command, input=payload, capture_output=True, timeout=TIMEOUT_S, check=False)
     assert (result.returncode, result.stderr) == (4, b"")
     assert result.stdout == payload
 
 
 def test_wrong_pin_is_rejected(tls_server: tuple[str, str]) -> None:
     command = [*client_command(tls_server[0], run_path("echo no")), "Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og="]
-    result = subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(command, capture_output=True, timeout=TIMEOUT_S, check=False)
     assert (result.returncode, result.stdout) == (77, b"")
 
 
@@ -325,24 +325,24 @@ def test_death_by_signal_exits_with_128_plus_its_number(server: tuple[Server, st
 
 
 def test_error_before_the_upgrade_keeps_its_class(server: tuple[Server, str]) -> None:
-    result = subprocess.run(client_command(server[1], "/refuse"), capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(client_command(server[1], "/refuse"), capture_output=True, timeout=TIMEOUT_S, check=False)
     assert (result.returncode, result.stderr) == (NotFound.exit_code, b"NotFound: no such job\n")
 
 
 def test_error_frame_keeps_its_class(server: tuple[Server, str]) -> None:
-    result = subprocess.run(client_command(server[1], "/fail"), capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(client_command(server[1], "/fail"), capture_output=True, timeout=TIMEOUT_S, check=False)
     assert (result.returncode, result.stderr) == (Conflict.exit_code, b"Conflict: the job has exited\n")
 
 
 def test_connection_closed_without_an_exit_status_is_reported_as_unavailable(server: tuple[Server, str]) -> None:
-    result = subprocess.run(client_command(server[1], "/hang"), capture_output=True, timeout=DEADLINE_S, check=False)
+    result = subprocess.run(client_command(server[1], "/hang"), capture_output=True, timeout=TIMEOUT_S, check=False)
     assert result.returncode == 69
     assert result.stdout == b"half"
 
 
 def test_missing_server_is_reported_as_unavailable(tmp_path: Path) -> None:
     result = subprocess.run(
-        client_command(f"unix://{tmp_path}/no", "/x"), capture_output=True, timeout=DEADLINE_S, check=False
+        client_command(f"unix://{tmp_path}/no", "/x"), capture_output=True, timeout=TIMEOUT_S, check=False
     )
     assert result.returncode == 69
 
@@ -350,7 +350,7 @@ def test_missing_server_is_reported_as_unavailable(tmp_path: Path) -> None:
 def test_output_that_arrives_with_the_handshake_is_not_lost(server: tuple[Server, str]) -> None:
     for _ in range(5):
         result = subprocess.run(
-            client_command(server[1], "/instant"), capture_output=True, timeout=DEADLINE_S, check=False
+            client_command(server[1], "/instant"), capture_output=True, timeout=TIMEOUT_S, check=False
         )
         assert (result.returncode, len(result.stdout)) == (7, 65536)
 
@@ -366,7 +366,7 @@ def test_signals_are_forwarded(server: tuple[Server, str], number: signal.Signal
         assert process.stdout.readline() == b"ready\n"
         process.send_signal(number)
         assert process.stdout.readline() == b"got\n"
-        assert process.wait(DEADLINE_S) == 9
+        assert process.wait(TIMEOUT_S) == 9
 
 
 def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Server, str]) -> None:
@@ -381,7 +381,7 @@ def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Server
             process.send_signal(signal.SIGINT)
             if count < 3:
                 wait_until("the signal arrives", lambda: server[0].frames.count(frames.Signal(2)) >= count)  # noqa: B023
-        assert process.wait(DEADLINE_S) == 130
+        assert process.wait(TIMEOUT_S) == 130
     os.killpg(_process_group(server[0].pids[0]), signal.SIGKILL)
 
 
@@ -393,7 +393,7 @@ def test_closed_stdout_sends_sighup_to_the_job(server: tuple[Server, str]) -> No
         assert process.stdout is not None
         process.stdout.read(10)
         process.stdout.close()
-        assert process.wait(DEADLINE_S) == 128 + signal.SIGHUP
+        assert process.wait(TIMEOUT_S) == 128 + signal.SIGHUP
 
 
 def test_output_only_attach_leaves_stdin_open(server: tuple[Server, str]) -> None:
@@ -406,7 +406,7 @@ def test_output_only_attach_leaves_stdin_open(server: tuple[Server, str]) -> Non
         assert process.stdout.readline() == b"ready\n"
         assert frames.Data(frames.STDIN, b"") not in server[0].frames
         process.send_signal(signal.SIGTERM)
-        assert process.wait(DEADLINE_S) in (15, 143)
+        assert process.wait(TIMEOUT_S) in (15, 143)
 
 
 def test_terminal_forwards_input_and_restores_its_mode(

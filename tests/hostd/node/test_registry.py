@@ -17,7 +17,7 @@ from hostd.node.registry import DiscoveryRegistry
 from tests.discovery.client import Services, Store
 from tests.support.waiting import SLOWNESS, async_wait_until
 
-DEADLINE_S = 20.0 * SLOWNESS
+TIMEOUT_S = 20.0 * SLOWNESS
 
 
 def instance(number: int, service: str = "web") -> Instance:
@@ -77,7 +77,7 @@ async def running_registry(
     async with asyncio.TaskGroup() as group:
         task = group.create_task(registry.run())
         try:
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 yield registry, leases
         finally:
             task.cancel()
@@ -151,7 +151,7 @@ async def _discard_lease(_: int) -> None:
 
 async def test_deregister_times_out_without_discovery() -> None:
     registry = DiscoveryRegistry("unix:///nonexistent/d.sock", old_lease=0, save_lease=_discard_lease)
-    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
         task = group.create_task(registry.run())
         registry.register_nowait(instance(1))
         await registry.deregister("web", "h-1", timeout_s=0.2)

@@ -18,7 +18,7 @@ from tests.support.waiting import SLOWNESS
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 KERNEL = probe()
-DEADLINE_S = 20.0 * SLOWNESS
+TIMEOUT_S = 20.0 * SLOWNESS
 HAS_EXIT_INFO = tuple(int(word) for word in os.uname().release.split(".")[:2]) >= (6, 15)
 """Whether the kernel reports the exit status of a process that is not the caller's child."""
 UID_BASE = 524288
@@ -93,7 +93,7 @@ async def wait_for_exit(pid: int) -> None:
     loop = asyncio.get_running_loop()
     loop.add_reader(pidfd, exited.set)
     try:
-        await asyncio.wait_for(exited.wait(), DEADLINE_S)
+        await asyncio.wait_for(exited.wait(), TIMEOUT_S)
     finally:
         loop.remove_reader(pidfd)
         os.close(pidfd)
@@ -114,14 +114,14 @@ async def read_all(fd: int) -> str:
             data += chunk
 
     try:
-        return (await asyncio.wait_for(asyncio.to_thread(read), DEADLINE_S)).decode()
+        return (await asyncio.wait_for(asyncio.to_thread(read), TIMEOUT_S)).decode()
     finally:
         os.close(fd)
 
 
 async def exit_of(spawner: Spawner, job_id: str) -> Exited:
     """Wait for a process's exit event."""
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         async for exited in spawner.exits():
             if exited.id == job_id:
                 return exited

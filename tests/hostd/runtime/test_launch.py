@@ -28,7 +28,7 @@ from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources
 from netns.errors import KernelError
 from rootfs.oci.store import ImageStore
-from tests.hostd.runtime.isolation import DEADLINE_S, exit_of, read_all, running_spawner, wait_for_exit
+from tests.hostd.runtime.isolation import TIMEOUT_S, exit_of, read_all, running_spawner, wait_for_exit
 from tests.netns import topology
 from tests.rootfs import tars
 
@@ -317,8 +317,8 @@ async def test_real_job_serves_on_published_port_and_leaks_nothing(real: RealLau
     launched = await real.launcher.launch(real.spec("web", "/usr/bin/python3", "-Ic", server, ports=(Port(),)))
     assert real.cgroups.pids("web") != ()
     assert await asyncio.to_thread(os.read, launched.fds.stdout_fd, 100) == b"up\n"
-    with socket.create_connection((topology.NODE, launched.network.host_ports[0]), DEADLINE_S) as connection:
-        connection.settimeout(DEADLINE_S)
+    with socket.create_connection((topology.NODE, launched.network.host_ports[0]), TIMEOUT_S) as connection:
+        connection.settimeout(TIMEOUT_S)
         assert connection.recv(100) == b"web"
     assert (await exit_of(real.spawner, "web")).status == 0
     launched.fds.close()

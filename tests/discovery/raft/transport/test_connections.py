@@ -31,7 +31,7 @@ from hostd.node.ca import Authority
 from tests.discovery.members import certify, free_ports
 from tests.support.waiting import async_wait_until
 
-DEADLINE_S = 10.0
+TIMEOUT_S = 10.0
 
 
 class RecordingHandler:
@@ -78,7 +78,7 @@ def two_addresses() -> dict[str, str]:
 
 async def dial(address: str, context: ssl.SSLContext) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     host, port = connections.split_address(address)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             try:
                 return await asyncio.open_connection(host, port, ssl=context)
@@ -87,9 +87,9 @@ async def dial(address: str, context: ssl.SSLContext) -> tuple[asyncio.StreamRea
 
 
 async def is_disconnected(reader: asyncio.StreamReader) -> bool:
-    """Return whether the peer closes the connection within `DEADLINE_S`."""
+    """Return whether the peer closes the connection within `TIMEOUT_S`."""
     try:
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while await reader.read(65536):
                 pass
     except OSError as error:  # A reset counts as a disconnection, but `TimeoutError` is also an `OSError`.
@@ -220,7 +220,7 @@ async def test_idle_unauthenticated_clients_do_not_block_members(
                     clients.append(await asyncio.to_thread(socket.create_connection, (host, port), 5))
             await async_wait_until("a is connected to b", lambda: handler.connected == ["b"])
             for client in clients:
-                client.settimeout(DEADLINE_S)
+                client.settimeout(TIMEOUT_S)
                 with contextlib.suppress(ConnectionResetError):
                     assert await asyncio.to_thread(client.recv, 1) == b""
         for client in clients:

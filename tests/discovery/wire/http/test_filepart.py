@@ -22,7 +22,7 @@ from hostd.node.ca import Authority
 from hostd.node.tls_listener import authorize_with
 
 SIZE_BYTES = 3_000_000
-DEADLINE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Server:
@@ -87,11 +87,11 @@ def connected_client(server: Server, directory: Path, kind: str) -> Iterator[Syn
     thread = threading.Thread(target=lambda: loop.run_until_complete(run()))
     thread.start()
     try:
-        assert ready.wait(DEADLINE_S)
+        assert ready.wait(TIMEOUT_S)
         yield clients[0]
     finally:
         loop.call_soon_threadsafe(stop.set)
-        thread.join(DEADLINE_S)
+        thread.join(TIMEOUT_S)
         loop.close()
 
 
@@ -113,4 +113,4 @@ def test_client_disconnect_ends_the_stream(tmp_path: Path, kind: str) -> None:
         next(stream)
         assert not server.ended.is_set()
         stream.close()  # type: ignore[attr-defined]
-        assert server.ended.wait(DEADLINE_S)
+        assert server.ended.wait(TIMEOUT_S)

@@ -18,7 +18,7 @@ from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext
 from tests.support.web import Reply, Session, serving
 
-DEADLINE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 class Source:
@@ -44,7 +44,7 @@ async def run_stream(source: Source, directory: Path, check: object) -> None:
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
     path = directory / "socket"
-    async with asyncio.timeout(DEADLINE_S), server.listen_unix(server.application("t", "1", [endpoint]), path):
+    async with asyncio.timeout(TIMEOUT_S), server.listen_unix(server.application("t", "1", [endpoint]), path):
         async with Session(unix=str(path)).get("/events") as response:
             await check(response)  # type: ignore[operator]
         await source.closed.wait()
@@ -105,7 +105,7 @@ async def test_disconnect_before_the_response_is_not_logged_as_an_error(
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
     path = tmp_path / "socket"
-    async with asyncio.timeout(DEADLINE_S), server.listen_unix(server.application("t", "1", [endpoint]), path):
+    async with asyncio.timeout(TIMEOUT_S), server.listen_unix(server.application("t", "1", [endpoint]), path):
         _, writer = await asyncio.open_unix_connection(path)
         writer.write(b"GET /events HTTP/1.1\r\nHost: t\r\n\r\n")
         await handler_ended.wait()
@@ -114,7 +114,7 @@ async def test_disconnect_before_the_response_is_not_logged_as_an_error(
 
 
 async def test_unbounded_stream_does_not_delay_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "SHUTDOWN_TIMEOUT_S", DEADLINE_S)
+    monkeypatch.setattr(protocol, "SHUTDOWN_TIMEOUT_S", TIMEOUT_S)
     source = Source()
 
     async def handler(ctx: RequestContext) -> object:
@@ -122,7 +122,7 @@ async def test_unbounded_stream_does_not_delay_shutdown(tmp_path: Path, monkeypa
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
     path = tmp_path / "socket"
-    async with asyncio.timeout(DEADLINE_S / 2), AsyncExitStack() as stack:
+    async with asyncio.timeout(TIMEOUT_S / 2), AsyncExitStack() as stack:
         async with server.listen_unix(server.application("t", "1", [endpoint]), path):
             response = await stack.enter_async_context(Session(unix=str(path)).get("/events"))
             source.queue.put_nowait({"a": 1})
@@ -147,7 +147,7 @@ async def test_handler_is_not_cancelled_after_its_response_is_complete(tmp_path:
 
     path = tmp_path / "socket"
     application = server.application("t", "1", [Endpoint(method="GET", path="/", handler=handler, summary="")])
-    async with asyncio.timeout(DEADLINE_S), server.listen_unix(application, path):
+    async with asyncio.timeout(TIMEOUT_S), server.listen_unix(application, path):
         async with Session(unix=str(path)).get("/") as response:
             await response.read()
         client_disconnected.set()

@@ -11,7 +11,7 @@ from hostd.config import Config, load
 from hostd.node import identity
 from hostd.node.cluster import roster, roster_exchange
 from hostd.types import GreetingReply, Node, Roster
-from tests.discovery.members import DEADLINE_S, free_ports
+from tests.discovery.members import TIMEOUT_S, free_ports
 from tests.support.waiting import async_wait_until
 
 
@@ -33,7 +33,7 @@ async def test_greetings_are_authenticated_by_the_nodes_own_keys(tmp_path: Path)
     async def on_greeting(node: Node) -> None:
         announced_nodes.append(node)
 
-    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
         server_task = group.create_task(roster_exchange.serve(a_config, lambda: known_roster, on_greeting))
         moved_node = roster.with_new_address(b, "192.0.2.7")
         reply = await async_wait_until("node a responds", lambda: roster_exchange.greet(b_config, moved_node, a))

@@ -21,9 +21,9 @@ from hostd.runtime.spawner.connect import SCRIPT
 from hostd.runtime.spawner.connection import PROTOCOL
 from hostd.runtime.spawner.messages import AdoptionInfo, SpawnRequest
 from tests.hostd.runtime.isolation import (
-    DEADLINE_S,
     HAS_EXIT_INFO,
     PATH,
+    TIMEOUT_S,
     Isolation,
     exit_of,
     read_all,
@@ -63,7 +63,7 @@ async def kill_spawner(spawner: Spawner) -> int:
     old_pid = spawner.pid
     os.kill(old_pid, signal.SIGKILL)
     await wait_for_exit(old_pid)
-    await async_wait_until("the client is disconnected", lambda: not spawner.is_connected, DEADLINE_S)
+    await async_wait_until("the client is disconnected", lambda: not spawner.is_connected, TIMEOUT_S)
     return old_pid
 
 
@@ -74,7 +74,7 @@ async def read_lines(fd: int, count: int) -> list[str]:
             data += chunk
         return data
 
-    return (await asyncio.wait_for(asyncio.to_thread(read), DEADLINE_S)).decode().splitlines()
+    return (await asyncio.wait_for(asyncio.to_thread(read), TIMEOUT_S)).decode().splitlines()
 
 
 async def test_new_spawner_adopts_running_jobs(spawner: Spawner, isolation: Isolation) -> None:
@@ -159,7 +159,7 @@ async def test_pending_calls_are_retried_but_spawn_is_not(spawner: Spawner) -> N
 async def test_watch_fails_at_once_if_spawner_is_dead(spawner: Spawner) -> None:
     """The watcher is the task that restarts the spawner, so it would deadlock if it waited for a new one."""
     await kill_spawner(spawner)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         with pytest.raises(SpawnerUnavailable):
             await anext(spawner.exits())
     await spawner.reopen(lambda id: None)
@@ -174,7 +174,7 @@ async def result_or_error(call: Awaitable[object]) -> object:
 
 async def test_watcher_gets_exit_of_process_adopted_after_exiting(spawner: Spawner) -> None:
     exits = spawner.exits()
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         for job_id in ("before-the-watch", "after"):
             await spawner.adopt(None, job_id, AdoptionInfo())
             assert (await anext(exits)).id == job_id

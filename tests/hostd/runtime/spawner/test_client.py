@@ -16,7 +16,7 @@ from discovery.wire.errors import DeadlineExceeded, Internal
 from hostd.errors import JobExists, JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.spawner.messages import Exited, SpawnRequest
-from tests.hostd.runtime.isolation import DEADLINE_S, PATH, exit_of, read_all, run, running_spawner
+from tests.hostd.runtime.isolation import PATH, TIMEOUT_S, exit_of, read_all, run, running_spawner
 
 UNUSED_PID = 2**30
 """A PID that does not exist."""
@@ -49,7 +49,7 @@ class FakeSpawner:
 
     async def receive(self) -> dict[str, object]:
         loop = asyncio.get_running_loop()
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             size = int.from_bytes(await loop.sock_recv(self.server_socket, 4), "big")
             body = await loop.sock_recv(self.server_socket, size)
         decoded: dict[str, object] = msgspec.json.decode(body)
@@ -139,8 +139,8 @@ async def test_lost_connection_fails_all_calls_and_watches(fake: FakeSpawner) ->
             pass
 
     async with asyncio.TaskGroup() as group:
-        call = group.create_task(asyncio.wait_for(_error_of(fake.client.listing()), DEADLINE_S))
-        watcher = group.create_task(asyncio.wait_for(_error_of(watch()), DEADLINE_S))
+        call = group.create_task(asyncio.wait_for(_error_of(fake.client.listing()), TIMEOUT_S))
+        watcher = group.create_task(asyncio.wait_for(_error_of(watch()), TIMEOUT_S))
         await fake.receive()
         await fake.receive()
         fake.server_socket.close()
@@ -170,7 +170,7 @@ async def test_error_replies_become_exceptions(fake: FakeSpawner) -> None:
         request = await fake.receive()
         fake.send({"n": request["n"], "error": error})
         with pytest.raises(expected):
-            await asyncio.wait_for(call, DEADLINE_S)
+            await asyncio.wait_for(call, TIMEOUT_S)
 
 
 async def test_open_fails_without_spawner_if_start_is_disabled(tmp_path: Path) -> None:
@@ -238,10 +238,10 @@ async def test_exits_are_reported_once_per_watcher_until_acked(spawner: Spawner)
     for name in ("a", "b"):
         (await spawner.spawn(plain_request(name, "true"))).close()
         await exit_of(spawner, name)
-    assert await asyncio.wait_for(collect(2), DEADLINE_S) == ["a", "b"]
+    assert await asyncio.wait_for(collect(2), TIMEOUT_S) == ["a", "b"]
     await spawner.ack("a")
     async with asyncio.TaskGroup() as group:
-        watchers = [group.create_task(asyncio.wait_for(collect(2), DEADLINE_S)) for _ in range(3)]
+        watchers = [group.create_task(asyncio.wait_for(collect(2), TIMEOUT_S)) for _ in range(3)]
         (await spawner.spawn(plain_request("c", "sleep", "0.1"))).close()
     assert [watcher.result() for watcher in watchers] == [["b", "c"]] * 3
 
@@ -290,7 +290,7 @@ async def test_reported_exit_is_remembered_until_acked(spawner: Spawner) -> None
     (await spawner.spawn(plain_request("job", "true"))).close()
     assert (await exit_of(spawner, "job")).status == 0
     (await spawner.spawn(plain_request("other", "sleep", "60"))).close()
-    async with asyncio.timeout(DEADLINE_S), contextlib.aclosing(spawner.exits()) as exits:  # type: ignore[type-var]
+    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(spawner.exits()) as exits:  # type: ignore[type-var]
         await spawner.kill("other")
         async for exited in exits:
             if exited.id == "other":

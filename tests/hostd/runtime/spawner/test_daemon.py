@@ -26,8 +26,8 @@ from hostd.runtime.spawner.connect import SCRIPT
 from hostd.runtime.spawner.messages import Spawned, SpawnRequest
 from rootfs.mounts import Bind
 from tests.hostd.runtime.isolation import (
-    DEADLINE_S,
     PATH,
+    TIMEOUT_S,
     Isolation,
     exit_of,
     read_all,
@@ -71,7 +71,7 @@ async def remove_cgroup(cgroup: Path) -> None:
             return False
         return True
 
-    await async_wait_until(f"{cgroup} is removed", try_remove, DEADLINE_S)
+    await async_wait_until(f"{cgroup} is removed", try_remove, TIMEOUT_S)
 
 
 async def read_line(fd: int) -> str:
@@ -83,7 +83,7 @@ async def read_line(fd: int) -> str:
             data += chunk
         return data
 
-    return (await asyncio.wait_for(asyncio.to_thread(read), DEADLINE_S)).decode()
+    return (await asyncio.wait_for(asyncio.to_thread(read), TIMEOUT_S)).decode()
 
 
 class TestIsolation:
@@ -326,7 +326,7 @@ class TestErrors:
             group=65534,
             capture_output=True,
             text=True,
-            timeout=DEADLINE_S,
+            timeout=TIMEOUT_S,
             check=False,
         )
         assert result.stdout.strip() != "" or "ConnectionResetError" in result.stderr or "BrokenPipe" in result.stderr
@@ -341,7 +341,7 @@ class TestErrors:
         path = str(tmp_path / "run" / "spawner.sock")
         for malformed in (b"\0\0\0\x04what", b"\xff\xff\xff\xff", b"\0\0\0\x01[", b"\0\0\0\x021x", b"\0\0\0\x0211"):
             with socket.socket(socket.AF_UNIX) as connection:
-                connection.settimeout(DEADLINE_S)
+                connection.settimeout(TIMEOUT_S)
                 connection.connect(path)
                 connection.sendall(malformed)
                 assert connection.recv(100) == b""
@@ -351,7 +351,7 @@ class TestErrors:
     async def test_second_spawner_in_same_directory_is_rejected(self, spawner: Spawner, tmp_path: Path) -> None:
         command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(tmp_path / "run")]
         second = await asyncio.to_thread(
-            subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+            subprocess.run, command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )
         assert second.returncode == 1
         assert "another spawner holds" in second.stderr
@@ -512,7 +512,7 @@ class TestLifecycle:
 
 async def test_zygote_start_failure_reports_reason(tmp_path: Path) -> None:
     command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(tmp_path / "run")]
-    result = await asyncio.to_thread(subprocess.run, command, env={}, capture_output=True, timeout=DEADLINE_S)
+    result = await asyncio.to_thread(subprocess.run, command, env={}, capture_output=True, timeout=TIMEOUT_S)
     assert result.returncode == 1
     assert b"GLIBC_TUNABLES" in result.stderr
 
