@@ -146,7 +146,7 @@ def host_key() -> str:
 
 
 @pytest.fixture
-def work(tmp_path: Path) -> Path:
+def work_dir(tmp_path: Path) -> Path:
     directory = tmp_path / "work"
     directory.mkdir()
     return directory

@@ -41,7 +41,7 @@ def _app(manager: str, lock: str, **package: object) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(
-    ("manager", "lock", "manager_field", "rc"),
+    ("manager", "lock", "manager_field", "yarnrc"),
     [
         ("npm", "npm", "", ""),
         ("yarn", "yarn1", "", ""),
@@ -52,10 +52,10 @@ def _app(manager: str, lock: str, **package: object) -> dict[str, str]:
     ],
 )
 async def test_package_manager_is_available_at_build_and_run_time(
-    image_server: Server, machine: Machine, tmp_path: Path, manager: str, lock: str, manager_field: str, rc: str
+    image_server: Server, machine: Machine, tmp_path: Path, manager: str, lock: str, manager_field: str, yarnrc: str
 ) -> None:
     app = _app(manager, lock, **({"packageManager": manager_field} if manager_field else {})) | (
-        {".yarnrc.yml": rc} if rc else {}
+        {".yarnrc.yml": yarnrc} if yarnrc else {}
     )
     status, text = await push(image_server, app)
     assert status == 0, text

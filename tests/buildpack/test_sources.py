@@ -68,7 +68,7 @@ async def test_shallow_push_is_refused_unless_server_has_history(server: Server)
 
 
 @pytest.fixture
-async def library(server: Server) -> AsyncIterator[tuple[Git, str]]:
+async def library_repository(server: Server) -> AsyncIterator[tuple[Git, str]]:
     """A repository, and its public git:// URL."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
@@ -94,8 +94,8 @@ async def library(server: Server) -> AsyncIterator[tuple[Git, str]]:
     await daemon.communicate()
 
 
-async def test_submodules_are_fetched_at_their_commits(server: Server, library: tuple[Git, str]) -> None:
-    library_git, url = library
+async def test_submodules_are_fetched_at_their_commits(server: Server, library_repository: tuple[Git, str]) -> None:
+    library_git, url = library_repository
     app = server.controller.add_app("example")
     git = server.git()
     await git.commit(SITE)

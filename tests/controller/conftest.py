@@ -92,9 +92,9 @@ async def store(raw_store: Store) -> ControllerStore:
 
 @pytest.fixture
 async def host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
-    fake = FakeHost("one", discovery.directory, discovery.address)
-    async with fake.serve(), fake.register():
-        yield fake
+    fake_host = FakeHost("one", discovery.directory, discovery.address)
+    async with fake_host.serve(), fake_host.register():
+        yield fake_host
 
 
 @asynccontextmanager

@@ -49,13 +49,13 @@ class FakeInstances:
 
 @pytest.fixture
 async def instances(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeInstances]:
-    fake = FakeInstances()
+    fake_instances = FakeInstances()
     for module in (client_module, blob_client):
-        monkeypatch.setattr(module, "resolve", fake.resolve)
+        monkeypatch.setattr(module, "resolve", fake_instances.resolve)
     monkeypatch.setattr(client_module, "PING_TIMEOUT_S", 1.0)
     monkeypatch.setattr(blob_client, "PROBE_TIMEOUT_S", 1.0)
-    yield fake
-    await fake.close()
+    yield fake_instances
+    await fake_instances.close()
 
 
 async def test_controller_key_is_sent_only_to_registered_instances(instances: FakeInstances) -> None:

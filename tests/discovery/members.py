@@ -33,7 +33,7 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-def certify(authority: Authority, directory: Path, id: str, uuid: str = "") -> tuple[Path, Path]:
+def write_member_certificate(authority: Authority, directory: Path, id: str, uuid: str = "") -> tuple[Path, Path]:
     """Write the CA certificate and a member's certificate, and return their paths in that order."""
     directory.mkdir(parents=True, exist_ok=True)
     ca, bundle = directory / "ca.pem", directory / f"{id}.pem"
@@ -60,7 +60,7 @@ class Members:
 
     def cluster(self, id: str) -> RaftConfig:
         uuid = self.uuids.get(id, f"uuid-{id}")
-        ca, bundle = certify(self.authority, self.directory / "tls", id, uuid)
+        ca, bundle = write_member_certificate(self.authority, self.directory / "tls", id, uuid)
         return RaftConfig(self.addresses[id], dict(self.addresses), ca, bundle, bundle, uuid)
 
     def start(self, id: str, *, disk: DiskIO = DISK) -> Member:

@@ -96,13 +96,13 @@ async def run_concurrently(count: int, jobs: Iterable[object]) -> None:
     """Await all jobs, at most `count` at a time."""
     remaining = iter(jobs)
 
-    async def work() -> None:
+    async def worker() -> None:
         for job in remaining:
             await job  # type: ignore[misc]
 
     async with asyncio.TaskGroup() as tasks:
         for _ in range(count):
-            tasks.create_task(work())
+            tasks.create_task(worker())
 
 
 async def fill(address: str, size: StoreSize) -> list[int]:

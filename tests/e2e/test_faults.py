@@ -472,7 +472,7 @@ def _build_on_a_full_disk(sandbox: Sandbox) -> None:
 
 
 # Allocate most of the cache, then write until it is full. The slug would hold 5 GiB of zeros.
-GREEDY_COMPILE = """#!/bin/sh
+DISK_FILLING_COMPILE = """#!/bin/sh
 fallocate -l 3600M "$2/most"
 head -c 1G /dev/zero > "$2/rest"
 truncate -s 5G "$1/zeros"
@@ -486,7 +486,7 @@ def test_build_that_fills_its_cache_and_slug_does_not_affect_other_apps(
 ) -> None:
     directory = sandbox.directory / "greedy"
     (directory / "pack/bin").mkdir(parents=True)
-    for name, script in (("detect", "#!/bin/sh\necho Greedy\n"), ("compile", GREEDY_COMPILE)):
+    for name, script in (("detect", "#!/bin/sh\necho Greedy\n"), ("compile", DISK_FILLING_COMPILE)):
         (directory / "pack/bin" / name).write_text(script)
         (directory / "pack/bin" / name).chmod(0o755)
     sandbox.run("git", "init", "-q", "-b", "main", cwd=directory)

@@ -48,7 +48,7 @@ def push(app: VersionedApp, files: Mapping[str, str]) -> str:
 
 
 @pytest.mark.parametrize(
-    ("good", "file", "fault", "reason", "max_failure_ratio"),
+    ("working_files", "file", "fault", "reason", "max_failure_ratio"),
     [
         (GUNICORN_APP, "app.py", "import nosuch\n", "No module named 'nosuch'", 0),
         (LAZY_IMPORT_APP, "page.py", "import nosuch\n", "No module named 'nosuch'", 0),
@@ -68,12 +68,12 @@ def push(app: VersionedApp, files: Mapping[str, str]) -> str:
     ],
 )
 def test_broken_release_is_rejected_and_old_release_keeps_serving(
-    app: VersionedApp, good: Mapping[str, str], file: str, fault: str, reason: str, max_failure_ratio: float
+    app: VersionedApp, working_files: Mapping[str, str], file: str, fault: str, reason: str, max_failure_ratio: float
 ) -> None:
-    assert push(app, good) == ""
+    assert push(app, working_files) == ""
     wait_until("the app serves", lambda: app.page() == "fine")
     with HttpLoad(app.sandbox, DOMAIN) as client:
-        push_output = push(app, {file: fault + good[file]})
+        push_output = push(app, {file: fault + working_files[file]})
     assert reason in push_output
     assert "Application deployed" not in push_output
     counts = {code: count for code, count in client.codes.items() if code.isdigit() or "error" in code}

@@ -123,7 +123,7 @@ def test_other_jobs_are_reachable_only_through_published_ports(machine: LabNode)
 
 def test_node_apis_are_unreachable(machine: LabNode) -> None:
     """No listener on the host is reachable, on any of the host's addresses."""
-    with Path(f"/run/netns/{machine.name}").open() as netns, namespaces.inside(netns.fileno()):
+    with Path(f"/run/netns/{machine.name}").open() as netns, namespaces.enter(netns.fileno()):
         listeners = [socket.create_server(("0.0.0.0", port)) for port in (1113, 2379, 4002, 22)]
     ports = [listener.getsockname()[1] for listener in listeners]
     addresses = [f"{host}:{port}" for host in (HOST, GATEWAY, "127.0.0.1") for port in ports]
@@ -170,7 +170,7 @@ except OSError as error:
     print("send failed:", error)
 """
     outside = f"{machine.name}_out"
-    with Path(f"/run/netns/{outside}").open() as netns, namespaces.inside(netns.fileno()):
+    with Path(f"/run/netns/{outside}").open() as netns, namespaces.enter(netns.fileno()):
         listener = socket.create_server((OUTSIDE, 7000))
     try:
         machine.start(machine.spec("sender", "python3", "-uc", sender_script, image="system"))

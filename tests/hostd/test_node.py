@@ -530,16 +530,16 @@ def test_jobs_outlive_a_killed_spawner(node: LabNode) -> None:
     old_spawner = node.status().features["spawner"]
     discovery = node.status().features["discovery"]
     script = "for i in 1 2 3; do read line; echo got $line; echo err $i >&2; done; exit 9"
-    talker = node.start(node.spec("talker", "/bin/sh", "-c", script, has_stdin=True, attach_timeout_s=0.1))
+    interactive_job = node.start(node.spec("talker", "/bin/sh", "-c", script, has_stdin=True, attach_timeout_s=0.1))
     web = node.start(node.web("outliver", service="outliver"))
     web = node.wait_up("outliver")
-    talker = wait_until("the job is running", lambda: running_job(node, "talker"))
+    interactive_job = wait_until("the job is running", lambda: running_job(node, "talker"))
     os.kill(int(old_spawner.removeprefix("pid ")), signal.SIGKILL)
     wait_until("the spawner has restarted", lambda: node.status().features["spawner"] != old_spawner)
     new_job = node.start(node.spec("fresh", "/bin/sh", "-c", "echo hi"))
     assert node.wait_ended("fresh").exit_status == 0
     assert new_job.spec.id == "fresh"
-    for job, name in ((talker, "talker"), (web, "outliver")):
+    for job, name in ((interactive_job, "talker"), (web, "outliver")):
         current = node.job(name)
         assert (current.pid, current.status, current.is_up) == (job.pid, "running", True)
     assert node.status().features["discovery"] == discovery

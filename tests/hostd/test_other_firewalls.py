@@ -23,9 +23,9 @@ _CONNECT_TIMEOUT_S = 2.0  # the first SYN can be lost while the bridge port come
 
 
 @pytest.fixture
-def outside() -> Iterator[topology.Outside]:
-    with topology.node() as outside:
-        yield outside
+def external_network() -> Iterator[topology.ExternalNetwork]:
+    with topology.node() as external_network:
+        yield external_network
 
 
 @pytest.fixture(params=["nft", "legacy"])
@@ -38,30 +38,39 @@ def backend(request: pytest.FixtureRequest) -> str:
 class FirewalledNode:
     """A node with two jobs, `one` and `two`. The first has the public port 55000."""
 
-    def __init__(self, step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside) -> None:
-        self.step, self.spawner, self.outside = step, spawner, outside
+    def __init__(
+        self, step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+    ) -> None:
+        self.step, self.spawner, self.external_network = step, spawner, external_network
 
     async def open(self) -> None:
         await self.step.prepare()
         await self.step.reconcile({})
         one = await self.step.apply("one", (Port(is_public=True),), False)
         two = await self.step.apply("two", (), False)
-        self.one, self.two = self.spawner.netns_of(one.netns_name), self.spawner.netns_of(two.netns_name)
+        self.first_netns_fd, self.second_netns_fd = (
+            self.spawner.netns_of(one.netns_name),
+            self.spawner.netns_of(two.netns_name),
+        )
 
     def failed_connections(self) -> list[str]:
         """Try each kind of connection that jobs need, and return the names of those that fail."""
         gateway = str(self.step._gateway.ip)
         with (
-            topology.serve(55000, self.one),
-            topology.serve(8080, self.outside.netns_fd),
+            topology.serve(55000, self.first_netns_fd),
+            topology.serve(8080, self.external_network.netns_fd),
             topology.serve(53, address=gateway),
         ):
             attempts: dict[str, Callable[[], socket.socket]] = {
-                "outside": lambda: topology.connect(topology.MEMBER, 8080, self.two, timeout_s=_CONNECT_TIMEOUT_S),
-                "job to job": lambda: topology.connect(topology.NODE, 55000, self.two, timeout_s=_CONNECT_TIMEOUT_S),
-                "DNS": lambda: topology.connect(gateway, 53, self.two, timeout_s=_CONNECT_TIMEOUT_S),
+                "outside": lambda: topology.connect(
+                    topology.MEMBER, 8080, self.second_netns_fd, timeout_s=_CONNECT_TIMEOUT_S
+                ),
+                "job to job": lambda: topology.connect(
+                    topology.NODE, 55000, self.second_netns_fd, timeout_s=_CONNECT_TIMEOUT_S
+                ),
+                "DNS": lambda: topology.connect(gateway, 53, self.second_netns_fd, timeout_s=_CONNECT_TIMEOUT_S),
                 "from the host": lambda: topology.connect(topology.NODE, 55000, timeout_s=_CONNECT_TIMEOUT_S),
-                "from outside": lambda: self.outside.connect(
+                "from outside": lambda: self.external_network.connect(
                     topology.NODE, 55000, topology.NON_MEMBER, timeout_s=_CONNECT_TIMEOUT_S
                 ),
             }
@@ -75,7 +84,9 @@ class FirewalledNode:
 
 
 @asynccontextmanager
-async def running_node(backend: str, outside: topology.Outside, directory: Path) -> AsyncIterator[FirewalledNode]:
+async def running_node(
+    backend: str, external_network: topology.ExternalNetwork, directory: Path
+) -> AsyncIterator[FirewalledNode]:
     """Set up a node's network with an automatically chosen subnet, and tear it down afterwards."""
     async with open_links() as links:
         chosen_subnet = await subnet.select_at_startup(links, "tfw0", "", directory / "subnet")
@@ -83,7 +94,7 @@ async def running_node(backend: str, outside: topology.Outside, directory: Path)
         directory, "testfw", bridge="tfw0", subnet=str(chosen_subnet), nat_backend=backend, netns_pool=0
     )
     spawner = topology.FakeSpawner()
-    node = FirewalledNode(NetworkStep(config, cast(Any, spawner)), spawner, outside)
+    node = FirewalledNode(NetworkStep(config, cast(Any, spawner)), spawner, external_network)
     try:
         await node.open()
         yield node
@@ -98,9 +109,9 @@ def run_shell(command: str) -> str:
 
 @pytest.mark.parametrize("variant", ["nft", "legacy"])
 async def test_jobs_work_with_iptables_rules_of_other_tools(
-    backend: str, variant: firewalls.Variant, outside: topology.Outside, tmp_path: Path
+    backend: str, variant: firewalls.Variant, external_network: topology.ExternalNetwork, tmp_path: Path
 ) -> None:
-    async with running_node(backend, outside, tmp_path) as node:
+    async with running_node(backend, external_network, tmp_path) as node:
         for rules in (firewalls.DOCKER, firewalls.UFW, firewalls.UFW_REJECT, firewalls.TAILSCALE):
             firewalls.set_rules(rules, variant)
             await node.step.prepare()  # simulates the periodic repair
@@ -113,10 +124,10 @@ async def test_jobs_work_with_iptables_rules_of_other_tools(
 
 
 async def test_operator_rules_that_mention_the_bridge_take_precedence(
-    outside: topology.Outside, tmp_path: Path
+    external_network: topology.ExternalNetwork, tmp_path: Path
 ) -> None:
     firewalls.set_rules(firewalls.DOCKER)
-    async with running_node("nft", outside, tmp_path) as node:
+    async with running_node("nft", external_network, tmp_path) as node:
         assert node.failed_connections() == []
         run_shell("iptables-nft -I FORWARD -i tfw0 -p tcp --dport 443 -j ACCEPT")
         await node.step.prepare()
@@ -125,10 +136,10 @@ async def test_operator_rules_that_mention_the_bridge_take_precedence(
 
 @pytest.mark.parametrize("rules", ["NFTABLES_CONF", "FIREWALLD"])
 async def test_blocking_nftables_table_is_reported_with_a_fix(
-    backend: str, rules: str, outside: topology.Outside, tmp_path: Path
+    backend: str, rules: str, external_network: topology.ExternalNetwork, tmp_path: Path
 ) -> None:
     firewalls.set_rules(getattr(firewalls, rules))
-    async with running_node(backend, outside, tmp_path) as node:
+    async with running_node(backend, external_network, tmp_path) as node:
         assert "DNS" in node.failed_connections()
         (problem,) = await node.step.find_problems()
         if rules == "FIREWALLD":
@@ -143,7 +154,7 @@ async def test_blocking_nftables_table_is_reported_with_a_fix(
 
 @pytest.mark.parametrize("rules", ["UFW", "NFTABLES_CONF", "FIREWALLD"])
 async def test_blocked_host_ports_are_reported_with_a_fix(
-    rules: str, outside: topology.Outside, tmp_path: Path
+    rules: str, external_network: topology.ExternalNetwork, tmp_path: Path
 ) -> None:
     firewalls.set_rules(getattr(firewalls, rules))
     fixes = {
@@ -151,6 +162,6 @@ async def test_blocked_host_ports_are_reported_with_a_fix(
         "NFTABLES_CONF": "nft 'insert rule inet filter input tcp dport { 443 } accept'",
         "FIREWALLD": "firewall-cmd --permanent --add-port=80/tcp --add-port=443/tcp && firewall-cmd --reload",
     }
-    async with running_node("nft", outside, tmp_path) as node:
+    async with running_node("nft", external_network, tmp_path) as node:
         await node.step.apply("router", (Port(number=80, is_public=True), Port(number=443, is_public=True)), True)
         assert (await node.step.find_problems())[-1].endswith(f"to allow it, run: {fixes[rules]}")

@@ -32,7 +32,7 @@ PLATFORM_APPS = ("controller", "blobstore", "gitreceive", "router")
 
 
 @contextmanager
-def capturing(lab: Lab, file: Path) -> Iterator[None]:
+def packet_capture(lab: Lab, file: Path) -> Iterator[None]:
     """Write every packet between nodes a and b to `file`. Fails if tcpdump drops any."""
     capture_filter = f"host {lab['a'].address} and host {lab['b'].address}"
     tcpdump = ["tcpdump", "-i", "bridge", "-Z", "root", "-B", "262144", "-U", "-w", str(file), capture_filter]
@@ -90,7 +90,7 @@ def test_no_key_or_variable_is_sent_between_nodes_in_cleartext(
     keys, file = platform_keys(node), tmp_path / "between.pcap"
     assert {"CONTROLLER_KEY", "BLOBSTORE_KEY", "ROUTER_TOKEN"} <= set(keys.values())
 
-    with capturing(lab, file):
+    with packet_capture(lab, file):
         # Routers alternate between the nodes' instances, so one of two requests crosses to the other node.
         for machine in (node, other_node):
             machine.run("flynn", "-a", "hello", "env", "set", f"MARKER_{machine.name.upper()}={variable}")

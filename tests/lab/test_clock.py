@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pyt
 READ_CERTIFICATES_COMMAND = ("cat", "/var/lib/hostd/tls/server.pem", "/var/lib/hostd/tls/member.pem")
 
 
-def reaches(source: Machine, target: Machine) -> bool:
+def can_reach_api(source: Machine, target: Machine) -> bool:
     """Return whether one node reaches the API of another over mutual TLS."""
     socket = f"/run/hostd/api/nodes/{target.name}.sock"
     return source.try_run("curl", "-fsm", "5", "--unix-socket", socket, "http://host/v1/status").status == 0
@@ -28,10 +28,10 @@ def test_node_100_days_behind_stays_in_the_cluster(lab: Lab) -> None:
     second.run("sync")
     cut_power([second])
     second.power_on()
-    wait_until("the nodes reach each other", lambda: reaches(first, second) and reaches(second, first), 60)
+    wait_until("the nodes reach each other", lambda: can_reach_api(first, second) and can_reach_api(second, first), 60)
     status_request = ("discovery/discovery.sock", "/status", StoreStatus)
     wait_until("the store has a leader", lambda: second.request(*status_request).leader_id == first.name, 60)
     second.run("hostd", "tag", second.name, "clock=wrong")
     second.set_clock_offset(0)
-    assert reaches(first, second)
+    assert can_reach_api(first, second)
     assert second.run(*READ_CERTIFICATES_COMMAND) == before

@@ -109,25 +109,27 @@ def test_token_admits_only_one_machine(lab: Lab, nodes: Sequence[Machine]) -> No
     cut_power([first, second])
 
 
-def scan_ports(outsider: Machine, machine: Machine, ports: Sequence[int]) -> list[int]:
-    open_ports: list[int] = json.loads(outsider.run("python3", "-c", PORT_SCAN, machine.address, json.dumps(ports)))
+def scan_ports(external_machine: Machine, machine: Machine, ports: Sequence[int]) -> list[int]:
+    open_ports: list[int] = json.loads(
+        external_machine.run("python3", "-c", PORT_SCAN, machine.address, json.dumps(ports))
+    )
     return open_ports
 
 
 def test_non_member_reaches_only_public_ports(lab: Lab, nodes: Sequence[Machine]) -> None:
-    outsider = lab.add(is_empty=True)
+    external_machine = lab.add(is_empty=True)
     for node in nodes:
         listening_ports = {int(line.split()[3].rpartition(":")[2]) for line in node.run("ss", "-Hltn").splitlines()}
         published_ports = [port for job in json.loads(node.run("hostd", "ps", "--json")) for port in job["ports"]]
         assert {1113, 4001} <= listening_ports
-        assert set(scan_ports(outsider, node, sorted(listening_ports | set(published_ports)))) <= {
+        assert set(scan_ports(external_machine, node, sorted(listening_ports | set(published_ports)))) <= {
             80,
             443,
             1114,
             1115,
             2222,
         }
-    cut_power([outsider])
+    cut_power([external_machine])
 
 
 def test_cluster_recovers_from_power_cut(nodes: Sequence[Machine]) -> None:

@@ -28,7 +28,7 @@ def blob_stores(node: Machine) -> list[Instance]:
     return node.request("discovery/discovery.sock", "/services/blobstore/instances", list[Instance])
 
 
-def serves(node: Machine, app: str, text: str) -> bool:
+def is_serving(node: Machine, app: str, text: str) -> bool:
     return node.try_run("curl", "-s", "-m", "5", "-H", f"Host: {app}.flynn.test", "http://127.0.0.1").out == f"{text}\n"
 
 
@@ -52,9 +52,9 @@ def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
     wait_until("a backup is complete", lambda: a.try_run("sh", "-c", "hostd backup - >/dev/null").status == 0, 120)
     for app in APPS:
         a.run("flynn", "-a", app, "scale", "web=1")
-        wait_until(f"{app} starts", partial(serves, a, app, app), 90)
+        wait_until(f"{app} starts", partial(is_serving, a, app, app), 90)
         a.run("bash", "-c", GIT_SETUP + CLONE_AND_PUSH, "bash", app)
-        wait_until(f"{app} serves the new commit", partial(serves, a, app, f"{app} again"), 90)
+        wait_until(f"{app} serves the new commit", partial(is_serving, a, app, f"{app} again"), 90)
 
 
 def test_dead_node_needs_force_if_apps_lack_blobs(lab: Lab) -> None:

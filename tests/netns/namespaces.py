@@ -20,12 +20,12 @@ class NamespaceFds(NamedTuple):
     netlink_fd: int
 
 
-def current() -> int:
+def open_current() -> int:
     """Return an fd of the calling thread's network namespace."""
     return os.open(_CURRENT_NETNS, os.O_RDONLY | os.O_CLOEXEC)
 
 
-def identity(netns_fd: int) -> int:
+def inode(netns_fd: int) -> int:
     """Return the namespace's inode number."""
     return os.fstat(netns_fd).st_ino
 
@@ -36,9 +36,9 @@ def close(fd: int) -> None:
 
 
 @contextmanager
-def inside(netns_fd: int) -> Iterator[None]:
+def enter(netns_fd: int) -> Iterator[None]:
     """Move the calling thread into a namespace for the duration of the block."""
-    original_fd = current()
+    original_fd = open_current()
     try:
         syscalls.setns(netns_fd, syscalls.CLONE_NEWNET)
         yield
@@ -49,12 +49,12 @@ def inside(netns_fd: int) -> Iterator[None]:
 
 def create() -> NamespaceFds:
     """Create a namespace without moving the calling thread into it."""
-    original_fd = current()
+    original_fd = open_current()
     try:
         syscalls.unshare(syscalls.CLONE_NEWNET)
         try:
             netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE)
-            return NamespaceFds(current(), netlink.detach())
+            return NamespaceFds(open_current(), netlink.detach())
         finally:
             syscalls.setns(original_fd, syscalls.CLONE_NEWNET)
     finally:

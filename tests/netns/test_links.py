@@ -29,9 +29,9 @@ JOB_IP = IPv4Address("100.100.0.2")
 
 
 @pytest.fixture(autouse=True)
-def outside() -> Iterator[topology.Outside]:
-    with topology.node() as outside:
-        yield outside
+def external_network() -> Iterator[topology.ExternalNetwork]:
+    with topology.node() as external_network:
+        yield external_network
 
 
 def ip_json(*arguments: str) -> Any:
@@ -101,7 +101,7 @@ async def test_veth_port_is_isolated_and_is_deleted_with_its_namespace() -> None
             ["PERMANENT"],
         )
         assert ip_json("link", "show", "dev", "tbr0")[0]["address"] == mac_address(GATEWAY.ip)
-        with namespaces.inside(fds.netns_fd):
+        with namespaces.enter(fds.netns_fd):
             (inner,) = ip_json("addr", "show", "dev", "eth0")
             assert (inner["address"], inner["mtu"]) == (mac_address(JOB_IP), 1400)
             assert ip_json("route", "show", "default")[0]["gateway"] == "100.100.0.1"
@@ -122,7 +122,7 @@ async def test_job_cannot_sniff_or_spoof_frames_of_another_job() -> None:
             "both ports are up",
             lambda: all(port["operstate"] == "UP" for port in ip_json("link", "show", "master", "tbr0")),
         )
-        with namespaces.inside(a.netns_fd):
+        with namespaces.enter(a.netns_fd):
             sniffer = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800))
             sniffer.bind(("eth0", 0))
             sniffer.setsockopt(263, 1, struct.pack("iHH8x", socket.if_nametoindex("eth0"), 1, 0))  # promiscuous
@@ -165,7 +165,7 @@ async def test_errors_name_the_link_or_route() -> None:
         assert caught.value.errno == errno.EEXIST
         with pytest.raises(KernelError, match="no-bridge"):
             await topology.attach(links, "tbr0-b", "no-bridge", first, JOB_IP)
-        with namespaces.inside(unroutable.netns_fd):
+        with namespaces.enter(unroutable.netns_fd):
             topology.ip("route", "add", "blackhole", "default")
         with pytest.raises(KernelError, match="default via"):
             await topology.attach(links, "tbr0-c", "tbr0", unroutable, JOB_IP + 2)
@@ -216,10 +216,10 @@ def test_sysctls_are_backed_up_and_restored(tmp_path: Path) -> None:
 
 def test_namespace_helpers_identify_namespaces() -> None:
     fds = namespaces.create()
-    current_fd = namespaces.current()
-    assert namespaces.identity(fds.netns_fd) != namespaces.identity(current_fd)
-    with namespaces.inside(fds.netns_fd):
-        inner = namespaces.current()
-    assert namespaces.identity(inner) == namespaces.identity(fds.netns_fd)
+    current_fd = namespaces.open_current()
+    assert namespaces.inode(fds.netns_fd) != namespaces.inode(current_fd)
+    with namespaces.enter(fds.netns_fd):
+        inner = namespaces.open_current()
+    assert namespaces.inode(inner) == namespaces.inode(fds.netns_fd)
     for fd in (*fds, current_fd, inner):
         namespaces.close(fd)

@@ -36,13 +36,13 @@ def backend(request: pytest.FixtureRequest) -> Backend:
 
 
 @pytest.fixture
-def outside() -> Iterator[topology.Outside]:
-    with topology.node() as outside:
-        yield outside
+def external_network() -> Iterator[topology.ExternalNetwork]:
+    with topology.node() as external_network:
+        yield external_network
 
 
 @pytest.fixture
-def nat(outside: topology.Outside, backend: Backend) -> Iterator[Nat]:
+def nat(external_network: topology.ExternalNetwork, backend: Backend) -> Iterator[Nat]:
     nat = open_nat(CONFIG, backend)
     yield nat
     nat.close()
@@ -195,25 +195,27 @@ async def test_host_and_jobs_reach_a_published_port_on_the_host_address(nat: Nat
         assert topology.accept_peer(listener) == GATEWAY
 
 
-async def test_non_members_reach_only_public_ports(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+async def test_non_members_reach_only_public_ports(
+    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
+) -> None:
     await nat.publish([port_mapping("job-a", 55000), port_mapping("job-a", 55001, is_public=True)])
     with topology.serve(55000, jobs.netns_fd("a")) as internal, topology.serve(55001, jobs.netns_fd("a")) as public:
-        outside.connect(topology.NODE, 55000, topology.MEMBER).close()
+        external_network.connect(topology.NODE, 55000, topology.MEMBER).close()
         assert topology.accept_peer(internal) == topology.MEMBER
-        outside.connect(topology.NODE, 55001, topology.NON_MEMBER).close()
+        external_network.connect(topology.NODE, 55001, topology.NON_MEMBER).close()
         assert topology.accept_peer(public) == topology.NON_MEMBER
         with pytest.raises(TimeoutError):
-            outside.connect(topology.NODE, 55000, topology.NON_MEMBER, timeout_s=0.5)
+            external_network.connect(topology.NODE, 55000, topology.NON_MEMBER, timeout_s=0.5)
 
 
 @pytest.mark.parametrize("is_on_host", [False, True])
 async def test_removing_a_member_cuts_its_open_connections(
-    nat: Nat, jobs: Jobs, outside: topology.Outside, is_on_host: bool
+    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork, is_on_host: bool
 ) -> None:
     await nat.publish([PortMapping(job_id="job-a", port=55000) if is_on_host else port_mapping("job-a", 55000)])
     with (
         topology.serve(55000, None if is_on_host else jobs.netns_fd("a")) as listener,
-        outside.connect(topology.NODE, 55000, topology.MEMBER) as client,
+        external_network.connect(topology.NODE, 55000, topology.MEMBER) as client,
         listener.accept()[0] as server,
     ):
         server.settimeout(3.0)
@@ -227,16 +229,16 @@ async def test_removing_a_member_cuts_its_open_connections(
 
 
 async def test_host_network_ports_are_filtered_like_mapped_ports(
-    nat: Nat, jobs: Jobs, outside: topology.Outside
+    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
 ) -> None:
     await nat.publish([PortMapping(job_id="router", port=80, is_public=True), PortMapping(job_id="router", port=1936)])
     with topology.serve(80) as public, topology.serve(1936) as internal:
-        outside.connect(topology.NODE, 80, topology.NON_MEMBER).close()
-        outside.connect(topology.NODE, 1936, topology.MEMBER).close()
+        external_network.connect(topology.NODE, 80, topology.NON_MEMBER).close()
+        external_network.connect(topology.NODE, 1936, topology.MEMBER).close()
         topology.connect(topology.NODE, 80, jobs.netns_fd("a")).close()
         topology.connect(topology.NODE, 1936).close()
         with pytest.raises(TimeoutError):
-            outside.connect(topology.NODE, 1936, topology.NON_MEMBER, timeout_s=0.5)
+            external_network.connect(topology.NODE, 1936, topology.NON_MEMBER, timeout_s=0.5)
         assert topology.accept_peer(public) == topology.NON_MEMBER
         assert topology.accept_peer(internal) == topology.MEMBER
 
@@ -252,35 +254,39 @@ async def test_job_cannot_reach_other_jobs_directly_or_unpublished_host_ports(na
                 topology.connect(address, 9999, jobs.netns_fd("b"))
 
 
-async def test_outside_hosts_cannot_route_into_the_job_subnet(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
-    with namespaces.inside(outside.netns_fd):
+async def test_outside_hosts_cannot_route_into_the_job_subnet(
+    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
+) -> None:
+    with namespaces.enter(external_network.netns_fd):
         topology.ip("route", "add", "100.100.0.0/24", "via", topology.NODE)
     with topology.serve(8080, jobs.netns_fd("a")), pytest.raises(TimeoutError):
-        outside.connect("100.100.0.2", 8080, topology.MEMBER, timeout_s=0.5)
+        external_network.connect("100.100.0.2", 8080, topology.MEMBER, timeout_s=0.5)
 
 
 async def test_job_egress_is_masqueraded_and_gateway_dns_is_reachable(
-    nat: Nat, jobs: Jobs, outside: topology.Outside
+    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
 ) -> None:
-    with topology.serve(7000, outside.netns_fd) as remote:
+    with topology.serve(7000, external_network.netns_fd) as remote:
         topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a")).close()
         assert topology.accept_peer(remote) == topology.NODE
     with topology.serve(53, address=GATEWAY, is_udp=True) as dns:
-        with namespaces.inside(jobs.netns_fd("a")):
+        with namespaces.enter(jobs.netns_fd("a")):
             client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         with client:
             client.sendto(b"query", (GATEWAY, 53))
             assert dns.recvfrom(10)[0] == b"query"
 
 
-async def test_metadata_service_requires_permission(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+async def test_metadata_service_requires_permission(
+    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
+) -> None:
     networks = [IPv4Network(network) for network in METADATA_NETWORKS]
     addresses = [str(network[-1]) for network in networks]
-    with namespaces.inside(outside.netns_fd):
+    with namespaces.enter(external_network.netns_fd):
         for address in addresses:
             topology.ip("addr", "add", f"{address}/32", "dev", "out0")
     reader = AddressPolicy(address=IPv4Address("100.100.0.2"), reads_metadata=True)
-    with topology.serve(80, outside.netns_fd):
+    with topology.serve(80, external_network.netns_fd):
         for policies in ([reader], []):
             await nat.set_policies(policies)
             await nat.ensure_base()  # must preserve the policies
@@ -293,7 +299,9 @@ async def test_metadata_service_requires_permission(nat: Nat, jobs: Jobs, outsid
                             topology.connect(address, 80, jobs.netns_fd(name), timeout_s=0.3)
 
 
-async def test_store_requires_permission(outside: topology.Outside, backend: Backend, jobs: Jobs) -> None:
+async def test_store_requires_permission(
+    external_network: topology.ExternalNetwork, backend: Backend, jobs: Jobs
+) -> None:
     config = replace(CONFIG, store=(IPv4Address(GATEWAY), 1111))
     nat = open_nat(config, backend)
     client = AddressPolicy(address=IPv4Address("100.100.0.2"), reaches_store=True)
@@ -315,28 +323,28 @@ async def test_store_requires_permission(outside: topology.Outside, backend: Bac
 
 
 async def test_gateway_is_reachable_only_from_jobs_and_the_host(
-    nat: Nat, outside: topology.Outside, jobs: Jobs
+    nat: Nat, external_network: topology.ExternalNetwork, jobs: Jobs
 ) -> None:
-    with namespaces.inside(outside.netns_fd):
+    with namespaces.enter(external_network.netns_fd):
         topology.ip("route", "add", "100.100.0.0/24", "via", topology.NODE)
     with topology.serve(53):
         topology.connect(GATEWAY, 53, jobs.netns_fd("a")).close()
         topology.connect(GATEWAY, 53).close()
-        outside.connect(topology.NODE, 53, topology.MEMBER).close()
+        external_network.connect(topology.NODE, 53, topology.MEMBER).close()
         with pytest.raises(TimeoutError):
-            outside.connect(GATEWAY, 53, topology.MEMBER, timeout_s=0.5)
+            external_network.connect(GATEWAY, 53, topology.MEMBER, timeout_s=0.5)
 
 
 async def test_jobs_cannot_reach_closed_ports_of_members(
-    outside: topology.Outside, backend: Backend, jobs: Jobs
+    external_network: topology.ExternalNetwork, backend: Backend, jobs: Jobs
 ) -> None:
     nat = open_nat(replace(CONFIG, ports_closed_to_jobs=(1111, 1113)), backend)
     try:
         await nat.ensure_base()
         with (
-            topology.serve(1111, outside.netns_fd),
-            topology.serve(1113, outside.netns_fd),
-            topology.serve(80, outside.netns_fd),
+            topology.serve(1111, external_network.netns_fd),
+            topology.serve(1113, external_network.netns_fd),
+            topology.serve(80, external_network.netns_fd),
         ):
             for members in ([IPv4Address(topology.MEMBER)], []):
                 await nat.set_members(members)
@@ -354,27 +362,27 @@ async def test_jobs_cannot_reach_closed_ports_of_members(
 
 
 def udp_socket(netns_fd: int) -> socket.socket:
-    with namespaces.inside(netns_fd):
+    with namespaces.enter(netns_fd):
         return socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 
 
 async def test_jobs_reach_only_the_published_ports_of_another_member(
-    outside: topology.Outside, backend: Backend, jobs: Jobs
+    external_network: topology.ExternalNetwork, backend: Backend, jobs: Jobs
 ) -> None:
-    with namespaces.inside(outside.netns_fd):
+    with namespaces.enter(external_network.netns_fd):
         member = open_nat(replace(CONFIG, subnet=IPv4Network("100.100.1.0/24")), backend)
         await member.ensure_base()
         await member.set_members([IPv4Address(topology.NODE), IPv4Address(topology.MEMBER)])
         await member.publish([PortMapping(job_id="router", port=80)])
         member.close()
     job = jobs.netns_fd("a")
-    with topology.serve(80, outside.netns_fd), topology.serve(9999, outside.netns_fd):
+    with topology.serve(80, external_network.netns_fd), topology.serve(9999, external_network.netns_fd):
         topology.connect(topology.MEMBER, 80, job).close()
         topology.connect(topology.MEMBER, 9999).close()  # the host itself
         for address in (topology.MEMBER, topology.NON_MEMBER):  # the member has both addresses
             with pytest.raises(ConnectionRefusedError):
                 topology.connect(address, 9999, job)
-    with topology.serve(9999, outside.netns_fd, is_udp=True) as listener, udp_socket(job) as client:
+    with topology.serve(9999, external_network.netns_fd, is_udp=True) as listener, udp_socket(job) as client:
         client.bind(("", 40000))  # a port that the host could use
         client.sendto(b"job", (topology.MEMBER, 9999))
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as host:
@@ -382,13 +390,15 @@ async def test_jobs_reach_only_the_published_ports_of_another_member(
         assert listener.recv(10) == b"host"
 
 
-async def test_jobs_can_send_only_tcp_udp_and_icmp_to_members(outside: topology.Outside, jobs: Jobs) -> None:
+async def test_jobs_can_send_only_tcp_udp_and_icmp_to_members(
+    external_network: topology.ExternalNetwork, jobs: Jobs
+) -> None:
     experimental = 253  # RFC 3692
     echo_request = bytes.fromhex("0800f7ff00000000")
     for protocol, first_to_arrive in ((experimental, topology.NON_MEMBER), (socket.IPPROTO_ICMP, topology.MEMBER)):
-        with namespaces.inside(outside.netns_fd):
+        with namespaces.enter(external_network.netns_fd):
             listener = socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol)
-        with listener, namespaces.inside(jobs.netns_fd("a")):
+        with listener, namespaces.enter(jobs.netns_fd("a")):
             listener.settimeout(3.0)
             with socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol) as sender:
                 sender.sendto(echo_request, (topology.MEMBER, 0))
@@ -398,19 +408,19 @@ async def test_jobs_can_send_only_tcp_udp_and_icmp_to_members(outside: topology.
 
 
 async def test_anti_spoofing_drops_packets_with_another_source_address(
-    nat: Nat, jobs: Jobs, outside: topology.Outside
+    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
 ) -> None:
     job_address, forged_address = IPv4Address("100.100.0.2"), "100.100.0.77"
-    with namespaces.inside(jobs.netns_fd("a")):
+    with namespaces.enter(jobs.netns_fd("a")):
         topology.ip("addr", "add", f"{forged_address}/32", "dev", "eth0")
 
     def send(source: str, destination: str, port: int) -> None:
-        with namespaces.inside(jobs.netns_fd("a")), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        with namespaces.enter(jobs.netns_fd("a")), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.bind((source, 0))
             client.sendto(source.encode(), (destination, port))
 
     with (
-        topology.serve(7000, outside.netns_fd, is_udp=True) as remote,
+        topology.serve(7000, external_network.netns_fd, is_udp=True) as remote,
         topology.serve(53, address=GATEWAY, is_udp=True) as dns,
     ):
         for has_anti_spoofing in (False, True):
@@ -424,9 +434,9 @@ async def test_anti_spoofing_drops_packets_with_another_source_address(
                 assert received == ([str(job_address)] if has_anti_spoofing else [forged_address, str(job_address)])
 
 
-async def test_flow_limit_applies_per_job(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+async def test_flow_limit_applies_per_job(nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork) -> None:
     connections = []
-    with topology.serve(7000, outside.netns_fd) as remote:
+    with topology.serve(7000, external_network.netns_fd) as remote:
         remote.listen(128)
         for _ in range(CONFIG.flows_max):
             connections.append(topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a")))
@@ -437,11 +447,11 @@ async def test_flow_limit_applies_per_job(nat: Nat, jobs: Jobs, outside: topolog
             connection.close()
 
 
-async def test_udp_port_can_be_published(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+async def test_udp_port_can_be_published(nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork) -> None:
     await nat.publish(
         [PortMapping(job_id="job-a", port=5353, protocol="udp", address=IPv4Address("100.100.0.2"), is_public=True)]
     )
-    with namespaces.inside(outside.netns_fd):
+    with namespaces.enter(external_network.netns_fd):
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client, topology.serve(5353, jobs.netns_fd("a"), is_udp=True) as listener:
         client.settimeout(3)
@@ -451,7 +461,9 @@ async def test_udp_port_can_be_published(nat: Nat, jobs: Jobs, outside: topology
         assert client.recvfrom(20) == (b"ping-pong", (topology.NODE, 5353))
 
 
-async def test_legacy_backend_loses_no_rules_under_concurrent_changes(outside: topology.Outside) -> None:
+async def test_legacy_backend_loses_no_rules_under_concurrent_changes(
+    external_network: topology.ExternalNetwork,
+) -> None:
     if not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
     nat = open_nat(CONFIG, "legacy")
@@ -468,7 +480,7 @@ async def test_legacy_backend_loses_no_rules_under_concurrent_changes(outside: t
 
 
 def test_auto_backend_follows_the_iptables_variant(
-    outside: topology.Outside, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    external_network: topology.ExternalNetwork, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     program = tmp_path / "iptables"
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")

@@ -40,40 +40,40 @@ def ip(*arguments: str) -> str:
 
 
 @dataclass
-class Outside:
+class ExternalNetwork:
     """The network outside the node: one namespace with the addresses `MEMBER` and `NON_MEMBER`."""
 
     netns_fd: int
 
     def connect(self, address: str, port: int, source: str, timeout_s: float = 3.0) -> socket.socket:
-        with namespaces.inside(self.netns_fd):
+        with namespaces.enter(self.netns_fd):
             return socket.create_connection((address, port), timeout_s, source_address=(source, 0))
 
 
 @contextlib.contextmanager
-def node() -> Iterator[Outside]:
+def node() -> Iterator[ExternalNetwork]:
     """Enter a new namespace with lo, an uplink of MTU 1400 at `NODE`, and a default route."""
-    node_fds, outside = namespaces.create(), namespaces.create()
-    fds = [*node_fds, *outside]
+    node_fds, external_fds = namespaces.create(), namespaces.create()
+    fds = [*node_fds, *external_fds]
     try:
-        with namespaces.inside(node_fds.netns_fd):
+        with namespaces.enter(node_fds.netns_fd):
             sysctls.write("ipv4/ip_forward", "0")  # a new namespace inherits the machine's value
             ip("link", "set", "lo", "up")
-            target = f"/proc/self/fd/{outside.netns_fd}"
+            target = f"/proc/self/fd/{external_fds.netns_fd}"
             subprocess.run(
                 ["ip", "link", "add", "up0", "mtu", "1400", "type", "veth", "peer", "name", "out0", "netns", target],
-                pass_fds=(outside.netns_fd,),
+                pass_fds=(external_fds.netns_fd,),
                 check=True,
             )
             ip("addr", "add", f"{NODE}/24", "dev", "up0")
             ip("link", "set", "up0", "up")
-            with namespaces.inside(outside.netns_fd):
+            with namespaces.enter(external_fds.netns_fd):
                 ip("link", "set", "lo", "up")
                 ip("addr", "add", f"{MEMBER}/24", "dev", "out0")
                 ip("addr", "add", f"{NON_MEMBER}/24", "dev", "out0")
                 ip("link", "set", "out0", "up")
             ip("route", "add", "default", "via", MEMBER)
-            yield Outside(outside.netns_fd)
+            yield ExternalNetwork(external_fds.netns_fd)
     finally:
         for fd in fds:
             os.close(fd)
@@ -121,7 +121,7 @@ async def attach(links: Links, name: str, bridge: str, fds: namespaces.Namespace
 
 def serve(port: int, netns_fd: int | None = None, address: str = "0.0.0.0", *, is_udp: bool = False) -> socket.socket:
     """Listen in the given namespace, or in the node's namespace by default."""
-    with namespaces.inside(netns_fd) if netns_fd is not None else contextlib.nullcontext():
+    with namespaces.enter(netns_fd) if netns_fd is not None else contextlib.nullcontext():
         if is_udp:
             listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             listener.bind((address, port))
@@ -135,7 +135,7 @@ def connect(
     address: str, port: int, netns_fd: int | None = None, timeout_s: float = 3.0, source: str = ""
 ) -> socket.socket:
     """Connect from the given namespace, or from the node's namespace by default."""
-    with namespaces.inside(netns_fd) if netns_fd is not None else contextlib.nullcontext():
+    with namespaces.enter(netns_fd) if netns_fd is not None else contextlib.nullcontext():
         return socket.create_connection((address, port), timeout_s, source_address=(source, 0) if source else None)
 
 

@@ -166,16 +166,18 @@ async def test_clients_wait_while_a_killed_haproxy_is_replaced(haproxy: Haproxy,
 
 
 @pytest.fixture
-async def stalled(haproxy: Haproxy) -> AsyncIterator[Instance]:
+async def stalled_instance(haproxy: Haproxy) -> AsyncIterator[Instance]:
     """Route a.test to a working app, and stalled.test to one that accepts connections but never responds."""
     async with backend("web") as instance:
         with socket.socket() as listener:
             listener.bind(("127.0.0.1", 0))
             listener.listen(4096)
-            stalled = Instance(id="stalled", service="stalled", host="127.0.0.1", port=listener.getsockname()[1])
+            stalled_instance = Instance(
+                id="stalled", service="stalled", host="127.0.0.1", port=listener.getsockname()[1]
+            )
             routes = [route("web", "a.test"), route("stalled", "stalled.test")]
-            await haproxy.apply(build_table(routes, {"web": [instance], "stalled": [stalled]}))
-            yield stalled
+            await haproxy.apply(build_table(routes, {"web": [instance], "stalled": [stalled_instance]}))
+            yield stalled_instance
 
 
 async def connection_count(haproxy: Haproxy) -> int:
@@ -221,7 +223,7 @@ def h2_request(stream: int, flags: int) -> bytes:
     ],
     ids=["one-address", "silent", "silent-tls", "half-request", "half-body", "silent-h2", "half-request-h2"],
 )
-@pytest.mark.usefixtures("stalled")
+@pytest.mark.usefixtures("stalled_instance")
 async def test_5100_idle_clients_do_not_starve_other_apps(
     haproxy: Haproxy, settings: HaproxySettings, port: str, payload: bytes, addresses: int
 ) -> None:
@@ -250,11 +252,11 @@ async def test_5100_idle_clients_do_not_starve_other_apps(
 
 @pytest.mark.timing
 async def test_health_check_is_answered_at_the_connection_limit(
-    haproxy: Haproxy, settings: HaproxySettings, stalled: Instance
+    haproxy: Haproxy, settings: HaproxySettings, stalled_instance: Instance
 ) -> None:
     """Otherwise hostd would replace the router after two minutes, which would only drop every connection."""
     haproxy.settings = replace(settings, connections_max=300)
-    await haproxy.apply(build_table([route("stalled", "stalled.test")], {"stalled": [stalled]}))
+    await haproxy.apply(build_table([route("stalled", "stalled.test")], {"stalled": [stalled_instance]}))
     with ExitStack() as stack:
         for number in range(500):
             sock = stack.enter_context(socket.socket())
@@ -267,7 +269,7 @@ async def test_health_check_is_answered_at_the_connection_limit(
                 assert (await get(settings, "127.0.0.1", "/ping"))[0] == 200
 
 
-@pytest.mark.usefixtures("stalled")
+@pytest.mark.usefixtures("stalled_instance")
 async def test_one_client_cannot_exhaust_connections_with_http2(haproxy: Haproxy, settings: HaproxySettings) -> None:
     """Fifty connections with a hundred requests each would need 5,000 backend connections."""
     payload = H2_PREFACE + b"".join(h2_request(stream, END_HEADERS | END_STREAM) for stream in range(1, 200, 2))
@@ -285,10 +287,12 @@ async def test_one_client_cannot_exhaust_connections_with_http2(haproxy: Haproxy
 
 
 async def test_old_process_exits_with_its_last_client(
-    haproxy: Haproxy, settings: HaproxySettings, stalled: Instance
+    haproxy: Haproxy, settings: HaproxySettings, stalled_instance: Instance
 ) -> None:
     writer = await send_stalled_request(settings, haproxy)
-    await haproxy.apply(build_table([route("stalled", "stalled.test"), tcp_route(free_port())], {"stalled": [stalled]}))
+    await haproxy.apply(
+        build_table([route("stalled", "stalled.test"), tcp_route(free_port())], {"stalled": [stalled_instance]})
+    )
     (old_process,) = haproxy._old_processes
     assert old_process.returncode is None
     writer.close()
@@ -296,7 +300,7 @@ async def test_old_process_exits_with_its_last_client(
 
 
 async def test_old_processes_are_limited_and_keep_their_connections(
-    haproxy: Haproxy, settings: HaproxySettings, stalled: Instance, monkeypatch: pytest.MonkeyPatch
+    haproxy: Haproxy, settings: HaproxySettings, stalled_instance: Instance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next reload waits for an old process to exit. Changes that need no reload are still applied."""
     monkeypatch.setattr(haproxy_module, "OLD_PROCESSES_MAX", 2)
@@ -306,7 +310,7 @@ async def test_old_processes_are_limited_and_keep_their_connections(
         writers.append(await send_stalled_request(settings, haproxy))
         routes.append(route("stalled", f"n{number}.test"))
         routes.append(tcp_route(free_port()))
-        await haproxy.apply(build_table(routes, {"stalled": [stalled]}))
+        await haproxy.apply(build_table(routes, {"stalled": [stalled_instance]}))
         assert (len(haproxy._old_processes), haproxy.is_reload_deferred) == (min(number + 1, 2), number >= 2)
         assert haproxy.serves(routes[-2])
         assert haproxy.serves(routes[-1]) == (number < 2)
@@ -314,7 +318,7 @@ async def test_old_processes_are_limited_and_keep_their_connections(
     writers[0].close()
 
     async def has_reloaded() -> bool:
-        await haproxy.apply(build_table(routes, {"stalled": [stalled]}))
+        await haproxy.apply(build_table(routes, {"stalled": [stalled_instance]}))
         return not haproxy.is_reload_deferred
 
     await async_wait_until("the deferred reload has happened", has_reloaded, RECOVERY_TIMEOUT_S)

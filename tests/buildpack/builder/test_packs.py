@@ -324,8 +324,8 @@ def test_static_root_must_be_inside_repository(tmp_path: Path, root: str) -> Non
         static._document_root(tmp_path, root)
 
 
-def _choose(app: Path, work: Path, url: str = "") -> detect.Detection:
-    return detect.choose(app, work, url, {"PATH": "/usr/bin:/bin"})
+def _choose(app: Path, work_dir: Path, url: str = "") -> detect.Detection:
+    return detect.choose(app, work_dir, url, {"PATH": "/usr/bin:/bin"})
 
 
 @pytest.mark.parametrize(
@@ -337,37 +337,37 @@ def _choose(app: Path, work: Path, url: str = "") -> detect.Detection:
         ("index.html", "Static"),
     ],
 )
-def test_buildpack_is_detected_from_root_files(tmp_path: Path, work: Path, name: str, expected: str) -> None:
+def test_buildpack_is_detected_from_root_files(tmp_path: Path, work_dir: Path, name: str, expected: str) -> None:
     (tmp_path / name).touch()
-    assert _choose(tmp_path, work).display_name == expected
+    assert _choose(tmp_path, work_dir).display_name == expected
 
 
-def test_undetected_app_is_refused_with_supported_files(tmp_path: Path, work: Path) -> None:
+def test_undetected_app_is_refused_with_supported_files(tmp_path: Path, work_dir: Path) -> None:
     with pytest.raises(BuildError, match="No default language could be detected") as caught:
-        _choose(tmp_path, work)
+        _choose(tmp_path, work_dir)
     assert "requirements.txt" in caught.value.hint
 
 
 @pytest.mark.parametrize("url", ["../..", "/etc", "nosuch", "./empty"])
-def test_invalid_buildpack_url_is_refused(tmp_path: Path, work: Path, url: str) -> None:
+def test_invalid_buildpack_url_is_refused(tmp_path: Path, work_dir: Path, url: str) -> None:
     (tmp_path / "empty").mkdir()
     with pytest.raises(BuildError, match="BUILDPACK_URL"):
-        _choose(tmp_path, work, url)
+        _choose(tmp_path, work_dir, url)
 
 
-def test_incompatible_custom_buildpack_is_refused(tmp_path: Path, work: Path) -> None:
+def test_incompatible_custom_buildpack_is_refused(tmp_path: Path, work_dir: Path) -> None:
     for verb in ("detect", "compile"):
         path = tmp_path / "pack" / "bin" / verb
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("#!/bin/sh\nexit 1\n")
         path.chmod(0o755)
     with pytest.raises(BuildError, match="App not compatible with buildpack"):
-        _choose(tmp_path, work, "pack")
+        _choose(tmp_path, work_dir, "pack")
 
 
-def test_buildpack_url_credentials_are_not_printed(tmp_path: Path, work: Path) -> None:
+def test_buildpack_url_credentials_are_not_printed(tmp_path: Path, work_dir: Path) -> None:
     with pytest.raises(BuildError) as caught:
-        _choose(tmp_path, work, "http://user:secret@127.0.0.1:1/x.git#v1")
+        _choose(tmp_path, work_dir, "http://user:secret@127.0.0.1:1/x.git#v1")
     assert "secret" not in caught.value.message + caught.value.hint
     assert "http://127.0.0.1:1/x.git" in caught.value.message
 
@@ -396,7 +396,7 @@ def test_dockerfile_gets_only_variables_that_it_declares() -> None:
 
 
 @pytest.mark.parametrize(
-    ("exposed", "text", "port"),
+    ("exposed_ports", "text", "port"),
     [
         (["80/tcp", "8080/tcp"], "FROM nginx\nexpose 8080", 8080),
         (["2019/tcp", "443/tcp", "80/tcp", "53/udp"], "FROM caddy", 80),
@@ -406,12 +406,12 @@ def test_dockerfile_gets_only_variables_that_it_declares() -> None:
         ([], "FROM scratch", None),
     ],
 )
-def test_web_port_is_chosen_from_exposed_ports(exposed: list[str], text: str, port: int | None) -> None:
-    assert web_port(exposed, text) == port
+def test_web_port_is_chosen_from_exposed_ports(exposed_ports: list[str], text: str, port: int | None) -> None:
+    assert web_port(exposed_ports, text) == port
 
 
 @pytest.mark.parametrize(
-    ("read", "name", "text", "expected"),
+    ("read_setting", "name", "text", "expected"),
     [
         (ruby.requested_version, "Gemfile.lock", "RUBY VERSION\n   ruby 3.2.2p53\n", "3.2.2"),
         (ruby.requested_version, "Gemfile", "ruby '~> 3.4'", "3.4"),
@@ -424,11 +424,11 @@ def test_web_port_is_chosen_from_exposed_ports(exposed: list[str], text: str, po
     ],
 )
 def test_heroku_configuration_files_are_read(
-    read: Callable[[Path], str], name: str, text: str, expected: str, tmp_path: Path
+    read_setting: Callable[[Path], str], name: str, text: str, expected: str, tmp_path: Path
 ) -> None:
     (tmp_path / "www").mkdir()
     (tmp_path / name).write_text(text)
-    assert read(tmp_path) == expected
+    assert read_setting(tmp_path) == expected
 
 
 @pytest.mark.parametrize(

@@ -11,13 +11,15 @@ from controller.types import parse_process_type
 
 
 def test_types_keep_file_order_and_skip_comments_and_blank_lines() -> None:
-    raw = b"\xef\xbb\xbf# a comment\r\nweb: node index.js --a=b:c\r\n\r\n  worker :  bundle exec x  \nrelease:true\n"
-    assert procfile.parse(raw) == {"web": "node index.js --a=b:c", "worker": "bundle exec x", "release": "true"}
-    assert list(procfile.parse(raw)) == ["web", "worker", "release"]
+    content = (
+        b"\xef\xbb\xbf# a comment\r\nweb: node index.js --a=b:c\r\n\r\n  worker :  bundle exec x  \nrelease:true\n"
+    )
+    assert procfile.parse(content) == {"web": "node index.js --a=b:c", "worker": "bundle exec x", "release": "true"}
+    assert list(procfile.parse(content)) == ["web", "worker", "release"]
 
 
 @pytest.mark.parametrize(
-    ("raw", "message"),
+    ("content", "message"),
     [
         (b"web: x\n\nworker\n", "line 3: no colon in 'worker'"),
         (b"web: x\nweb: y\n", "line 2: process type 'web' is declared twice"),
@@ -29,9 +31,9 @@ def test_types_keep_file_order_and_skip_comments_and_blank_lines() -> None:
         (b": x\n", "line 1: '' is not a process type"),
     ],
 )
-def test_invalid_line_is_reported_with_its_number(raw: bytes, message: str) -> None:
+def test_invalid_line_is_reported_with_its_number(content: bytes, message: str) -> None:
     with pytest.raises(BuildError, match=message) as caught:
-        procfile.parse(raw)
+        procfile.parse(content)
     assert caught.value.hint
 
 
@@ -53,8 +55,8 @@ def test_parsed_types_are_valid_for_controller(name: str) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_arbitrary_bytes_parse_or_raise_build_error(raw: bytes) -> None:
+def test_arbitrary_bytes_parse_or_raise_build_error(content: bytes) -> None:
     try:
-        procfile.parse(raw)
+        procfile.parse(content)
     except BuildError:
         pass

@@ -134,8 +134,8 @@ def test_wait_for_client_times_out() -> None:
         assert activator.wait_for_client(listener, 0.05) == []
 
 
-@pytest.mark.parametrize("send", [os.kill, os.killpg], ids=["process", "process group"])
-async def test_sigterm_during_build_stops_build(job: ActivatorJob, send: Callable[[int, int], None]) -> None:
+@pytest.mark.parametrize("send_signal", [os.kill, os.killpg], ids=["process", "process group"])
+async def test_sigterm_during_build_stops_build(job: ActivatorJob, send_signal: Callable[[int, int], None]) -> None:
     controller = job.server.controller
     controller.add_app("example")
     controller.command = lambda new: SLOW_BUILD
@@ -143,7 +143,7 @@ async def test_sigterm_during_build_stops_build(job: ActivatorJob, send: Callabl
     await git.commit(SITE)
     push_process = await git.start("push", job.server.url("example"), "master")
     await wait_for_build_output(controller)
-    send(job.process.pid, signal.SIGTERM)
+    send_signal(job.process.pid, signal.SIGTERM)
     assert await asyncio.wait_for(job.process.wait(), TIMEOUT_S) == 0
     assert controller.stopped_jobs == ["job-0"]
     await asyncio.wait_for(push_process.communicate(), TIMEOUT_S)

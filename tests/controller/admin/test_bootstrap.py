@@ -40,9 +40,9 @@ def manifest() -> BootstrapManifest:
 
 @pytest.fixture
 async def bare_host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
-    fake = FakeHost("one", discovery.directory, discovery.address, programs=["controller.daemon"])
-    async with fake.serve(), fake.register():
-        yield fake
+    fake_host = FakeHost("one", discovery.directory, discovery.address, programs=["controller.daemon"])
+    async with fake_host.serve(), fake_host.register():
+        yield fake_host
 
 
 def test_every_system_service_has_an_http_health_check_with_a_restart_timeout() -> None:

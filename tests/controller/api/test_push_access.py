@@ -33,19 +33,19 @@ LAYERS = (LayerRef(digest=DIGEST, size_bytes=1),)
 
 
 @pytest.fixture
-async def pusher(controller: Controller) -> AsyncIterator[ControllerClient]:
+async def push_client(controller: Controller) -> AsyncIterator[ControllerClient]:
     async with ControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as client:
         yield client
 
 
 async def test_key_deploys_code_and_keeps_the_settings(
-    client: ControllerClient, pusher: ControllerClient, host: FakeHost
+    client: ControllerClient, push_client: ControllerClient, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     web = ProcessType(args=("old",), volumes=(VolumeMount(name="data", path="/data"),))
     first = await new_release(client, app, processes={"web": web}, env={"A": "b"})
     await client.create_deployment(app.id, NewDeployment(release_id=first.id))
-    slug = await pusher.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
+    slug = await push_client.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
     result = BuildResult(buildpack="", processes={"web": "a", "worker": "b"}, digest="", size_bytes=1, media_type="")
     settings = build.BuildSettings(build_artifact=first.artifact_ids[0], stack_artifact=first.artifact_ids[0])
 
@@ -56,7 +56,7 @@ async def test_key_deploys_code_and_keeps_the_settings(
         pass
 
     source = build.BuildSource(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
-    release = await build.Builder(pusher, BlobClient("", ""), settings).deploy(
+    release = await build.Builder(push_client, BlobClient("", ""), settings).deploy(
         source, build.BuildOutput(result, slug, {}), discard_output
     )
     assert (await client.current_release(app.id)).id == release.id
@@ -76,7 +76,7 @@ async def test_key_deploys_code_and_keeps_the_settings(
         ),
     ):
         with pytest.raises(Forbidden):
-            await pusher.create_release(app.id, forbidden_release)
+            await push_client.create_release(app.id, forbidden_release)
     release_without_env = await client.create_release(app.id, replace(allowed_release, env={}))
     for request in (
         NewDeployment(release_id=release_without_env.id, base_id=release.id),
@@ -84,12 +84,14 @@ async def test_key_deploys_code_and_keeps_the_settings(
         NewDeployment(release_id=release.id, base_id=release.id, processes={"web": 50}),
     ):
         with pytest.raises(Forbidden):
-            await pusher.create_deployment(app.id, request)
+            await push_client.create_deployment(app.id, request)
     with pytest.raises(Forbidden):
-        await pusher.create_artifact(NewArtifact(id="chosen", kind="slug", layers=LAYERS))
+        await push_client.create_artifact(NewArtifact(id="chosen", kind="slug", layers=LAYERS))
 
 
-async def test_key_runs_only_builds_and_release_commands(client: ControllerClient, pusher: ControllerClient) -> None:
+async def test_key_runs_only_builds_and_release_commands(
+    client: ControllerClient, push_client: ControllerClient
+) -> None:
     app = await client.create_app(NewApp(name="example"))
     release = await new_release(client, app, processes={"release": ProcessType(args=("migrate",))})
     builder = NewJob(
@@ -105,13 +107,13 @@ async def test_key_runs_only_builds_and_release_commands(client: ControllerClien
     for request in (builder, command):
         for change in changes:
             with pytest.raises(Forbidden):
-                await pusher.run_job(app.id, replace(request, **change))
-        await pusher.stop_job(app.id, (await pusher.run_job(app.id, request)).id)
+                await push_client.run_job(app.id, replace(request, **change))
+        await push_client.stop_job(app.id, (await push_client.run_job(app.id, request)).id)
 
 
-async def test_key_deletes_only_review_apps(client: ControllerClient, pusher: ControllerClient) -> None:
+async def test_key_deletes_only_review_apps(client: ControllerClient, push_client: ControllerClient) -> None:
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
-    await pusher.delete_app((await pusher.ensure_review(parent.id, "fix")).id, with_volumes=True)
+    await push_client.delete_app((await push_client.ensure_review(parent.id, "fix")).id, with_volumes=True)
     with pytest.raises(Forbidden):
-        await pusher.delete_app(parent.id)
+        await push_client.delete_app(parent.id)
     assert await client.apps() == [parent]

@@ -59,7 +59,7 @@ async def wait_for_runs(controller: Controller, *states: str, wait_reason: str =
 
 
 @pytest.mark.parametrize(
-    ("after", "due"),
+    ("start_time", "due_time"),
     [
         ("2027-01-10T02:30+01:00", "2027-01-11T02:30+01:00"),
         ("2027-03-27T02:30+01:00", "2027-03-28T03:00+02:00"),  # 2:30 does not occur that night
@@ -67,10 +67,10 @@ async def wait_for_runs(controller: Controller, *states: str, wait_reason: str =
         ("2027-10-31T02:15+01:00", "2027-11-01T02:30+01:00"),
     ],
 )
-def test_nightly_run_happens_once_across_daylight_saving_changes(after: str, due: str) -> None:
+def test_nightly_run_happens_once_across_daylight_saving_changes(start_time: str, due_time: str) -> None:
     assert next_due(
-        replace(HOURLY, cron_expression="30 2 * * *", time_zone="Europe/Berlin"), timestamp(after)
-    ) == timestamp(due)
+        replace(HOURLY, cron_expression="30 2 * * *", time_zone="Europe/Berlin"), timestamp(start_time)
+    ) == timestamp(due_time)
 
 
 @pytest.mark.parametrize(

@@ -114,7 +114,7 @@ async def test_unused_slugs_are_deleted(client: ControllerClient, controller: Co
 
 
 @pytest.mark.parametrize(
-    ("active", "max_idle", "expected"),
+    ("active_releases", "max_idle", "expected"),
     [
         ((6,), 2, [1, 2]),  # v6 runs slug d. The newest idle slugs are c (v5 and v4) and b (v3).
         ((6, 1), 2, [2]),
@@ -122,14 +122,16 @@ async def test_unused_slugs_are_deleted(client: ControllerClient, controller: Co
         ((6,), 10, []),
     ],
 )
-def test_newest_idle_slugs_are_kept_for_rollbacks(active: tuple[int, ...], max_idle: int, expected: list[int]) -> None:
+def test_newest_idle_slugs_are_kept_for_rollbacks(
+    active_releases: tuple[int, ...], max_idle: int, expected: list[int]
+) -> None:
     slugs = {1: "a", 2: "a2", 3: "b", 4: "c", 5: "c", 6: "d", 7: "image"}
     releases = [
         Release(id=f"r{number}", app_id="x", number=number, artifact_ids=("stack", slugs[number]))
         for number in sorted(slugs, reverse=True)
     ]
     stale_releases = gc.stale_releases(
-        releases, {"a", "a2", "b", "c", "d"}, {f"r{number}" for number in active}, max_idle
+        releases, {"a", "a2", "b", "c", "d"}, {f"r{number}" for number in active_releases}, max_idle
     )
     assert sorted(release.number for release in stale_releases) == expected
 

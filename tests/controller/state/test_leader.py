@@ -25,7 +25,7 @@ SPEC = JobSpec(id="job", layers=(), args=("serve",))
 
 
 @asynccontextmanager
-async def leading(store: Store, holder: str = "old", reason_to_defer: str = "") -> AsyncIterator[Term]:
+async def leadership_term(store: Store, holder: str = "old", reason_to_defer: str = "") -> AsyncIterator[Term]:
     leadership = Leadership(store, holder, has_ended=lambda _: False, reason_to_defer=lambda: reason_to_defer)
     async with leadership.lead() as term:
         yield term
@@ -43,7 +43,10 @@ async def test_host_unaware_of_the_new_leader_rejects_the_old_one(
     discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
 ) -> None:
     host.volumes.add("data")
-    async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client, leading(raw_store) as term:
+    async with (
+        HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client,
+        leadership_term(raw_store) as term,
+    ):
         await client.start(SPEC)
         await raw_store.put(keyspace.LEADER, b"new", lease=await raw_store.lease_grant(60))
         term.valid_until_s += 3600  # as in a paused virtual machine, whose clock did not advance
@@ -62,21 +65,21 @@ async def test_a_store_that_lost_its_history_does_not_lock_out_the_next_leader(
     async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client:
         for _ in range(20):
             await raw_store.put("/filler", b"")
-        async with leading(raw_store):
+        async with leadership_term(raw_store):
             await client.start(SPEC)
             discovery.kill()
             with pytest.raises(Unavailable, match="node one cannot reach the store"):
                 await client.stop("job")
             (discovery.directory / "state").rename(discovery.directory / "lost")
             await discovery.start()
-        async with leading(raw_store, "new"):
+        async with leadership_term(raw_store, "new"):
             await client.stop("job")
     assert host.stops == ["job"]
 
 
 async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: DiscoveryDaemon, raw_store: Store) -> None:
     async with FencedStore(discovery.address) as store:
-        async with leading(store) as term:
+        async with leadership_term(store) as term:
             await store.put("/key", b"during the term")
             await raw_store.put(keyspace.LEADER, b"new", lease=await raw_store.lease_grant(60))
             with pytest.raises(StaleLeader):
@@ -86,7 +89,7 @@ async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: Discovery
 
 
 async def test_a_leader_sends_nothing_once_its_lease_may_have_expired(raw_store: Store) -> None:
-    async with leading(raw_store) as term:
+    async with leadership_term(raw_store) as term:
         assert fencing_token() == term.lease
         term.valid_until_s = clock.monotonic_s()
         with pytest.raises(StaleLeader):
@@ -116,11 +119,11 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
     monkeypatch.setattr(leader, "TERM_VALIDITY_S", 2.0)
 
     async def campaign() -> None:
-        async with leading(store):
+        async with leadership_term(store):
             assert not store.is_read_only
 
     async with _FencedReadOnlyStore(discovery.address) as store:
-        async with leading(store) as term:
+        async with leadership_term(store) as term:
             store.is_read_only = True
             with pytest.raises(Unavailable):
                 await store.put("/key", b"")

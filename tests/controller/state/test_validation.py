@@ -22,7 +22,7 @@ KEY = "k" * 32
 
 
 @pytest.mark.parametrize(
-    "private",
+    "private_key",
     [
         ed25519.Ed25519PrivateKey.generate(),
         rsa.generate_private_key(65537, 2048),
@@ -30,9 +30,9 @@ KEY = "k" * 32
     ],
     ids=["ed25519", "rsa", "ecdsa"],
 )
-def test_common_key_types_are_parsed_with_openssh_fingerprints(private: ed25519.Ed25519PrivateKey) -> None:
+def test_common_key_types_are_parsed_with_openssh_fingerprints(private_key: ed25519.Ed25519PrivateKey) -> None:
     formats = serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
-    line = private.public_key().public_bytes(*formats).decode()
+    line = private_key.public_key().public_bytes(*formats).decode()
     key = validation.ssh_key(line + " me@laptop\n", 5.0)
     blob = base64.b64decode(line.split()[1])
     assert key.fingerprint.replace(":", "") == hashlib.md5(blob).hexdigest()

@@ -60,8 +60,8 @@ class GatewayClient:
         body: dict[str, Any] = {"key": _base64(key.encode())}
         if is_serializable:
             body["serializable"] = True
-        raw = await self.call("kv/range", body)
-        return Result(_observation(raw.get("kvs", []), is_raw=is_raw), True, _revision(raw))
+        reply = await self.call("kv/range", body)
+        return Result(_observation(reply.get("kvs", []), is_raw=is_raw), True, _revision(reply))
 
     async def put(self, key: str, value: bytes, *, wants_previous: bool, lease: int = 0) -> Result:
         body: dict[str, Any] = {"key": _base64(key.encode()), "value": _base64(value)}
@@ -69,14 +69,16 @@ class GatewayClient:
             body["prev_kv"] = True
         if lease:
             body["lease"] = str(lease)
-        raw = await self.call("kv/put", body)
+        reply = await self.call("kv/put", body)
         return Result(
-            _observation([raw["prev_kv"]] if "prev_kv" in raw else []) if wants_previous else None, True, _revision(raw)
+            _observation([reply["prev_kv"]] if "prev_kv" in reply else []) if wants_previous else None,
+            True,
+            _revision(reply),
         )
 
     async def delete(self, key: str) -> Result:
-        raw = await self.call("kv/deleterange", {"key": _base64(key.encode()), "prev_kv": True})
-        return Result(_observation(raw.get("prev_kvs", [])), True, _revision(raw))
+        reply = await self.call("kv/deleterange", {"key": _base64(key.encode()), "prev_kv": True})
+        return Result(_observation(reply.get("prev_kvs", [])), True, _revision(reply))
 
     async def delete_prefix(self, prefix: str) -> None:
         await self.call("kv/deleterange", {"key": _base64(prefix.encode()), "range_end": _base64(_prefix_end(prefix))})
@@ -87,7 +89,7 @@ class GatewayClient:
         compare: dict[str, Any] = {"target": "VALUE", "result": "EQUAL", "value": _base64(expected or b"")}
         if expected is None:
             compare = {"target": "VERSION", "result": "EQUAL", "version": "0"}
-        raw = await self.call(
+        reply = await self.call(
             "kv/txn",
             {
                 "compare": [key_field | compare],
@@ -95,21 +97,21 @@ class GatewayClient:
                 "failure": [{"requestRange": key_field}],
             },
         )
-        if raw.get("succeeded", False):
-            return Result(None, True, _revision(raw))
-        return Result(_observation(raw["responses"][0]["response_range"].get("kvs", [])), False, _revision(raw))
+        if reply.get("succeeded", False):
+            return Result(None, True, _revision(reply))
+        return Result(_observation(reply["responses"][0]["response_range"].get("kvs", [])), False, _revision(reply))
 
     async def range(self, prefix: str, *, is_serializable: bool = False) -> tuple[dict[str, Observation], int]:
         """Return all keys under a prefix, and the revision at which they were read."""
         body: dict[str, Any] = {"key": _base64(prefix.encode()), "range_end": _base64(_prefix_end(prefix))}
         if is_serializable:
             body["serializable"] = True
-        raw = await self.call("kv/range", body)
+        reply = await self.call("kv/range", body)
         keys: dict[str, Observation] = {}
-        for kv in raw.get("kvs", []):
+        for kv in reply.get("kvs", []):
             observed = _observation([kv])
             keys[base64.b64decode(kv["key"]).decode()] = observed
-        return keys, _revision(raw)
+        return keys, _revision(reply)
 
     async def grant(self, ttl_s: int) -> int:
         """Create a lease and return its ID."""
@@ -173,8 +175,8 @@ def _observation(kvs: list[dict[str, Any]], *, is_raw: bool = False) -> Observat
     return Observation(values.decode(base64.b64decode(kvs[0].get("value", ""))), int(kvs[0].get("version", 0)))
 
 
-def _revision(raw: dict[str, Any]) -> int:
-    return int(raw.get("header", {}).get("revision", 0))
+def _revision(reply: dict[str, Any]) -> int:
+    return int(reply.get("header", {}).get("revision", 0))
 
 
 def _base64(raw: bytes) -> str:

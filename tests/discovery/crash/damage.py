@@ -102,7 +102,7 @@ class UnreadableFileDisk(DiskIO):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
 
 
-class DamageRig:
+class DamageHarness:
     """A cluster of three members, and a backup of the victim's healthy files."""
 
     def __init__(self, cluster: Members, rng: random.Random) -> None:
@@ -288,28 +288,30 @@ async def run(work_dir: Path, seed: int, *, flips: int, truncations: int, disk_e
     """
     rng = random.Random(seed)
     async with members(work_dir) as cluster:
-        rig = DamageRig(cluster, rng)
-        await rig.fill()
-        for position in _sample(torn_lengths(rig.directory), truncations, rng):
-            await rig.check_recovery(f"torn at {position}", truncate_log(position))
-        for name in rig.files():
-            if (rig._backup / name).exists():
-                await rig.check_recovery(f"empty {name}", empty_file(name))
-            if (rig._backup / name).exists():
-                await rig.check_recovery(f"missing {name}", delete_file(name))
-            if (rig._backup / name).exists():
-                await rig.check_recovery(f"unreadable {name}", lambda directory: None, UnreadableFileDisk(name))
+        harness = DamageHarness(cluster, rng)
+        await harness.fill()
+        for position in _sample(torn_lengths(harness.directory), truncations, rng):
+            await harness.check_recovery(f"torn at {position}", truncate_log(position))
+        for name in harness.files():
+            if (harness._backup / name).exists():
+                await harness.check_recovery(f"empty {name}", empty_file(name))
+            if (harness._backup / name).exists():
+                await harness.check_recovery(f"missing {name}", delete_file(name))
+            if (harness._backup / name).exists():
+                await harness.check_recovery(f"unreadable {name}", lambda directory: None, UnreadableFileDisk(name))
         for _ in range(flips):
-            name = rng.choice(rig.files())
-            size_bytes = len((rig._backup / name).read_bytes().rstrip(b"\0")) + 64
-            bit = rng.randrange(8 * min(size_bytes, (rig._backup / name).stat().st_size))
-            await rig.check_recovery(f"bit {bit} of {name}", flip_bit(name, bit))
+            name = rng.choice(harness.files())
+            size_bytes = len((harness._backup / name).read_bytes().rstrip(b"\0")) + 64
+            bit = rng.randrange(8 * min(size_bytes, (harness._backup / name).stat().st_size))
+            await harness.check_recovery(f"bit {bit} of {name}", flip_bit(name, bit))
         for error, is_permanent in ((errno.ENOSPC, True), (errno.ENOSPC, False), (errno.EIO, True), (errno.EIO, False)):
             for position in _sample(list(range(1, 41)), disk_errors, rng):
-                rig.counts["disk errors"] += await rig.check_disk_error(position, error, is_permanent=is_permanent)
+                harness.counts["disk errors"] += await harness.check_disk_error(
+                    position, error, is_permanent=is_permanent
+                )
         cluster.start(VICTIM)
-        await rig.assert_converged()
-        return rig.counts
+        await harness.assert_converged()
+        return harness.counts
 
 
 def main() -> int:

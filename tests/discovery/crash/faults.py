@@ -44,9 +44,9 @@ class Faults:
     async def _is_leader(self, member: Member) -> bool:
         with contextlib.suppress(RequestFailed, TimeoutError):
             async with asyncio.timeout(0.3):
-                raw = await self._stores[member.name].call("maintenance/status", {})
-            member_id = raw.get("header", {}).get("member_id")
-            return bool(raw.get("is_leader") or (member_id is not None and member_id == raw.get("leader")))
+                status = await self._stores[member.name].call("maintenance/status", {})
+            member_id = status.get("header", {}).get("member_id")
+            return bool(status.get("is_leader") or (member_id is not None and member_id == status.get("leader")))
         return False
 
     async def wait_for_leader(self, *members: Member) -> None:

@@ -101,7 +101,7 @@ class Member:
             if power_cut_rng is None:
                 self.disk_model.reconcile()
             else:
-                self.disk_model.cut(power_cut_rng, discard_all_unsynced=discard_all_unsynced)
+                self.disk_model.cut_power(power_cut_rng, discard_all_unsynced=discard_all_unsynced)
                 self.power_cuts += 1
 
     def arm_crash(self) -> None:

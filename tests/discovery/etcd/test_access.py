@@ -102,7 +102,7 @@ HOST_WRITES = [(PUT, {"key": b64("/discoverd/x")}), ("/v3/lease/keepalive", {"ID
 
 
 @pytest.mark.parametrize(
-    ("options", "allowed", "denied"),
+    ("options", "allowed_requests", "denied_requests"),
     [
         ({"role": "controller"}, [*READS, *WRITES, *HOST_WRITES], []),
         ({"role": "host"}, [*READS, *HOST_WRITES], [WRITES[0], WRITES[1], *WRITES[3:], *OPERATOR_REQUESTS]),
@@ -121,14 +121,14 @@ HOST_WRITES = [(PUT, {"key": b64("/discoverd/x")}), ("/v3/lease/keepalive", {"ID
     ],
 )
 async def test_each_role_has_exactly_its_permissions(
-    api: TlsApi, options: Any, allowed: list[Any], denied: list[Any]
+    api: TlsApi, options: Any, allowed_requests: list[Any], denied_requests: list[Any]
 ) -> None:
     client = api.client(**options)
     before = api.daemon.member.state.revision
-    for path, body in denied:
+    for path, body in denied_requests:
         assert await client.status(path, body) == 403, (path, body)
     assert api.daemon.member.state.revision == before
-    for path, body in allowed:
+    for path, body in allowed_requests:
         assert await client.status(path, body) == 200, (path, body)
 
 

@@ -40,36 +40,38 @@ class RawClient:
 
 
 @pytest.fixture
-async def raw(address: str) -> Any:
+async def raw_client(address: str) -> Any:
     return RawClient(Session(unix=address.removeprefix("unix://")))
 
 
-async def test_replies_use_etcds_json_format(raw: RawClient) -> None:
-    reply = await raw("/v3/kv/put", {"key": b64("a"), "value": b64("1")})
+async def test_replies_use_etcds_json_format(raw_client: RawClient) -> None:
+    reply = await raw_client("/v3/kv/put", {"key": b64("a"), "value": b64("1")})
     assert reply["header"]["revision"] == "2"
     assert reply["header"].keys() == {"cluster_id", "member_id", "revision", "raft_term"}
-    reply = await raw("/v3/kv/range", {"key": b64("a")})
+    reply = await raw_client("/v3/kv/range", {"key": b64("a")})
     expected = {"key": b64("a"), "create_revision": "2", "mod_revision": "2", "version": "1", "value": b64("1")}
     assert reply["kvs"] == [expected]
     assert reply["count"] == "1"
-    reply = await raw("/v3/kv/range", {"key": b64("nothing")})
+    reply = await raw_client("/v3/kv/range", {"key": b64("nothing")})
     assert reply.keys() == {"header"}
-    reply = await raw("/v3/kv/deleterange", {"key": b64("a"), "range_end": b64("b"), "prev_kv": True})
+    reply = await raw_client("/v3/kv/deleterange", {"key": b64("a"), "range_end": b64("b"), "prev_kv": True})
     assert (reply["deleted"], reply["prev_kvs"]) == ("1", [expected])
 
 
-async def test_numbers_may_be_strings_and_names_may_be_camel_case(raw: RawClient) -> None:
+async def test_numbers_may_be_strings_and_names_may_be_camel_case(raw_client: RawClient) -> None:
     for limit in (1, "1"):
-        await raw("/v3/kv/range", {"key": b64("a"), "rangeEnd": b64("b"), "limit": limit, "sortOrder": "DESCEND"})
+        await raw_client(
+            "/v3/kv/range", {"key": b64("a"), "rangeEnd": b64("b"), "limit": limit, "sortOrder": "DESCEND"}
+        )
     txn = {
         "compare": [{"target": "CREATE", "key": b64("a"), "createRevision": "0", "result": 0}],
         "success": [{"requestPut": {"key": b64("a"), "value": b64("1")}}, {"requestRange": {"key": b64("a")}}],
     }
-    reply = await raw("/v3/kv/txn", txn)
+    reply = await raw_client("/v3/kv/txn", txn)
     assert reply["succeeded"] is True
     assert reply["responses"][0] == {"response_put": {"header": {"revision": "2"}}}
     assert reply["responses"][1]["response_range"]["kvs"][0]["value"] == b64("1")
-    assert "succeeded" not in await raw("/v3/kv/txn", txn)
+    assert "succeeded" not in await raw_client("/v3/kv/txn", txn)
 
 
 @pytest.mark.parametrize(
@@ -89,51 +91,51 @@ async def test_numbers_may_be_strings_and_names_may_be_camel_case(raw: RawClient
         ("/v3/watch", {}, 400, 3),
     ],
 )
-async def test_errors_have_grpc_codes(raw: RawClient, path: str, body: object, status: int, code: int) -> None:
-    actual_status, reply = await raw.post(path, body)
+async def test_errors_have_grpc_codes(raw_client: RawClient, path: str, body: object, status: int, code: int) -> None:
+    actual_status, reply = await raw_client.post(path, body)
     assert (actual_status, reply["code"]) == (status, code), reply
     assert reply["error"] == reply["message"]
 
 
-async def test_values_are_limited_to_one_mebibyte(raw: RawClient) -> None:
+async def test_values_are_limited_to_one_mebibyte(raw_client: RawClient) -> None:
     value = base64.b64encode(bytes(1024 * 1024)).decode()
-    await raw("/v3/kv/put", {"key": b64("a"), "value": value})
-    status, reply = await raw.post(
+    await raw_client("/v3/kv/put", {"key": b64("a"), "value": value})
+    status, reply = await raw_client.post(
         "/v3/kv/put", {"key": b64("a"), "value": base64.b64encode(bytes(1024 * 1024 + 1)).decode()}
     )
     assert (status, reply["message"]) == (400, "etcdserver: request is too large")
-    status, reply = await raw.post("/v3/kv/put", {"key": b64("a"), "value": value * 6})
+    status, reply = await raw_client.post("/v3/kv/put", {"key": b64("a"), "value": value * 6})
     assert status in (400, 413), reply
 
 
 @pytest.mark.timing
-async def test_keepalive_renews_a_lease_and_expiry_deletes_its_keys(raw: RawClient, daemon: Daemon) -> None:
-    lease = (await raw("/v3/lease/grant", {"TTL": "1"}))["ID"]  # The minimum TTL is two seconds.
-    await raw("/v3/kv/put", {"key": b64("a"), "lease": lease})
+async def test_keepalive_renews_a_lease_and_expiry_deletes_its_keys(raw_client: RawClient, daemon: Daemon) -> None:
+    lease = (await raw_client("/v3/lease/grant", {"TTL": "1"}))["ID"]  # The minimum TTL is two seconds.
+    await raw_client("/v3/kv/put", {"key": b64("a"), "lease": lease})
     log_index = daemon.member.index
     for _ in range(4):
         await asyncio.sleep(0.7)
-        reply = await raw("/v3/lease/keepalive", {"ID": lease})
+        reply = await raw_client("/v3/lease/keepalive", {"ID": lease})
         assert reply["result"]["TTL"] == "2"
     assert daemon.member.index == log_index, "a renewal was written to the log"
-    assert (await raw("/v3/lease/leases", {}))["leases"] == [{"ID": lease}]
-    info = await raw("/v3/kv/lease/timetolive", {"ID": lease, "keys": True})
+    assert (await raw_client("/v3/lease/leases", {}))["leases"] == [{"ID": lease}]
+    info = await raw_client("/v3/kv/lease/timetolive", {"ID": lease, "keys": True})
     assert (info["grantedTTL"], info["keys"]) == ("2", [b64("a")])
 
     async def is_deleted() -> bool:
-        return "kvs" not in await raw("/v3/kv/range", {"key": b64("a")})
+        return "kvs" not in await raw_client("/v3/kv/range", {"key": b64("a")})
 
     await async_wait_until("the lease's key is deleted", is_deleted, TIMEOUT_S)
-    assert "TTL" not in (await raw("/v3/lease/keepalive", {"ID": lease}))["result"]
-    assert (await raw("/v3/lease/timetolive", {"ID": lease}))["TTL"] == "-1"
+    assert "TTL" not in (await raw_client("/v3/lease/keepalive", {"ID": lease}))["result"]
+    assert (await raw_client("/v3/lease/timetolive", {"ID": lease}))["TTL"] == "-1"
 
 
-async def test_watch_replays_events_from_its_start_revision(raw: RawClient) -> None:
+async def test_watch_replays_events_from_its_start_revision(raw_client: RawClient) -> None:
     for value in "123":
-        await raw("/v3/kv/put", {"key": b64("w/a"), "value": b64(value)})
-    await raw("/v3/kv/deleterange", {"key": b64("w/a")})
+        await raw_client("/v3/kv/put", {"key": b64("w/a"), "value": b64(value)})
+    await raw_client("/v3/kv/deleterange", {"key": b64("w/a")})
     create = {"key": b64("w/"), "range_end": b64("w0"), "start_revision": "3", "prev_kv": True}
-    async with raw.session.post(
+    async with raw_client.session.post(
         "http://unix/v3/watch", data=json.dumps({"create_request": create}).encode()
     ) as response:
         lines = [json.loads(await response.line())["result"] for _ in range(2)]
@@ -142,34 +144,36 @@ async def test_watch_replays_events_from_its_start_revision(raw: RawClient) -> N
         assert [event.get("type", "PUT") for event in events] == ["PUT", "PUT", "DELETE"]
         assert [event["kv"]["mod_revision"] for event in events] == ["3", "4", "5"]
         assert events[2]["prev_kv"]["value"] == b64("3")
-        await raw("/v3/kv/put", {"key": b64("elsewhere")})
-        await raw("/v3/kv/put", {"key": b64("w/b")})
+        await raw_client("/v3/kv/put", {"key": b64("elsewhere")})
+        await raw_client("/v3/kv/put", {"key": b64("w/b")})
         line = json.loads(await response.line())["result"]
         assert [event["kv"]["key"] for event in line["events"]] == [b64("w/b")]
 
 
-async def test_watch_from_a_compacted_revision_is_cancelled(raw: RawClient) -> None:
+async def test_watch_from_a_compacted_revision_is_cancelled(raw_client: RawClient) -> None:
     for _ in range(5):
-        await raw("/v3/kv/put", {"key": b64("a")})
-    await raw("/v3/kv/compaction", {"revision": "5"})
+        await raw_client("/v3/kv/put", {"key": b64("a")})
+    await raw_client("/v3/kv/compaction", {"revision": "5"})
     body = json.dumps({"create_request": {"key": b64("a"), "start_revision": 2}})
-    async with raw.session.post("http://unix/v3/watch", data=body.encode()) as response:
+    async with raw_client.session.post("http://unix/v3/watch", data=body.encode()) as response:
         lines = [json.loads(await response.line())["result"] for _ in range(2)]
     last = lines[-1]
     assert (last["canceled"], last["compact_revision"]) == (True, "5")
 
 
-async def test_watch_filter_omits_put_events(raw: RawClient) -> None:
+async def test_watch_filter_omits_put_events(raw_client: RawClient) -> None:
     body = json.dumps({"create_request": {"key": b64("a"), "filters": ["NOPUT"]}})
-    async with raw.session.post("http://unix/v3/watch", data=body.encode()) as response:
+    async with raw_client.session.post("http://unix/v3/watch", data=body.encode()) as response:
         await response.line()
-        await raw("/v3/kv/put", {"key": b64("a")})
-        await raw("/v3/kv/deleterange", {"key": b64("a")})
+        await raw_client("/v3/kv/put", {"key": b64("a")})
+        await raw_client("/v3/kv/deleterange", {"key": b64("a")})
         (event,) = json.loads(await response.line())["result"]["events"]
     assert event["type"] == "DELETE"
 
 
-async def test_a_thousand_watchers_of_one_prefix_are_all_notified(raw: RawClient, daemon: Daemon, address: str) -> None:
+async def test_a_thousand_watchers_of_one_prefix_are_all_notified(
+    raw_client: RawClient, daemon: Daemon, address: str
+) -> None:
     notified = 0
     all_notified = asyncio.Event()
 
@@ -191,23 +195,23 @@ async def test_a_thousand_watchers_of_one_prefix_are_all_notified(raw: RawClient
     assert notified == 1000
 
 
-async def test_watch_is_removed_when_its_client_disconnects(raw: RawClient, daemon: Daemon) -> None:
+async def test_watch_is_removed_when_its_client_disconnects(raw_client: RawClient, daemon: Daemon) -> None:
     body = json.dumps({"create_request": {"key": b64("a")}})
-    async with raw.session.post("http://unix/v3/watch", data=body.encode()) as response:
+    async with raw_client.session.post("http://unix/v3/watch", data=body.encode()) as response:
         await response.line()
         assert len(daemon.watches._by_key) == 1
         response.close()
     await async_wait_until("the watch is removed", lambda: not daemon.watches._by_key, TIMEOUT_S)
 
 
-async def test_status_version_and_member_endpoints_describe_the_member(raw: RawClient) -> None:
-    status = await raw("/v3/maintenance/status", {})
+async def test_status_version_and_member_endpoints_describe_the_member(raw_client: RawClient) -> None:
+    status = await raw_client("/v3/maintenance/status", {})
     assert status["leader"] == status["header"]["member_id"]
     assert int(status["raftTerm"]) >= 1
-    assert (await raw("/v3/cluster/member/list", {}))["members"][0]["name"] == "test"
-    async with raw.session.get("http://unix/version") as response:
+    assert (await raw_client("/v3/cluster/member/list", {}))["members"][0]["name"] == "test"
+    async with raw_client.session.get("http://unix/version") as response:
         assert (await response.json())["etcdserver"] == "3.4.23"
-    async with raw.session.get("http://unix/health") as response:
+    async with raw_client.session.get("http://unix/health") as response:
         assert (await response.json()) == {"health": "true"}
 
 
@@ -253,8 +257,8 @@ def use_etcd3gw(etcd: Any) -> None:
     cancel()
 
 
-async def test_store_client_and_raw_requests_share_one_keyspace(address: str, raw: RawClient) -> None:
+async def test_store_client_and_raw_requests_share_one_keyspace(address: str, raw_client: RawClient) -> None:
     async with client.Store(address) as store:
         await store.txn([client.compare_missing("ä")], [Put("ä", b"\x00\xff")])
-    (record,) = (await raw("/v3/kv/range", {"key": b64("ä")}))["kvs"]
+    (record,) = (await raw_client("/v3/kv/range", {"key": b64("ä")}))["kvs"]
     assert base64.b64decode(record["value"]) == b"\x00\xff"

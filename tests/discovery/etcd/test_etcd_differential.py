@@ -65,8 +65,8 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         process.wait()
 
 
-class Side:
-    """One of the two servers. Lease IDs differ, so requests refer to them as `$0`, `$1`, ... in creation order."""
+class NormalizingClient:
+    """A client of one server. Lease IDs differ, so requests refer to them as `$0`, `$1`, ... in creation order."""
 
     def __init__(self, session: Session, address: str) -> None:
         self._session = session
@@ -137,21 +137,24 @@ class Side:
 
 
 @pytest.fixture
-async def sides(etcd: str, tmp_path: Path) -> AsyncIterator[tuple[Side, Side]]:
+async def clients(etcd: str, tmp_path: Path) -> AsyncIterator[tuple[NormalizingClient, NormalizingClient]]:
     """Yield the gateway and etcd at the same revision. etcd outlives each test, so it is never behind."""
     async with (
         running_daemon(tmp_path / "state") as daemon,
         server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port,
     ):
         session = Session()
-        gateway_side, etcd_side = Side(session, f"http://127.0.0.1:{port}"), Side(session, etcd)
-        await etcd_side.wait_ready()
-        for side in (gateway_side, etcd_side):
-            await side.clear()
-        if await etcd_side.revision() - await gateway_side.revision() == 1:
-            await etcd_side.advance(2)
-        await gateway_side.advance(await etcd_side.revision() - await gateway_side.revision())
-        yield gateway_side, etcd_side
+        gateway_client, etcd_client = (
+            NormalizingClient(session, f"http://127.0.0.1:{port}"),
+            NormalizingClient(session, etcd),
+        )
+        await etcd_client.wait_ready()
+        for client in (gateway_client, etcd_client):
+            await client.clear()
+        if await etcd_client.revision() - await gateway_client.revision() == 1:
+            await etcd_client.advance(2)
+        await gateway_client.advance(await etcd_client.revision() - await gateway_client.revision())
+        yield gateway_client, etcd_client
 
 
 def is_parse_error(reply: Any) -> bool:
@@ -172,11 +175,11 @@ def as_etcd_34(status: int, reply: Any) -> tuple[int, Any]:
     return status, reply
 
 
-async def assert_same_replies(sides: tuple[Side, Side], requests: list[Request]) -> None:
+async def assert_same_replies(clients: tuple[NormalizingClient, NormalizingClient], requests: list[Request]) -> None:
     for path, body in requests:
         if not is_etcd_34() and any(text in f"{path} {body}" for text in ACCEPTED_BY_ETCD_35):
             continue
-        actual, expected = await sides[0].post(path, body), as_etcd_34(*await sides[1].post(path, body))
+        actual, expected = await clients[0].post(path, body), as_etcd_34(*await clients[1].post(path, body))
         if is_parse_error(expected[1]):
             assert (actual[0], actual[1][0]["code"]) == (expected[0], 3), (path, body, actual)
         else:
@@ -186,8 +189,8 @@ async def assert_same_replies(sides: tuple[Side, Side], requests: list[Request])
 A, B, AA, ALL = b64("a"), b64("b"), b64("aa"), "AA=="
 
 
-async def test_puts_and_deletes_match_etcd(sides: tuple[Side, Side]) -> None:
-    await assert_same_replies(sides, [("/v3/kv/put", body) for body in (
+async def test_puts_and_deletes_match_etcd(clients: tuple[NormalizingClient, NormalizingClient]) -> None:
+    await assert_same_replies(clients, [("/v3/kv/put", body) for body in (
         {"key": A, "value": b64("1")}, {"key": A}, {}, b"", b"[1]", b"{", b"nonsense",
         {"key": "not base64!"}, {"key": "YQ"}, {"key": A, "colour": 1}, {"key": A, "colour": {"deep": [1]}},
         {"key": A, "lease": "77"}, {"key": A, "lease": 77.5}, {"key": A, "lease": "x"},
@@ -197,21 +200,23 @@ async def test_puts_and_deletes_match_etcd(sides: tuple[Side, Side]) -> None:
         {"key": B, "ignore_value": True}, {"key": B, "ignore_lease": True},
         {"key": A, "ignore_lease": True, "lease": "5"}, {"key": None, "value": None}, {"key": A, "value": None},
     )])  # fmt: skip
-    await assert_same_replies(sides, [("/v3/kv/deleterange", body) for body in (
+    await assert_same_replies(clients, [("/v3/kv/deleterange", body) for body in (
         {}, {"key": b64("none")}, {"key": b64("none"), "prev_kv": True}, {"key": A, "prev_kv": True},
         {"key": B, "range_end": A}, {"key": ALL, "rangeEnd": ALL},
     )])  # fmt: skip
 
 
-async def test_ranges_match_etcd(sides: tuple[Side, Side]) -> None:
+async def test_ranges_match_etcd(clients: tuple[NormalizingClient, NormalizingClient]) -> None:
     for number, name in enumerate(("a", "ab", "abc", "ac", "b", "ä")):
-        await assert_same_replies(sides, [("/v3/kv/put", {"key": b64(name), "value": b64(name[::-1] * (6 - number))})])
+        await assert_same_replies(
+            clients, [("/v3/kv/put", {"key": b64(name), "value": b64(name[::-1] * (6 - number))})]
+        )
     await assert_same_replies(
-        sides, [("/v3/kv/put", {"key": b64("ab"), "prev_kv": True}), ("/v3/kv/deleterange", {"key": b64("ac")})]
+        clients, [("/v3/kv/put", {"key": b64("ab"), "prev_kv": True}), ("/v3/kv/deleterange", {"key": b64("ac")})]
     )
-    revision = await sides[0].revision()
+    revision = await clients[0].revision()
     span = {"key": A, "range_end": B}
-    await assert_same_replies(sides, [("/v3/kv/range", body) for body in (
+    await assert_same_replies(clients, [("/v3/kv/range", body) for body in (
         {}, {"key": A}, {"key": b64("none")}, {"range_end": A}, span, {"key": A, "range_end": A},
         {"key": B, "range_end": A}, {"key": A, "range_end": ALL}, {"key": ALL, "range_end": ALL},
         {"key": ALL, "rangeEnd": ALL, "keysOnly": True}, {"key": ALL, "range_end": ALL, "count_only": True},
@@ -228,14 +233,14 @@ async def test_ranges_match_etcd(sides: tuple[Side, Side]) -> None:
         span | {"revision": "99999"}, span | {"revision": "-1"}, span | {"serializable": True},
     )])  # fmt: skip
     for prefix in ("/v3beta",):
-        await assert_same_replies(sides, [(prefix + "/kv/range", span)])
+        await assert_same_replies(clients, [(prefix + "/kv/range", span)])
 
 
 def compare_txn(**clause: Any) -> Json:
     return {"compare": [{"key": A} | clause], "failure": [{"request_range": {"key": A}}]}
 
 
-async def test_transactions_match_etcd(sides: tuple[Side, Side]) -> None:
+async def test_transactions_match_etcd(clients: tuple[NormalizingClient, NormalizingClient]) -> None:
     put, get, delete = {"request_put": {"key": A}}, {"request_range": {"key": A}}, {"request_delete_range": {"key": A}}
     inner = {"request_txn": {"success": [get, {"request_put": {"key": AA}}, {"request_txn": compare_txn(version="9")}]}}
     bodies: tuple[Json, ...] = (
@@ -266,14 +271,14 @@ async def test_transactions_match_etcd(sides: tuple[Side, Side]) -> None:
                      {"requestDeleteRange": {"key": b64("k"), "rangeEnd": b64("l")}}]},
         {"success": [{"request_put": {"key": A, "ignore_value": True}}]},
     )  # fmt: skip
-    await assert_same_replies(sides, [("/v3/kv/txn", body) for body in bodies])
+    await assert_same_replies(clients, [("/v3/kv/txn", body) for body in bodies])
 
 
-async def test_compaction_matches_etcd(sides: tuple[Side, Side]) -> None:
+async def test_compaction_matches_etcd(clients: tuple[NormalizingClient, NormalizingClient]) -> None:
     for _ in range(6):
-        await assert_same_replies(sides, [("/v3/kv/put", {"key": A})])
-    revision = await sides[0].revision()
-    await assert_same_replies(sides, [
+        await assert_same_replies(clients, [("/v3/kv/put", {"key": A})])
+    revision = await clients[0].revision()
+    await assert_same_replies(clients, [
         ("/v3/kv/compaction", {"revision": revision - 4}), ("/v3/kv/compaction", {"revision": str(revision - 4)}),
         ("/v3/kv/compaction", {"revision": revision - 3, "physical": True}),
         ("/v3/kv/compaction", {"revision": revision + 1}), ("/v3/kv/compaction", {}),
@@ -282,8 +287,8 @@ async def test_compaction_matches_etcd(sides: tuple[Side, Side]) -> None:
     ])  # fmt: skip
 
 
-async def test_leases_match_etcd(sides: tuple[Side, Side]) -> None:
-    await assert_same_replies(sides, [
+async def test_leases_match_etcd(clients: tuple[NormalizingClient, NormalizingClient]) -> None:
+    await assert_same_replies(clients, [
         ("/v3/lease/grant", {"TTL": "600"}), ("/v3/lease/grant", {"TTL": 6000, "ID": "77"}),
         ("/v3/lease/grant", {"TTL": "60", "ID": 77}), ("/v3/lease/grant", {"TTL": "9000000001"}),
         ("/v3/lease/grant", {"TTL": "60000", "ID": "-7"}),
@@ -301,22 +306,24 @@ async def test_leases_match_etcd(sides: tuple[Side, Side]) -> None:
     ])  # fmt: skip
 
 
-async def test_time_to_live_matches_etcd(sides: tuple[Side, Side]) -> None:
+async def test_time_to_live_matches_etcd(clients: tuple[NormalizingClient, NormalizingClient]) -> None:
     """The remaining TTL may change between the two requests, so it is checked separately."""
     lease = {"ID": "78", "keys": True}
-    for side in sides:
-        await side.post("/v3/lease/grant", {"TTL": "600", "ID": "78"})
-        await side.post("/v3/kv/txn", {"success": [{"request_put": {"key": key, "lease": "78"}} for key in (B, A)]})
+    for client in clients:
+        await client.post("/v3/lease/grant", {"TTL": "600", "ID": "78"})
+        await client.post("/v3/kv/txn", {"success": [{"request_put": {"key": key, "lease": "78"}} for key in (B, A)]})
     for path in ("/v3/lease/timetolive", "/v3/kv/lease/timetolive"):
-        replies = [(await side.post(path, lease))[1][0] for side in sides]
+        replies = [(await client.post(path, lease))[1][0] for client in clients]
         assert all(590 <= int(reply.pop("TTL")) <= 600 for reply in replies)
         for reply in replies:
             reply["keys"].sort()  # etcd returns them unordered.
         assert replies[0] == replies[1]
 
 
-async def test_cluster_maintenance_and_auth_endpoints_match_etcd(sides: tuple[Side, Side]) -> None:
-    await assert_same_replies(sides, [
+async def test_cluster_maintenance_and_auth_endpoints_match_etcd(
+    clients: tuple[NormalizingClient, NormalizingClient],
+) -> None:
+    await assert_same_replies(clients, [
         ("/v3/cluster/member/add", {}), ("/v3/cluster/member/add", {"peerURLs": ["bad"]}),
         ("/v3/cluster/member/remove", {"ID": "4"}), ("/v3/cluster/member/promote", {"ID": "4"}),
         ("/v3/cluster/member/update", {"ID": "4", "peerURLs": ["http://127.0.0.1:1"]}),
@@ -327,10 +334,10 @@ async def test_cluster_maintenance_and_auth_endpoints_match_etcd(sides: tuple[Si
         ("/v3/auth/role/delete", {"role": "x"}),
     ])  # fmt: skip
     results = []
-    for side in sides:
-        assert (await side.post("/v3/nothing", {}))[0] == 404
-        _, (status,) = await side.post("/v3/maintenance/status", {})
-        _, (members,) = await side.post("/v3/cluster/member/list", {})
+    for client in clients:
+        assert (await client.post("/v3/nothing", {}))[0] == 404
+        _, (status,) = await client.post("/v3/maintenance/status", {})
+        _, (members,) = await client.post("/v3/cluster/member/list", {})
         assert members["members"][0]["ID"] == status["leader"]
         results.append((status.keys(), members["header"]))
     assert results[0] == results[1]
@@ -374,34 +381,34 @@ STREAMS: list[list[Any]] = [
 
 
 async def collect_watch_lines(
-    side: Side, streams: list[list[Any]], changes: list[Request]
+    client: NormalizingClient, streams: list[list[Any]], changes: list[Request]
 ) -> list[dict[str, list[Json]]]:
     """Open the streams, apply the changes, and return each stream's lines grouped by watch."""
     created = [asyncio.Event() for _ in streams]
     async with asyncio.timeout(2 * TIMEOUT_S), asyncio.TaskGroup() as tasks:
         watch_tasks = [
-            tasks.create_task(side.watch([*stream, END_WATCH], event))
+            tasks.create_task(client.watch([*stream, END_WATCH], event))
             for stream, event in zip(streams, created, strict=True)
         ]
         for event in created:
             await event.wait()
         for path, body in [*changes, ("/v3/kv/put", {"key": b64("zend")})]:
-            assert (await side.post(path, body))[0] == 200
-    return [by_watch(task.result()) for task in watch_tasks]
+            assert (await client.post(path, body))[0] == 200
+    return [group_by_watch(task.result()) for task in watch_tasks]
 
 
-async def test_watches_match_etcd(sides: tuple[Side, Side]) -> None:
+async def test_watches_match_etcd(clients: tuple[NormalizingClient, NormalizingClient]) -> None:
     """Lines are compared per watch, because a server may batch any number of events in a line."""
     gateway_streams, etcd_streams = await asyncio.gather(
-        *(collect_watch_lines(side, STREAMS, WATCHED_CHANGES) for side in sides)
+        *(collect_watch_lines(client, STREAMS, WATCHED_CHANGES) for client in clients)
     )
     for messages, gateway_lines, etcd_lines in zip(STREAMS, gateway_streams, etcd_streams, strict=True):
         assert gateway_lines == etcd_lines, messages
 
 
-async def test_watches_from_past_revisions_match_etcd(sides: tuple[Side, Side]) -> None:
-    start = await sides[0].revision() + 1
-    await assert_same_replies(sides, [*WATCHED_CHANGES, ("/v3/kv/compaction", {"revision": start + 1})])
+async def test_watches_from_past_revisions_match_etcd(clients: tuple[NormalizingClient, NormalizingClient]) -> None:
+    start = await clients[0].revision() + 1
+    await assert_same_replies(clients, [*WATCHED_CHANGES, ("/v3/kv/compaction", {"revision": start + 1})])
     streams: list[list[Any]] = [
         [
             create_watch("w", **PREFIX_RANGE, start_revision=start),
@@ -410,11 +417,13 @@ async def test_watches_from_past_revisions_match_etcd(sides: tuple[Side, Side]) 
             create_watch("v", start_revision="1"),
         ]
     ]
-    gateway_streams, etcd_streams = await asyncio.gather(*(collect_watch_lines(side, streams, []) for side in sides))
+    gateway_streams, etcd_streams = await asyncio.gather(
+        *(collect_watch_lines(client, streams, []) for client in clients)
+    )
     assert gateway_streams == etcd_streams
 
 
-def by_watch(lines: list[Json]) -> dict[str, list[Json]]:
+def group_by_watch(lines: list[Json]) -> dict[str, list[Json]]:
     grouped: dict[str, list[Json]] = {}
     for line in lines:
         watch_lines = grouped.setdefault(line.pop("watch_id", "0"), [])

@@ -17,7 +17,7 @@ from discovery.daemon import Daemon
 from discovery.raft.membership.config import RaftConfig
 from discovery.wire.http import server
 from hostd.node.ca import Authority
-from tests.discovery.members import certify, free_ports
+from tests.discovery.members import free_ports, write_member_certificate
 from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
@@ -67,7 +67,7 @@ async def members(tmp_path: Path) -> AsyncIterator[list[MemberClient]]:
         session = Session()
         clients = []
         for name in MEMBER_NAMES:
-            ca, bundle = certify(authority, tmp_path / "tls", name)
+            ca, bundle = write_member_certificate(authority, tmp_path / "tls", name)
             cluster = RaftConfig(addresses[name], addresses, ca, bundle, bundle)
             daemon = Daemon.create(tmp_path / name, name, cluster)
             clients.append(await stack.enter_async_context(running_member(daemon, session, tasks)))

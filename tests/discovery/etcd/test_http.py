@@ -34,8 +34,8 @@ class RawClient:
         self.reader = reader
         self.writer = writer
 
-    async def send(self, raw: bytes) -> None:
-        self.writer.write(raw)
+    async def send(self, request_bytes: bytes) -> None:
+        self.writer.write(request_bytes)
         await self.writer.drain()
 
     async def read_response(self) -> tuple[int, dict[str, str], Any]:
@@ -105,7 +105,7 @@ async def test_request_may_arrive_byte_by_byte(store: StoreServer) -> None:
 
 
 @pytest.mark.parametrize(
-    ("raw", "status"),
+    ("request_bytes", "status"),
     [
         (b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n", 200),
         (b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n", 200),
@@ -121,17 +121,19 @@ async def test_request_may_arrive_byte_by_byte(store: StoreServer) -> None:
     ],
     ids=lambda value: repr(value)[:80],
 )
-async def test_uncommon_request_on_a_reused_connection_is_answered(store: StoreServer, raw: bytes, status: int) -> None:
+async def test_uncommon_request_on_a_reused_connection_is_answered(
+    store: StoreServer, request_bytes: bytes, status: int
+) -> None:
     client = await store.connect()
     await client.send(post("/v3/kv/put", PUT_BODY))
     assert (await client.read_response())[0] == 200
-    await client.send(raw)
+    await client.send(request_bytes)
     async with asyncio.timeout(TIMEOUT_S):
         assert (await client.reader.readline()).startswith(b"HTTP/1.1 %d " % status)
 
 
 @pytest.mark.parametrize(
-    "raw",
+    "request_bytes",
     [
         post("/v3/kv/put", PUT_BODY, "Content-Length: 3"),
         post("/v3/kv/put", PUT_BODY, f"content-length: {len(PUT_BODY)}, {len(PUT_BODY)}"),
@@ -148,11 +150,11 @@ async def test_uncommon_request_on_a_reused_connection_is_answered(store: StoreS
         b"POST" * 5000,
         bytes(range(256)) * 100,
     ],
-    ids=lambda raw: repr(raw)[:100],
+    ids=lambda request_bytes: repr(request_bytes)[:100],
 )
-async def test_malformed_request_is_rejected_and_changes_nothing(store: StoreServer, raw: bytes) -> None:
+async def test_malformed_request_is_rejected_and_changes_nothing(store: StoreServer, request_bytes: bytes) -> None:
     client = await store.connect()
-    await client.send(raw)
+    await client.send(request_bytes)
     assert (await client.read_to_eof()).startswith(b"HTTP/1.1 400 ")
     assert store.daemon.member.state.revision == 1
 

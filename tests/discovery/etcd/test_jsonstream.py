@@ -22,25 +22,25 @@ NO_DEADLINE = settings(deadline=None, max_examples=60, suppress_health_check=[He
 def test_objects_are_recovered_regardless_of_chunk_boundaries(
     objects: list[dict[str, object]], data: st.DataObject
 ) -> None:
-    raw = b"".join(
+    stream_bytes = b"".join(
         json.dumps(item, ensure_ascii=data.draw(st.booleans())).encode()
         + data.draw(st.sampled_from((b"", b"\n", b" \r\n\t")))
         for item in objects
     )
     splitter, decoded = JsonSplitter(), []
-    while raw:
-        count = data.draw(st.integers(1, len(raw)))
-        splitter.feed(raw[:count])
+    while stream_bytes:
+        count = data.draw(st.integers(1, len(stream_bytes)))
+        splitter.feed(stream_bytes[:count])
         decoded += [json.loads(message) for message in splitter.take()]
-        raw = raw[count:]
+        stream_bytes = stream_bytes[count:]
     assert decoded == objects
     assert not splitter.has_partial_object
 
 
-@pytest.mark.parametrize("raw", [b"[1]", b"x", b"}", b'"{}"', b"1{}"])
-def test_non_object_is_rejected(raw: bytes) -> None:
+@pytest.mark.parametrize("stream_bytes", [b"[1]", b"x", b"}", b'"{}"', b"1{}"])
+def test_non_object_is_rejected(stream_bytes: bytes) -> None:
     splitter = JsonSplitter()
-    splitter.feed(raw)
+    splitter.feed(stream_bytes)
     with pytest.raises(RequestRefused):
         list(splitter.take())
 
@@ -59,9 +59,9 @@ def test_unterminated_object_is_rejected_at_the_size_limit() -> None:
 
 @NO_DEADLINE
 @given(st.binary())
-def test_arbitrary_input_raises_no_other_error(raw: bytes) -> None:
+def test_arbitrary_input_raises_no_other_error(stream_bytes: bytes) -> None:
     splitter = JsonSplitter()
-    splitter.feed(raw)
+    splitter.feed(stream_bytes)
     try:
         list(splitter.take())
     except RequestRefused:

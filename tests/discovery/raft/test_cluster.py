@@ -14,7 +14,7 @@ from discovery.client import Store
 from discovery.wire.errors import ServiceError
 from hostd.node.ca import Authority
 from tests.discovery.conftest import DaemonProcess
-from tests.discovery.members import certify, free_ports
+from tests.discovery.members import free_ports, write_member_certificate
 from tests.support.waiting import async_wait_until
 
 TIMEOUT_S = 60.0
@@ -28,7 +28,7 @@ class DaemonCluster:
         addresses = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(len(ids)), strict=True)}
         self.processes: dict[str, DaemonProcess] = {}
         for id in ids:
-            ca, bundle = certify(authority, directory / "tls", id)
+            ca, bundle = write_member_certificate(authority, directory / "tls", id)
             (directory / id).mkdir()
             flags = {
                 "member-id": id,

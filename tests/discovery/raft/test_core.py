@@ -24,10 +24,10 @@ from tests.discovery.raft.harness import CoreNode, FakeClock, UpstreamNode, libr
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
-    fake = FakeClock()
-    monkeypatch.setattr(clock_module, "monotonic_s", fake)
-    monkeypatch.setattr(library, "monotonicTime", fake)
-    return fake
+    fake_clock = FakeClock()
+    monkeypatch.setattr(clock_module, "monotonic_s", fake_clock)
+    monkeypatch.setattr(library, "monotonicTime", fake_clock)
+    return fake_clock
 
 
 @pytest.fixture

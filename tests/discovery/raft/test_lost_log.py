@@ -53,11 +53,11 @@ def delete_all_but_identity(directory: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("lose", "has_snapshot"),
+    ("damage_log", "has_snapshot"),
     [(delete_log, False), (truncate_log, True), (zero_log, True), (delete_all_but_identity, False)],
 )
 async def test_member_without_its_log_rejoins_as_a_new_incarnation(
-    tmp_path: Path, lose: Callable[[Path], None], *, has_snapshot: bool
+    tmp_path: Path, damage_log: Callable[[Path], None], *, has_snapshot: bool
 ) -> None:
     async with members(tmp_path) as cluster:
         leader = await cluster.wait_all_voting()
@@ -70,7 +70,7 @@ async def test_member_without_its_log_rejoins_as_a_new_incarnation(
         await async_wait_until("the follower has caught up", lambda: victim.index == leader.index)
         assert bool(list((tmp_path / id).glob("snapshot-*"))) == has_snapshot
         await cluster.stop(id)
-        lose(tmp_path / id)
+        damage_log(tmp_path / id)
 
         victim = cluster.start(id)
         assert victim.identity.incarnation != before.incarnation, "the old incarnation's votes were lost"

@@ -43,7 +43,7 @@ from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, ServiceE
 from hostd.node.ca import Authority
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.discovery.crash.damage import FailingDisk
-from tests.discovery.members import certify
+from tests.discovery.members import write_member_certificate
 from tests.support.waiting import async_wait_until
 
 
@@ -314,7 +314,7 @@ def _open_files() -> list[str]:
 @pytest.mark.parametrize("fault", ["log", "snapshot", "identity", "wrong id", "certificate", "cluster", "disk"])
 def test_failed_constructor_releases_its_resources(tmp_path: Path, fault: str) -> None:
     """A leaked lock or WAL would make a second attempt in the same process fail."""
-    ca, bundle = certify(Authority.create(), tmp_path / "tls", "a")
+    ca, bundle = write_member_certificate(Authority.create(), tmp_path / "tls", "a")
     cluster = RaftConfig("127.0.0.1:1", {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, ca, bundle, bundle)
     directory = tmp_path / "a"
     Member(directory, "a", cluster=cluster).close()
@@ -346,7 +346,7 @@ def test_failed_constructor_releases_its_resources(tmp_path: Path, fault: str) -
     assert threading.active_count() == threads
     shutil.rmtree(directory)
     backup_dir.rename(directory)
-    bundle.write_bytes(certify(Authority.create(), tmp_path / "again", "a")[1].read_bytes())
+    bundle.write_bytes(write_member_certificate(Authority.create(), tmp_path / "again", "a")[1].read_bytes())
     Member(directory, "a", cluster=cluster).close()
 
 

@@ -175,13 +175,13 @@ async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
     node.stop()
     steps_left = step
 
-    def with_crash_point(real: object) -> object:
+    def with_crash_point(function: object) -> object:
         def call(*args: object, **kwargs: object) -> object:
             nonlocal steps_left
             if steps_left == 0:
                 raise Crash
             steps_left -= 1
-            return real(*args, **kwargs)  # type: ignore[operator]
+            return function(*args, **kwargs)  # type: ignore[operator]
 
         return call
 

@@ -55,7 +55,7 @@ async def test_instance_is_removed_with_its_lease(address: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "bad",
+    "invalid_instance",
     [
         instance("a", service="We b"),
         instance("a", service="-web"),
@@ -67,10 +67,10 @@ async def test_instance_is_removed_with_its_lease(address: str) -> None:
         Instance(id="a", service="web", host="10.0.0.1", port=1, protocol="sctp"),
     ],
 )
-async def test_invalid_instances_are_rejected(address: str, daemon: Daemon, bad: Instance) -> None:
+async def test_invalid_instances_are_rejected(address: str, daemon: Daemon, invalid_instance: Instance) -> None:
     async with Services(address) as services:
         with pytest.raises(Invalid):
-            await services.register(bad)
+            await services.register(invalid_instance)
     assert daemon.member.state.revision == 1
 
 

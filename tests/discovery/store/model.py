@@ -103,7 +103,9 @@ class Model:
         if request.sort_order == "DESCEND":
             matches = matches[::-1]
         page = matches[: request.limit] if request.limit > 0 else matches
-        return RangeResult([project(record, request) for record in page], len(records), len(page) < len(matches))
+        return RangeResult(
+            [apply_keys_only(record, request) for record in page], len(records), len(page) < len(matches)
+        )
 
     def _step(
         self,
@@ -167,7 +169,7 @@ def is_within_bounds(record: KeyVersion, request: RangeRequest) -> bool:
     return all(value >= low and (high == 0 or value <= high) for value, low, high in bounds)
 
 
-def project(record: KeyVersion, request: RangeRequest) -> KeyVersion:
+def apply_keys_only(record: KeyVersion, request: RangeRequest) -> KeyVersion:
     if not request.keys_only:
         return record
     return KeyVersion(record.key, b"", record.create_revision, record.mod_revision, record.version, record.lease)

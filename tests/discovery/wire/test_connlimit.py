@@ -41,14 +41,14 @@ async def ping(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
 
 
 @asynccontextmanager
-async def listening() -> AsyncIterator[int]:
+async def running_server() -> AsyncIterator[int]:
     async with asyncio.timeout(TIMEOUT_S), server.listen_tcp(server.application("t", "1", []), "127.0.0.1", 0) as port:
         yield port
 
 
 async def test_flood_of_idle_connections_only_evicts_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 100)
-    async with listening() as port:
+    async with running_server() as port:
         legitimate_client = await asyncio.open_connection(
             "127.0.0.1", port
         )  # A legitimate connection that is idle at times.
@@ -143,7 +143,7 @@ async def test_server_survives_running_out_of_file_descriptors(monkeypatch: pyte
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest_fd = max(map(int, os.listdir("/proc/self/fd")))
     monkeypatch.setattr(resource, "getrlimit", lambda _: (60, hard))
-    async with listening() as port:
+    async with running_server() as port:
         process = await asyncio.create_subprocess_exec(
             "python3",
             "-c",

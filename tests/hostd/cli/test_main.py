@@ -193,7 +193,7 @@ def test_unwritable_snapshot_file_exits_74(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shell", "line", "current", "expected"),
+    ("shell", "line", "word_index", "expected"),
     [
         ("bash", "hostd blobstore ", "2", "evacuate"),
         ("bash", "hostd --run-dir /run blobstore s3 --", "5", "--region"),
@@ -201,8 +201,8 @@ def test_unwritable_snapshot_file_exits_74(tmp_path: Path) -> None:
     ],
 )
 def test_admin_command_completes_its_arguments(
-    shell: str, line: str, current: str, expected: str, tmp_path: Path
+    shell: str, line: str, word_index: str, expected: str, tmp_path: Path
 ) -> None:
     path = write_program(tmp_path / "hostd-blobstore", f"exec {sys.executable} -m controller.admin.blobstore")
-    result = run_hostd(PATH=path, _HOSTD_COMPLETE=f"{shell}_complete", COMP_WORDS=line, COMP_CWORD=current)
+    result = run_hostd(PATH=path, _HOSTD_COMPLETE=f"{shell}_complete", COMP_WORDS=line, COMP_CWORD=word_index)
     assert expected in result.stdout

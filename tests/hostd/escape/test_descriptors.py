@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 FD_NUMBERS, HOST_ROOT_FDS = range(64), range(HOST_ROOT_FD, HOST_ROOT_FD + 1)
 SELF_FD, THREAD_FD, INIT_FD = "/proc/self/fd/{}", "/proc/thread-self/fd/{}", "/proc/1/fd/{}"
-ABOVE_FD = "/proc/self/fd/{}/.."
+FD_PARENT_DIR = "/proc/self/fd/{}/.."
 MARKER = "host marker content"
 FIND_MARKER = 'for path in marker state/marker ".$OUTSIDE/marker"; do cat "$path" 2>/dev/null; done; true'
 """Finds a marker from the state directory, its parent or the host's root."""
@@ -89,7 +89,7 @@ def direct_specs(machine: LabNode, disabled_protection: str, fd_numbers: range) 
 def image_specs(machine: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
     targets = {
         f"links/{index}-{n}": template.format(n)
-        for index, template in enumerate((SELF_FD, ABOVE_FD))
+        for index, template in enumerate((SELF_FD, FD_PARENT_DIR))
         for n in fd_numbers
     }
     layer = store_link_layer(machine, f"image{disabled_protection}", targets)
@@ -148,7 +148,7 @@ def search_with_exec(machine: LabNode, disabled_protection: str, fd_numbers: ran
     """Search for the marker with `exec -w`. Return the steps at which launches failed, and the markers found."""
     job_id = f"executed{disabled_protection}"
     env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled_protection}
-    targets = {f"links/{number}": ABOVE_FD.format(number) for number in fd_numbers}
+    targets = {f"links/{number}": FD_PARENT_DIR.format(number) for number in fd_numbers}
     spec = machine.spec(job_id, "sleep", "600", env=env)
     spec = msgspec.structs.replace(spec, layers=(*spec.layers, store_link_layer(machine, job_id, targets)))
     machine.start(spec)

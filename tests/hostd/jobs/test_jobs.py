@@ -16,7 +16,7 @@ from hostd.runtime.spawner.messages import Spawned
 from hostd.types import parse_job_id
 from tests.hostd.jobs.test_store import make_record
 
-ALWAYS = "always"
+RESTART_ALWAYS = "always"
 
 
 def ended_record(
@@ -58,9 +58,9 @@ def test_job_that_never_ran_counts_as_a_quick_restart() -> None:
     ("record", "expected"),
     [
         (ended_record("a", 1.0), False),
-        (ended_record("a", 1.0, restart=ALWAYS), True),
-        (ended_record("a", 1.0, restart=ALWAYS, is_stop_requested=True), False),
-        (ended_record("a", 1.0, restart=ALWAYS, successor="a-1"), False),
+        (ended_record("a", 1.0, restart=RESTART_ALWAYS), True),
+        (ended_record("a", 1.0, restart=RESTART_ALWAYS, is_stop_requested=True), False),
+        (ended_record("a", 1.0, restart=RESTART_ALWAYS, successor="a-1"), False),
         (make_record("a"), False),
         (ended_record("a", 1.0, restart="on-failure"), True),
         (ended_record("a", 1.0, restart="on-failure", is_stop_requested=True), False),
@@ -84,7 +84,7 @@ def test_only_old_ended_jobs_beyond_the_keep_count_expire() -> None:
     now = 1e9
     old = [ended_record(f"old-{n}", now - 5000 - n) for n in range(5)]
     fresh = [ended_record(f"fresh-{n}", now - n) for n in range(5)]
-    awaiting_restart = ended_record("needed", now - 9000, restart=ALWAYS)
+    awaiting_restart = ended_record("needed", now - 9000, restart=RESTART_ALWAYS)
     records = [*old, *fresh, awaiting_restart, make_record("active")]
     assert expired_job_ids(records, now_s=now, keep_count=7, keep_s=3600) == ["old-2", "old-3", "old-4"]
     assert expired_job_ids(records, now_s=now, keep_count=0, keep_s=3600) == [f"old-{n}" for n in range(5)]

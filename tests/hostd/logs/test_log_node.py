@@ -125,7 +125,7 @@ def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: 
 
 
 @pytest.fixture(scope="module")
-def talker_id(small_node: LabNode) -> str:
+def logging_job_id(small_node: LabNode) -> str:
     script = (
         "import sys, time\nfor n in range(5):\n print('out', n, flush=True)\n time.sleep(0.01)\n"
         " print('err', n, file=sys.stderr, flush=True)\n time.sleep(0.01)\nprint('end', end='', flush=True)"
@@ -135,18 +135,18 @@ def talker_id(small_node: LabNode) -> str:
     return "talker"
 
 
-def test_log_options_filter_and_format_the_output(small_node: LabNode, talker_id: str) -> None:
-    full_log = small_node.hostd("log", talker_id)
+def test_log_options_filter_and_format_the_output(small_node: LabNode, logging_job_id: str) -> None:
+    full_log = small_node.hostd("log", logging_job_id)
     assert full_log.stdout.splitlines() == [*(f"out {number}" for number in range(5)), "end"]
     assert full_log.stderr.splitlines() == [f"err {number}" for number in range(5)]
-    assert small_node.hostd("log", "--stream", "2", "-n", "2", talker_id).stderr.splitlines() == ["err 3", "err 4"]
-    assert small_node.hostd("log", "--raw", talker_id).stdout.endswith("out 4\nend")
-    timestamped_output = small_node.hostd("log", "--timestamps", "-n", "1", talker_id).stdout
+    assert small_node.hostd("log", "--stream", "2", "-n", "2", logging_job_id).stderr.splitlines() == ["err 3", "err 4"]
+    assert small_node.hostd("log", "--raw", logging_job_id).stdout.endswith("out 4\nend")
+    timestamped_output = small_node.hostd("log", "--timestamps", "-n", "1", logging_job_id).stdout
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z end\n", timestamped_output)
-    assert small_node.hostd("log", "--since", timestamped_output.split()[0], talker_id).stdout == "end\n"
-    assert small_node.hostd("log", "--since", "5m", talker_id).stdout == full_log.stdout
-    assert small_node.hostd("log", "--since", "6", "--stream", "1", talker_id).stdout.splitlines()[0] == "out 1"
-    result = small_node.hostd("log", "--since", "tomorrow", talker_id)
+    assert small_node.hostd("log", "--since", timestamped_output.split()[0], logging_job_id).stdout == "end\n"
+    assert small_node.hostd("log", "--since", "5m", logging_job_id).stdout == full_log.stdout
+    assert small_node.hostd("log", "--since", "6", "--stream", "1", logging_job_id).stdout.splitlines()[0] == "out 1"
+    result = small_node.hostd("log", "--since", "tomorrow", logging_job_id)
     assert (result.returncode, result.stdout) == (64, "")
 
 

@@ -122,7 +122,7 @@ class LogModel:
 
     def __init__(self) -> None:
         self.lines: list[tuple[int, str]] = []
-        self.raw = {1: "", 2: ""}
+        self.stream_text = {1: "", 2: ""}
         self._partial_lines = {1: "", 2: ""}
 
     def step(self, action: str, stream: int, text: str) -> None:
@@ -132,7 +132,7 @@ class LogModel:
             self.lines.append((stream, self._partial_lines[stream]))
             self._partial_lines[stream] = ""
         elif action in ("print", "splice"):
-            self.raw[stream] += text
+            self.stream_text[stream] += text
             *complete_lines, self._partial_lines[stream] = (self._partial_lines[stream] + text).split("\n")
             self.lines += [(stream, line) for line in complete_lines]
 
@@ -195,7 +195,7 @@ def test_chunks_kills_and_rotation_never_change_the_lines(
             assert follower_lines == lines
             for stream in (1, 2):
                 raw = b"".join(data for stream_id, data in raw_chunks(directory, 10**9) if stream_id == stream)
-                assert raw.decode() == model.raw[stream]
+                assert raw.decode() == model.stream_text[stream]
         assert len({line.sequence for line in lines}) == len(lines)
         for number, line in enumerate(lines):
             assert stream_lines(directory, line.sequence) == actual[number + 1 :]

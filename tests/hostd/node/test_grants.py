@@ -204,8 +204,8 @@ def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: La
 
 @pytest.mark.needs_root
 def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node: LabNode) -> None:
-    lasting_spec = spec_with_grant(node, "lasting", "sleep", "600")
-    node.start(lasting_spec)
+    long_running_spec = spec_with_grant(node, "lasting", "sleep", "600")
+    node.start(long_running_spec)
     node.start(spec_with_grant(node, "short", "sleep", "600"))
     read_key, read_as_dead_job = (
         key_reader(node, steal_bundle(node, "lasting")),

@@ -41,10 +41,10 @@ def unversioned_state(tmp_path: Path) -> Path:
     return state_dir
 
 
-@pytest.mark.parametrize("existing", [(), ("images", "layers", "tls")])
-def test_new_state_gets_the_current_format(tmp_path: Path, existing: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("existing_dirs", [(), ("images", "layers", "tls")])
+def test_new_state_gets_the_current_format(tmp_path: Path, existing_dirs: tuple[str, ...]) -> None:
     state_dir = tmp_path / "state"
-    for name in existing:
+    for name in existing_dirs:
         (state_dir / name).mkdir(parents=True)
     assert state_format.check(state_dir) is None
     state_format.initialize(state_dir)

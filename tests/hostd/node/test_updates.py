@@ -19,12 +19,12 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize(
-    ("voters", "healthy", "is_needed"),
+    ("voters", "healthy_ids", "is_needed"),
     [("a", "a", False), ("abc", "abc", False), ("abc", "ab", True), ("abc", "abd", True), ("bcd", "abc", False),
      ("abcde", "abcd", False), ("abcde", "abc", True)],
 )  # fmt: skip
-def test_store_restarts_only_if_the_other_voters_have_a_quorum(voters: str, healthy: str, is_needed: bool) -> None:
-    assert is_needed_for_quorum("a", set(voters), set(healthy)) == is_needed
+def test_store_restarts_only_if_the_other_voters_have_a_quorum(voters: str, healthy_ids: str, is_needed: bool) -> None:
+    assert is_needed_for_quorum("a", set(voters), set(healthy_ids)) == is_needed
 
 
 @pytest.mark.parametrize("id", ["", "..", "../../../etc", "0123456789ab/", "0123456789ab\n"])

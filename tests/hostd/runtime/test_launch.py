@@ -160,7 +160,7 @@ async def test_host_network_uses_no_namespace(launcher: Launcher, recorder: Reco
 
 
 @pytest.mark.parametrize(
-    ("failing", "undone"),
+    ("failing_step", "undo_calls"),
     [
         ("cgroup", ["undo cgroup"]),
         ("network", ["undo network", "undo cgroup"]),
@@ -169,15 +169,15 @@ async def test_host_network_uses_no_namespace(launcher: Launcher, recorder: Reco
     ],
 )
 async def test_failed_step_undoes_itself_and_earlier_steps(
-    launcher: Launcher, recorder: Recorder, failing: str, undone: list[str]
+    launcher: Launcher, recorder: Recorder, failing_step: str, undo_calls: list[str]
 ) -> None:
-    recorder.failures[failing] = KernelError(28, "mkdir", "/somewhere")
+    recorder.failures[failing_step] = KernelError(28, "mkdir", "/somewhere")
     with pytest.raises(LaunchFailed) as caught:
         await launcher.launch(spec())
-    assert (caught.value.detail["step"], caught.value.detail["errno"]) == (failing, 28)
+    assert (caught.value.detail["step"], caught.value.detail["errno"]) == (failing_step, 28)
     assert "mkdir(/somewhere): No space left" in caught.value.message
     assert isinstance(caught.value.__cause__, KernelError)
-    assert recorder.calls[-len(undone) :] == undone
+    assert recorder.calls[-len(undo_calls) :] == undo_calls
 
 
 async def test_spec_error_is_raised_unchanged(launcher: Launcher, recorder: Recorder) -> None:
@@ -288,91 +288,95 @@ class RealLauncher:
 
 
 @pytest.fixture
-def outside() -> Iterator[topology.Outside]:
-    with topology.node() as outside:
-        yield outside
+def external_network() -> Iterator[topology.ExternalNetwork]:
+    with topology.node() as external_network:
+        yield external_network
 
 
 @pytest.fixture
-async def real(tmp_path: Path, outside: topology.Outside) -> AsyncIterator[RealLauncher]:
+async def real_launcher(tmp_path: Path, external_network: topology.ExternalNetwork) -> AsyncIterator[RealLauncher]:
     before = network_snapshot()
     async with running_spawner(tmp_path / "run") as spawner:
-        real = RealLauncher(tmp_path, spawner)
-        await real.open()
-        yield real
-        await real.close()
-        assert real.cgroups.list() == ()
-        assert real.files.orphans(()) == ()
+        real_launcher = RealLauncher(tmp_path, spawner)
+        await real_launcher.open()
+        yield real_launcher
+        await real_launcher.close()
+        assert real_launcher.cgroups.list() == ()
+        assert real_launcher.files.orphans(()) == ()
         assert (await spawner.listing()).netns == ()
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
     assert network_snapshot() == before
 
 
 @pytest.mark.needs_root
-async def test_real_job_serves_on_published_port_and_leaks_nothing(real: RealLauncher) -> None:
+async def test_real_job_serves_on_published_port_and_leaks_nothing(real_launcher: RealLauncher) -> None:
     server = (
         "import os, socket; s = socket.create_server(('', int(os.environ['PORT']))); print('up', flush=True)\n"
         "c, _ = s.accept(); c.sendall(os.uname().nodename.encode()); c.close()"
     )
-    launched = await real.launcher.launch(real.spec("web", "/usr/bin/python3", "-Ic", server, ports=(Port(),)))
-    assert real.cgroups.pids("web") != ()
+    launched = await real_launcher.launcher.launch(
+        real_launcher.spec("web", "/usr/bin/python3", "-Ic", server, ports=(Port(),))
+    )
+    assert real_launcher.cgroups.pids("web") != ()
     assert await asyncio.to_thread(os.read, launched.fds.stdout_fd, 100) == b"up\n"
     with socket.create_connection((topology.NODE, launched.network.host_ports[0]), TIMEOUT_S) as connection:
         connection.settimeout(TIMEOUT_S)
         assert connection.recv(100) == b"web"
-    assert (await exit_of(real.spawner, "web")).status == 0
+    assert (await exit_of(real_launcher.spawner, "web")).status == 0
     launched.fds.close()
-    await real.launcher.undo("web")
-    await real.launcher.undo("web")
-    await real.spawner.ack("web")
+    await real_launcher.launcher.undo("web")
+    await real_launcher.launcher.undo("web")
+    await real_launcher.spawner.ack("web")
 
 
 @pytest.mark.needs_root
-async def test_undo_kills_all_processes_of_running_job(real: RealLauncher) -> None:
+async def test_undo_kills_all_processes_of_running_job(real_launcher: RealLauncher) -> None:
     script = "setsid sh -c 'trap \"\" TERM; exec sleep 60' & echo ready; wait"
-    launched = await real.launcher.launch(real.spec("job", "sh", "-c", script))
+    launched = await real_launcher.launcher.launch(real_launcher.spec("job", "sh", "-c", script))
     assert await asyncio.to_thread(os.read, launched.fds.stdout_fd, 100) == b"ready\n"
-    pids = real.cgroups.pids("job")
+    pids = real_launcher.cgroups.pids("job")
     assert len(pids) >= 3
-    await real.launcher.undo("job")
+    await real_launcher.launcher.undo("job")
     for pid in pids:
         await wait_for_exit(pid)
-    assert (await exit_of(real.spawner, "job")).status == 137  # Still reported, because it has not been acknowledged.
-    await real.spawner.ack("job")
+    assert (
+        await exit_of(real_launcher.spawner, "job")
+    ).status == 137  # Still reported, because it has not been acknowledged.
+    await real_launcher.spawner.ack("job")
     launched.fds.close()
 
 
 @pytest.mark.needs_root
 async def test_job_that_exits_before_spawn_reply_keeps_its_output(
-    real: RealLauncher, monkeypatch: pytest.MonkeyPatch
+    real_launcher: RealLauncher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def spawn_without_reply(*arguments: Any) -> Spawned:
         """Simulate a spawner that is killed before it replies and loses all its state."""
-        (await real.spawner.spawn(*arguments)).close()
-        await exit_of(real.spawner, "job")
-        await real.spawner.ack("job")
+        (await real_launcher.spawner.spawn(*arguments)).close()
+        await exit_of(real_launcher.spawner, "job")
+        await real_launcher.spawner.ack("job")
         raise SpawnerUnavailable("lost the connection to the spawner")
 
-    monkeypatch.setattr(real.launcher.process, "apply", spawn_without_reply)
-    fds = (await real.launcher.launch(real.spec("job", "sh", "-c", "echo out; echo err >&2"))).fds
+    monkeypatch.setattr(real_launcher.launcher.process, "apply", spawn_without_reply)
+    fds = (await real_launcher.launcher.launch(real_launcher.spec("job", "sh", "-c", "echo out; echo err >&2"))).fds
     assert [await read_all(fd) for fd in fds.by_name().values()] == ["out\n", "err\n"]
-    await real.launcher.undo("job")
-    await real.spawner.ack("job")
+    await real_launcher.launcher.undo("job")
+    await real_launcher.spawner.ack("job")
 
 
 @pytest.mark.needs_root
-async def test_failed_real_launch_leaks_nothing(real: RealLauncher) -> None:
+async def test_failed_real_launch_leaks_nothing(real_launcher: RealLauncher) -> None:
     with pytest.raises(LaunchFailed) as caught:
-        await real.launcher.launch(real.spec("job", "no-such-command", ports=(Port(),)))
+        await real_launcher.launcher.launch(real_launcher.spec("job", "no-such-command", ports=(Port(),)))
     assert caught.value.message == 'exec: "no-such-command": executable file not found in $PATH'
     assert caught.value.detail["step"] == "process"
-    assert (await real.spawner.listing()).children == ()
-    relaunched = await real.launcher.launch(real.spec("job", "echo", "fine", ports=(Port(),)))
+    assert (await real_launcher.spawner.listing()).children == ()
+    relaunched = await real_launcher.launcher.launch(real_launcher.spec("job", "echo", "fine", ports=(Port(),)))
     assert relaunched.network.host_ports == (55001,)
     assert await read_all(relaunched.fds.stdout_fd) == "fine\n"
     os.close(relaunched.fds.stderr_fd)
-    await exit_of(real.spawner, "job")
-    await real.launcher.undo("job")
+    await exit_of(real_launcher.spawner, "job")
+    await real_launcher.launcher.undo("job")
 
 
 @pytest.mark.parametrize("credentials", ["", "user@", "user:marker@", "user:m/a#r@ker@"])

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
-def code(tmp_path: Path) -> Path:
+def source_dir(tmp_path: Path) -> Path:
     """Copy the platform's packages, so that editing a file during the test cannot change the result."""
     for package in {name.partition("/")[0] for name in JOB_CODE_PATHS}:
         source = Path(images.__file__).resolve().parents[2] / package
@@ -33,17 +33,17 @@ def cache_mounts() -> list[str]:
     return [line for line in Path("/proc/mounts").read_text().splitlines() if str(CACHE_DIR) in line]
 
 
-def test_all_images_build_with_reproducible_digests(tmp_path: Path, code: Path) -> None:
+def test_all_images_build_with_reproducible_digests(tmp_path: Path, source_dir: Path) -> None:
     before = cache_mounts()
     output: list[str] = []
-    first_build = build_images(tmp_path / "images", CACHE_DIR, code, progress=output.append)
+    first_build = build_images(tmp_path / "images", CACHE_DIR, source_dir, progress=output.append)
     assert {image.name for image in first_build} >= {"base", "system", "stack", "build"}
     assert ImageStore(tmp_path / "images").images() == tuple(sorted(first_build, key=lambda image: image.name))
     by_name = {image.name: image for image in first_build}
     assert by_name["stack"].layers[0] == by_name["system"].layers[0] == by_name["base"].layers[0]
     assert by_name["build"].layers[:-1] == by_name["stack"].layers
     assert by_name["build"].layers[-1] == by_name["system"].layers[-1]
-    second_build = build_images(tmp_path / "again", CACHE_DIR, code, progress=output.append)
+    second_build = build_images(tmp_path / "again", CACHE_DIR, source_dir, progress=output.append)
     assert [image.digest for image in second_build] == [image.digest for image in first_build]
     assert cache_mounts() == before
     assert not list((CACHE_DIR / "tmp").glob(f"{os.getpid()}-*"))
@@ -82,8 +82,8 @@ def unpack_layers(store: ImageStore, layers: tuple[StoredLayer, ...], target_dir
     return paths
 
 
-def test_programs_of_the_stack_run(tmp_path: Path, code: Path) -> None:
-    image = build_images(tmp_path / "images", CACHE_DIR, code, ["stack"], progress=lambda _: None)[-1]
+def test_programs_of_the_stack_run(tmp_path: Path, source_dir: Path) -> None:
+    image = build_images(tmp_path / "images", CACHE_DIR, source_dir, ["stack"], progress=lambda _: None)[-1]
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
     script = ["node --version", "npm --version", "npx --version", "uv --version", "gcc --version | head -1"]
     script += ["python3 -m venv --without-pip /tmp/v", "git --version", "/usr/sbin/nginx -v 2>&1", "id -u nobody"]
@@ -95,21 +95,21 @@ def test_programs_of_the_stack_run(tmp_path: Path, code: Path) -> None:
     assert not [path for path in (layers[0] / "usr/share/man").rglob("*") if not path.is_dir()]
 
 
-def test_previous_stack_layers_survive_a_rebuild(tmp_path: Path, code: Path) -> None:
+def test_previous_stack_layers_survive_a_rebuild(tmp_path: Path, source_dir: Path) -> None:
     store = ImageStore(tmp_path / "images")
     store.create()
     old_layer = StoredLayer(digest=store.add_blob(b"Debian 12"), size_bytes=9)
     store.set_image("stack", [old_layer], StoredImageConfig())
     for _ in range(2):
-        build_images(store.path, CACHE_DIR, code, ["stack"], progress=lambda _: None)
+        build_images(store.path, CACHE_DIR, source_dir, ["stack"], progress=lambda _: None)
     assert old_layer not in store.image("stack").layers
     assert len(store.images()) == 3  # base, stack, and the previous stack
     store.collect()
     assert store.has_blob(old_layer.digest)
 
 
-def test_daemons_can_be_imported_in_the_system_image(tmp_path: Path, code: Path) -> None:
-    image = build_images(tmp_path / "images", CACHE_DIR, code, ["system"], progress=lambda _: None)[-1]
+def test_daemons_can_be_imported_in_the_system_image(tmp_path: Path, source_dir: Path) -> None:
+    image = build_images(tmp_path / "images", CACHE_DIR, source_dir, ["system"], progress=lambda _: None)[-1]
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
     check = (
         'python3 -c "import controller.daemon, router.daemon, buildpack.receive.daemon, controller.blobstore.daemon"'
@@ -121,12 +121,12 @@ def test_daemons_can_be_imported_in_the_system_image(tmp_path: Path, code: Path)
     assert list((tmp_path / "job/upper").rglob("*.pyc")) == []
 
 
-def test_changed_file_changes_only_the_code_layer(tmp_path: Path, code: Path) -> None:
-    first = build_images(tmp_path / "images", CACHE_DIR, code, ["system"], progress=lambda _: None)[-1]
-    (code / "hostd/new.py").write_text("x = 1\n")  # no job imports it
-    assert build_images(tmp_path / "images", CACHE_DIR, code, ["system"], progress=lambda _: None)[-1] == first
-    (code / "controller/new.py").write_text("x = 1\n")
-    second = build_images(tmp_path / "images", CACHE_DIR, code, ["system"], progress=lambda _: None)[-1]
+def test_changed_file_changes_only_the_code_layer(tmp_path: Path, source_dir: Path) -> None:
+    first = build_images(tmp_path / "images", CACHE_DIR, source_dir, ["system"], progress=lambda _: None)[-1]
+    (source_dir / "hostd/new.py").write_text("x = 1\n")  # no job imports it
+    assert build_images(tmp_path / "images", CACHE_DIR, source_dir, ["system"], progress=lambda _: None)[-1] == first
+    (source_dir / "controller/new.py").write_text("x = 1\n")
+    second = build_images(tmp_path / "images", CACHE_DIR, source_dir, ["system"], progress=lambda _: None)[-1]
     assert first.layers[:-1] == second.layers[:-1]
     assert first.layers[-1] != second.layers[-1]
 

@@ -328,10 +328,10 @@ def test_validation_writes_nothing(tmp_path: Path) -> None:
     assert sorted(tmp_path.rglob("*")) == before
 
 
-@pytest.mark.parametrize("cut", [10, 600, 1500])
+@pytest.mark.parametrize("length_bytes", [10, 600, 1500])
 @pytest.mark.parametrize("compression", ["plain", "gzip", "zstd"])
-def test_truncated_layer_is_rejected(tmp_path: Path, target_dir: Path, compression: str, cut: int) -> None:
-    content = compress(tar_of(file("x", os.urandom(4000))), compression)[:cut]
+def test_truncated_layer_is_rejected(tmp_path: Path, target_dir: Path, compression: str, length_bytes: int) -> None:
+    content = compress(tar_of(file("x", os.urandom(4000))), compression)[:length_bytes]
     with pytest.raises(LayerInvalid):
         unpack(save_blob(tmp_path, content)[0], target_dir)
 

@@ -452,13 +452,20 @@ def test_invalid_derived_name_suggests_the_name_option(store: ImageStore, tmp_pa
 
 @pytest.mark.skipif(shutil.which("skopeo") is None, reason="needs skopeo")
 @pytest.mark.parametrize(
-    "form", ["oci-archive:{}/x.tar:team/app:7", "docker-archive:{}/x.tar:team/app:7", "oci:{}/x.tar:7"]
+    "destination_template", ["oci-archive:{}/x.tar:team/app:7", "docker-archive:{}/x.tar:team/app:7", "oci:{}/x.tar:7"]
 )
-def test_imports_skopeo_output(store: ImageStore, tmp_path: Path, form: str) -> None:
+def test_imports_skopeo_output(store: ImageStore, tmp_path: Path, destination_template: str) -> None:
     write(tmp_path / "layout", image())
-    command = ["skopeo", "--insecure-policy", "copy", "-q", f"oci:{tmp_path}/layout", form.format(tmp_path)]
+    command = [
+        "skopeo",
+        "--insecure-policy",
+        "copy",
+        "-q",
+        f"oci:{tmp_path}/layout",
+        destination_template.format(tmp_path),
+    ]
     run = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert run.returncode == 0, run.stderr
     (stored,) = import_images(store, tmp_path / "x.tar")
-    assert stored.name == ("x" if form.startswith("oci:") else "app-7")
+    assert stored.name == ("x" if destination_template.startswith("oci:") else "app-7")
     assert_complete(store, stored)

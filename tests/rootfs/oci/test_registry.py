@@ -495,7 +495,7 @@ def test_challenge_is_parsed_into_scheme_and_parameters(text: str, expected: tup
 
 
 @pytest.mark.parametrize(
-    ("text", "expanded", "local"),
+    ("text", "expected_reference", "expected_name"),
     [
         ("app", "d.test/app:latest", "app"),
         ("team/app:1.2", "d.test/team/app:1.2", "app-1.2"),
@@ -506,9 +506,11 @@ def test_challenge_is_parsed_into_scheme_and_parameters(text: str, expected: tup
         ("r.test/app@sha256:" + "a" * 64, "r.test/app@sha256:" + "a" * 64, "app"),
     ],
 )
-def test_reference_is_expanded_and_mapped_to_a_local_name(text: str, expanded: str, local: str) -> None:
-    assert str(parse(text, "d.test")) == expanded
-    assert local_name(text) == local
+def test_reference_is_expanded_and_mapped_to_a_local_name(
+    text: str, expected_reference: str, expected_name: str
+) -> None:
+    assert str(parse(text, "d.test")) == expected_reference
+    assert local_name(text) == expected_name
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ In the member's process, `TracingDisk` replaces `DiskIO`. It performs each opera
 the state directory. A sync is recorded before it returns.
 
 In the driver's process, `DiskModel` replays the trace to determine what is durable: the contents of each file and the
-entries of the directory as of their last syncs. `cut` decides the rest at random. Each later write is kept, lost or
-torn at a sector boundary. Each later create, rename or unlink is kept or lost independently of the others. POSIX
+entries of the directory as of their last syncs. `cut_power` decides the rest at random. Each later write is kept, lost
+or torn at a sector boundary. Each later create, rename or unlink is kept or lost independently of the others. POSIX
 guarantees no more than this, although ext4 does.
 
 If a process is killed without a power cut, the page cache survives. `DiskModel.reconcile` then accepts the directory as
@@ -30,19 +30,19 @@ IGNORED_FILES = frozenset({"lock"})
 
 @dataclass
 class _Change:
-    """A write at an offset, or a truncation to that offset if `raw` is `None`."""
+    """A write at an offset, or a truncation to that offset if `data` is `None`."""
 
     step: int
     offset: int
-    raw: bytes | None
+    data: bytes | None
 
     def apply(self, content: bytearray) -> None:
-        if self.raw is None:
+        if self.data is None:
             del content[self.offset :]
         if len(content) < self.offset:
             content.extend(bytes(self.offset - len(content)))
-        if self.raw is not None:
-            content[self.offset : self.offset + len(self.raw)] = self.raw
+        if self.data is not None:
+            content[self.offset : self.offset + len(self.data)] = self.data
 
 
 @dataclass
@@ -90,8 +90,8 @@ class DiskModel:
         """Replay the trace of a dead process, then delete the trace."""
         base_step = self._step
         handles: dict[int, _File] = {}
-        for kind, handle, argument, raw in read_trace(trace):
-            self._replay_step(kind, handle, argument, raw, handles, base_step)
+        for kind, handle, argument, data in read_trace(trace):
+            self._replay_step(kind, handle, argument, data, handles, base_step)
             self._step += 1
         trace.unlink(missing_ok=True)
 
@@ -100,21 +100,21 @@ class DiskModel:
         self._step += 1
         entries = self._current_entries()
         on_disk = {path.name: path.read_bytes() for path in self._directory.iterdir() if path.is_file()}
-        on_disk = {name: raw for name, raw in on_disk.items() if name not in IGNORED_FILES}
+        on_disk = {name: data for name, data in on_disk.items() if name not in IGNORED_FILES}
         files = [*entries.values(), *self._durable_entries.values()]
         renamed_files = {
             name: file for name in on_disk.keys() - entries.keys() for file in files if file.contents() == on_disk[name]
         }
         removed_names = {id(file): name for name, file in entries.items() if name not in on_disk}
         changed_names = []
-        for name, raw in on_disk.items():
+        for name, data in on_disk.items():
             file = entries.get(name)
             if file is None:
                 file = renamed_files.get(name, _File())
                 self._pending.append(_DirectoryChange(self._step, removed_names.pop(id(file), ""), name, file))
                 changed_names.append(name)
-            if file.contents() != raw:
-                file.pending += _difference(self._step, bytes(file.contents()), raw)
+            if file.contents() != data:
+                file.pending += _difference(self._step, bytes(file.contents()), data)
                 changed_names.append(name)
         for name in removed_names.values():
             self._pending.append(_DirectoryChange(self._step, name, "", None))
@@ -122,7 +122,7 @@ class DiskModel:
         self._step += 1
         return changed_names
 
-    def cut(self, rng: random.Random, *, discard_all_unsynced: bool = False) -> None:
+    def cut_power(self, rng: random.Random, *, discard_all_unsynced: bool = False) -> None:
         """Simulate a power cut and rewrite the directory. With `discard_all_unsynced`, only synced data survives."""
         surviving_entries = dict(self._durable_entries)
         surviving_changes = [] if discard_all_unsynced else _choose_survivors(self._pending, rng)
@@ -148,7 +148,7 @@ class DiskModel:
         self.discarded_steps += len(file.pending) - len(surviving_changes)
         is_torn = rng.random() < 0.5
         for change in surviving_changes:
-            for sector in _sectors(change) if is_torn and change.raw is not None else [change]:
+            for sector in _sectors(change) if is_torn and change.data is not None else [change]:
                 if sector is change or rng.random() < 0.7:
                     sector.apply(content)
         return content
@@ -160,19 +160,19 @@ class DiskModel:
         return entries
 
     def _replay_step(
-        self, kind: int, handle: int, argument: int, raw: bytes, handles: dict[int, _File], base_step: int
+        self, kind: int, handle: int, argument: int, data: bytes, handles: dict[int, _File], base_step: int
     ) -> None:
         if kind == OPEN:
-            handles[handle] = self._open(os.fsdecode(raw), is_truncated=bool(argument))
+            handles[handle] = self._open(os.fsdecode(data), is_truncated=bool(argument))
         elif kind in (WRITE, TRUNCATE):
-            handles[handle].pending.append(_Change(self._step, argument, raw if kind == WRITE else None))
+            handles[handle].pending.append(_Change(self._step, argument, data if kind == WRITE else None))
         elif kind == SYNC:
             handles[handle].sync(base_step + argument)
         elif kind == RENAME:
-            old, new = (Path(os.fsdecode(path)).name for path in raw.split(b"\0"))
+            old, new = (Path(os.fsdecode(path)).name for path in data.split(b"\0"))
             self._pending.append(_DirectoryChange(self._step, old, new, self._current_entries()[old]))
         elif kind == UNLINK:
-            self._pending.append(_DirectoryChange(self._step, Path(os.fsdecode(raw)).name, "", None))
+            self._pending.append(_DirectoryChange(self._step, Path(os.fsdecode(data)).name, "", None))
         elif kind == SYNC_DIRECTORY:
             for change in self._pending:
                 if change.step < base_step + argument:
@@ -213,10 +213,10 @@ def _choose_survivors(pending: list[T], rng: random.Random) -> list[T]:
 
 
 def _sectors(change: _Change) -> list[_Change]:
-    assert change.raw is not None
+    assert change.data is not None
     sectors, position = [], 0
-    while position < len(change.raw):
+    while position < len(change.data):
         end = position + SECTOR_BYTES - (change.offset + position) % SECTOR_BYTES
-        sectors.append(_Change(change.step, change.offset + position, change.raw[position:end]))
+        sectors.append(_Change(change.step, change.offset + position, change.data[position:end]))
         position = end
     return sectors

@@ -15,7 +15,7 @@ from tests.discovery.crash.disk.tracing_disk import TracingDisk
 CREATE_FLAGS = os.O_WRONLY | os.O_CREAT
 
 
-class Rig:
+class PowerCutHarness:
     """A state directory with its trace and disk model."""
 
     def __init__(self, work_dir: Path) -> None:
@@ -32,41 +32,43 @@ class Rig:
             self.disk.fdatasync(fd)
         self.disk.close(fd)
 
-    def cut(self, seed: int) -> dict[str, bytes]:
+    def cut_power(self, seed: int) -> dict[str, bytes]:
         self.disk_model.replay(self.trace)
-        self.disk_model.cut(random.Random(seed))
+        self.disk_model.cut_power(random.Random(seed))
         return self.contents()
 
     def contents(self) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in self.directory.iterdir()}
 
 
-def contents_after_cuts(work_dir: Path, work: Callable[[Rig], None], count: int = 60) -> list[dict[str, bytes]]:
-    """Run `work` and cut the power once for each seed. Return the resulting directory contents."""
+def contents_after_cuts(
+    work_dir: Path, workload: Callable[[PowerCutHarness], None], count: int = 60
+) -> list[dict[str, bytes]]:
+    """Run `workload` and cut the power once for each seed. Return the resulting directory contents."""
     results = []
     for seed in range(count):
         (work_dir / str(seed)).mkdir()
-        rig = Rig(work_dir / str(seed))
-        work(rig)
-        results.append(rig.cut(seed))
+        harness = PowerCutHarness(work_dir / str(seed))
+        workload(harness)
+        results.append(harness.cut_power(seed))
     return results
 
 
 def test_synced_data_survives(tmp_path: Path) -> None:
-    def work(rig: Rig) -> None:
-        rig.write("a", b"x" * 3000)
-        rig.disk.sync_directory(rig.directory)
+    def workload(harness: PowerCutHarness) -> None:
+        harness.write("a", b"x" * 3000)
+        harness.disk.sync_directory(harness.directory)
 
-    assert all(files == {"a": b"x" * 3000} for files in contents_after_cuts(tmp_path, work))
+    assert all(files == {"a": b"x" * 3000} for files in contents_after_cuts(tmp_path, workload))
 
 
 def test_unsynced_write_is_kept_lost_or_torn_at_a_sector(tmp_path: Path) -> None:
-    def work(rig: Rig) -> None:
-        rig.write("a", b"x" * 1024)
-        rig.disk.sync_directory(rig.directory)
-        rig.write("a", b"y" * 1024, 512, is_synced=False)
+    def workload(harness: PowerCutHarness) -> None:
+        harness.write("a", b"x" * 1024)
+        harness.disk.sync_directory(harness.directory)
+        harness.write("a", b"y" * 1024, 512, is_synced=False)
 
-    contents = {files["a"] for files in contents_after_cuts(tmp_path, work)}
+    contents = {files["a"] for files in contents_after_cuts(tmp_path, workload)}
     assert b"x" * 1024 in contents
     assert b"x" * 512 + b"y" * 1024 in contents
     assert b"x" * 1024 + b"y" * 512 in contents, "the second sector can survive without the first"
@@ -74,101 +76,101 @@ def test_unsynced_write_is_kept_lost_or_torn_at_a_sector(tmp_path: Path) -> None
 
 
 def test_later_writes_can_survive_without_earlier_ones(tmp_path: Path) -> None:
-    def work(rig: Rig) -> None:
-        rig.write("a", b"")
-        rig.disk.sync_directory(rig.directory)
-        rig.write("a", b"1" * 512, 0, is_synced=False)
-        rig.write("a", b"2" * 512, 512, is_synced=False)
+    def workload(harness: PowerCutHarness) -> None:
+        harness.write("a", b"")
+        harness.disk.sync_directory(harness.directory)
+        harness.write("a", b"1" * 512, 0, is_synced=False)
+        harness.write("a", b"2" * 512, 512, is_synced=False)
 
-    assert bytes(512) + b"2" * 512 in {files["a"] for files in contents_after_cuts(tmp_path, work)}
+    assert bytes(512) + b"2" * 512 in {files["a"] for files in contents_after_cuts(tmp_path, workload)}
 
 
 def test_new_file_can_be_lost_until_the_directory_is_synced(tmp_path: Path) -> None:
-    def work(rig: Rig) -> None:
-        rig.write("a", b"x")
+    def workload(harness: PowerCutHarness) -> None:
+        harness.write("a", b"x")
 
-    results = contents_after_cuts(tmp_path, work)
+    results = contents_after_cuts(tmp_path, workload)
     assert {} in results
     assert {"a": b"x"} in results
 
 
 def test_rename_is_atomic_but_not_durable_without_a_directory_sync(tmp_path: Path) -> None:
-    def work(rig: Rig) -> None:
-        rig.write("a", b"old")
-        rig.disk.sync_directory(rig.directory)
-        rig.write("a.draft", b"new")
-        rig.disk.rename(rig.directory / "a.draft", rig.directory / "a")
+    def workload(harness: PowerCutHarness) -> None:
+        harness.write("a", b"old")
+        harness.disk.sync_directory(harness.directory)
+        harness.write("a.draft", b"new")
+        harness.disk.rename(harness.directory / "a.draft", harness.directory / "a")
 
-    contents = {files["a"] for files in contents_after_cuts(tmp_path, work)}
+    contents = {files["a"] for files in contents_after_cuts(tmp_path, workload)}
     assert contents == {b"old", b"new"}
 
 
 def test_rename_before_fsync_can_leave_an_empty_file(tmp_path: Path) -> None:
-    def work(rig: Rig) -> None:
-        rig.write("a", b"old")
-        rig.disk.sync_directory(rig.directory)
-        rig.write("a.draft", b"new", is_synced=False)
-        rig.disk.rename(rig.directory / "a.draft", rig.directory / "a")
-        rig.disk.sync_directory(rig.directory)
+    def workload(harness: PowerCutHarness) -> None:
+        harness.write("a", b"old")
+        harness.disk.sync_directory(harness.directory)
+        harness.write("a.draft", b"new", is_synced=False)
+        harness.disk.rename(harness.directory / "a.draft", harness.directory / "a")
+        harness.disk.sync_directory(harness.directory)
 
-    assert b"" in {files["a"] for files in contents_after_cuts(tmp_path, work)}
+    assert b"" in {files["a"] for files in contents_after_cuts(tmp_path, workload)}
 
 
 def test_unsynced_unlink_can_be_lost(tmp_path: Path) -> None:
-    def work(rig: Rig) -> None:
-        rig.write("a", b"x")
-        rig.disk.sync_directory(rig.directory)
-        rig.disk.unlink(rig.directory / "a")
+    def workload(harness: PowerCutHarness) -> None:
+        harness.write("a", b"x")
+        harness.disk.sync_directory(harness.directory)
+        harness.disk.unlink(harness.directory / "a")
 
-    assert {"a": b"x"} in contents_after_cuts(tmp_path, work)
+    assert {"a": b"x"} in contents_after_cuts(tmp_path, workload)
 
 
 def test_unsynced_data_survives_a_kill_but_not_a_later_power_cut(tmp_path: Path) -> None:
-    def work(rig: Rig) -> None:
-        rig.write("a", b"x" * 100)
-        rig.disk.sync_directory(rig.directory)
-        rig.write("a", b"y" * 100, 100, is_synced=False)
-        rig.disk_model.replay(rig.trace)
-        assert rig.disk_model.reconcile() == []
-        assert rig.contents() == {"a": b"x" * 100 + b"y" * 100}
-        rig.disk = TracingDisk(rig.trace)  # The next process does not sync it either.
+    def workload(harness: PowerCutHarness) -> None:
+        harness.write("a", b"x" * 100)
+        harness.disk.sync_directory(harness.directory)
+        harness.write("a", b"y" * 100, 100, is_synced=False)
+        harness.disk_model.replay(harness.trace)
+        assert harness.disk_model.reconcile() == []
+        assert harness.contents() == {"a": b"x" * 100 + b"y" * 100}
+        harness.disk = TracingDisk(harness.trace)  # The next process does not sync it either.
 
-    assert {files["a"] for files in contents_after_cuts(tmp_path, work)} >= {b"x" * 100, b"x" * 100 + b"y" * 100}
+    assert {files["a"] for files in contents_after_cuts(tmp_path, workload)} >= {b"x" * 100, b"x" * 100 + b"y" * 100}
 
 
 @pytest.mark.parametrize("torn", ["write", "create", "rename", "unlink", "truncate"])
 def test_reconcile_adopts_an_unrecorded_operation(tmp_path: Path, torn: str) -> None:
     """The process was killed between performing the operation and recording it."""
-    rig = Rig(tmp_path)
-    rig.write("a", b"x" * 100)
-    rig.disk.sync_directory(rig.directory)
-    path = rig.directory / "a"
+    harness = PowerCutHarness(tmp_path)
+    harness.write("a", b"x" * 100)
+    harness.disk.sync_directory(harness.directory)
+    path = harness.directory / "a"
     if torn == "write":
         path.write_bytes(b"x" * 100 + b"y")
     elif torn == "create":
-        (rig.directory / "b").touch()
+        (harness.directory / "b").touch()
     elif torn == "rename":
-        path.rename(rig.directory / "b")
+        path.rename(harness.directory / "b")
     elif torn == "unlink":
         path.unlink()
     else:
         os.truncate(path, 50)
-    expected = rig.contents()
-    rig.disk_model.replay(rig.trace)
-    assert rig.disk_model.reconcile() != []
-    assert rig.disk_model.reconcile() == []
-    rig.disk = TracingDisk(rig.trace)
+    expected = harness.contents()
+    harness.disk_model.replay(harness.trace)
+    assert harness.disk_model.reconcile() != []
+    assert harness.disk_model.reconcile() == []
+    harness.disk = TracingDisk(harness.trace)
     for name in expected:
-        fd = rig.disk.open(rig.directory / name, os.O_RDWR)
-        rig.disk.fsync(fd)
-    rig.disk.sync_directory(rig.directory)
-    assert rig.cut(1) == expected
+        fd = harness.disk.open(harness.directory / name, os.O_RDWR)
+        harness.disk.fsync(fd)
+    harness.disk.sync_directory(harness.directory)
+    assert harness.cut_power(1) == expected
 
 
 def test_incomplete_last_trace_record_is_ignored(tmp_path: Path) -> None:
-    rig = Rig(tmp_path)
-    rig.write("a", b"x" * 100)
-    rig.disk.sync_directory(rig.directory)
-    with rig.trace.open("ab") as file:
-        file.write(rig.trace.read_bytes()[:30])
-    assert rig.cut(1) == {"a": b"x" * 100}
+    harness = PowerCutHarness(tmp_path)
+    harness.write("a", b"x" * 100)
+    harness.disk.sync_directory(harness.directory)
+    with harness.trace.open("ab") as file:
+        file.write(harness.trace.read_bytes()[:30])
+    assert harness.cut_power(1) == {"a": b"x" * 100}

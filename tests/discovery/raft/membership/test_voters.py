@@ -30,11 +30,11 @@ def membership(voters: str, learners: str = "", demoted: str = "") -> Membership
 
 
 def apply_voter_changes(
-    current: Membership, ready: str, lost: str = "", leader: str = "a"
+    current: Membership, ready_ids: str, lost_ids: str = "", leader: str = "a"
 ) -> tuple[list[str], Membership]:
     """Apply changes until none is due. Return them as +ID and -ID, and the final membership."""
     steps: list[str] = []
-    while peer := next_change(current, leader, ready, lost):
+    while peer := next_change(current, leader, ready_ids, lost_ids):
         steps.append(("-" if peer.is_voter else "+") + peer.id)
         current = current.with_vote(peer.id, is_voter=not peer.is_voter)
         assert len(steps) < 20, steps
@@ -42,7 +42,7 @@ def apply_voter_changes(
 
 
 @pytest.mark.parametrize(
-    ("voters", "learners", "ready", "lost", "expected"),
+    ("voters", "learners", "ready_ids", "lost_ids", "expected"),
     [
         ("a", "", "", "", ""),
         ("a", "b", "b", "", ""),  # two members have one voter
@@ -64,9 +64,9 @@ def apply_voter_changes(
     ],
 )
 def test_voter_changes_follow_the_expected_sequence(
-    voters: str, learners: str, ready: str, lost: str, expected: str
+    voters: str, learners: str, ready_ids: str, lost_ids: str, expected: str
 ) -> None:
-    steps, _ = apply_voter_changes(membership(voters, learners), ready, lost)
+    steps, _ = apply_voter_changes(membership(voters, learners), ready_ids, lost_ids)
     assert " ".join(steps) == expected
 
 
@@ -84,31 +84,31 @@ def test_changes_preserve_the_quorum_and_terminate(data: st.DataObject) -> None:
         id: "ready" if id == leader else data.draw(st.sampled_from(["ready", "unresponsive", "lost"])) for id in ids
     }
     current = Membership(7, tuple(Peer(id, f"{id}:1", 1, roles[id] == "voter", roles[id] != "demoted") for id in ids))
-    ready = {id for id in ids if states[id] == "ready"}
-    lost = {id for id in ids if states[id] == "lost"}
+    ready_ids = {id for id in ids if states[id] == "ready"}
+    lost_ids = {id for id in ids if states[id] == "lost"}
 
     def has_quorum() -> bool:
         voters = {peer.id for peer in current.voters()}
-        return len(voters & ready) > len(voters) / 2
+        return len(voters & ready_ids) > len(voters) / 2
 
     if not has_quorum():
         return  # Without a quorum there would be no leader.
     for _ in range(20):
-        peer = next_change(current, leader, ready - {leader}, lost)
+        peer = next_change(current, leader, ready_ids - {leader}, lost_ids)
         if peer is None:
             break
         assert peer.id != leader
-        assert peer.is_voter or (peer.is_promotable and peer.id in ready)
+        assert peer.is_voter or (peer.is_promotable and peer.id in ready_ids)
         current = current.with_vote(peer.id, is_voter=not peer.is_voter)
         assert has_quorum()
     else:
         raise AssertionError("the changes do not converge")
     voters = {peer.id for peer in current.voters()}
     assert len(voters) in (1, 3, 5)
-    assert len(voters & lost) <= 1
-    spare_learners = {peer.id for peer in current.peers if peer.is_promotable and not peer.is_voter} & ready
+    assert len(voters & lost_ids) <= 1
+    spare_learners = {peer.id for peer in current.peers if peer.is_promotable and not peer.is_voter} & ready_ids
     assert len(voters) == 5 or len(spare_learners) < 2, "two more learners could have been promoted"
-    assert not (spare_learners and voters & lost), "a learner could have replaced a lost voter"
+    assert not (spare_learners and voters & lost_ids), "a learner could have replaced a lost voter"
 
 
 # Real members

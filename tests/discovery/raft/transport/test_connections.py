@@ -28,7 +28,7 @@ from discovery.raft.transport.messages import (
 )
 from discovery.wire import acceptor
 from hostd.node.ca import Authority
-from tests.discovery.members import certify, free_ports
+from tests.discovery.members import free_ports, write_member_certificate
 from tests.support.waiting import async_wait_until
 
 TIMEOUT_S = 10.0
@@ -60,7 +60,7 @@ class RecordingHandler:
 async def serving(
     directory: Path, authority: Authority, id: str, addresses: dict[str, str]
 ) -> AsyncIterator[tuple[PeerTransport, RecordingHandler]]:
-    ca, bundle = certify(authority, directory, id)
+    ca, bundle = write_member_certificate(authority, directory, id)
     handler = RecordingHandler()
     peers = PeerTransport(addresses[id], MemberCredentials(ca, bundle, bundle), handler)
     peers.set_peers({other: address for other, address in addresses.items() if other != id})
@@ -196,7 +196,7 @@ INVALID_STREAMS = {
 @pytest.mark.parametrize("case", INVALID_STREAMS)
 async def test_member_that_sends_invalid_data_is_disconnected(tmp_path: Path, case: str) -> None:
     authority, addresses = Authority.create(), two_addresses()
-    ca, bundle = certify(authority, tmp_path, "b")
+    ca, bundle = write_member_certificate(authority, tmp_path, "b")
     async with serving(tmp_path, authority, "a", {"a": addresses["a"]}) as (_, handler):
         reader, writer = await dial(addresses["a"], client_context(bundle, ca))
         writer.write(INVALID_STREAMS[case])
@@ -230,7 +230,7 @@ async def test_idle_unauthenticated_clients_do_not_block_members(
 async def test_idle_member_is_disconnected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "IDLE_TIMEOUT_S", 0.5)
     authority, addresses = Authority.create(), two_addresses()
-    ca, bundle = certify(authority, tmp_path, "b")
+    ca, bundle = write_member_certificate(authority, tmp_path, "b")
     async with serving(tmp_path, authority, "a", {"a": addresses["a"]}):
         reader, writer = await dial(addresses["a"], client_context(bundle, ca))
         writer.write(messages.encode(Hello(VERSION, 7, 1)))
@@ -263,10 +263,10 @@ async def test_dropping_a_ca_closes_its_connections(tmp_path: Path) -> None:
     ):
         await async_wait_until("a is connected to b", lambda: handler_a.connected == ["b"])
         await async_wait_until("b is connected to a", lambda: handler_b.connected == ["a"])
-        certify(new, tmp_path / "a", "a")
+        write_member_certificate(new, tmp_path / "a", "a")
         await async_wait_until("a loses its connection", lambda: handler_a.disconnected == ["b"])
         await async_wait_until("b loses its connection", lambda: handler_b.disconnected == ["a"])
-        certify(new, tmp_path / "b", "b")
+        write_member_certificate(new, tmp_path / "b", "b")
         await async_wait_until("a reconnects to b", lambda: handler_a.connected == ["b", "b"])
 
 
@@ -275,7 +275,7 @@ async def test_log_suggests_checking_the_clock_when_a_certificate_is_not_yet_val
 ) -> None:
     authority, addresses = Authority.create(), two_addresses()
     async with serving(tmp_path, authority, "b", addresses):
-        _, bundle = certify(authority, tmp_path, "b")
+        _, bundle = write_member_certificate(authority, tmp_path, "b")
         bundle.write_bytes(authority.issue_member("b", not_before=datetime.now(UTC) + timedelta(days=2)))
         async with serving(tmp_path, authority, "a", addresses):
             await async_wait_until(

@@ -21,7 +21,7 @@ from tests.support.web import Reply, Session, serving
 TIMEOUT_S = 30.0
 
 
-class Source:
+class QueueEventSource:
     """An event source that is fed from a queue and records when it is closed."""
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class Source:
             self.closed.set()
 
 
-async def run_stream(source: Source, directory: Path, check: object) -> None:
+async def run_stream(source: QueueEventSource, directory: Path, check: object) -> None:
     async def handler(ctx: RequestContext) -> object:
         return await server.send_events(ctx, source.parts())
 
@@ -52,7 +52,7 @@ async def run_stream(source: Source, directory: Path, check: object) -> None:
 
 async def test_events_stream_incrementally_with_keepalives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "SSE_KEEP_ALIVE_S", 0.05)
-    source = Source()
+    source = QueueEventSource()
 
     async def check(response: Reply) -> None:
         for _ in range(2):
@@ -68,7 +68,7 @@ async def test_events_stream_incrementally_with_keepalives(tmp_path: Path, monke
 
 
 async def test_error_is_sent_as_the_last_event(tmp_path: Path) -> None:
-    source = Source()
+    source = QueueEventSource()
     source.queue.put_nowait([1, 2])
     source.queue.put_nowait(Conflict("no more"))
 
@@ -81,7 +81,7 @@ async def test_error_is_sent_as_the_last_event(tmp_path: Path) -> None:
 
 
 async def test_client_disconnect_closes_the_iterator(tmp_path: Path) -> None:
-    source = Source()
+    source = QueueEventSource()
     source.queue.put_nowait(1)
 
     async def check(response: Reply) -> None:
@@ -99,7 +99,7 @@ async def test_disconnect_before_the_response_is_not_logged_as_an_error(
     async def handler(ctx: RequestContext) -> object:
         ctx.transport.close()  # As after a failed write: closing, but `connection_lost` has not run.
         try:
-            return await server.send_events(ctx, Source().parts())
+            return await server.send_events(ctx, QueueEventSource().parts())
         finally:
             handler_ended.set()
 
@@ -115,7 +115,7 @@ async def test_disconnect_before_the_response_is_not_logged_as_an_error(
 
 async def test_unbounded_stream_does_not_delay_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(protocol, "SHUTDOWN_TIMEOUT_S", TIMEOUT_S)
-    source = Source()
+    source = QueueEventSource()
 
     async def handler(ctx: RequestContext) -> object:
         return await server.send_events(ctx, source.parts())

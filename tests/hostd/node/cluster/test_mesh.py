@@ -37,7 +37,7 @@ def test_new_node_gets_a_free_address() -> None:
 
 
 @pytest.mark.parametrize(
-    ("configured", "observed", "expected"),
+    ("configured_endpoint", "observed_endpoint", "expected"),
     [
         ("10.0.0.4:51820", "9.9.9.9:51820", "9.9.9.9:51820"),
         ("10.0.0.4:51820", "192.168.1.1:51820", "10.0.0.4:51820"),
@@ -45,5 +45,7 @@ def test_new_node_gets_a_free_address() -> None:
         ("10.0.0.4:51820", "", "10.0.0.4:51820"),
     ],
 )
-def test_node_behind_nat_uses_its_observed_endpoint(configured: str, observed: str, expected: str) -> None:
-    assert mesh.endpoint(configured, observed) == expected
+def test_node_behind_nat_uses_its_observed_endpoint(
+    configured_endpoint: str, observed_endpoint: str, expected: str
+) -> None:
+    assert mesh.endpoint(configured_endpoint, observed_endpoint) == expected

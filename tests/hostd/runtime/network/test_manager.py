@@ -31,13 +31,13 @@ pytestmark = pytest.mark.needs_root
 
 
 @pytest.fixture
-def outside() -> Iterator[topology.Outside]:
-    with topology.node() as outside:
-        yield outside
+def external_network() -> Iterator[topology.ExternalNetwork]:
+    with topology.node() as external_network:
+        yield external_network
 
 
 @pytest.fixture
-def spawner(outside: topology.Outside) -> Iterator[topology.FakeSpawner]:
+def spawner(external_network: topology.ExternalNetwork) -> Iterator[topology.FakeSpawner]:
     spawner = topology.FakeSpawner()
     yield spawner
     spawner.close()
@@ -85,7 +85,7 @@ async def step(config: Config, spawner: topology.FakeSpawner) -> AsyncIterator[N
 
 
 async def test_published_port_is_reachable_until_undo(
-    step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside
+    step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     state = await step.apply("web-1", (Port(), Port(is_public=True)), False)
     assert state.host_ports == (55000, 55001)
@@ -101,7 +101,7 @@ async def test_published_port_is_reachable_until_undo(
 
 
 async def test_jobs_with_the_same_target_port_get_separate_non_public_ports(
-    step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside
+    step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     for job_id in ("web-1", "web-2"):
         state = await step.apply(job_id, (Port(target=80),), False)
@@ -109,7 +109,7 @@ async def test_jobs_with_the_same_target_port_get_separate_non_public_ports(
             topology.connect(topology.NODE, state.host_ports[0]).close()
             assert topology.accept_peer(listener) == topology.NODE
             with pytest.raises(TimeoutError):
-                outside.connect(topology.NODE, state.host_ports[0], topology.MEMBER, timeout_s=0.3)
+                external_network.connect(topology.NODE, state.host_ports[0], topology.MEMBER, timeout_s=0.3)
     for job_id in ("web-1", "web-2"):
         await step.undo(job_id)
 
@@ -129,14 +129,14 @@ async def test_route_ports_are_independent_of_the_router_job_ports(step: Network
 
 
 async def test_members_reach_non_public_ports(
-    step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside
+    step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     state = await step.apply("web-1", (Port(),), False)
     with topology.serve(55000, spawner.netns_of(state.netns_name)):
         with pytest.raises(TimeoutError):
-            outside.connect(topology.NODE, 55000, topology.MEMBER, timeout_s=0.3)
+            external_network.connect(topology.NODE, 55000, topology.MEMBER, timeout_s=0.3)
         await step.set_members([IPv4Address(topology.MEMBER)])
-        outside.connect(topology.NODE, 55000, topology.MEMBER).close()
+        external_network.connect(topology.NODE, 55000, topology.MEMBER).close()
 
 
 async def test_port_used_by_a_job_or_host_process_is_refused(step: NetworkStep) -> None:
@@ -273,7 +273,7 @@ async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, spawn
 
 
 async def test_leftovers_of_a_killed_node_are_removed_by_name(
-    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
+    config: Config, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     before = network_snapshot()
     killed_step = create_step(config, spawner)
@@ -286,7 +286,7 @@ async def test_leftovers_of_a_killed_node_are_removed_by_name(
 
 
 async def test_full_subnet_raises_host_full_until_an_address_is_released(
-    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
+    config: Config, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     small_step = create_step(msgspec.structs.replace(config, subnet="100.100.0.0/30"), spawner)
     await small_step.prepare()
@@ -305,10 +305,10 @@ async def test_apply_before_prepare_raises_unavailable(config: Config, spawner: 
 
 
 async def test_active_udp_client_is_redirected_to_the_next_job(
-    step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside
+    step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     port = Port(number=5353, protocol="udp", is_public=True)
-    with namespaces.inside(outside.netns_fd):
+    with namespaces.enter(external_network.netns_fd):
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client:
         for job_id in ("first", "second"):
@@ -328,7 +328,7 @@ async def test_active_udp_client_is_redirected_to_the_next_job(
 
 
 async def test_bridge_netfilter_is_disabled_and_restored(
-    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
+    config: Config, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     if sysctls.read("bridge/bridge-nf-call-iptables") is None:
         pytest.skip("needs br_netfilter")
@@ -392,7 +392,7 @@ def attached_network(device: str, prefix: str) -> Iterator[int]:
         )
         topology.ip("addr", "add", f"{prefix}.1/24", "dev", device)
         topology.ip("link", "set", device, "up")
-        with namespaces.inside(fds.netns_fd):
+        with namespaces.enter(fds.netns_fd):
             topology.ip("addr", "add", f"{prefix}.2/24", "dev", "eth0")
             topology.ip("link", "set", "eth0", "up")
             topology.ip("route", "add", "default", "via", f"{prefix}.1")
@@ -404,9 +404,9 @@ def attached_network(device: str, prefix: str) -> Iterator[int]:
 
 
 @pytest.fixture
-def private_netns(outside: topology.Outside) -> Iterator[int]:
+def private_netns(external_network: topology.ExternalNetwork) -> Iterator[int]:
     """A network behind the node, with a machine at 10.7.0.2. The external network routes to it through the node."""
-    with namespaces.inside(outside.netns_fd):
+    with namespaces.enter(external_network.netns_fd):
         topology.ip("route", "add", "default", "via", topology.NODE)
     with attached_network("private0", "10.7.0") as netns_fd:
         yield netns_fd
@@ -414,7 +414,11 @@ def private_netns(outside: topology.Outside) -> Iterator[int]:
 
 @pytest.mark.parametrize("was_router", [False, True])
 async def test_node_forwards_for_neighbors_only_if_it_was_a_router(
-    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside, private_netns: int, was_router: bool
+    config: Config,
+    spawner: topology.FakeSpawner,
+    external_network: topology.ExternalNetwork,
+    private_netns: int,
+    was_router: bool,
 ) -> None:
     sysctls.write("ipv4/ip_forward", str(int(was_router)))
     with topology.serve(7000, private_netns):
@@ -423,23 +427,23 @@ async def test_node_forwards_for_neighbors_only_if_it_was_a_router(
             await step.prepare()
             await step.close()
             with contextlib.nullcontext() if was_router else pytest.raises(TimeoutError):
-                outside.connect("10.7.0.2", 7000, topology.NON_MEMBER, timeout_s=0.5).close()
+                external_network.connect("10.7.0.2", 7000, topology.NON_MEMBER, timeout_s=0.5).close()
 
 
 async def test_containers_of_other_software_keep_their_egress_and_published_ports(
-    private_netns: int, step: NetworkStep, outside: topology.Outside
+    private_netns: int, step: NetworkStep, external_network: topology.ExternalNetwork
 ) -> None:
     run_command("nft add table ip other")
     run_command("nft add chain ip other pre { type nat hook prerouting priority dstnat ; }")
     run_command("nft add rule ip other pre tcp dport 8080 dnat to 10.7.0.2:7000")
-    with topology.serve(7000, private_netns), topology.serve(7000, outside.netns_fd):
+    with topology.serve(7000, private_netns), topology.serve(7000, external_network.netns_fd):
         topology.connect(topology.NON_MEMBER, 7000, private_netns).close()
-        outside.connect(topology.NODE, 8080, topology.NON_MEMBER).close()
+        external_network.connect(topology.NODE, 8080, topology.NON_MEMBER).close()
     run_command("nft delete table ip other")
 
 
 async def test_traffic_from_a_hotplugged_network_card_is_not_forwarded(
-    private_netns: int, step: NetworkStep, outside: topology.Outside
+    private_netns: int, step: NetworkStep, external_network: topology.ExternalNetwork
 ) -> None:
     with attached_network("wire0", "10.8.0") as neighbor, topology.serve(7000, private_netns):
         topology.ip("addr", "flush", "dev", "wire0")
@@ -453,16 +457,16 @@ async def test_traffic_from_a_hotplugged_network_card_is_not_forwarded(
 
 
 async def test_blocked_networks_are_closed_to_jobs_except_for_members(
-    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
+    config: Config, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     step = create_step(msgspec.structs.replace(config, blocked_networks="192.0.2.0/24,192.0.0.0/16"), spawner)
     await step.prepare()
     await step.set_members([IPv4Address(topology.MEMBER)])
     job = spawner.netns_of((await step.apply("web-1", (Port(is_public=True),), False)).netns_name)
-    with topology.serve(7000, outside.netns_fd), topology.serve(55000, job):
+    with topology.serve(7000, external_network.netns_fd), topology.serve(55000, job):
         topology.connect(topology.MEMBER, 7000, job).close()
         topology.connect(topology.NODE, 55000, job).close()
-        outside.connect(topology.NODE, 55000, topology.NON_MEMBER).close()
+        external_network.connect(topology.NODE, 55000, topology.NON_MEMBER).close()
         topology.connect(topology.NON_MEMBER, 7000).close()
         with pytest.raises(ConnectionRefusedError):
             topology.connect(topology.NON_MEMBER, 7000, job)
@@ -470,8 +474,8 @@ async def test_blocked_networks_are_closed_to_jobs_except_for_members(
 
 
 async def test_the_host_never_connects_from_the_source_ports_of_jobs(
-    step: NetworkStep, outside: topology.Outside
+    step: NetworkStep, external_network: topology.ExternalNetwork
 ) -> None:
     sysctls.write("ipv4/ip_local_port_range", "16384 32799")
-    with topology.serve(7000, outside.netns_fd), topology.connect(topology.MEMBER, 7000) as connection:
+    with topology.serve(7000, external_network.netns_fd), topology.connect(topology.MEMBER, 7000) as connection:
         assert connection.getsockname()[1] >= 32768

@@ -21,13 +21,13 @@ BRIDGE = "tsub0"
 
 
 @pytest.fixture
-def outside() -> Iterator[topology.Outside]:
-    with topology.node() as outside:
-        yield outside
+def external_network() -> Iterator[topology.ExternalNetwork]:
+    with topology.node() as external_network:
+        yield external_network
 
 
 @pytest.fixture
-def subnet_file(outside: topology.Outside, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def subnet_file(external_network: topology.ExternalNetwork, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the path of the subnet file, and substitute a `resolv.conf` with known name servers."""
     (tmp_path / "resolv.conf").write_text("# from DHCP\nnameserver 10.0.0.2\nnameserver fe80::1\n")
     monkeypatch.setattr(subnet, "_RESOLV_CONF", (tmp_path / "resolv.conf", tmp_path / "none"))

@@ -65,31 +65,31 @@ class FakeSpawner:
 
 
 @pytest.fixture
-async def fake() -> AsyncIterator[FakeSpawner]:
-    fake = FakeSpawner()
-    yield fake
-    await fake.close()
+async def fake_spawner() -> AsyncIterator[FakeSpawner]:
+    fake_spawner = FakeSpawner()
+    yield fake_spawner
+    await fake_spawner.close()
 
 
-async def test_late_reply_raises_deadline_exceeded(fake: FakeSpawner) -> None:
+async def test_late_reply_raises_deadline_exceeded(fake_spawner: FakeSpawner) -> None:
     with pytest.raises(DeadlineExceeded, match=r"spawn within 0.05 s"):
-        await fake.client.spawn(plain_request("job", "true"), timeout_s=0.05)
+        await fake_spawner.client.spawn(plain_request("job", "true"), timeout_s=0.05)
 
 
-async def test_unclaimed_fds_are_closed(fake: FakeSpawner) -> None:
+async def test_unclaimed_fds_are_closed(fake_spawner: FakeSpawner) -> None:
     with pytest.raises(DeadlineExceeded):
-        await fake.client.spawn(plain_request("late", "true"), timeout_s=0.05)
-    request = await fake.receive()
+        await fake_spawner.client.spawn(plain_request("late", "true"), timeout_s=0.05)
+    request = await fake_spawner.receive()
     before = open_fd_count()
     client_end, server_end = os.pipe()
-    fake.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stdout"], "fds": 1}, [client_end])
+    fake_spawner.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stdout"], "fds": 1}, [client_end])
     os.close(client_end)
     os.close(server_end)
     async with asyncio.TaskGroup() as group:  # A later call still gets its own reply and fds.
-        take_task = group.create_task(fake.client.take("other"))
-        request = await fake.receive()
+        take_task = group.create_task(fake_spawner.client.take("other"))
+        request = await fake_spawner.receive()
         client_end, server_end = os.pipe()
-        fake.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stderr"], "fds": 1}, [server_end])
+        fake_spawner.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stderr"], "fds": 1}, [server_end])
         os.close(server_end)
     fds = take_task.result()
     assert fds.pid == UNUSED_PID
@@ -100,14 +100,14 @@ async def test_unclaimed_fds_are_closed(fake: FakeSpawner) -> None:
     assert open_fd_count() == before
 
 
-async def test_a_cancelled_call_leaks_nothing(fake: FakeSpawner) -> None:
+async def test_a_cancelled_call_leaks_nothing(fake_spawner: FakeSpawner) -> None:
     before = open_fd_count()
     task: asyncio.Task[object]
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(fake.client.take("job"))
-        request = await fake.receive()
+        task = group.create_task(fake_spawner.client.take("job"))
+        request = await fake_spawner.receive()
         client_end, server_end = os.pipe()
-        fake.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stdout"], "fds": 1}, [client_end])
+        fake_spawner.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stdout"], "fds": 1}, [client_end])
         os.close(client_end)
         os.close(server_end)
         asyncio.get_running_loop().call_soon(task.cancel)
@@ -117,36 +117,36 @@ async def test_a_cancelled_call_leaks_nothing(fake: FakeSpawner) -> None:
     assert open_fd_count() == before
 
 
-async def test_fragmented_and_reordered_replies_reach_their_callers(fake: FakeSpawner) -> None:
+async def test_fragmented_and_reordered_replies_reach_their_callers(fake_spawner: FakeSpawner) -> None:
     async with asyncio.TaskGroup() as group:
-        first = group.create_task(fake.client.kill("a"))
-        first_request = await fake.receive()
-        second = group.create_task(fake.client.kill("b"))
-        second_request = await fake.receive()
+        first = group.create_task(fake_spawner.client.kill("a"))
+        first_request = await fake_spawner.receive()
+        second = group.create_task(fake_spawner.client.kill("b"))
+        second_request = await fake_spawner.receive()
         body = b""
         for request in (second_request, first_request):
             text = msgspec.json.encode({"n": request["n"], "id": request["id"], "pid": 1, "status": 0, "ended_at": 1.5})
             body += len(text).to_bytes(4, "big") + text
         for index in range(len(body)):
-            fake.server_socket.send(body[index : index + 1])
+            fake_spawner.server_socket.send(body[index : index + 1])
             await asyncio.sleep(0)
     assert (first.result().id, second.result().id) == ("a", "b")
 
 
-async def test_lost_connection_fails_all_calls_and_watches(fake: FakeSpawner) -> None:
+async def test_lost_connection_fails_all_calls_and_watches(fake_spawner: FakeSpawner) -> None:
     async def watch() -> None:
-        async for _ in fake.client.exits():
+        async for _ in fake_spawner.client.exits():
             pass
 
     async with asyncio.TaskGroup() as group:
-        call = group.create_task(asyncio.wait_for(_error_of(fake.client.listing()), TIMEOUT_S))
+        call = group.create_task(asyncio.wait_for(_error_of(fake_spawner.client.listing()), TIMEOUT_S))
         watcher = group.create_task(asyncio.wait_for(_error_of(watch()), TIMEOUT_S))
-        await fake.receive()
-        await fake.receive()
-        fake.server_socket.close()
+        await fake_spawner.receive()
+        await fake_spawner.receive()
+        fake_spawner.server_socket.close()
     assert call.result() == watcher.result() == "SpawnerUnavailable"
-    assert not fake.client.is_connected
-    assert await _error_of(fake.client.ack("x")) == "SpawnerUnavailable"
+    assert not fake_spawner.client.is_connected
+    assert await _error_of(fake_spawner.client.ack("x")) == "SpawnerUnavailable"
 
 
 async def _error_of(call: object) -> str:
@@ -157,7 +157,7 @@ async def _error_of(call: object) -> str:
     return "no error"
 
 
-async def test_error_replies_become_exceptions(fake: FakeSpawner) -> None:
+async def test_error_replies_become_exceptions(fake_spawner: FakeSpawner) -> None:
     cases: list[tuple[dict[str, object], type[Exception]]] = [
         ({"code": "not_found", "message": "m"}, JobNotFound),
         ({"code": "exists", "message": "m"}, JobExists),
@@ -166,9 +166,9 @@ async def test_error_replies_become_exceptions(fake: FakeSpawner) -> None:
         ({"code": "unknown", "message": "m"}, Internal),
     ]
     for error, expected in cases:
-        call = asyncio.ensure_future(fake.client.take("x"))
-        request = await fake.receive()
-        fake.send({"n": request["n"], "error": error})
+        call = asyncio.ensure_future(fake_spawner.client.take("x"))
+        request = await fake_spawner.receive()
+        fake_spawner.send({"n": request["n"], "error": error})
         with pytest.raises(expected):
             await asyncio.wait_for(call, TIMEOUT_S)
 
