@@ -68,7 +68,7 @@ def rootfs_archive() -> Path:
 
 @contextlib.contextmanager
 def make_debian13() -> Iterator[Sandbox]:
-    """Create a sandbox with a Debian 13 root, and remove it on exit. Run commands in it with `inside`."""
+    """Create a sandbox with a Debian 13 root, and remove it on exit. Run commands in it with `debian13_command`."""
     with make_sandbox("-13") as sandbox:
         files = sandbox.directory / "files"
         for directory in (files, sandbox.directory / "upper", sandbox.directory / "work", sandbox.directory / "venv"):
@@ -98,7 +98,7 @@ def make_debian13() -> Iterator[Sandbox]:
                     path.rmdir()
 
 
-def inside(sandbox: Sandbox, *command: str) -> tuple[str, ...]:
+def debian13_command(sandbox: Sandbox, *command: str) -> tuple[str, ...]:
     """Return the command line that runs `command` in Debian 13, as root in the checkout."""
     namespaces = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
     return (*namespaces, "sh", "-c", ENTER_SCRIPT, "sh", str(sandbox.directory), str(CACHE_DIR), str(ROOT), *command)
@@ -106,4 +106,4 @@ def inside(sandbox: Sandbox, *command: str) -> tuple[str, ...]:
 
 if __name__ == "__main__":
     with make_debian13() as machine:
-        sys.exit(machine.start(*inside(machine, *(sys.argv[1:] or ["bash"]))).wait())
+        sys.exit(machine.start(*debian13_command(machine, *(sys.argv[1:] or ["bash"]))).wait())

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.debian13 import inside, make_debian13
+from tests.e2e.debian13 import debian13_command, make_debian13
 from tests.e2e.readme import README_PATH, script
 from vagrant.lab.sandbox import ROOT, cgroups, network_state
 
@@ -80,7 +80,7 @@ def test_readme_commands_work_on_debian_13() -> None:
     with make_debian13() as sandbox:
         before = network_state(sandbox.name)
         result = sandbox.run(
-            *inside(sandbox, "bash", "-c", USER_SETUP + script(README_PATH.read_text())), timeout_s=2300
+            *debian13_command(sandbox, "bash", "-c", USER_SETUP + script(README_PATH.read_text())), timeout_s=2300
         )
         assert "Hello from Flynn on port" in result.out
         assert network_state(sandbox.name) == before

@@ -186,7 +186,7 @@ async def run(duration_s: float, idle_count: int, kinds: Sequence[str] = ATTACKS
             before_s, baseline_bytes = await _latency_s(cluster), _memory_bytes(victim.pid)
             keys_before, _ = await cluster.stores["a"].range("t")
             process = await asyncio.create_subprocess_exec(
-                *cluster.network.inside("b", sys.executable, "-m", ATTACKER_MODULE),
+                *cluster.network.netns_command("b", sys.executable, "-m", ATTACKER_MODULE),
                 "--attack", kind, "--work-dir", str(tls),
                 "--address", cluster.network.address("a"), "--seconds", str(duration_s), "--idle", str(idle_count),
                 stdout=asyncio.subprocess.PIPE, env=environment(), cwd=ROOT,

@@ -76,7 +76,9 @@ class Member:
     def start(self) -> None:
         assert self._process is None
         self.socket.unlink(missing_ok=True)
-        command = self._network.inside(self.name, *self._target.command(self._work_dir, self._network, self.name))
+        command = self._network.netns_command(
+            self.name, *self._target.command(self._work_dir, self._network, self.name)
+        )
         with self.log.open("ab") as log:
             log.write(b"--- start %d\n" % self.starts)
             log.flush()

@@ -26,7 +26,7 @@ class Network:
     def namespace(self, member: str) -> str:
         return f"{self._tag}-{member}"
 
-    def inside(self, member: str, *command: str) -> list[str]:
+    def netns_command(self, member: str, *command: str) -> list[str]:
         """Wrap a command so that it runs in a member's namespace, without an intermediate process."""
         return ["nsenter", f"--net=/run/netns/{self.namespace(member)}", "--", *command]
 
@@ -61,7 +61,7 @@ class Network:
 
     async def _iptables(self, member: str, *args: str) -> None:
         process = await asyncio.create_subprocess_exec(
-            *self.inside(member, "iptables", "-w", *args), stderr=asyncio.subprocess.PIPE
+            *self.netns_command(member, "iptables", "-w", *args), stderr=asyncio.subprocess.PIPE
         )
         _, errors = await process.communicate()
         assert process.returncode == 0, errors.decode()
