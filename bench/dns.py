@@ -2,7 +2,7 @@
 
 The client sends random A and SRV queries over UDP on loopback, for 1,000 services with 10 instances each. Throughput is
 measured with `QUERIES_IN_FLIGHT` outstanding queries. Latency is measured at a fixed rate of `QUERIES_PER_S`, and a
-lost query counts as `LOST_QUERY_S`.
+lost query counts as `LOST_QUERY_LATENCY_S`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ DURATION_S = 2.0
 START_TIMEOUT_S = 30.0
 QUERIES_IN_FLIGHT = 64
 QUERIES_PER_S = 5000
-LOST_QUERY_S = 1.0
+LOST_QUERY_LATENCY_S = 1.0
 _A, _SRV, _OPT = 1, 33, 41
 _SO_TIMESTAMPNS = 35
 
@@ -112,18 +112,20 @@ def measure_p99_ms(port: int, queries: list[bytes]) -> float:
     own scheduling delay is not attributed to the server.
     """
     total = int(QUERIES_PER_S * DURATION_S)
-    sent_ns, latencies_s = [0] * total, [LOST_QUERY_S] * total
+    sent_ns, latencies_s = [0] * total, [LOST_QUERY_LATENCY_S] * total
     with connect(port) as sock:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
         started_s, sent_count, received_count = time.monotonic(), 0, 0
-        while received_count < total and time.monotonic() - started_s < DURATION_S + LOST_QUERY_S:
+        while received_count < total and time.monotonic() - started_s < DURATION_S + LOST_QUERY_LATENCY_S:
             while sent_count < total and started_s + sent_count / QUERIES_PER_S <= time.monotonic():
                 sent_ns[sent_count] = time.clock_gettime_ns(time.CLOCK_REALTIME)
                 sock.send(sent_count.to_bytes(2) + queries[sent_count % len(queries)])
                 sent_count += 1
             wake_s = (
-                started_s + sent_count / QUERIES_PER_S if sent_count < total else started_s + DURATION_S + LOST_QUERY_S
+                started_s + sent_count / QUERIES_PER_S
+                if sent_count < total
+                else started_s + DURATION_S + LOST_QUERY_LATENCY_S
             )
             if not select.select([sock], [], [], max(0.0, wake_s - time.monotonic()))[0]:
                 continue
@@ -204,7 +206,7 @@ def measure(rounds: int) -> list[Row]:
         directory, (port, peer_port) = Path(name), free_ports(2)
         with discovery_server(directory, port), unbound_server(directory, peer_port):
             samples = interleave(
-                {"ours": partial(measure_server, port), "peer": partial(measure_server, peer_port)}, rounds
+                {"hostd": partial(measure_server, port), "peer": partial(measure_server, peer_port)}, rounds
             )
     (rates, p99s), (peer_rates, peer_p99s) = (
         map(list, zip(*arm_samples, strict=True)) for arm_samples in samples.values()

@@ -85,5 +85,5 @@ def measure(rounds: int) -> list[Row]:
         with closing(SpawnerExecArm(directory, root)) as spawner, closing(CrunExecArm(directory, root)) as crun:
             spawner.start_job()
             crun.start_job()
-            samples = interleave({"ours": spawner.measure_round_ms, "crun": crun.measure_round_ms}, rounds)
-    return [row("exec", samples["ours"], samples["crun"], "crun exec", "ms", rounds * RUNS_PER_ROUND)]
+            samples = interleave({"hostd": spawner.measure_round_ms, "crun": crun.measure_round_ms}, rounds)
+    return [row("exec", samples["hostd"], samples["crun"], "crun exec", "ms", rounds * RUNS_PER_ROUND)]

@@ -78,7 +78,7 @@ class HostdLogArm:
     def measure_read_mb_per_s(self) -> float:
         """Read the last job's log and return the throughput."""
         started_s = time.perf_counter()
-        command = self._lab.inside(sys.executable, "-m", "hostd.cli", "log", "--time", self._job_id)
+        command = self._lab.netns_command(sys.executable, "-m", "hostd.cli", "log", "--time", self._job_id)
         count = _count_lines(command, self._lab.environment())
         assert count == LINES_PER_FILE * FILE_COPIES, count
         return PRINTED_BYTES / (time.perf_counter() - started_s) / 1e6
@@ -130,14 +130,14 @@ def measure(rounds: int) -> list[Row]:
         try:
             peer.build_image()
             write_samples = interleave(
-                {"ours": hostd.measure_write_mb_per_s, "podman": peer.measure_write_mb_per_s}, rounds
+                {"hostd": hostd.measure_write_mb_per_s, "podman": peer.measure_write_mb_per_s}, rounds
             )
             read_samples = interleave(
-                {"ours": hostd.measure_read_mb_per_s, "podman": peer.measure_read_mb_per_s}, rounds
+                {"hostd": hostd.measure_read_mb_per_s, "podman": peer.measure_read_mb_per_s}, rounds
             )
         finally:
             peer.close()
     return [
-        row("log_write", write_samples["ours"], write_samples["podman"], "podman (conmon)", "MB/s", rounds),
-        row("log_read", read_samples["ours"], read_samples["podman"], "podman logs", "MB/s", rounds),
+        row("log_write", write_samples["hostd"], write_samples["podman"], "podman (conmon)", "MB/s", rounds),
+        row("log_read", read_samples["hostd"], read_samples["podman"], "podman logs", "MB/s", rounds),
     ]

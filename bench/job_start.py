@@ -90,5 +90,5 @@ def measure(rounds: int) -> list[Row]:
         lab.up()
         with closing(HostdArm(lab)) as hostd:
             crun = CrunArm(Path(name), wait_for_base_root(lab))
-            samples = interleave({"ours": hostd.measure_round_ms, "crun": crun.measure_round_ms}, rounds)
-    return [row("job_start", samples["ours"], samples["crun"], "crun run", "ms", rounds * RUNS_PER_ROUND)]
+            samples = interleave({"hostd": hostd.measure_round_ms, "crun": crun.measure_round_ms}, rounds)
+    return [row("job_start", samples["hostd"], samples["crun"], "crun run", "ms", rounds * RUNS_PER_ROUND)]

@@ -73,7 +73,9 @@ def measure(rounds: int) -> list[Row]:
         directory = Path(name)
         root = create_minimal_root(directory)
         with closing(SpawnerArm(directory, root)) as spawner, closing(FloorArm(directory, root)) as floor:
-            samples = interleave({"ours": spawner.measure_round_ms, "floor": floor.measure_round_ms}, rounds)
+            samples = interleave({"hostd": spawner.measure_round_ms, "floor": floor.measure_round_ms}, rounds)
     return [
-        row("job_start_floor", samples["ours"], samples["floor"], "equivalent C program", "ms", rounds * RUNS_PER_ROUND)
+        row(
+            "job_start_floor", samples["hostd"], samples["floor"], "equivalent C program", "ms", rounds * RUNS_PER_ROUND
+        )
     ]

@@ -51,14 +51,14 @@ def measure(rounds: int) -> list[Row]:
     with node() as lab, tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         lab.up()
         with open_peers(Path(name), wait_for_base_root(lab)) as peers, closing(HostdArm(lab, LIMITS)) as hostd:
-            arms: dict[str, Callable[[], float]] = {"ours": hostd.measure_round_ms}
+            arms: dict[str, Callable[[], float]] = {"hostd": hostd.measure_round_ms}
             for peer_name, peer in peers.items():
                 arms[peer_name] = partial(mean_ms, peer.run_true, PEER_RUNS_PER_ROUND)
             samples = interleave(arms, rounds)
     return [
         row(
             f"job_start_{peer_name}",
-            samples["ours"],
+            samples["hostd"],
             samples[peer_name],
             f"{peer_name} run",
             "ms",

@@ -258,13 +258,13 @@ def measure(rounds: int) -> list[Row]:
         root = create_minimal_root(directory)
         with closing(SpawnerArm(directory, root)) as spawner:
             samples = interleave(
-                {"ours": spawner.measure_round_ms, "crun": CrunArm(directory, root).measure_round_ms}, rounds
+                {"hostd": spawner.measure_round_ms, "crun": CrunArm(directory, root).measure_round_ms}, rounds
             )
             rates = interleave(
-                {"ours": spawner.jobs_per_s, "crun": ConcurrentCrunArm(directory, root).jobs_per_s}, rounds // 2
+                {"hostd": spawner.jobs_per_s, "crun": ConcurrentCrunArm(directory, root).jobs_per_s}, rounds // 2
             )
     runs = rounds * RUNS_PER_ROUND
     return [
-        row("job_start_spawner", samples["ours"], samples["crun"], "crun run", "ms", runs),
-        row(f"jobs_per_s_{CONCURRENCY}", rates["ours"], rates["crun"], "crun run", "jobs/s", rounds // 2),
+        row("job_start_spawner", samples["hostd"], samples["crun"], "crun run", "ms", runs),
+        row(f"jobs_per_s_{CONCURRENCY}", rates["hostd"], rates["crun"], "crun run", "jobs/s", rounds // 2),
     ]

@@ -24,16 +24,16 @@ RESULTS_PATH = Path(__file__).parent / "results.json"
 
 @dataclass(frozen=True)
 class Row:
-    """One result. `ratio` is the median of hostd/peer over all rounds; `spread` has its first and third quartiles."""
+    """One result. `ratio` is the median of hostd/peer over all rounds; `ratio_quartiles` is its Q1 and Q3."""
 
     name: str
-    ours: float
-    peer: float
+    value: float
+    peer_value: float
     peer_name: str
     ratio: float
     unit: str
     runs: int
-    spread: tuple[float, float]
+    ratio_quartiles: tuple[float, float]
 
 
 def quartiles(values: list[float]) -> tuple[float, float]:
@@ -44,20 +44,20 @@ def quartiles(values: list[float]) -> tuple[float, float]:
 
 
 def row(
-    name: str, our_samples: list[float], peer_samples: list[float], peer_name: str, unit: str, runs: int = 0
+    name: str, hostd_samples: list[float], peer_samples: list[float], peer_name: str, unit: str, runs: int = 0
 ) -> Row:
     """Build a row from samples that are paired by round. `runs` defaults to the number of rounds."""
-    ratios = [a / b for a, b in zip(our_samples, peer_samples, strict=True)]
+    ratios = [a / b for a, b in zip(hostd_samples, peer_samples, strict=True)]
     low, high = quartiles(ratios)
     return Row(
         name=name,
-        ours=round(statistics.median(our_samples), 4),
-        peer=round(statistics.median(peer_samples), 4),
+        value=round(statistics.median(hostd_samples), 4),
+        peer_value=round(statistics.median(peer_samples), 4),
         peer_name=peer_name,
         ratio=round(statistics.median(ratios), 3),
         unit=unit,
-        runs=runs or len(our_samples),
-        spread=(round(low, 3), round(high, 3)),
+        runs=runs or len(hostd_samples),
+        ratio_quartiles=(round(low, 3), round(high, 3)),
     )
 
 
@@ -92,11 +92,11 @@ def pss_mib(pid: int) -> float:
 
 def format_table(rows: list[Row]) -> str:
     """Format rows as a plain-text table."""
-    header = f"{'name':<20} {'ours':>10} {'peer':>10} {'unit':<8} {'ratio':>7} {'quartiles':>15} {'runs':>5}  peer"
+    header = f"{'name':<20} {'hostd':>10} {'peer':>10} {'unit':<8} {'ratio':>7} {'quartiles':>15} {'runs':>5}  peer"
     lines = [header, "-" * len(header)]
     for r in rows:
-        spread = f"{r.spread[0]:.2f} .. {r.spread[1]:.2f}"
-        numbers = f"{r.ours:>10.3f} {r.peer:>10.3f} {r.unit:<8} {r.ratio:>7.2f} {spread:>15} {r.runs:>5}"
+        spread = f"{r.ratio_quartiles[0]:.2f} .. {r.ratio_quartiles[1]:.2f}"
+        numbers = f"{r.value:>10.3f} {r.peer_value:>10.3f} {r.unit:<8} {r.ratio:>7.2f} {spread:>15} {r.runs:>5}"
         lines.append(f"{r.name:<20} {numbers}  {r.peer_name}")
     return "\n".join(lines)
 

@@ -85,7 +85,7 @@ class Site:
         self._git("init", "-q", "-b", "main")
         (self._directory / "style.css").write_text("body { margin: 2em }\n")
         self._commit_count = 0
-        self._last_commit_by_arm = {"ours": 0, "bare": 0}
+        self._last_commit_by_arm = {"hostd": 0, "bare": 0}
         lab.run("flynn", "key-add")
         lab.run("flynn", "create", APP, cwd=self._directory)
         remote = lab.run("git", "remote", "-v", cwd=self._directory).out
@@ -96,7 +96,7 @@ class Site:
         self.push(self._bare_url)
         lab.run("flynn", "scale", "web=1", cwd=self._directory)
         wait_until("the site responds", lambda: fetch_page(lab, self._domain), 30)
-        self._last_commit_by_arm = {"ours": 1, "bare": 1}
+        self._last_commit_by_arm = {"hostd": 1, "bare": 1}
 
     def _git(self, *args: str) -> None:
         self._lab.run("git", *args, cwd=self._directory)
@@ -139,7 +139,7 @@ class Site:
         return self._last_commit_by_arm[arm]
 
     def platform_push_ms(self) -> float:
-        text = self._page_text(self._next_commit("ours"))
+        text = self._page_text(self._next_commit("hostd"))
         started_s = time.monotonic()
         with self.running_push("flynn") as process:
             while text not in fetch_page(self._lab, self._domain):
@@ -161,5 +161,5 @@ def measure(rounds: int) -> list[Row]:
     """Return the row `push_to_200`."""
     with running_platform() as lab, plain_sshd(lab) as bare_url:
         site = Site(lab, bare_url)
-        samples = interleave({"ours": site.platform_push_ms, "bare": site.bare_push_ms}, rounds)
-    return [row("push_to_200", samples["ours"], samples["bare"], "git push over OpenSSH", "ms")]
+        samples = interleave({"hostd": site.platform_push_ms, "bare": site.bare_push_ms}, rounds)
+    return [row("push_to_200", samples["hostd"], samples["bare"], "git push over OpenSSH", "ms")]

@@ -24,7 +24,7 @@ class RowSpec:
     has_absolute_target: bool = False
 
     def is_target_met(self, row: Row) -> bool:
-        value = row.ours if self.has_absolute_target else row.ratio
+        value = row.value if self.has_absolute_target else row.ratio
         return self.target is None or (value >= self.target if self.is_higher_better else value <= self.target)
 
     def target_text(self, row: Row) -> str:
@@ -114,14 +114,14 @@ def group_by_section(rows: list[Row]) -> list[tuple[str, list[tuple[Row, RowSpec
 
 def table(rows: list[Row]) -> str:
     """Return the generated part of the page, as Markdown."""
-    lines = ["| row | ours | peer | ratio | target |", "|---|---|---|---|---|"]
+    lines = ["| row | hostd | peer | ratio | target |", "|---|---|---|---|---|"]
     for _, section in group_by_section(rows):
         for row, spec in section:
-            our_value, peer_value = (f"{format_number(value)} {row.unit}" for value in (row.ours, row.peer))
+            hostd_value, peer_value = (f"{format_number(value)} {row.unit}" for value in (row.value, row.peer_value))
             ratio = format_ratio(row.ratio) + (" (higher is better)" if spec.is_higher_better else "")
             cells = (
                 f"`{row.name}`: {spec.description}",
-                our_value,
+                hostd_value,
                 f"{peer_value}, {row.peer_name}",
                 ratio,
                 spec.target_text(row),
@@ -137,7 +137,7 @@ def plot_svg(rows: list[Row]) -> str:
     for title, section in group_by_section(rows):
         bars = []
         for row, spec in section:
-            target = spec.target and (spec.target / row.peer if spec.has_absolute_target else spec.target)
+            target = spec.target and (spec.target / row.peer_value if spec.has_absolute_target else spec.target)
             power = -1 if spec.is_higher_better else 1
             is_on_target = spec.is_target_met(row) if spec.target else row.ratio**power <= 1
             text = f"{format_ratio(row.ratio)} × {row.peer_name}"

@@ -60,7 +60,7 @@ async def _measure(rounds: int) -> list[Row]:
             instances = [Instance(id=str(p), service="web", host="127.0.0.1", port=p) for p in backends]
             await router.apply(build_table(routes, {"web": instances}))
             run_wrk = partial(wrk, clients=CONNECTION_COUNT, options=("-H", "Host: app50.test"))
-            arms = {"ours": partial(run_wrk, router_port), "peer": partial(run_wrk, plain_port)}
+            arms = {"hostd": partial(run_wrk, router_port), "peer": partial(run_wrk, plain_port)}
             samples = await asyncio.to_thread(interleave, arms, rounds)
         finally:
             await router.stop()
@@ -71,8 +71,8 @@ async def _measure(rounds: int) -> list[Row]:
     rates = {arm: [result.requests_per_s for result in results] for arm, results in samples.items()}
     p99s_ms = {arm: [result.p99_ms for result in results] for arm, results in samples.items()}
     return [
-        row("router_rps", rates["ours"], rates["peer"], peer, "req/s"),
-        row("router_p99", p99s_ms["ours"], p99s_ms["peer"], peer, "ms"),
+        row("router_rps", rates["hostd"], rates["peer"], peer, "req/s"),
+        row("router_p99", p99s_ms["hostd"], p99s_ms["peer"], peer, "ms"),
     ]
 
 

@@ -171,10 +171,10 @@ def measure_throughput(clusters: dict[str, StoreCluster], directory: Path, round
             ("_p50", "p50_ms", "ms"),
             ("_p99", "p99_ms", "ms"),
         ):
-            our_samples, etcd_samples = (
-                [getattr(load, attribute) for load in samples[name]] for name in ("ours", "etcd")
+            hostd_samples, etcd_samples = (
+                [getattr(load, attribute) for load in samples[name]] for name in ("hostd", "etcd")
             )
-            rows.append(row(f"store_{verb}_{count}{suffix}", our_samples, etcd_samples, BASELINE_NAME, unit))
+            rows.append(row(f"store_{verb}_{count}{suffix}", hostd_samples, etcd_samples, BASELINE_NAME, unit))
     return rows
 
 
@@ -227,7 +227,7 @@ def measure_fan_out(clusters: dict[str, StoreCluster], rounds: int) -> Row:
             port = cluster.leader_port()
             arms[name] = partial(fan_out_ms, port, stack.enter_context(open_watches(port)))
         samples = interleave(arms, rounds)
-    return row("store_watch_1000", samples["ours"], samples["etcd"], BASELINE_NAME, "ms")
+    return row("store_watch_1000", samples["hostd"], samples["etcd"], BASELINE_NAME, "ms")
 
 
 def populate(port: int) -> None:
@@ -255,8 +255,8 @@ def measure_restart(clusters: dict[str, StoreCluster], rounds: int) -> list[Row]
         populate(cluster.wait_ready())
     samples = interleave({name: partial(restart_ms, cluster) for name, cluster in clusters.items()}, rounds)
     return [
-        row("store_restart", samples["ours"], samples["etcd"], BASELINE_NAME, "ms"),
-        row("store_memory", [clusters["ours"].pss_mib()], [clusters["etcd"].pss_mib()], BASELINE_NAME, "MiB"),
+        row("store_restart", samples["hostd"], samples["etcd"], BASELINE_NAME, "ms"),
+        row("store_memory", [clusters["hostd"].pss_mib()], [clusters["etcd"].pss_mib()], BASELINE_NAME, "MiB"),
     ]
 
 
@@ -264,7 +264,7 @@ def measure(rounds: int) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-store-", dir="/var/tmp") as name:
         directory = Path(name)
         clusters: dict[str, StoreCluster] = {
-            "ours": DiscoveryCluster("ours", directory / "ours"),
+            "hostd": DiscoveryCluster("hostd", directory / "hostd"),
             "etcd": EtcdCluster("etcd", directory / "etcd"),
         }
         try:

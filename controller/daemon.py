@@ -127,10 +127,10 @@ class Controller:
     def _reason_to_defer(self) -> str:
         """Return the problem with this controller's node if another controller runs on a healthy one."""
         own_job = self.hosts.fleet.jobs.get(self._settings.controller_id)
-        if own_job is None or not (conditions := self.hosts.all[own_job.host_id].conditions):
+        if own_job is None or not (conditions := self.hosts.by_id[own_job.host_id].conditions):
             return ""
         peers = [
-            self.hosts.all[job.host_id] for job in self.hosts.fleet.jobs_of(own_job.group.app_id) if job.state == "up"
+            self.hosts.by_id[job.host_id] for job in self.hosts.fleet.jobs_of(own_job.group.app_id) if job.state == "up"
         ]
         return conditions[0].message if any(host.is_current and not host.conditions for host in peers) else ""
 

@@ -11,7 +11,7 @@ from controller.errors import InvalidName
 from hostd.types import ImageDefaults, LayerRef, Port, Resources, Strict, VolumeMount
 
 APP_NAME_LENGTH_MAX = 40
-COUNT_MAX = 500
+PROCESS_COUNT_MAX = 500
 """The maximum number of jobs of one process type."""
 DEPLOY_TIMEOUT_MAX_S = 3600.0
 REVIEW_TEMPLATE = "review.template"

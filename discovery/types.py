@@ -131,7 +131,8 @@ class StoreMember(msgspec.Struct, frozen=True, kw_only=True):
 class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a discovery daemon. `role` is `leader`, `follower`, `learner` or `agent`.
 
-    An agent has no log. `follows` is the member that it mirrors, and `is_connected` is whether its watch is open.
+    An agent has no log. `upstream_address` is the member that it mirrors, and `is_connected` is whether its watch
+    is open.
 
     `store_id` is the random ID of the Raft cluster. It changes when a snapshot is restored or a new cluster is forced.
     An agent has none.
@@ -156,5 +157,5 @@ class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
     services: int = 0
     instances: int = 0
     members: list[StoreMember] = []
-    follows: str = ""
+    upstream_address: str = ""
     is_connected: bool = True

@@ -37,7 +37,7 @@ MALLOC_ENV = {
 """glibc settings that make the daemons return freed memory. They save hostd 16 MiB after it unpacks an image."""
 
 
-def _matching(pattern: str, hint: str) -> Callable[[str], str]:
+def _pattern_parser(pattern: str, hint: str) -> Callable[[str], str]:
     def parse(text: str) -> str:
         if not re.fullmatch(pattern, text):
             raise ValueError(hint)
@@ -46,13 +46,13 @@ def _matching(pattern: str, hint: str) -> Callable[[str], str]:
     return parse
 
 
-_NAME = _matching(r"[a-z0-9][a-z0-9_-]{0,31}", "must be 1 to 32 characters of a-z 0-9 - _")
-_NAT_NAME = _matching(r"[a-z][a-z0-9_]{0,14}", "must be 1 to 15 characters of a-z 0-9 _, starting with a letter")
-_HOST_ID = _matching(r"[a-z0-9]{0,32}", "must be 1 to 32 characters of a-z 0-9, without dashes")
-_SUITE = _matching("[a-z]{1,32}", "must be the code name of a Debian release, such as trixie")
-_BACKEND = _matching("auto|nft|legacy", "must be auto, nft or legacy")
+_NAME = _pattern_parser(r"[a-z0-9][a-z0-9_-]{0,31}", "must be 1 to 32 characters of a-z 0-9 - _")
+_NAT_NAME = _pattern_parser(r"[a-z][a-z0-9_]{0,14}", "must be 1 to 15 characters of a-z 0-9 _, starting with a letter")
+_HOST_ID = _pattern_parser(r"[a-z0-9]{0,32}", "must be 1 to 32 characters of a-z 0-9, without dashes")
+_SUITE = _pattern_parser("[a-z]{1,32}", "must be the code name of a Debian release, such as trixie")
+_BACKEND = _pattern_parser("auto|nft|legacy", "must be auto, nft or legacy")
 # Interface names have at most 15 characters, and those derived from the bridge's name are up to 5 longer.
-_BRIDGE = _matching(r"[a-z][a-z0-9]{0,9}", "must be 1 to 10 characters of a-z 0-9, starting with a letter")
+_BRIDGE = _pattern_parser(r"[a-z][a-z0-9]{0,9}", "must be 1 to 10 characters of a-z 0-9, starting with a letter")
 
 
 def _subnet(text: str) -> str:
@@ -103,7 +103,7 @@ def _mtu(text: str) -> int:
     return mtu
 
 
-def _between(low: int, high: int, kind: type[int] | type[float] = int) -> Callable[[str], int | float]:
+def _range_parser(low: int, high: int, kind: type[int] | type[float] = int) -> Callable[[str], int | float]:
     def parse(text: str) -> int | float:
         number = kind(text)
         if not low <= number <= high:
@@ -113,8 +113,8 @@ def _between(low: int, high: int, kind: type[int] | type[float] = int) -> Callab
     return parse
 
 
-_PORT, _COUNT, _PERCENT = _between(1, 65535), _between(0, 1_000_000), _between(1, 100)
-_BYTES, _SECONDS = _between(4096, 2**40), _between(0, 366 * 86400, float)
+_PORT, _COUNT, _PERCENT = _range_parser(1, 65535), _range_parser(0, 1_000_000), _range_parser(1, 100)
+_BYTES, _SECONDS = _range_parser(4096, 2**40), _range_parser(0, 366 * 86400, float)
 
 SETTINGS: tuple[Setting, ...] = (
     Setting("state_dir", "/var/lib/hostd", str, "directory for persistent state: job records, images, volumes, logs"),

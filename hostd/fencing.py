@@ -39,7 +39,7 @@ class Fence:
         self._store = Store(store_address)
         # Checks finish in the order of their reads, so an old leader's command is never admitted after the new
         # leader's.
-        self._in_order = asyncio.Lock()
+        self._check_lock = asyncio.Lock()
 
     async def close(self) -> None:
         """Close the connections to the store."""
@@ -71,7 +71,7 @@ class Fence:
             Unavailable: the store did not respond.
         """
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S), self._in_order:
+            async with asyncio.timeout(CHECK_TIMEOUT_S), self._check_lock:
                 leader = await self._store.get(CONTROLLER_LEADER)
         except (TimeoutError, Unavailable) as error:
             raise Unavailable(

@@ -591,13 +591,13 @@ class ClusterRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The identity of the cluster; all fields are empty before the first node has written it.
 
     `generation` is `NUMBER-RANDOM`. `store_id` is the Raft cluster in which the generation began, empty with an
-    external etcd. `removed` are the most recently removed nodes, oldest first.
+    external etcd. `removed_nodes` are the most recently removed nodes, oldest first.
     """
 
     id: str = ""
     generation: str = ""
     store_id: str = ""
-    removed: tuple[Node, ...] = ()
+    removed_nodes: tuple[Node, ...] = ()
 
 
 class Roster(msgspec.Struct, frozen=True, kw_only=True):
@@ -714,12 +714,13 @@ class JoinToken(msgspec.Struct, frozen=True, kw_only=True):
 class NewAuthority(Strict, frozen=True, kw_only=True):
     """A CA that is to replace the cluster's. All fields are PEM.
 
-    `probe` is a certificate with its key from the CA that is being replaced, to verify that nodes refuse it afterwards.
+    `probe_certificate` is a certificate with its key from the CA that is being replaced, to verify that nodes
+    refuse it afterwards.
     """
 
     certificate: str
     key: str = ""
-    probe: str = ""
+    probe_certificate: str = ""
 
 
 class JoinRequest(Strict, frozen=True, kw_only=True):
@@ -815,7 +816,7 @@ class VolumeRecord(Strict, frozen=True, kw_only=True):
     """The identity and location of an app's volume. The controller writes it; `hostd remove` reads it.
 
     `state` is `new` until a host has durably created the volume, and no job mounts it before that. It is `missing`
-    if `host_id` responded and did not have it. `error` is why the last move failed. `obsolete` maps the names of
+    if `host_id` responded and did not have it. `error` is why the last move failed. `obsolete_copies` maps the names of
     replaced copies that are still to be deleted to their hosts.
     """
 
@@ -827,7 +828,7 @@ class VolumeRecord(Strict, frozen=True, kw_only=True):
     state: Literal["new", "ready", "missing"] = "new"
     move: VolumeMove | None = None
     error: str = ""
-    obsolete: dict[str, str] = {}
+    obsolete_copies: dict[str, str] = {}
 
     @property
     def name_on_host(self) -> str:
@@ -847,12 +848,12 @@ class VolumeSource(Strict, frozen=True, kw_only=True):
 
 
 class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A point-in-time copy of a volume. `frozen` lists the jobs that were frozen during the copy."""
+    """A point-in-time copy of a volume. `frozen_job_ids` lists the jobs that were frozen during the copy."""
 
     volume: str
     name: str
     created_at: float
-    frozen: tuple[str, ...] = ()
+    frozen_job_ids: tuple[str, ...] = ()
 
 
 class DiskUse(msgspec.Struct, frozen=True, kw_only=True):

@@ -30,11 +30,11 @@ from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NUD_NOARP, NUD_PERMANENT
 from netns.errors import KernelError
 from netns.syscalls import closing
 
-INNER_NAME = "eth0"
+JOB_INTERFACE_NAME = "eth0"
 _SIOCGIFMTU, _IFREQ_MTU = 0x8921, struct.Struct("16si20x")
 _MIN_PREFIX_LENGTH = 8
 _MAIN_TABLE = 254
-_GUEST_KINDS = ("bridge", "veth", "tun", "wireguard")
+_INTERNAL_LINK_KINDS = ("bridge", "veth", "tun", "wireguard")
 """Device kinds that other software uses for containers, virtual machines and VPN clients."""
 _JOB_PORT_OPTIONS = {
     "isolated": 1,  # no traffic to other isolated ports
@@ -208,9 +208,9 @@ class Links:
     async def uplinks(self, addresses: Collection[str], ignored_prefix: str) -> frozenset[str]:
         """Return the names of the devices that face other machines.
 
-        These are the devices with a default route or one of `addresses`, and all whose kind is not in `_GUEST_KINDS`,
-        such as network cards, bonds and VLANs. Names that start with `ignored_prefix` are skipped, because a host has
-        hundreds of them.
+        These are the devices with a default route or one of `addresses`, and all whose kind is not in
+        `_INTERNAL_LINK_KINDS`, such as network cards, bonds and VLANs. Names that start with `ignored_prefix` are
+        skipped, because a host has hundreds of them.
         """
         routes = await self._dump("route", family=socket.AF_INET, table=_MAIN_TABLE)
         address_entries = await self._dump("addr", family=socket.AF_INET)
@@ -231,7 +231,7 @@ class Links:
             if error.code == ENODEV:  # deleted since it was listed
                 return False
             raise KernelError(int(error.code), "RTM_GETLINK", name) from error
-        return links[0].get(("linkinfo", "kind")) not in _GUEST_KINDS
+        return links[0].get(("linkinfo", "kind")) not in _INTERNAL_LINK_KINDS
 
     async def _mtu(self, index: int) -> int:
         links = await self._route.link("get", index=index)
@@ -254,7 +254,7 @@ def _add_veth(name: str, bridge: str, netns_fd: int, address: IPv4Address, mtu: 
     if not (bridge_index := link_index(bridge)):
         raise KernelError(ENODEV, "RTM_NEWLINK", f"{name} on {bridge}")
     mac = mac_address(address)
-    peer = {"ifname": INNER_NAME, "address": mac, "mtu": mtu, "net_ns_fd": netns_fd}
+    peer = {"ifname": JOB_INTERFACE_NAME, "address": mac, "mtu": mtu, "net_ns_fd": netns_fd}
     with IPRoute() as route:
         with _kernel_errors("RTM_NEWLINK", name):
             route.link("add", ifname=name, kind="veth", peer=peer, mtu=mtu, master=bridge_index, state="up")
@@ -269,10 +269,10 @@ def _configure_namespace(netlink: socket.socket, address: IPv4Interface) -> None
     """Bring up `lo` and `eth0`, and add the address and the default route, in the namespace of `netlink`."""
     gateway = address.network[1]
     with IPRoute(use_socket=netlink) as route:
-        with _kernel_errors("RTM_NEWLINK", INNER_NAME):
+        with _kernel_errors("RTM_NEWLINK", JOB_INTERFACE_NAME):
             route.link("set", ifname="lo", state="up")
-            route.link("set", ifname=INNER_NAME, state="up")
-            index = route.link("get", ifname=INNER_NAME)[0]["index"]
+            route.link("set", ifname=JOB_INTERFACE_NAME, state="up")
+            index = route.link("get", ifname=JOB_INTERFACE_NAME)[0]["index"]
         with _kernel_errors("RTM_NEWADDR", str(address)):
             route.addr("add", index=index, address=str(address.ip), prefixlen=address.network.prefixlen)
         with _kernel_errors("RTM_NEWROUTE", f"default via {gateway}"):

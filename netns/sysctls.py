@@ -68,7 +68,7 @@ def ensure(transforms: Mapping[str, Transform], backup_file: Path) -> dict[str, 
     return current | {name: read(name) or value for name, value in changes.items()}
 
 
-def original(name: str, backup_file: Path) -> str | None:
+def original_value(name: str, backup_file: Path) -> str | None:
     """Return a sysctl's value before `ensure` first changed it, or its current value if `ensure` never did."""
     return _load_backup(backup_file).get(name, read(name))
 

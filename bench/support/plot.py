@@ -85,7 +85,7 @@ def _legend() -> list[str]:
     for x, kind in ((16, "good"), (222, "bad")):
         elements.append(f'<rect class="{kind}" x="{x}" y="{y - 10}" width="22" height="11" rx="2"/>')
     labels = {44: "target met (or beats peer)", 250: "target missed (or trails peer)", 466: "target"}
-    labels[AXIS_RIGHT_PX + 14] = "ours / peer; further left is better"
+    labels[AXIS_RIGHT_PX + 14] = "hostd / peer; further left is better"
     return elements + [f'<text class="soft" x="{x}" y="{y}">{text}</text>' for x, text in labels.items()]
 
 

@@ -32,9 +32,9 @@ def run_when_signaled(arm):
 def synchronized_interleave(arms, rounds):
     return interleave({name: functools.partial(run_when_signaled, arm) for name, arm in arms.items()}, rounds)
 
-def recording_row(name, ours, peer, peer_name, unit, *args):
-    samples[name] = ours, unit
-    return row(name, ours, peer, peer_name, unit, *args)
+def recording_row(name, hostd_samples, peer_samples, peer_name, unit, *args):
+    samples[name] = hostd_samples, unit
+    return row(name, hostd_samples, peer_samples, peer_name, unit, *args)
 
 measure.interleave, measure.row = synchronized_interleave, recording_row
 importlib.import_module("bench." + sys.argv[1]).measure(int(sys.argv[2]))
@@ -59,7 +59,7 @@ def compare(other_checkout: Path, benchmark: str, rounds: int) -> list[Row]:
         RuntimeError: The benchmark failed in one of the checkouts.
     """
     with (
-        _start_worker(ROOT, benchmark, rounds) as our_worker,
+        _start_worker(ROOT, benchmark, rounds) as current_worker,
         _start_worker(other_checkout, benchmark, rounds) as other_worker,
     ):
 
@@ -67,12 +67,12 @@ def compare(other_checkout: Path, benchmark: str, rounds: int) -> list[Row]:
             """Wait until the worker pauses or finishes. The result is empty if it has only paused."""
             assert worker.stdout is not None
             if not (line := worker.stdout.readline()):
-                raise RuntimeError(f"{benchmark} failed in {ROOT if worker is our_worker else other_checkout}")
+                raise RuntimeError(f"{benchmark} failed in {ROOT if worker is current_worker else other_checkout}")
             return json.loads(line) or {}
 
-        order = [our_worker, other_worker]
+        order = [current_worker, other_worker]
         samples = {worker: read_samples(worker) for worker in order}
-        while not samples[our_worker]:
+        while not samples[current_worker]:
             order.reverse()
             for worker in order:
                 assert worker.stdin is not None
@@ -80,7 +80,7 @@ def compare(other_checkout: Path, benchmark: str, rounds: int) -> list[Row]:
                 samples[worker] = read_samples(worker)
     return [
         row(name, values, samples[other_worker][name][0], other_checkout.name, unit)
-        for name, (values, unit) in samples[our_worker].items()
+        for name, (values, unit) in samples[current_worker].items()
     ]
 
 

@@ -62,10 +62,11 @@ def push_twice(lab: Sandbox, stack: str, number: int) -> tuple[float, float]:
     return first_s, time.monotonic() - started_s
 
 
-def compare(our_node: Sandbox, other_node: Sandbox, rounds: int) -> None:
+def compare(current_node: Sandbox, other_node: Sandbox, rounds: int) -> None:
     for stack in APPS:
         samples = [
-            (*push_twice(our_node, stack, number), *push_twice(other_node, stack, number)) for number in range(rounds)
+            (*push_twice(current_node, stack, number), *push_twice(other_node, stack, number))
+            for number in range(rounds)
         ]
         first_s, second_s, other_first_s, other_second_s = map(statistics.median, zip(*samples, strict=True))
         print(
@@ -79,9 +80,9 @@ def main() -> None:
     parser.add_argument("checkout", type=Path)
     parser.add_argument("--rounds", type=int, default=9)
     args = parser.parse_args()
-    with running_node(ROOT) as our_node, running_node(args.checkout.resolve()) as other_node:
+    with running_node(ROOT) as current_node, running_node(args.checkout.resolve()) as other_node:
         time.sleep(SETTLE_S)
-        compare(our_node, other_node, args.rounds)
+        compare(current_node, other_node, args.rounds)
 
 
 if __name__ == "__main__":

@@ -154,7 +154,7 @@ class Builder:
         finally:
             await self._clean_up(blobs)
 
-    async def built_from(self, app: App) -> tuple[str, list[str]]:
+    async def deployed_commit_and_paths(self, app: App) -> tuple[str, list[str]]:
         """Return the commit of the app's current release, and its `BuildResult.paths` (empty means all files).
 
         The commit is empty if the app's environment or the platform's images have changed since that build.

@@ -50,7 +50,7 @@ class LfsSession:
         scratch: Path,
         quota: LfsQuota,
     ) -> None:
-        self._in, self._out = process.stdin, process.stdout
+        self._stdin, self._stdout = process.stdin, process.stdout
         self._operation = operation
         self._blobstore = blobstore
         self._stored_digests = stored_digests
@@ -62,7 +62,7 @@ class LfsSession:
     async def serve(self) -> int:
         """Answer requests until the client quits, and return the exit status."""
         self._write(b"version=1\n")
-        self._out.write(_FLUSH)
+        self._stdout.write(_FLUSH)
         try:
             while True:
                 self._is_request_fully_read = False
@@ -72,7 +72,7 @@ class LfsSession:
                 except ServiceError as error:
                     await self._discard_request()
                     self._respond(error.http_status, f"{error.message} {error.hint}".strip())
-                await self._out.drain()
+                await self._stdout.drain()
                 if verb == "quit":
                     return 0
         except (IncompleteReadError, ValueError):  # the client disconnected or violated the protocol
@@ -139,21 +139,21 @@ class LfsSession:
         with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="new-") as file:
             await self._blobstore.fetch(digest, Path(file.name))
             self._write(b"status 200\n", f"size={Path(file.name).stat().st_size}\n".encode())
-            self._out.write(_DELIMITER)
+            self._stdout.write(_DELIMITER)
             while content := file.read(PACKET_BYTES):
                 self._write(content)
-                await self._out.drain()
-        self._out.write(_FLUSH)
+                await self._stdout.drain()
+        self._stdout.write(_FLUSH)
 
     # pkt-line framing
 
     async def _read_packet(self) -> bytes | None:
         """Return the next packet, or None at a flush or delimiter packet."""
-        length = await self._in.readexactly(4)
+        length = await self._stdin.readexactly(4)
         if length in (_FLUSH, _DELIMITER):
             self._is_request_fully_read = length == _FLUSH
             return None
-        return await self._in.readexactly(int(length, 16) - 4)
+        return await self._stdin.readexactly(int(length, 16) - 4)
 
     async def _section_packets(self) -> AsyncIterator[bytes]:
         while not self._is_request_fully_read and (packet := await self._read_packet()) is not None:
@@ -166,10 +166,10 @@ class LfsSession:
 
     def _write(self, *packets: bytes) -> None:
         for packet in packets:
-            self._out.write(b"%04x" % (len(packet) + 4) + packet)
+            self._stdout.write(b"%04x" % (len(packet) + 4) + packet)
 
     def _respond(self, status: int, *lines: str) -> None:
         self._write(f"status {status}\n".encode())
-        self._out.write(_DELIMITER)
+        self._stdout.write(_DELIMITER)
         self._write(*(f"{line}\n".encode() for line in lines))
-        self._out.write(_FLUSH)
+        self._stdout.write(_FLUSH)

@@ -351,7 +351,7 @@ class HookServer:
 
     async def _is_built(self, push: Push, app: App, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Return whether the current release was built from equivalent source, with the same Git LFS objects."""
-        built_commit, paths = await self._builder.built_from(app)
+        built_commit, paths = await self._builder.deployed_commit_and_paths(app)
         return (
             bool(built_commit)
             and await self._repositories.have_same_files(push.repository, built_commit, commit, paths, quarantine)

@@ -146,7 +146,9 @@ class Rotation:
         await self._begin_phase("[3/7] Dropping the old CA, and verifying that every node refuses it")
         await self._change_authority("drop", public)
         await self._on_nodes(
-            lambda host: host.change_authority("verify", msgspec.structs.replace(public, probe=new.probe))
+            lambda host: host.change_authority(
+                "verify", msgspec.structs.replace(public, probe_certificate=new.probe_certificate)
+            )
         )
 
     async def _change_authority(self, step: str, new: NewAuthority) -> None:

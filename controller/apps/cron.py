@@ -223,8 +223,8 @@ class Cron:
         """Return the next due time, which is the run's own time if a failed start can be retried on another node."""
         job, failures = self._hosts.job(run.job_id), self._hosts.failures((schedule.app_id, ""))
         attempts = sum(entry.due_at == run.due_at for entry in schedule.runs)
-        should_retry = job is not None and job.status == "failed" and self._hosts.all.keys() - failures.keys()
-        return run.due_at if should_retry and attempts < len(self._hosts.all) else schedule.due_at
+        should_retry = job is not None and job.status == "failed" and self._hosts.by_id.keys() - failures.keys()
+        return run.due_at if should_retry and attempts < len(self._hosts.by_id) else schedule.due_at
 
     async def _check_run(self, run: ScheduleRun, timeout_s: float) -> ScheduleRun | None:
         """Return the finished run, or `None` while its job is still active. Stop a job that exceeds the timeout."""

@@ -52,15 +52,17 @@ class AppJobs:
         """
 
         def is_ready() -> bool:
-            return bool(self._hosts.all) and self._hosts.have_all_hosts_reported(HOSTS_TIMEOUT_S)
+            return bool(self._hosts.by_id) and self._hosts.have_all_hosts_reported(HOSTS_TIMEOUT_S)
 
-        if not await self._hosts.notifier.until(is_ready, HOSTS_TIMEOUT_S):
+        if not await self._hosts.notifier.wait_until(is_ready, HOSTS_TIMEOUT_S):
             raise NoHosts("no host in the cluster is responding", hint="run `hostd status` on each node")
 
     async def _wait_for_connected_host(self) -> None:
         """Wait for a connected host. Reconnecting to a host that has just restarted takes a second or two."""
         await self.wait_for_hosts()
-        await self._hosts.notifier.until(lambda: any(h.is_current for h in self._hosts.all.values()), HOSTS_TIMEOUT_S)
+        await self._hosts.notifier.wait_until(
+            lambda: any(h.is_current for h in self._hosts.by_id.values()), HOSTS_TIMEOUT_S
+        )
 
     async def of_app(self, app: App, *, include_ended: bool) -> list[AppJob]:
         """List an app's jobs, oldest first."""
@@ -93,7 +95,7 @@ class AppJobs:
         return job
 
     async def _query_hosts(self, job_id: str) -> Job | None:
-        for host in list(self._hosts.all.values()):
+        for host in list(self._hosts.by_id.values()):
             with suppress(ServiceError):
                 return await host.client.job(job_id)
         return None
@@ -106,7 +108,7 @@ class AppJobs:
             NoHosts: No host can run the job.
             Unavailable: The selected host is not responding.
         """
-        for _ in range(len(self._hosts.all) - 1):
+        for _ in range(len(self._hosts.by_id) - 1):
             with suppress(HostFull):  # The job did not start, and the next placement avoids this host.
                 return translate.app_job_of(await self.start(*await self.place(app, new)))
         return translate.app_job_of(await self.start(*await self.place(app, new)))
@@ -151,7 +153,7 @@ class AppJobs:
             release=release,
             new=new,
             artifacts=artifacts,
-            host=self._hosts.all[host_id].target,
+            host=self._hosts.by_id[host_id].target,
             id=translate.job_id(app.name, name, secrets.token_hex(5)),
         )
         return host_id, await self._volumes.attach(app, host_id, spec, names)
@@ -179,7 +181,7 @@ class AppJobs:
         try:
             await self._hosts.stop(job.spec.id)
         except AppJobNotFound:
-            await self._hosts.all[job.host_id].client.stop(job.spec.id)
+            await self._hosts.by_id[job.host_id].client.stop(job.spec.id)
 
     async def wait(self, app: App, job_id: str) -> AsyncIterator[AppJob]:
         """Yield the job's current state and each change, until the job has ended or its host has removed it."""
@@ -202,7 +204,7 @@ class AppJobs:
         If the client of an interactive job disconnects, the job gets SIGHUP and is stopped. This does not happen when
         the connection closes because the controller is restarting.
         """
-        host = self._hosts.all.get(job.host_id)
+        host = self._hosts.by_id.get(job.host_id)
         if host is None:
             raise NotFound(f"node {job.host_id} is no longer available")
         async with host.client.attach(job.spec.id, replay_log=replay_logs) as upstream:

@@ -63,7 +63,7 @@ async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | No
             missing.append(host.id)
             return None
 
-    merged = merge([source for source in await asyncio.gather(*map(read, list(hosts.all.values()))) if source])
+    merged = merge([source for source in await asyncio.gather(*map(read, list(hosts.by_id.values()))) if source])
     tail = merged if lines is None else merged[len(merged) - min(lines, len(merged)) :]
     return [*map(missing_node_warning, sorted(missing)), *tail]
 
@@ -104,7 +104,7 @@ async def _follow_hosts(
             for id in down:
                 if id not in reported:
                     await queue.put(missing_node_warning(id))
-            for id, host in hosts.all.items():
+            for id, host in hosts.by_id.items():
                 if id not in tasks or tasks[id].done():
                     tasks[id] = group.create_task(_follow_host(host, labels, lines if id not in tasks else 0, queue))
             await hosts.notifier.wait(version, _HOST_POLL_INTERVAL_S)

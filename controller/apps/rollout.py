@@ -187,7 +187,7 @@ class Rollout:
 
     async def _wait_ended(self, release_id: str, types: Collection[str], timeout_s: float) -> None:
         """Wait until all jobs of these types have ended, but no longer than `timeout_s`."""
-        await self._hosts.notifier.until(
+        await self._hosts.notifier.wait_until(
             lambda: all(job.status in ENDED for type in types for job in self._jobs(release_id, type)), timeout_s
         )
 
@@ -276,7 +276,7 @@ class Rollout:
             await self._hosts.notifier.wait(self._hosts.notifier.version, POLL_INTERVAL_S)
         await self._report_jobs(release_id, type, "up")
         if count and type not in self._stable_types and self._deployment.old_processes.get(type):
-            if await self._hosts.notifier.until(lambda: not is_healthy(), MIN_UPTIME_S):
+            if await self._hosts.notifier.wait_until(lambda: not is_healthy(), MIN_UPTIME_S):
                 await self._wait_up(release_id, type, count)
             self._stable_types.add(type)
 
@@ -297,7 +297,7 @@ class Rollout:
         for job in sorted(ended, key=lambda job: self._hosts.times(job).changed_s):
             host = self._hosts.fleet.hosts.get(job.host_id)
             is_node_fault = job.status == "failed" or job.end_reason == "lost" or (host and host.info.is_unhealthy)
-            if job.host_id in failed_hosts or not is_node_fault or len(self._hosts.all) == 1:
+            if job.host_id in failed_hosts or not is_node_fault or len(self._hosts.by_id) == 1:
                 return job
             failed_hosts.add(job.host_id)
         return None
@@ -325,7 +325,7 @@ class Rollout:
                 for job in self._jobs(release_id, type)
             )
 
-        if not await self._hosts.notifier.until(lambda: remaining() <= count, self._deployment.timeout_s):
+        if not await self._hosts.notifier.wait_until(lambda: remaining() <= count, self._deployment.timeout_s):
             raise RolloutFailed(f"an old {type} job did not stop within {self._deployment.timeout_s:g} s")
         await self._report_jobs(release_id, type, "down")
 
@@ -345,7 +345,7 @@ class Rollout:
             await self._update_formation(
                 deployment.old_release_id, lambda processes: {**processes, **deployment.old_processes}
             )
-            await self._hosts.notifier.until(self._is_old_release_up, ROLLBACK_TIMEOUT_S)
+            await self._hosts.notifier.wait_until(self._is_old_release_up, ROLLBACK_TIMEOUT_S)
         await self._update_formation(deployment.new_release_id, lambda _: {})
         await self._deployments.finish(deployment, error=reason)
 

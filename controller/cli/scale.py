@@ -16,7 +16,7 @@ from controller.cli.deployment import create_release, deploy, next_release
 from controller.cli.job import waiting_reasons
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
-from controller.types import COUNT_MAX, AppJob, Formation, ProcessType, Release, Scale, parse_process_type
+from controller.types import PROCESS_COUNT_MAX, AppJob, Formation, ProcessType, Release, Scale, parse_process_type
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand, CommandFailed
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
@@ -47,10 +47,10 @@ def parse_requests(arguments: Iterable[str]) -> dict[str, ScaleRequest]:
             raise Invalid(f"{argument!r} is not TYPE=N", hint="for example: flynn scale web=3")
         parse_process_type(name)
         mode = count if count in MODES else ""
-        if not mode and (not (count.isascii() and count.isdigit()) or len(count) > 6 or int(count) > COUNT_MAX):
+        if not mode and (not (count.isascii() and count.isdigit()) or len(count) > 6 or int(count) > PROCESS_COUNT_MAX):
             raise Invalid(
                 f"invalid count {count!r} for {name}",
-                hint=f"use a whole number from 0 to {COUNT_MAX}, `global` or `singleton`",
+                hint=f"use a whole number from 0 to {PROCESS_COUNT_MAX}, `global` or `singleton`",
             )
         if name in requests:
             raise Invalid(f"process type {name!r} is given twice")

@@ -48,7 +48,7 @@ class DesiredState:
             keyspace.FORMATIONS: (self.formations, Decoder(Formation).decode),
             keyspace.DEPLOYMENTS: (self.deployments, Decoder(Deployment).decode),
             keyspace.SCHEDULES: (self.schedules, Decoder(Schedule).decode),
-            keyspace.DELETED: (self.deleted_apps, Decoder(float).decode),
+            keyspace.TOMBSTONES: (self.deleted_apps, Decoder(float).decode),
             keyspace.VOLUMES: (self.volumes, Decoder(VolumeRecord).decode),
         }
 

@@ -87,7 +87,7 @@ class GarbageCollector:
 
     async def _remove_logs(self) -> None:
         """Remove ended jobs of apps that do not exist, with their logs. This also covers a node that returns later."""
-        for host in [host for host in self._hosts.all.values() if host.is_current]:
+        for host in [host for host in self._hosts.by_id.values() if host.is_current]:
             for job in list(host.jobs.values()):
                 labels = job.spec.labels
                 is_app_job = {"app", "app_name", "release"} <= labels.keys()
@@ -132,10 +132,10 @@ class GarbageCollector:
         """Delete an app's volumes from all reachable hosts. Return whether none remains on a cluster member."""
         records = (await self._store.volumes(app_id)).values()
         ids = {record.id for record in records} | {record.move.id for record in records if record.move}
-        obsolete = {name for record in records for name in record.obsolete}
+        obsolete = {name for record in records for name in record.obsolete_copies}
         host_ids = {record.host_id for record in records if record.host_id and record.state != "missing"}
         is_done = all(self._hosts.node_state(host_id) != "down" for host_id in host_ids)
-        for host in [host for host in self._hosts.all.values() if host.is_current]:
+        for host in [host for host in self._hosts.by_id.values() if host.is_current]:
             try:
                 for name in [volume.name for volume in await host.client.volumes()]:
                     parsed = parse_volume_name(name)

@@ -139,7 +139,7 @@ class HostTracker:
         self._node_records: dict[str, Node] = {}
         self._last_loss_s = clock.monotonic_s()
         self._socket_dir = socket_dir
-        self.all: dict[str, TrackedHost] = {}
+        self.by_id: dict[str, TrackedHost] = {}
         self._last_jobs: dict[str, list[Job]] = {}
         self._has_host_list = False
         self._rejected: deque[Job] = deque(maxlen=_REJECTED_JOBS_MAX)
@@ -161,12 +161,12 @@ class HostTracker:
         now_s = clock.monotonic_s()
         return self._has_host_list and all(
             host.has_reported_jobs or not host.is_preexisting or now_s - host.first_seen_s >= timeout_s
-            for host in self.all.values()
+            for host in self.by_id.values()
         )
 
     def node_state(self, host_id: str) -> NodeState:
         """Return whether a node is reachable (`up`), an unreachable member (`down`) or not a member (`removed`)."""
-        if host_id in self.all and self.all[host_id].is_current:
+        if host_id in self.by_id and self.by_id[host_id].is_current:
             return "up"
         node = self._node_records.get(host_id)
         return "removed" if self._node_records and (node is None or node.is_superseded) else "down"
@@ -177,26 +177,26 @@ class HostTracker:
 
     def jobs(self) -> Iterator[Job]:
         """Yield every job that a host has a record of, then the most recently rejected jobs."""
-        for host in self.all.values():
+        for host in self.by_id.values():
             yield from host.jobs.values()
         yield from self._rejected
 
     def job(self, job_id: str) -> Job | None:
-        for host in self.all.values():
+        for host in self.by_id.values():
             if (job := host.jobs.get(job_id)) is not None:
                 return job
         return next((job for job in self._rejected if job.spec.id == job_id), None)
 
     def host_of(self, job_id: str) -> TrackedHost:
         """Return the host of a job. Raises `AppJobNotFound`."""
-        for host in self.all.values():
+        for host in self.by_id.values():
             if job_id in host.jobs:
                 return host
         raise AppJobNotFound(f"job {job_id[:80]!r} not found", hint="run `flynn ps` to list the app's jobs")
 
     def times(self, job: Job) -> JobTimes:
         """Return a job's local times. Its own timestamps use the host's wall clock and must not drive decisions."""
-        host = self.all.get(job.host_id)
+        host = self.by_id.get(job.host_id)
         return (host.times.get(job.spec.id) if host else None) or self._rejected_times.get(job.spec.id, JobTimes())
 
     def failures(self, workload: Workload) -> Counter[str]:
@@ -215,7 +215,7 @@ class HostTracker:
 
     def down_nodes(self) -> list[str]:
         """Return the nodes that belong to the cluster but are not registered."""
-        return sorted(self._node_records.keys() - self.all.keys())
+        return sorted(self._node_records.keys() - self.by_id.keys())
 
     def jobs_on_down_nodes(self) -> list[Job]:
         """Return the last known jobs of the nodes that are down."""
@@ -228,7 +228,7 @@ class HostTracker:
     def drop_unconfirmed_jobs(self) -> None:
         """Remove the fleet's jobs that were requested but that no host has confirmed."""
         for job in list(self.fleet.jobs.values()):
-            if job.id not in self.all[job.host_id].jobs:
+            if job.id not in self.by_id[job.host_id].jobs:
                 self.fleet.remove(job.id)
 
     # Commands
@@ -246,15 +246,15 @@ class HostTracker:
                 log.warning("host %s did not confirm the new leader: %s", host.id, error.message)
                 return
             for job in jobs:
-                if job.spec.id not in host.jobs and self.all.get(host.id) is host:
+                if job.spec.id not in host.jobs and self.by_id.get(host.id) is host:
                     self._record_job(host, job)
 
         self._last_loss_s = clock.monotonic_s()  # the list of hosts may be stale too, so singletons wait
-        await asyncio.gather(*(fence_host(host) for host in self.all.values() if host.is_current))
+        await asyncio.gather(*(fence_host(host) for host in self.by_id.values() if host.is_current))
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
         """Start a job on a host and record it immediately. Propagates hostd's errors."""
-        host = self.all.get(host_id)
+        host = self.by_id.get(host_id)
         if host is None:
             raise NotFound(f"host {host_id} is no longer registered", retry=True)
         async with host.start_slots:
@@ -303,7 +303,7 @@ class HostTracker:
     async def _watch_nodes(self) -> None:
         async for nodes in self._nodes.watch():
             self._node_records = nodes
-            for host in self.all.values():
+            for host in self.by_id.values():
                 self._update_host_info(host)
 
     def _update_host_info(self, host: TrackedHost) -> None:
@@ -319,7 +319,7 @@ class HostTracker:
     async def _host_changed(
         self, kind: str, instance: Instance, tasks: dict[str, asyncio.Task[None]], group: asyncio.TaskGroup
     ) -> None:
-        existing_host = self.all.get(instance.id)
+        existing_host = self.by_id.get(instance.id)
         url = f"unix://{self._socket_dir}/{instance.id}.sock" if self._socket_dir else instance.meta.get("url", "")
         if kind != "down" and existing_host is not None and existing_host.client.address == url:
             existing_host.instance, existing_host.target = instance, target_host_of(instance)
@@ -330,7 +330,7 @@ class HostTracker:
             self._last_loss_s = clock.monotonic_s()
             tasks[instance.id].cancel()
             await asyncio.gather(tasks.pop(instance.id), return_exceptions=True)
-            del self.all[instance.id]
+            del self.by_id[instance.id]
             self._last_jobs[instance.id] = list(existing_host.jobs.values())
             self.fleet.remove_host(instance.id)
             await existing_host.client.close()
@@ -341,7 +341,7 @@ class HostTracker:
                 HostClient(url, fencing_token=fencing_token),
                 is_preexisting=not self._has_host_list or existing_host is not None,
             )
-            self.all[instance.id] = host
+            self.by_id[instance.id] = host
             self._update_host_info(host)
             tasks[instance.id] = group.create_task(self._watch_host(host), name=f"host {instance.id}")
         self.notifier.notify()
@@ -385,7 +385,7 @@ class HostTracker:
     def _record_job(
         self, host: TrackedHost, job: Job, *, is_change_observed: bool = True, host_now_s: float = 0.0
     ) -> None:
-        if self.all.get(host.id) is not host:
+        if self.by_id.get(host.id) is not host:
             return  # the host left the cluster while a request to it was in flight
         before = host.jobs.get(job.spec.id)
         if before == job or (before is not None and before.status in ENDED and job.status not in ENDED):

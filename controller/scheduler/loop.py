@@ -379,7 +379,7 @@ class Scheduler:
                 release=template.release,
                 type=group.type,
                 artifacts=template.artifacts,
-                host=self._hosts.all[host_id].target,
+                host=self._hosts.by_id[host_id].target,
                 id=translate.job_id(template.app.name, group.type, secrets.token_hex(5)),
                 tcp_services=self._tcp_services or (),
             )
@@ -459,7 +459,7 @@ class Scheduler:
                 if self._hosts.job(stop.job_id) is None:  # the host may have the job if only its response was lost
                     if start := self._starting.get(stop.job_id):
                         start.cancel()
-                    await self._hosts.all[stop.host_id].client.stop(stop.job_id)
+                    await self._hosts.by_id[stop.host_id].client.stop(stop.job_id)
                     self._fleet.remove(stop.job_id)
                 else:
                     await self._hosts.stop(stop.job_id)

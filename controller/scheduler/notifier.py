@@ -21,9 +21,9 @@ class ChangeNotifier:
 
     async def wait(self, version: int, timeout_s: float) -> bool:
         """Wait until the version differs from `version`. Return `False` on timeout."""
-        return await self.until(lambda: self.version != version, timeout_s)
+        return await self.wait_until(lambda: self.version != version, timeout_s)
 
-    async def until(self, predicate: Callable[[], bool], timeout_s: float) -> bool:
+    async def wait_until(self, predicate: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until `predicate` is true, checking after every notification. Return `False` on timeout."""
         try:
             async with asyncio.timeout(timeout_s):

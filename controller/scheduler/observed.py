@@ -102,13 +102,13 @@ class Fleet:
         self.changed_app_ids: set[str] = set()
         self.has_new_capacity = True
         self._job_ids_by_app: defaultdict[str, set[str]] = defaultdict(set)
-        self._order = sorted(host.rank for host in self.hosts.values())
+        self._sorted_ranks = sorted(host.rank for host in self.hosts.values())
 
     # Queries
 
     def by_load(self, only_id: str = "") -> Iterator[HostLoad]:
         """Yield the hosts by ascending load. If `only_id` is set, yield only the host with that ID."""
-        return (self.hosts[id] for _, id in self._order if only_id in ("", id))
+        return (self.hosts[id] for _, id in self._sorted_ranks if only_id in ("", id))
 
     def jobs_of(self, app_id: str) -> list[ObservedJob]:
         return [self.jobs[id] for id in self._job_ids_by_app.get(app_id, ())]
@@ -137,7 +137,7 @@ class Fleet:
         host = self.hosts.get(id)
         if host is None:
             host = self.hosts[id] = HostLoad(id, info)
-            insort(self._order, host.rank)
+            insort(self._sorted_ranks, host.rank)
         elif host.info != info:
             before, host.info = host.rank, info
             self._reorder(before, host)
@@ -150,7 +150,7 @@ class Fleet:
         """Remove a host and all its jobs."""
         for job_id in list(self.hosts[id].job_ids):
             self.remove(job_id)
-        del self._order[bisect_left(self._order, self.hosts.pop(id).rank)]
+        del self._sorted_ranks[bisect_left(self._sorted_ranks, self.hosts.pop(id).rank)]
         self.has_new_capacity = True
 
     def put(self, job: ObservedJob) -> None:
@@ -182,5 +182,5 @@ class Fleet:
 
     def _reorder(self, before: tuple[float, str], host: HostLoad) -> None:
         if host.rank != before:
-            del self._order[bisect_left(self._order, before)]
-            insort(self._order, host.rank)
+            del self._sorted_ranks[bisect_left(self._sorted_ranks, before)]
+            insort(self._sorted_ranks, host.rank)

@@ -97,7 +97,7 @@ class VolumeManager:
                 await asyncio.sleep(POLL_INTERVAL_S)  # job events come in bursts
 
     def _reachable_hosts(self) -> list[TrackedHost]:
-        return [host for host in self._hosts.all.values() if host.is_current]
+        return [host for host in self._hosts.by_id.values() if host.is_current]
 
     async def _stop_jobs_of_replaced_copies(self) -> None:
         for job in [job for host in self._reachable_hosts() for job in host.jobs.values()]:
@@ -131,7 +131,7 @@ class VolumeManager:
                 node_state = self._hosts.node_state(volume.host_id)
                 after = volume if volume.state == "new" else locate_volume(volume, inventory, node_state)
                 if volume.state == "new" or volume.id in inventory.get(after.host_id, ()):
-                    after = replace(after, obsolete=await self._delete_obsolete(volume))
+                    after = replace(after, obsolete_copies=await self._delete_obsolete(volume))
                 if after != volume and await self._store.swap_volumes((volume, after)):
                     log.info("volume %s on %s is %s", after.name_on_host, after.host_id or "no node", after.state)
             except ServiceError as error:
@@ -150,7 +150,7 @@ class VolumeManager:
     async def _delete_obsolete(self, volume: VolumeRecord) -> dict[str, str]:
         """Delete replaced copies. Return those whose deletion must be retried."""
         remaining = {}
-        for name, host_id in volume.obsolete.items():
+        for name, host_id in volume.obsolete_copies.items():
             try:
                 if self._hosts.node_state(host_id) != "removed":
                     async with asyncio.timeout(HOST_TIMEOUT_S):
@@ -164,7 +164,7 @@ class VolumeManager:
     def _host(self, host_id: str) -> TrackedHost:
         if self._hosts.node_state(host_id) != "up":
             raise Unavailable(f"node {host_id} is down")
-        return self._hosts.all[host_id]
+        return self._hosts.by_id[host_id]
 
     # Moving volumes
 
@@ -190,8 +190,8 @@ class VolumeManager:
             log.warning("failed to move volume %s from %s: %s", volume.name_on_host, volume.host_id, error)
             after = without_move(volume, error)
         else:
-            obsolete = volume.obsolete | {str(sealed): volume.host_id}
-            after = replace(volume, id=move.id, host_id=move.host_id, move=None, obsolete=obsolete)
+            obsolete = volume.obsolete_copies | {str(sealed): volume.host_id}
+            after = replace(volume, id=move.id, host_id=move.host_id, move=None, obsolete_copies=obsolete)
         try:
             await self._store.swap_volumes((volume, after))
         except ServiceError as failure:  # `_supervise_moves` restarts the move
@@ -205,7 +205,7 @@ class VolumeManager:
         copy_task = asyncio.ensure_future(self._copy(volume, move, sealed))
         try:
             while not (await asyncio.wait({copy_task}, timeout=POLL_INTERVAL_S))[0]:
-                if lost_hosts := {volume.host_id, move.host_id} - self._hosts.all.keys():
+                if lost_hosts := {volume.host_id, move.host_id} - self._hosts.by_id.keys():
                     return f"node {min(lost_hosts)} went down"
             copy_task.result()
         except DeadlineExceeded as error:  # its message names a local socket

@@ -59,14 +59,14 @@ def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
     if volume.move is None:
         return volume
     copy = str(VolumeName(volume.app_name, volume.name, volume.move.id))
-    return replace(volume, move=None, error=error, obsolete=volume.obsolete | {copy: volume.move.host_id})
+    return replace(volume, move=None, error=error, obsolete_copies=volume.obsolete_copies | {copy: volume.move.host_id})
 
 
 def _empty_replacement(volume: VolumeRecord, host_id: str, *, deletes_old: bool) -> VolumeRecord:
     """Return the record of an empty replacement for `volume`. Older copies are kept unless `deletes_old` is set."""
     old = {volume.name_on_host: volume.host_id} if volume.host_id else {}
-    obsolete = volume.obsolete | old if deletes_old else {}
-    return replace(volume, id=new_volume_id(), host_id=host_id, state="new", error="", obsolete=obsolete)
+    obsolete = volume.obsolete_copies | old if deletes_old else {}
+    return replace(volume, id=new_volume_id(), host_id=host_id, state="new", error="", obsolete_copies=obsolete)
 
 
 class AppVolumes:
@@ -117,7 +117,7 @@ class AppVolumes:
         """
         if not names:
             return spec
-        host = self._hosts.all.get(host_id)
+        host = self._hosts.by_id.get(host_id)
         if host is None:
             raise NotFound(f"host {host_id} is no longer registered", retry=True)
         names_on_host = {

@@ -51,7 +51,7 @@ class DeploymentStore:
         """Return the app and formations to plan a deployment from, and guards that hold while they are unchanged."""
         app, revision = await self._store.app_with_revision(app_id)
         formations: list[Formation] = []
-        guards = [compare_missing(keyspace.deploying(app_id)), compare_revision(keyspace.app(app_id), revision)]
+        guards = [compare_missing(keyspace.deployment_lock(app_id)), compare_revision(keyspace.app(app_id), revision)]
         for release_id in sorted({app.release_id, new_release_id} - {""}):
             formation, revision = await self._store.formation_with_revision(app_id, release_id)
             guards.append(compare_revision(keyspace.formation(app_id, release_id), revision))
@@ -64,7 +64,7 @@ class DeploymentStore:
         An unfinished deployment locks the app. One that had no jobs to replace is already finished, and switches the
         app to the new release immediately.
         """
-        writes: list[Operation] = [Put(keyspace.deploying(app.id), deployment.id.encode())]
+        writes: list[Operation] = [Put(keyspace.deployment_lock(app.id), deployment.id.encode())]
         if deployment.finished_at:
             after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
             writes = [Put(keyspace.app(app.id), encode(after)), outcome_put(app.id, deployment.new_release_id)]
@@ -96,7 +96,7 @@ class DeploymentStore:
         """Record the result, unlock the app and remove empty formations. Make `release_id` current if it is set."""
         status: DeploymentStatus = "failed" if error else "complete"
         finished = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
-        lock = keyspace.deploying(deployment.app_id)
+        lock = keyspace.deployment_lock(deployment.app_id)
         for _ in range(CAS_ATTEMPTS_MAX):
             app, revision = await self._store.app_with_revision(deployment.app_id)
             after = msgspec.structs.replace(app, release_id=release_id or app.release_id, updated_at=clock.now_s())

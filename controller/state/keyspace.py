@@ -13,7 +13,7 @@ DESIRED = ROOT + "desired/"
 APPS = DESIRED + "apps/"
 FORMATIONS = DESIRED + "formations/"
 DEPLOYMENTS = DESIRED + "deployments/"
-DELETED = DESIRED + "deleted/"
+TOMBSTONES = DESIRED + "deleted/"
 VOLUMES = APP_VOLUMES
 SCHEDULES = DESIRED + "schedules/"
 
@@ -22,13 +22,13 @@ ARTIFACTS = ROOT + "artifacts/"
 RELEASES = ROOT + "releases/"
 RELEASE_NUMBERS = ROOT + "release_numbers/"
 OUTCOMES = ROOT + "release_outcomes/"
-DEPLOYING = ROOT + "deploying/"
+DEPLOYMENT_LOCKS = ROOT + "deploying/"
 DEPLOYMENT_EVENTS = ROOT + "deployment_events/"
 SSH_KEYS = ROOT + "ssh_keys/"
 EVENTS = ROOT + "events/"
-RESTORING = ROOT + "restoring/"
+RESTORE_JOURNALS = ROOT + "restoring/"
 LEADER = CONTROLLER_LEADER
-WAITING = ROOT + "waiting"
+WAITING_REASONS = ROOT + "waiting"
 """The leader's latest reasons why jobs cannot be placed, by app ID and process type."""
 
 
@@ -81,23 +81,23 @@ def deployment(deployment_id: str) -> str:
     return DEPLOYMENTS + deployment_id
 
 
-def deploying(app_id: str) -> str:
+def deployment_lock(app_id: str) -> str:
     """Return the key of an app's deployment lock. Its value is the ID of the running deployment."""
-    return DEPLOYING + app_id
+    return DEPLOYMENT_LOCKS + app_id
 
 
 def deployment_events(deployment_id: str) -> str:
     return f"{DEPLOYMENT_EVENTS}{deployment_id}/"
 
 
-def deleted(app_id: str) -> str:
+def tombstone(app_id: str) -> str:
     """Return the key of a deleted app's tombstone, which is kept until the app has been cleaned up."""
-    return DELETED + app_id
+    return TOMBSTONES + app_id
 
 
-def restoring(app_id: str) -> str:
+def restore_journal(app_id: str) -> str:
     """Return the key of the journal of an app's unfinished restore."""
-    return RESTORING + app_id
+    return RESTORE_JOURNALS + app_id
 
 
 def volumes(app_id: str) -> str:

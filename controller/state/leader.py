@@ -149,7 +149,7 @@ class Leadership:
         vacant_since_s, last_error = math.inf, ""
         while True:
             try:
-                is_vacant = await self._vacate()
+                is_vacant = await self._clear_stale_key()
                 vacant_since_s = min(vacant_since_s, clock.monotonic_s()) if is_vacant else math.inf
                 has_waited = clock.monotonic_s() - vacant_since_s >= DEFER_DELAY_S
                 if is_vacant and (has_waited or not self._reason_to_defer()) and (term := await self._claim()):
@@ -161,7 +161,7 @@ class Leadership:
                 last_error = error.message
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _vacate(self) -> bool:
+    async def _clear_stale_key(self) -> bool:
         """Return whether the key is free, after removing one left by an ended job or by this controller's last term."""
         entry = await self._store.get(keyspace.LEADER)
         if entry is None:

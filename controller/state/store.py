@@ -111,7 +111,7 @@ class ControllerStore:
         stored = await self.raw.range(prefix)
         return [msgspec.json.decode(item.value, type=into) for item in stored.items]
 
-    async def _immutable(self, key: str, into: type[T]) -> T | None:
+    async def _get_immutable(self, key: str, into: type[T]) -> T | None:
         if key not in self._cache:
             stored = await self.get(key, into)
             if stored is None:
@@ -177,7 +177,7 @@ class ControllerStore:
         With `is_between_deployments`, raises `DeploymentInProgress` if the app is being deployed.
         """
         key = keyspace.app(app_id)
-        guards = [compare_missing(keyspace.deploying(app_id))] if is_between_deployments else []
+        guards = [compare_missing(keyspace.deployment_lock(app_id))] if is_between_deployments else []
         for _ in range(CAS_ATTEMPTS_MAX):
             before, revision = await self.app_with_revision(app_id)
             after = msgspec.structs.replace(change(before), updated_at=clock.now_s())
@@ -206,8 +206,8 @@ class ControllerStore:
                 Delete(keyspace.release_number(app.id)),
                 Delete(keyspace.formations(app.id), is_prefix=True),
                 Delete(keyspace.schedules(app.id), is_prefix=True),
-                Delete(keyspace.deploying(app.id)),
-                Put(keyspace.deleted(app.id), encode(clock.now_s())),
+                Delete(keyspace.deployment_lock(app.id)),
+                Put(keyspace.tombstone(app.id), encode(clock.now_s())),
                 event_put("app_deleted", app.id, app.id, {"name": app.name}),
                 *deployment_deletes(deployments),
             ],
@@ -226,7 +226,7 @@ class ControllerStore:
 
     async def purge_deleted_app(self, app_id: str) -> None:
         """Remove a deleted app's tombstone and volume records, after its jobs and volumes have been removed."""
-        await self.raw.txn([], [Delete(keyspace.deleted(app_id)), Delete(keyspace.volumes(app_id), is_prefix=True)])
+        await self.raw.txn([], [Delete(keyspace.tombstone(app_id)), Delete(keyspace.volumes(app_id), is_prefix=True)])
 
     # Artifacts and releases
 
@@ -237,7 +237,7 @@ class ControllerStore:
 
     async def artifact(self, artifact_id: str) -> Artifact:
         """Return an artifact. Raises `ArtifactNotFound`."""
-        stored = await self._immutable(keyspace.artifact(artifact_id), Artifact)
+        stored = await self._get_immutable(keyspace.artifact(artifact_id), Artifact)
         if stored is None:
             raise ArtifactNotFound(f"artifact {artifact_id[:64]!r} not found")
         return stored
@@ -307,7 +307,7 @@ class ControllerStore:
                 if candidate.number == number:
                     return candidate
         else:
-            stored = await self._immutable(keyspace.release(app_id, release), Release)
+            stored = await self._get_immutable(keyspace.release(app_id, release), Release)
             if stored is not None:
                 return stored
         raise ReleaseNotFound(f"release {release[:64]!r} not found", hint="run `flynn release list` to list releases")
@@ -358,7 +358,7 @@ class ControllerStore:
             [
                 compare_revision(keyspace.app(app.id), current[1]),
                 compare_revision(keyspace.formation(app.id, release_id), revision),
-                compare_missing(keyspace.deploying(app.id)),
+                compare_missing(keyspace.deployment_lock(app.id)),
             ],
             [
                 Delete(keyspace.release(app.id, release_id)),
@@ -396,7 +396,7 @@ class ControllerStore:
 
         Raises `DeploymentInProgress` unless `deployment_id` holds the app's lock, or is empty and the app is unlocked.
         """
-        key, lock = keyspace.formation(app_id, release_id), keyspace.deploying(app_id)
+        key, lock = keyspace.formation(app_id, release_id), keyspace.deployment_lock(app_id)
         guard = compare_value(lock, deployment_id.encode()) if deployment_id else compare_missing(lock)
         for _ in range(CAS_ATTEMPTS_MAX):
             before, revision = await self.formation_with_revision(app_id, release_id)
@@ -415,16 +415,16 @@ class ControllerStore:
 
     async def set_waiting(self, waiting: dict[str, dict[str, str]]) -> None:
         """Publish why jobs are waiting, by app ID and process type."""
-        await self.raw.put(keyspace.WAITING, encode(waiting))
+        await self.raw.put(keyspace.WAITING_REASONS, encode(waiting))
 
     async def waiting(self, app_id: str) -> dict[str, str]:
         """Return why an app's jobs are waiting, by process type."""
-        stored = await self.get(keyspace.WAITING, dict[str, dict[str, str]])
+        stored = await self.get(keyspace.WAITING_REASONS, dict[str, dict[str, str]])
         return stored[0].get(app_id, {}) if stored else {}
 
     async def raise_guard_failure(self, app_id: str, deployment_id: str) -> None:
         """Raise the error that explains a failed guarded write. Return if the write only lost a race."""
-        lock = await self.raw.get(keyspace.deploying(app_id))
+        lock = await self.raw.get(keyspace.deployment_lock(app_id))
         holder = lock.value.decode() if lock else ""
         if holder != deployment_id:
             raise DeploymentInProgress(

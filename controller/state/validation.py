@@ -18,7 +18,7 @@ import msgspec
 from controller.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
 from controller.state.ownership import JOB_PORTS_LOW, SYSTEM_PORTS
 from controller.types import (
-    COUNT_MAX,
+    PROCESS_COUNT_MAX,
     App,
     Artifact,
     NewApp,
@@ -222,7 +222,7 @@ def route(new: NewRoute, owner: App, now_s: float) -> Route:
 
 def count_max(process: ProcessType) -> int:
     """Return the maximum count that a process type can be scaled to."""
-    return 1 if process.is_singleton or process.is_global else COUNT_MAX
+    return 1 if process.is_singleton or process.is_global else PROCESS_COUNT_MAX
 
 
 def counts(scale: Scale, release: Release, owner: App, before: Mapping[str, int]) -> dict[str, int]:
@@ -233,8 +233,8 @@ def counts(scale: Scale, release: Release, owner: App, before: Mapping[str, int]
     if not release.artifact_ids:
         raise NoRelease(f"{owner.name} has nothing to run yet", hint="deploy it with `git push flynn main`")
     for name, count in scale.processes.items():
-        if not 0 <= count <= COUNT_MAX:
-            raise Invalid(f"invalid count {name[:40]}={count}", hint=f"use 0 to {COUNT_MAX}")
+        if not 0 <= count <= PROCESS_COUNT_MAX:
+            raise Invalid(f"invalid count {name[:40]}={count}", hint=f"use 0 to {PROCESS_COUNT_MAX}")
         if name not in release.processes:
             available_types = ", ".join(sorted(release.processes)) or "none"
             raise UnknownProcessType(

@@ -114,7 +114,7 @@ class Agent:
             watches=self.watches.count,
             services=services,
             instances=instances,
-            follows=self.upstream.address,
+            upstream_address=self.upstream.address,
             is_connected=self.mirror.is_connected,
         )
 

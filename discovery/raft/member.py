@@ -487,7 +487,7 @@ class Member:
             and self._transport is not None
         ):
             self._applied_membership = applied_membership
-            self._transport.refuse({peer.uuid for peer in applied_membership.former})
+            self._transport.refuse({peer.uuid for peer in applied_membership.former_peers})
 
     def _on_leader_changed(self) -> None:
         core, previous_leader_id = self.core, self._last_leader[1]

@@ -130,7 +130,7 @@ class _ProgressField:
         """Do nothing. pysyncobj clears a dictionary only immediately before it sets every value again."""
 
 
-def _private(name: str) -> Any:
+def _private_property(name: str) -> Any:
     """Return a property that reads and writes a private attribute of `SyncObj`."""
     mangled = f"_SyncObj__{name}"
     return property(attrgetter(mangled), lambda self, value: setattr(self, mangled, value))
@@ -144,13 +144,13 @@ class Consensus(SyncObj):
     """
 
     # On a follower only pysyncobj's AppendEntries handler can set this, and it commits entries that it has not matched.
-    commit: int = _private("raftCommitIndex")
+    commit: int = _private_property("raftCommitIndex")
     # The public API changes the voters through pickled log entries, and lets two changes overlap.
-    voters: set[Progress] = _private("otherNodes")
+    voters: set[Progress] = _private_property("otherNodes")
     # pysyncobj has no pre-vote. Unless `Core` controls this deadline, a reconnecting member deposes a healthy leader.
-    election_due_s: float = _private("raftElectionDeadline")
+    election_due_s: float = _private_property("raftElectionDeadline")
     # On a follower only pysyncobj's AppendEntries handler can set this, so the leader would never be known.
-    _leader: Any = _private("raftLeader")
+    _leader: Any = _private_property("raftLeader")
 
     def __init__(self, id: str, wal: WriteAheadLog, timing: Timing, post: Callable[[str, VoteRequest], object]) -> None:
         def send(node: Progress, message: dict[str, Any]) -> None:

@@ -49,7 +49,7 @@ UDP_BYTES_DEFAULT = 512
 UDP_BYTES_MAX = 1232
 """The largest UDP response that avoids fragmentation (DNS Flag Day 2020)."""
 TCP_BYTES_MAX = 65535
-TRUNCATED_REUSES = 32
+TRUNCATED_RESPONSE_REUSE_COUNT = 32
 """Average number of times a truncated response is reused before it is rebuilt with other instances."""
 CACHE_ENTRIES_MAX = 4096
 _TAIL_BYTES_MAX = 64
@@ -97,7 +97,7 @@ class ZoneResponder:
         name = raw[12:name_end].lower()
         options = (raw[2:12], raw[name_end:], is_udp)
         if entry := self._cache.get((name, *options)):
-            if entry.is_truncated and self._random.random() < 1 / TRUNCATED_REUSES:
+            if entry.is_truncated and self._random.random() < 1 / TRUNCATED_RESPONSE_REUSE_COUNT:
                 return None
             records = entry.records
             if len(records) > 1:

@@ -90,7 +90,7 @@ class State:
 
     def value(self, key: bytes) -> bytes | None:
         """Return the current value of a key, or `None` if it does not exist."""
-        record = self._current(key)
+        record = self._current_version(key)
         return None if record is None else record.value
 
     def leases(self) -> list[Lease]:
@@ -216,11 +216,11 @@ class State:
         deleted_keys = [record.key for record in records if record.version == 0]
         # Validate first, so that watches never see a partial revision.
         for key, count in Counter(deleted_keys).items():
-            if count > 1 or self._current(key) is None:
+            if count > 1 or self._current_version(key) is None:
                 raise ValueError(f"key {key[:80]!r} was deleted but does not exist")
         events: list[KeyEvent] = []
         for record in records:
-            previous = self._current(record.key)
+            previous = self._current_version(record.key)
             if record.version == 0:
                 del self._live_keys[bisect_left(self._live_keys, record.key)]
             elif previous is None:
@@ -245,13 +245,13 @@ class State:
         records = list(self._records_at(request, 0 if is_current else request.revision))
         return _select(records, request)
 
-    def _current(self, key: bytes) -> KeyVersion | None:
+    def _current_version(self, key: bytes) -> KeyVersion | None:
         versions = self._versions.get(key)
         return versions[-1] if versions and versions[-1].version else None
 
     def _read_current(self, request: RangeRequest) -> RangeResult:
         if not request.range_end:
-            record = self._current(request.key)
+            record = self._current_version(request.key)
             records = [] if record is None or request.count_only else [_project(record, request)]
             return RangeResult(records, int(record is not None))
         low, high = _span(self._live_keys, request.key, request.range_end)
@@ -317,7 +317,7 @@ class State:
             raise RequestRefused(INVALID_ARGUMENT, "value is provided")
         if put.ignore_lease and put.lease:
             raise RequestRefused(INVALID_ARGUMENT, "lease is provided")
-        if (put.ignore_value or put.ignore_lease) and self._current(put.key) is None:
+        if (put.ignore_value or put.ignore_lease) and self._current_version(put.key) is None:
             raise RequestRefused(INVALID_ARGUMENT, "key not found")
 
     def _run(self, branch: _Branch, events: list[KeyEvent]) -> TxnResult:
@@ -337,7 +337,7 @@ class State:
     # Mutations. They run after validation, so they cannot fail halfway.
 
     def _put(self, put: PutRequest, events: list[KeyEvent]) -> PutResult:
-        previous = self._current(put.key)
+        previous = self._current_version(put.key)
         revision = self.revision + 1
         record = KeyVersion(
             put.key,

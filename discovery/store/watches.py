@@ -90,7 +90,7 @@ class WatchRegistry:
     @property
     def count(self) -> int:
         """Return the number of watches."""
-        return len(self._all())
+        return len(self._all_watches())
 
     @contextmanager
     def open(self, key: bytes, range_end: bytes, from_revision: int) -> Iterator[Watch]:
@@ -129,13 +129,13 @@ class WatchRegistry:
 
     def on_reset(self, revision: int) -> None:
         """Wake all watches after a snapshot has replaced the state. `revision` is the last one before the snapshot."""
-        for watch in self._all():
+        for watch in self._all_watches():
             watch.notify(revision + 1)
 
     def close(self) -> None:
         """Close all watches, so that the daemon can stop."""
-        for watch in self._all():
+        for watch in self._all_watches():
             watch.close()
 
-    def _all(self) -> list[Watch]:
+    def _all_watches(self) -> list[Watch]:
         return [*self._ranges, *(watch for watches in self._by_key.values() for watch in watches)]

@@ -54,7 +54,7 @@ class ClusterUpdate:
         if unknown_ids := set(node_ids) - {self._local_id, *self._peer_ids}:
             raise NotFound(f"node {sorted(unknown_ids)[0][:80]!r} not found", hint="`hostd nodes` lists the nodes")
         await self._wait_for_store()
-        target, old_version = (await self._get_status(self._local_id)).running, await self._cluster_version()
+        target, old_version = (await self._get_status(self._local_id)).running_version, await self._cluster_version()
         try:
             for node_id in (self._local_id, *(peer for peer in self._peer_ids if peer in (node_ids or self._peer_ids))):
                 await self._update_node(node_id, target)
@@ -127,7 +127,7 @@ class ClusterUpdate:
             _print_progress(f"{node_id} is down and was skipped; it switches to version {target} when it returns")
             return
         await self._set_pending(node_id, "")
-        if status.running == status.boot == target and status.last.outcome != "running":
+        if status.running_version == status.boot_version == target and status.last_attempt.outcome != "running":
             _print_progress(f"{node_id} already runs version {target}")
             return
         request = UpdateRequest(id=secrets.token_hex(8), version_id=target)
@@ -137,7 +137,7 @@ class ClusterUpdate:
                 await node.request("POST", "/update", body=request)
 
         async def poll() -> UpdateAttempt:
-            return (await self._get_status(node_id)).last
+            return (await self._get_status(node_id)).last_attempt
 
         # The node may be busy with a pending update. The request's ID makes it safe to repeat.
         await switch.retry_check(f"the update of {node_id} has not started", start, _UNREACHABLE_TIMEOUT_S)
@@ -193,7 +193,9 @@ class ClusterUpdate:
         statuses = dict(
             zip(self._peer_ids, await asyncio.gather(*map(self._try_get_status, self._peer_ids)), strict=True)
         )
-        if outdated_ids := [node_id for node_id, status in statuses.items() if status and status.running != target]:
+        if outdated_ids := [
+            node_id for node_id, status in statuses.items() if status and status.running_version != target
+        ]:
             _print_progress(
                 f"Not updated yet: {', '.join(outdated_ids)} and the platform's apps. Run `hostd update` on this node."
             )

@@ -102,7 +102,9 @@ def create_snapshot(target: DaemonTarget, volume: str, snapshot: str, freeze: bo
     """Take a snapshot of a volume."""
     path, query = _snapshot_path(volume, snapshot), {"freeze": ""} if freeze else None
     new_snapshot = target.client(_COPY_TIMEOUT_S).request("PUT", path, into=VolumeSnapshot, query=query)
-    frozen_note = f" ({', '.join(new_snapshot.frozen)} frozen during the copy)" if new_snapshot.frozen else ""
+    frozen_note = (
+        f" ({', '.join(new_snapshot.frozen_job_ids)} frozen during the copy)" if new_snapshot.frozen_job_ids else ""
+    )
     print(f"snapshot {new_snapshot.name} of volume {new_snapshot.volume} created{frozen_note}")
 
 

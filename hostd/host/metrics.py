@@ -78,7 +78,7 @@ class JobCounters:
 
     def _count(self, event: JobEvent, job: Job, records: JobRecords) -> None:
         if event.kind == "created":
-            if job.spec.id in records and records.get(job.spec.id).root != job.spec.id:
+            if job.spec.id in records and records.get(job.spec.id).first_job_id != job.spec.id:
                 self.restarts.inc()
         elif event.kind == "started":
             self.launch_seconds.observe(max(0.0, event.timestamp - job.created_at))

@@ -68,7 +68,7 @@ async def _store_view(address: str) -> StoreView:
         leader = await store.get(CONTROLLER_LEADER)  # linearizable, so the following reads are current
         status = await client.request("GET", "/status", into=StoreStatus)
         if not status.is_connected:  # An agent serves reads from its cache.
-            raise ServiceError(f"the external store at {status.follows} is not responding")
+            raise ServiceError(f"the external store at {status.upstream_address} is not responding")
         instances = {name: await services.instances(name) for name in ("hostd", *PLATFORM_SERVICES)}
         problems = [entry for item in (await store.range(PROBLEMS)).items for entry in _decode(item.key, item.value)]
     leader_job = leader.value.decode() if leader else None

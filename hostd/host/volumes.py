@@ -80,7 +80,7 @@ class VolumeService:
         finally:
             for job_id in users:
                 self._cgroups.thaw(job_id)
-        return msgspec.structs.replace(new_snapshot, frozen=users)
+        return msgspec.structs.replace(new_snapshot, frozen_job_ids=users)
 
     async def send(self, request: RequestContext, name: str) -> Response:
         """Respond with a tar archive that has the volume's contents under `data`.

@@ -43,7 +43,7 @@ SHUTDOWN_DRAIN_S = 1.0
 _CONCURRENT_STOPS_MAX = 8
 _RESUME_WAIT_S = 2.0
 """How long a resumed job waits for the launch of the previous one."""
-_ID_ROOT_LENGTH_MAX = 54
+_ID_PREFIX_LENGTH_MAX = 54
 _LOST_OUTPUT_MESSAGE = "the job ended during recovery; its output from while hostd and the spawner were down is lost"
 """The job's pipes were destroyed with it, before they could be reopened."""
 
@@ -61,7 +61,7 @@ def restarts_after(record: JobRecord) -> int:
 
 def needs_restart(record: JobRecord) -> bool:
     """Return whether the job has ended and still needs a successor."""
-    if record.job.status not in ENDED or record.is_stop_requested or record.successor:
+    if record.job.status not in ENDED or record.is_stop_requested or record.successor_id:
         return False
     has_failed = record.job.status != "done" or record.job.end_reason == "stopped"  # "stopped": by a host shutdown
     return record.job.spec.restart == "always" or (record.job.spec.restart == "on-failure" and has_failed)
@@ -69,12 +69,12 @@ def needs_restart(record: JobRecord) -> bool:
 
 def resume_order(record: JobRecord) -> int:
     """Return the job's position in the resume order, which is that of the first job in its restart chain."""
-    return record.order or record.number
+    return record.first_creation_index or record.creation_index
 
 
 def successor_id(record: JobRecord, token: str) -> str:
     """Return the ID for a job's successor: the first ID of the restart chain, followed by `token`."""
-    return f"{(record.root or record.job.spec.id)[:_ID_ROOT_LENGTH_MAX]}-{token}"
+    return f"{(record.first_job_id or record.job.spec.id)[:_ID_PREFIX_LENGTH_MAX]}-{token}"
 
 
 def expired_job_ids(records: Iterable[JobRecord], *, now_s: float, keep_count: int, keep_s: float) -> list[str]:
@@ -417,7 +417,7 @@ class JobManager:
                 slots.release()
 
         async with asyncio.TaskGroup() as group:
-            order = sorted(self._runs.values(), key=lambda run: -self.records.get(run.spec.id).number)
-            for run in order:
+            newest_first = sorted(self._runs.values(), key=lambda run: -self.records.get(run.spec.id).creation_index)
+            for run in newest_first:
                 await slots.acquire()
                 group.create_task(stop(run))

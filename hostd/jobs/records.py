@@ -34,13 +34,13 @@ class JobRecords:
         self._store = store
         self._records: dict[str, JobRecord] = {}
         self._sequence = 0
-        self._last_job_number = 0
+        self._last_creation_index = 0
         self._subscribers: set[asyncio.Queue[JobEvent | None]] = set()
 
     async def load(self) -> None:
         """Load all records from the store."""
         self._records = {record.job.spec.id: record for record in await self._store.records()}
-        self._last_job_number = max((record.number for record in self._records.values()), default=0)
+        self._last_creation_index = max((record.creation_index for record in self._records.values()), default=0)
         self._sequence = int(await self._store.get_metadata(_SEQUENCE_KEY, "0"))
 
     def __contains__(self, job_id: str) -> bool:
@@ -66,22 +66,27 @@ class JobRecords:
         Raises `HostFull` or `Unavailable` if the record cannot be saved. A successor's write is deferred instead, so
         that a full disk does not prevent restarts.
         """
-        self._last_job_number += 1
-        root, order = job.spec.id, self._last_job_number
+        self._last_creation_index += 1
+        first_job_id, first_creation_index = job.spec.id, self._last_creation_index
         if predecessor is not None:
-            root = predecessor.root or predecessor.job.spec.id
-            order = predecessor.order or predecessor.number
+            first_job_id = predecessor.first_job_id or predecessor.job.spec.id
+            first_creation_index = predecessor.first_creation_index or predecessor.creation_index
         secrets = job.spec.secrets
         if secrets:
             redacted_spec = msgspec.structs.replace(job.spec, secrets=redact_secrets(secrets))
             job = msgspec.structs.replace(job, spec=redacted_spec)
         record = JobRecord(
-            job=job, number=self._last_job_number, restarts=restarts, root=root, order=order, secrets=secrets
+            job=job,
+            creation_index=self._last_creation_index,
+            restarts=restarts,
+            first_job_id=first_job_id,
+            first_creation_index=first_creation_index,
+            secrets=secrets,
         )
         changed_records = [record]
         self._records[job.spec.id] = record
         if predecessor is not None:
-            updated_predecessor = msgspec.structs.replace(self.get(predecessor.job.spec.id), successor=job.spec.id)
+            updated_predecessor = msgspec.structs.replace(self.get(predecessor.job.spec.id), successor_id=job.spec.id)
             self._records[updated_predecessor.job.spec.id] = updated_predecessor
             changed_records.append(updated_predecessor)
         try:

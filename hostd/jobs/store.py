@@ -33,7 +33,9 @@ T = TypeVar("T")
 RETRY_DELAY_S = 1.0
 _WAL_BYTES = 1024 * 1024
 _SCHEMA = """
-CREATE TABLE IF NOT EXISTS jobs (id TEXT PRIMARY KEY, number INTEGER NOT NULL, record BLOB NOT NULL) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS jobs (
+    id TEXT PRIMARY KEY, creation_index INTEGER NOT NULL, record BLOB NOT NULL
+) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS metadata (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 """
 
@@ -43,26 +45,26 @@ class JobRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         job: The job as clients see it, without the contents of its secrets.
-        number: The position in creation order.
+        creation_index: The position in creation order.
         network: Set once the job has been launched.
         uid_base: The host UID of the job's UID 0, set at launch. 0 if the job has no user namespace.
         is_stop_requested: A client stopped the job, so it must not be restarted.
         restarts: The number of consecutive quick restarts that led to this job.
-        root: The ID of the first job in the restart chain.
-        successor: The ID of the next job in the restart chain.
-        order: The `number` of the first job in the restart chain. Jobs are resumed in this order.
+        first_job_id: The ID of the first job in the restart chain.
+        successor_id: The ID of the next job in the restart chain.
+        first_creation_index: The `creation_index` of the first job in the restart chain. It sets the resume order.
         secrets: The spec's secrets with their contents.
     """
 
     job: Job
-    number: int
+    creation_index: int
     network: NetworkState | None = None
     uid_base: int = 0
     is_stop_requested: bool = False
     restarts: int = 0
-    root: str = ""
-    successor: str = ""
-    order: int = 0
+    first_job_id: str = ""
+    successor_id: str = ""
+    first_creation_index: int = 0
     secrets: tuple[SecretFile, ...] = ()
 
     def full_spec(self) -> JobSpec:
@@ -180,7 +182,7 @@ class JobStore:
         logged instead: the future completes, and the write is retried until it succeeds.
         """
         jobs: dict[str, tuple[int, bytes] | None] = dict.fromkeys(removed)
-        jobs |= {record.job.spec.id: (record.number, msgspec.msgpack.encode(record)) for record in records}
+        jobs |= {record.job.spec.id: (record.creation_index, msgspec.msgpack.encode(record)) for record in records}
         loop = asyncio.get_running_loop()
         pending_save = _Save(_Rows(jobs, dict(metadata or {})), may_defer, loop.create_future())
         self._queue.append(pending_save)
@@ -255,7 +257,7 @@ class JobStore:
     async def records(self) -> list[JobRecord]:
         """Return all records in creation order. Records that cannot be decoded are logged and skipped."""
         rows = await self._call(
-            lambda: self._connection().execute("SELECT id, record FROM jobs ORDER BY number").fetchall()
+            lambda: self._connection().execute("SELECT id, record FROM jobs ORDER BY creation_index").fetchall()
         )
         records = []
         for job_id, blob in rows:

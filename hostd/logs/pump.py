@@ -200,13 +200,13 @@ class Input:
                 try:
                     rest = rest[os.write(self._fd, rest) :]
                 except BlockingIOError:
-                    await self._writable()
+                    await self._wait_writable()
                 except OSError as error:
                     if error.errno in (errno.EPIPE, errno.EIO):
                         return
                     raise
 
-    async def _writable(self) -> None:
+    async def _wait_writable(self) -> None:
         loop = asyncio.get_running_loop()
         ready: asyncio.Future[None] = loop.create_future()
         fd = self._fd

@@ -41,7 +41,7 @@ SEGMENT_BYTES = 16 * 1024 * 1024
 CHUNK_BYTES = 1024 * 1024
 """The maximum number of bytes moved per call. This blocks the event loop for about half a millisecond."""
 _STREAMS = (0, 1, 2)
-_SAME_CHUNK_US = 1000
+_CHUNK_MERGE_WINDOW_US = 1000
 """Output within this interval of the last record, on the same stream, shares that record."""
 _FLOOD_THRESHOLD_S = 10.0
 """A segment that fills this quickly indicates a flood. It is reported once per `_FLOOD_REPORT_INTERVAL_S`."""
@@ -198,7 +198,7 @@ class JobLog:
         extends_last_record = (
             last.stream == stream
             and last.kind == kind == OUTPUT
-            and 0 <= timestamp_us - last.timestamp_us < _SAME_CHUNK_US
+            and 0 <= timestamp_us - last.timestamp_us < _CHUNK_MERGE_WINDOW_US
         )
         if not extends_last_record:
             self._write_record(stream, kind, now_s)

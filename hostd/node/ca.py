@@ -279,7 +279,11 @@ def _is_certificate_current(
 def generate(directory: Path) -> dict[str, str]:
     """Return the fields of a `hostd.types.NewAuthority`. Nothing is written."""
     new_ca, probe = Authority.create().signer, Authority.open(directory).issue_member("rotation-probe")
-    return {"certificate": new_ca.certificate_pem.decode(), "key": new_ca.key_pem.decode(), "probe": probe.decode()}
+    return {
+        "certificate": new_ca.certificate_pem.decode(),
+        "key": new_ca.key_pem.decode(),
+        "probe_certificate": probe.decode(),
+    }
 
 
 def rotate(directory: Path, step: str, certificate: bytes, key: bytes = b"") -> None:

@@ -80,7 +80,7 @@ class DiscoveryRegistry(Registry):
         self._to_deregister: dict[tuple[str, str], None] = {}
         self._registered: set[tuple[str, str]] = set()
         self._changed = asyncio.Event()
-        self._progress = asyncio.Event()
+        self._progress_event = asyncio.Event()
         self._is_leaving = False
 
     async def close(self) -> None:
@@ -102,7 +102,7 @@ class DiscoveryRegistry(Registry):
         if self._desired.get(key) != instance:
             self.register_nowait(instance)
         while key in self._desired and key not in self._registered:
-            await self._progress.wait()
+            await self._progress_event.wait()
 
     async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
         """Deregister an instance. After `timeout_s`, return and keep retrying in the background."""
@@ -115,7 +115,7 @@ class DiscoveryRegistry(Registry):
         try:
             async with asyncio.timeout(timeout_s):
                 while key in self._to_deregister:
-                    await self._progress.wait()
+                    await self._progress_event.wait()
         except TimeoutError:
             log.warning("cannot deregister %s %s within %g s; still retrying", service, instance_id, timeout_s)
 
@@ -135,7 +135,7 @@ class DiscoveryRegistry(Registry):
             raise Unavailable("this host cannot reach the cluster, so another host may be running this singleton job")
 
     def _notify_waiters(self) -> None:
-        progress, self._progress = self._progress, asyncio.Event()
+        progress, self._progress_event = self._progress_event, asyncio.Event()
         progress.set()
 
     async def run(self) -> None:

@@ -74,7 +74,7 @@ async def _verify(config: Config, authority: NewAuthority) -> None:
     context.check_hostname = False
     context.load_verify_locations(cadata=authority.certificate)
     with os.fdopen(os.memfd_create("probe"), "w") as file:  # `ssl` loads a key only from a path
-        file.write(authority.probe)
+        file.write(authority.probe_certificate)
         file.flush()
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     has_raft = config.has_discovery and not config.store

@@ -3,7 +3,7 @@
 The number is stored in `STATE_DIR/format` before any other state is written. State without it was written by a
 development version from before the first release, and cannot be upgraded.
 
-To change the format, increment `CURRENT` and add an entry to `MIGRATIONS`. hostd refuses a format that is newer
+To change the format, increment `CURRENT_FORMAT` and add an entry to `MIGRATIONS`. hostd refuses a format that is newer
 than its own, so a node that has migrated cannot roll back. Prefer changes that the previous version can still read.
 
 `python -m hostd.node.state_format` checks the configured state directory without changing it.
@@ -22,7 +22,7 @@ from rootfs.files import write_durably
 
 log = logging.getLogger(__name__)
 
-CURRENT = 1
+CURRENT_FORMAT = 1
 MIGRATIONS: dict[int, Callable[[Path], None]] = {}
 """For each format, the function that converts a state directory to the next one. It runs again after a crash."""
 _FORMAT_FILE = "format"
@@ -34,7 +34,7 @@ def check(state_dir: Path) -> int | None:
     """Return the format of a state directory, or `None` if it holds no state yet.
 
     Raises:
-        Conflict: the format number is missing, damaged or newer than `CURRENT`.
+        Conflict: the format number is missing, damaged or newer than `CURRENT_FORMAT`.
     """
     # Test for state first. In the other order, a concurrent first start would look like state without a number.
     has_state = any((state_dir / name).exists() for name in _STATE_ENTRIES)
@@ -52,11 +52,12 @@ def check(state_dir: Path) -> int | None:
     if not text.isdigit() or int(text) < 1:
         raise Conflict(
             f"{path} is damaged: it does not contain a format number",
-            hint=f"if this version of hostd was the last to run on this node, run `echo {CURRENT} > {path}`",
+            hint=f"if this version of hostd was the last to run on this node, run `echo {CURRENT_FORMAT} > {path}`",
         )
-    if (number := int(text)) > CURRENT:
+    if (number := int(text)) > CURRENT_FORMAT:
         raise Conflict(
-            f"{state_dir} has state format {number}, but this version of hostd supports only formats up to {CURRENT}",
+            f"{state_dir} has state format {number}, but this version of hostd supports only formats "
+            f"up to {CURRENT_FORMAT}",
             hint="install the version that last ran on this node, or a newer one",
         )
     return number
@@ -66,12 +67,12 @@ def initialize(state_dir: Path) -> None:
     """Check a state directory, and create it with the current format number if it is new. Raises `Conflict`."""
     if check(state_dir) is None:
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _write(state_dir, CURRENT)
+        _write(state_dir, CURRENT_FORMAT)
 
 
 def migrate(state_dir: Path) -> None:
     """Convert a state directory to the current format. The caller must hold the node's lock. Raises `Conflict`."""
-    for number in range(check(state_dir) or CURRENT, CURRENT):
+    for number in range(check(state_dir) or CURRENT_FORMAT, CURRENT_FORMAT):
         log.info("migrating %s from format %d to %d", state_dir, number, number + 1)
         MIGRATIONS[number](state_dir)
         _write(state_dir, number + 1)

@@ -66,9 +66,9 @@ class UpdateAttempt(msgspec.Struct, frozen=True, kw_only=True):
 class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The version that hostd runs, the one that the node boots, and the last attempt since the node booted."""
 
-    running: str
-    boot: str
-    last: UpdateAttempt
+    running_version: str
+    boot_version: str
+    last_attempt: UpdateAttempt
 
 
 def _lock_file(config: Config) -> Path:
@@ -102,7 +102,9 @@ def last_attempt(config: Config) -> UpdateAttempt:
 async def status(config: Config) -> UpdateStatus:
     """Return this node's running and boot versions and its last update."""
     return UpdateStatus(
-        running=self_update.current_version(), boot=self_update.boot_version(), last=last_attempt(config)
+        running_version=self_update.current_version(),
+        boot_version=self_update.boot_version(),
+        last_attempt=last_attempt(config),
     )
 
 
@@ -216,18 +218,20 @@ async def _advance_pending_update(config: Config, store: Store, key: str) -> boo
         return False
     target, current = pending.value.decode(), await status(config)
     prefix = f"pending-{pending.mod_revision}-"
-    is_same_request = current.last.id.startswith(prefix)
-    if current.last.outcome == "running":
+    is_same_request = current.last_attempt.id.startswith(prefix)
+    if current.last_attempt.outcome == "running":
         return True
-    if current.running == current.boot == target or (is_same_request and current.last.outcome == "rolled-back"):
+    if current.running_version == current.boot_version == target or (
+        is_same_request and current.last_attempt.outcome == "rolled-back"
+    ):
         # A version that failed its checks is not tried again. The `version` condition reports the difference.
         await store.remove(key, mod_revision=pending.mod_revision)
         return False
-    if is_same_request and current.last.outcome == "failed":
-        log.warning("the update to version %s failed and will be retried: %s", target, current.last.error)
+    if is_same_request and current.last_attempt.outcome == "failed":
+        log.warning("the update to version %s failed and will be retried: %s", target, current.last_attempt.error)
         await asyncio.sleep(_RETRY_DELAY_S)
         if await store.get(key) != pending:
             return True
-    if current.running != target or not await quorum_blockers(config):
+    if current.running_version != target or not await quorum_blockers(config):
         await start(config, UpdateRequest(id=prefix + secrets.token_hex(4), version_id=target))
     return True

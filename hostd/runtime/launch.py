@@ -160,7 +160,7 @@ class Launcher:
                 )
                 fds = await self._spawn(request)
             undo.pop_all()
-        return Launched(fds=fds, network=network, is_waiting=request.waits, uid_base=uid_base)
+        return Launched(fds=fds, network=network, is_waiting=request.starts_paused, uid_base=uid_base)
 
     async def _spawn(self, request: SpawnRequest) -> Spawned:
         """Spawn the job's process, and adopt it if the spawner dies after starting it.
@@ -379,5 +379,5 @@ def spawn_request(
         rows=spec.rows,
         columns=spec.columns,
         has_stdin=spec.has_stdin,
-        waits=spec.has_tty or spec.has_stdin,
+        starts_paused=spec.has_tty or spec.has_stdin,
     )

@@ -95,10 +95,10 @@ def deps() -> list[metadata.Distribution]:
 def _pins() -> dict[str, str]:
     """Return each distribution's entry in the lock file (version and hashes), by canonical name."""
     matches = re.finditer(r"^([A-Za-z0-9][A-Za-z0-9._-]*)==(?:.*\\\n)+.*", LOCK_FILE.read_text(), re.MULTILINE)
-    return {_canonical(match[1]): match[0] for match in matches}
+    return {_canonical_name(match[1]): match[0] for match in matches}
 
 
-def _canonical(name: str) -> str:
+def _canonical_name(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
@@ -117,7 +117,7 @@ def for_python_in(
         return list(distributions)
     pins = _pins()
     binary_names = [
-        _canonical(dist.name) for dist in distributions if any(file.suffix == ".so" for file in dist.files or [])
+        _canonical_name(dist.name) for dist in distributions if any(file.suffix == ".so" for file in dist.files or [])
     ]
     directory = Path(tempfile.mkdtemp(dir=scratch))
     (directory / "requirements.txt").write_text("\n".join(pins[name] for name in binary_names))
@@ -128,8 +128,8 @@ def for_python_in(
         directory / "requirements.txt",
         f"libraries for Python {version}",
     )
-    downloads = {_canonical(dist.name): dist for dist in metadata.distributions(path=[str(directory)])}
-    return [downloads.get(_canonical(dist.name), dist) for dist in distributions]
+    downloads = {_canonical_name(dist.name): dist for dist in metadata.distributions(path=[str(directory)])}
+    return [downloads.get(_canonical_name(dist.name), dist) for dist in distributions]
 
 
 def deps_files(distributions: Iterable[metadata.Distribution]) -> list[LayerFile]:

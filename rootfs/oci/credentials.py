@@ -32,7 +32,7 @@ class RegistryCredentials:
     user: str
     password: str = field(repr=False)
 
-    def basic(self) -> str:
+    def basic_auth_header(self) -> str:
         """Return the value of an Authorization header for HTTP Basic authentication."""
         return "Basic " + base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
 
@@ -62,7 +62,7 @@ class CredentialsFile:
                 f"invalid user name {credentials.user[:40]!r}", hint="it must not be empty or contain a colon"
             )
         auths = self._read()
-        auths[registry] = {"auth": credentials.basic().removeprefix("Basic ")}
+        auths[registry] = {"auth": credentials.basic_auth_header().removeprefix("Basic ")}
         self._write(auths)
 
     def remove(self, registry: str) -> bool:

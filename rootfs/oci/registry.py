@@ -299,7 +299,7 @@ class _RegistryClient:
         if scheme == "basic":
             if self._credentials is None:
                 raise AccessDenied(f"{self._reference.registry} requires credentials", hint=_LOGIN_HINT)
-            self._authorization = self._credentials.basic()
+            self._authorization = self._credentials.basic_auth_header()
         elif scheme == "bearer":
             self._authorization = "Bearer " + self._fetch_token(challenge)
         else:
@@ -318,7 +318,9 @@ class _RegistryClient:
         scope = f"repository:{self._reference.name}:pull" if self._reference.name else ""
         query = {key: value for key, value in (("service", challenge.get("service")), ("scope", scope)) if value}
         url = realm + ("&" if parts.query else "?") + urlencode(query)
-        with closing(self._send(url, {}, self._credentials.basic() if self._credentials else "")) as response:
+        with closing(
+            self._send(url, {}, self._credentials.basic_auth_header() if self._credentials else "")
+        ) as response:
             if response.status in _RETRYABLE_STATUSES:
                 raise _RetryableError(f"{parts.netloc} returned HTTP {response.status}")
             if not 200 <= response.status < 300:
@@ -378,7 +380,7 @@ class _RegistryClient:
 @contextmanager
 def _open_partial(store: ImageStore, blob: Descriptor) -> Iterator[tuple[Any, Path]]:
     """Open and lock a blob's partial download."""
-    path = store.partial(blob.digest)
+    path = store.partial_path(blob.digest)
     path.parent.mkdir(parents=True, exist_ok=True)
     while True:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

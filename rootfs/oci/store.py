@@ -119,7 +119,7 @@ class ImageStore:
             with self.new_blob(digest) as writer, source.open("rb") as file:
                 shutil.copyfileobj(file, writer, CHUNK_BYTES)
 
-    def partial(self, digest: str) -> Path:
+    def partial_path(self, digest: str) -> Path:
         """Return the path of a blob's partial download."""
         return self.path / "partial" / digest_hex(digest)
 

@@ -119,7 +119,7 @@ def render_map(table: RoutingTable) -> str:
     return "".join(f"{rule.key} {rule.backend}\n" for rule in table.http)
 
 
-def _global(settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
+def _global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
     user = [f"    user {settings.user}", f"    group {settings.user}"] if settings.user else []
     return [
         "global",
@@ -186,7 +186,7 @@ def _sources() -> list[str]:
     return ["backend sources", table, "", "backend h2-sources", table, ""]
 
 
-def _admission(settings: HaproxySettings, busy_threshold: int) -> list[str]:
+def _connection_limit_rules(settings: HaproxySettings, busy_threshold: int) -> list[str]:
     """Limit connections per address, more strictly while the frontend has more than `busy_threshold` of them."""
     is_busy = f"{{ fe_conn gt {busy_threshold} }}"
     return [
@@ -210,7 +210,7 @@ def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mappi
         "    tcp-request connection set-var-fmt(sess.client) %[src]",  # Format the address once per connection.
         "    acl is_local src,strcmp(sess.local_addr) eq 0",
         f"    tcp-request connection reject if {{ fe_conn gt {remote_max} }} !is_local",
-        *_admission(settings, settings.connections_max * 3 // 4),
+        *_connection_limit_rules(settings, settings.connections_max * 3 // 4),
         # One HTTP/2 connection can carry a hundred concurrent requests, each with its own backend connection.
         f"    http-request track-sc1 {CLIENT_KEY} table h2-sources if {{ fc_http_major 2 }}",
         f"    http-request deny deny_status 429 if {{ fc_http_major 2 }} {{ sc1_conn_cur gt {source_max} }}",
@@ -302,14 +302,14 @@ def _backend(backend: Backend, settings: HaproxySettings) -> list[str]:
 
 def render(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[int, int]) -> str:
     """Render the configuration file. `descriptors` maps each port to its listening socket."""
-    lines = _global(settings, descriptors) + _sources() + _frontend(table, settings, descriptors)
+    lines = _global_section(settings, descriptors) + _sources() + _frontend(table, settings, descriptors)
     lines += _unknown_host_backend(settings)
     for rule in table.tcp:
         lines += [
             f"frontend tcp-{rule.port}",
             f"    bind fd@{descriptors[rule.port]}",
             "    mode tcp",
-            *_admission(settings, settings.connections_max // 8),
+            *_connection_limit_rules(settings, settings.connections_max // 8),
             "    timeout client 1h",
             *([f"    unique-id-format {_signed_source(rule.proxy_token)}"] if rule.proxy_token else []),
             f"    default_backend {rule.backend}",

@@ -63,7 +63,7 @@ async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_ret
             app = await deploy_app(client, "example", 2)
             await async_wait_until("each host runs a job", lambda: host.up_jobs() and other_host.up_jobs())
             job_id = other_host.up_jobs()[0].spec.id
-        await async_wait_until("the controller has dropped host two", lambda: "two" not in controller.hosts.all)
+        await async_wait_until("the controller has dropped host two", lambda: "two" not in controller.hosts.by_id)
         assert [line.text async for line in client.log("example")] == [logs.missing_node_warning("two").text]
         states = {job.id: job.state for job in await controller.jobs.of_app(app, include_ended=True)}
         assert states[job_id] == "lost"

@@ -39,7 +39,7 @@ def bootstrap(real_node: LabNode, directory: Path, version: str = "1") -> str:
     file = directory / "manifest.json"
     file.write_text(json.dumps({"steps": [*steps, probe]}))
     run = subprocess.run(
-        real_node.inside(
+        real_node.netns_command(
             sys.executable, "-m", "controller.admin.bootstrap.command", "--domain", "lab.test", "--manifest", str(file)
         ),
         capture_output=True,

@@ -71,7 +71,7 @@ class SpawnerMessages:
             [{"n": 1, "op": "create_netns", "name": "a"}, {"n": 3, "op": "drop_netns", "name": "a"}],
             [_spawn(1), {"n": 2, "op": "kill", "id": "p"}, {"n": 3, "op": "ack", "id": "p"}],
             [_spawn(1, args=("/bin/sleep", "60")), {"n": 2, "op": "signal", "id": "p", "number": 15}],
-            [_spawn(1, has_stdin=True, waits=True), {"n": 2, "op": "start", "id": "p"}, {"n": 3, "op": "close_stdin", "id": "p"}, {"n": 4, "op": "take", "id": "p"}],
+            [_spawn(1, has_stdin=True, starts_paused=True), {"n": 2, "op": "start", "id": "p"}, {"n": 3, "op": "close_stdin", "id": "p"}, {"n": 4, "op": "take", "id": "p"}],
             [_spawn(1, has_tty=True, args=("/bin/sleep", "60")), {"n": 2, "op": "kill", "id": "p"}],
             [{"n": 1, "op": "create_netns", "name": "a"}, _spawn(2, netns="a", **isolation)],
             [_spawn(1, mounts=mounts, **isolation)],

@@ -273,7 +273,7 @@ class StoredBytes:
             codec.encode_command(StoreCommand(id=n, time_ms=n, operation=body)) for n, body in enumerate(bodies)
         ]
         yield frames.header(b"JRN") + b"".join(map(frames.encode, payloads))
-        yield frames.header(b"JRN") + frames.encode(payloads[0]) + frames.encode(payloads[1], durable=40)
+        yield frames.header(b"JRN") + frames.encode(payloads[0]) + frames.encode(payloads[1], durable_bytes=40)
         yield frames.header(b"SNP") + b"".join(
             frames.encode(chunk) for chunk in codec.encode_state(sample_state().snapshot())
         )

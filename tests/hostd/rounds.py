@@ -86,7 +86,7 @@ class CrashTest:
         """Start hostd as `hostd up` does, without waiting for it."""
         with self.log_file.open("ab") as output:
             self.daemon = subprocess.Popen(
-                self.node.inside(sys.executable, "-P", "-m", "hostd.cli", "daemon"),
+                self.node.netns_command(sys.executable, "-P", "-m", "hostd.cli", "daemon"),
                 stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
                 env=self.node.environment(),
             )  # fmt: skip
@@ -257,9 +257,11 @@ class CrashTest:
         ]
         leftovers["cgroups"] = cgroups
         leftovers["job files"] = [path.name for path in (self.node.state_dir / "jobs").iterdir()]
-        links = sh(*self.node.inside("ip", "-br", "link", "show", "master", "hstest0")).split("\n")[:-1]
+        links = sh(*self.node.netns_command("ip", "-br", "link", "show", "master", "hstest0")).split("\n")[:-1]
         leftovers["veths"] = links[4:]  # the first four belong to the namespace pool
-        rules = sh(*self.node.inside("nft", "list", "ruleset")) + sh(*self.node.inside("iptables-legacy-save"))
+        rules = sh(*self.node.netns_command("nft", "list", "ruleset")) + sh(
+            *self.node.netns_command("iptables-legacy-save")
+        )
         leftovers["rules"] = [line for line in rules.splitlines() if re.search(r"\br\d+-\d\b", line)]
         mounts = Path("/proc/mounts").read_text().splitlines()
         leftovers["mounts"] = [line for line in mounts if str(self.node.directory) in line]

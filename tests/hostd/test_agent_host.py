@@ -42,10 +42,10 @@ for path, body in (("lease/grant", {"TTL": 9}), ("kv/put", {"key": b64("/app/a")
 
 def connect_hosts(first: LabNode, second: LabNode) -> None:
     """Connect the second host to the far end of the first host's uplink."""
-    sh(*second.inside("ip", "link", "del", "up0"))
-    sh(*first.inside("ip", "link", "set", "out0", "netns", second.name, "name", "up0"))
+    sh(*second.netns_command("ip", "link", "del", "up0"))
+    sh(*first.netns_command("ip", "link", "set", "out0", "netns", second.name, "name", "up0"))
     for command in (f"addr add {SECOND_IP}/24 dev up0", "link set up0 up", f"route add default via {FIRST_IP}"):
-        sh(*second.inside("ip", *command.split()))
+        sh(*second.netns_command("ip", *command.split()))
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +86,7 @@ def test_agent_host_shares_services_through_the_store(hosts: tuple[LabNode, LabN
     status = wait_until(
         "the agent reports its status", lambda: store_client(second).request("GET", "/status", into=StoreStatus)
     )
-    assert (status.role, status.follows) == ("agent", f"https://{FIRST_IP}:1111")
+    assert (status.role, status.upstream_address) == ("agent", f"https://{FIRST_IP}:1111")
     wait_until(
         "both hosts are listed",
         lambda: instance_hosts(first, "hostd") == instance_hosts(second, "hostd") == [FIRST_IP, SECOND_IP],

@@ -35,7 +35,7 @@ def machine() -> Iterator[LabNode]:
         outside = f"{node.name}_out"  # a namespace that stands in for the outside network
         sh("ip", "netns", "add", outside)
         try:
-            sh(*node.inside("ip", "link", "set", "out0", "netns", outside))
+            sh(*node.netns_command("ip", "link", "set", "out0", "netns", outside))
             for address in (f"{OUTSIDE}/24", *(f"{ip}/32" for ip in METADATA)):
                 sh("ip", "-n", outside, "addr", "add", address, "dev", "out0")
             sh("ip", "-n", outside, "link", "set", "out0", "up")
@@ -82,7 +82,7 @@ def test_kernel_settings_are_read_only_and_sensitive_files_are_masked(machine: L
 
 
 def test_only_the_dns_port_of_the_host_is_reachable(machine: LabNode) -> None:
-    wait_until("the DNS server listens", lambda: sh(*machine.inside("ss", "-Hltn", "sport = :53")))
+    wait_until("the DNS server listens", lambda: sh(*machine.netns_command("ss", "-Hltn", "sport = :53")))
     host_ports = [(HOST, "8080"), (GATEWAY, "8080"), (GATEWAY, "4001"), (GATEWAY, "22")]
     results = run_probe(
         machine, "ports", "connect", *(f"{host}:{port}" for host, port in [*host_ports, (GATEWAY, "53")])

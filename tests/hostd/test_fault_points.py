@@ -37,7 +37,7 @@ class FaultyNode(CrashTest):
     def start_daemon(self) -> None:
         with (self.node.state_dir / "hostd.log").open("ab") as output:
             self.daemon = subprocess.Popen(
-                self.node.inside(sys.executable, faulty_daemon.__file__),
+                self.node.netns_command(sys.executable, faulty_daemon.__file__),
                 stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
                 env=self.node.environment() | {"FAULT_FILE": str(self.fault_file)},
             )  # fmt: skip

@@ -118,7 +118,9 @@ def test_port_conflict_fails_the_second_job(node: LabNode) -> None:
 
 def test_job_can_be_stopped_during_a_stalled_layer_download(node: LabNode) -> None:
     listener = subprocess.Popen(
-        node.inside(sys.executable, "-c", "import socket, time; s = socket.create_server(('', 8099)); time.sleep(600)")
+        node.netns_command(
+            sys.executable, "-c", "import socket, time; s = socket.create_server(('', 8099)); time.sleep(600)"
+        )
     )
     try:
         layer = LayerRef(digest="sha256:" + "1" * 64, size_bytes=1000, url=f"http://{node.host_ip}:8099/never")
@@ -252,7 +254,7 @@ def test_stop_waits_for_requests_in_flight(node: LabNode) -> None:
     node.start(node.spec("slow", "/usr/bin/python3", "-c", script, image="system", ports=(Port(service="slow"),)))
     port = node.wait_up("slow").ports[0]
     request = subprocess.Popen(
-        node.inside("curl", "-sS", f"http://{node.host_ip}:{port}/"), stdout=subprocess.PIPE, text=True
+        node.netns_command("curl", "-sS", f"http://{node.host_ip}:{port}/"), stdout=subprocess.PIPE, text=True
     )
     wait_until("the request is in flight", lambda: _has_connection(node.job("slow").pid, port))
     node.stop("slow")
@@ -631,7 +633,7 @@ def test_down_waits_for_a_daemon_that_is_restarting() -> None:
         wait_until("the old daemon has exited", lambda: daemon_pid_of(supervisor_pid) != killed_pid)
         new_pid = wait_until("a new daemon has started", lambda: daemon_pid_of(supervisor_pid))
         os.kill(new_pid, signal.SIGSTOP)  # before it acquires its lock
-        down = subprocess.Popen(node.inside(sys.executable, "-m", "hostd.cli", "down"), env=node.environment())
+        down = subprocess.Popen(node.netns_command(sys.executable, "-m", "hostd.cli", "down"), env=node.environment())
         wait_until("the supervisor has exited", lambda: not is_alive(supervisor_pid))
         with pytest.raises(subprocess.TimeoutExpired):
             down.wait(1.0)

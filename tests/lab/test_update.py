@@ -87,7 +87,7 @@ def versions(machine: Machine) -> tuple[str, str, str]:
     """Return the version that hostd runs, the one that the store runs, and the one that the node boots."""
     status = request_daemon(machine, "api/hostd.sock", "/update", UpdateStatus)
     store = machine.run("pgrep", "-af", "discovery[.]daemon").split("/programs/")[1][:12]
-    return status.running, store, status.boot
+    return status.running_version, store, status.boot_version
 
 
 def assert_cluster_runs(cluster: Sequence[Machine], version: str) -> None:

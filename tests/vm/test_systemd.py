@@ -46,7 +46,7 @@ class SystemdNode(LabNode):
     def environment(self) -> dict[str, str]:
         return {"PATH": os.environ["PATH"]}
 
-    def inside(self, *command: str) -> list[str]:
+    def netns_command(self, *command: str) -> list[str]:
         return list(command)
 
     def systemctl(self, *args: str) -> str:

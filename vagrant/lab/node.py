@@ -71,7 +71,7 @@ class LabNode:
             "HOSTD_RAFT_ADDRESS": "127.0.0.1:4001",
         } | self.settings
 
-    def inside(self, *command: str) -> list[str]:
+    def netns_command(self, *command: str) -> list[str]:
         return ["nsenter", f"--net=/run/netns/{self.name}", "--", *command]
 
     def hostd(self, *args: str, timeout_s: float = 120.0, stdin: str = "") -> subprocess.CompletedProcess[str]:
@@ -79,7 +79,7 @@ class LabNode:
 
     def python(self, *args: str, timeout_s: float = 120.0, stdin: str = "") -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            self.inside(sys.executable, *args),
+            self.netns_command(sys.executable, *args),
             capture_output=True, text=True, env=self.environment(), timeout=timeout_s * SLOWNESS, input=stdin,
         )  # fmt: skip
 
@@ -150,7 +150,7 @@ class LabNode:
         return [line.text for line in self.client().events(f"/jobs/{job_id}/log", LogLine)]
 
     def curl(self, url: str) -> str:
-        return sh(*self.inside("curl", "-sS", "-m", "5", url))
+        return sh(*self.netns_command("curl", "-sS", "-m", "5", url))
 
 
 def is_dead(pid: int) -> bool:
@@ -163,10 +163,10 @@ def is_dead(pid: int) -> bool:
 def snapshot(node: LabNode) -> dict[str, object]:
     """Return the kernel state that belongs to this node."""
     in_netns = {
-        "links": sh(*node.inside("ip", "-br", "link")),
-        "nft": sh(*node.inside("nft", "list", "ruleset")),
-        "legacy": sh(*node.inside("iptables-legacy-save")),
-        "listening": sh(*node.inside("ss", "-Hltun")) if shutil.which("ss") else "",
+        "links": sh(*node.netns_command("ip", "-br", "link")),
+        "nft": sh(*node.netns_command("nft", "list", "ruleset")),
+        "legacy": sh(*node.netns_command("iptables-legacy-save")),
+        "listening": sh(*node.netns_command("ss", "-Hltun")) if shutil.which("ss") else "",
     }
     # Do not search deeper: other tests create and remove cgroups there.
     cgroups = [
@@ -251,7 +251,7 @@ def node(index: int = 0, *, has_discovery: bool = True) -> Iterator[LabNode]:
             "ip link set out0 up",
             "ip route add default via 192.0.2.2",
         ):
-            sh(*lab_node.inside(*command.split()))
+            sh(*lab_node.netns_command(*command.split()))
         lab_node.state_dir.mkdir(mode=0o700)
         _copy_images(lab_node)
         yield lab_node

@@ -15,7 +15,7 @@ from discovery.wire.errors import Invalid, Unavailable
 _AGE_HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE")
 
 
-def _age() -> str:
+def _age_program() -> str:
     if (program := shutil.which("age")) is None:
         raise Unavailable("`age` is not installed", hint="apt-get install age")
     return program
@@ -41,7 +41,7 @@ def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
         return
     if not all(recipient.startswith(("age1", "ssh-")) for recipient in recipients):  # never pass a private key to age
         raise Invalid("--encrypt-to takes a public key", hint="age1... from age-keygen, or an SSH public key")
-    command = [_age(), "--encrypt", *(f"--recipient={recipient}" for recipient in recipients)]
+    command = [_age_program(), "--encrypt", *(f"--recipient={recipient}" for recipient in recipients)]
     if (probe := subprocess.run(command, input=b"", capture_output=True)).returncode:
         raise Invalid(f"--encrypt-to: {_first_line(probe.stderr)}")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=target, stderr=subprocess.PIPE) as age:
@@ -69,7 +69,7 @@ def decrypting(path: Path, identity: Path | None) -> Iterator[IO[bytes]]:
             file.seek(0)
             yield file
             return
-        command = [_age(), "--decrypt", f"--identity={identity.absolute()}"]
+        command = [_age_program(), "--decrypt", f"--identity={identity.absolute()}"]
         with subprocess.Popen(command, stdin=file, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as age:
             assert age.stdout is not None
             assert age.stderr is not None

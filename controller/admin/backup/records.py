@@ -43,7 +43,7 @@ async def with_local_image(host: HostClient, value: bytes) -> bytes:
 
 def as_missing(volume: VolumeRecord) -> VolumeRecord:
     """Return the record for a volume that a backup lacks. It keeps its ID, so the original is used if it reappears."""
-    return msgspec.structs.replace(volume, state="missing", move=None, error="", obsolete={})
+    return msgspec.structs.replace(volume, state="missing", move=None, error="", obsolete_copies={})
 
 
 async def as_body(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:

@@ -82,7 +82,7 @@ class ClusterRestore:
             await self._routes.remove_owned(app.id)
         if apps:
             print_line("Waiting for the existing apps to be deleted")
-        while (await self._store.range(keyspace.DELETED)).items:
+        while (await self._store.range(keyspace.TOMBSTONES)).items:
             await asyncio.sleep(_POLL_INTERVAL_S)
         await self._store.put(IN_PROGRESS_KEY, backup_id.encode())
 

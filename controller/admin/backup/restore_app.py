@@ -150,7 +150,7 @@ class AppRestore:
         self._domain = domain
         self._routes = saved.routes(domain)
         self._may_overwrite = may_overwrite
-        self._journal_key = keyspace.restoring(saved.app.id)
+        self._journal_key = keyspace.restore_journal(saved.app.id)
         self._journal = RestoreJournal(backup_id=saved.backup_id)
         self._revision = 0
         """The revision at which this run last wrote or adopted the journal."""
@@ -240,7 +240,7 @@ class AppRestore:
                 f"app {app.name} exists",
                 hint="--overwrite replaces its releases, settings, routes, repository and volumes with the backup's",
             )
-        locks = {"deployment": keyspace.deploying(app.id), "push": PUSH_KEY_PREFIX + app.id}
+        locks = {"deployment": keyspace.deployment_lock(app.id), "push": PUSH_KEY_PREFIX + app.id}
         for activity, key in locks.items():
             if await self._store.get(key):
                 raise Conflict(f"a {activity} to {app.name} is in progress", hint="try again when it has finished")
@@ -291,7 +291,7 @@ class AppRestore:
 
     async def _wait_for_deletion(self) -> None:
         """Wait until the controller has cleaned up the deleted app. Otherwise it would also remove the restored one."""
-        key, deadline_s = keyspace.deleted(self._app.id), clock.monotonic_s() + DELETION_TIMEOUT_S
+        key, deadline_s = keyspace.tombstone(self._app.id), clock.monotonic_s() + DELETION_TIMEOUT_S
         if await self._store.get(key):
             print_line(f"Waiting until the deletion of {self._app.name} has finished")
         while await self._store.get(key):
@@ -377,7 +377,7 @@ class AppRestore:
         for _ in range(CAS_ATTEMPTS_MAX):
             guards = await self._check_restorable(available_digests)  # check again, because staging can take hours
             await self._write_journal(self._journal.staged)
-            guards += [compare_revision(self._journal_key, self._revision), compare_missing(keyspace.deleted(app.id))]
+            guards += [compare_revision(self._journal_key, self._revision), compare_missing(keyspace.tombstone(app.id))]
             guards += map(compare_exists, required_keys)
             counter = await self._store.get(keyspace.release_number(app.id))
             guards.append(compare_revision(keyspace.release_number(app.id), counter.mod_revision if counter else 0))
@@ -419,8 +419,8 @@ class AppRestore:
             old = current.get(volume.name)
             # Delete the old copy only if it is reachable. Any other copy may be newer than the backup.
             if old and old.host_id in registered_host_ids and old.state != "missing":
-                obsolete |= old.obsolete | {old.name_on_host: old.host_id}
-            new[volume.name] = replace(volume, obsolete=obsolete)
+                obsolete |= old.obsolete_copies | {old.name_on_host: old.host_id}
+            new[volume.name] = replace(volume, obsolete_copies=obsolete)
         return [(current.get(name), volume) for name, volume in new.items()]
 
     # Finish
@@ -430,7 +430,7 @@ class AppRestore:
         await self._stop_jobs()
         await self._set_routes()
         guards = [compare_revision(key, self._revision) for key in (self._journal_key, keyspace.app(app.id))]
-        guards.append(compare_missing(keyspace.deploying(app.id)))
+        guards.append(compare_missing(keyspace.deployment_lock(app.id)))
         history = saved.history()
         for prefix in (keyspace.releases(app.id), keyspace.outcomes(app.id)):
             for item in (await self._store.range(prefix)).items:

@@ -37,13 +37,13 @@ from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
 
 _EXCLUDED_PREFIXES = (
     NODES.removesuffix("nodes/"),
-    keyspace.DELETED,
+    keyspace.TOMBSTONES,
     keyspace.EVENTS,
-    keyspace.WAITING,
+    keyspace.WAITING_REASONS,
     keyspace.LEADER,
     ports.PREFIX,
     UPDATES,
-    keyspace.RESTORING,
+    keyspace.RESTORE_JOURNALS,
     PREFIX + BUCKET_OUTPUT,  # two clusters that share a bucket prefix would delete each other's blobs
 )
 
@@ -69,7 +69,7 @@ def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
         return [item for item in items if item.key.startswith(prefix)]
 
     excluded_ids = {msgspec.json.decode(item.value, type=dict[str, str])["id"] for item in with_prefix(f"{PREFIX}app-")}
-    excluded_ids |= {item.key.removeprefix(keyspace.DELETED) for item in with_prefix(keyspace.DELETED)}
+    excluded_ids |= {item.key.removeprefix(keyspace.TOMBSTONES) for item in with_prefix(keyspace.TOMBSTONES)}
     excluded_ids |= {
         item.key.removeprefix(keyspace.DEPLOYMENTS)
         for item in with_prefix(keyspace.DEPLOYMENTS)

@@ -26,7 +26,7 @@ async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
         version=VERSION,
         domain=backend.domain,
         git_address=backend.git_address,
-        host_count=len(backend.hosts.all) + len(backend.hosts.down_nodes()),
+        host_count=len(backend.hosts.by_id) + len(backend.hosts.down_nodes()),
         member_count=len(nodes),
         addresses=tuple(node.endpoint.rpartition(":")[0] or node.address for node in nodes),
         git_host_keys=tuple(host_key[0]["public_key"].splitlines()) if host_key else (),

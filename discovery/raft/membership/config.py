@@ -82,11 +82,11 @@ class Peer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True):
-    """The cluster's random ID and its members, sorted by ID. `former` holds the most recently removed members."""
+    """The cluster's random ID and its members, sorted by ID. `former_peers` holds the most recently removed members."""
 
     cluster_id: int
     peers: tuple[Peer, ...] = ()
-    former: tuple[Peer, ...] = ()
+    former_peers: tuple[Peer, ...] = ()
 
     def find(self, id: str) -> Peer | None:
         return next((peer for peer in self.peers if peer.id == id), None)
@@ -119,8 +119,8 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             raise Invalid(
                 f"the store cannot have more than {MEMBERS_MAX} members", hint="additional hosts run as agents"
             )
-        former = tuple(peer for peer in self.former if (peer.uuid != uuid if uuid else peer.id != id))
-        return msgspec.structs.replace(self, former=former).with_peer(Peer(id, address, uuid=uuid))
+        former_peers = tuple(peer for peer in self.former_peers if (peer.uuid != uuid if uuid else peer.id != id))
+        return msgspec.structs.replace(self, former_peers=former_peers).with_peer(Peer(id, address, uuid=uuid))
 
     def without_member(self, id: str) -> Membership:
         """Return the membership without one member.
@@ -130,8 +130,10 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             Conflict: it is the sole voter.
         """
         removed_peer = self._get_unless_sole_voter(id)
-        former = (*self.former, removed_peer)[-FORMER_MEMBERS_MAX:] if removed_peer.uuid else self.former
-        return Membership(self.cluster_id, tuple(peer for peer in self.peers if peer != removed_peer), former)
+        former_peers = (
+            (*self.former_peers, removed_peer)[-FORMER_MEMBERS_MAX:] if removed_peer.uuid else self.former_peers
+        )
+        return Membership(self.cluster_id, tuple(peer for peer in self.peers if peer != removed_peer), former_peers)
 
     def with_incarnation(self, id: str, address: str, incarnation: int) -> Membership:
         """Return the membership after a member has joined with a new incarnation. It always joins as a learner.

@@ -3,12 +3,12 @@
 A file starts with a 16-byte header: `HOSTD`, the file type (3 bytes), the format version (u32) and a CRC-32 of those.
 Records follow:
 
-    marker 4 bytes | length u32 | crc u32 | durable u64 | payload        (big-endian)
+    marker 4 bytes | length u32 | crc u32 | durable_bytes u64 | payload        (big-endian)
 
-`crc` covers `length`, `durable` and the payload. `durable` is the number of bytes of the file that were known to be
-synced when the record was written. It determines what an invalid record means. If a later record's `durable` is beyond
-the invalid one, that data had been synced and the file is corrupt. Otherwise it is the torn tail of an unacknowledged
-write and can be truncated.
+`crc` covers `length`, `durable_bytes` and the payload. `durable_bytes` is the number of bytes of the file that were
+known to be synced when the record was written. It determines what an invalid record means. If a later record's
+`durable_bytes` is beyond the invalid one, that data had been synced and the file is corrupt. Otherwise it is the torn
+tail of an unacknowledged write and can be truncated.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class FileRecord:
     """A verified record. `end` is the file offset just past it."""
 
     payload: bytes
-    durable: int
+    durable_bytes: int
     end: int
 
 
@@ -60,24 +60,24 @@ def check_header(raw: bytes, kind: bytes, name: str) -> None:
     raise CorruptFile(f"{name} does not have a valid file header")
 
 
-def encode(payload: bytes, durable: int = 0) -> bytes:
+def encode(payload: bytes, durable_bytes: int = 0) -> bytes:
     """Encode one record."""
-    crc = zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(len(payload), durable)))
-    return _HEAD.pack(_MARKER, len(payload), crc, durable) + payload
+    crc = zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(len(payload), durable_bytes)))
+    return _HEAD.pack(_MARKER, len(payload), crc, durable_bytes) + payload
 
 
 def decode_at(raw: bytes, offset: int) -> FileRecord | None:
     """Decode the record at an offset. Return `None` if it is incomplete or invalid."""
     if len(raw) - offset < _HEAD.size:
         return None
-    marker, length, crc, durable = _HEAD.unpack_from(raw, offset)
+    marker, length, crc, durable_bytes = _HEAD.unpack_from(raw, offset)
     end = offset + _HEAD.size + length
     if marker != _MARKER or length > RECORD_BYTES_MAX or end > len(raw):
         return None
     payload = raw[offset + _HEAD.size : end]
-    if zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(length, durable))) != crc:
+    if zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(length, durable_bytes))) != crc:
         return None
-    return FileRecord(payload, durable, end)
+    return FileRecord(payload, durable_bytes, end)
 
 
 def decode_all(raw: bytes, name: str, *, may_be_torn: bool) -> Iterator[FileRecord]:
@@ -110,7 +110,7 @@ def _was_durable(raw: bytes, bad_offset: int) -> bool:
     offset = raw.find(_MARKER, bad_offset + 1)
     while offset >= 0:
         record = decode_at(raw, offset)
-        if record is not None and record.durable > bad_offset:
+        if record is not None and record.durable_bytes > bad_offset:
             return True
         offset = raw.find(_MARKER, record.end if record is not None else offset + 1)
     return False

@@ -137,7 +137,7 @@ class WriteAheadLog:
         self._directory = directory
         self._disk = disk
         self._writer = ThreadPoolExecutor(1, "wal")
-        self._reserve = directory / RESERVE_FILE
+        self._reserve_path = directory / RESERVE_FILE
         self._segments: list[_Segment] = []
         self._pending: list[bytes] = []
         self._fd = -1
@@ -312,13 +312,13 @@ class WriteAheadLog:
 
     def ensure_reserve(self) -> None:
         """Create the reserve file if it is missing and there is enough free space."""
-        if self._disk.exists(self._reserve) or self._disk.free_bytes(self._directory) < 2 * _RESERVE_BYTES:
+        if self._disk.exists(self._reserve_path) or self._disk.free_bytes(self._directory) < 2 * _RESERVE_BYTES:
             return
-        fd = self._disk.open(self._reserve, os.O_WRONLY | os.O_CREAT)
+        fd = self._disk.open(self._reserve_path, os.O_WRONLY | os.O_CREAT)
         try:
             self._disk.allocate(fd, _RESERVE_BYTES)
         except OSError:
-            self._disk.unlink(self._reserve)
+            self._disk.unlink(self._reserve_path)
         finally:
             self._disk.close(fd)
 
@@ -329,10 +329,10 @@ class WriteAheadLog:
         try:
             self._write_durably(raw, offset)
         except OSError as error:
-            if error.errno != errno.ENOSPC or not self._disk.exists(self._reserve):
+            if error.errno != errno.ENOSPC or not self._disk.exists(self._reserve_path):
                 raise
             log.warning("%s: the disk is full; releasing the reserve file", self._directory)
-            self._disk.unlink(self._reserve)
+            self._disk.unlink(self._reserve_path)
             self._disk.truncate(self._fd, offset)  # The partial write was never acknowledged.
             self._allocated_bytes = offset
             self._write_durably(raw, offset, is_disk_full=True)

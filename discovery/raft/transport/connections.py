@@ -72,7 +72,7 @@ class MemberCredentials:
     certificate: Path
     key: Path
 
-    def reloading(self, *, is_server: bool) -> ReloadingContext:
+    def reloading_context(self, *, is_server: bool) -> ReloadingContext:
         """Return a TLS context that is reloaded when the files change. Raises `OSError`."""
         return ReloadingContext(lambda: self.context(is_server=is_server), (self.ca, self.certificate, self.key))
 
@@ -260,8 +260,8 @@ class PeerTransport:
         self.handler = handler
         self.batch = WriteBatch()
         self._address = split_address(address)
-        self._server_context = credentials.reloading(is_server=True)
-        self._client_context = credentials.reloading(is_server=False)
+        self._server_context = credentials.reloading_context(is_server=True)
+        self._client_context = credentials.reloading_context(is_server=False)
         self.refused_uuids: set[str] = set()
         self._member_addresses: dict[str, str] = {}
         self._moved_addresses: dict[str, str] = {}

@@ -163,12 +163,12 @@ class HttpClient:
         self._headers = {"Host": self._url.netloc.rpartition("@")[2] or "unix"}
         if key:
             self._headers["Authorization"] = "Basic " + base64.b64encode(f":{key}".encode()).decode()
-        self._open: set[_Connection] = set()
+        self._open_connections: set[_Connection] = set()
         self._idle: list[_Connection] = []
 
     async def close(self) -> None:
         """Close all connections."""
-        for connection in list(self._open):
+        for connection in list(self._open_connections):
             self._drop(connection)
 
     async def __aenter__(self) -> HttpClient:
@@ -398,10 +398,10 @@ class HttpClient:
             raise Unavailable(f"{self.address} cannot be reached: {str(error) or 'timed out'}") from error
         enable_keepalive(transport.get_extra_info("socket"))
         connection = _Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
-        self._open.add(connection)
+        self._open_connections.add(connection)
         return connection
 
     def _drop(self, connection: _Connection) -> None:
-        self._open.discard(connection)
+        self._open_connections.discard(connection)
         if not connection.writer.is_closing():
             connection.writer.transport.abort()

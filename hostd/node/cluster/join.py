@@ -257,7 +257,7 @@ class JoinServer:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=join_request.certificate)
         except ssl.SSLError:
             raise Invalid("cannot parse the new node's certificate") from None
-        for known_node in (*roster.nodes.values(), *roster.cluster.removed):
+        for known_node in (*roster.nodes.values(), *roster.cluster.removed_nodes):
             if known_node.uuid == join_request.uuid or known_node.certificate == join_request.certificate:
                 raise Conflict(f"the ID or key of {known_node.id} cannot be used again", hint="join with a new token")
         node = Node(

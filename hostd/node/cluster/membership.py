@@ -87,7 +87,7 @@ class NodeMembership:
             if (local_node := roster.nodes.get(self._config.host_id)) and local_node.uuid == self.uuid:
                 roster = rosters.with_node(roster, rosters.with_new_address(local_node, self._config.host_ip))
             self.roster = roster
-            if roster.cluster.removed or roster.nodes.keys() - {self._config.host_id}:
+            if roster.cluster.removed_nodes or roster.nodes.keys() - {self._config.host_id}:
                 self._has_peers.set()
             if roster.members != before.members:
                 await self._on_change(roster.members)

@@ -76,7 +76,7 @@ def read_nodes(config: Config) -> dict[str, Node]:
 
 def membership_status(roster: Roster, name: str, uuid: str) -> MembershipStatus:
     """Return the membership status of the node with this name and UUID."""
-    if any(node.uuid == uuid for node in roster.cluster.removed):
+    if any(node.uuid == uuid for node in roster.cluster.removed_nodes):
         return "removed"
     node = roster.nodes.get(name)
     if node is None:
@@ -95,7 +95,7 @@ def without_node(roster: Roster, node: Node) -> Roster:
     """Return the roster with a node marked as removed. It is unchanged if another node now has that name."""
     if node.id not in roster.nodes or roster.nodes[node.id].uuid != node.uuid:
         return roster
-    cluster = replace(roster.cluster, removed=(*roster.cluster.removed, node)[-REMOVED_NODES_MAX:])
+    cluster = replace(roster.cluster, removed_nodes=(*roster.cluster.removed_nodes, node)[-REMOVED_NODES_MAX:])
     return replace(
         roster, cluster=cluster, nodes={name: other for name, other in roster.nodes.items() if name != node.id}
     )
@@ -125,7 +125,9 @@ def after_forced_recovery(
         name: node if name in store_members else replace(node, is_superseded=True)
         for name, node in roster.nodes.items()
     }
-    cluster = replace(cluster, removed=tuple(node for node in cluster.removed if node.uuid != local_node.uuid))
+    cluster = replace(
+        cluster, removed_nodes=tuple(node for node in cluster.removed_nodes if node.uuid != local_node.uuid)
+    )
     roster = replace(roster, cluster=cluster, nodes=nodes)
     if membership_status(roster, local_node.id, local_node.uuid) == "replaced":
         # A snapshot was restored on a new machine with an old name.

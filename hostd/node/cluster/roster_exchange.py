@@ -64,7 +64,7 @@ async def greet(config: Config, local_node: Node, peer: Node) -> GreetingReply |
 
 
 def _known_nodes(roster: Roster) -> list[Node]:
-    return [node for node in (*roster.nodes.values(), *roster.cluster.removed) if node.certificate]
+    return [node for node in (*roster.nodes.values(), *roster.cluster.removed_nodes) if node.certificate]
 
 
 async def serve(

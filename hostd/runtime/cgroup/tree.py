@@ -73,7 +73,7 @@ class CgroupStep(ABC):
         if not _NAME.fullmatch(parent):
             raise ValueError(f"invalid cgroup parent {parent!r}")
         unique_hierarchies = tuple(dict.fromkeys(hierarchies))
-        self._flat, self._flat_prefix = flat, f"{parent}~"
+        self._flat_hierarchy, self._flat_prefix = flat, f"{parent}~"
         self._parents = tuple(hierarchy / parent for hierarchy in unique_hierarchies if hierarchy != flat)
         self._job_prefixes = tuple(self._job_prefix(hierarchy, parent) for hierarchy in unique_hierarchies)
         self._has_parents = False
@@ -97,7 +97,7 @@ class CgroupStep(ABC):
 
     def _job_prefix(self, hierarchy: Path, parent: str) -> str:
         """Return the prefix that, followed by a job ID, is the job's directory in a hierarchy."""
-        return f"{hierarchy}/{self._flat_prefix}" if hierarchy == self._flat else f"{hierarchy}/{parent}/"
+        return f"{hierarchy}/{self._flat_prefix}" if hierarchy == self._flat_hierarchy else f"{hierarchy}/{parent}/"
 
     @staticmethod
     def _create(directories: Iterable[str]) -> bool:
@@ -170,9 +170,9 @@ class CgroupStep(ABC):
     def list(self) -> tuple[str, ...]:
         """Return the IDs of all jobs that have a cgroup."""
         job_ids = {name for parent in self._parents for name in _child_names(parent)}
-        if self._flat is not None:
+        if self._flat_hierarchy is not None:
             prefix = self._flat_prefix
-            job_ids |= {name[len(prefix) :] for name in _child_names(self._flat) if name.startswith(prefix)}
+            job_ids |= {name[len(prefix) :] for name in _child_names(self._flat_hierarchy) if name.startswith(prefix)}
         return tuple(sorted(job_ids))
 
     async def teardown(self) -> None:

@@ -173,7 +173,7 @@ class NetworkStep:
 
     async def _uplinks(self, links: Links) -> frozenset[str]:
         """Return the devices from which the host must not forward, unless it was a router before hostd started."""
-        if sysctls.original("ipv4/ip_forward", _sysctl_backup_file(self._config)) != "0":
+        if sysctls.original_value("ipv4/ip_forward", _sysctl_backup_file(self._config)) != "0":
             return frozenset()
         addresses = (self._config.host_ip, self._config.external_ip)
         return await links.uplinks(addresses, self._link_prefix) | {self._config.mesh_device}

@@ -194,7 +194,7 @@ def _emit_all(
     _drop_privileges(program, request, fds.userns, context)
     program.step = "exec"
     _find_command(program, request, execute)
-    if request["waits"]:  # End of file means that the spawner died and cannot resume this child.
+    if request["starts_paused"]:  # End of file means that the spawner died and cannot resume this child.
         call("sendto", fds.channel, READY, len(READY), socket.MSG_NOSIGNAL, 0, 0)
         call("recvfrom", fds.channel, program.allocate(bytes(8)), 1, 0, 0, 0, zero=spawner_died)
     _exit_if_spawner_died(program, fds.channel, spawner_died)

@@ -237,7 +237,7 @@ class Spawner:
         await self._request("drop_netns", name=name)
 
     async def spawn(self, request: SpawnRequest, pipes: Sequence[int] = (), *, timeout_s: float = 30.0) -> Spawned:
-        """Start a process, and return once its command is running or, with `waits`, is paused before execve.
+        """Start a process, and return once its command is running or, with `starts_paused`, is paused before execve.
 
         `pipes` are the read ends for its stdout and stderr, and remain the caller's. By default the spawner creates
         them.

@@ -19,7 +19,7 @@ class _Request(msgspec.Struct, frozen=True, kw_only=True):
 
     `capabilities` are names without `CAP_`. All others are dropped permanently; None keeps the spawner's. `rlimits` are
     keyed by name without `RLIMIT_`, set both the soft and the hard limit, and are capped at the spawner's hard limit.
-    `seccomp_path` is a file of compiled BPF. `waits` pauses the process before execve until `Spawner.start`.
+    `seccomp_path` is a file of compiled BPF. `starts_paused` pauses the process before execve until `Spawner.start`.
     """
 
     id: str
@@ -38,7 +38,7 @@ class _Request(msgspec.Struct, frozen=True, kw_only=True):
     rows: int = 24
     columns: int = 80
     has_stdin: bool = False
-    waits: bool = False
+    starts_paused: bool = False
 
 
 class SpawnRequest(_Request, frozen=True, kw_only=True):

@@ -46,7 +46,7 @@ _EXEC_DEFAULTS: dict[str, Any] = {
     "has_init": False,
     "log_path": "",
     "record_path": "",
-    "waits": False,
+    "starts_paused": False,
 }
 """Values for the spawn fields that an exec request omits."""
 
@@ -57,7 +57,7 @@ _FIELD_TYPES: dict[str, type | tuple[type, ...]] = {
     **dict.fromkeys(("uid", "gid", "uid_base", "rows", "columns"), int),
     **dict.fromkeys(("args", "namespaces", "cgroup_procs", "groups"), (list, tuple)),
     **dict.fromkeys(("env", "rlimits"), dict),
-    **dict.fromkeys(("has_no_new_privs", "has_init", "has_tty", "has_stdin", "waits"), bool),
+    **dict.fromkeys(("has_no_new_privs", "has_init", "has_tty", "has_stdin", "starts_paused"), bool),
     **dict.fromkeys(("mounts", "capabilities"), (list, type(None))),
 }
 

@@ -70,14 +70,14 @@ _log = logging.getLogger(__name__)
 class FilesState(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the files step: the mount `plan` and the host directory `root` on which it builds the root.
 
-    `writable` is the path at which this process can reach `upper` and `work`. `device` is the `MAJOR:MINOR` of the
+    `writable_dir` is the path at which this process can reach `upper` and `work`. `device` is the `MAJOR:MINOR` of the
     job's temp disk, if it has one, and `volume_devices` are those of its volumes. The job's I/O limits must be set on
     all of them.
     """
 
     root: str
     plan: tuple[Step, ...]
-    writable: str = ""
+    writable_dir: str = ""
     device: str = ""
     volume_devices: tuple[str, ...] = ()
 
@@ -292,7 +292,7 @@ class FilesStep:
         return FilesState(
             root=str(job / ROOT),
             plan=tuple(steps),
-            writable=str(writable),
+            writable_dir=str(writable),
             device="" if disk is None else disk.device,
             volume_devices=tuple(volume.device for volume in volumes.values()),
         )

@@ -55,7 +55,7 @@ def test_backup_excludes_node_state_system_apps_and_deleted_apps() -> None:
         key_value(keyspace.release(PLATFORM_APP_ID, "b" * 32), b"{}"),
         key_value(keyspace.deployment("c" * 32), PLATFORM_APP_ID.encode()),
         key_value(keyspace.deployment_events("c" * 32) + "1", b"{}"),
-        key_value(keyspace.deleted(DELETED_APP_ID), b"1"),
+        key_value(keyspace.tombstone(DELETED_APP_ID), b"1"),
         key_value(keyspace.volume(DELETED_APP_ID, "data"), b"{}"),
     ]
     assert portable_records([*excluded, *included]) == [BackupRecord(pair.key, pair.value) for pair in included]

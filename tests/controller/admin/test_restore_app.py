@@ -158,7 +158,7 @@ async def test_fixed_port_of_another_app_is_refused(backup: Backup, client: Cont
     await raw_store.put(reservation.key, encode(reservation))
     with pytest.raises(Conflict, match="needs port 5432, which is now reserved for app other"):
         await backup.restore()
-    assert not (await raw_store.range(keyspace.RESTORING)).items
+    assert not (await raw_store.range(keyspace.RESTORE_JOURNALS)).items
 
 
 async def test_backup_during_a_deployment_restores_the_counts_from_before_it(backup: Backup) -> None:

@@ -70,7 +70,7 @@ async def test_only_ping_and_the_api_document_are_public(controller: Controller)
 async def test_cluster_info_reports_domain_git_address_and_host_count(
     client: ControllerClient, controller: Controller
 ) -> None:
-    await async_wait_until("the host is known", lambda: controller.hosts.all)
+    await async_wait_until("the host is known", lambda: controller.hosts.by_id)
     info = await client.cluster()
     assert (info.domain, info.git_address, info.host_count) == (DOMAIN, "127.0.0.1:2222", 1)
 
@@ -342,11 +342,13 @@ async def test_log_includes_hosts_that_join(
                     other_host.write_log(other_host.up_jobs()[0].spec.id, "from two")
                     break
         # Otherwise the wait below can be satisfied by the old registration, just before the controller drops it.
-        await async_wait_until("the controller has dropped the second host", lambda: "two" not in controller.hosts.all)
+        await async_wait_until(
+            "the controller has dropped the second host", lambda: "two" not in controller.hosts.by_id
+        )
         async with other_host.register():
             await async_wait_until(
                 "the controller knows both hosts",
-                lambda: len(controller.hosts.all) == 2 and controller.hosts.have_all_hosts_reported(0),
+                lambda: len(controller.hosts.by_id) == 2 and controller.hosts.have_all_hosts_reported(0),
             )
             assert [line.text async for line in client.log("example")] == ["from one", "from two"]
             async for line in client.log("example", is_following=True):

@@ -140,10 +140,10 @@ async def test_host_that_registers_again_keeps_its_jobs(
     async with Services(discovery.address) as services:
         (instance,) = await services.instances("hostd")
         await services.deregister("hostd", "one")
-        await async_wait_until("the host has left", lambda: not controller.hosts.all)
+        await async_wait_until("the host has left", lambda: not controller.hosts.by_id)
         await services.register(instance, lease=host.lease)
     await async_wait_until(
-        "the host has registered again", lambda: controller.hosts.have_all_hosts_reported(0) and controller.hosts.all
+        "the host has registered again", lambda: controller.hosts.have_all_hosts_reported(0) and controller.hosts.by_id
     )
     await asyncio.sleep(0.3)
     assert up_job_ids(host) == before
@@ -158,7 +158,7 @@ async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
         async with other_host.register():
             await async_wait_until(
                 "both hosts are known",
-                lambda: len(controller.hosts.all) == 2 and controller.hosts.have_all_hosts_reported(0),
+                lambda: len(controller.hosts.by_id) == 2 and controller.hosts.have_all_hosts_reported(0),
             )
             app = await client.create_app(NewApp(name="example"))
             release = await new_release(client, app)

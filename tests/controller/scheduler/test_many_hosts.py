@@ -133,7 +133,7 @@ async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not
     )
     assert await run("build-cache") == "two"
     await registration.aclose()
-    await async_wait_until("host two has left", lambda: "two" not in controller.hosts.all)
+    await async_wait_until("host two has left", lambda: "two" not in controller.hosts.by_id)
     assert await run("build-cache") == "one"
     with pytest.raises(VolumeUnavailable, match="volume data of app example is on node two, which is down"):
         await run("data")
@@ -278,7 +278,7 @@ async def test_jobs_avoid_an_unhealthy_node_unless_all_are_unhealthy(
         await fake.report_conditions(Condition("disk", "the disk is full", blocks_placement=True))
         await async_wait_until(
             "the controller sees the condition",
-            lambda id=fake.id: controller.hosts.all[id].conditions,  # type: ignore[misc]
+            lambda id=fake.id: controller.hosts.by_id[id].conditions,  # type: ignore[misc]
         )
         await deploy_app(client, name, 2)
         await async_wait_until("the jobs are up", lambda expected=expected: up_counts(host, other_host) == expected)  # type: ignore[misc]
@@ -320,7 +320,7 @@ async def test_failures_on_an_unhealthy_node_are_cleared_when_it_recovers(
     app = await deploy_app(client, "example", 1)
     await async_wait_until("host two runs the job", lambda: up_counts(host, other_host) == (0, 1), 10)
     await host.report_conditions(Condition("disk", "the disk is full", blocks_placement=True))
-    await async_wait_until("the controller sees the condition", lambda: controller.hosts.all["one"].conditions)
+    await async_wait_until("the controller sees the condition", lambda: controller.hosts.by_id["one"].conditions)
     assert controller.hosts.failures((app.id, "job"))
     await host.report_conditions()
     await async_wait_until("the failure is cleared", lambda: not controller.hosts.failures((app.id, "job")), 10)
@@ -329,10 +329,10 @@ async def test_failures_on_an_unhealthy_node_are_cleared_when_it_recovers(
 async def test_a_reply_from_a_host_that_has_left_is_ignored(
     controller: Controller, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
-    slots = controller.hosts.all["two"].start_slots = asyncio.Semaphore(0)
+    slots = controller.hosts.by_id["two"].start_slots = asyncio.Semaphore(0)
     start_task = asyncio.ensure_future(controller.hosts.start("two", JobSpec(id="late", layers=(), args=("slow",))))
     await registration.aclose()
-    await async_wait_until("the host has left", lambda: "two" not in controller.hosts.all)
+    await async_wait_until("the host has left", lambda: "two" not in controller.hosts.by_id)
     slots.release()
     await start_task
     assert "late" not in controller.hosts.fleet.jobs

@@ -233,7 +233,7 @@ def external_host(machine: LabNode) -> Iterator[str]:
     outside = f"{machine.name}_out"
     sh("ip", "netns", "add", outside)
     try:
-        sh(*machine.inside("ip", "link", "set", "out0", "netns", outside))
+        sh(*machine.netns_command("ip", "link", "set", "out0", "netns", outside))
         for address in (f"{OUTSIDE}/24", f"{METADATA}/32"):
             sh("ip", "-n", outside, "addr", "add", address, "dev", "out0")
         sh("ip", "-n", outside, "link", "set", "out0", "up")
@@ -254,7 +254,7 @@ def start_weak_daemon(machine: LabNode) -> subprocess.Popen[bytes]:
     log = (machine.state_dir / "hostd.log").open("ab")
     environment = machine.environment() | {"HOST_SECRET": "host secret", "PYTHONPATH": str(HERE.parents[2])}
     daemon = subprocess.Popen(
-        machine.inside(sys.executable, str(HERE / "weak_daemon.py")), env=environment, stdout=log, stderr=log
+        machine.netns_command(sys.executable, str(HERE / "weak_daemon.py")), env=environment, stdout=log, stderr=log
     )
     log.close()
     wait_until("hostd is serving", lambda: bool(machine.status().host_id))
@@ -386,13 +386,17 @@ def has_nsdelegate() -> bool:
 
 def remove_firewall(machine: LabNode) -> None:
     """Remove hostd's firewall rules and the isolation of the bridge ports."""
-    tables = sh(*machine.inside("nft", "list", "tables")).splitlines()
+    tables = sh(*machine.netns_command("nft", "list", "tables")).splitlines()
     for table in tables:
         if machine.environment()["HOSTD_NAT_NAME"] in table.split():
-            sh(*machine.inside("nft", "delete", *table.split()))
-    for line in sh(*machine.inside("bridge", "link")).splitlines():
+            sh(*machine.netns_command("nft", "delete", *table.split()))
+    for line in sh(*machine.netns_command("bridge", "link")).splitlines():
         name = line.split()[1].split("@")[0].rstrip(":")
-        sh(*machine.inside("bridge", "link", "set", "dev", name, "isolated", "off", "flood", "on", "bcast_flood", "on"))
+        sh(
+            *machine.netns_command(
+                "bridge", "link", "set", "dev", name, "isolated", "off", "flood", "on", "bcast_flood", "on"
+            )
+        )
 
 
 def test_every_attempt_has_a_control() -> None:

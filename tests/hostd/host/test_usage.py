@@ -184,7 +184,9 @@ def test_busy_job_is_measured(node: LabNode) -> None:
     assert job_stats.network_received_bytes > 100
     assert job_stats.temp_disk_bytes >= 32 * MIB
     text = subprocess.run(
-        node.inside("curl", "-sS", "--unix-socket", str(node.run_dir / "api/hostd.sock"), "http://hostd/metrics"),
+        node.netns_command(
+            "curl", "-sS", "--unix-socket", str(node.run_dir / "api/hostd.sock"), "http://hostd/metrics"
+        ),
         capture_output=True,
         text=True,
         check=True,
@@ -210,7 +212,7 @@ def test_stats_and_top_print_tables(node: LabNode) -> None:
         assert any(line.startswith("sleeper ") for line in result.stdout.splitlines()), result.stdout
     assert node.hostd("stats", "no-such-job").returncode == 66
     assert node.hostd("top", "--interval", "0").returncode == 64
-    command = node.inside(sys.executable, "-m", "hostd.cli", "stats", "--follow", "--json")
+    command = node.netns_command(sys.executable, "-m", "hostd.cli", "stats", "--follow", "--json")
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=node.environment()) as follower:
         assert follower.stdout is not None
         samples = [msgspec.json.decode(follower.stdout.readline(), type=Stats) for _ in range(2)]

@@ -64,7 +64,7 @@ def run_exec(node: LabNode, *args: str, stdin: str = "") -> tuple[int, str, str]
 
 
 def start_exec(node: LabNode, *args: str, **streams: object) -> subprocess.Popen[bytes]:
-    command = node.inside(sys.executable, "-m", "hostd.cli", "exec", *args)
+    command = node.netns_command(sys.executable, "-m", "hostd.cli", "exec", *args)
     return subprocess.Popen(command, env=node.environment(), **streams)  # type: ignore[call-overload,no-any-return]
 
 
@@ -204,7 +204,7 @@ def is_idle(pid: int) -> bool:
 
 def test_signal_is_delivered_while_stdin_is_blocked(node: LabNode) -> None:
     script = "trap 'exit 7' INT; echo ready; while :; do sleep 0.05; done"
-    command = node.inside(
+    command = node.netns_command(
         sys.executable, "-m", "hostd.cli", "run", "-i", "--name", "no-reader", "--", "/bin/sh", "-c", script
     )
     with (
@@ -262,7 +262,7 @@ class TerminalSession:
         self.slave_fd = slave_fd
         self.initial_attributes = termios.tcgetattr(slave_fd)
         self.process = subprocess.Popen(
-            node.inside("setsid", "-c", "-w", sys.executable, "-m", "hostd.cli", *args),
+            node.netns_command("setsid", "-c", "-w", sys.executable, "-m", "hostd.cli", *args),
             env=node.environment() | {"TERM": "vt100"},
             stdin=slave_fd,
             stdout=slave_fd,

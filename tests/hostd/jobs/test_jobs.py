@@ -60,7 +60,7 @@ def test_job_that_never_ran_counts_as_a_quick_restart() -> None:
         (ended_record("a", 1.0), False),
         (ended_record("a", 1.0, restart=RESTART_ALWAYS), True),
         (ended_record("a", 1.0, restart=RESTART_ALWAYS, is_stop_requested=True), False),
-        (ended_record("a", 1.0, restart=RESTART_ALWAYS, successor="a-1"), False),
+        (ended_record("a", 1.0, restart=RESTART_ALWAYS, successor_id="a-1"), False),
         (make_record("a"), False),
         (ended_record("a", 1.0, restart="on-failure"), True),
         (ended_record("a", 1.0, restart="on-failure", is_stop_requested=True), False),
@@ -76,7 +76,7 @@ def test_restart_needs_a_policy_no_stop_request_and_no_successor(record: JobReco
 def test_successors_keep_the_first_id_and_stay_valid() -> None:
     first = ended_record("web", 1.0)
     assert successor_id(first, "0a1b2c3d") == "web-0a1b2c3d"
-    assert successor_id(ended_record("web-0a1b2c3d", 1.0, root="web"), "11111111") == "web-11111111"
+    assert successor_id(ended_record("web-0a1b2c3d", 1.0, first_job_id="web"), "11111111") == "web-11111111"
     parse_job_id(successor_id(ended_record("x" * 63, 1.0), "0a1b2c3d"))
 
 

@@ -99,8 +99,8 @@ async def test_event_is_published_even_if_the_caller_is_cancelled(records: JobRe
 async def test_successor_is_linked_to_its_predecessor(records: JobRecords) -> None:
     first = await records.add(make_job("a"))
     second = await records.add(make_job("a-1"), predecessor=first, restarts=1)
-    assert records.get("a").successor == "a-1"
-    assert second.root == "a"
+    assert records.get("a").successor_id == "a-1"
+    assert second.first_job_id == "a"
 
 
 async def test_unknown_job_is_not_found(records: JobRecords) -> None:

@@ -23,7 +23,7 @@ def make_record(job_id: str, number: int = 1) -> JobRecord:
     spec = JobSpec(
         id=job_id, layers=(LayerRef(digest="sha256:" + "0" * 64, size_bytes=1),), args=("true",), ports=(Port(),)
     )
-    return JobRecord(job=Job(spec=spec, host_id="h", status="pending"), number=number)
+    return JobRecord(job=Job(spec=spec, host_id="h", status="pending"), creation_index=number)
 
 
 async def reopen(store: JobStore) -> JobStore:
@@ -39,7 +39,7 @@ async def test_records_and_metadata_survive_reopening(tmp_path: Path) -> None:
     state = NetworkState(netns_name="n", ip="100.100.0.2", host_ports=(55000,), ports=(Port(),))
     records = [
         make_record("b", 1),
-        JobRecord(job=make_record("a").job, number=2, network=state, root="b", is_stop_requested=True),
+        JobRecord(job=make_record("a").job, creation_index=2, network=state, first_job_id="b", is_stop_requested=True),
     ]
     await store.save(records, {"sequence": "7"})
     new_store = await reopen(store)
@@ -53,9 +53,9 @@ async def test_save_replaces_and_removes_records(tmp_path: Path) -> None:
     store = JobStore(tmp_path / "hostd.db")
     await store.open()
     await store.save([make_record("a"), make_record("b", 2)])
-    await store.save([JobRecord(job=make_record("a").job, number=1, successor="c")], removed=["b"])
+    await store.save([JobRecord(job=make_record("a").job, creation_index=1, successor_id="c")], removed=["b"])
     new_store = await reopen(store)
-    assert [(record.job.spec.id, record.successor) for record in await new_store.records()] == [("a", "c")]
+    assert [(record.job.spec.id, record.successor_id) for record in await new_store.records()] == [("a", "c")]
     await new_store.close()
 
 
@@ -128,14 +128,14 @@ async def _check_reject_and_defer(small_disk: Path) -> None:
     with pytest.raises(HostFull, match="disk"):
         await store.save(new_records)
     await store.save(
-        [JobRecord(job=make_record("old").job, number=1, successor="next")], removed=["gone"], may_defer=True
+        [JobRecord(job=make_record("old").job, creation_index=1, successor_id="next")], removed=["gone"], may_defer=True
     )
     await store.save(metadata={"lease": "7"}, may_defer=True)
     ballast.unlink()
     await async_wait_until("the deferred write is done", lambda: store.get_metadata("lease"))
     assert await store.get_metadata("lease") == "7"
     new_store = await reopen(store)
-    assert (await new_store.records())[0].successor == "next"
+    assert (await new_store.records())[0].successor_id == "next"
     assert "gone" not in {record.job.spec.id for record in await new_store.records()}
     await new_store.close()
 
@@ -155,7 +155,7 @@ async def _open_and_read(small_disk: Path) -> None:
     new_store = JobStore(store.path)
     await new_store.open()
     assert [record.job.spec.id for record in await new_store.records()] == ["old"]
-    await new_store.save([JobRecord(job=make_record("old").job, number=1, successor="next")], may_defer=True)
+    await new_store.save([JobRecord(job=make_record("old").job, creation_index=1, successor_id="next")], may_defer=True)
     await new_store.close()
 
 

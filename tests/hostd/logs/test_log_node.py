@@ -157,7 +157,7 @@ def test_escape_sequences_are_sanitized_only_on_a_terminal(small_node: LabNode) 
     for raw_option in ([], ["--raw"]):
         assert small_node.hostd("log", *raw_option, "escapes").stdout == f"{text}\n"
         master_fd, slave_fd = pty.openpty()
-        command = small_node.inside(sys.executable, "-m", "hostd.cli", "log", *raw_option, "escapes")
+        command = small_node.netns_command(sys.executable, "-m", "hostd.cli", "log", *raw_option, "escapes")
         subprocess.run(command, stdout=slave_fd, check=True, env=small_node.environment())
         os.close(slave_fd)
         assert os.read(master_fd, 4096) == b"^[]0;title^G\x1b[31mred\x1b[0m \\x9b2J\x1b[0m\r\n"
@@ -166,7 +166,7 @@ def test_escape_sequences_are_sanitized_only_on_a_terminal(small_node: LabNode) 
 
 def test_follower_survives_a_hostd_restart_and_gets_every_line_once(small_node: LabNode) -> None:
     start_python(small_node, "long", "import time\nfor n in range(300): print(n, flush=True); time.sleep(0.02)")
-    command = small_node.inside(sys.executable, "-m", "hostd.cli", "log", "-f", "long")
+    command = small_node.netns_command(sys.executable, "-m", "hostd.cli", "log", "-f", "long")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=small_node.environment()) as follower:
         assert follower.stdout is not None
         lines = [follower.stdout.readline() for _ in range(20)]

@@ -232,7 +232,7 @@ def test_crash_while_granting_or_revoking_leaves_no_grant(node: LabNode, point: 
     job_id, fault = point.replace(".", "-").replace(" ", "-"), node.directory / "fault"
     node.kill_daemon()
     with (node.state_dir / "hostd.log").open("ab") as log:
-        command = node.inside(sys.executable, faulty_daemon.__file__)
+        command = node.netns_command(sys.executable, faulty_daemon.__file__)
         daemon = subprocess.Popen(command, env=node.environment() | {"FAULT_FILE": str(fault)}, stdout=log, stderr=log)
     wait_until("hostd responds", lambda: bool(node.status().host_id))
     job_spec = spec_with_grant(node, job_id, "sleep", "600")
@@ -308,10 +308,11 @@ def test_curl_on_the_host_works_with_a_client_certificate(node: LabNode) -> None
     bundle.chmod(0o600)
     ca = str(node.state_dir / "tls" / "ca.pem")
     options = ("--cacert", ca, "--cert", str(bundle), "-d", '{"key": "AA==", "range_end": "AA=="}')
-    response = sh(*node.inside("curl", "-sS", "-m", "20", *options, f"https://{GATEWAY}:1111/v3/kv/range"))
+    response = sh(*node.netns_command("curl", "-sS", "-m", "20", *options, f"https://{GATEWAY}:1111/v3/kv/range"))
     assert json.loads(response)["kvs"]
     anonymous_result = subprocess.run(
-        node.inside("curl", "-sS", "-m", "20", "--cacert", ca, f"https://{GATEWAY}:1111/version"), capture_output=True
+        node.netns_command("curl", "-sS", "-m", "20", "--cacert", ca, f"https://{GATEWAY}:1111/version"),
+        capture_output=True,
     )
     assert anonymous_result.returncode != 0
 

@@ -50,7 +50,7 @@ def test_new_state_gets_the_current_format(tmp_path: Path, existing_dirs: tuple[
     state_format.initialize(state_dir)
     (state_dir / "hostd.db").touch()
     state_format.initialize(state_dir)
-    assert state_format.check(state_dir) == state_format.CURRENT
+    assert state_format.check(state_dir) == state_format.CURRENT_FORMAT
 
 
 @pytest.mark.parametrize(
@@ -74,9 +74,9 @@ def test_unsupported_state_is_refused(unversioned_state: Path, number: bytes | N
 
 def test_failed_migration_resumes_at_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state_format.initialize(tmp_path)
-    first = state_format.CURRENT
+    first = state_format.CURRENT_FORMAT
     migrations = {first: lambda path: (path / "a").mkdir(), first + 1: lambda path: (path / "b").unlink()}
-    monkeypatch.setattr(state_format, "CURRENT", first + 2)
+    monkeypatch.setattr(state_format, "CURRENT_FORMAT", first + 2)
     monkeypatch.setattr(state_format, "MIGRATIONS", migrations)
     with pytest.raises(FileNotFoundError):
         state_format.migrate(tmp_path)

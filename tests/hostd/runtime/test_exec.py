@@ -148,7 +148,7 @@ async def test_invalid_exec_is_rejected(spawner: Spawner, job: Spawned, isolatio
     with pytest.raises(LaunchFailed) as caught:
         await spawner.exec(exec_request("no-such-thing"))
     assert caught.value.message == 'exec: "no-such-thing": executable file not found in $PATH'
-    paused = await spawner.spawn(isolation.request("paused", "true", waits=True))
+    paused = await spawner.spawn(isolation.request("paused", "true", starts_paused=True))
     with pytest.raises(Conflict):
         await spawner.exec(exec_request("true", job_id="paused"))
     await spawner.kill("paused")
@@ -162,7 +162,7 @@ async def test_invalid_exec_is_rejected(spawner: Spawner, job: Spawned, isolatio
 
 async def test_job_cannot_inspect_exec_process_before_execve(spawner: Spawner, job: Spawned) -> None:
     """The process has the spawner's privileges until just before execve. This test pauses it at that point."""
-    paused = await spawner.exec(exec_request("true", waits=True))
+    paused = await spawner.exec(exec_request("true", starts_paused=True))
     status_path = f"/proc/{paused.pid}/status"
     inner_pid = next(line for line in Path(status_path).read_text().splitlines() if line.startswith("NSpid")).split()[
         -1

@@ -150,7 +150,7 @@ async def test_spawn_request_reflects_spec(launcher: Launcher, recorder: Recorde
     assert request.has_no_new_privs
     assert request.has_init
     assert Path(request.seccomp_path).stat().st_size % 8 == 0
-    assert (request.waits, request.rows, request.columns) == (True, 9, 8)
+    assert (request.starts_paused, request.rows, request.columns) == (True, 9, 8)
 
 
 async def test_host_network_uses_no_namespace(launcher: Launcher, recorder: Recorder) -> None:

@@ -240,8 +240,8 @@ def test_corrupt_partial_download_is_discarded(store: ImageStore, has_ranges: bo
         if not has_ranges:
             server.faults.append(_ignore_range)
         digest = sha(tar_of(file("noise", RANDOM_CONTENT)))
-        store.partial(digest).parent.mkdir(parents=True)
-        store.partial(digest).write_bytes(b"garbage" * 1000)
+        store.partial_path(digest).parent.mkdir(parents=True)
+        store.partial_path(digest).write_bytes(b"garbage" * 1000)
         pull_image(store, server.name)
         assert store.has_blob(digest)
 
@@ -411,7 +411,7 @@ def test_password_is_exchanged_for_a_token(store: ImageStore, server: FakeRegist
     server.faults.append(_reply_fault("/token", 200, b'{"token":"t0ken"}'))
     pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
     (token_request,) = server.headers_of_requests("/token")
-    assert token_request["Authorization"] == RegistryCredentials("me", "secret").basic()
+    assert token_request["Authorization"] == RegistryCredentials("me", "secret").basic_auth_header()
     (path,) = [path for path, _ in server.requests if "/token" in path]
     assert path == "/token?service=reg&scope=repository%3Aapp%3Apull"
     authorizations = {headers.get("Authorization", "") for path, headers in server.requests if "/token" not in path}
@@ -427,7 +427,7 @@ def test_invalid_token_is_rejected(store: ImageStore, server: FakeRegistry, body
 
 
 def test_redirect_to_another_host_carries_no_credentials(store: ImageStore, server: FakeRegistry) -> None:
-    server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic()))
+    server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic_auth_header()))
     with fake_registry(IMAGE_FILES) as other_registry:
 
         def redirect(request: RegistryHandler) -> bool:
@@ -445,7 +445,7 @@ def test_redirect_to_another_host_carries_no_credentials(store: ImageStore, serv
 def test_password_is_never_sent_in_clear_text(
     store: ImageStore, server: FakeRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic()))
+    server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic_auth_header()))
     monkeypatch.setattr("rootfs.oci.registry.is_loopback", lambda registry: False)
     monkeypatch.setenv("no_proxy", "*")
     with pytest.raises(AccessDenied, match="clear text"):

@@ -166,6 +166,6 @@ def test_collect_is_refused_during_an_import(store: ImageStore) -> None:
 
 def test_partial_downloads_are_collected(store: ImageStore) -> None:
     store.create()
-    store.partial(digest(b"x")).parent.mkdir()
-    store.partial(digest(b"x")).write_bytes(b"half")
+    store.partial_path(digest(b"x")).parent.mkdir()
+    store.partial_path(digest(b"x")).write_bytes(b"half")
     assert store.collect() == 4

@@ -274,7 +274,7 @@ except TimeoutError:
         bind_script = "import socket; s = socket.socket(); s.bind(('', 80)); print(s.getsockname()[1])"
         ports = run_script(node, "low-own", f'python3 -c "{bind_script}"', user="1000", capabilities_add=("NET_ADMIN",))
         assert ports == ["80"]
-        neighbors = sh(*node.inside("ip", "neigh", "show", victim))
+        neighbors = sh(*node.netns_command("ip", "neigh", "show", victim))
         assert "PERMANENT" in neighbors
         node.stop("victim")
 

@@ -181,7 +181,7 @@ async def test_watcher_gets_exit_of_process_adopted_after_exiting(spawner: Spawn
 
 
 async def test_paused_child_dies_with_spawner(spawner: Spawner) -> None:
-    fds = await spawner.spawn(plain_request("paused", "exec sleep 60", waits=True))
+    fds = await spawner.spawn(plain_request("paused", "exec sleep 60", starts_paused=True))
     await kill_spawner(spawner)
     assert not spawner.is_alive("paused")
     await spawner.reopen(lambda id: None)
@@ -191,7 +191,7 @@ async def test_paused_child_dies_with_spawner(spawner: Spawner) -> None:
 
 async def test_child_before_execve_is_identified_as_straggler(spawner: Spawner, isolation: Isolation) -> None:
     run_dir = Path(run_dir_of(spawner))
-    paused = await spawner.spawn(isolation.request("paused", "sleep", "60", waits=True))
+    paused = await spawner.spawn(isolation.request("paused", "sleep", "60", starts_paused=True))
     job = await spawner.spawn(isolation.request("job", "sleep", "60"))
     spawner.is_supervised = False
     adoption.kill_stragglers(Path(f"{run_dir}-other-node"))

@@ -370,7 +370,7 @@ class TestStreams:
 
     async def test_paused_job_does_not_keep_other_stdin_open(self, spawner: Spawner, isolation: Isolation) -> None:
         cat = await spawner.spawn(isolation.request("cat", "cat", has_stdin=True))
-        paused = await spawner.spawn(isolation.request("paused", "true", waits=True))
+        paused = await spawner.spawn(isolation.request("paused", "true", starts_paused=True))
         await spawner.close_stdin("cat")
         os.close(cat.stdin_fd)
         assert (await exit_of(spawner, "cat")).status == 0
@@ -442,7 +442,7 @@ class TestLifecycle:
         fds.close()
 
     async def test_paused_command_runs_after_start(self, spawner: Spawner, isolation: Isolation) -> None:
-        fds = await spawner.spawn(isolation.request("paused", "echo", "now", waits=True))
+        fds = await spawner.spawn(isolation.request("paused", "echo", "now", starts_paused=True))
         assert [child.state for child in (await spawner.listing()).children] == ["waiting"]
         await spawner.start("paused")
         await spawner.start("paused")
@@ -454,7 +454,7 @@ class TestLifecycle:
         async with running_spawner(tmp_path / "run") as first:
             finished = await first.spawn(isolation.request("finished", "sh", "-c", "echo final output; exit 3"))
             running = await first.spawn(isolation.request("running", "sh", "-c", "echo ready; exec sleep 60"))
-            paused = await first.spawn(isolation.request("paused", "echo", "hi", waits=True))
+            paused = await first.spawn(isolation.request("paused", "echo", "hi", starts_paused=True))
             for fd in await first.create_netns("net-1"):
                 os.close(fd)
             for fds in (finished, running, paused):
@@ -550,7 +550,7 @@ class TestZygote:
         zygote = self.zygote_pid(spawner)
         names = {line.split(maxsplit=5)[-1].strip() for line in Path(f"/proc/{zygote}/maps").read_text().splitlines()}
         assert names <= {"/memfd:hostd-interpreter (deleted)", "/memfd:hostd-syscall-program (deleted)", "[vsyscall]"}
-        paused = await spawner.spawn(plain_request("paused", "true", waits=True))
+        paused = await spawner.spawn(plain_request("paused", "true", starts_paused=True))
         for pid in (zygote, paused.pid):
             assert os.readlink(f"/proc/{pid}/exe").startswith("/memfd:hostd-child:")
             assert Path(f"/proc/{pid}/exe").read_bytes() == b""

@@ -94,7 +94,7 @@ def job_spec(*layers: LayerRef, **fields: Any) -> JobSpec:
 
 def evaluate_in_root(state: FilesState, expression: str) -> Any:
     # A volatile overlay can be mounted only once, but a test may inspect the same one twice.
-    shutil.rmtree(Path(state.writable) / "work/work", ignore_errors=True)
+    shutil.rmtree(Path(state.writable_dir) / "work/work", ignore_errors=True)
     command = ["unshare", "--mount", "--pid", "--fork", "--ipc", "--uts", "--net", "--propagation", "private"]
     output = subprocess.run(
         [*command, sys.executable, "-c", EVALUATE_SCRIPT],
