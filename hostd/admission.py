@@ -9,9 +9,11 @@ import base64
 import binascii
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import PurePosixPath
 
+from discovery.wire.errors import Invalid
 from hostd.errors import InvalidSpec
 from hostd.types import (
     APP_PORTS,
@@ -28,13 +30,12 @@ from hostd.types import (
     SHM_BYTES_MIN,
     TEMP_DISK_BYTES_MAX,
     TEMP_DISK_BYTES_MIN,
-    VOLUME_BYTES_MAX,
-    VOLUME_BYTES_MIN,
     ExecSpec,
     JobSpec,
     Port,
     Resources,
     SecretFile,
+    check_mounts,
     parse_job_id,
     parse_volume_name,
 )
@@ -141,21 +142,17 @@ def check_files(spec: JobSpec) -> None:
     try:
         for layer in spec.layers:
             digest_hex(layer.digest)
-        paths = [*(volume.path for volume in spec.volumes), *(mount.path for mount in spec.mounts)]
-        targets = [check_target(path) for path in paths]
         for path in {*spec.directories, *(path for path in spec.read_only_paths if path != "/")}:
             check_target(path)
     except NameInvalid as error:
         raise InvalidSpec(str(error), hint=error.hint) from error
-    if duplicates := {path for path in targets if targets.count(path) > 1}:
-        raise InvalidSpec(f"more than one mount at {min(duplicates)}")
+    with _as_invalid_spec():
+        check_mounts(spec.volumes, spec.mounts)
     _check_path("working_dir", spec.working_dir, 1024)
     for mount in spec.mounts:
         _check_path("mounts.source", mount.source)
     for volume in spec.volumes:
         check_volume_name(volume.name)
-        if volume.size_bytes and not VOLUME_BYTES_MIN <= volume.size_bytes <= VOLUME_BYTES_MAX:
-            raise _invalid_field("volumes.size_bytes", volume.size_bytes, "0 (no limit), or 16 MiB to 16 TiB")
 
 
 def is_volume_name(name: str) -> bool:
@@ -255,6 +252,15 @@ def is_exec(process_id: str) -> bool:
 def is_job_id(process_id: str) -> bool:
     """Return whether a process ID of the spawner belongs to a job, as opposed to an exec or a hostd component."""
     return process_id not in RESERVED_IDS and not is_exec(process_id)
+
+
+@contextmanager
+def _as_invalid_spec() -> Iterator[None]:
+    """Convert the errors of the checks in `hostd.types`, which cannot import `InvalidSpec`."""
+    try:
+        yield
+    except Invalid as error:
+        raise InvalidSpec(error.message, hint=error.hint, **error.detail) from error
 
 
 def _invalid_field(field: str, value: object, expected: str) -> InvalidSpec:

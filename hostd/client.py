@@ -18,14 +18,12 @@ from discovery.errors import TransactionFailed
 from discovery.types import Compare, Delete, Operation, Put
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
-from hostd.errors import InvalidSpec, NodeHasVolumes
+from hostd.errors import NodeHasVolumes
 from hostd.types import (
     API_VERSION,
     APP_VOLUMES,
     NODES,
     ROSTER,
-    VOLUME_BYTES_MAX,
-    VOLUME_BYTES_MIN,
     ClusterRecord,
     Condition,
     HostImage,
@@ -40,12 +38,9 @@ from hostd.types import (
     NodeStatus,
     Roster,
     Volume,
-    VolumeMount,
     VolumeRecord,
     VolumeSource,
 )
-from rootfs.errors import NameInvalid
-from rootfs.mounts import check_target
 
 _ROTATION_TIMEOUT_S = 150.0
 TRANSFER_TIMEOUT_S = 24 * 3600.0
@@ -385,18 +380,3 @@ def next_generation(cluster: ClusterRecord) -> ClusterRecord:
 
 def _decode_node(value: bytes) -> Node:
     return msgspec.json.decode(value, type=Node)
-
-
-def validate_volume_mounts(mounts: Sequence[VolumeMount]) -> None:
-    """Check the paths and sizes of a job's volumes as a host would, without contacting one. Raises `InvalidSpec`."""
-    paths: set[str] = set()
-    for mount in mounts:
-        try:
-            check_target(mount.path)
-        except NameInvalid as error:
-            raise InvalidSpec(str(error), hint=error.hint) from error
-        if mount.path in paths:
-            raise InvalidSpec(f"more than one mount at {mount.path}")
-        paths.add(mount.path)
-        if mount.size_bytes and not VOLUME_BYTES_MIN <= mount.size_bytes <= VOLUME_BYTES_MAX:
-            raise InvalidSpec(f"invalid volume size of {mount.size_bytes} bytes", hint="use 16M to 16T")

@@ -7,6 +7,8 @@ filters by them and returns them, but does not interpret them.
 from __future__ import annotations
 
 import re
+from collections import Counter
+from collections.abc import Sequence
 from ipaddress import IPv4Address
 from typing import Literal, NamedTuple, NewType
 
@@ -240,6 +242,27 @@ class BindMount(Strict, frozen=True, kw_only=True):
     source: str
     path: str
     is_read_only: bool = True
+
+
+def check_mounts(volumes: Sequence[VolumeMount], bind_mounts: Sequence[BindMount] = ()) -> None:
+    """Validate a job's mount paths and volume sizes. Raises `Invalid`."""
+    from rootfs.errors import NameInvalid  # imported here to keep the startup of the CLIs fast
+    from rootfs.mounts import check_target
+
+    paths = [*(volume.path for volume in volumes), *(mount.path for mount in bind_mounts)]
+    try:
+        targets = Counter(map(check_target, paths))
+    except NameInvalid as error:
+        raise Invalid(str(error), hint=error.hint) from error
+    if duplicates := [path for path, count in targets.items() if count > 1]:
+        raise Invalid(f"more than one mount at {min(duplicates)}")
+    for volume in volumes:
+        if volume.size_bytes and not VOLUME_BYTES_MIN <= volume.size_bytes <= VOLUME_BYTES_MAX:
+            raise Invalid(
+                f"volumes.size_bytes: invalid value {volume.size_bytes}",
+                hint="expected 0 (no limit), or 16 MiB to 16 TiB",
+                field="volumes.size_bytes",
+            )
 
 
 class SecretFile(Strict, frozen=True, kw_only=True):

@@ -10,13 +10,17 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from controller.errors import AppProtected
 from controller.state import validation
 from controller.types import App, NewArtifact, NewJob, NewRelease, ProcessType, parse_app_name
 from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
+from hostd import admission
+from hostd.errors import InvalidSpec
 from hostd.types import LayerRef, VolumeMount
+from tests.hostd.test_admission import VALID_SPEC
 
 KEY = "k" * 32
 
@@ -84,14 +88,20 @@ def test_layer_urls_must_point_to_cluster_services() -> None:
         ("/proc", 0, "system directory"),
         ("/a/../b", 0, "invalid mount path"),
         ("/data", 0, "more than one mount"),
-        ("/small", 512, "invalid volume size"),
+        ("/small", 512, "volumes.size_bytes"),
     ],
 )
 def test_volume_that_no_host_would_mount_is_rejected(path: str, size_bytes: int, reason: str) -> None:
     mounts = (VolumeMount(name="data", path="/data"), VolumeMount(name="x", path=path, size_bytes=size_bytes))
     new = NewRelease(artifact_ids=(), processes={"web": ProcessType(volumes=mounts)})
-    with pytest.raises(Invalid, match=reason):
+    with pytest.raises(Invalid, match=reason) as controller_error:
         validation.release(new, App(id="1", name="example"), 0)
+    with pytest.raises(InvalidSpec) as host_error:
+        admission.check(replace(VALID_SPEC, volumes=mounts))
+    assert (controller_error.value.message, controller_error.value.hint) == (
+        host_error.value.message,
+        host_error.value.hint,
+    )
     with pytest.raises(Invalid, match=reason):
         validation.job(NewJob(args=("true",), volumes=mounts))
 
