@@ -17,25 +17,12 @@ from discovery.wire.errors import Invalid
 from hostd.errors import InvalidSpec
 from hostd.types import (
     APP_PORTS,
-    CPU_QUOTA_MILLIS_MAX,
-    CPU_QUOTA_MILLIS_MIN,
-    MEMORY_BYTES_MAX,
-    MEMORY_BYTES_MIN,
-    MIB,
-    OPEN_FILES_MAX,
-    OPEN_FILES_MIN,
-    PIDS_MAX,
-    PIDS_MIN,
-    SHM_BYTES_MAX,
-    SHM_BYTES_MIN,
-    TEMP_DISK_BYTES_MAX,
-    TEMP_DISK_BYTES_MIN,
     ExecSpec,
     JobSpec,
     Port,
-    Resources,
     SecretFile,
     check_mounts,
+    check_resources,
     parse_job_id,
     parse_volume_name,
 )
@@ -68,23 +55,6 @@ _LABEL_BYTES_MAX = 4096
 _DURATION_MAX_S = 86400.0
 _SECRETS_MAX, _SECRET_BYTES_MAX = 64, 1024 * 1024
 _STORE_PREFIXES_MAX, _STORE_PREFIX_BYTES_MAX, _STORE_RESERVED_PREFIX = 16, 512, "/discoverd/"
-_RESOURCE_RANGES = {
-    "memory_bytes": (MEMORY_BYTES_MIN, MEMORY_BYTES_MAX, "4 MiB to 1 PiB"),
-    "temp_disk_bytes": (TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX, "8 MiB to 1 TiB"),
-    "shm_bytes": (SHM_BYTES_MIN, SHM_BYTES_MAX, "64 KiB to 1 TiB"),
-    "cpu_millis": (2, 256_000, "2 to 256000 (a relative weight)"),
-    "pids_max": (PIDS_MIN, PIDS_MAX, "2 to 4000000 processes and threads"),
-    "swap_bytes": (0, 2**50, "0 to 1 PiB"),
-    "io_weight": (1, 1000, "1 to 1000 (a relative weight)"),
-    "open_files_max": (OPEN_FILES_MIN, OPEN_FILES_MAX, "16 to 1000000 files"),
-}
-_OPTIONAL_RESOURCE_RANGES = {
-    "cpu_quota_millis": (CPU_QUOTA_MILLIS_MIN, CPU_QUOTA_MILLIS_MAX, "10 to 1024000 thousandths of a CPU"),
-    "io_read_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
-    "io_write_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
-    "io_read_ops_per_s": (2, 2**32 - 1, "2 to 4294967295 operations per second"),
-    "io_write_ops_per_s": (2, 2**32 - 1, "2 to 4294967295 operations per second"),
-}
 
 
 def check(spec: JobSpec) -> None:
@@ -107,7 +77,8 @@ def check(spec: JobSpec) -> None:
     store_paths = STORE_FILES.values() if spec.store_prefixes else ()
     check_secrets((*spec.secrets, *(SecretFile(path=path) for path in store_paths)))
     _check_ports(spec.ports, has_host_network=spec.has_host_network)
-    _check_resources(spec.resources)
+    with _as_invalid_spec():
+        check_resources(spec.resources)
     if not 1 <= spec.stop_signal <= 64:
         raise _invalid_field("stop_signal", spec.stop_signal, "1 to 64")
     if spec.is_singleton and spec.restart != "never":
@@ -267,14 +238,6 @@ def _invalid_field(field: str, value: object, expected: str) -> InvalidSpec:
     return InvalidSpec(f"{field}: invalid value {repr(value)[:100]}", hint=f"expected {expected}", field=field)
 
 
-def _out_of_range(resource: str, value: int, allowed: str) -> InvalidSpec:
-    field = f"resources.{resource}"
-    amount = str(value)
-    if resource.endswith("_bytes"):
-        amount = f"{value} bytes" if value % MIB else f"{value // MIB} MiB"
-    return InvalidSpec(f"{field}: {amount} is outside the allowed range of {allowed}", field=field)
-
-
 def _invalid_secret(secret: SecretFile, reason: str) -> InvalidSpec:
     return InvalidSpec(f"secret {secret.path[:100]!r}: {reason}", field="secrets")
 
@@ -366,15 +329,6 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
         _check_duration(f"ports.check.{name}", getattr(port.check, name), minimum_s)
     if not 1 <= port.check.failures_until_down <= 1000:
         raise _invalid_field("ports.check.failures_until_down", port.check.failures_until_down, "1 to 1000 failures")
-
-
-def _check_resources(resources: Resources) -> None:
-    for name, (low, high, allowed) in _RESOURCE_RANGES.items():
-        if not low <= (value := getattr(resources, name)) <= high:
-            raise _out_of_range(name, value, allowed)
-    for name, (low, high, allowed) in _OPTIONAL_RESOURCE_RANGES.items():
-        if (value := getattr(resources, name)) and not low <= value <= high:
-            raise _out_of_range(name, value, f"{allowed}, or 0 for no limit")
 
 
 def _check_store_prefixes(prefixes: Sequence[str]) -> None:

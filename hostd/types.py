@@ -49,13 +49,24 @@ _VOLUME_WITH_ID = re.compile(r"([a-z0-9-]{1,40})\.([a-z0-9._-]{1,63})\+([0-9a-f]
 APP_PORTS = range(57000, 65536)
 """Host ports that the controller reserves for apps. hostd assigns one only to a `Port` whose `ranges` contain it."""
 MIB = 1024 * 1024
-TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX = 8 * MIB, 2**20 * MIB
-MEMORY_BYTES_MIN, MEMORY_BYTES_MAX = 4 * MIB, 2**50
-SHM_BYTES_MIN, SHM_BYTES_MAX = 64 * 1024, 2**40
-CPU_QUOTA_MILLIS_MIN, CPU_QUOTA_MILLIS_MAX = 10, 1_024_000
-PIDS_MIN, PIDS_MAX = 2, 4_000_000
-OPEN_FILES_MIN, OPEN_FILES_MAX = 16, 1_000_000
 VOLUME_BYTES_MIN, VOLUME_BYTES_MAX = 16 * MIB, 2**24 * MIB
+_RESOURCE_RANGES = {
+    "memory_bytes": (4 * MIB, 2**50, "4 MiB to 1 PiB"),
+    "temp_disk_bytes": (8 * MIB, 2**20 * MIB, "8 MiB to 1 TiB"),
+    "shm_bytes": (64 * 1024, 2**40, "64 KiB to 1 TiB"),
+    "cpu_millis": (2, 256_000, "2 to 256000 (a relative weight)"),
+    "pids_max": (2, 4_000_000, "2 to 4000000 processes and threads"),
+    "swap_bytes": (0, 2**50, "0 to 1 PiB"),
+    "io_weight": (1, 1000, "1 to 1000 (a relative weight)"),
+    "open_files_max": (16, 1_000_000, "16 to 1000000 files"),
+}
+_OPTIONAL_RESOURCE_RANGES = {
+    "cpu_quota_millis": (10, 1_024_000, "10 to 1024000 thousandths of a CPU"),
+    "io_read_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
+    "io_write_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
+    "io_read_ops_per_s": (2, 2**32 - 1, "2 to 4294967295 operations per second"),
+    "io_write_ops_per_s": (2, 2**32 - 1, "2 to 4294967295 operations per second"),
+}
 
 
 def parse_job_id(text: str) -> JobId:
@@ -316,6 +327,24 @@ class Resources(Strict, frozen=True, kw_only=True):
     io_write_bytes_per_s: int = 0
     io_read_ops_per_s: int = 0
     io_write_ops_per_s: int = 0
+
+
+def check_resources(resources: Resources) -> None:
+    """Reject limits that are out of range on every host. Raises `Invalid`."""
+    for name, (low, high, allowed) in _RESOURCE_RANGES.items():
+        if not low <= (value := getattr(resources, name)) <= high:
+            raise _out_of_range(name, value, allowed)
+    for name, (low, high, allowed) in _OPTIONAL_RESOURCE_RANGES.items():
+        if (value := getattr(resources, name)) and not low <= value <= high:
+            raise _out_of_range(name, value, f"{allowed}, or 0 for no limit")
+
+
+def _out_of_range(resource: str, value: int, allowed: str) -> Invalid:
+    field = f"resources.{resource}"
+    amount = str(value)
+    if resource.endswith("_bytes"):
+        amount = f"{value} bytes" if value % MIB else f"{value // MIB} MiB"
+    return Invalid(f"{field}: {amount} is outside the allowed range of {allowed}", field=field)
 
 
 class JobSpec(Strict, frozen=True, kw_only=True):

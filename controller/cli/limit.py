@@ -15,30 +15,10 @@ from controller.cli.session import Session
 from controller.types import NewRelease, ProcessType, Release, parse_process_type
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
-from hostd.types import (
-    CPU_QUOTA_MILLIS_MIN,
-    MEMORY_BYTES_MAX,
-    MEMORY_BYTES_MIN,
-    OPEN_FILES_MAX,
-    OPEN_FILES_MIN,
-    PIDS_MAX,
-    PIDS_MIN,
-    SHM_BYTES_MAX,
-    SHM_BYTES_MIN,
-    TEMP_DISK_BYTES_MAX,
-    TEMP_DISK_BYTES_MIN,
-)
 
 _SIZE = re.compile(r"([1-9][0-9]{0,8})([KMGT]?)(?:i?B)?", re.IGNORECASE)
 _SIZE_FIELDS = {"memory": "memory_bytes", "disk": "temp_disk_bytes", "shm": "shm_bytes"}
 _COUNT_FIELDS = {"processes": "pids_max", "files": "open_files_max"}
-_RANGES = {
-    "memory": (MEMORY_BYTES_MIN, MEMORY_BYTES_MAX),
-    "disk": (TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX),
-    "shm": (SHM_BYTES_MIN, SHM_BYTES_MAX),
-    "processes": (PIDS_MIN, PIDS_MAX),
-    "files": (OPEN_FILES_MIN, OPEN_FILES_MAX),
-}
 _LIMIT_NAMES = (*_SIZE_FIELDS, "cpu", *_COUNT_FIELDS, "stop-timeout")
 
 group = CliGroup("limit", help="Manage the resource limits of process types.", default_command="list")
@@ -58,35 +38,16 @@ def format_size(size_bytes: int) -> str:
     return f"{size_bytes // 1024**power}{' KMGT'[power].strip()}"
 
 
-def _check_range(name: str, text: str, amount: int) -> int:
-    """Return `amount`, the parsed value of `text`. Raises `Invalid` if a host would refuse it for the limit `name`."""
-    low, high = _RANGES[name]
-    if low <= amount <= high:
-        return amount
-    format_amount = format_size if name in _SIZE_FIELDS else str
-    hint = f"use {format_amount(low)} to {format_amount(high)}"
-    if name in _SIZE_FIELDS and text.isdigit() and low <= parse_size(f"{text}M") <= high:
-        hint = f"a size without a unit is in bytes; did you mean {name}={text}M?"
-    bound = (
-        f"below the minimum of {format_amount(low)}" if amount < low else f"above the maximum of {format_amount(high)}"
-    )
-    raise Invalid(f"{name}={text} is {bound}", hint=hint)
-
-
 def with_limit(process: ProcessType, name: str, value: str) -> ProcessType:
     """Return a copy of `process` with one limit changed. Raises `Invalid`."""
     if name not in _LIMIT_NAMES:
         raise Invalid(f"unknown limit {name!r}", hint=f"available limits: {', '.join(_LIMIT_NAMES)}")
     if name in _SIZE_FIELDS:
-        resources = {_SIZE_FIELDS[name]: _check_range(name, value, parse_size(value))}
+        resources = {_SIZE_FIELDS[name]: parse_size(value)}
     elif name in _COUNT_FIELDS and re.fullmatch(r"[0-9]{1,18}", value):
-        resources = {_COUNT_FIELDS[name]: _check_range(name, value, int(value))}
+        resources = {_COUNT_FIELDS[name]: int(value)}
     elif name == "cpu" and re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,3})?", value):
-        quota_millis = round(float(value) * 1000)
-        if 0 < quota_millis < CPU_QUOTA_MILLIS_MIN:
-            minimum = f"{CPU_QUOTA_MILLIS_MIN / 1000:g}"
-            raise Invalid(f"cpu={value} is below the minimum of {minimum}", hint="use cpu=0 for no limit")
-        resources = {"cpu_quota_millis": quota_millis}
+        resources = {"cpu_quota_millis": round(float(value) * 1000)}
     elif name == "stop-timeout" and re.fullmatch(r"[0-9]{1,4}", value):
         return msgspec.structs.replace(process, stop_grace_s=float(value))
     else:

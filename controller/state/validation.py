@@ -36,7 +36,7 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.errors import Invalid
-from hostd.types import check_mounts
+from hostd.types import check_mounts, check_resources
 from router.types import Route
 
 ENV_BYTES_MAX = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
@@ -166,6 +166,7 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     parse_process_type(name)
     check_env(process.env)
     check_mounts(process.volumes)
+    check_resources(process.resources)
     uses_host_namespace = process.has_host_network or process.user_namespace == "host"
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace
     if is_privileged and not is_system(owner):
@@ -258,6 +259,7 @@ def job(new: NewJob) -> None:
     """Validate a one-off job."""
     check_env(new.env)
     check_mounts(new.volumes)
+    check_resources(new.resources)
     if not new.args and not new.artifact_ids:
         raise Invalid("a one-off job needs a command")
     if any("\0" in arg for arg in new.args):

@@ -121,7 +121,7 @@ async def test_build_job_is_batch_job_without_credentials(server: Server) -> Non
 async def test_second_push_keeps_environment_and_process_settings(server: Server) -> None:
     app = server.controller.add_app("example")
     old_process = ProcessType(
-        resources=Resources(memory_bytes=7),
+        resources=Resources(pids_max=7),
         env={"A": "1"},
         ports=(Port(service="other"),),
         tags={"ssd": "true"},

@@ -23,6 +23,7 @@ from controller.errors import (
     SshKeyNotFound,
     UnknownProcessType,
 )
+from controller.state import validation
 from discovery.wire import clock
 from discovery.wire.attach import frames
 from discovery.wire.errors import Unauthorized, Unavailable
@@ -159,6 +160,7 @@ class FakeController:
 
     async def create_release(self, call: server.RequestContext) -> types.Release:
         app = self.find_app(call.path["app"])
+        validation.release(call.body, app, clock.now_s())
         release = types.Release(
             id=self.new_id("release"),
             app_id=app.id,

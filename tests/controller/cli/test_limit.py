@@ -122,13 +122,12 @@ def test_health_check_can_send_a_host_header(flynn: FlynnRunner, controller: Fak
 @pytest.mark.parametrize(
     ("assignment", "message"),
     [
-        ("memory=512", "below the minimum of 4M"),
-        ("memory=512", "did you mean memory=512M?"),
-        ("disk=2T", "above the maximum of 1T"),
-        ("shm=1K", "below the minimum of 64K"),
-        ("cpu=0.001", "below the minimum of 0.01"),
-        ("processes=1", "below the minimum of 2"),
-        ("files=99999999", "above the maximum of 1000000"),
+        ("memory=512", "512 bytes is outside the allowed range of 4 MiB to 1 PiB"),
+        ("disk=2T", "8 MiB to 1 TiB"),
+        ("shm=1K", "64 KiB to 1 TiB"),
+        ("cpu=0.001", "10 to 1024000 thousandths of a CPU"),
+        ("processes=1", "2 to 4000000 processes"),
+        ("files=99999999", "16 to 1000000 files"),
     ],
 )
 def test_limit_that_no_host_accepts_creates_no_release(

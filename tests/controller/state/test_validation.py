@@ -19,7 +19,7 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
 from hostd import admission
 from hostd.errors import InvalidSpec
-from hostd.types import LayerRef, VolumeMount
+from hostd.types import LayerRef, Resources, VolumeMount
 from tests.hostd.test_admission import VALID_SPEC
 
 KEY = "k" * 32
@@ -104,6 +104,16 @@ def test_volume_that_no_host_would_mount_is_rejected(path: str, size_bytes: int,
     )
     with pytest.raises(Invalid, match=reason):
         validation.job(NewJob(args=("true",), volumes=mounts))
+
+
+@pytest.mark.parametrize("field", ["memory_bytes", "cpu_quota_millis", "io_read_ops_per_s"])
+def test_limit_that_no_host_accepts_is_rejected(field: str) -> None:
+    resources = replace(Resources(), **{field: 1})
+    new = NewRelease(artifact_ids=(), processes={"web": ProcessType(resources=resources)})
+    with pytest.raises(Invalid, match=f"{field}: .* outside the allowed range"):
+        validation.release(new, App(id="1", name="example"), 0)
+    with pytest.raises(Invalid, match=f"{field}: .* outside the allowed range"):
+        validation.job(NewJob(args=("true",), resources=resources))
 
 
 def test_error_states_that_a_system_app_cannot_be_deleted() -> None:
