@@ -65,8 +65,16 @@ class VolumeService:
     async def snapshot(self, name: str, snapshot: str, *, may_freeze: bool) -> VolumeSnapshot:
         """Snapshot a volume, freezing the jobs that use it during the copy.
 
-        Raises `VolumeInUse` if jobs use the volume and `may_freeze` is false.
+        Raises `Invalid` if the name is reserved, or `VolumeInUse` if jobs use the volume and `may_freeze` is false.
         """
+        if snapshot.startswith(EXPORT_PREFIX):
+            raise Invalid(
+                f"snapshot names that start with {EXPORT_PREFIX} are reserved for temporary snapshots",
+                hint="choose another name",
+            )
+        return await self._snapshot(name, snapshot, may_freeze=may_freeze)
+
+    async def _snapshot(self, name: str, snapshot: str, *, may_freeze: bool) -> VolumeSnapshot:
         users = self.store.users(name)
         if users and not may_freeze:
             raise VolumeInUse(
@@ -95,7 +103,7 @@ class VolumeService:
                 return await tarstream.send(request, path.parent, name, *_TAR_OPTIONS, f"--transform=s,^[^/]*,{DATA},S")
         snapshot_name = f"{EXPORT_PREFIX}{secrets.token_hex(4)}"
         try:
-            await self.snapshot(name, snapshot_name, may_freeze=True)
+            await self._snapshot(name, snapshot_name, may_freeze=True)
             return await tarstream.send(request, self.store.path_of(name, snapshot_name).parent, DATA, *_TAR_OPTIONS)
         finally:
             with contextlib.suppress(NotFound):  # The snapshot was never created.

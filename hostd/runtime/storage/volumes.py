@@ -41,7 +41,7 @@ from rootfs.layers.removal import remove_tree
 
 DATA, _STAGING_PREFIX, _BACKUP_PREFIX = "data", ".new-", ".old-"
 EXPORT_PREFIX = "tmp-export-"
-"""The name prefix of temporary snapshots that exist while a client reads a volume."""
+"""The name prefix of temporary snapshots that exist while a client reads a volume. `open` deletes them."""
 _DIGEST_BLOCK_BYTES = 65536
 _log = logging.getLogger(__name__)
 
