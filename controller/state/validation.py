@@ -36,7 +36,7 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.errors import Invalid
-from hostd.types import check_mounts, check_resources
+from hostd.types import BUILD_CACHE, check_mounts, check_resources
 from router.types import Route
 
 ENV_BYTES_MAX = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
@@ -167,6 +167,8 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     check_env(process.env)
     check_mounts(process.volumes)
     check_resources(process.resources)
+    if any(volume.name == BUILD_CACHE for volume in process.volumes):  # It is not backed up, and may be discarded.
+        raise Invalid(f"the volume name {BUILD_CACHE} is reserved for builds", hint="choose another name")
     uses_host_namespace = process.has_host_network or process.user_namespace == "host"
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace
     if is_privileged and not is_system(owner):

@@ -116,6 +116,14 @@ def test_limit_that_no_host_accepts_is_rejected(field: str) -> None:
         validation.job(NewJob(args=("true",), resources=resources))
 
 
+def test_release_cannot_store_data_in_the_build_cache() -> None:
+    mounts = (VolumeMount(name="build-cache", path="/data"),)
+    new = NewRelease(artifact_ids=(), processes={"web": ProcessType(volumes=mounts)})
+    with pytest.raises(Invalid, match="reserved for builds"):
+        validation.release(new, App(id="1", name="example"), 0)
+    validation.job(NewJob(args=("true",), volumes=mounts))  # A build is a one-off job.
+
+
 def test_error_states_that_a_system_app_cannot_be_deleted() -> None:
     with pytest.raises(AppProtected, match="cannot be deleted or changed through the API"):
         validation.check_changeable(App(id="1", name="controller", meta={"system": "true"}))
