@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import platform
-import re
 import shutil
 import signal
 import subprocess
@@ -17,6 +15,7 @@ import pytest
 
 from discovery.wire.errors import Invalid
 from hostd.errors import HostFull
+from hostd.runtime.security.seccomp import kernel_version
 from hostd.types import MIB, Resources, SignalRequest, VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support.disks import fill
@@ -121,7 +120,7 @@ def test_ended_jobs_release_their_loop_devices(node: LabNode) -> None:
 
 
 @pytest.mark.skipif(
-    tuple(map(int, re.findall(r"\d+", platform.release())[:2])) < (6, 3),
+    kernel_version() < (6, 3),
     reason="the small state disk is a tmpfs, which supports idmapped mounts only since Linux 6.3",
 )
 def test_jobs_restart_and_hostd_survives_on_a_full_disk() -> None:

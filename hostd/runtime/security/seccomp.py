@@ -181,9 +181,9 @@ def _applies(rule: _Rule, granted_caps: set[str], machine: str) -> bool:
     """Evaluate a rule's `includes` and `excludes` the way containers/common does."""
     architecture = _GO_ARCH_NAMES[machine]
     includes, excludes = rule.includes, rule.excludes
-    if includes.min_kernel and _kernel_version() < _parse_version(includes.min_kernel):
+    if includes.min_kernel and kernel_version() < _parse_version(includes.min_kernel):
         return False
-    if excludes.min_kernel and _kernel_version() >= _parse_version(excludes.min_kernel):
+    if excludes.min_kernel and kernel_version() >= _parse_version(excludes.min_kernel):
         return False
     if includes.arches and architecture not in includes.arches:
         return False
@@ -192,7 +192,8 @@ def _applies(rule: _Rule, granted_caps: set[str], machine: str) -> bool:
     return set(includes.caps) <= granted_caps and not set(excludes.caps) & granted_caps
 
 
-def _kernel_version() -> tuple[int, ...]:
+def kernel_version() -> tuple[int, ...]:
+    """Return the major and minor version of the running kernel."""
     return _parse_version(".".join(os.uname().release.split("-")[0].split(".")[:2]))
 
 

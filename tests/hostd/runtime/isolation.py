@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from hostd.runtime.security.seccomp import kernel_version
 from hostd.runtime.spawner import init
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import JOB_NAMESPACES, Exited, Spawned, SpawnRequest
@@ -19,7 +20,7 @@ from tests.support.waiting import SLOWNESS
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 KERNEL = probe()
 TIMEOUT_S = 20.0 * SLOWNESS
-HAS_EXIT_INFO = tuple(int(word) for word in os.uname().release.split(".")[:2]) >= (6, 15)
+HAS_EXIT_INFO = kernel_version() >= (6, 15)
 """Whether the kernel reports the exit status of a process that is not the caller's child."""
 UID_BASE = 524288
 

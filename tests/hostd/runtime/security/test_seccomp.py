@@ -14,7 +14,7 @@ import pytest
 
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.admission import DEFAULT_CAPABILITIES
-from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache, compile_profile
+from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache, compile_profile, kernel_version
 from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS
 from tests.support.waiting import SLOWNESS
 
@@ -253,3 +253,9 @@ def test_kernel_accepts_the_filter(tmp_path: Path) -> None:
         [sys.executable, "-c", script, str(path)], capture_output=True, text=True, timeout=30 * SLOWNESS, check=True
     )
     assert result.stdout.strip() == "['2']"
+
+
+@pytest.mark.parametrize("release", ["6.12.43+deb13-amd64", "6.12.0-28-cloud-arm64", "6.12-rc1"])
+def test_kernel_version_ignores_the_patch_level_and_suffix(monkeypatch: pytest.MonkeyPatch, release: str) -> None:
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "node", release, "", "x86_64")))
+    assert kernel_version() == (6, 12)
