@@ -10,6 +10,7 @@ import msgspec
 
 from controller.cli.output import note
 from discovery.wire.errors import AlreadyExists, Invalid, NotFound
+from discovery.wire.files import write_private
 
 
 class ClusterProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -99,16 +100,9 @@ def load() -> ClientConfig:
 def save(config: ClientConfig) -> None:
     """Write the configuration atomically, with mode 0600. Raises `Invalid` if the file cannot be written."""
     file = path().resolve()
-    temp_path = file.with_name(f".{file.name}.{os.getpid()}")
     try:
-        fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        with os.fdopen(fd, "w") as stream:
-            stream.write(_toml(config))
-            stream.flush()
-            os.fsync(fd)
-        temp_path.replace(file)
+        write_private(file, _toml(config), sync=True)
     except OSError as error:
-        temp_path.unlink(missing_ok=True)
         raise Invalid(f"cannot write {file}: {error.strerror}") from error
 
 

@@ -5,7 +5,6 @@ The settings are in a separate file, which `~/.ssh/config` includes. Source: ssh
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import shutil
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from controller.cli import config
 from controller.cli.output import note
+from discovery.wire.files import write_private
 
 HOST_KEY = re.compile(r"[a-z0-9@.-]+ [A-Za-z0-9+/]+=*")
 _GIT_ADDRESS = re.compile(r"\[?([A-Za-z0-9.:_-]+?)\]?:(\d{1,5})")
@@ -60,12 +60,5 @@ Match originalhost {address[1]} user git exec "test %p = {address[2]}"
 
 
 def _write(path: Path, text: str) -> None:
-    if path.exists() and path.read_text() == text:
-        return
-    temp_path = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        temp_path.touch(mode=0o600)
-        temp_path.write_text(text)
-        temp_path.replace(path)
-    finally:
-        temp_path.unlink(missing_ok=True)
+    if not path.exists() or path.read_text() != text:
+        write_private(path, text, sync=True)

@@ -6,13 +6,21 @@ import os
 from pathlib import Path
 
 
-def write_private(path: Path, text: str) -> None:
+def write_private(path: Path, text: str, *, sync: bool = False) -> None:
     """Replace a file atomically with one of mode 0600.
 
-    The file is not synced to disk, so use this only for files that are regenerated after a reboot. It is not safe for
-    concurrent writers of the same path.
+    With `sync`, a power failure leaves the old or the new content. Omit it only for files that are regenerated after a
+    reboot.
     """
-    temp_path = path.with_name(path.name + ".new")
-    with os.fdopen(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
-        file.write(text)
-    temp_path.replace(path)
+    temp_path = path.with_name(f".{path.name}.{os.urandom(6).hex()}")
+    fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with os.fdopen(fd, "w") as file:
+            file.write(text)
+            if sync:
+                file.flush()
+                os.fsync(fd)
+        temp_path.replace(path)
+    except BaseException:
+        temp_path.unlink(missing_ok=True)
+        raise
