@@ -36,6 +36,11 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     meta: dict[str, str] = {}
     created_index: int = 0
 
+    @property
+    def https_url(self) -> str:
+        """The base URL of an instance that serves HTTPS."""
+        return f"https://{self.host}:{self.port}"
+
 
 class InstanceEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A change to the instances of a service.

@@ -42,7 +42,7 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
     target_urls: list[str] = []
     for instance in await clients.services.instances(BLOBSTORE_SERVICE):
         urls = source_urls if instance.meta.get("host_id") == node_id else target_urls
-        urls.append(f"https://{instance.host}:{instance.port}")
+        urls.append(instance.https_url)
     sources, targets = await asyncio.gather(_list_reachable(blobs, source_urls), _list_reachable(blobs, target_urls))
 
     if not sources:

@@ -49,7 +49,7 @@ class RootClients(NamedTuple):
         if stored_key is None or not instances:
             raise Unavailable("the blob store is not running", hint="run `hostd doctor`")
         key = msgspec.json.decode(stored_key.value, type=dict[str, str])["value"]
-        urls = [f"https://{instance.host}:{instance.port}" for instance in instances]
+        urls = [instance.https_url for instance in instances]
         return BlobClient(
             f"https://{BLOBSTORE_SERVICE}.discoverd", key, peer=self.peer(BLOBSTORE_SERVICE), instances=urls
         )

@@ -122,6 +122,6 @@ class MissingBlobs:
         if key_record is None or not instances:
             raise Unavailable("the blob store is not running")
         key = msgspec.json.decode(key_record.value, type=dict[str, str])["value"]
-        urls = [f"https://{instance.host}:{instance.port}" for instance in instances]
+        urls = [instance.https_url for instance in instances]
         client = BlobClient("https://blobstore.discoverd", key, peer=self._peer, instances=urls)
         return set(await client.locate_all())

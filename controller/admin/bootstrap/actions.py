@@ -323,7 +323,7 @@ class Bootstrapper:
         last_error = Unavailable("no controller is running", hint=_INSPECT_HINT)
         while clock.monotonic_s() < deadline_s:
             for instance in await self._services.instances("controller"):
-                address = f"https://{instance.host}:{instance.port}"
+                address = instance.https_url
                 async with ControllerClient(address, key, peer=self._peer("controller")) as client:
                     try:
                         return await action(client)
