@@ -320,13 +320,10 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
         raise _invalid_field("ports.check.host", port.check.host, "a host name, such as example.com")
     if not port.check.path.startswith("/") or any(ord(char) < 33 for char in port.check.path):
         raise _invalid_field("ports.check.path", port.check.path, "a path that starts with / and has no spaces")
-    for name, minimum_s in (
-        ("interval_s", 0.1),
-        ("timeout_s", 0.05),
-        ("start_timeout_s", 0.0),
-        ("down_timeout_s", 0.0),
-    ):
-        _check_duration(f"ports.check.{name}", getattr(port.check, name), minimum_s)
+    _check_duration("ports.check.interval_s", port.check.interval_s, 0.1)
+    _check_duration("ports.check.timeout_s", port.check.timeout_s, 0.05)
+    _check_duration("ports.check.start_timeout_s", port.check.effective_start_timeout_s)
+    _check_duration("ports.check.down_timeout_s", port.check.down_timeout_s)
     if not 1 <= port.check.failures_until_down <= 1000:
         raise _invalid_field("ports.check.failures_until_down", port.check.failures_until_down, "1 to 1000 failures")
 

@@ -108,12 +108,17 @@ class HealthCheck(Strict, frozen=True, kw_only=True):
     command: tuple[str, ...] = ()
     interval_s: float = 2.0
     timeout_s: float = 2.0
-    start_timeout_s: float = 30.0
+    start_timeout_s: float | msgspec.UnsetType = msgspec.UNSET
     failures_until_down: int = 3
     kills_on_start_timeout: bool = False
     down_timeout_s: float = 0
     status: int | msgspec.UnsetType = msgspec.UNSET
     host: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def effective_start_timeout_s(self) -> float:
+        """`start_timeout_s`, or 30 seconds if it is not set."""
+        return 30.0 if self.start_timeout_s is msgspec.UNSET else self.start_timeout_s
 
 
 class ExecSpec(Strict, frozen=True, kw_only=True):

@@ -30,7 +30,7 @@ from controller.state.validation import check_base, count_max
 from controller.types import App, Deployment, Formation, NewDeployment, Release, is_web
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
-from hostd.types import ENDED, HealthCheck, Job
+from hostd.types import ENDED, Job
 
 log = logging.getLogger(__name__)
 MIN_UPTIME_S = 3.0
@@ -169,7 +169,7 @@ class Rollout:
         old = await self._release(deployment.old_release_id)
         self._global_types = {type: process.tags for type, process in new.processes.items() if process.is_global}
         for type, process in new.processes.items():
-            custom_timeouts_s = {port.check.start_timeout_s for port in process.ports} - {HealthCheck().start_timeout_s}
+            custom_timeouts_s = [port.check.start_timeout_s or 0.0 for port in process.ports]
             self._start_timeouts_s[type] = max([deployment.timeout_s, *custom_timeouts_s])
         log.info("deployment %s: release v%d of app %s", deployment.id, new.number, deployment.app_id)
         self._crashing_types = set(filter(self._was_crashing, deployment.old_processes))

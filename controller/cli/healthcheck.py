@@ -40,7 +40,7 @@ def list_checks(session: Session, is_json: bool) -> None:
 
 
 def _columns(check: HealthCheck) -> tuple[str, ...]:
-    start_timeout = "default" if check.start_timeout_s == _DEFAULT.start_timeout_s else f"{check.start_timeout_s:g} s"
+    start_timeout = "default" if check.start_timeout_s is UNSET else f"{check.start_timeout_s:g} s"
     if check.kind != "http":
         return "-", "-", "any", start_timeout
     return check.path, check.host or "-", str(check.status or "<400"), start_timeout
@@ -55,8 +55,8 @@ def _columns(check: HealthCheck) -> tuple[str, ...]:
     "--start-timeout",
     "start_timeout_s",
     metavar="SECONDS",
-    type=WholeNumber(1, 9999),
-    help="Time that a new job has to become healthy, if it needs longer than the deployment timeout.",
+    type=WholeNumber(0, 9999),
+    help="Time that a new job has to become healthy, if it needs longer than the deployment timeout. 0 resets it.",
 )
 @with_app
 def set_check(
@@ -107,7 +107,7 @@ def _parse_changes(
     if status is not None:
         changes["status"] = int(status) if status else UNSET
     if start_timeout_s is not None:
-        changes["start_timeout_s"] = float(start_timeout_s)
+        changes["start_timeout_s"] = float(start_timeout_s) or UNSET
     if not changes:
         raise Invalid("no setting was given", hint="pass --path, --host, --status or --start-timeout")
     return changes

@@ -115,7 +115,7 @@ class AppProblems:
     async def _start_timeout_s(self, group: JobGroup) -> float:
         """Return how long the group's health checks allow for a start."""
         process = (await self._store.release(group.app_id, group.release_id)).processes.get(group.type)
-        return max((port.check.start_timeout_s for port in process.ports), default=0.0) if process else 0.0
+        return max((port.check.effective_start_timeout_s for port in process.ports), default=0.0) if process else 0.0
 
     def _count_failures(self, now_s: float) -> None:
         """Record the unrequested exits since the last call. The first call ignores exits of unknown age."""

@@ -51,7 +51,7 @@ _PEERS_MAX = 3
 
 async def probe(host: str, port: int, check: HealthCheck) -> str:
     """Probe a port once. Return the reason for the failure, or an empty string if the port is healthy."""
-    timeout_s = check.start_timeout_s if check.kind == "http-any" else check.timeout_s
+    timeout_s = check.effective_start_timeout_s if check.kind == "http-any" else check.timeout_s
     try:
         async with asyncio.timeout(timeout_s):
             if check.kind in ("http", "https", "http-any"):
@@ -210,9 +210,9 @@ class HealthChecker:
                     status_500_since_s = now_s
                     self.on_change(False, f"{problem}, unlike other instances of {self.instance.service}")
                     self.on_timeout("start-timeout")
-            if waited_s > self.check.start_timeout_s and not has_reported_timeout:
+            if waited_s > self.check.effective_start_timeout_s and not has_reported_timeout:
                 has_reported_timeout = True
-                self.on_change(False, f"not up after {self.check.start_timeout_s:g} s: {problem}")
+                self.on_change(False, f"not up after {self.check.effective_start_timeout_s:g} s: {problem}")
                 if self.check.kills_on_start_timeout and not has_been_up:
                     self.on_timeout("start-timeout")
             elif waited_s > next_report_s and not has_reported_timeout:

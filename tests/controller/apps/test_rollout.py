@@ -164,11 +164,12 @@ async def test_job_that_never_comes_up_fails_the_deployment_at_the_timeout(
     await async_wait_until("the new job has stopped", lambda: len(host.running_jobs()) == 1)
 
 
+@pytest.mark.parametrize("start_timeout_s", [30, 300])
 async def test_start_timeout_of_a_type_can_exceed_the_deployment_timeout(
-    client: ControllerClient, host: FakeHost
+    client: ControllerClient, host: FakeHost, start_timeout_s: float
 ) -> None:
     app = await running_app(client, host, count=1)
-    port = Port(service="example-web", check=HealthCheck(start_timeout_s=300))
+    port = Port(service="example-web", check=HealthCheck(start_timeout_s=start_timeout_s))
     release = await new_release(client, app, processes={"web": ProcessType(args=("late", "1.5"), ports=(port,))})
     deployment, _ = await wait_finished(
         client, await client.create_deployment("example", NewDeployment(release_id=release.id, timeout_s=1))

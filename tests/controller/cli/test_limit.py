@@ -58,11 +58,17 @@ def test_health_check_is_set_and_reset(
     assert latest_release(controller).processes["worker"] == initial_release.processes["worker"]
     assert flynn.ok("healthcheck").splitlines()[1].split() == "web /health - <400 300 s".split()
     assert flynn.ok("healthcheck", "set", "web", "--path", "/health") == "nothing to change\n"
-    flynn.ok("healthcheck", "set", "web", "--path", "", "--start-timeout", "30")
+    flynn.ok("healthcheck", "set", "web", "--path", "", "--start-timeout", "0")
     assert latest_release(controller).processes["web"].ports == WEB.ports
 
 
-@pytest.mark.parametrize("options", ["", "--path health", "--start-timeout 0", "--status 99", "--host a/b"])
+def test_start_timeout_of_30_seconds_differs_from_the_default(flynn: FlynnRunner, initial_release: Release) -> None:
+    assert flynn.ok("healthcheck").split()[-1] == "default"
+    assert "Created release" in flynn.ok("healthcheck", "set", "web", "--start-timeout", "30")
+    assert flynn.ok("healthcheck").split()[-2:] == ["30", "s"]
+
+
+@pytest.mark.parametrize("options", ["", "--path health", "--start-timeout 10000", "--status 99", "--host a/b"])
 def test_invalid_health_check_is_rejected(
     flynn: FlynnRunner, controller: FakeController, initial_release: Release, options: str
 ) -> None:
