@@ -11,7 +11,7 @@ import logging
 import re
 import secrets
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,6 +27,7 @@ from buildpack.receive.ssh_server import Pusher
 from buildpack.types import BundleChain
 from controller.client import ControllerClient
 from controller.types import REVIEW_BRANCH, REVIEW_TEMPLATE, App
+from discovery.wire.acceptor import close_server
 from discovery.wire.errors import ServiceError
 from discovery.wire.sanitize import escape_controls
 
@@ -223,20 +224,26 @@ class HookServer:
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
         """Serve hook requests. On exit, wait up to `STOP_TIMEOUT_S` for cancelled builds to stop."""
-        server = await asyncio.start_unix_server(self._handle, self.socket, limit=REQUEST_BYTES_MAX)
+        server = await asyncio.start_unix_server(
+            self._handle, self.socket, limit=REQUEST_BYTES_MAX, start_serving=False
+        )
         try:
+            await server.start_serving()
             yield
         finally:
-            server.close()
+            await close_server(server)
             if self._handlers:
                 await asyncio.wait(self._handlers, timeout=STOP_TIMEOUT_S)
 
     async def _handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await self._serve_hook(reader, writer)
+
+    async def _serve_hook(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             env, lines = _decode(await reader.readuntil(hook.END))
             push = self._pushes[env["HOSTD_PUSH_TOKEN"]]
         except (ValueError, KeyError, EOFError, asyncio.LimitOverrunError):
-            writer.close()
             return
         push.has_hook_run = True
         task = asyncio.current_task()

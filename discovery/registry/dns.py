@@ -23,6 +23,7 @@ import dns.rcode
 from discovery.registry.answers import UDP_BYTES_MAX, ZoneResponder, is_in_zone
 from discovery.registry.resolvers import Resolvers
 from discovery.registry.services import Catalog
+from discovery.wire.acceptor import close_server
 from discovery.wire.connlimit import ConnectionLimit
 
 log = logging.getLogger(__name__)
@@ -60,17 +61,18 @@ class DnsServer:
         async with asyncio.TaskGroup() as self._tasks:
             udp, tcp = await _bind(host, port)
             with udp:
-                server = await asyncio.start_server(self._on_accepted, sock=tcp)
+                server = await asyncio.start_server(self._on_accepted, sock=tcp, start_serving=False)
                 loop.add_reader(udp, self._on_readable, udp)
                 try:
+                    await server.start_serving()
                     log.info("DNS on %s port %d", host, udp.getsockname()[1])
                     if ready is not None:
                         ready.set()
                     await loop.create_future()
                 finally:
-                    # Since Python 3.12, `async with server` waits for clients. The task group ends them instead.
-                    server.close()
                     loop.remove_reader(udp)
+                    # Since Python 3.12, `async with server` waits for clients. The task group ends them instead.
+                    await close_server(server)
 
     def _on_readable(self, udp: socket.socket) -> None:
         for _ in range(_DATAGRAM_BATCH_SIZE):

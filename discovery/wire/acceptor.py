@@ -69,18 +69,13 @@ class Acceptor:
 
     async def serve(self, accepted: Iterable[socket.socket] = ()) -> None:
         """Serve the already `accepted` sockets and accept more until cancelled, which aborts pending handshakes."""
-        try:
-            async with asyncio.TaskGroup() as group:
-                for connection in accepted:
-                    self._start_handshake(group, connection)
-                while self._is_accepting:
-                    if client := await self._try_accept():
-                        self._start_handshake(group, client)
-                        await asyncio.sleep(0)  # A full backlog must not starve other tasks.
-        finally:
-            # A task that is cancelled before its first step runs none of its code, so it cannot close its socket.
-            for connection in self._unclaimed_sockets:
-                connection.close()
+        async with asyncio.TaskGroup() as group:
+            for connection in accepted:
+                self._start_handshake(group, connection)
+            while self._is_accepting:
+                if client := await self._try_accept():
+                    self._start_handshake(group, client)
+                    await asyncio.sleep(0)  # A full backlog must not starve other tasks.
 
     async def _try_accept(self) -> socket.socket | None:
         """Return a connection from the backlog, or wait until another attempt is worthwhile and return `None`.
@@ -111,7 +106,14 @@ class Acceptor:
         self._unclaimed_sockets.add(connection)
         task = group.create_task(self._handshake(connection))
         self._handshakes[task] = None
-        task.add_done_callback(lambda task: self._handshakes.pop(task, None))
+        task.add_done_callback(lambda task: self._on_handshake_done(task, connection))
+
+    def _on_handshake_done(self, task: asyncio.Task[None], connection: socket.socket) -> None:
+        self._handshakes.pop(task, None)
+        # A task that is cancelled before its first step runs none of its code, so it cannot close its socket.
+        if connection in self._unclaimed_sockets:
+            self._unclaimed_sockets.remove(connection)
+            connection.close()
 
     async def _handshake(self, connection: socket.socket) -> None:
         self._unclaimed_sockets.remove(connection)
@@ -128,12 +130,12 @@ class Acceptor:
                 )
         except TimeoutError:
             log.debug("handshake timed out")
-            _shut_down(connection)
+            shut_down(connection)
         except OSError as error:  # SSLError is a subclass of OSError.
             log.debug("handshake failed: %s", error)
             connection.close()
         except asyncio.CancelledError:
-            _shut_down(connection)
+            shut_down(connection)
             raise
         else:
             if not transport.is_closing():  # A request that arrived with the handshake may already have been rejected.
@@ -150,7 +152,7 @@ async def _wait_until_readable(listener: socket.socket) -> None:
         loop.remove_reader(descriptor)
 
 
-def _shut_down(connection: socket.socket) -> None:
+def shut_down(connection: socket.socket) -> None:
     """Make the transport of an interrupted handshake see EOF, so that it closes the socket itself.
 
     If the handshake had just completed, the transport is still waiting for the peer's close_notify. Closing the socket
@@ -158,6 +160,22 @@ def _shut_down(connection: socket.socket) -> None:
     """
     with suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
+
+
+async def close_server(server: asyncio.Server) -> None:
+    """Close a server after the connections that it has already accepted have reached their handlers.
+
+    `Server.close` alone leaks a connection that has been accepted but has no transport yet. The caller should create
+    the server with `start_serving=False`, because it is also leaked if its creation is cancelled while it starts.
+    """
+    try:
+        for listener in server.sockets:
+            asyncio.get_running_loop().remove_reader(listener.fileno())
+        # One iteration each creates the transport, calls `connection_made`, and starts the handler's task.
+        for _ in range(3):
+            await asyncio.sleep(0)
+    finally:
+        server.close()
 
 
 async def run_until_signal(server: AbstractAsyncContextManager[object]) -> None:

@@ -107,7 +107,8 @@ class Session:
             finally:
                 send_task.cancel()
         finally:
-            writer.close()
+            if not writer.is_closing():
+                writer.transport.abort()  # `close` waits for a TLS server, possibly until after the test has ended.
 
 
 async def _send(writer: asyncio.StreamWriter, data: bytes | AsyncIterator[bytes]) -> None:

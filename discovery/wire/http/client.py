@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import socket
 import ssl
 import string
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -24,6 +25,8 @@ from discovery.wire.keepalive import enable_keepalive
 from discovery.wire.tls.services import ServicePeer
 
 if TYPE_CHECKING:
+    from asyncio.trsock import TransportSocket
+
     from discovery.wire.attach.websocket import WebSocket
 
 T = TypeVar("T")
@@ -40,6 +43,18 @@ class _Protocol(asyncio.StreamReaderProtocol):
 
     A half-open connection would keep the network namespace of an exited job in use for a minute.
     """
+
+    _socket: TransportSocket | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._socket = transport.get_extra_info("socket")
+
+    def abandon(self) -> None:
+        """End an interrupted connection attempt. After a TLS handshake, asyncio would wait for close_notify."""
+        if self._socket is not None:
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
 
     def eof_received(self) -> bool:
         super().eof_received()
@@ -394,7 +409,11 @@ class HttpClient:
                     transport, _ = await loop.create_connection(
                         lambda: protocol, url.hostname or "", port, ssl=tls, server_hostname=name
                     )
+        except asyncio.CancelledError:
+            protocol.abandon()
+            raise
         except (OSError, TimeoutError) as error:
+            protocol.abandon()
             raise Unavailable(f"{self.address} cannot be reached: {str(error) or 'timed out'}") from error
         enable_keepalive(transport.get_extra_info("socket"))
         connection = _Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))

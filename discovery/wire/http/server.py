@@ -30,7 +30,7 @@ from starlette.routing import BaseRoute, Route, Router, WebSocketRoute
 from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from discovery.wire.acceptor import Acceptor
+from discovery.wire.acceptor import Acceptor, close_server
 from discovery.wire.attach import frames
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import DeadlineExceeded, ErrorBody, Internal, Invalid, NotFound, ServiceError
@@ -525,13 +525,14 @@ async def listen_unix(app: Application, path: Path, mode: int = 0o600) -> AsyncI
     loop = asyncio.get_running_loop()
     async with protocol_factory(app, ConnectionLimit(CONNECTIONS_MAX, FIRST_REQUEST_TIMEOUT_S)) as factory:
         path.unlink(missing_ok=True)
-        server = await loop.create_unix_server(factory, path, backlog=_BACKLOG)
+        server = await loop.create_unix_server(factory, path, backlog=_BACKLOG, start_serving=False)
         try:
             path.chmod(mode)
+            await server.start_serving()
             yield
         finally:
-            server.close()
             path.unlink(missing_ok=True)
+            await close_server(server)
 
 
 @asynccontextmanager
@@ -559,7 +560,8 @@ async def listen_tcp(
         enable_keepalive(listener)
         files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         limit = ConnectionLimit(min(CONNECTIONS_MAX, files_max // 2), FIRST_REQUEST_TIMEOUT_S)
-        async with asyncio.TaskGroup() as group, protocol_factory(app, limit) as factory:
+        # The acceptor ends first. Otherwise a handshake could complete after the factory has closed its connections.
+        async with protocol_factory(app, limit) as factory, asyncio.TaskGroup() as group:
             limit.count_connections = lambda: len(factory.connections)
 
             def on_connected(transport: asyncio.Transport) -> None:

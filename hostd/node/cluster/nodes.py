@@ -23,6 +23,7 @@ import msgspec
 
 from discovery.client import Services, Store
 from discovery.types import StoreStatus
+from discovery.wire.acceptor import close_server
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import close_distrusted_forever
@@ -82,8 +83,8 @@ class ClusterView:
 
     async def close(self) -> None:
         """Stop the proxies and close the connections to the store."""
-        for _, server in self._servers.values():
-            server.close()
+        for _, server in list(self._servers.values()):
+            await close_server(server)
         await self.membership.close()
         await self._services.close()
         await self._store.close()
@@ -180,14 +181,15 @@ class ClusterView:
         peers = {id: node for id, node in nodes.items() if id != self._config.host_id}
         for id, (node, server) in list(self._servers.items()):
             if id not in peers or (peers[id].uuid, peers[id].address) != (node.uuid, node.address):
-                server.close()
                 del self._servers[id]
+                await close_server(server)
         for id in peers.keys() - self._servers.keys():
             path = self._socket(id)
             path.unlink(missing_ok=True)
-            server = await asyncio.start_unix_server(self._proxy_to(peers[id]), path)
-            path.chmod(0o600)
+            server = await asyncio.start_unix_server(self._proxy_to(peers[id]), path, start_serving=False)
             self._servers[id] = peers[id], server
+            path.chmod(0o600)
+            await server.start_serving()
         for path in self._sockets_dir.iterdir():
             if path.stem not in nodes and path.stem != self._config.host_id:
                 path.unlink()
@@ -204,6 +206,9 @@ class ClusterView:
                 log.debug("node %s at %s: %s", node.id, node.address, str(error) or "timed out")
                 writer.close()
                 return
+            except asyncio.CancelledError:
+                writer.close()
+                raise
             copy_tasks = [
                 asyncio.ensure_future(_copy(reader, remote_writer)),
                 asyncio.ensure_future(_copy(remote_reader, writer)),

@@ -1,11 +1,15 @@
 from __future__ import annotations
 
+import socket
+from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from buildpack.errors import PushRefused
-from buildpack.receive.push import HookRequest, PushTarget, select_target
+from buildpack.receive.push import HookRequest, HookServer, PushTarget, select_target
+from tests.support.leaks import find_leaks, run_iterations
 
 ZERO_ID, COMMIT_A, COMMIT_B = "0" * 40, "a" * 40, "b" * 40
 
@@ -89,3 +93,13 @@ def test_malformed_hook_line_is_refused(tmp_path: Path, line: str) -> None:
 def test_malformed_hook_environment_is_refused(tmp_path: Path, env: dict[str, str]) -> None:
     with pytest.raises(PushRefused):
         HookRequest.parse(env, f"{ZERO_ID} {COMMIT_A} refs/heads/main\n", tmp_path)
+
+
+def test_hook_that_connects_as_the_server_stops_leaks_no_socket(tmp_path: Path) -> None:
+    async def scenario(iterations: int) -> None:
+        async with HookServer(Mock(), Mock(), Mock(), Mock(), tmp_path / "socket", builds_max=1).listening():
+            hooks.enter_context(socket.socket(socket.AF_UNIX)).connect(str(tmp_path / "socket"))
+            await run_iterations(iterations)
+
+    with ExitStack() as hooks:
+        assert find_leaks(scenario, 6) == []

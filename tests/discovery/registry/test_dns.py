@@ -7,7 +7,7 @@ import os
 import random
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from discovery.store.state import State
 from discovery.types import Instance, Service
 from discovery.wire.errors import Unavailable
 from tests.discovery.conftest import TIMEOUT_S
+from tests.support.leaks import cancel_after, find_leaks
 from tests.support.waiting import async_wait_until
 
 HOST = "127.0.0.1"
@@ -398,3 +399,18 @@ async def test_resolve_returns_registered_instances(port: int, daemon: Daemon) -
     assert len(await client.resolve("big", nameserver=HOST, port=port)) == 100
     with pytest.raises(Unavailable):
         await client.resolve("web", nameserver=HOST, port=free_port(), timeout_s=0.3)
+
+
+@pytest.mark.parametrize("has_client", [False, True])
+def test_cancelled_server_leaks_no_socket(tmp_path: Path, has_client: bool) -> None:
+    async def scenario(iterations: int) -> None:
+        port, ready = free_port(), asyncio.Event()
+        server = DnsServer(Catalog(State()), Resolvers(tmp_path / "resolv.conf", HOST))
+        task = asyncio.ensure_future(server.run(HOST, port, ready))
+        if has_client:
+            await ready.wait()
+            clients.enter_context(socket.create_connection((HOST, port)))
+        await cancel_after(task, iterations)
+
+    with ExitStack() as clients:
+        assert find_leaks(scenario, 6) == []

@@ -28,6 +28,7 @@ from discovery.wire.tls import identity
 from discovery.wire.tls.contexts import client_context, server_context
 from hostd.node.ca import Authority
 from hostd.node.tls_listener import authorize_with
+from tests.support.leaks import cancel_after, run_iterations
 
 TIMEOUT_S = 5.0
 
@@ -380,3 +381,15 @@ def test_interrupted_handshake_is_not_reported_as_a_pin_mismatch() -> None:
         threading.Thread(target=lambda: listener.accept()[0].close(), daemon=True).start()
         with pytest.raises(Unavailable, match="handshake was interrupted"):
             SyncHttpClient(f"https://127.0.0.1:{listener.getsockname()[1]}", pin="any").connect()
+
+
+async def test_socket_evicted_before_its_handshake_starts_is_closed_immediately() -> None:
+    (first, first_peer), (second, second_peer) = socket.socketpair(), socket.socketpair()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    with first, first_peer, second_peer, socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        task = asyncio.ensure_future(Acceptor(listener, lambda: context, asyncio.Protocol, 1).serve([first, second]))
+        await run_iterations(4)
+        is_closed = first.fileno() == -1
+        await cancel_after(task, 0)
+        assert is_closed
