@@ -230,7 +230,8 @@ class _Connection(asyncio.Protocol):
         self.peers.on_closed(self)
 
     def close(self) -> None:
-        if self.transport is not None:
+        # `abort` raises `AttributeError` on a TLS transport that has been closed twice.
+        if self.transport is not None and not self.transport.is_closing():
             self.transport.abort()
 
 
@@ -359,9 +360,11 @@ class PeerTransport:
                     for id, address in self._targets.items():
                         self._start_dialing(id, address)
                     self._tasks.create_task(self._acceptor(listener).serve())
-                    await self._sweep()
+                    try:
+                        await self._sweep()
+                    finally:
+                        self._tasks = None  # A `Hello` may still arrive, but the group accepts no more tasks.
             finally:
-                self._tasks = None
                 for connection in [*self._outgoing.values(), *self._incoming.values()]:
                     connection.close()
 
@@ -446,6 +449,8 @@ class PeerTransport:
             connection.close()
             if connection.transport is None:
                 sock.close()
+            else:
+                acceptor.shut_down(sock)
 
     async def _open_socket(self, address: str) -> socket.socket:
         """Open a TCP connection from this member's address.

@@ -29,6 +29,7 @@ from discovery.raft.transport.messages import (
 from discovery.wire import acceptor
 from hostd.node.ca import Authority
 from tests.discovery.members import free_ports, write_member_certificate
+from tests.support.leaks import cancel_after, find_leaks
 from tests.support.waiting import async_wait_until
 
 TIMEOUT_S = 10.0
@@ -281,3 +282,24 @@ async def test_log_suggests_checking_the_clock_when_a_certificate_is_not_yet_val
             await async_wait_until(
                 "the clock hint is logged", lambda: "not yet valid; check this node's clock" in caplog.text
             )
+
+
+@pytest.mark.parametrize("stopped", ["dialled member", "refusing dialler"])
+def test_transport_cancelled_while_connecting_stops_cleanly(tmp_path: Path, stopped: str) -> None:
+    authority = Authority.create()
+    files = {id: certify(authority, tmp_path, id) for id in "ab"}
+
+    async def scenario(iterations: int) -> None:
+        addresses, peers = two_addresses(), {}
+        for id, (ca, bundle) in files.items():
+            handler = RecordingHandler()
+            handler.hello = Hello(VERSION, 7, 1, address=addresses[id])  # The dialled member dials back.
+            peers[id] = PeerTransport(addresses[id], MemberCredentials(ca, bundle, bundle), handler)
+        peers["b"].set_peers({"a": addresses["a"]})
+        if stopped == "refusing dialler":
+            peers["b"].refuse({""})  # These certificates name no node.
+        tasks = {id: asyncio.ensure_future(peer.run()) for id, peer in peers.items()}
+        await cancel_after(tasks.pop("a" if stopped == "dialled member" else "b"), iterations)
+        await cancel_after(tasks.popitem()[1], 0)
+
+    assert find_leaks(scenario, 14) == []
