@@ -50,7 +50,13 @@ from buildpack.receive.build import Builder, BuildSettings
 from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.push import PUSH_TIMEOUT_S, HookServer, Push
-from buildpack.receive.repositories import Repositories, git_environment, limit_memory
+from buildpack.receive.repositories import (
+    GIT_STOP_TIMEOUT_S,
+    Repositories,
+    git_environment,
+    limit_memory,
+    wait_for_exit,
+)
 from buildpack.receive.ssh_server import CONNECTIONS_MAX, Pusher, SshAuthenticator, SshFrontend
 from buildpack.types import BundleChain
 from controller.blobstore.client import BlobClient
@@ -86,7 +92,6 @@ LINGER_S = 2 * PUSH_TIMEOUT_S
 """How long the daemon keeps running after a command starts. More pushes often follow, and git gc may be running."""
 UNREFERENCED_RETENTION_S = 2 * PUSH_TIMEOUT_S
 """How long an unreferenced blob is retained. A push references its bundle only after its release is serving."""
-GIT_STOP_TIMEOUT_S = 5.0
 _PEM = re.compile(r"-----BEGIN [^-]+-----.+?-----END [^-]+-----", re.DOTALL)
 
 
@@ -417,7 +422,9 @@ async def _bridge(
             for task in (stdin_task, disconnect_task, stdout_task, stderr_task):
                 task.cancel()
     finally:
-        _signal_group(git, signal.SIGKILL)
+        if git.returncode is None:
+            _signal_group(git, signal.SIGKILL)
+            await wait_for_exit(git)
     return status if status >= 0 else 128 - status
 
 

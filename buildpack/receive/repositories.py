@@ -37,6 +37,7 @@ REFS_MAX = 5000
 RESERVED_INODES = 10_000
 UPLOAD_IDLE_TIMEOUT_S = 300
 CHUNK_BYTES = 256 * 1024
+GIT_STOP_TIMEOUT_S = 5.0
 END_OF_OPTIONS = "--end-of-options"
 """Precedes every revision on a command line, so that git never reads one as an option (gitcli(7))."""
 HOOK = Path(__file__).with_name("hook.py")
@@ -107,6 +108,18 @@ async def _start_git(
     )
     limit_memory(process.pid)
     return process
+
+
+async def wait_for_exit(process: asyncio.subprocess.Process) -> None:
+    """Discard a process's output until it exits, for at most `GIT_STOP_TIMEOUT_S`. asyncio then closes its pipes."""
+
+    async def discard(stream: asyncio.StreamReader | None) -> None:
+        while stream and await stream.read(CHUNK_BYTES):
+            pass
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(GIT_STOP_TIMEOUT_S):
+            await asyncio.gather(discard(process.stdout), discard(process.stderr), process.wait())
 
 
 def _size_bytes(directory: Path) -> int:
@@ -412,7 +425,11 @@ class Repositories:
 
         process.stdin.write(stdin.encode())
         process.stdin.close()
-        output, stderr, _ = await asyncio.gather(read(process.stdout), read(process.stderr), process.wait())
+        try:
+            output, stderr, _ = await asyncio.gather(read(process.stdout), read(process.stderr), process.wait())
+        except asyncio.CancelledError:
+            await wait_for_exit(process)  # killing git could leave lock files in the repository
+            raise
         if len(output) > OUTPUT_BYTES_MAX:
             raise Internal(f"git {arguments[0]} wrote more than {OUTPUT_BYTES_MAX // 1024**2} MiB")
         if process.returncode != 0:

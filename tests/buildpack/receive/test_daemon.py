@@ -9,6 +9,7 @@ import socket
 import struct
 import sys
 from contextlib import ExitStack, suppress
+from unittest.mock import Mock
 
 import asyncssh
 import msgspec
@@ -23,6 +24,7 @@ from hostd.types import Port, Resources, VolumeMount
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Server
 from tests.buildpack.fakes import SLOW_BUILD, wait_for_build_output
 from tests.buildpack.receive.test_proxyheader import header
+from tests.support.leaks import cancel_after, find_leaks
 from tests.support.waiting import async_wait_until
 
 SITE = {"index.html": "<h1>hello</h1>", "style.css": "h1 { color: red }"}
@@ -602,3 +604,13 @@ def test_missing_settings_are_reported(host_key: str) -> None:
     with pytest.raises(Invalid, match="no private key"):
         daemon.host_keys("nonsense")
     assert len(daemon.host_keys(host_key + host_key)) == 2
+
+
+def test_cancelled_session_leaks_no_process() -> None:
+    async def scenario(iterations: int) -> None:
+        session = Mock()
+        session.stdin.read = asyncio.StreamReader().read
+        session.channel.wait_closed = asyncio.Event().wait
+        await cancel_after(asyncio.ensure_future(daemon._bridge(session, ["cat"], {})), iterations)
+
+    assert find_leaks(scenario, 20) == []

@@ -10,6 +10,7 @@ import pytest
 from buildpack.receive.repositories import Repositories
 from controller.blobstore.errors import InsufficientStorage
 from discovery.wire.errors import Invalid
+from tests.support.leaks import cancel_after, find_leaks
 from tests.support.waiting import async_wait_until
 
 
@@ -78,3 +79,14 @@ async def test_closing_partly_read_archive_does_not_hang(tmp_path: Path) -> None
         pipe = archive.ag_frame.f_locals["process"].stdout  # type: ignore[attr-defined]
         await async_wait_until("git has filled the read buffer", lambda: pipe._paused)
         await archive.aclose()  # type: ignore[attr-defined]
+
+
+def test_cancelled_command_waits_for_git(tmp_path: Path) -> None:
+    async def scenario(_: int) -> None:
+        alias = "alias.slow=!touch started; sleep 0.2; touch finished"
+        task = asyncio.ensure_future(_repositories(tmp_path)._git("-c", alias, "slow", cwd=tmp_path))
+        await async_wait_until("git has started", (tmp_path / "started").exists)
+        await cancel_after(task, 20)
+        assert (tmp_path / "finished").exists()
+
+    assert find_leaks(scenario, 0) == []
