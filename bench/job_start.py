@@ -26,7 +26,7 @@ from hostd.types import JobEvent, JobSpec, LayerRef, Resources
 from vagrant.lab.node import LabNode, node
 from vagrant.lab.timeouts import wait_until
 
-LIMITS = Resources(memory_bytes=256 * 2**20, cpu_millis=500, pids_max=100)
+LIMITS = Resources(memory_bytes=256 * 2**20, cpu_weight=500, pids_max=100)
 
 
 class HostdArm:

@@ -24,7 +24,7 @@ from bench.support.peers import Docker, Peer, PeerUnavailable, Podman
 from hostd.types import Resources
 from vagrant.lab.node import node
 
-LIMITS = Resources(memory_bytes=256 * 2**20, cpu_quota_millis=1000, pids_max=100)
+LIMITS = Resources(memory_bytes=256 * 2**20, cpu_quota_millicores=1000, pids_max=100)
 PEER_RUNS_PER_ROUND = 3
 PEERS: dict[str, type[Peer]] = {"docker": Docker, "podman": Podman}
 

@@ -46,7 +46,7 @@ from discovery.wire.http.server import listen_tcp
 from discovery.wire.logging import configure
 from discovery.wire.tls.services import TlsFiles
 from hostd.client import NodeRecords
-from hostd.types import ENDED, MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN
+from hostd.types import ENDED, MIB, VOLUME_MAX_BYTES, VOLUME_MIN_BYTES
 from router.client import Routes
 
 log = logging.getLogger(__name__)
@@ -76,10 +76,10 @@ def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
     if not environment["PORT"].isdecimal():
         raise Invalid(f"PORT={environment['PORT']!r} is not a port number")
     volume_mib = environment.get("APP_VOLUME_MIB", str(DEFAULT_VOLUME_BYTES // MIB))
-    if not volume_mib.isdecimal() or not VOLUME_BYTES_MIN <= int(volume_mib) * MIB <= VOLUME_BYTES_MAX:
+    if not volume_mib.isdecimal() or not VOLUME_MIN_BYTES <= int(volume_mib) * MIB <= VOLUME_MAX_BYTES:
         raise Invalid(
             f"APP_VOLUME_MIB={volume_mib!r} is not a valid volume size",
-            hint=f"use {VOLUME_BYTES_MIN // MIB} to {VOLUME_BYTES_MAX // MIB} MiB",
+            hint=f"use {VOLUME_MIN_BYTES // MIB} to {VOLUME_MAX_BYTES // MIB} MiB",
         )
     return ControllerSettings(
         keys=parse_keys(environment["CONTROLLER_KEY"]),

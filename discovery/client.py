@@ -40,7 +40,7 @@ from discovery.wire.http.client import HttpClient
 
 log = logging.getLogger(__name__)
 
-VALUE_BYTES_MAX = 1024 * 1024
+VALUE_MAX_BYTES = 1024 * 1024
 RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 _NEW_LEASE_HINT = "create a new lease and write its keys again"
@@ -116,7 +116,7 @@ class Store(_BaseClient):
 
         Raises:
             LeaseNotFound: The lease does not exist.
-            Invalid: The value is larger than `VALUE_BYTES_MAX`.
+            Invalid: The value is larger than `VALUE_MAX_BYTES`.
         """
         return (await self._write("/v3/kv/put", _encode_put(Put(key, value, lease)))).header.revision
 
@@ -402,9 +402,9 @@ def _prefix_range(prefix: str) -> dict[str, Any]:
 
 
 def _encode_put(put: Put) -> dict[str, Any]:
-    if len(put.value) > VALUE_BYTES_MAX:
+    if len(put.value) > VALUE_MAX_BYTES:
         raise Invalid(
-            f"the value of {put.key} has {len(put.value)} bytes", hint=f"the limit is {VALUE_BYTES_MAX} bytes"
+            f"the value of {put.key} has {len(put.value)} bytes", hint=f"the limit is {VALUE_MAX_BYTES} bytes"
         )
     return {"key": put.key.encode(), "value": put.value} | ({"lease": str(put.lease)} if put.lease else {})
 

@@ -50,11 +50,11 @@ _EXEC_INFIX = ".exec-"
 _HOSTNAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
 _SERVICE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _USER = re.compile(r"(\d{1,10})(?::(\d{1,10})((?:,\d{1,10}){0,64}))?")
-_TEXT_BYTES_MAX = 1024 * 1024
-_LABEL_BYTES_MAX = 4096
+_TEXT_MAX_BYTES = 1024 * 1024
+_LABEL_MAX_BYTES = 4096
 _DURATION_MAX_S = 86400.0
-_SECRETS_MAX, _SECRET_BYTES_MAX = 64, 1024 * 1024
-_STORE_PREFIXES_MAX, _STORE_PREFIX_BYTES_MAX, _STORE_RESERVED_PREFIX = 16, 512, "/discoverd/"
+_SECRETS_MAX, _SECRET_MAX_BYTES = 64, 1024 * 1024
+_STORE_PREFIXES_MAX, _STORE_PREFIX_MAX_BYTES, _STORE_RESERVED_PREFIX = 16, 512, "/discoverd/"
 
 
 def check(spec: JobSpec) -> None:
@@ -86,8 +86,8 @@ def check(spec: JobSpec) -> None:
     for field in ("stop_grace_s", "drain_timeout_s", "attach_timeout_s"):
         _check_duration(field, getattr(spec, field))
     _check_terminal(spec.rows, spec.columns)
-    if sum(len(key) + len(value) for key, value in spec.labels.items()) > _LABEL_BYTES_MAX:
-        raise _invalid_field("labels", f"{len(spec.labels)} labels", f"at most {_LABEL_BYTES_MAX} bytes in total")
+    if sum(len(key) + len(value) for key, value in spec.labels.items()) > _LABEL_MAX_BYTES:
+        raise _invalid_field("labels", f"{len(spec.labels)} labels", f"at most {_LABEL_MAX_BYTES} bytes in total")
     capabilities_of(spec)
 
 
@@ -201,9 +201,9 @@ def check_secrets(secrets: Sequence[SecretFile]) -> None:
         if not (0 <= secret.mode <= 0o777 and 0 <= secret.uid < USERNS_ID_COUNT and 0 <= secret.gid < USERNS_ID_COUNT):
             raise _invalid_secret(secret, "mode must be at most 0777, and uid and gid at most 65535")
         total_bytes += len(secret_content(secret))
-    if total_bytes > _SECRET_BYTES_MAX:
+    if total_bytes > _SECRET_MAX_BYTES:
         raise InvalidSpec(
-            f"secrets total {total_bytes} bytes", hint=f"the limit is {_SECRET_BYTES_MAX}", field="secrets"
+            f"secrets total {total_bytes} bytes", hint=f"the limit is {_SECRET_MAX_BYTES}", field="secrets"
         )
     for path in paths:
         if any(other.startswith(path + "/") for other in paths):
@@ -258,8 +258,8 @@ def _check_strings(field: str, texts: Iterable[str]) -> None:
         total_bytes += len(text.encode("utf-8", "surrogatepass")) + 1
         if "\0" in text:
             raise _invalid_field(field, text, "text without NUL bytes")
-    if total_bytes > _TEXT_BYTES_MAX:
-        raise InvalidSpec(f"{field}: {total_bytes} bytes in total", hint=f"the limit is {_TEXT_BYTES_MAX}", field=field)
+    if total_bytes > _TEXT_MAX_BYTES:
+        raise InvalidSpec(f"{field}: {total_bytes} bytes in total", hint=f"the limit is {_TEXT_MAX_BYTES}", field=field)
 
 
 def _check_env(env: Mapping[str, str]) -> None:
@@ -333,8 +333,8 @@ def _check_store_prefixes(prefixes: Sequence[str]) -> None:
     if len(prefixes) > _STORE_PREFIXES_MAX or len(set(prefixes)) != len(prefixes):
         raise _invalid_field("store_prefixes", prefixes, f"at most {_STORE_PREFIXES_MAX} distinct prefixes")
     for prefix in prefixes:
-        if not 0 < len(prefix.encode("utf-8", "surrogatepass")) <= _STORE_PREFIX_BYTES_MAX or "\0" in prefix:
-            raise _invalid_field("store_prefixes", prefix, f"1 to {_STORE_PREFIX_BYTES_MAX} bytes without NUL")
+        if not 0 < len(prefix.encode("utf-8", "surrogatepass")) <= _STORE_PREFIX_MAX_BYTES or "\0" in prefix:
+            raise _invalid_field("store_prefixes", prefix, f"1 to {_STORE_PREFIX_MAX_BYTES} bytes without NUL")
         if not prefix.isprintable():
             raise _invalid_field("store_prefixes", prefix, "printable characters")
         if _STORE_RESERVED_PREFIX.startswith(prefix) or prefix.startswith(_STORE_RESERVED_PREFIX):

@@ -37,8 +37,8 @@ from hostd.node import rotation, self_update, updates
 from hostd.types import (
     API_VERSION,
     ENDED,
-    VOLUME_BYTES_MAX,
-    VOLUME_BYTES_MIN,
+    VOLUME_MAX_BYTES,
+    VOLUME_MIN_BYTES,
     ClusterReport,
     Condition,
     DiskUse,
@@ -240,7 +240,7 @@ class HostApi:
         await asyncio.to_thread(self._host.volumes.store.remove, request.path["name"])
 
     async def resize_volume(self, request: RequestContext) -> Volume:
-        size_bytes = request.query_int("size_bytes", 0, low=VOLUME_BYTES_MIN, high=VOLUME_BYTES_MAX)
+        size_bytes = request.query_int("size_bytes", 0, low=VOLUME_MIN_BYTES, high=VOLUME_MAX_BYTES)
         if not size_bytes:
             raise Invalid("size_bytes is required", hint="set it to the volume's new size")
         return await self._host.volumes.resize(request.path["name"], size_bytes)

@@ -18,7 +18,7 @@ from discovery.wire.errors import Invalid
 from hostd.types import ImageDefaults, Port
 
 DEFAULT_STOP_SIGNAL = 15
-_LABEL_BYTES_MAX, _ALL_LABELS_BYTES_MAX = 256, 2048
+_LABEL_MAX_BYTES, _ALL_LABELS_MAX_BYTES = 256, 2048
 _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?")
 _REAL_TIME_SIGNAL = re.compile(r"RT(MIN|MAX)(?:([+-])(\d{1,2}))?")
 
@@ -80,7 +80,7 @@ def labels(config: ImageDefaults) -> dict[str, str]:
     total_bytes = 0
     for key, value in sorted(config.labels.items()):
         label_bytes = len(f"image.{key}{value}".encode("utf-8", "replace"))
-        if label_bytes <= _LABEL_BYTES_MAX and total_bytes + label_bytes <= _ALL_LABELS_BYTES_MAX and "=" not in key:
+        if label_bytes <= _LABEL_MAX_BYTES and total_bytes + label_bytes <= _ALL_LABELS_MAX_BYTES and "=" not in key:
             job_labels[f"image.{key}"] = value
             total_bytes += label_bytes
     return job_labels

@@ -49,19 +49,19 @@ _VOLUME_WITH_ID = re.compile(r"([a-z0-9-]{1,40})\.([a-z0-9._-]{1,63})\+([0-9a-f]
 APP_PORTS = range(57000, 65536)
 """Host ports that the controller reserves for apps. hostd assigns one only to a `Port` whose `ranges` contain it."""
 MIB = 1024 * 1024
-VOLUME_BYTES_MIN, VOLUME_BYTES_MAX = 16 * MIB, 2**24 * MIB
+VOLUME_MIN_BYTES, VOLUME_MAX_BYTES = 16 * MIB, 2**24 * MIB
 _RESOURCE_RANGES = {
     "memory_bytes": (4 * MIB, 2**50, "4 MiB to 1 PiB"),
     "temp_disk_bytes": (8 * MIB, 2**20 * MIB, "8 MiB to 1 TiB"),
     "shm_bytes": (64 * 1024, 2**40, "64 KiB to 1 TiB"),
-    "cpu_millis": (2, 256_000, "2 to 256000 (a relative weight)"),
+    "cpu_weight": (2, 256_000, "2 to 256000 (a relative weight)"),
     "pids_max": (2, 4_000_000, "2 to 4000000 processes and threads"),
     "swap_bytes": (0, 2**50, "0 to 1 PiB"),
     "io_weight": (1, 1000, "1 to 1000 (a relative weight)"),
     "open_files_max": (16, 1_000_000, "16 to 1000000 files"),
 }
 _OPTIONAL_RESOURCE_RANGES = {
-    "cpu_quota_millis": (10, 1_024_000, "10 to 1024000 thousandths of a CPU"),
+    "cpu_quota_millicores": (10, 1_024_000, "10 to 1024000 thousandths of a CPU"),
     "io_read_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
     "io_write_bytes_per_s": (2, 2**50, "2 bytes to 1 PiB per second"),
     "io_read_ops_per_s": (2, 2**32 - 1, "2 to 4294967295 operations per second"),
@@ -174,7 +174,7 @@ class LayerRef(Strict, frozen=True, kw_only=True):
     """A reference to an image layer.
 
     `url` is `http://HOST:PORT/PATH` or `http[s]://SERVICE.discoverd/PATH`, and is resolved at download time. It may be
-    empty if the layer is in the host's image store. `unpacked_bytes_max` limits the unpacked size, and allows one file
+    empty if the layer is in the host's image store. `unpacked_max_bytes` limits the unpacked size, and allows one file
     or directory per 16 KiB of that limit. 0 selects the limit for images that the operator imports.
     """
 
@@ -182,7 +182,7 @@ class LayerRef(Strict, frozen=True, kw_only=True):
     size_bytes: int
     media_type: str = "application/vnd.oci.image.layer.v1.tar"
     url: str = ""
-    unpacked_bytes_max: int = 0
+    unpacked_max_bytes: int = 0
 
 
 class ImageDefaults(Strict, frozen=True, kw_only=True):
@@ -273,7 +273,7 @@ def check_mounts(volumes: Sequence[VolumeMount], bind_mounts: Sequence[BindMount
     if duplicates := [path for path, count in targets.items() if count > 1]:
         raise Invalid(f"more than one mount at {min(duplicates)}")
     for volume in volumes:
-        if volume.size_bytes and not VOLUME_BYTES_MIN <= volume.size_bytes <= VOLUME_BYTES_MAX:
+        if volume.size_bytes and not VOLUME_MIN_BYTES <= volume.size_bytes <= VOLUME_MAX_BYTES:
             raise Invalid(
                 f"volumes.size_bytes: invalid value {volume.size_bytes}",
                 hint="expected 0 (no limit), or 16 MiB to 16 TiB",
@@ -307,7 +307,7 @@ def redact_secrets(secrets: tuple[SecretFile, ...]) -> tuple[SecretFile, ...]:
 class Resources(Strict, frozen=True, kw_only=True):
     """The resource limits of a job.
 
-    `cpu_millis` is a weight, where 1000 is one full share. `cpu_quota_millis` is a hard limit, or 0 for none. A job
+    `cpu_weight` is a weight, where 1000 is one full share. `cpu_quota_millicores` is a hard limit, or 0 for none. A job
     with `is_batch`, such as a build, gets only otherwise idle CPU time, regardless of its weight.
 
     `swap_bytes` is allowed in addition to `memory_bytes`. `shm_bytes` is the size of `/dev/shm`, which counts as
@@ -322,8 +322,8 @@ class Resources(Strict, frozen=True, kw_only=True):
     swap_bytes: int = 0
     temp_disk_bytes: int = 4096 * MIB
     shm_bytes: int = 64 * MIB
-    cpu_millis: int = 1000
-    cpu_quota_millis: int = 0
+    cpu_weight: int = 1000
+    cpu_quota_millicores: int = 0
     is_batch: bool = False
     pids_max: int = 1024
     open_files_max: int = 10000

@@ -59,7 +59,7 @@ _REMOUNT_READ_ONLY = MS_REMOUNT | MS_BIND | MS_RDONLY
 
 INIT_PATH = "/dev/.hostd-init"
 _HOST_LAYER_INIT = "/.hostd/init"
-_OPTIONS_BYTES_MAX = 4095  # The kernel accepts one page of mount data, including the terminating NUL.
+_OPTIONS_MAX_BYTES = 4095  # The kernel accepts one page of mount data, including the terminating NUL.
 _FIRST_FD = 256
 
 _DEVICES = (("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0))
@@ -202,11 +202,11 @@ def _overlay(lower: Sequence[Path], upper: Path, work: Path) -> list[Step]:
     other_options = f",upperdir={_escape(upper)},workdir={_escape(work)},volatile"
     steps: list[Step] = []
     options = "lowerdir=" + ":".join(_escape(path) for path in reversed(lower)) + other_options
-    if len(options.encode()) > _OPTIONS_BYTES_MAX:
+    if len(options.encode()) > _OPTIONS_MAX_BYTES:
         layer_fds = list(enumerate(reversed(lower), _FIRST_FD))
         steps = [("open", str(path), fd) for fd, path in layer_fds]
         options = "lowerdir=" + ":".join(f"/proc/self/fd/{fd}" for fd, _ in layer_fds) + other_options
-    if len(options.encode()) > _OPTIONS_BYTES_MAX:
+    if len(options.encode()) > _OPTIONS_MAX_BYTES:
         raise NameInvalid(
             f"{len(lower)} layers do not fit into one mount", hint="use fewer layers or a shorter state_dir"
         )

@@ -10,7 +10,7 @@ Environment:
     SOURCE_VERSION, SUBMODULES: the commit, and its submodules as `git ls-tree` lines.
     BLOBSTORES, LFS_TICKET: the instances to fetch Git LFS objects from, and the ticket that authorizes it.
     BLOBSTORE_CA: see `buildpack.builder.transfer`.
-    SLUG_UNPACKED_BYTES_MAX: the size limit of the unpacked slug.
+    SLUG_UNPACKED_MAX_BYTES: the size limit of the unpacked slug.
     BUILD_DIR, CACHE_DIR, WORK_DIR: default to /app, /cache and /tmp.
 """
 
@@ -31,8 +31,8 @@ from pathlib import Path
 from buildpack.builder import context, debian, detect, launcher, output, procfile, slug, source, transfer
 from buildpack.builder.errors import BuildError
 
-CACHE_BYTES_MAX = 2 * 1024**3
-SLUG_BYTES_MAX = 1024**3
+CACHE_MAX_BYTES = 2 * 1024**3
+SLUG_MAX_BYTES = 1024**3
 STACK = "heroku-24"
 """Heroku's buildpacks select downloads by this name. It is the newest Heroku stack no newer than our base OS."""
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
@@ -60,7 +60,7 @@ class BuildTask:
     subdirectory: str
     cache: Path
     work: Path
-    unpacked_bytes_max: int
+    unpacked_max_bytes: int
 
     @property
     def app_dir(self) -> Path:
@@ -85,7 +85,7 @@ class BuildTask:
             subdirectory=source.app_subdirectory(app_environment),
             cache=Path(environment.get("CACHE_DIR", "/cache")),
             work=Path(tempfile.mkdtemp(prefix="build-", dir=environment.get("WORK_DIR", "/tmp"))),
-            unpacked_bytes_max=int(environment["SLUG_UNPACKED_BYTES_MAX"]),
+            unpacked_max_bytes=int(environment["SLUG_UNPACKED_MAX_BYTES"]),
         )
 
 
@@ -132,11 +132,11 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         packed_slug = slug.from_file(image / "layer")
     else:
         launcher.install(task.root, processes, task.subdirectory)
-        packed_slug = slug.pack(task.root, task.work / "slug.tar.zst", task.unpacked_bytes_max)
-    if packed_slug.size_bytes > SLUG_BYTES_MAX:
+        packed_slug = slug.pack(task.root, task.work / "slug.tar.zst", task.unpacked_max_bytes)
+    if packed_slug.size_bytes > SLUG_MAX_BYTES:
         raise BuildError(
             f"Compiled slug size is {slug.human_size(packed_slug.size_bytes)}; "
-            f"the limit is {slug.human_size(SLUG_BYTES_MAX)}",
+            f"the limit is {slug.human_size(SLUG_MAX_BYTES)}",
             slug.TOO_LARGE_HINT,
         )
     output.step(f"Compiled slug size is {slug.human_size(packed_slug.size_bytes)}")
@@ -272,11 +272,11 @@ def upload(
 
 
 def limit_cache_size(cache: Path) -> None:
-    """Clear the cache if it exceeds `CACHE_BYTES_MAX` or half of its volume."""
+    """Clear the cache if it exceeds `CACHE_MAX_BYTES` or half of its volume."""
     if not cache.is_dir():
         return
     disk = os.statvfs(cache)
-    limit_bytes = min(CACHE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 2)
+    limit_bytes = min(CACHE_MAX_BYTES, disk.f_blocks * disk.f_frsize // 2)
     # The entire volume's usage is within the limit, so skip the directory walk.
     if (disk.f_blocks - disk.f_bfree) * disk.f_frsize <= limit_bytes:
         return

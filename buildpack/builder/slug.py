@@ -41,9 +41,9 @@ class Slug:
     size_bytes: int
 
 
-def pack(app: Path, destination: Path, unpacked_bytes_max: int) -> Slug:
+def pack(app: Path, destination: Path, unpacked_max_bytes: int) -> Slug:
     """Write the layer to `destination`. Raises `BuildError` if it exceeds the hosts' limits, or `OSError`."""
-    names = b"".join(os.fsencode(f"./{name}") + b"\0" for name in _members(app, unpacked_bytes_max))
+    names = b"".join(os.fsencode(f"./{name}") + b"\0" for name in _members(app, unpacked_max_bytes))
     with destination.open("wb") as file:
         with (
             subprocess.Popen(_TAR, cwd=app, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tar,
@@ -67,18 +67,18 @@ def from_file(layer: Path) -> Slug:
     return Slug(layer, f"sha256:{digest}", layer.stat().st_size)
 
 
-def _members(app: Path, unpacked_bytes_max: int) -> Iterator[str]:
+def _members(app: Path, unpacked_max_bytes: int) -> Iterator[str]:
     """Yield the layer's paths, each directory before its contents. Raises `BuildError` if a limit is exceeded."""
     yield ""
     size_bytes = 512
     for count, (name, entry) in enumerate(_walk(str(app), ""), 2):
-        if count > unpacked_bytes_max // BYTES_PER_ENTRY:
+        if count > unpacked_max_bytes // BYTES_PER_ENTRY:
             raise _too_large(f"has more than {count - 1} files and directories")
         size_bytes += 512
         if entry.is_file(follow_symlinks=False):
             size_bytes += entry.stat(follow_symlinks=False).st_size
-        if size_bytes > unpacked_bytes_max:
-            raise _too_large(f"is more than {human_size(unpacked_bytes_max)} unpacked")
+        if size_bytes > unpacked_max_bytes:
+            raise _too_large(f"is more than {human_size(unpacked_max_bytes)} unpacked")
         if name != str(SYSTEM_DIR):
             yield name
 

@@ -18,7 +18,7 @@ from buildpack.builder.packs.node import workspace
 _LFS_POINTER = re.compile(
     rb"version https://git-lfs\.github\.com/spec/v1\n(?:ext-.*\n)*oid sha256:([0-9a-f]{64})\nsize ([0-9]+)\n"
 )
-_LFS_POINTER_BYTES_MAX = 1024
+_LFS_POINTER_MAX_BYTES = 1024
 _ROOT_FILES = (".gitattributes", ".gitmodules")
 """Files in the repository root that affect every subdirectory."""
 _FETCH_SUBMODULES_SCRIPT = """
@@ -79,7 +79,7 @@ def find_lfs_pointers(app: Path) -> dict[Path, tuple[str, int]]:
     pointers = {}
     for directory, _, names in os.walk(app):
         for path in (Path(directory, name) for name in names):
-            if path.is_file() and not path.is_symlink() and path.stat().st_size < _LFS_POINTER_BYTES_MAX:
+            if path.is_file() and not path.is_symlink() and path.stat().st_size < _LFS_POINTER_MAX_BYTES:
                 if pointer := _LFS_POINTER.fullmatch(path.read_bytes()):
                     pointers[path] = pointer[1].decode(), int(pointer[2])
     return pointers

@@ -52,9 +52,9 @@ Report = Callable[[str], Awaitable[None]]
 
 SHELL = ("/bin/sh", "-c")
 LAUNCHER = ("/bin/sh", "/app/.hostd/start")
-SLUG_BYTES_MAX = 1024**3
-RESULT_BYTES_MAX = 1024**2
-ENVIRONMENT_BYTES_MAX = 100 * 1024  # Linux limits one environment variable to 128 KiB
+SLUG_MAX_BYTES = 1024**3
+RESULT_MAX_BYTES = 1024**2
+ENVIRONMENT_MAX_BYTES = 100 * 1024  # Linux limits one environment variable to 128 KiB
 PATHS_CHARS_MAX = 4096  # the controller's limit for a meta value
 RECONNECT_TIMEOUT_S = 60.0
 RETRY_DELAY_S = 0.5
@@ -72,11 +72,11 @@ class BuildSettings:
     build_artifact: str
     stack_artifact: str
     memory_bytes: int = 2048 * MIB
-    cpu_millis: int = 500
+    cpu_weight: int = 500
     pids_max: int = 2048
     temp_disk_bytes: int = 16384 * MIB
     cache_bytes: int = 4096 * MIB
-    slug_unpacked_bytes_max: int = 4096 * MIB
+    slug_unpacked_max_bytes: int = 4096 * MIB
     timeout_s: float = 1800.0
 
 
@@ -264,12 +264,12 @@ class Builder:
     async def _job_request(self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs) -> NewJob:
         settings, blobstore = self._settings, self._blobstore
         app_environment = json.dumps(env)
-        if len(app_environment.encode()) > ENVIRONMENT_BYTES_MAX:
+        if len(app_environment.encode()) > ENVIRONMENT_MAX_BYTES:
             raise AppBuildFailed(
-                f"the app's environment is too large for a build (over {ENVIRONMENT_BYTES_MAX} bytes)",
+                f"the app's environment is too large for a build (over {ENVIRONMENT_MAX_BYTES} bytes)",
                 hint="remove unused variables: flynn env unset NAME",
             )
-        if len(source.submodules) > ENVIRONMENT_BYTES_MAX:
+        if len(source.submodules) > ENVIRONMENT_MAX_BYTES:
             raise AppBuildFailed("the commit has too many submodules")
         ttl_s = settings.timeout_s + CLEANUP_TIMEOUT_S
         create_ticket = blobstore.create_ticket
@@ -288,19 +288,19 @@ class Builder:
                 "LFS_TICKET": await blobstore.create_read_ticket(
                     blobs.lfs_instances, blobs.lfs, source.lfs_objects, ttl_s=ttl_s
                 ),
-                "SLUG_UNPACKED_BYTES_MAX": str(settings.slug_unpacked_bytes_max),
+                "SLUG_UNPACKED_MAX_BYTES": str(settings.slug_unpacked_max_bytes),
                 "SOURCE_URL": await create_ticket(blobs.instance, "GET", blobs.source, ttl_s=ttl_s),
                 "SLUG_URL": await create_ticket(
-                    blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, bytes_max=SLUG_BYTES_MAX
+                    blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, max_bytes=SLUG_MAX_BYTES
                 ),
                 "RESULT_URL": await create_ticket(
-                    blobs.instance, "PUT", blobs.result, ttl_s=ttl_s, bytes_max=RESULT_BYTES_MAX
+                    blobs.instance, "PUT", blobs.result, ttl_s=ttl_s, max_bytes=RESULT_MAX_BYTES
                 ),
             },
             volumes=(VolumeMount(name="build-cache", path="/cache", size_bytes=settings.cache_bytes),),
             resources=Resources(
                 memory_bytes=settings.memory_bytes,
-                cpu_millis=settings.cpu_millis,
+                cpu_weight=settings.cpu_weight,
                 is_batch=True,
                 pids_max=settings.pids_max,
                 temp_disk_bytes=settings.temp_disk_bytes,
@@ -377,7 +377,7 @@ class Builder:
             size_bytes=blob.size_bytes,
             media_type=result.media_type,
             url=self._blobstore.layer_url(blob.digest),
-            unpacked_bytes_max=self._settings.slug_unpacked_bytes_max,  # enforced by hosts; the job is untrusted
+            unpacked_max_bytes=self._settings.slug_unpacked_max_bytes,  # enforced by hosts; the job is untrusted
         )
         artifact = await self._controller.create_artifact(
             NewArtifact(

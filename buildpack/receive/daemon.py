@@ -142,7 +142,7 @@ class ReceiveSettings:
                     memory_bytes=build_memory_bytes,
                     temp_disk_bytes=int(get("BUILD_DISK_MIB", "16384")) * MIB,
                     cache_bytes=int(get("BUILD_CACHE_MIB", "4096")) * MIB,
-                    slug_unpacked_bytes_max=int(get("SLUG_UNPACKED_MIB", "4096")) * MIB,
+                    slug_unpacked_max_bytes=int(get("SLUG_UNPACKED_MIB", "4096")) * MIB,
                 ),
             )
         except KeyError as error:

@@ -18,7 +18,7 @@ import asyncssh
 
 from buildpack.receive.lfs_quota import LfsQuota
 from buildpack.receive.push import PUSH_TIMEOUT_S
-from buildpack.receive.repositories import PUSH_BYTES_MAX
+from buildpack.receive.repositories import PUSH_MAX_BYTES
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound, BlobTooLarge
 from discovery.wire.errors import Invalid, ServiceError
@@ -112,24 +112,24 @@ class LfsSession:
         async for packet in self._section_packets():
             if match := _SIZE.fullmatch(packet):
                 size_bytes = int(match[1])
-        if not 0 <= size_bytes <= PUSH_BYTES_MAX:
-            raise BlobTooLarge(f"an upload must state a size of at most {PUSH_BYTES_MAX // MIB} MiB")
+        if not 0 <= size_bytes <= PUSH_MAX_BYTES:
+            raise BlobTooLarge(f"an upload must state a size of at most {PUSH_MAX_BYTES // MIB} MiB")
         async with self._quota.reserved(digest, size_bytes):
             await self._blobstore.store(digest, self._content(size_bytes), timeout_s=PUSH_TIMEOUT_S)
         self._respond(200)
 
     def _action(self, id: str, size_bytes: int) -> str:
         """Return an object's line in a batch response: the session's operation, or `noop`."""
-        if size_bytes > PUSH_BYTES_MAX:
-            raise BlobTooLarge(f"a file is {size_bytes // MIB} MiB; the limit is {PUSH_BYTES_MAX // MIB} MiB")
+        if size_bytes > PUSH_MAX_BYTES:
+            raise BlobTooLarge(f"a file is {size_bytes // MIB} MiB; the limit is {PUSH_MAX_BYTES // MIB} MiB")
         is_stored = f"sha256:{id}" in self._stored_digests
         return f"{id} {size_bytes} {self._operation if is_stored == (self._operation == 'download') else 'noop'}"
 
-    async def _content(self, bytes_max: int) -> AsyncIterator[bytes]:
+    async def _content(self, max_bytes: int) -> AsyncIterator[bytes]:
         size_bytes = 0
         async for packet in self._section_packets():
             size_bytes += len(packet)
-            if size_bytes > bytes_max:
+            if size_bytes > max_bytes:
                 raise BlobTooLarge("the file is larger than its declared size")
             yield packet
 

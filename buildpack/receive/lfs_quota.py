@@ -9,7 +9,7 @@ from controller.blobstore.errors import BlobTooLarge
 from discovery.client import Store
 from hostd.types import MIB
 
-APP_BYTES_MAX = 10240 * MIB
+APP_MAX_BYTES = 10240 * MIB
 APP_OBJECTS_MAX = 10_000
 
 
@@ -37,9 +37,9 @@ class LfsQuota:
     async def reserved(self, digest: str, size_bytes: int) -> AsyncIterator[None]:
         """Reserve quota during an upload, and record the object if it succeeds. Raises `BlobTooLarge`."""
         sizes = [*(size for other, size in self.uploaded.items() if other != digest), *self._pending_sizes, size_bytes]
-        if len(sizes) > APP_OBJECTS_MAX or sum(sizes) > APP_BYTES_MAX:
+        if len(sizes) > APP_OBJECTS_MAX or sum(sizes) > APP_MAX_BYTES:
             raise BlobTooLarge(
-                f"the app's Git LFS quota of {APP_BYTES_MAX // MIB} MiB in {APP_OBJECTS_MAX} files is exhausted;",
+                f"the app's Git LFS quota of {APP_MAX_BYTES // MIB} MiB in {APP_OBJECTS_MAX} files is exhausted;",
                 hint="files that the last push does not need are removed about two hours after their upload",
             )
         self._pending_sizes.append(size_bytes)

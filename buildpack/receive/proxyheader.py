@@ -18,7 +18,7 @@ from ipaddress import ip_address
 from buildpack.errors import HeaderRefused
 
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
-HEADER_BYTES_MAX = 536
+HEADER_MAX_BYTES = 536
 """The largest header that a proxy may send."""
 _FIXED_HEADER = struct.Struct("!12sBBH")
 _VERSION_2_PROXY = 0x21
@@ -46,7 +46,7 @@ def read(data: bytes, tokens: str) -> tuple[str, bytes] | None:
     end = _FIXED_HEADER.size + size
     if signature != SIGNATURE or command != _VERSION_2_PROXY or not address_bytes:
         raise HeaderRefused("not a PROXY version 2 header for a TCP connection")
-    if size < fields_offset or end > HEADER_BYTES_MAX:
+    if size < fields_offset or end > HEADER_MAX_BYTES:
         raise HeaderRefused(f"invalid header length: {end} bytes")
     if len(data) < end:
         return None

@@ -37,7 +37,7 @@ PUSH_TIMEOUT_S = 3600.0
 """Excludes time spent in a queue."""
 STOP_TIMEOUT_S = 5.0
 MAIN_BRANCHES = ("main", "master")
-REQUEST_BYTES_MAX = 16 * 1024 * 1024
+REQUEST_MAX_BYTES = 16 * 1024 * 1024
 REF_CHARS_MAX = 255
 REF_PARTS_MAX = 10
 """Limited because a ref name becomes a path in the repository."""
@@ -225,7 +225,7 @@ class HookServer:
     async def listening(self) -> AsyncIterator[None]:
         """Serve hook requests. On exit, wait up to `STOP_TIMEOUT_S` for cancelled builds to stop."""
         server = await asyncio.start_unix_server(
-            self._handle, self.socket, limit=REQUEST_BYTES_MAX, start_serving=False
+            self._handle, self.socket, limit=REQUEST_MAX_BYTES, start_serving=False
         )
         try:
             await server.start_serving()

@@ -24,15 +24,15 @@ from discovery.wire.errors import Internal, Invalid, ServiceError
 
 log = logging.getLogger(__name__)
 
-PUSH_BYTES_MAX = 1024**3
-REPOSITORY_BYTES_MAX = 2 * 1024**3
+PUSH_MAX_BYTES = 1024**3
+REPOSITORY_MAX_BYTES = 2 * 1024**3
 TREE_ENTRIES_MAX = 200_000
-SOURCE_BYTES_MAX = 4 * 1024**3
+SOURCE_MAX_BYTES = 4 * 1024**3
 """Limits for a deployed commit. Trees can share subtrees, so a push of 1 KiB can describe billions of files."""
-LISTING_BYTES_MAX = 64 * 1024**2
-OUTPUT_BYTES_MAX = 16 * 1024**2
+LISTING_MAX_BYTES = 64 * 1024**2
+OUTPUT_MAX_BYTES = 16 * 1024**2
 """The maximum output of one git command that is held in memory."""
-GIT_MEMORY_BYTES_MAX = 384 * 1024**2
+GIT_MEMORY_MAX_BYTES = 384 * 1024**2
 REFS_MAX = 5000
 RESERVED_INODES = 10_000
 UPLOAD_IDLE_TIMEOUT_S = 300
@@ -67,7 +67,7 @@ _LOW_MEMORY_CONFIG = {
     "pack.windowMemory": "64m",
     "pack.threads": "1",
 }
-"""Keeps git below `GIT_MEMORY_BYTES_MAX` on ordinary repositories (git-config(1))."""
+"""Keeps git below `GIT_MEMORY_MAX_BYTES` on ordinary repositories (git-config(1))."""
 
 
 def git_environment() -> dict[str, str]:
@@ -89,7 +89,7 @@ def git_environment() -> dict[str, str]:
 def limit_memory(pid: int) -> None:
     """Limit the heap of git and its future children, so that git fails before the job runs out of memory."""
     with suppress(ProcessLookupError):
-        resource.prlimit(pid, resource.RLIMIT_DATA, (GIT_MEMORY_BYTES_MAX, GIT_MEMORY_BYTES_MAX))
+        resource.prlimit(pid, resource.RLIMIT_DATA, (GIT_MEMORY_MAX_BYTES, GIT_MEMORY_MAX_BYTES))
 
 
 async def _start_git(
@@ -230,10 +230,10 @@ class Repositories:
 
     async def check_size(self, repository: Path) -> None:
         """Raise `PushRefused` if the repository is too large, including the objects of the push in progress."""
-        if (size_bytes := await asyncio.to_thread(_size_bytes, repository)) > REPOSITORY_BYTES_MAX:
+        if (size_bytes := await asyncio.to_thread(_size_bytes, repository)) > REPOSITORY_MAX_BYTES:
             raise PushRefused(
                 f"the repository would take {size_bytes // 1024**2} MiB; "
-                f"the limit is {REPOSITORY_BYTES_MAX // 1024**2} MiB",
+                f"the limit is {REPOSITORY_MAX_BYTES // 1024**2} MiB",
                 hint="move large files to Git LFS, run `flynn repository reset`, and push the smaller history",
             )
 
@@ -247,9 +247,9 @@ class Repositories:
                     raise PushRefused(
                         f"the commit has more than {TREE_ENTRIES_MAX} files and directories", hint=_TOO_LARGE_HINT
                     )
-                if total_bytes > SOURCE_BYTES_MAX:
+                if total_bytes > SOURCE_MAX_BYTES:
                     raise PushRefused(
-                        f"the commit's files exceed {SOURCE_BYTES_MAX // 1024**2} MiB", hint=_TOO_LARGE_HINT
+                        f"the commit's files exceed {SOURCE_MAX_BYTES // 1024**2} MiB", hint=_TOO_LARGE_HINT
                     )
 
     async def _entries(
@@ -259,7 +259,7 @@ class Repositories:
         arguments = ("ls-tree", "-r", "-t", "-l", "-z", END_OF_OPTIONS, commit)
         rest = b""
         async with aclosing(
-            self._stream(*arguments, cwd=repository, env=quarantine, bytes_max=LISTING_BYTES_MAX)
+            self._stream(*arguments, cwd=repository, env=quarantine, max_bytes=LISTING_MAX_BYTES)
         ) as chunks:
             async for chunk in chunks:
                 *lines, rest = (rest + chunk).split(b"\0")
@@ -311,7 +311,7 @@ class Repositories:
         """Return the `git receive-pack` command line, configured to run the pre-receive hook."""
         settings = {
             "core.hooksPath": str(self.hooks),
-            "receive.maxInputSize": str(PUSH_BYTES_MAX),
+            "receive.maxInputSize": str(PUSH_MAX_BYTES),
             "receive.unpackLimit": "1",  # keep the pack instead of writing a file per object
             "receive.fsckObjects": "true",
             **{f"receive.fsck.{message_id}": "ignore" for message_id in IGNORED_FSCK_ERRORS},
@@ -349,9 +349,9 @@ class Repositories:
     def archive(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> AsyncIterator[bytes]:
         """Yield a tar of a commit's files. The commit may still be in quarantine."""
         # `check_tree` is not enough: attributes such as export-subst make files grow. Tar headers take space too.
-        bytes_max = SOURCE_BYTES_MAX + 2048 * TREE_ENTRIES_MAX
+        max_bytes = SOURCE_MAX_BYTES + 2048 * TREE_ENTRIES_MAX
         arguments = ("archive", "--format=tar", END_OF_OPTIONS, commit)
-        return self._stream(*arguments, cwd=repository, env=quarantine, bytes_max=bytes_max)
+        return self._stream(*arguments, cwd=repository, env=quarantine, max_bytes=max_bytes)
 
     async def has_dockerfile(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Return whether a commit has a Dockerfile in any directory. The commit may still be in quarantine."""
@@ -387,9 +387,9 @@ class Repositories:
         await self._git("symbolic-ref", END_OF_OPTIONS, "HEAD", ref, cwd=repository)
 
     async def _stream(
-        self, *arguments: str, cwd: Path, env: Mapping[str, str], stdin: str = "", bytes_max: int | None = None
+        self, *arguments: str, cwd: Path, env: Mapping[str, str], stdin: str = "", max_bytes: int | None = None
     ) -> AsyncGenerator[bytes, None]:
-        """Run git with `stdin` as input, and yield its output. Raises `PushRefused` if that exceeds `bytes_max`."""
+        """Run git with `stdin` as input, and yield its output. Raises `PushRefused` if that exceeds `max_bytes`."""
         process = await _start_git(arguments, cwd=cwd, env=env, stderr=asyncio.subprocess.DEVNULL)
         assert process.stdin is not None
         assert process.stdout is not None
@@ -399,8 +399,8 @@ class Repositories:
             process.stdin.close()
             while chunk := await process.stdout.read(CHUNK_BYTES):
                 total_bytes += len(chunk)
-                if bytes_max is not None and total_bytes > bytes_max:
-                    message = f"the commit is too large: git {arguments[0]} wrote more than {bytes_max // 1024**2} MiB"
+                if max_bytes is not None and total_bytes > max_bytes:
+                    message = f"the commit is too large: git {arguments[0]} wrote more than {max_bytes // 1024**2} MiB"
                     raise PushRefused(message, hint=_TOO_LARGE_HINT)
                 yield chunk
             if await process.wait() != 0:
@@ -417,7 +417,7 @@ class Repositories:
         async def read(stream: asyncio.StreamReader | None) -> bytearray:
             data = bytearray()
             while stream and (chunk := await stream.read(CHUNK_BYTES)):
-                if len(data) <= OUTPUT_BYTES_MAX:
+                if len(data) <= OUTPUT_MAX_BYTES:
                     data += chunk
                 elif process.returncode is None:
                     process.kill()
@@ -430,8 +430,8 @@ class Repositories:
         except asyncio.CancelledError:
             await wait_for_exit(process)  # killing git could leave lock files in the repository
             raise
-        if len(output) > OUTPUT_BYTES_MAX:
-            raise Internal(f"git {arguments[0]} wrote more than {OUTPUT_BYTES_MAX // 1024**2} MiB")
+        if len(output) > OUTPUT_MAX_BYTES:
+            raise Internal(f"git {arguments[0]} wrote more than {OUTPUT_MAX_BYTES // 1024**2} MiB")
         if process.returncode != 0:
             text = stderr.decode("utf-8", "replace").strip()
             if "No space left" in text:

@@ -45,7 +45,7 @@ CLOCK_JUMP_S, CLOCK_JUMP_PAUSE_S = 30.0, 15.0
 NO_REPEAT_WINDOW_S = 3 * 3600.0
 """As in cron(8), a schedule with a fixed time of day does not repeat a run after a clock change smaller than this."""
 SCHEDULES_MAX = 50
-COMMAND_BYTES_MAX = 4096
+COMMAND_MAX_BYTES = 4096
 RUNS_MAX = 10
 _NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 _NICKNAMES = {
@@ -97,8 +97,8 @@ def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
     if not _NAME.fullmatch(new.name):
         raise Invalid(f"invalid schedule name {new.name[:60]!r}", hint="use 1 to 32 lowercase letters, digits, - and _")
     validation.job(NewJob(args=new.args))
-    if len(encode([new.cron_expression, *new.args])) > COMMAND_BYTES_MAX:
-        raise Invalid(f"the command has more than {COMMAND_BYTES_MAX} bytes", hint="move it into a script in the app")
+    if len(encode([new.cron_expression, *new.args])) > COMMAND_MAX_BYTES:
+        raise Invalid(f"the command has more than {COMMAND_MAX_BYTES} bytes", hint="move it into a script in the app")
     if not new.timeout_s >= 1:
         raise Invalid(f"a timeout of {new.timeout_s:g} s is too short", hint="use at least 1 s")
     try:

@@ -109,13 +109,13 @@ class BlobClient:
         return f"{self.address}{_path(digest)}"
 
     async def create_ticket(
-        self, url: str, method: Literal["GET", "PUT"], name: str, *, ttl_s: float, bytes_max: int = 0
+        self, url: str, method: Literal["GET", "PUT"], name: str, *, ttl_s: float, max_bytes: int = 0
     ) -> str:
         """Return a URL that permits one request for a temporary blob at the instance `url`.
 
-        `bytes_max` limits an upload; 0 means no limit. `delete_temp` revokes the ticket.
+        `max_bytes` limits an upload; 0 means no limit. `delete_temp` revokes the ticket.
         """
-        ticket = NewTicket(token=secrets.token_hex(32), method=method, ttl_s=ttl_s, bytes_max=bytes_max)
+        ticket = NewTicket(token=secrets.token_hex(32), method=method, ttl_s=ttl_s, max_bytes=max_bytes)
         await self._request(url, "POST", f"/temp/{name}/tickets", body=ticket)
         return f"{url}/temp/{name}?ticket={ticket.token}"
 

@@ -299,8 +299,8 @@ class BlobStore:
         """Write the request body to disk, and yield the complete upload."""
         size_bytes = int(request.raw.headers.get("Content-Length", 0))
         async with self._transfer(request, ticket) as progress:
-            bytes_max = ticket.terms.bytes_max if ticket else 0
-            with self._disk.begin_upload(size_bytes=size_bytes, bytes_max=bytes_max) as upload:
+            max_bytes = ticket.terms.max_bytes if ticket else 0
+            with self._disk.begin_upload(size_bytes=size_bytes, max_bytes=max_bytes) as upload:
                 buffer = bytearray()
                 async for chunk in iter_body(request):
                     progress()

@@ -92,9 +92,9 @@ class DigestVerifier:
 class Upload:
     """A blob that is being written. Leaving the context deletes the file unless it has been stored."""
 
-    def __init__(self, disk: BlobDisk, bytes_max: int) -> None:
+    def __init__(self, disk: BlobDisk, max_bytes: int) -> None:
         self._disk = disk
-        self._bytes_max = bytes_max
+        self._max_bytes = max_bytes
         self._hash = hashlib.sha256()
         self._size_bytes = 0
         self._checked_bytes = 0
@@ -114,8 +114,8 @@ class Upload:
     def write(self, chunk: bytes) -> None:
         """Append a chunk. Raises `BlobTooLarge` or `InsufficientStorage`."""
         self._size_bytes += len(chunk)
-        if self._bytes_max and self._size_bytes > self._bytes_max:
-            raise BlobTooLarge(f"the blob exceeds the limit of {self._bytes_max} bytes")
+        if self._max_bytes and self._size_bytes > self._max_bytes:
+            raise BlobTooLarge(f"the blob exceeds the limit of {self._max_bytes} bytes")
         if self._size_bytes - self._checked_bytes > _SPACE_CHECK_BYTES:
             self._disk.check_space(0)
             self._checked_bytes = self._size_bytes
@@ -163,16 +163,16 @@ class BlobDisk:
         if self.status().free_bytes < needed_bytes:
             raise self.full_error()
 
-    def begin_upload(self, *, size_bytes: int = 0, bytes_max: int = 0) -> Upload:
+    def begin_upload(self, *, size_bytes: int = 0, max_bytes: int = 0) -> Upload:
         """Start writing a blob. Raises `BlobTooLarge` or `InsufficientStorage`.
 
-        `size_bytes` is the expected size, or 0 if unknown. `bytes_max` is the size limit, or 0 for none.
+        `size_bytes` is the expected size, or 0 if unknown. `max_bytes` is the size limit, or 0 for none.
         """
-        if bytes_max and size_bytes > bytes_max:
-            raise BlobTooLarge(f"the blob is {size_bytes} bytes, which exceeds the limit of {bytes_max}")
+        if max_bytes and size_bytes > max_bytes:
+            raise BlobTooLarge(f"the blob is {size_bytes} bytes, which exceeds the limit of {max_bytes}")
         self.check_space(size_bytes)
         try:
-            return Upload(self, bytes_max)
+            return Upload(self, max_bytes)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise self.full_error() from error

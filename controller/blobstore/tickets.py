@@ -12,7 +12,7 @@ from controller.blobstore.errors import TicketRefused
 from controller.blobstore.types import NewTicket
 from discovery.wire import clock
 
-TTL_S_MAX = 3600.0
+TTL_MAX_S = 3600.0
 
 
 @dataclass
@@ -38,10 +38,10 @@ class Tickets:
         self._tickets: dict[str, Ticket] = {}
 
     def add(self, name: str, terms: NewTicket) -> None:
-        """Register a ticket for at most `TTL_S_MAX`. Registering a token again changes nothing."""
+        """Register a ticket for at most `TTL_MAX_S`. Registering a token again changes nothing."""
         now_s = clock.monotonic_s()
         self._tickets = {token: ticket for token, ticket in self._tickets.items() if ticket.expires_at_s > now_s}
-        self._tickets.setdefault(terms.token, Ticket(name, terms, now_s + min(terms.ttl_s, TTL_S_MAX)))
+        self._tickets.setdefault(terms.token, Ticket(name, terms, now_s + min(terms.ttl_s, TTL_MAX_S)))
 
     def revoke(self, name: str) -> None:
         """Revoke the tickets of a temporary blob, including those with a transfer in progress."""

@@ -56,8 +56,8 @@ def _reset(transport: asyncio.Transport) -> None:
 class AppQuotas:
     """Limit the bytes of slugs and git bundles that each app stores through one instance in `QUOTA_WINDOW_S`."""
 
-    def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._charges: list[tuple[float, str, int]] = []
 
     def charge(self, app_id: str, size_bytes: int) -> None:
@@ -65,10 +65,10 @@ class AppQuotas:
         now_s = clock.monotonic_s()
         self._charges = [charge for charge in self._charges if charge[0] > now_s - QUOTA_WINDOW_S]
         used_bytes = sum(size for _, owner, size in self._charges if owner == app_id)
-        if used_bytes + size_bytes > self._bytes_max:
+        if used_bytes + size_bytes > self._max_bytes:
             raise QuotaExceeded(
                 f"this app's pushes stored {used_bytes // MIB} MiB in the last {QUOTA_WINDOW_S / 3600:g} hours, and "
-                f"another {size_bytes // MIB} MiB would exceed the limit of {self._bytes_max // MIB} MiB",
+                f"another {size_bytes // MIB} MiB would exceed the limit of {self._max_bytes // MIB} MiB",
                 hint="push again later, and make the slug smaller with .slugignore",
             )
         self._charges.append((now_s, app_id, size_bytes))

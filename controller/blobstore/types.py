@@ -24,12 +24,12 @@ class DiskStatus(msgspec.Struct, frozen=True, kw_only=True):
 class NewTicket(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A ticket that grants the holder of `token` limited access for `ttl_s` seconds.
 
-    Without `digests`, it permits one `method` request for a temporary blob. An upload is limited to `bytes_max`.
+    Without `digests`, it permits one `method` request for a temporary blob. An upload is limited to `max_bytes`.
     With `digests`, it permits any number of downloads of those permanent blobs.
     """
 
     token: Annotated[str, msgspec.Meta(min_length=32, max_length=128)]
     method: Literal["GET", "PUT"]
     ttl_s: Annotated[float, msgspec.Meta(gt=0)]
-    bytes_max: Annotated[int, msgspec.Meta(ge=0)] = 0
+    max_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
     digests: frozenset[str] = frozenset()

@@ -18,7 +18,7 @@ from controller.types import App, NewSshKey, SshKey
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
-KEY_FILE_BYTES_MAX = 64 * 1024
+KEY_FILE_MAX_BYTES = 64 * 1024
 _PUBLIC_KEY = re.compile(r"(?:ssh-|ecdsa-|sk-)[a-z0-9@.-]+ +AAAA[A-Za-z0-9+/=]+(?: .*)?")
 
 group = CliGroup("key", help="Manage the SSH keys that may push and clone.", default_command="list")
@@ -75,11 +75,11 @@ def read_public_key(file: str | None) -> str:
     if file is None:
         return _default_key()
     if file == "-":
-        return parse_public_key(sys.stdin.read(KEY_FILE_BYTES_MAX), "stdin")
+        return parse_public_key(sys.stdin.read(KEY_FILE_MAX_BYTES), "stdin")
     path = Path(os.path.expanduser(file))  # noqa: PTH111 - `Path.expanduser` raises for an unknown user.
     try:
         with path.open("rb") as stream:
-            text = stream.read(KEY_FILE_BYTES_MAX).decode("utf-8", "replace")
+            text = stream.read(KEY_FILE_MAX_BYTES).decode("utf-8", "replace")
     except OSError as error:
         raise NotFound(
             f"cannot read {path}: {error.strerror}", hint="pass a public key file, such as ~/.ssh/id_ed25519.pub"

@@ -47,7 +47,7 @@ def with_limit(process: ProcessType, name: str, value: str) -> ProcessType:
     elif name in _COUNT_FIELDS and re.fullmatch(r"[0-9]{1,18}", value):
         resources = {_COUNT_FIELDS[name]: int(value)}
     elif name == "cpu" and re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,3})?", value):
-        resources = {"cpu_quota_millis": round(float(value) * 1000)}
+        resources = {"cpu_quota_millicores": round(float(value) * 1000)}
     elif name == "stop-timeout" and re.fullmatch(r"[0-9]{1,4}", value):
         return msgspec.structs.replace(process, stop_grace_s=float(value))
     else:
@@ -68,7 +68,7 @@ def list_limits(session: Session, is_json: bool) -> None:
     rows = []
     for name, process in sorted(processes.items()):
         resources = process.resources
-        cpu = f"{resources.cpu_quota_millis / 1000:g}" if resources.cpu_quota_millis else "all"
+        cpu = f"{resources.cpu_quota_millicores / 1000:g}" if resources.cpu_quota_millicores else "all"
         sizes = [format_size(getattr(resources, field)) for field in _SIZE_FIELDS.values()]
         counts = [str(getattr(resources, field)) for field in _COUNT_FIELDS.values()]
         rows.append((name, *sizes, cpu, *counts, f"{process.stop_grace_s:g} s"))

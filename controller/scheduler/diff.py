@@ -31,7 +31,7 @@ class ResourceClaim(NamedTuple):
     ports: frozenset[int] = frozenset()
     has_volumes: bool = False
     memory_bytes: int = 0
-    cpu_millis: int = 1000
+    cpu_weight: int = 1000
 
     @property
     def is_pinned(self) -> bool:

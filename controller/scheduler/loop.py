@@ -273,7 +273,7 @@ class Scheduler:
         fleet, load = self._fleet, Counter[str]()
         jobs = [job for job in fleet.jobs.values() if job.group.type and job.state != "stopping"]
         for job in jobs:
-            load[job.host_id] += job.claim.cpu_millis
+            load[job.host_id] += job.claim.cpu_weight
         per_cpu = {id: load[id] / fleet.hosts[id].info.cpus for id in stable_hosts}
         lowest = min(per_cpu.values())
         busy_apps = {deployment.app_id for deployment in self._desired.active_deployments()}

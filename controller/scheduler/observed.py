@@ -40,7 +40,7 @@ def claim_of(
     """
     is_explicit = resources.memory_bytes != DEFAULT_MEMORY_BYTES and not resources.is_batch and not is_platform
     memory_bytes = resources.memory_bytes if is_explicit else 0
-    return ResourceClaim(fixed_ports(ports), bool(volumes), memory_bytes, resources.cpu_millis)
+    return ResourceClaim(fixed_ports(ports), bool(volumes), memory_bytes, resources.cpu_weight)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,13 +65,13 @@ class HostLoad:
     jobs_by_workload: dict[Workload, int] = field(default_factory=dict)
     ports: dict[int, int] = field(default_factory=dict)
     memory_bytes: int = 0
-    cpu_millis: int = 0
+    cpu_weight: int = 0
     job_ids: set[str] = field(default_factory=set)
 
     @property
     def rank(self) -> tuple[float, str]:
         """The sort key that puts the least loaded host first."""
-        return (self.cpu_millis / self.info.cpus, self.id)
+        return (self.cpu_weight / self.info.cpus, self.id)
 
     def account(self, job: ObservedJob, sign: int) -> None:
         """Add a job's claim to the totals (`sign=1`) or subtract it (`sign=-1`)."""
@@ -79,7 +79,7 @@ class HostLoad:
         for number in job.claim.ports:
             _add(self.ports, number, sign)
         self.memory_bytes += sign * job.claim.memory_bytes
-        self.cpu_millis += sign * job.claim.cpu_millis
+        self.cpu_weight += sign * job.claim.cpu_weight
         (self.job_ids.add if sign > 0 else self.job_ids.discard)(job.id)
 
 

@@ -75,18 +75,18 @@ def is_last_resort(constraints: Constraints, host: HostLoad) -> bool:
     return host.info.is_unhealthy or bool(constraints.failures.get(host.id))
 
 
-def improves_balance(job: ObservedJob, source: HostLoad, target: HostLoad, cpu_millis: Mapping[str, int]) -> bool:
-    """Return whether moving a job improves the balance of two hosts. `cpu_millis` is the steady load by host ID.
+def improves_balance(job: ObservedJob, source: HostLoad, target: HostLoad, cpu_weight: Mapping[str, int]) -> bool:
+    """Return whether moving a job improves the balance of two hosts. `cpu_weight` is the steady load by host ID.
 
     After the move, the source's load must still exceed the target's by one such job, because a deployment alone can
     cause a difference of two. A move never worsens the spread of the job's own workload. Each move lowers the sum of
     squared load per CPU, so moves cannot cycle.
     """
-    workload, weight = workload_of(job.group), job.claim.cpu_millis
+    workload, weight = workload_of(job.group), job.claim.cpu_weight
     if target.jobs_by_workload.get(workload, 0) >= source.jobs_by_workload.get(workload, 0):
         return False
-    after = (cpu_millis.get(target.id, 0) + weight) / target.info.cpus
-    return weight > 0 and after <= (cpu_millis[source.id] - 2 * weight) / source.info.cpus
+    after = (cpu_weight.get(target.id, 0) + weight) / target.info.cpus
+    return weight > 0 and after <= (cpu_weight[source.id] - 2 * weight) / source.info.cpus
 
 
 def job_to_spread(

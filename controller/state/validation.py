@@ -39,7 +39,7 @@ from discovery.wire.errors import Invalid
 from hostd.types import BUILD_CACHE, check_mounts, check_resources
 from router.types import Route
 
-ENV_BYTES_MAX = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
+ENV_MAX_BYTES = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
 PROCESS_TYPES_MAX = 64
 META_ENTRIES_MAX = 64
 SYSTEM_META_KEY = "system"
@@ -158,8 +158,8 @@ def check_env(env: Mapping[str, str]) -> None:
                 f"invalid environment variable name {name[:80]!r}",
                 hint="use letters, digits and underscores, and do not start with a digit",
             )
-        if "\0" in value or len(value.encode("utf-8", "surrogateescape")) >= ENV_BYTES_MAX:
-            raise Invalid(f"the value of {name} contains a NUL byte or exceeds {ENV_BYTES_MAX // 1024} KiB")
+        if "\0" in value or len(value.encode("utf-8", "surrogateescape")) >= ENV_MAX_BYTES:
+            raise Invalid(f"the value of {name} contains a NUL byte or exceeds {ENV_MAX_BYTES // 1024} KiB")
 
 
 def _check_process(owner: App, name: str, process: ProcessType) -> None:

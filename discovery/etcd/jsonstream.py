@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from discovery.store.operations import INVALID_ARGUMENT, RequestRefused
 
-MESSAGE_BYTES_MAX = 1024 * 1024
+MESSAGE_MAX_BYTES = 1024 * 1024
 _WHITESPACE = b" \t\r\n"
 _STRUCTURE_TOKENS = re.compile(rb'["{}]')
 _STRING_TOKENS = re.compile(rb'["\\]')
@@ -42,7 +42,7 @@ class JsonSplitter:
             del self._buffer[:end]
             self._position = 0
             yield message
-        if len(self._buffer) > MESSAGE_BYTES_MAX:
+        if len(self._buffer) > MESSAGE_MAX_BYTES:
             raise RequestRefused(INVALID_ARGUMENT, "request is too large")
 
     def _find_end(self) -> int | None:

@@ -13,7 +13,7 @@ import msgspec
 
 from discovery.wire.errors import Internal, Unavailable
 
-_LINE_BYTES_MAX = 64 * 1024 * 1024
+_LINE_MAX_BYTES = 64 * 1024 * 1024
 
 T = TypeVar("T")
 
@@ -96,7 +96,7 @@ async def iter_watch_replies(chunks: AsyncIterator[bytes]) -> AsyncGenerator[Wat
     async for chunk in chunks:
         pending += chunk
         if b"\n" not in chunk:
-            if len(pending) > _LINE_BYTES_MAX:
+            if len(pending) > _LINE_MAX_BYTES:
                 raise Internal(f"a watch sent {len(pending)} bytes without a newline")
             continue
         *lines, pending = pending.split(b"\n")

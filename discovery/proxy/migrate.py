@@ -19,7 +19,7 @@ from discovery.store.operations import KeyVersion, PutRequest, RangeRequest, Req
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 from discovery.wire.tls.contexts import client_context
 
-_TXN_KEYS_MAX, _TXN_BYTES_MAX = 100, 1024 * 1024
+_TXN_KEYS_MAX, _TXN_MAX_BYTES = 100, 1024 * 1024
 """Limits for one transaction. By default, etcd accepts 128 operations and 1.5 MiB."""
 
 
@@ -48,7 +48,7 @@ def _batches(records: list[KeyVersion]) -> Iterator[list[KeyVersion]]:
     size_bytes = 0
     for record in records:
         size_bytes += len(record.key) + len(record.value)
-        if batch and (len(batch) == _TXN_KEYS_MAX or size_bytes > _TXN_BYTES_MAX):
+        if batch and (len(batch) == _TXN_KEYS_MAX or size_bytes > _TXN_MAX_BYTES):
             yield batch
             batch, size_bytes = [], len(record.key) + len(record.value)
         batch.append(record)

@@ -22,7 +22,7 @@ from discovery.etcd import replies
 from discovery.etcd.replies import Header, Reply, WatchReply
 from discovery.proxy import encode
 from discovery.proxy.upstream import Upstream
-from discovery.raft.compactor import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
+from discovery.raft.compactor import HISTORY_EVENTS_MAX, HISTORY_MAX_BYTES
 from discovery.raft.membership.config import MemberStatus
 from discovery.raft.replica import Listeners
 from discovery.raft.transport.messages import MembershipChange
@@ -239,9 +239,9 @@ class Mirror:
         except ValueError as error:
             raise ResyncNeeded(str(error)) from error
         self._notify(events)
-        if self.state.history_events > HISTORY_EVENTS_MAX or self.state.history_bytes > HISTORY_BYTES_MAX:
+        if self.state.history_events > HISTORY_EVENTS_MAX or self.state.history_bytes > HISTORY_MAX_BYTES:
             self.state.apply(
-                Compact(revision=self.state.compaction_revision(HISTORY_EVENTS_MAX // 2, HISTORY_BYTES_MAX // 2))
+                Compact(revision=self.state.compaction_revision(HISTORY_EVENTS_MAX // 2, HISTORY_MAX_BYTES // 2))
             )
 
     def _notify(self, events: list[KeyEvent]) -> None:

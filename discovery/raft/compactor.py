@@ -13,18 +13,18 @@ log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 10.0
 HISTORY_EVENTS_MAX = 20_000
-HISTORY_BYTES_MAX = 64 * 1024 * 1024
+HISTORY_MAX_BYTES = 64 * 1024 * 1024
 
 
 async def run_compactor(
-    member: Member, *, events_max: int = HISTORY_EVENTS_MAX, bytes_max: int = HISTORY_BYTES_MAX
+    member: Member, *, events_max: int = HISTORY_EVENTS_MAX, max_bytes: int = HISTORY_MAX_BYTES
 ) -> None:
-    """Compact the history to half of `events_max` and `bytes_max` if it exceeds either limit. Runs until cancelled."""
+    """Compact the history to half of `events_max` and `max_bytes` if it exceeds either limit. Runs until cancelled."""
     while True:
         state = member.state
-        exceeds_limit = state.history_events > events_max or state.history_bytes > bytes_max
+        exceeds_limit = state.history_events > events_max or state.history_bytes > max_bytes
         if exceeds_limit and member.is_leader:
-            revision = state.compaction_revision(events_max // 2, bytes_max // 2)
+            revision = state.compaction_revision(events_max // 2, max_bytes // 2)
             try:
                 await member.propose(Compact(revision=revision))
                 log.info("compacted the history before revision %d", revision)

@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 REGULAR, NO_OP, MEMBERSHIP = 0, 1, 2
 """Entry types, stored in the first byte of a log entry."""
-_IN_FLIGHT_BYTES_MAX = 4 * 1024 * 1024
+_IN_FLIGHT_MAX_BYTES = 4 * 1024 * 1024
 """Maximum size of the entries that have been sent to a follower but not acknowledged."""
 _COMMIT_DELAY_S = 0.002
 """How long the leader delays announcing a new commit index, in case it can be sent along with an entry."""
@@ -429,9 +429,9 @@ class Core(Consensus):
         while (
             not peer.is_probing
             and peer.next <= last
-            and sum(size_bytes for _, size_bytes in peer.in_flight) < _IN_FLIGHT_BYTES_MAX
+            and sum(size_bytes for _, size_bytes in peer.in_flight) < _IN_FLIGHT_MAX_BYTES
         ):
-            entries, size_bytes = self.wal.batch_from(peer.next, messages.APPEND_BYTES_MAX)
+            entries, size_bytes = self.wal.batch_from(peer.next, messages.APPEND_MAX_BYTES)
             self._send_entries(peer, entries)
             peer.next += len(entries)
             peer.in_flight.append((peer.next - 1, size_bytes))

@@ -25,7 +25,7 @@ from discovery.wire.errors import DeadlineExceeded, NotLeader, Unavailable
 
 DISK_RESERVE_BYTES = 32 * 1024 * 1024
 """The leader refuses writes below this much free space, so that the disk does not fill up in the middle of a record."""
-COMMAND_BYTES_MAX = 2 * 1024 * 1024
+COMMAND_MAX_BYTES = 2 * 1024 * 1024
 _PENDING_MAX = 20_000
 _RETRY_DELAY_S = 0.05
 _REGULAR = bytes((REGULAR,))
@@ -91,7 +91,7 @@ class Proposals:
             proposer_index=self._core.applied,
         )
         payload = _REGULAR + codec.encode_command(command)
-        if len(payload) > COMMAND_BYTES_MAX:
+        if len(payload) > COMMAND_MAX_BYTES:
             raise RequestRefused(INVALID_ARGUMENT, "request is too large")
         if len(self._pending) >= _PENDING_MAX:
             raise Unavailable("too many changes are pending", hint="try again in a moment")
@@ -178,7 +178,7 @@ class Proposals:
             return not_leader(self._core.leader_id)
         try:
             self._check_disk_space()
-            if request.command[:1] != _REGULAR or len(request.command) > COMMAND_BYTES_MAX:
+            if request.command[:1] != _REGULAR or len(request.command) > COMMAND_MAX_BYTES:
                 raise codec.CodecError("the proposal is not a valid command")
             codec.decode_command(request.command[1:])
         except (Unavailable, codec.CodecError) as error:

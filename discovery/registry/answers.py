@@ -46,13 +46,13 @@ from discovery.types import Instance
 
 ZONE = dns.name.from_text("discoverd.")
 UDP_BYTES_DEFAULT = 512
-UDP_BYTES_MAX = 1232
+UDP_MAX_BYTES = 1232
 """The largest UDP response that avoids fragmentation (DNS Flag Day 2020)."""
-TCP_BYTES_MAX = 65535
+TCP_MAX_BYTES = 65535
 TRUNCATED_RESPONSE_REUSE_COUNT = 32
 """Average number of times a truncated response is reused before it is rebuilt with other instances."""
 CACHE_ENTRIES_MAX = 4096
-_TAIL_BYTES_MAX = 64
+_TAIL_MAX_BYTES = 64
 
 _SOA = dns.rrset.from_text(ZONE, 0, "IN", "SOA", "ns.discoverd. hostmaster.discoverd. 1 3600 600 86400 0")
 _ZONE_WIRE = ZONE.to_wire() or b""
@@ -127,7 +127,7 @@ class ZoneResponder:
     def _respond(self, query: dns.message.Message, *, is_udp: bool) -> tuple[dns.message.Message, str]:
         """Return the response and the name of the service that it depends on."""
         question = query.question[0]
-        response = dns.message.make_response(query, recursion_available=True, our_payload=UDP_BYTES_MAX)
+        response = dns.message.make_response(query, recursion_available=True, our_payload=UDP_MAX_BYTES)
         response.flags |= dns.flags.AA
         if question.rdclass not in (RdataClass.IN, RdataClass.ANY) or question.rdtype in _ZONE_TRANSFER_TYPES:
             response.flags &= ~dns.flags.AA
@@ -249,7 +249,7 @@ def _question_name_end(raw: bytes) -> int:
     except IndexError:
         return 0
     end = offset + 1
-    if raw[last:end].lower() != _ZONE_WIRE or end - 12 > 255 or not 4 <= len(raw) - end <= _TAIL_BYTES_MAX:
+    if raw[last:end].lower() != _ZONE_WIRE or end - 12 > 255 or not 4 <= len(raw) - end <= _TAIL_MAX_BYTES:
         return 0
     return end
 
@@ -286,8 +286,8 @@ def _clear_if_full(cache: dict[K, T]) -> dict[K, T]:
 
 def _size_limit(query: dns.message.Message, *, is_udp: bool) -> int:
     if not is_udp:
-        return TCP_BYTES_MAX
-    return min(max(query.payload, UDP_BYTES_DEFAULT), UDP_BYTES_MAX) if query.edns >= 0 else UDP_BYTES_DEFAULT
+        return TCP_MAX_BYTES
+    return min(max(query.payload, UDP_BYTES_DEFAULT), UDP_MAX_BYTES) if query.edns >= 0 else UDP_BYTES_DEFAULT
 
 
 @lru_cache(maxsize=16384)

@@ -20,7 +20,7 @@ import dns.message
 import dns.opcode
 import dns.rcode
 
-from discovery.registry.answers import UDP_BYTES_MAX, ZoneResponder, is_in_zone
+from discovery.registry.answers import UDP_MAX_BYTES, ZoneResponder, is_in_zone
 from discovery.registry.resolvers import Resolvers
 from discovery.registry.services import Catalog
 from discovery.wire.acceptor import close_server
@@ -32,7 +32,7 @@ FORWARDS_MAX = 256
 TCP_CONNECTIONS_MAX = 128
 TCP_IDLE_S = 10.0
 BIND_RETRY_S = 1.0
-_QUERY_BYTES_MAX = 4096
+_QUERY_MAX_BYTES = 4096
 _DATAGRAM_BATCH_SIZE = 64
 """Datagrams handled before yielding to the event loop, so that a flood cannot starve the store."""
 _IP_FREEBIND = 15
@@ -77,7 +77,7 @@ class DnsServer:
     def _on_readable(self, udp: socket.socket) -> None:
         for _ in range(_DATAGRAM_BATCH_SIZE):
             try:
-                raw, peer = udp.recvfrom(_QUERY_BYTES_MAX)
+                raw, peer = udp.recvfrom(_QUERY_MAX_BYTES)
             except OSError:  # No datagram is queued, or an earlier response was undeliverable.
                 return
             try:
@@ -172,7 +172,7 @@ def _parse(raw: bytes) -> dns.message.Message | bytes:
 
 
 def _error_response(query: dns.message.Message, code: dns.rcode.Rcode) -> bytes:
-    response = dns.message.make_response(query, recursion_available=True, our_payload=UDP_BYTES_MAX)
+    response = dns.message.make_response(query, recursion_available=True, our_payload=UDP_MAX_BYTES)
     response.set_rcode(code)
     return response.to_wire()
 

@@ -48,11 +48,11 @@ from discovery.store.operations import (
 )
 from discovery.types import COMPARE_FIELDS
 
-VALUE_BYTES_MAX = 1024 * 1024
-KEY_BYTES_MAX = 64 * 1024
+VALUE_MAX_BYTES = 1024 * 1024
+KEY_MAX_BYTES = 64 * 1024
 TXN_OPS_MAX = 128
 TXN_DEPTH_MAX = 8
-LEASE_TTL_S_MAX = 9_000_000_000
+LEASE_TTL_MAX_S = 9_000_000_000
 _REVISION, _EVENT_REVISION = attrgetter("mod_revision"), attrgetter("record.mod_revision")
 
 
@@ -131,12 +131,12 @@ class State:
         """Return the number of retained events."""
         return len(self._events)
 
-    def compaction_revision(self, events_max: int, bytes_max: int) -> int:
+    def compaction_revision(self, events_max: int, max_bytes: int) -> int:
         """Return the compaction revision that fits the history within these limits, or 0 if it already fits."""
         retained_bytes = 0
         for count, event in enumerate(reversed(self._events)):
             retained_bytes += _size_bytes(event.record)
-            if count >= events_max or retained_bytes > bytes_max:
+            if count >= events_max or retained_bytes > max_bytes:
                 return event.record.mod_revision
         return 0
 
@@ -309,7 +309,7 @@ class State:
 
     def _check_put(self, put: PutRequest) -> None:
         _check_key(put.key)
-        if len(put.value) > VALUE_BYTES_MAX or len(put.key) > KEY_BYTES_MAX:
+        if len(put.value) > VALUE_MAX_BYTES or len(put.key) > KEY_MAX_BYTES:
             raise RequestRefused(INVALID_ARGUMENT, "request is too large")
         if put.lease and not put.ignore_lease and put.lease not in self._leases:
             raise RequestRefused(NOT_FOUND, "requested lease not found")
@@ -382,7 +382,7 @@ class State:
     def _grant(self, grant: LeaseGrant) -> LeaseResult:
         if grant.id in self._leases:
             raise RequestRefused(FAILED_PRECONDITION, "lease already exists")
-        if grant.ttl_s > LEASE_TTL_S_MAX:
+        if grant.ttl_s > LEASE_TTL_MAX_S:
             raise RequestRefused(OUT_OF_RANGE, "too large lease TTL")
         if grant.id == 0 or grant.ttl_s <= 0:
             raise RequestRefused(INVALID_ARGUMENT, "a lease needs a nonzero ID and a positive TTL")

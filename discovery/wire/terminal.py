@@ -32,7 +32,7 @@ READ_BYTES = 32 * 1024
 """At least one TLS record (16 KiB), so that no data remains in the TLS layer where `poll` cannot see it."""
 CONSECUTIVE_READS_MAX = 8
 """After this many reads, stdin and signals are polled, so that Ctrl-C reaches a job that floods its output."""
-OUTGOING_BYTES_MAX = 256 * 1024
+OUTGOING_MAX_BYTES = 256 * 1024
 """Above this amount of unsent data, stdin is not read. This applies the job's backpressure to the writer."""
 PING_AFTER_S = 30.0
 READ_TIMEOUT_S = 90.0
@@ -254,7 +254,7 @@ class _Session:
         socket_fd = self.websocket.sock.fileno()
         poll.register(socket_fd, select.POLLIN | (select.POLLOUT if self.websocket.outgoing else 0))
         poll.register(self.signal_fd, select.POLLIN)
-        if self.stdin is not None and len(self.websocket.outgoing) < OUTGOING_BYTES_MAX:
+        if self.stdin is not None and len(self.websocket.outgoing) < OUTGOING_MAX_BYTES:
             poll.register(self.stdin, select.POLLIN)
         return {descriptor for descriptor, _ in poll.poll(1000 if self.hung_up_at_s is not None else 5000)}
 

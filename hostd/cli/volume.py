@@ -11,7 +11,7 @@ from discovery.wire.errors import Invalid
 from hostd.cli.options import json_option
 from hostd.cli.output import format_age, format_mib, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget
-from hostd.types import MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, DiskUse, Volume, VolumeSnapshot
+from hostd.types import MIB, VOLUME_MAX_BYTES, VOLUME_MIN_BYTES, DiskUse, Volume, VolumeSnapshot
 
 _COPY_TIMEOUT_S = 3600.0
 
@@ -73,8 +73,8 @@ def remove_volume(target: DaemonTarget, volume: str) -> None:
 @click.pass_obj
 def resize_volume(target: DaemonTarget, volume: str, size_mib: int) -> None:
     """Grow an unused volume, or set its size limit."""
-    if not VOLUME_BYTES_MIN <= size_mib * MIB <= VOLUME_BYTES_MAX:
-        hint = f"use {VOLUME_BYTES_MIN // MIB} to {VOLUME_BYTES_MAX // MIB} MiB"
+    if not VOLUME_MIN_BYTES <= size_mib * MIB <= VOLUME_MAX_BYTES:
+        hint = f"use {VOLUME_MIN_BYTES // MIB} to {VOLUME_MAX_BYTES // MIB} MiB"
         raise Invalid(f"invalid volume size {size_mib} MiB", hint=hint)
     path, query = _volume_path(volume) + "/resize", {"size_bytes": str(size_mib * MIB)}
     resized_volume = target.client(_COPY_TIMEOUT_S).request("POST", path, into=Volume, query=query)

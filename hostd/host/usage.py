@@ -51,7 +51,7 @@ def _job_stats(
     name = record.network.netns_name if record.network is not None else None
     sent_bytes, received_bytes = links.get(name or "", (0, 0))  # The host's end receives what the job sends.
     log, disk = context.logs.get_open(spec.id), context.files.usage(spec.id)
-    usage = context.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millis > 0)
+    usage = context.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millicores > 0)
     return JobStats(
         id=spec.id,
         usage=msgspec.structs.replace(

@@ -28,15 +28,15 @@ from hostd.logs.pump import OutputSubscriber
 from hostd.logs.reader import raw_chunks
 from hostd.types import ExecSpec, Job
 
-_PAYLOAD_BYTES_MAX = frames.FRAME_BYTES_MAX - 2
+_PAYLOAD_MAX_BYTES = frames.FRAME_MAX_BYTES - 2
 _UNKNOWN_STATUS = 255
 _EXEC_SPEC_TIMEOUT_S = 10.0
 
 
 async def _send(websocket: WebSocket, stream: int, data: bytes) -> None:
     """Send `data` in as many frames as needed. Empty data becomes one empty frame, which marks end of stream."""
-    for start in range(0, len(data) or 1, _PAYLOAD_BYTES_MAX):
-        await websocket.send_bytes(frames.encode(frames.Data(stream, data[start : start + _PAYLOAD_BYTES_MAX])))
+    for start in range(0, len(data) or 1, _PAYLOAD_MAX_BYTES):
+        await websocket.send_bytes(frames.encode(frames.Data(stream, data[start : start + _PAYLOAD_MAX_BYTES])))
 
 
 async def _replay(jobs: JobManager, job_id: str, end_position: int, websocket: WebSocket) -> None:

@@ -1,6 +1,6 @@
 """Assemble log fragments into lines. This module does no I/O, so clients can use it too.
 
-Streams may interleave in the middle of a line. A line of up to `LINE_BYTES_MAX` is returned whole, and a longer one is
+Streams may interleave in the middle of a line. A line of up to `LINE_MAX_BYTES` is returned whole, and a longer one is
 split into parts of that size.
 """
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from hostd.logs.segments import CARRIED, DROPPED, MIDLINE, NEWLINE, OUTPUT, SKIPPED
 
-LINE_BYTES_MAX = 1024 * 1024
+LINE_MAX_BYTES = 1024 * 1024
 """Longer lines are split into parts of this size."""
 
 
@@ -69,12 +69,12 @@ class LineAssembler:
         if skipped_bytes is None:
             return data
         newline = data.find(b"\n")
-        if 0 <= newline <= LINE_BYTES_MAX - skipped_bytes:
+        if 0 <= newline <= LINE_MAX_BYTES - skipped_bytes:
             del self._skipped_bytes[stream]
             return data[newline + 1 :]
-        if skipped_bytes + len(data) > LINE_BYTES_MAX:
+        if skipped_bytes + len(data) > LINE_MAX_BYTES:
             del self._skipped_bytes[stream]
-            return data[LINE_BYTES_MAX - skipped_bytes :]
+            return data[LINE_MAX_BYTES - skipped_bytes :]
         self._skipped_bytes[stream] = skipped_bytes + len(data)
         return b""
 
@@ -82,14 +82,14 @@ class LineAssembler:
         """Yield the complete lines in `data`, and buffer the rest."""
         stream, time_s, end = fragment.stream, fragment.timestamp, fragment.end
         if stream in self._partial_lines:
-            if b"\n" not in data and self._partial_bytes[stream] + len(data) <= LINE_BYTES_MAX:
+            if b"\n" not in data and self._partial_bytes[stream] + len(data) <= LINE_MAX_BYTES:
                 self._buffer(stream, data)
                 return
             data = b"".join([*self._partial_lines.pop(stream), data])
-        while (data.find(b"\n", 0, LINE_BYTES_MAX + 1)) < 0 and len(data) > LINE_BYTES_MAX:
+        while (data.find(b"\n", 0, LINE_MAX_BYTES + 1)) < 0 and len(data) > LINE_MAX_BYTES:
             # Only the next byte shows that no newline follows, so the block's position includes that byte.
-            yield Block(stream, time_s, end - len(data) + LINE_BYTES_MAX + 1, data[:LINE_BYTES_MAX])
-            data = data[LINE_BYTES_MAX:]
+            yield Block(stream, time_s, end - len(data) + LINE_MAX_BYTES + 1, data[:LINE_MAX_BYTES])
+            data = data[LINE_MAX_BYTES:]
         complete_bytes = data.rfind(b"\n") + 1
         if complete_bytes:
             yield Block(stream, time_s, end - len(data) + complete_bytes, data[:complete_bytes])

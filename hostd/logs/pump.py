@@ -23,7 +23,7 @@ from hostd.logs.writer import JobLog
 from hostd.runtime.spawner.messages import Spawned
 
 _READ_BYTES = 256 * 1024
-_SUBSCRIBER_BYTES_MAX = 4 * 1024 * 1024
+_SUBSCRIBER_MAX_BYTES = 4 * 1024 * 1024
 _PIPE_BYTES = 256 * 1024
 """How much a job can write while hostd is down, such as during an update. Larger reads are also cheaper."""
 _TTY_END_OF_FILE = b"\x04"
@@ -119,7 +119,7 @@ class Output:
             self.finished.set()
 
     def _pause_if_behind(self) -> None:
-        if self._may_pause and any(subscriber.queued_bytes > _SUBSCRIBER_BYTES_MAX for subscriber in self._subscribers):
+        if self._may_pause and any(subscriber.queued_bytes > _SUBSCRIBER_MAX_BYTES for subscriber in self._subscribers):
             self._is_paused = True
             for fd in self._streams_by_fd:
                 self._loop.remove_reader(fd)
@@ -129,7 +129,7 @@ class Output:
         if not self._is_paused:
             return
         if not self._may_pause or all(
-            subscriber.queued_bytes <= _SUBSCRIBER_BYTES_MAX // 2 for subscriber in self._subscribers
+            subscriber.queued_bytes <= _SUBSCRIBER_MAX_BYTES // 2 for subscriber in self._subscribers
         ):
             self._is_paused = False
             for fd in self._streams_by_fd:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from discovery.wire import clock
-from hostd.logs.lines import LINE_BYTES_MAX, Block, LineAssembler, LogFragment
+from hostd.logs.lines import LINE_MAX_BYTES, Block, LineAssembler, LogFragment
 from hostd.logs.segments import (
     CARRIED,
     DROPPED,
@@ -204,14 +204,14 @@ def unfinished_lines(directory: Path, position: int) -> Iterator[LogFragment]:
     for stream in (0, 1, 2):
         texts, has_start = _unfinished_line(directory, position, stream)
         size_bytes = sum(map(len, texts))
-        if not has_start and size_bytes <= LINE_BYTES_MAX:
+        if not has_start and size_bytes <= LINE_MAX_BYTES:
             yield LogFragment(stream, SKIPPED, 0.0, position - size_bytes, position, b"")
             continue
-        size_bytes -= 0 if has_start else LINE_BYTES_MAX
+        size_bytes -= 0 if has_start else LINE_MAX_BYTES
         if size_bytes:
             text = b"".join(texts)
             yield LogFragment(
-                stream, CARRIED, 0.0, position, position, text[len(text) - ((size_bytes - 1) % LINE_BYTES_MAX + 1) :]
+                stream, CARRIED, 0.0, position, position, text[len(text) - ((size_bytes - 1) % LINE_MAX_BYTES + 1) :]
             )
 
 

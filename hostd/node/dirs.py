@@ -19,7 +19,7 @@ from rootfs.layers.removal import remove_tree
 log = logging.getLogger(__name__)
 
 _LOG_CHECK_INTERVAL_S = 600.0
-_LOG_BYTES_MAX = 16 * 1024 * 1024
+_LOG_MAX_BYTES = 16 * 1024 * 1024
 
 
 def create_dirs(config: Config) -> None:
@@ -90,6 +90,6 @@ async def rotate_logs(config: Config) -> None:
 def rotate_log(path: Path) -> None:
     """If a log is too large, copy it to `NAME.1` and truncate it."""
     with contextlib.suppress(FileNotFoundError):
-        if path.stat().st_size > _LOG_BYTES_MAX:
+        if path.stat().st_size > _LOG_MAX_BYTES:
             shutil.copyfile(path, path.with_name(path.name + ".1"))
             os.truncate(path, 0)  # writers use O_APPEND, so they continue at the new end

@@ -30,7 +30,7 @@ from rootfs.oci.store import ImageStore, digest_file
 from rootfs.types import DEBIAN_SUITE, StoredImage, StoredLayer, digest_hex
 
 CACHE_DIR = Path("/var/cache/hostd/images")
-_FREE_BYTES_MIN = 4 * 1024**3
+_FREE_MIN_BYTES = 4 * 1024**3
 _CACHED_LAYERS_PER_KIND = 8
 _APPS_IMAGE = "stack"
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -265,7 +265,7 @@ class _Build:
 
         def build(target: Path) -> StoredLayer:
             free_bytes = shutil.disk_usage(self._cache.scratch).free
-            if free_bytes < _FREE_BYTES_MIN:
+            if free_bytes < _FREE_MIN_BYTES:
                 message = f"{self._cache.path} has only {free_bytes / 2**30:.1f} GiB free"
                 raise OutOfSpace(message, hint="building needs about 4 GiB; free some disk space")
             scratch = Path(tempfile.mkdtemp(dir=self._cache.scratch, prefix=f"{recipe.name}-"))

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from rootfs.errors import NameInvalid
 
-_FILE_BYTES_MAX = 1024 * 1024
+_FILE_MAX_BYTES = 1024 * 1024
 _LINKS_MAX = 40
 _PARTS_MAX = 256
 _LOOKUP_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -120,9 +120,9 @@ class _Walk:
     def _content(self, parent: int, name: str, path: str) -> bytes:
         fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=parent)
         with os.fdopen(fd, "rb") as file:
-            content = file.read(_FILE_BYTES_MAX + 1)
-        if len(content) > _FILE_BYTES_MAX:
-            raise NameInvalid(f"{path} in the image is larger than {_FILE_BYTES_MAX} bytes")
+            content = file.read(_FILE_MAX_BYTES + 1)
+        if len(content) > _FILE_MAX_BYTES:
+            raise NameInvalid(f"{path} in the image is larger than {_FILE_MAX_BYTES} bytes")
         return content
 
 

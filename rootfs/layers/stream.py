@@ -26,8 +26,8 @@ from rootfs.errors import BlobMismatch, LayerInvalid
 
 _CHUNK_BYTES = 1024 * 1024
 _TAR_BUFFER_BYTES = 64 * 1024  # tarfile copies the rest of its buffer on every read.
-_HEADER_BYTES_MAX = 1024 * 1024
-_TOTAL_HEADER_BYTES_MAX = 256 * 1024 * 1024
+_HEADER_MAX_BYTES = 1024 * 1024
+_TOTAL_HEADER_MAX_BYTES = 256 * 1024 * 1024
 _GIB = 1024**3
 _BYTES_PER_INODE = 16 * 1024  # mke2fs.conf(5), inode_ratio
 _EXTENDED_HEADER_TYPES = (
@@ -55,31 +55,31 @@ class UnpackLimits:
     """Limits on the unpacked size of one layer.
 
     A layer may always unpack to `ratio_exempt_bytes`, and beyond that to `ratio_max` times its compressed size. It may
-    never exceed `bytes_max`.
+    never exceed `max_bytes`.
     """
 
-    bytes_max: int = 16 * _GIB
+    max_bytes: int = 16 * _GIB
     entries_max: int = 2_000_000
     ratio_max: int = 1000
     ratio_exempt_bytes: int = _GIB
 
     @classmethod
-    def for_disk_space(cls, bytes_max: int) -> UnpackLimits:
-        """Return limits for `bytes_max` of disk space, allowing as many entries as ext4 would have inodes."""
-        return cls(bytes_max=bytes_max, entries_max=bytes_max // _BYTES_PER_INODE, ratio_exempt_bytes=bytes_max)
+    def for_disk_space(cls, max_bytes: int) -> UnpackLimits:
+        """Return limits for `max_bytes` of disk space, allowing as many entries as ext4 would have inodes."""
+        return cls(max_bytes=max_bytes, entries_max=max_bytes // _BYTES_PER_INODE, ratio_exempt_bytes=max_bytes)
 
-    def unpacked_bytes_max(self, compressed_bytes: int) -> int:
+    def unpacked_max_bytes(self, compressed_bytes: int) -> int:
         """Return how many bytes a blob of this size may unpack to."""
-        return min(self.bytes_max, max(self.ratio_exempt_bytes, compressed_bytes * self.ratio_max))
+        return min(self.max_bytes, max(self.ratio_exempt_bytes, compressed_bytes * self.ratio_max))
 
 
 class _HashingReader(io.RawIOBase):
     """A reader that hashes and counts the bytes that pass through it."""
 
-    def __init__(self, file: Any, bytes_max: int | None = None) -> None:
+    def __init__(self, file: Any, max_bytes: int | None = None) -> None:
         self._file = file
         self._hash = hashlib.sha256()
-        self._bytes_max = bytes_max
+        self._max_bytes = max_bytes
         self.size_bytes = 0
 
     def readable(self) -> bool:
@@ -89,8 +89,8 @@ class _HashingReader(io.RawIOBase):
         chunk = self._file.read(len(buffer))
         self._hash.update(chunk)
         self.size_bytes += len(chunk)
-        if self._bytes_max is not None and self.size_bytes > self._bytes_max:
-            raise LayerInvalid(f"the layer unpacks to more than {self._bytes_max} bytes")
+        if self._max_bytes is not None and self.size_bytes > self._max_bytes:
+            raise LayerInvalid(f"the layer unpacks to more than {self._max_bytes} bytes")
         buffer[: len(chunk)] = chunk
         return len(chunk)
 
@@ -115,12 +115,12 @@ class BoundedTarInfo(tarfile.TarInfo):
         if self.type == tarfile.GNUTYPE_SPARSE:
             raise _sparse_error()
         if self.type in _EXTENDED_HEADER_TYPES:
-            if self.size > _HEADER_BYTES_MAX:
+            if self.size > _HEADER_MAX_BYTES:
                 raise LayerInvalid(f"a tar header is too large ({self.size} bytes)")
             tar.header_bytes = getattr(tar, "header_bytes", 0) + self.size
             # Global headers stay in memory, so the limit for a single header applies to their total.
             tar.global_bytes = getattr(tar, "global_bytes", 0) + (self.size if self.type == tarfile.XGLTYPE else 0)
-            if tar.header_bytes > _TOTAL_HEADER_BYTES_MAX or tar.global_bytes > _HEADER_BYTES_MAX:
+            if tar.header_bytes > _TOTAL_HEADER_MAX_BYTES or tar.global_bytes > _HEADER_MAX_BYTES:
                 raise LayerInvalid("the tar's names and attributes are too large in total")
         return super()._proc_member(tar)  # type: ignore[misc]
 
@@ -151,7 +151,7 @@ def open_layer(blob: Path, limits: UnpackLimits, *, digest: str = "", diff_id: s
     with blob.open("rb") as file:
         compressed = _HashingReader(file)
         try:
-            uncompressed = _HashingReader(_decompress(compressed, file), limits.unpacked_bytes_max(blob.stat().st_size))
+            uncompressed = _HashingReader(_decompress(compressed, file), limits.unpacked_max_bytes(blob.stat().st_size))
             buffered: Any = io.BufferedReader(uncompressed, _CHUNK_BYTES)
             with tarfile.open(
                 fileobj=buffered, mode="r|", tarinfo=BoundedTarInfo, bufsize=_TAR_BUFFER_BYTES, encoding="utf-8"

@@ -30,14 +30,14 @@ from rootfs.layers.stream import UnpackLimits, members, open_layer
 
 _CHUNK_BYTES = 1024 * 1024
 _BLOCK_BYTES, _SPACE_CHECK_INTERVAL_BYTES = 4096, 1024 * 1024
-_RESERVE_DIVISOR, _RESERVE_BYTES_MAX = 20, 2 * 1024**3
+_RESERVE_DIVISOR, _RESERVE_MAX_BYTES = 20, 2 * 1024**3
 _WHITEOUT, _OPAQUE, _WHITEOUT_META = ".wh.", ".wh..wh..opq", ".wh..wh."
 _XATTR_PREFIX = "SCHILY.xattr."
 _FOLLOWED_PARTS_MAX = 1_000_000
 # The path limit leaves space for the target directory's own path.
-_NAME_BYTES_MAX, _PATH_BYTES_MAX, _LINK_BYTES_MAX = 255, 3584, 4095
-_XATTR_BYTES_MAX = 3072  # Fits into one ext4 block.
-_TIME_S_MAX = 2**34
+_NAME_MAX_BYTES, _PATH_MAX_BYTES, _LINK_MAX_BYTES = 255, 3584, 4095
+_XATTR_MAX_BYTES = 3072  # Fits into one ext4 block.
+_TIME_MAX_S = 2**34
 _ID_MAX = 2**32 - 2
 _SKIPPED_DEVICE = stat.S_IFBLK
 _INVALID_ENTRY_ERRNOS = (errno.ENAMETOOLONG, errno.EMLINK, errno.EINVAL, errno.E2BIG, errno.ERANGE, errno.ENOENT)
@@ -68,7 +68,7 @@ def _extract(blob: Path, disk: _DiskSink | _NullSink, digest: str, diff_id: str,
     try:
         disk.check_space()
         with open_layer(blob, limits, digest=digest, diff_id=diff_id) as tar:
-            extractor = _Extractor(disk, tar, limits.unpacked_bytes_max(blob.stat().st_size))
+            extractor = _Extractor(disk, tar, limits.unpacked_max_bytes(blob.stat().st_size))
             for member in members(tar, limits.entries_max):
                 extractor.write(member)
             extractor.finish()
@@ -103,10 +103,10 @@ class _DirNode(dict[str, Any]):
 class _Extractor:
     """Translates tar members into file system operations and tracks the resulting tree."""
 
-    def __init__(self, disk: _DiskSink | _NullSink, tar: tarfile.TarFile, bytes_max: int) -> None:
+    def __init__(self, disk: _DiskSink | _NullSink, tar: tarfile.TarFile, max_bytes: int) -> None:
         self._disk = disk
         self._tar = tar
-        self._bytes_max = bytes_max
+        self._max_bytes = max_bytes
         self._root = _DirNode("")
         self._followed_parts = 0
         self.entries = 0
@@ -251,8 +251,8 @@ class _Extractor:
 
     def _write_file(self, name: str, member: tarfile.TarInfo) -> None:
         self.bytes_written += member.size
-        if self.bytes_written > self._bytes_max:
-            raise LayerInvalid(f"the layer unpacks to more than {self._bytes_max} bytes")
+        if self.bytes_written > self._max_bytes:
+            raise LayerInvalid(f"the layer unpacks to more than {self._max_bytes} bytes")
         source = self._tar.extractfile(member)
         assert source is not None
         self._disk.make_file(name, source, member.size)
@@ -264,7 +264,7 @@ class _Attributes:
     def __init__(self, name: str, member: tarfile.TarInfo) -> None:
         if not (0 <= member.uid <= _ID_MAX and 0 <= member.gid <= _ID_MAX):
             raise LayerInvalid(f"{name!r} has an invalid owner {member.uid}:{member.gid}")
-        if not math.isfinite(member.mtime) or abs(member.mtime) > _TIME_S_MAX:
+        if not math.isfinite(member.mtime) or abs(member.mtime) > _TIME_MAX_S:
             raise LayerInvalid(f"{name!r} has an invalid mtime {member.mtime}")
         self.uid, self.gid, self.mode, self.mtime = member.uid, member.gid, member.mode & 0o7777, int(member.mtime)
         self.xattrs = []
@@ -275,7 +275,7 @@ class _Attributes:
                 continue
             content = value.encode("utf-8", "surrogateescape")
             attribute = key.removeprefix(_XATTR_PREFIX)
-            if len(content) > _XATTR_BYTES_MAX or len(attribute.encode("utf-8", "surrogateescape")) > _NAME_BYTES_MAX:
+            if len(content) > _XATTR_MAX_BYTES or len(attribute.encode("utf-8", "surrogateescape")) > _NAME_MAX_BYTES:
                 raise LayerInvalid(f"{name!r} has an oversized attribute {key[:60]!r} ({len(content)} bytes)")
             self.xattrs.append((attribute, content))
 
@@ -290,7 +290,7 @@ class _DiskSink:
     def check_space(self, needed_bytes: int = 0) -> None:
         """Raise `OSError` (ENOSPC) if the write would use the space or inodes reserved for other users of the disk."""
         usage = os.statvfs(self._root)
-        reserve_bytes = min(usage.f_blocks * usage.f_frsize // _RESERVE_DIVISOR, _RESERVE_BYTES_MAX)
+        reserve_bytes = min(usage.f_blocks * usage.f_frsize // _RESERVE_DIVISOR, _RESERVE_MAX_BYTES)
         # A file system without an inode table reports zero inodes, and so passes the inode check.
         if (
             usage.f_bavail * usage.f_frsize < needed_bytes + reserve_bytes
@@ -401,7 +401,7 @@ def _normalize(name: str) -> str:
     path = posixpath.normpath(name).lstrip("/")
     if "\0" in name or path.split("/")[0] == "..":
         raise LayerInvalid(f"path {name[:100]!r} escapes the layer")
-    if len(path) > _PATH_BYTES_MAX:
+    if len(path) > _PATH_MAX_BYTES:
         raise LayerInvalid(f"path {name[:100]!r} is too long")
     return "" if path == "." else path
 
@@ -409,13 +409,13 @@ def _normalize(name: str) -> str:
 def _join(directory: _DirNode, name: str) -> str:
     path = f"{directory.path}/{name}" if directory.path else name
     name_bytes, path_bytes = (len(text.encode("utf-8", "surrogateescape")) for text in (name, path))
-    if name_bytes > _NAME_BYTES_MAX or path_bytes > _PATH_BYTES_MAX:
+    if name_bytes > _NAME_MAX_BYTES or path_bytes > _PATH_MAX_BYTES:
         raise LayerInvalid(f"path {path[:100]!r} is too long")
     return path
 
 
 def _link_target(member: tarfile.TarInfo) -> str:
     target = member.linkname
-    if not target or "\0" in target or len(target.encode("utf-8", "surrogateescape")) > _LINK_BYTES_MAX:
+    if not target or "\0" in target or len(target.encode("utf-8", "surrogateescape")) > _LINK_MAX_BYTES:
         raise LayerInvalid(f"symlink {member.name[:100]!r} has an invalid target {target[:100]!r}")
     return target

@@ -21,9 +21,9 @@ from netns import syscalls
 from netns.errors import KernelError
 from rootfs.errors import ImageInvalid, LayerInvalid
 from rootfs.layers.stream import READ_ERRORS, BoundedTarInfo, UnpackLimits, decompress
-from rootfs.oci.documents import DOCUMENT_BYTES_MAX
+from rootfs.oci.documents import DOCUMENT_MAX_BYTES
 
-_LIMITS = UnpackLimits(bytes_max=64 * 1024**3)
+_LIMITS = UnpackLimits(max_bytes=64 * 1024**3)
 _ENTRIES_MAX = 20_000
 _LINKS_MAX = 8
 _CHUNK_BYTES = 1024 * 1024
@@ -32,9 +32,9 @@ _CHUNK_BYTES = 1024 * 1024
 def read(source: ImageSource, name: str) -> bytes:
     """Return the content of a JSON document. Raises `ImageInvalid`."""
     with source.open(name) as file:
-        content = file.read(DOCUMENT_BYTES_MAX + 1)
-    if len(content) > DOCUMENT_BYTES_MAX:
-        raise ImageInvalid(f"{name} has more than {DOCUMENT_BYTES_MAX} bytes")
+        content = file.read(DOCUMENT_MAX_BYTES + 1)
+    if len(content) > DOCUMENT_MAX_BYTES:
+        raise ImageInvalid(f"{name} has more than {DOCUMENT_MAX_BYTES} bytes")
     return content
 
 
@@ -67,13 +67,13 @@ def _decompressed(file: Any, scratch: Path) -> Iterator[Any]:
     if stream is file:
         yield file
         return
-    bytes_max = _LIMITS.unpacked_bytes_max(os.fstat(file.fileno()).st_size)
+    max_bytes = _LIMITS.unpacked_max_bytes(os.fstat(file.fileno()).st_size)
     with tempfile.TemporaryFile(dir=scratch) as temp_file:
         size_bytes = 0
         while chunk := stream.read(_CHUNK_BYTES):
             size_bytes += len(chunk)
-            if size_bytes > bytes_max:
-                raise ImageInvalid(f"the archive unpacks to more than {bytes_max} bytes")
+            if size_bytes > max_bytes:
+                raise ImageInvalid(f"the archive unpacks to more than {max_bytes} bytes")
             temp_file.write(chunk)
         temp_file.seek(0)
         yield temp_file

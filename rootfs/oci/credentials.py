@@ -22,7 +22,7 @@ import msgspec
 from rootfs.errors import AccessDenied, NameInvalid
 from rootfs.files import write_durably
 
-_CHALLENGE_BYTES_MAX = 8192
+_CHALLENGE_MAX_BYTES = 8192
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ def parse_challenge(header: str) -> tuple[str, dict[str, str]]:
 
     Only the first challenge is used. A malformed challenge does not raise an error.
     """
-    scheme, _, rest = header[:_CHALLENGE_BYTES_MAX].strip().partition(" ")
+    scheme, _, rest = header[:_CHALLENGE_MAX_BYTES].strip().partition(" ")
     parts = (part.partition("=") for part in parse_http_list(rest))
     parameters = {name.lower(): value.removeprefix('"').removesuffix('"') for name, _, value in parts if name}
     return scheme.lower(), parameters

@@ -24,12 +24,12 @@ MANIFEST_TYPES = (MEDIA_MANIFEST, _DOCKER + "v2+json")
 INDEX_TYPES = (MEDIA_INDEX, _DOCKER + "list.v2+json")
 _SCHEMA1_TYPES = (_DOCKER + "v1+json", _DOCKER + "v1+prettyjws")
 
-DOCUMENT_BYTES_MAX = 4 * 1024 * 1024
+DOCUMENT_MAX_BYTES = 4 * 1024 * 1024
 LAYERS_MAX = 127
 _INDEX_ENTRIES_MAX = 1000
 _STRINGS_MAX = 4096
-_TEXT_BYTES_MAX = 128 * 1024
-_LAYER_BYTES_MAX = 16 * 1024**3
+_TEXT_MAX_BYTES = 128 * 1024
+_LAYER_MAX_BYTES = 16 * 1024**3
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
 """This machine's architecture, under its OCI name."""
 
@@ -108,8 +108,8 @@ for _kind in (ImageIndex, ImageManifest, ConfigDocument, DockerSaveEntry):
 
 def decode(content: bytes, kind: type[T], label: str) -> T:
     """Decode a JSON document. `label` names it in error messages. Raises `ImageInvalid`."""
-    if len(content) > DOCUMENT_BYTES_MAX:
-        raise ImageInvalid(f"{label} has {len(content)} bytes, more than {DOCUMENT_BYTES_MAX}")
+    if len(content) > DOCUMENT_MAX_BYTES:
+        raise ImageInvalid(f"{label} has {len(content)} bytes, more than {DOCUMENT_MAX_BYTES}")
     try:
         return msgspec.json.decode(content, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -145,18 +145,18 @@ def parse_index(content: bytes) -> ImageIndex:
     if len(index.manifests) > _INDEX_ENTRIES_MAX:
         raise ImageInvalid(f"the index has {len(index.manifests)} entries, more than {_INDEX_ENTRIES_MAX}")
     for entry in index.manifests:
-        check_descriptor(entry, DOCUMENT_BYTES_MAX, "a manifest")
+        check_descriptor(entry, DOCUMENT_MAX_BYTES, "a manifest")
     return index
 
 
-def check_descriptor(descriptor: Descriptor, bytes_max: int, label: str) -> None:
+def check_descriptor(descriptor: Descriptor, max_bytes: int, label: str) -> None:
     """Raise `ImageInvalid` if a descriptor has an invalid digest or size."""
     try:
         digest_hex(descriptor.digest)
     except NameInvalid as error:
         raise ImageInvalid(f"{label}: {error}", hint="only sha256 digests are supported") from error
-    if not 0 <= descriptor.size <= bytes_max:
-        raise ImageInvalid(f"{label} {descriptor.digest} has size {descriptor.size}, expected 0 to {bytes_max}")
+    if not 0 <= descriptor.size <= max_bytes:
+        raise ImageInvalid(f"{label} {descriptor.digest} has size {descriptor.size}, expected 0 to {max_bytes}")
 
 
 def select_platform(index: ImageIndex) -> Descriptor:
@@ -182,11 +182,11 @@ def select_platform(index: ImageIndex) -> Descriptor:
 def parse_manifest(content: bytes) -> ImageManifest:
     """Parse and validate a manifest. Raises `ImageInvalid`."""
     manifest = decode(content, ImageManifest, "the manifest")
-    check_descriptor(manifest.config, DOCUMENT_BYTES_MAX, "the config")
+    check_descriptor(manifest.config, DOCUMENT_MAX_BYTES, "the config")
     if len(manifest.layers) > LAYERS_MAX:
         raise ImageInvalid(f"the image has {len(manifest.layers)} layers, more than {LAYERS_MAX}")
     for layer in manifest.layers:
-        check_descriptor(layer, _LAYER_BYTES_MAX, "layer")
+        check_descriptor(layer, _LAYER_MAX_BYTES, "layer")
         if "tar" not in layer.media_type or "encrypted" in layer.media_type:
             raise ImageInvalid(f"layer {layer.digest} has unsupported media type {layer.media_type[:100]!r}")
     return manifest
@@ -260,8 +260,8 @@ def process_config(config: ConfigDocument) -> StoredImageConfig:
     strings += [text for pair in (*image.env.items(), *image.labels.items()) for text in pair]
     if (
         len(strings) > _STRINGS_MAX
-        or sum(map(len, strings)) > _TEXT_BYTES_MAX * 8
-        or max(map(len, strings)) > _TEXT_BYTES_MAX
+        or sum(map(len, strings)) > _TEXT_MAX_BYTES * 8
+        or max(map(len, strings)) > _TEXT_MAX_BYTES
     ):
         raise ImageInvalid("the config has too many strings, or they are too long")
     if any("\0" in text for text in strings):

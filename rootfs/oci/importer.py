@@ -47,10 +47,10 @@ ForEach = Callable[[Callable[[Descriptor], None], list[Descriptor]], None]
 
 @dataclass(frozen=True, kw_only=True)
 class ImageLimits:
-    """Size limits for one image. `bytes_max` and `entries_max` apply to all layers together."""
+    """Size limits for one image. `max_bytes` and `entries_max` apply to all layers together."""
 
     layer: UnpackLimits = field(default_factory=UnpackLimits)
-    bytes_max: int = 64 * 1024**3
+    max_bytes: int = 64 * 1024**3
     entries_max: int = 4_000_000
 
 
@@ -137,7 +137,7 @@ class BlobImporter:
         for_each(import_layer, list(unique_layers.values()))
         sizes = [self._validated_sizes[layer.digest, diff_ids[layer.digest]] for layer in manifest.layers]
         total_bytes, total_entries = (sum(column) for column in zip(*sizes, strict=True))
-        if total_bytes > self._limits.bytes_max or total_entries > self._limits.entries_max:
+        if total_bytes > self._limits.max_bytes or total_entries > self._limits.entries_max:
             raise ImageInvalid(f"the image is too large: {total_bytes} bytes in {total_entries} files")
         return manifest
 

@@ -17,7 +17,7 @@ from rootfs.types import digest_hex
 _HOST = re.compile(r"(?:[a-zA-Z0-9](?:[a-zA-Z0-9.-]{0,252}[a-zA-Z0-9])?|\[[0-9a-fA-F:.]{2,45}\])(?::[0-9]{1,5})?")
 _NAME = re.compile(r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*)*")
 _TAG = re.compile(r"\w[\w.-]{0,127}", re.ASCII)
-_NAME_BYTES_MAX = 255
+_NAME_MAX_BYTES = 255
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +59,7 @@ def parse(text: str, default_registry: str = "") -> Reference:
     name, colon, tag = path.partition(":")
     if not _HOST.fullmatch(registry):
         raise NameInvalid(f"invalid registry {registry[:100]!r}", hint="use HOST or HOST:PORT")
-    if not _NAME.fullmatch(name) or len(name) > _NAME_BYTES_MAX:
+    if not _NAME.fullmatch(name) or len(name) > _NAME_MAX_BYTES:
         raise NameInvalid(
             f"invalid image name {name[:100]!r}", hint="use lowercase letters and digits, separated by / . _ or -"
         )

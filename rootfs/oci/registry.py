@@ -32,7 +32,7 @@ from urllib.request import HTTPRedirectHandler, HTTPSHandler, ProxyHandler, Requ
 from rootfs.errors import AccessDenied, BlobMismatch, BlobMissing, FetchFailed, ImageInvalid, ImageMissing, OutOfSpace
 from rootfs.oci import documents
 from rootfs.oci.credentials import RegistryCredentials, parse_challenge
-from rootfs.oci.documents import DOCUMENT_BYTES_MAX, INDEX_TYPES, MANIFEST_TYPES, Descriptor
+from rootfs.oci.documents import DOCUMENT_MAX_BYTES, INDEX_TYPES, MANIFEST_TYPES, Descriptor
 from rootfs.oci.importer import BlobImporter, Progress, resolve_manifest, verify_content
 from rootfs.oci.reference import Reference, is_loopback, local_name
 from rootfs.oci.store import ImageStore
@@ -43,7 +43,7 @@ _DOWNLOAD_THREADS = 4
 _REDIRECTS_MAX = 5
 _CHUNK_BYTES = 256 * 1024
 _RETRY_RESET_BYTES = 1024 * 1024  # An attempt that downloads this much resets the retry count.
-_TOKEN_BYTES_MAX = 64 * 1024
+_TOKEN_MAX_BYTES = 64 * 1024
 _RETRYABLE_STATUSES = (408, 425, 429, 500, 502, 503, 504)
 _RANGE_NOT_SATISFIABLE, _PARTIAL_CONTENT = 416, 206
 _LOGIN_HINT = "run `hostd image login REGISTRY`"
@@ -57,7 +57,7 @@ class RetryPolicy:
     attempts: int = 5
     delay_s: float = 1.0
     delay_max_s: float = 30.0
-    progress_bytes_min: int = 32 * 1024
+    progress_min_bytes: int = 32 * 1024
     """A response is abandoned if it delivers fewer bytes than this within `stall_timeout_s`."""
 
 
@@ -156,7 +156,7 @@ class _RegistryClient:
                     raise ImageMissing(
                         f"{self._reference.registry} has no image {self._reference.name} ({tag_or_digest})"
                     )
-                content = self._read_all(response, DOCUMENT_BYTES_MAX)
+                content = self._read_all(response, DOCUMENT_MAX_BYTES)
                 declared_digest = response.headers.get("Docker-Content-Digest", "")
             expected = tag_or_digest if tag_or_digest.startswith("sha256:") else declared_digest
             if expected.startswith("sha256:"):
@@ -327,7 +327,7 @@ class _RegistryClient:
                 raise AccessDenied(
                     f"{parts.netloc} refused to issue a token (HTTP {response.status})", hint=_LOGIN_HINT
                 )
-            content = self._read_all(response, _TOKEN_BYTES_MAX)
+            content = self._read_all(response, _TOKEN_MAX_BYTES)
         body = documents.decode(content, dict[str, Any], "the token")
         token = body.get("token") or body.get("access_token")
         if not isinstance(token, str) or not token.isascii() or not token.isprintable() or " " in token:
@@ -347,17 +347,17 @@ class _RegistryClient:
             yield chunk
             received_bytes += len(chunk)
             if time.monotonic() - started_s > window_s:
-                if received_bytes < self._retry_policy.progress_bytes_min:
+                if received_bytes < self._retry_policy.progress_min_bytes:
                     raise _RetryableError(f"download too slow: {received_bytes} bytes in {window_s:g} s")
                 started_s, received_bytes = time.monotonic(), 0
         raise FetchFailed("cancelled because another download failed")
 
-    def _read_all(self, response: Any, bytes_max: int) -> bytes:
+    def _read_all(self, response: Any, max_bytes: int) -> bytes:
         content = b""
         for chunk in self._chunks(response):
             content += chunk
-            if len(content) > bytes_max:
-                raise ImageInvalid(f"{self.base_url} sent a response larger than {bytes_max} bytes")
+            if len(content) > max_bytes:
+                raise ImageInvalid(f"{self.base_url} sent a response larger than {max_bytes} bytes")
         content_length = response.headers.get("Content-Length", "")
         if content_length.isdigit() and int(content_length) != len(content):
             raise _RetryableError(f"download interrupted after {len(content)} of {content_length} bytes")

@@ -116,9 +116,9 @@ async def test_revoked_lease_deletes_its_keys_and_cannot_be_used(address: str) -
 
 async def test_oversized_value_error_names_the_key(address: str) -> None:
     async with Store(address) as store:
-        await store.put("a", bytes(client.VALUE_BYTES_MAX))
+        await store.put("a", bytes(client.VALUE_MAX_BYTES))
         with pytest.raises(Invalid, match="the value of b"):
-            await store.put("b", bytes(client.VALUE_BYTES_MAX + 1))
+            await store.put("b", bytes(client.VALUE_MAX_BYTES + 1))
 
 
 async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> None:

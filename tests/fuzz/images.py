@@ -28,7 +28,7 @@ from tests.fuzz.harness import Violation
 from tests.rootfs import ociimages
 from tests.rootfs.tars import compress, device, directory, file, link, tar_of
 
-LIMITS = UnpackLimits(bytes_max=2_000_000, ratio_exempt_bytes=1_000_000, ratio_max=10, entries_max=2000)
+LIMITS = UnpackLimits(max_bytes=2_000_000, ratio_exempt_bytes=1_000_000, ratio_max=10, entries_max=2000)
 SCRATCH_DIR = Path("/dev/shm") if Path("/dev/shm").is_dir() else Path(tempfile.gettempdir())
 
 
@@ -172,7 +172,7 @@ class Archives:
         path.write_bytes(data)
         store = ImageStore(self._scratch / "images")
         try:
-            images = import_images(store, path, limits=ImageLimits(layer=LIMITS, bytes_max=4_000_000, entries_max=3000))
+            images = import_images(store, path, limits=ImageLimits(layer=LIMITS, max_bytes=4_000_000, entries_max=3000))
             outcome = f"ok:{len(images)}"
         except RootfsError as error:
             images, outcome = (), _error_label(error)

@@ -31,7 +31,7 @@ from pathlib import Path
 from discovery.wire.errors import ServiceError
 from hostd.types import ENDED, Job, JobSpec, LogLine, Port, Resources, VolumeMount
 from tests.support.waiting import wait_until
-from vagrant.lab.node import DEADLINE_S, LabNode, node, sh, snapshot
+from vagrant.lab.node import TIMEOUT_S, LabNode, node, sh, snapshot
 
 JOBS_PER_ROUND = 3
 KILL_DELAY_MAX_S = 0.7
@@ -170,7 +170,7 @@ class CrashTest:
                 self.kills["while starting"] += 1
                 self.start_daemon()
             self.wait_ready()
-        self.submit(time.monotonic() + DEADLINE_S)
+        self.submit(time.monotonic() + TIMEOUT_S)
 
     def is_spawner_replaced(self) -> bool:
         """Return whether hostd, before it was killed, had replaced the last killed spawner and handed over the jobs."""
@@ -321,7 +321,7 @@ def run(
         test.wait_ready()
         warmup_job = test.make_job("warm")  # the first job unpacks the layers
         test.expected_jobs["warm"] = warmup_job
-        test.submit(time.monotonic() + DEADLINE_S)
+        test.submit(time.monotonic() + TIMEOUT_S)
         test.check_ended_jobs(waits_for_all=True)
         file_counts_before = test.open_file_counts()
         started_s = time.monotonic()

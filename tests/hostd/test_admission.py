@@ -67,7 +67,7 @@ def test_valid_spec_is_accepted() -> None:
         {"resources": Resources(memory_bytes=4096)},
         {"resources": Resources(pids_max=0)},
         {"resources": Resources(open_files_max=1)},
-        {"resources": Resources(cpu_millis=0)},
+        {"resources": Resources(cpu_weight=0)},
         {"stop_signal": 0},
         {"stop_signal": 65},
         {"stop_grace_s": -1.0},
@@ -106,7 +106,7 @@ def test_arbitrary_id_is_accepted_or_raises_invalid(text: str) -> None:
     ("resources", "message"),
     [
         (Resources(memory_bytes=2**20), "memory_bytes: 1 MiB is outside the allowed range of 4 MiB to 1 PiB"),
-        (Resources(cpu_quota_millis=1), "10 to 1024000 thousandths of a CPU, or 0 for no limit"),
+        (Resources(cpu_quota_millicores=1), "10 to 1024000 thousandths of a CPU, or 0 for no limit"),
     ],
 )
 def test_out_of_range_resource_reports_the_range_and_unit(resources: Resources, message: str) -> None:

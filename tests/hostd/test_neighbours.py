@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from hostd.types import MIB, Job, LogLine, Port, Resources
-from tests.support.waiting import SLOWNESS, wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab import neighbours
 from vagrant.lab.node import LabNode, up_node
 
@@ -94,7 +94,7 @@ threading.Thread(target=work, daemon=True).start()
     node.start(neighbours.spec(node, "service", script, ports=(Port(service="service"),), resources=small_limits))
     latencies = neighbours.measure_latency_from_job(node, node.wait_up("service"), 20.0)
     assert latencies.failed == 0
-    assert max(latencies.samples_ms) < 5000 * SLOWNESS  # a job that was frozen for seconds would exceed this
+    assert max(latencies.samples_ms) < 5000 * TIMEOUT_MULTIPLIER  # a job that was frozen for seconds would exceed this
     assert node.log("service").count("worker -9") >= 5
     assert node.hostd("exec", "service", "--", "echo", "here").stdout == "here\n"
     assert node.stop("service").end_reason == "stopped"

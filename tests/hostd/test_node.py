@@ -25,7 +25,7 @@ from hostd.jobs.drain import count_connections
 from hostd.jobs.store import JobRecord
 from hostd.types import HealthCheck, Job, LayerRef, Port, VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
-from tests.support.waiting import SLOWNESS, wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode, sh, snapshot, up_node
 from vagrant.lab.node import node as new_node
 
@@ -258,7 +258,7 @@ def test_stop_waits_for_requests_in_flight(node: LabNode) -> None:
     )
     wait_until("the request is in flight", lambda: _has_connection(node.job("slow").pid, port))
     node.stop("slow")
-    assert request.communicate(timeout=10 * SLOWNESS)[0] == "whole"
+    assert request.communicate(timeout=10 * TIMEOUT_MULTIPLIER)[0] == "whole"
 
 
 def _has_connection(pid: int, port: int) -> bool:
@@ -273,7 +273,7 @@ async def attach_and_read(
 ) -> tuple[bytes, attach_frames.Frame]:
     """Send `frames`, then read until the connection closes. Return the job's output and the last frame."""
     output, last = b"", None
-    async with asyncio.timeout(20 * SLOWNESS), client.attach(job_id, replay_log=has_logs) as websocket:
+    async with asyncio.timeout(20 * TIMEOUT_MULTIPLIER), client.attach(job_id, replay_log=has_logs) as websocket:
         for frame in frames:
             await websocket.send_bytes(attach_frames.encode(frame))
         async for frame in server.iter_frames(websocket):
@@ -294,7 +294,7 @@ async def test_terminal_has_the_requested_size_and_can_be_resized(node: LabNode,
     script = "trap 'stty size; exit 7' WINCH; stty size; while :; do sleep 0.1; done"
     await client.start(node.spec("term", "/bin/sh", "-c", script, has_tty=True, has_stdin=True, rows=30, columns=99))
     output = b""
-    async with asyncio.timeout(20 * SLOWNESS), client.attach("term") as websocket:
+    async with asyncio.timeout(20 * TIMEOUT_MULTIPLIER), client.attach("term") as websocket:
         async for frame in server.iter_frames(websocket):
             if isinstance(frame, attach_frames.Data):
                 output += frame.payload
@@ -307,7 +307,7 @@ async def test_control_c_interrupts_a_program_with_a_terminal(node: LabNode, cli
     script = "echo ready; exec sleep 600"
     await client.start(node.spec("shell", "/bin/sh", "-c", script, has_tty=True, has_stdin=True))
     output = b""
-    async with asyncio.timeout(20 * SLOWNESS), client.attach("shell") as websocket:
+    async with asyncio.timeout(20 * TIMEOUT_MULTIPLIER), client.attach("shell") as websocket:
         async for frame in server.iter_frames(websocket):
             if isinstance(frame, attach_frames.Data):
                 output += frame.payload
@@ -327,7 +327,7 @@ async def test_late_client_gets_the_log_first_and_every_byte_once(node: LabNode,
 
 async def test_job_starts_without_a_client_after_the_attach_timeout(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("lonely", "/bin/echo", "alone", has_tty=True, attach_timeout_s=0.3))
-    assert (await client.wait("lonely", timeout_s=20 * SLOWNESS)).exit_status == 0
+    assert (await client.wait("lonely", timeout_s=20 * TIMEOUT_MULTIPLIER)).exit_status == 0
     assert node.log("lonely") == ["alone"]
 
 
@@ -363,7 +363,7 @@ async def test_job_with_logging_disabled_writes_no_log(node: LabNode, client: Ho
 
 async def test_event_stream_reports_the_whole_lifecycle(node: LabNode, client: HostClient) -> None:
     kinds: list[str] = []
-    async with asyncio.timeout(30 * SLOWNESS):
+    async with asyncio.timeout(30 * TIMEOUT_MULTIPLIER):
         async for event in client.events({"app": "life"}):
             kinds.append(event.kind)
             if event.kind == "current":
@@ -380,7 +380,7 @@ async def test_merged_log_includes_jobs_that_start_later(node: LabNode, client: 
     await client.start(node.spec("choir-1", "/bin/sh", "-c", "echo first; sleep 600", labels=labels))
     await client.start(node.spec("soloist", "/bin/echo", "other"))
     lines: list[tuple[str, str]] = []
-    async with asyncio.timeout(20 * SLOWNESS):
+    async with asyncio.timeout(20 * TIMEOUT_MULTIPLIER):
         async for line in client.logs(labels, follow=True):
             lines.append((line.job_id, line.text))
             if len(lines) == 1:
@@ -638,7 +638,7 @@ def test_down_waits_for_a_daemon_that_is_restarting() -> None:
         with pytest.raises(subprocess.TimeoutExpired):
             down.wait(1.0)
         os.kill(new_pid, signal.SIGCONT)
-        assert down.wait(60 * SLOWNESS) == 0
+        assert down.wait(60 * TIMEOUT_MULTIPLIER) == 0
         wait_until("the daemon has exited", lambda: not is_alive(new_pid))
         assert snapshot(node) == before
 

@@ -96,7 +96,7 @@ def test_options_set_resource_limits(machine: LabNode) -> None:
     size, files, name, capabilities = result.stdout.splitlines()
     assert (size.split()[1], files, name) == ("96", "12345", "it")
     assert int(capabilities.split()[1], 16) & 1 << 13
-    assert machine.job("limited").spec.resources.cpu_quota_millis == 500
+    assert machine.job("limited").spec.resources.cpu_quota_millicores == 500
     assert machine.hostd("run", "--shm", "much", "--", "true").returncode == 64
 
 

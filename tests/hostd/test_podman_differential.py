@@ -19,7 +19,7 @@ import pytest
 
 from tests.rootfs.ociimages import Files, layout, manifest, write
 from tests.rootfs.tars import device, directory, file, link, tar_of
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import TIMEOUT_MULTIPLIER
 from vagrant.lab.node import LabNode, node, sh
 
 MISSING_TOOLS = [tool for tool in ("podman", "runc", "buildah", "umoci", "skopeo") if shutil.which(tool) is None]
@@ -69,7 +69,7 @@ class ImageFactory:
 
     def run_podman(self, *args: str) -> subprocess.CompletedProcess[str]:
         command = ("podman", *self._storage, *self._podman, *args)
-        return subprocess.run(command, capture_output=True, text=True, timeout=300 * SLOWNESS)
+        return subprocess.run(command, capture_output=True, text=True, timeout=300 * TIMEOUT_MULTIPLIER)
 
     def podman(self, *args: str) -> str:
         result = self.run_podman(*args)

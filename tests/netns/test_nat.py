@@ -20,7 +20,7 @@ from netns.links import mac_address, open_links
 from netns.nat import METADATA_NETWORKS, AddressPolicy, Backend, Nat, NatConfig, PortMapping
 from netns.nat_backends import open_nat
 from tests.netns import namespaces, topology
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 pytestmark = pytest.mark.needs_root
 
@@ -473,7 +473,7 @@ async def test_legacy_backend_loses_no_rules_under_concurrent_changes(
     mappings = tuple(port_mapping("job-a", 55000 + index) for index in range(40))
     for mapping in mappings:
         await nat.publish([mapping])
-    assert await asyncio.wait_for(other.wait(), 30 * SLOWNESS) == 0
+    assert await asyncio.wait_for(other.wait(), 30 * TIMEOUT_MULTIPLIER) == 0
     assert await nat.mappings() == mappings
     assert list_rules().count("198.51.100.") == 40
     nat.close()

@@ -15,14 +15,18 @@ import pytest
 
 from netns import syscalls
 from netns.errors import KernelError
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 
 def run_in_child(code: str, *arguments: str) -> str:
     """Run code in a new interpreter and return its output. Its namespaces are destroyed when it exits."""
     script = "import os, sys\nfrom netns import syscalls\n" + textwrap.dedent(code)
     result = subprocess.run(
-        [sys.executable, "-c", script, *arguments], capture_output=True, text=True, timeout=30 * SLOWNESS, check=False
+        [sys.executable, "-c", script, *arguments],
+        capture_output=True,
+        text=True,
+        timeout=30 * TIMEOUT_MULTIPLIER,
+        check=False,
     )
     assert result.returncode == 0, result.stderr
     return result.stdout.strip()

@@ -8,14 +8,14 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from vagrant.lab.timeouts import RETRIED_ERRORS, SLOWNESS, wait_until
+from vagrant.lab.timeouts import RETRIED_ERRORS, TIMEOUT_MULTIPLIER, wait_until
 
-__all__ = ["SLOWNESS", "async_wait_until", "wait_until"]
+__all__ = ["TIMEOUT_MULTIPLIER", "async_wait_until", "wait_until"]
 
 
 async def async_wait_until(description: str, probe: Callable[[], object], timeout_s: float = 30.0) -> Any:
     """Like `wait_until`, without blocking the event loop. `probe` may return an awaitable."""
-    timeout_s *= SLOWNESS
+    timeout_s *= TIMEOUT_MULTIPLIER
     deadline_s = time.monotonic() + timeout_s
     last_result: object = None
     while time.monotonic() < deadline_s:

@@ -31,7 +31,7 @@ ROOT = Path(__file__).parents[2]
 CACHE = Path("/var/cache/hostd/vm")
 IMAGES = Path("/var/cache/hostd/images")
 EXIT_VM_ERROR = 70
-SLOWNESS_ENV = {"HOSTD_TEST_SLOWNESS": "3"}
+TIMEOUT_MULTIPLIER_ENV = {"HOSTD_TEST_TIMEOUT_MULTIPLIER": "3"}
 """Extend the tests' deadlines, because every instruction is emulated."""
 KERNEL_TESTS = (
     "tests/hostd",
@@ -175,7 +175,7 @@ def create_payload_disk(directory: Path, command: str, cuts_power: bool) -> Path
             for path in IMAGES.glob(newest[0].name.split(".")[0].rsplit("-", 1)[0] + "*.json"):
                 if not (images / path.name).exists():
                     _link(str(path), str(images / path.name))
-    values = {"ROOT": str(ROOT), "COMMAND": command, "CUTS_POWER": "1" if cuts_power else "", **SLOWNESS_ENV}
+    values = {"ROOT": str(ROOT), "COMMAND": command, "CUTS_POWER": "1" if cuts_power else "", **TIMEOUT_MULTIPLIER_ENV}
     (tree / "vm.env").write_text("".join(f"export {name}={shlex.quote(value)}\n" for name, value in values.items()))
     disk = directory / "payload.raw"
     _create_disk(disk, tree, "6G")

@@ -18,14 +18,14 @@ from pathlib import Path
 
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.types import HostImage, HostStatus, Job, JobSpec, LogLine, Port, Resources
-from vagrant.lab.timeouts import DEFAULT_TIMEOUT_S, SLOWNESS, wait_until
+from vagrant.lab.timeouts import DEFAULT_TIMEOUT_S, TIMEOUT_MULTIPLIER, wait_until
 
-DEADLINE_S = DEFAULT_TIMEOUT_S * SLOWNESS
+TIMEOUT_S = DEFAULT_TIMEOUT_S * TIMEOUT_MULTIPLIER
 IMAGE_CACHE_DIR = Path("/var/cache/hostd/images")
 
 
 def sh(*command: str, timeout_s: float = 60.0) -> str:
-    result = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s * SLOWNESS)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s * TIMEOUT_MULTIPLIER)
     assert result.returncode == 0, f"{' '.join(command)}: {result.returncode}\n{result.stdout}{result.stderr}"
     return result.stdout
 
@@ -80,7 +80,7 @@ class LabNode:
     def python(self, *args: str, timeout_s: float = 120.0, stdin: str = "") -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             self.netns_command(sys.executable, *args),
-            capture_output=True, text=True, env=self.environment(), timeout=timeout_s * SLOWNESS, input=stdin,
+            capture_output=True, text=True, env=self.environment(), timeout=timeout_s * TIMEOUT_MULTIPLIER, input=stdin,
         )  # fmt: skip
 
     def up(self) -> None:
@@ -105,7 +105,7 @@ class LabNode:
         wait_until("hostd has exited", lambda: is_dead(pid))
 
     def client(self) -> SyncHttpClient:
-        return SyncHttpClient(f"unix://{self.run_dir}/api/hostd.sock", timeout_s=DEADLINE_S)
+        return SyncHttpClient(f"unix://{self.run_dir}/api/hostd.sock", timeout_s=TIMEOUT_S)
 
     def status(self) -> HostStatus:
         return self.client().request("GET", "/status", into=HostStatus)

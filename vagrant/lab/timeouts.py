@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from discovery.wire.errors import ServiceError
 
-SLOWNESS = float(os.environ.get("HOSTD_TEST_SLOWNESS", "1"))
+TIMEOUT_MULTIPLIER = float(os.environ.get("HOSTD_TEST_TIMEOUT_MULTIPLIER", "1"))
 """Factor applied to every deadline, for emulated or overloaded machines."""
 DEFAULT_TIMEOUT_S = 90.0  # a busy machine needs half a minute to unpack its images
 RETRIED_ERRORS = (AssertionError, OSError, ServiceError)
@@ -23,9 +23,9 @@ def wait_until(description: str, probe: Callable[[], T | None], timeout_s: float
     `RETRIED_ERRORS` from the probe count as a false result.
 
     Raises:
-        AssertionError: `timeout_s` times `SLOWNESS` has passed. The message includes the last result.
+        AssertionError: `timeout_s` times `TIMEOUT_MULTIPLIER` has passed. The message includes the last result.
     """
-    timeout_s *= SLOWNESS
+    timeout_s *= TIMEOUT_MULTIPLIER
     deadline_s = time.monotonic() + timeout_s
     last_result: object = None
     while (started_s := time.monotonic()) < deadline_s:
@@ -36,5 +36,5 @@ def wait_until(description: str, probe: Callable[[], T | None], timeout_s: float
         except RETRIED_ERRORS as error:
             last_result = error
         # Many probes start a process. Pause in proportion, so that they do not starve the process under test.
-        time.sleep(max(0.02, min(2 * (time.monotonic() - started_s), timeout_s / 20, SLOWNESS)))
+        time.sleep(max(0.02, min(2 * (time.monotonic() - started_s), timeout_s / 20, TIMEOUT_MULTIPLIER)))
     raise AssertionError(f"timed out after {timeout_s:g} s waiting until {description}; last result: {last_result!r}")

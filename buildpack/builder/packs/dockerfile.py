@@ -23,7 +23,7 @@ from rootfs.errors import NameInvalid
 from rootfs.passwd import find_user
 
 PACKAGES = ("buildah", "netavark")
-CACHE_BYTES_MAX = 1536 * 1024**2
+CACHE_MAX_BYTES = 1536 * 1024**2
 _COPY_FAILED = "Failed to copy the build cache"
 _REGISTRIES_CONFIG = 'unqualified-search-registries = ["docker.io"]\nshort-name-mode = "disabled"\n'
 _ARG_INSTRUCTION = re.compile(r"^\s*ARG\s+(.+)", re.IGNORECASE | re.MULTILINE)
@@ -143,5 +143,5 @@ def _save_cache(images: Path, cached_images: Path, ctx: context.BuildContext) ->
     """Save the layers in the build cache. Each layer repeats the files below it, so duplicates are hard-linked."""
     shutil.rmtree(cached_images, ignore_errors=True)
     output.run(["hardlink", "-q", str(images)], cwd=images, environment=ctx.environment, silent=True)
-    if slug.disk_usage_bytes(images) <= CACHE_BYTES_MAX:
+    if slug.disk_usage_bytes(images) <= CACHE_MAX_BYTES:
         ctx.copy(images, cached_images, _COPY_FAILED)

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 FORMAT_VERSION = 1
 HEADER_BYTES = 16
-RECORD_BYTES_MAX = 64 * 1024 * 1024
+RECORD_MAX_BYTES = 64 * 1024 * 1024
 
 _MARKER = b"\xd5HR\x1e"
 _HEAD = struct.Struct(">4sIIQ")
@@ -72,7 +72,7 @@ def decode_at(raw: bytes, offset: int) -> FileRecord | None:
         return None
     marker, length, crc, durable_bytes = _HEAD.unpack_from(raw, offset)
     end = offset + _HEAD.size + length
-    if marker != _MARKER or length > RECORD_BYTES_MAX or end > len(raw):
+    if marker != _MARKER or length > RECORD_MAX_BYTES or end > len(raw):
         return None
     payload = raw[offset + _HEAD.size : end]
     if zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(length, durable_bytes))) != crc:

@@ -187,16 +187,16 @@ class WriteAheadLog:
         self.entries.append((command, index, term))
         self._append_record(_POSITION.pack(_ENTRY, index, term) + command)
 
-    def batch_from(self, first_index: int, bytes_max: int) -> tuple[list[tuple[int, bytes]], int]:
+    def batch_from(self, first_index: int, max_bytes: int) -> tuple[list[tuple[int, bytes]], int]:
         """Return (term, command) pairs starting at `first_index`, and their size in bytes.
 
-        The batch is limited to `bytes_max`, but a single larger entry is still returned.
+        The batch is limited to `max_bytes`, but a single larger entry is still returned.
         """
         offset = first_index - self.entries[0][1]
         batch: list[tuple[int, bytes]] = []
         size_bytes = 0
         for command, _, term in self.entries[offset : offset + 2000]:
-            if batch and size_bytes + len(command) > bytes_max:
+            if batch and size_bytes + len(command) > max_bytes:
                 break
             batch.append((term, command))
             size_bytes += len(command) + 16

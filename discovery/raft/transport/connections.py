@@ -43,7 +43,7 @@ CONNECT_TIMEOUT_S = 1.5
 HANDSHAKES_MAX = 64
 IDLE_TIMEOUT_S = 15.0
 PING_INTERVAL_S = 4.0
-UNSENT_BYTES_MAX = 16 * 1024 * 1024
+UNSENT_MAX_BYTES = 16 * 1024 * 1024
 USER_TIMEOUT_MS = 2000
 """TCP_USER_TIMEOUT: reconnect to a peer after sent data has been unacknowledged for this long."""
 UNLISTED_PEERS_MAX = 8
@@ -114,7 +114,7 @@ class _FrameDecoder:
         offset = 0
         while len(buffer) - offset >= 4:
             (length,) = LENGTH_PREFIX.unpack_from(buffer, offset)
-            if length > messages.FRAME_BYTES_MAX:
+            if length > messages.FRAME_MAX_BYTES:
                 raise InvalidPeerMessage(f"frame of {length} bytes exceeds the size limit")
             if len(buffer) - offset - 4 < length:
                 break
@@ -188,7 +188,7 @@ class _Connection(asyncio.Protocol):
         """Queue a message for the next flush. Return false if the connection is closed or its buffer is full."""
         if self.transport is None or self.transport.is_closing():
             return False
-        if self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+        if self.transport.get_write_buffer_size() > UNSENT_MAX_BYTES:
             return False
         if not self._unsent:
             self.peers.batch.add(self)

@@ -13,9 +13,9 @@ import struct
 import msgspec
 
 VERSION = 1
-FRAME_BYTES_MAX = 4 * 1024 * 1024
+FRAME_MAX_BYTES = 4 * 1024 * 1024
 """A longer frame closes the connection before its body is buffered."""
-APPEND_BYTES_MAX = 512 * 1024
+APPEND_MAX_BYTES = 512 * 1024
 """Maximum size of the commands in one `AppendEntries`. A single command may exceed it."""
 CHUNK_BYTES = 256 * 1024
 LENGTH_PREFIX = struct.Struct(">I")

@@ -8,7 +8,7 @@ The first byte is the frame type, which determines the rest:
     EXIT    4 bytes exit status, signed big-endian, 128+N for a signal (server to client, last)
     ERROR   JSON `ErrorBody`                                       (server to client, last)
 
-Frames larger than `FRAME_BYTES_MAX` or of an unknown type are rejected with `Invalid`.
+Frames larger than `FRAME_MAX_BYTES` or of an unknown type are rejected with `Invalid`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import msgspec
 
 from discovery.wire.errors import ErrorBody, Invalid
 
-FRAME_BYTES_MAX = 64 * 1024 + 2
+FRAME_MAX_BYTES = 64 * 1024 + 2
 
 DATA, SIGNAL, RESIZE, EXIT, ERROR = range(5)
 STDIN, STDOUT, STDERR = range(3)
@@ -73,8 +73,8 @@ def encode(frame: Frame) -> bytes:
 
 def decode(message: bytes) -> Frame:
     """Decode a frame. Raises `Invalid` if the message has the wrong length or an unknown type."""
-    if not message or len(message) > FRAME_BYTES_MAX:
-        raise Invalid(f"invalid attach frame of {len(message)} bytes", hint=f"send 1 to {FRAME_BYTES_MAX} bytes")
+    if not message or len(message) > FRAME_MAX_BYTES:
+        raise Invalid(f"invalid attach frame of {len(message)} bytes", hint=f"send 1 to {FRAME_MAX_BYTES} bytes")
     kind, rest = message[0], message[1:]
     try:
         if kind == DATA and rest and rest[0] <= STDERR:

@@ -18,7 +18,7 @@ from wsproto.events import (
 )
 from wsproto.utilities import ProtocolError
 
-from discovery.wire.attach.frames import FRAME_BYTES_MAX
+from discovery.wire.attach.frames import FRAME_MAX_BYTES
 from discovery.wire.errors import error_from_response
 
 
@@ -83,7 +83,7 @@ class WebSocketProtocol:
                         raise error_from_response(*self._rejection, self.address)
                 case BytesMessage():
                     self._partial += event.data
-                    if len(self._partial) > FRAME_BYTES_MAX:
+                    if len(self._partial) > FRAME_MAX_BYTES:
                         raise ProtocolError("message too long")
                     if event.message_finished:
                         self.messages.append(bytes(self._partial))

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from discovery.wire.attach.websocket import WebSocket
 
 T = TypeVar("T")
-LINE_BYTES_MAX = 8 * 1024 * 1024
+LINE_MAX_BYTES = 8 * 1024 * 1024
 IDLE_TIMEOUT_S = 15.0
 """How long an idle connection may be reused. This is shorter than the servers' keep-alive timeout."""
 _READ_BYTES = 256 * 1024
@@ -313,8 +313,8 @@ class HttpClient:
             pending = b""
             async for part in parts:
                 *lines, pending = (pending + part).split(b"\n")
-                if len(pending) > LINE_BYTES_MAX:
-                    raise Internal(f"{self.address}{path}: an event is larger than {LINE_BYTES_MAX} bytes")
+                if len(pending) > LINE_MAX_BYTES:
+                    raise Internal(f"{self.address}{path}: an event is larger than {LINE_MAX_BYTES} bytes")
                 for line in lines:
                     if line.startswith(b"event: error"):
                         is_error = True

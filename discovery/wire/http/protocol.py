@@ -25,11 +25,11 @@ from uvicorn.config import Config
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
-from discovery.wire.attach.frames import FRAME_BYTES_MAX
+from discovery.wire.attach.frames import FRAME_MAX_BYTES
 from discovery.wire.connlimit import ConnectionLimit
 
 KEEP_ALIVE_S = 75
-HEAD_BYTES_MAX = 16 * 1024
+HEAD_MAX_BYTES = 16 * 1024
 PIPELINE_MAX = 64
 """The maximum number of queued requests per connection. One read can hold thousands, each costing kilobytes."""
 WRITE_BUFFER_BYTES = 64 * 1024
@@ -71,12 +71,12 @@ class _HttpProtocol(HttpToolsProtocol):
         # incomplete head, which httptools would buffer without limit.
         self._head_bytes += len(data)
         super().data_received(data)
-        if self._head_bytes > HEAD_BYTES_MAX and not self.transport.is_closing():
+        if self._head_bytes > HEAD_MAX_BYTES and not self.transport.is_closing():
             self.send_400_response("The request head is too large.")
 
     def on_headers_complete(self) -> None:
         # uvicorn turns an exception in a parser callback into a 400 response.
-        if len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > HEAD_BYTES_MAX:
+        if len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > HEAD_MAX_BYTES:
             raise ValueError("the request head is too large")
         if len(self.pipeline) >= PIPELINE_MAX:
             raise ValueError("too many pipelined requests")
@@ -128,7 +128,7 @@ class ProtocolFactory:
             interface="asgi3",
             lifespan="off",
             ws="wsproto",
-            ws_max_size=FRAME_BYTES_MAX,
+            ws_max_size=FRAME_MAX_BYTES,
             ws_ping_interval=PING_INTERVAL_S,
             # Pings are keepalives only; TCP detects a dead peer. A pong queues behind unread data, so a deadline would
             # close healthy connections, such as one with stdin pending for a job whose image is still being fetched.

@@ -42,7 +42,7 @@ from discovery.wire.tls.contexts import TRUST_CHECK_INTERVAL_S, ReloadingContext
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-BODY_BYTES_MAX = 4 * 1024 * 1024
+BODY_MAX_BYTES = 4 * 1024 * 1024
 BODY_TIMEOUT_S = 60.0
 SSE_KEEP_ALIVE_S = 15.0
 HANDSHAKES_MAX = 128
@@ -188,7 +188,7 @@ async def read_body(request: HTTPConnection) -> bytes:
     """Return the body of a request.
 
     Raises:
-        Invalid: The body is larger than `BODY_BYTES_MAX`.
+        Invalid: The body is larger than `BODY_MAX_BYTES`.
         DeadlineExceeded: The body did not arrive within `BODY_TIMEOUT_S`.
     """
     assert isinstance(request, Request)
@@ -197,8 +197,8 @@ async def read_body(request: HTTPConnection) -> bytes:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             async for part in request.stream():
                 raw += part
-                if len(raw) > BODY_BYTES_MAX:
-                    raise Invalid(f"the request body is larger than {BODY_BYTES_MAX} bytes")
+                if len(raw) > BODY_MAX_BYTES:
+                    raise Invalid(f"the request body is larger than {BODY_MAX_BYTES} bytes")
     except TimeoutError as error:
         raise DeadlineExceeded(f"the request body did not arrive within {BODY_TIMEOUT_S:g} s") from error
     return bytes(raw)

@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 PROBE_INTERVAL_S = 3.0
 _REPLY_WAIT_S = 1.0
 _SAMPLE_TTL_S = 10.0
-_PACKET_BYTES_MAX = pathmtu.PROBE_SIZES_BYTES[-1]
+_PACKET_MAX_BYTES = pathmtu.PROBE_SIZES_BYTES[-1]
 _HEADER_BYTES = 28  # IPv4 and UDP
 _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE, _IP_MTU = 10, 3, 14  # ip(7)
 
@@ -92,7 +92,7 @@ class _Link:
     def route_mtu(self) -> int:
         """Return the kernel's MTU for the route to the peer, in bytes, or 0 if there is no route."""
         try:
-            return min(self._socket.getsockopt(socket.IPPROTO_IP, _IP_MTU), _PACKET_BYTES_MAX)
+            return min(self._socket.getsockopt(socket.IPPROTO_IP, _IP_MTU), _PACKET_MAX_BYTES)
         except OSError:
             return 0
 
@@ -112,7 +112,7 @@ class _Link:
 
     def _receive(self) -> None:
         try:
-            message = _DECODER.decode(self._socket.recv(_PACKET_BYTES_MAX))
+            message = _DECODER.decode(self._socket.recv(_PACKET_MAX_BYTES))
         except (OSError, ValueError):  # an ICMP error for an earlier probe, or a malformed datagram
             return
         round_trip_s = clock.monotonic_s() - self._sent_at_s
@@ -184,7 +184,7 @@ class PeerProber:
                 self._links.popitem()[1].close()
 
     def _mtu_ceiling_bytes(self, link: _Link) -> int:
-        return min(device_mtu(self._mesh_device), _PACKET_BYTES_MAX) if self._mesh_device else link.route_mtu()
+        return min(device_mtu(self._mesh_device), _PACKET_MAX_BYTES) if self._mesh_device else link.route_mtu()
 
     async def _apply_mtus(self) -> Condition | None:
         """Set each mesh route to its path MTU, and return a condition for routes that remain too large."""

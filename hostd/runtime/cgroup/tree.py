@@ -212,14 +212,14 @@ class CgroupStep(ABC):
         with suppress(KernelError):
             write_file(weight_file.with_name("cpu.idle"), str(int(resources.is_batch)))
             if not resources.is_batch:  # the kernel rejects a weight for an idle cgroup
-                write_file(weight_file, self.weight(resources.cpu_millis))
+                write_file(weight_file, self.weight(resources.cpu_weight))
 
     @abstractmethod
     def _weight_file(self, job_id: str) -> Path:
         """Return the file that holds the job's CPU weight."""
 
     @abstractmethod
-    def weight(self, cpu_millis: int) -> str:
+    def weight(self, cpu_weight: int) -> str:
         """Convert thousandths of a CPU to the value for the weight file."""
 
     @abstractmethod
@@ -256,7 +256,7 @@ class CgroupStep(ABC):
 
 def quota_us(resources: Resources) -> int:
     """Return the CPU time that the job may use in each `CPU_PERIOD_US`."""
-    return max(1000, resources.cpu_quota_millis * CPU_PERIOD_US // 1000)
+    return max(1000, resources.cpu_quota_millicores * CPU_PERIOD_US // 1000)
 
 
 def io_limits(resources: Resources) -> dict[str, int]:

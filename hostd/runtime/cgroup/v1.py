@@ -123,9 +123,9 @@ class CgroupV1(CgroupStep):
     def _weight_file(self, job_id: str) -> Path:
         return Path(self._path("cpu", job_id) + "cpu.shares")
 
-    def weight(self, cpu_millis: int) -> str:
+    def weight(self, cpu_weight: int) -> str:
         """Convert thousandths of a CPU to `cpu.shares`."""
-        return str(max(2, cpu_millis * 1024 // 1000))
+        return str(max(2, cpu_weight * 1024 // 1000))
 
     def _path(self, controller: str, job_id: str) -> str:
         """Return the job's directory with a trailing slash, or a nonexistent path if the controller is missing."""
@@ -150,8 +150,8 @@ class CgroupV1(CgroupStep):
             self._set("memory", job_id, "memsw_limit_in_bytes", resources.memory_bytes + resources.swap_bytes)
         elif not resources.swap_bytes:
             self._set("memory", job_id, "swappiness", 0)
-        self._set("cpu", job_id, "shares", self.weight(resources.cpu_millis))
-        if resources.cpu_quota_millis:
+        self._set("cpu", job_id, "shares", self.weight(resources.cpu_weight))
+        if resources.cpu_quota_millicores:
             self._set("cpu", job_id, "cfs_quota_us", quota_us(resources))
         self._set("pids", job_id, "max", resources.pids_max)
         if resources.io_weight != IO_WEIGHT_DEFAULT and self._has_file("blkio", job_id, "blkio.bfq.weight"):

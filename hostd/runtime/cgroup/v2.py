@@ -59,8 +59,8 @@ class CgroupV2(CgroupStep):
     def _weight_file(self, job_id: str) -> Path:
         return Path(self._path(job_id) + "cpu.weight")
 
-    def weight(self, cpu_millis: int) -> str:
-        return str(min(10_000, max(1, cpu_millis // 10)))
+    def weight(self, cpu_weight: int) -> str:
+        return str(min(10_000, max(1, cpu_weight // 10)))
 
     def _set_limits(self, job_id: str, resources: Resources) -> None:
         for file, value in self._limits(job_id, resources):
@@ -75,8 +75,8 @@ class CgroupV2(CgroupStep):
             if (directory / "memory.swap.max").exists():
                 yield directory / "memory.swap.max", str(resources.swap_bytes)
         if "cpu" in self._enabled_controllers:
-            yield directory / "cpu.weight", self.weight(resources.cpu_millis)
-            if resources.cpu_quota_millis:
+            yield directory / "cpu.weight", self.weight(resources.cpu_weight)
+            if resources.cpu_quota_millicores:
                 yield directory / "cpu.max", f"{quota_us(resources)} {CPU_PERIOD_US}"
         if "pids" in self._enabled_controllers:
             yield directory / "pids.max", str(resources.pids_max)

@@ -57,7 +57,7 @@ _TIOCGPTPEER, _TIOCSPTLCK = 0x5441, 0x40045431
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
 _SIG_SETMASK = 2
 _FUTEX_WAIT = 0
-_PATH_BYTES_MAX = 4096
+_PATH_MAX_BYTES = 4096
 _F_OK, _X_OK = os.F_OK, os.X_OK
 _CAPABILITY_VERSION_3 = 0x20080522
 _LOW_32_BITS = 0xFFFFFFFF
@@ -330,8 +330,8 @@ def _check_cwd_inside_root(program: SyscallProgram, path: str) -> None:
     A syscall program has no comparison, so FUTEX_WAIT compares the first four bytes. It returns EAGAIN if they differ,
     and otherwise times out at once.
     """
-    cwd = program.allocate(bytes(_PATH_BYTES_MAX))
-    program.call("getcwd", cwd, _PATH_BYTES_MAX, target=path)
+    cwd = program.allocate(bytes(_PATH_MAX_BYTES))
+    program.call("getcwd", cwd, _PATH_MAX_BYTES, target=path)
     expected = int.from_bytes(b"(unr", sys.byteorder)
     message = f'working directory "{path}" is outside the root of the job'
     zero_timeout = program.pack_words(0, 0)

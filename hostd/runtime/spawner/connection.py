@@ -1,6 +1,6 @@
 """Non-blocking message framing for both ends of the connection between hostd and the spawner.
 
-`hostd.runtime.spawner.daemon` describes the format. A connection is closed if a message exceeds `MESSAGE_BYTES_MAX` or
+`hostd.runtime.spawner.daemon` describes the format. A connection is closed if a message exceeds `MESSAGE_MAX_BYTES` or
 if the peer falls too far behind in reading. This module runs in the spawner, so it imports only the standard library.
 """
 
@@ -18,8 +18,8 @@ from typing import Any
 
 PROTOCOL = 7
 """The protocol version that both ends exchange in `hello`."""
-MESSAGE_BYTES_MAX = 16 * 1024 * 1024
-BACKLOG_BYTES_MAX = 64 * 1024 * 1024  # A peer this far behind is considered stuck.
+MESSAGE_MAX_BYTES = 16 * 1024 * 1024
+BACKLOG_MAX_BYTES = 64 * 1024 * 1024  # A peer this far behind is considered stuck.
 READ_BYTES = 64 * 1024  # Above 128 KiB, malloc would map and unmap the buffer on every read.
 _HEADER = struct.Struct(">I")
 _RIGHTS_BYTES = socket.CMSG_SPACE(16 * 4)
@@ -77,7 +77,7 @@ class SpawnerConnection:
         while self.is_open and len(self._read_buffer) >= _HEADER.size:
             (length,) = _HEADER.unpack_from(self._read_buffer)
             end = _HEADER.size + length
-            self.is_open = length <= MESSAGE_BYTES_MAX
+            self.is_open = length <= MESSAGE_MAX_BYTES
             if not self.is_open or len(self._read_buffer) < end:
                 return
             message = json.loads(self._read_buffer[_HEADER.size : end])
@@ -96,7 +96,7 @@ class SpawnerConnection:
         self._backlog.append((_HEADER.pack(len(body)) + body, [os.dup(fd) for fd in fds]))
         self._backlog_bytes += len(body)
         self.flush()
-        if self._backlog_bytes > BACKLOG_BYTES_MAX:
+        if self._backlog_bytes > BACKLOG_MAX_BYTES:
             self.is_open = False
 
     def flush(self) -> None:

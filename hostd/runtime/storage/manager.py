@@ -197,7 +197,7 @@ class FilesStep:
             return await self._artifacts.fetch(layer.url, layer.digest, layer.size_bytes)
 
         try:
-            limits = UnpackLimits.for_disk_space(layer.unpacked_bytes_max) if layer.unpacked_bytes_max else None
+            limits = UnpackLimits.for_disk_space(layer.unpacked_max_bytes) if layer.unpacked_max_bytes else None
             await self.layers.ensure(layer.digest, get_blob, limits)
         finally:
             self._downloads.remove_blob(layer.digest)

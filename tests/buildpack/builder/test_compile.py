@@ -20,7 +20,7 @@ def _task(directory: Path, **environment: str) -> compile.BuildTask:
         "WORK_DIR": str(directory),
     }
     return compile.BuildTask.read(
-        {"APP_NAME": "x", "SLUG_UNPACKED_BYTES_MAX": "1000000", **urls, **directories, **environment}
+        {"APP_NAME": "x", "SLUG_UNPACKED_MAX_BYTES": "1000000", **urls, **directories, **environment}
     )
 
 
@@ -104,7 +104,7 @@ def test_oversized_cache_is_cleared(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     (tmp_path / "npm" / "x").write_bytes(b"x" * 100_000)
     compile.limit_cache_size(tmp_path)
     assert (tmp_path / "npm" / "x").exists()
-    monkeypatch.setattr(compile, "CACHE_BYTES_MAX", 10_000)
+    monkeypatch.setattr(compile, "CACHE_MAX_BYTES", 10_000)
     compile.limit_cache_size(tmp_path)
     assert list(tmp_path.iterdir()) == []
 

@@ -15,7 +15,7 @@ from buildpack.builder.errors import BuildError
 from hostd.types import MIB
 from rootfs.layers.stream import UnpackLimits
 
-UNPACKED_BYTES_MAX = 64 * MIB
+UNPACKED_MAX_BYTES = 64 * MIB
 
 
 def _members(path: Path) -> dict[str, tarfile.TarInfo]:
@@ -34,7 +34,7 @@ def test_slug_contains_app_owned_by_root(tmp_path: Path) -> None:
     os.utime(app / "data", (1000, 1000))
     (app / "link").symlink_to("/etc/passwd")
     (app / "Ünïcode").mkdir(mode=0o700)
-    packed_slug = slug.pack(app, tmp_path / "slug", UNPACKED_BYTES_MAX)
+    packed_slug = slug.pack(app, tmp_path / "slug", UNPACKED_MAX_BYTES)
     members = _members(packed_slug.path)
     assert list(members) == ["app", "app/bin", "app/bin/run", "app/data", "app/link", "app/Ünïcode"]
     assert {(member.uid, member.gid, member.uname) for member in members.values()} == {(0, 0, "")}
@@ -53,7 +53,7 @@ def test_debian_packages_are_at_root_and_hard_links_are_preserved(tmp_path: Path
     (app / ".hostd" / "system" / "usr" / "tool").write_text("x" * 200)
     (app / ("long" * 50)).symlink_to("./app")
     (app / "tool").hardlink_to(app / ".hostd" / "system" / "usr" / "tool")
-    members = _members(slug.pack(app, tmp_path / "slug", UNPACKED_BYTES_MAX).path)
+    members = _members(slug.pack(app, tmp_path / "slug", UNPACKED_MAX_BYTES).path)
     assert list(members) == ["app", "app/.hostd", "usr", "usr/tool", f"app/{'long' * 50}", "app/tool"]
     assert members["app/tool"].islnk()
     assert members["app/tool"].linkname == "usr/tool"
@@ -67,7 +67,7 @@ def test_pipes_and_sockets_are_omitted(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.chdir(app)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("socket")
-        packed_slug = slug.pack(app, tmp_path / "slug", UNPACKED_BYTES_MAX)
+        packed_slug = slug.pack(app, tmp_path / "slug", UNPACKED_MAX_BYTES)
     assert list(_members(packed_slug.path)) == ["app"]
 
 
@@ -77,8 +77,8 @@ def test_packing_is_reproducible(tmp_path: Path) -> None:
     for name in ("b", "a", "c"):
         (app / name).write_text(name)
     assert (
-        slug.pack(app, tmp_path / "1", UNPACKED_BYTES_MAX).digest
-        == slug.pack(app, tmp_path / "2", UNPACKED_BYTES_MAX).digest
+        slug.pack(app, tmp_path / "1", UNPACKED_MAX_BYTES).digest
+        == slug.pack(app, tmp_path / "2", UNPACKED_MAX_BYTES).digest
     )
 
 

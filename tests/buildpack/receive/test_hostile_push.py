@@ -92,7 +92,7 @@ async def test_tiny_push_of_a_huge_tree_is_refused(server: Server, size_bytes: i
 
 
 async def test_repository_size_is_limited(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repositories, "REPOSITORY_BYTES_MAX", 100)
+    monkeypatch.setattr(repositories, "REPOSITORY_MAX_BYTES", 100)
     server.controller.add_app("example")
     git = server.git()
     await git.commit({"index.html": "hello"})
@@ -125,7 +125,7 @@ async def test_invalid_lfs_request_stores_nothing(server: Server, operation: str
 async def test_lfs_quota_is_per_app_and_persists_across_sessions(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lfs_quota, "APP_BYTES_MAX", 10)
+    monkeypatch.setattr(lfs_quota, "APP_MAX_BYTES", 10)
     for name in ("example", "other"):
         server.controller.add_app(name)
         assert "status 200" in await run_ssh_command(server, f"git-lfs-transfer {name} upload", put_object("marker"))

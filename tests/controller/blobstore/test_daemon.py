@@ -111,9 +111,9 @@ async def test_read_once_blob_is_deleted_before_its_last_chunk_is_sent(tmp_path:
 
 async def test_upload_ticket_is_single_use_and_limited_in_size(base_url: str) -> None:
     client = BlobClient(base_url, "new,old")
-    url = await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=len(CONTENT))
+    url = await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, max_bytes=len(CONTENT))
     assert (await _request_with_ticket("PUT", url, CONTENT + b"x"))[0] == BlobTooLarge.http_status
-    url = await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=len(CONTENT))
+    url = await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, max_bytes=len(CONTENT))
     assert (await _request_with_ticket("PUT", url, CONTENT))[0] == 200
     assert (await _request_with_ticket("PUT", url, CONTENT))[0] == TicketRefused.http_status
     assert (await _request_with_ticket("GET", url))[0] == TicketRefused.http_status

@@ -51,8 +51,8 @@ def test_interrupted_upload_leaves_no_file(store: BlobDisk) -> None:
 
 def test_size_limit_is_enforced_before_and_during_an_upload(store: BlobDisk) -> None:
     with pytest.raises(BlobTooLarge):
-        store.begin_upload(size_bytes=10, bytes_max=9)
-    with pytest.raises(BlobTooLarge), store.begin_upload(bytes_max=9) as upload:
+        store.begin_upload(size_bytes=10, max_bytes=9)
+    with pytest.raises(BlobTooLarge), store.begin_upload(max_bytes=9) as upload:
         upload.write(b"x" * 10)
     assert _files(store.directory) == []
 

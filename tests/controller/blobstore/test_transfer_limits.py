@@ -176,7 +176,7 @@ async def test_ticket_permits_one_upload_at_one_instance(stores: Stores) -> None
     await stores.start("two")
     base_url = stores.url("one")
     client = BlobClient(base_url, "key")
-    url = await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=10)
+    url = await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, max_bytes=10)
     with pytest.raises(TicketRefused):
         await upload(url.replace(base_url, stores.url("two")), b"x")
     results = await asyncio.gather(*(upload(url, b"x") for _ in range(8)), return_exceptions=True)
@@ -196,7 +196,7 @@ async def test_ticket_is_revoked_with_its_build_even_during_an_upload(stores: St
         await client.delete_temp(base_url, "some-slug")
 
     with pytest.raises(TicketRefused):
-        await upload(await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=10), revoking_body())
+        await upload(await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, max_bytes=10), revoking_body())
     with pytest.raises(BlobNotFound):
         await client.commit_temp(base_url, "some-slug")
 
@@ -205,15 +205,15 @@ async def test_server_caps_lifetimes_and_dates(stores: Stores, monkeypatch: pyte
     await stores.start("one")
     client = BlobClient(base_url := stores.url("one"), "key")
     await upload(
-        await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, bytes_max=10) + "&ttl_s=86400", b"x"
+        await client.create_ticket(base_url, "PUT", "some-slug", ttl_s=60, max_bytes=10) + "&ttl_s=86400", b"x"
     )
     (temp_file,) = (stores.root / "one" / "temp").iterdir()
     assert temp_file.stat().st_mtime <= clock.now_s() + daemon.TEMP_TTL_S
     await client.put_replica(base_url, DIGEST, body(CONTENT), stored_at=4e9)
     assert stores.blob_path("one", DIGEST).stat().st_mtime <= clock.now_s()
-    monkeypatch.setattr(tickets, "TTL_S_MAX", 0.0)
+    monkeypatch.setattr(tickets, "TTL_MAX_S", 0.0)
     with pytest.raises(TicketRefused, match="expired"):
-        await upload(await client.create_ticket(base_url, "PUT", "other-slug", ttl_s=86400, bytes_max=10), b"x")
+        await upload(await client.create_ticket(base_url, "PUT", "other-slug", ttl_s=86400, max_bytes=10), b"x")
 
 
 async def test_one_app_cannot_store_more_than_its_quota(tmp_path: Path) -> None:

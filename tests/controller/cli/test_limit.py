@@ -39,7 +39,7 @@ def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeControl
     assert processes["worker"] == initial_release.processes["worker"]
     assert processes["web"].resources == Resources(
         memory_bytes=512 * MIB,
-        cpu_quota_millis=500,
+        cpu_quota_millicores=500,
         temp_disk_bytes=2048 * MIB,
         shm_bytes=1024 * MIB,
         pids_max=7,

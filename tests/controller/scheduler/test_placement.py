@@ -20,7 +20,7 @@ host_lists = st.lists(
         HostLoad,
         id=st.text("abcdef", min_size=1, max_size=3),
         jobs_by_workload=st.dictionaries(st.just(WORKLOAD), st.integers(0, 5)),
-        cpu_millis=st.integers(5, 20),
+        cpu_weight=st.integers(5, 20),
         ports=st.dictionaries(st.integers(80, 83), st.just(1)),
     ),
     unique_by=lambda host: host.id,

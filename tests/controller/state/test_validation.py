@@ -106,7 +106,7 @@ def test_volume_that_no_host_would_mount_is_rejected(path: str, size_bytes: int,
         validation.job(NewJob(args=("true",), volumes=mounts))
 
 
-@pytest.mark.parametrize("field", ["memory_bytes", "cpu_quota_millis", "io_read_ops_per_s"])
+@pytest.mark.parametrize("field", ["memory_bytes", "cpu_quota_millicores", "io_read_ops_per_s"])
 def test_limit_that_no_host_accepts_is_rejected(field: str) -> None:
     resources = replace(Resources(), **{field: 1})
     new = NewRelease(artifact_ids=(), processes={"web": ProcessType(resources=resources)})

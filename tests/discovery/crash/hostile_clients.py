@@ -28,7 +28,7 @@ from tests.discovery.crash.targets import PORT, ROOT, DaemonTarget, environment
 
 ATTACKER_MODULE = "tests.discovery.crash.hostile_clients"
 ATTACKS = ("scan", "noise", "oversized", "idle", "certificates")
-MEMORY_GROWTH_BYTES_MAX = 96 * 1024 * 1024
+MEMORY_GROWTH_MAX_BYTES = 96 * 1024 * 1024
 LATENCY_SAMPLE_COUNT = 150
 
 
@@ -208,7 +208,7 @@ async def run(duration_s: float, idle_count: int, kinds: Sequence[str] = ATTACKS
             )
             print(lines[-1], flush=True)
             assert process.returncode == 0
-            assert growth_bytes < MEMORY_GROWTH_BYTES_MAX, lines[-1]
+            assert growth_bytes < MEMORY_GROWTH_MAX_BYTES, lines[-1]
             assert kind not in ("scan", "certificates") or count == 0, lines[-1]
             assert (await cluster.stores["a"].range("t"))[0] == keys_before
         assert await cluster.wait_ready()

@@ -164,7 +164,7 @@ async def test_large_value_is_stored_and_oversized_body_is_rejected(store: Store
     await client.send(post("/v3/kv/put", b'{"key":"YQ==","value":"%b"}' % (b"A" * 1280 * 1024)))
     status, _, body = await client.read_response()
     assert status == 200, body
-    await client.send(post("/v3/kv/put", b" " * (server.BODY_BYTES_MAX + 1)))
+    await client.send(post("/v3/kv/put", b" " * (server.BODY_MAX_BYTES + 1)))
     status, _, body = await client.read_response()
     assert (status, body["code"]) == (400, 3)
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from discovery.etcd.jsonstream import MESSAGE_BYTES_MAX, JsonSplitter
+from discovery.etcd.jsonstream import MESSAGE_MAX_BYTES, JsonSplitter
 from discovery.store.operations import RequestRefused
 
 VALUES = st.recursive(
@@ -48,7 +48,7 @@ def test_non_object_is_rejected(stream_bytes: bytes) -> None:
 def test_unterminated_object_is_rejected_at_the_size_limit() -> None:
     splitter = JsonSplitter()
     splitter.feed(b'{"a":"')
-    for _ in range(MESSAGE_BYTES_MAX // 1000 - 1):
+    for _ in range(MESSAGE_MAX_BYTES // 1000 - 1):
         splitter.feed(b"x" * 1000)
         assert not list(splitter.take())
     splitter.feed(b"x" * 2000)

@@ -10,13 +10,13 @@ from discovery.store.operations import PutRequest
 from tests.support.waiting import async_wait_until
 
 
-@pytest.mark.parametrize(("events_max", "bytes_max"), [(20, 10**9), (10**9, 20_000)])
+@pytest.mark.parametrize(("events_max", "max_bytes"), [(20, 10**9), (10**9, 20_000)])
 async def test_compactor_bounds_the_history_and_preserves_keys(
-    daemon: Daemon, monkeypatch: pytest.MonkeyPatch, events_max: int, bytes_max: int
+    daemon: Daemon, monkeypatch: pytest.MonkeyPatch, events_max: int, max_bytes: int
 ) -> None:
     monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 0.01)
     member = daemon.member
-    task = asyncio.ensure_future(compactor.run_compactor(member, events_max=events_max, bytes_max=bytes_max))
+    task = asyncio.ensure_future(compactor.run_compactor(member, events_max=events_max, max_bytes=max_bytes))
     for number in range(200):
         await member.propose(PutRequest(key=b"k%d" % (number % 10), value=bytes(900)))
     await async_wait_until("the history is compacted", lambda: member.state.history_events <= 25)

@@ -169,7 +169,7 @@ async def test_large_response_is_truncated_over_udp_and_complete_over_tcp(port: 
     assert 1 <= len(answer_texts(plain_response)) <= 30
     assert len(plain_response.to_wire()) <= 512
     edns_response = await query_dns(port, "big.discoverd", use_edns=0, payload=4096)
-    assert len(edns_response.to_wire()) <= answers.UDP_BYTES_MAX
+    assert len(edns_response.to_wire()) <= answers.UDP_MAX_BYTES
     assert len(answer_texts(edns_response)) > len(answer_texts(plain_response))
     for kind in ("A", "SRV"):
         assert len(answer_texts(await query_dns(port, "big.discoverd", kind, is_tcp=True))) == 200
@@ -188,7 +188,7 @@ async def test_unsupported_queries_return_refused_or_badvers(port: int) -> None:
     assert (await query_dns(port, "web.discoverd", "A", rdclass=3)).rcode() == dns.rcode.REFUSED
     assert (await query_dns(port, "web.discoverd", "A", use_edns=1)).rcode() == dns.rcode.BADVERS
     response = await query_dns(port, "web.discoverd", "A", use_edns=0)
-    assert (response.edns, response.payload) == (0, answers.UDP_BYTES_MAX)
+    assert (response.edns, response.payload) == (0, answers.UDP_MAX_BYTES)
     assert (await query_dns(port, "web.discoverd", "A")).edns == -1
 
 

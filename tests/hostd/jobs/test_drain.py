@@ -10,7 +10,7 @@ import time
 import pytest
 
 from hostd.jobs import drain
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 
 def listener() -> socket.socket:
@@ -51,7 +51,7 @@ def test_listen_addresses_use_standard_notation() -> None:
 async def test_idle_job_is_drained_for_the_minimum_time() -> None:
     started_s = time.monotonic()
     assert await drain.drain(os.getpid(), [1], 5.0) == 0
-    assert drain.MIN_DRAIN_S <= time.monotonic() - started_s < 2.0 * SLOWNESS
+    assert drain.MIN_DRAIN_S <= time.monotonic() - started_s < 2.0 * TIMEOUT_MULTIPLIER
 
 
 async def test_drain_returns_when_the_last_connection_closes() -> None:
@@ -59,7 +59,7 @@ async def test_drain_returns_when_the_last_connection_closes() -> None:
         port = server.getsockname()[1]
         client = socket.create_connection(("127.0.0.1", port))
         connection, _ = server.accept()
-        async with asyncio.timeout(10 * SLOWNESS), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(10 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
             drain_task = group.create_task(drain.drain(os.getpid(), [port], 8.0))
             await asyncio.sleep(drain.MIN_DRAIN_S + 0.2)
             assert not drain_task.done()

@@ -19,7 +19,7 @@ import pytest
 from discovery.wire.errors import NotFound
 from hostd.errors import JobNotRunning
 from hostd.types import ExecSpec, ExecStarted, HealthCheck, Port
-from tests.support.waiting import SLOWNESS, wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
 from vagrant.lab.sandbox import cgroups
@@ -123,7 +123,7 @@ def test_exec_in_an_ended_job_is_rejected(node: LabNode) -> None:
 def test_stdin_is_forwarded_completely_and_closed(node: LabNode) -> None:
     data = bytes(range(256)) * 8192  # 2 MiB
     with start_exec(node, "-i", "host", "--", "/bin/cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        out, _ = process.communicate(data, timeout=60 * SLOWNESS)
+        out, _ = process.communicate(data, timeout=60 * TIMEOUT_MULTIPLIER)
     assert process.returncode == 0
     assert out == data
 
@@ -141,8 +141,11 @@ def test_large_output_arrives_complete_and_in_order(node: LabNode) -> None:
 @pytest.mark.timing
 def test_background_child_does_not_delay_exit(node: LabNode) -> None:
     started_s = time.monotonic()
-    assert run_exec(node, "host", "--", "/bin/sh", "-c", f"sleep {6 * SLOWNESS} & echo done")[:2] == (0, "done\n")
-    assert time.monotonic() - started_s < 5.5 * SLOWNESS
+    assert run_exec(node, "host", "--", "/bin/sh", "-c", f"sleep {6 * TIMEOUT_MULTIPLIER} & echo done")[:2] == (
+        0,
+        "done\n",
+    )
+    assert time.monotonic() - started_s < 5.5 * TIMEOUT_MULTIPLIER
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
@@ -273,7 +276,7 @@ class TerminalSession:
     def type(self, data: bytes) -> None:
         os.write(self.master_fd, data)
 
-    def expect(self, expected: bytes, timeout_s: float = 20.0 * SLOWNESS) -> None:
+    def expect(self, expected: bytes, timeout_s: float = 20.0 * TIMEOUT_MULTIPLIER) -> None:
         deadline_s = time.monotonic() + timeout_s
         while expected not in self.text:
             assert time.monotonic() < deadline_s, self.text

@@ -15,7 +15,7 @@ from hostd.jobs import health
 from hostd.jobs.health import HealthChecker, probe
 from hostd.node.registry import Registry
 from hostd.types import HealthCheck
-from tests.support.waiting import SLOWNESS, async_wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 from tests.support.web import serving
 
 FAST_CHECK = HealthCheck(interval_s=0.1, timeout_s=0.5, start_timeout_s=0.2)
@@ -127,7 +127,7 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
             on_change=lambda is_up, _: outcomes.put_nowait("up") if is_up else None,
             on_timeout=outcomes.put_nowait,
         )
-        async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
             checker_task = group.create_task(checker.run())
             assert await outcomes.get() == ("up" if is_accepted else "start-timeout")
             assert registry.registered == ({"new"} if is_accepted else set())
@@ -158,7 +158,7 @@ async def test_busy_job_stays_up_after_its_first_response() -> None:
         registry=registry,
         on_change=lambda is_up, _: changes.put_nowait(is_up),
     )
-    async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
         checker_task = group.create_task(checker.run())
         assert await changes.get()
         is_busy, before = True, connections
@@ -184,7 +184,7 @@ async def test_down_timeout_is_reported() -> None:
         is_up=True,
         on_timeout=timeouts.put_nowait,
     )
-    async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
         checker_task = group.create_task(checker.run())
         assert await timeouts.get() == "down-timeout"
         checker_task.cancel()
@@ -204,7 +204,7 @@ async def test_port_is_registered_and_deregistered_as_its_health_changes() -> No
         registry=registry,
         on_change=lambda is_up, reason: changes.put_nowait((is_up, reason)),
     )
-    async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
         checker_task = group.create_task(checker.run())
         is_up, reason = await changes.get()
         assert not is_up

@@ -15,7 +15,7 @@ from hostd.jobs.records import JobRecords
 from hostd.jobs.store import JobStore
 from hostd.types import Job, JobEvent
 from tests.hostd.jobs.test_store import make_record
-from tests.support.waiting import SLOWNESS, async_wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def make_job(job_id: str, **labels: str) -> Job:
 
 
 async def next_events(events: AsyncIterator[JobEvent], count: int) -> list[JobEvent]:
-    async with asyncio.timeout(5 * SLOWNESS):
+    async with asyncio.timeout(5 * TIMEOUT_MULTIPLIER):
         return [await anext(events) for _ in range(count)]
 
 

@@ -19,7 +19,7 @@ from hostd.logs.lines import LineAssembler
 from hostd.logs.raw import decode
 from hostd.logs.segments import OUTPUT
 from hostd.types import Job
-from tests.support.waiting import SLOWNESS, wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode, node
 
 pytestmark = pytest.mark.needs_root
@@ -56,7 +56,7 @@ def raw_output(lab_node: LabNode, job_id: str) -> dict[int, bytes]:
     return {stream: b"".join(texts) for stream, texts in chunks.items()}
 
 
-CHUNK_COUNT, LINES_PER_CHUNK = int(1000 / SLOWNESS), 4000  # enough output to last through the kills
+CHUNK_COUNT, LINES_PER_CHUNK = int(1000 / TIMEOUT_MULTIPLIER), 4000  # enough output to last through the kills
 PRINT_NUMBERS = f"""
 import os, time
 def put(fd, data):
@@ -112,8 +112,8 @@ def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: 
         peak_bytes = max(peak_bytes, disk_bytes(directory))
     assert small_node.job("flood").status == "done"
     assert peak_bytes <= 2 * SEGMENT_BYTES + 2**20
-    assert sorted(latencies_s)[len(latencies_s) // 2] < 0.25 * SLOWNESS, latencies_s
-    assert max(latencies_s) < 3.0 * SLOWNESS, latencies_s
+    assert sorted(latencies_s)[len(latencies_s) // 2] < 0.25 * TIMEOUT_MULTIPLIER, latencies_s
+    assert max(latencies_s) < 3.0 * TIMEOUT_MULTIPLIER, latencies_s
     wait_done(small_node, "quiet")
     assert small_node.log("quiet") == [str(number) for number in range(200)]
     messages = small_node.hostd("log", "--stream", "0", "flood").stdout

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from hostd.logs.lines import LINE_BYTES_MAX
+from hostd.logs.lines import LINE_MAX_BYTES
 from hostd.logs.logs import LogManager
 from hostd.logs.reader import LogReader, raw_chunks
 from hostd.types import LogLine
 from tests.support.disks import fill, on_small_disk
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 
 @pytest.fixture
@@ -176,13 +176,13 @@ def test_line_whose_start_was_dropped_is_skipped(logs: LogManager) -> None:
 
 def test_only_lines_over_a_mebibyte_are_split(tmp_path: Path) -> None:
     logs = LogManager(tmp_path / "big")
-    sizes = [LINE_BYTES_MAX, 1, LINE_BYTES_MAX + 1, 5, 3 * LINE_BYTES_MAX, 0]
+    sizes = [LINE_MAX_BYTES, 1, LINE_MAX_BYTES + 1, 5, 3 * LINE_MAX_BYTES, 0]
     for size in sizes:
         logs.open("j").append(1, b"x" * size)
         logs.open("j").append(2, b"between\n")
         logs.open("j").append(1, b"\n")
     entries = [line for line in logs.reader("j", {}).iterate() if line.stream == 1]
-    max_bytes = LINE_BYTES_MAX
+    max_bytes = LINE_MAX_BYTES
     assert [len(line.text) for line in entries] == [max_bytes, 1, max_bytes, 1, 5, max_bytes, max_bytes, max_bytes, 0]
     all_lines = list(logs.reader("j", {}).iterate())
     assert len({line.sequence for line in all_lines}) == len(all_lines)
@@ -245,7 +245,7 @@ async def test_follower_receives_old_and_new_lines_until_the_log_ends(logs: LogM
         async for lines in logs.follow("j", logs.reader("j", {}).read):
             received.extend(lines)
 
-    async with asyncio.timeout(5 * SLOWNESS), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(5 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
         group.create_task(follow())
         await asyncio.sleep(0)
         for number in range(500):
@@ -259,7 +259,7 @@ async def test_follower_receives_old_and_new_lines_until_the_log_ends(logs: LogM
 async def test_following_an_ended_log_returns_its_lines(logs: LogManager) -> None:
     logs.open("j").append(1, b"all\n")
     logs.end("j")
-    async with asyncio.timeout(5 * SLOWNESS):
+    async with asyncio.timeout(5 * TIMEOUT_MULTIPLIER):
         entries = [lines async for lines in logs.follow("j", logs.reader("j", {}).read)]
     assert [line.text for lines in entries for line in lines] == ["all"]
 

@@ -14,9 +14,9 @@ from hostd.logs.pump import Input, Output
 from hostd.logs.reader import LogReader
 from hostd.logs.writer import JobLog
 from hostd.runtime.spawner.messages import Spawned
-from tests.support.waiting import SLOWNESS, async_wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
-TIMEOUT_S = 10.0 * SLOWNESS
+TIMEOUT_S = 10.0 * TIMEOUT_MULTIPLIER
 
 
 def logged_lines(log: JobLog) -> list[tuple[int, str]]:

@@ -15,9 +15,9 @@ import pytest
 from discovery.types import Instance
 from hostd.node.registry import DiscoveryRegistry
 from tests.discovery.client import Services, Store
-from tests.support.waiting import SLOWNESS, async_wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
-TIMEOUT_S = 20.0 * SLOWNESS
+TIMEOUT_S = 20.0 * TIMEOUT_MULTIPLIER
 
 
 def instance(number: int, service: str = "web") -> Instance:

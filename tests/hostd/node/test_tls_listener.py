@@ -17,7 +17,7 @@ from discovery.wire.tls.contexts import client_context, reloading_server_context
 from hostd.config import load
 from hostd.node import tls_listener
 from hostd.node.ca import Authority
-from tests.support.waiting import SLOWNESS, async_wait_until, wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until, wait_until
 from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
 
@@ -158,7 +158,7 @@ async def test_reissued_certificate_is_used_from_the_next_handshake(
     before = handshake(server(), client)
     assert handshake(server(), client) == before
     tls_listener.server_pem(config).unlink()
-    async with asyncio.timeout(30 * SLOWNESS), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(30 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
         renewal = group.create_task(tls_listener.maintain_certificates(config))
         await async_wait_until("the server presents a new certificate", lambda: handshake(server(), client) != before)
         renewal.cancel()

@@ -15,11 +15,11 @@ from hostd.runtime.spawner import init
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import JOB_NAMESPACES, Exited, Spawned, SpawnRequest
 from rootfs.mounts import Bind, plan, probe
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 KERNEL = probe()
-TIMEOUT_S = 20.0 * SLOWNESS
+TIMEOUT_S = 20.0 * TIMEOUT_MULTIPLIER
 HAS_EXIT_INFO = kernel_version() >= (6, 15)
 """Whether the kernel reports the exit status of a process that is not the caller's child."""
 UID_BASE = 524288

@@ -154,7 +154,7 @@ def test_failed_bootstrap_reports_its_output_and_caches_nothing(
 
 
 def test_low_disk_space_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(images, "_FREE_BYTES_MIN", 2**60)
+    monkeypatch.setattr(images, "_FREE_MIN_BYTES", 2**60)
     with pytest.raises(OutOfSpace, match="GiB free"):
         build_images(tmp_path / "images", tmp_path / "cache", names=["base"], progress=lambda _: None)
 

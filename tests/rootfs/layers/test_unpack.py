@@ -171,7 +171,7 @@ def test_decompression_bomb_stops_at_the_limit(tmp_path: Path, target_dir: Path)
     path = write_layer_blob(tmp_path, file("zero", bytes(5_000_000)), compression="zstd")
     assert path.stat().st_size < 10_000
     with pytest.raises(LayerInvalid, match="more than 1000000 bytes"):
-        unpack(path, target_dir, limits=UnpackLimits(bytes_max=1_000_000))
+        unpack(path, target_dir, limits=UnpackLimits(max_bytes=1_000_000))
     with pytest.raises(LayerInvalid, match="entries"):
         unpack(
             write_layer_blob(tmp_path, *(file(f"f{i}") for i in range(9))),

@@ -374,7 +374,7 @@ def test_layer_or_image_above_its_limits_is_rejected(store: ImageStore, tmp_path
     with pytest.raises(LayerInvalid, match="more than 500000 bytes"):
         import_archive(store, tmp_path, content, limits=limits)
     with pytest.raises(ImageInvalid, match="image is too large"):
-        import_archive(store, tmp_path, content, limits=ImageLimits(bytes_max=1_000_000))
+        import_archive(store, tmp_path, content, limits=ImageLimits(max_bytes=1_000_000))
     with pytest.raises(ImageInvalid, match="image is too large"):
         import_archive(store, tmp_path, content, limits=ImageLimits(entries_max=1))
     assert store.images() == ()

@@ -45,7 +45,7 @@ from tests.rootfs.registries import PASSWORD, USER, FakeRegistry, RegistryHandle
 from tests.rootfs.tars import file, tar_of
 from tests.support.waiting import wait_until
 
-FAST_RETRIES = RetryPolicy(stall_timeout_s=1.0, attempts=3, delay_s=0.01, progress_bytes_min=1000)
+FAST_RETRIES = RetryPolicy(stall_timeout_s=1.0, attempts=3, delay_s=0.01, progress_min_bytes=1000)
 RANDOM_CONTENT = os.urandom(3_000_000)
 IMAGE_FILES = image("plain")
 

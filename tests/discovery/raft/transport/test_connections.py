@@ -287,7 +287,7 @@ async def test_log_suggests_checking_the_clock_when_a_certificate_is_not_yet_val
 @pytest.mark.parametrize("stopped", ["dialled member", "refusing dialler"])
 def test_transport_cancelled_while_connecting_stops_cleanly(tmp_path: Path, stopped: str) -> None:
     authority = Authority.create()
-    files = {id: certify(authority, tmp_path, id) for id in "ab"}
+    files = {id: write_member_certificate(authority, tmp_path, id) for id in "ab"}
 
     async def scenario(iterations: int) -> None:
         addresses, peers = two_addresses(), {}

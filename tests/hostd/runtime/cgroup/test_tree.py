@@ -17,7 +17,7 @@ from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
 from hostd.runtime.cgroup.v2 import CgroupV2
 from hostd.types import MIB, Resources
 from netns.errors import KernelError
-from tests.support.waiting import SLOWNESS, async_wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
 PARENT_CGROUP = f"hostd-test-{os.getpid()}"
 ON_DISK_DIR = Path("/var/tmp")
@@ -67,7 +67,7 @@ async def test_apply_kill_undo_leave_nothing(step: CgroupStep) -> None:
         wait_until_in_cgroup(process)
         assert process.pid in step.pids("job-1")
         assert step.list() == ("job-1",)
-        process_exit = asyncio.to_thread(process.wait, 20 * SLOWNESS)
+        process_exit = asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER)
         await asyncio.gather(step.kill("job-1"), process_exit)
         assert step.pids("job-1") == ()
     await step.undo("job-1")
@@ -85,7 +85,7 @@ async def test_a_fork_bomb_cannot_outrun_kill(step: CgroupStep) -> None:
     with start_in_cgroup(state, f"trap '' TERM; exec /usr/bin/python3 -SIc '{FORK_BOMB}'") as process:
         wait_until_in_cgroup(process)
         await async_wait_until("the fork bomb has 50 processes", lambda: len(step.pids("bomb")) >= 50, 60)
-        await asyncio.gather(step.kill("bomb"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+        await asyncio.gather(step.kill("bomb"), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
     assert step.pids("bomb") == ()
     await step.undo("bomb")
 
@@ -96,7 +96,7 @@ async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> N
         pytest.skip("needs the cpu controller")
     core = min(os.sched_getaffinity(0))
     busy_loop, processes = f"exec taskset -c {core} sh -c 'while :; do :; done'", []
-    for job_id, resources in (("batch", Resources(is_batch=True, cpu_millis=4000)), ("service", Resources())):
+    for job_id, resources in (("batch", Resources(is_batch=True, cpu_weight=4000)), ("service", Resources())):
         processes.append(start_in_cgroup(await step.apply(job_id, resources), busy_loop))
         wait_until_in_cgroup(processes[-1])
         step.set_priority(job_id, resources)
@@ -107,7 +107,7 @@ async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> N
     assert step.usage("batch").cpu_s - before["batch"] < 0.25
     for job_id, process in zip(before, processes, strict=True):
         with process:
-            await asyncio.gather(step.kill(job_id), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+            await asyncio.gather(step.kill(job_id), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
         await step.undo(job_id)
 
 
@@ -116,7 +116,7 @@ async def test_undo_kills_remaining_processes(step: CgroupStep) -> None:
     state = await step.apply("job-2", Resources())
     with start_in_cgroup(state, "sleep 60") as process:
         wait_until_in_cgroup(process)
-        await asyncio.gather(step.undo("job-2"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+        await asyncio.gather(step.undo("job-2"), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
     assert step.list() == ()
 
 
@@ -124,7 +124,7 @@ async def test_undo_kills_remaining_processes(step: CgroupStep) -> None:
 async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep) -> None:
     if step.missing:
         pytest.skip(f"needs the controllers {', '.join(step.missing)}")
-    resources = Resources(memory_bytes=16 * MIB, pids_max=8, cpu_quota_millis=500)
+    resources = Resources(memory_bytes=16 * MIB, pids_max=8, cpu_quota_millicores=500)
     state = await step.apply("small", resources)
     with start_in_cgroup(state, "sleep 1 & sleep 1 & head -c 64M /dev/zero | tail -c 64M > /dev/null") as process:
         wait_until_in_cgroup(process)
@@ -136,7 +136,7 @@ async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep) -> No
     with start_in_cgroup(state, "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 20 & done; wait") as process:
         wait_until_in_cgroup(process)
         assert step.usage("small").pids <= 8
-        await asyncio.gather(step.kill("small"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+        await asyncio.gather(step.kill("small"), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
     await step.undo("small")
 
 
@@ -153,14 +153,14 @@ async def test_rejected_limit_names_the_file_and_leaves_no_cgroup(step: CgroupSt
 async def test_cpu_quota_throttles(step: CgroupStep) -> None:
     if "cpu" in step.missing:
         pytest.skip("needs the cpu controller")
-    state = await step.apply("spin", Resources(cpu_quota_millis=200))
+    state = await step.apply("spin", Resources(cpu_quota_millicores=200))
     with start_in_cgroup(state, "while :; do :; done") as process:
         wait_until_in_cgroup(process)
         started_s, cpu_before_s = time.monotonic(), step.usage("spin").cpu_s
         await async_wait_until("the job was throttled for 1 s", lambda: step.usage("spin").cpu_throttled_s >= 1.0, 60)
         usage = step.usage("spin")
         elapsed_s = time.monotonic() - started_s
-        await asyncio.gather(step.kill("spin"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+        await asyncio.gather(step.kill("spin"), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
     assert usage.cpu_s - cpu_before_s < elapsed_s * 0.2 + 0.1  # allow for one partial period
     await step.undo("spin")
 
@@ -207,17 +207,17 @@ async def test_frozen_job_uses_no_cpu_until_thawed(step: CgroupStep) -> None:
         wait_until_in_cgroup(process)
         files = [Path(procs).with_name(name) for procs in state.procs for name in ("cgroup.freeze", "freezer.state")]
         if any(file.exists() for file in files):
-            await step.freeze("frozen", 20 * SLOWNESS)
+            await step.freeze("frozen", 20 * TIMEOUT_MULTIPLIER)
             cpu_before_s = step.usage("frozen").cpu_s
             await asyncio.sleep(0.1)
             assert step.usage("frozen").cpu_s == cpu_before_s
             step.thaw("frozen")
             await async_wait_until("the job runs again", lambda: step.usage("frozen").cpu_s != cpu_before_s, 20)
-            await step.freeze("frozen", 20 * SLOWNESS)  # a frozen job can still be killed
+            await step.freeze("frozen", 20 * TIMEOUT_MULTIPLIER)  # a frozen job can still be killed
         else:
             with pytest.raises(KernelError, match=r"cgroup\.freeze"):
                 await step.freeze("frozen")
-        await asyncio.gather(step.kill("frozen"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+        await asyncio.gather(step.kill("frozen"), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
     await step.undo("frozen")
 
 
@@ -233,7 +233,7 @@ async def test_limit_events_are_counted_while_the_job_runs(step: CgroupStep) -> 
         events = step.limit_events("limited")
         assert events.oom_kills >= 1
         assert not events.is_host_oom
-        await asyncio.gather(step.kill("limited"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+        await asyncio.gather(step.kill("limited"), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
     await step.undo("limited")
 
 

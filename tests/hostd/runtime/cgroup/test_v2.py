@@ -32,8 +32,8 @@ async def test_limits_are_written_to_the_v2_files(tmp_path: Path) -> None:
     resources = Resources(
         memory_bytes=MIB,
         swap_bytes=2 * MIB,
-        cpu_millis=500,
-        cpu_quota_millis=250,
+        cpu_weight=500,
+        cpu_quota_millicores=250,
         pids_max=7,
         io_weight=200,
         io_read_bytes_per_s=1000,
@@ -59,11 +59,11 @@ def test_set_priority_sets_the_weight_or_marks_batch_jobs_idle(tmp_path: Path) -
     job.mkdir(parents=True)
     weight, idle = job / "cpu.weight", job / "cpu.idle"
     idle.write_text("1")
-    step.set_priority("j", Resources(cpu_millis=500))
+    step.set_priority("j", Resources(cpu_weight=500))
     assert weight.read_text() == "50"
     assert idle.read_text() == "0"
     weight.unlink()
-    step.set_priority("j", Resources(cpu_millis=500, is_batch=True))
+    step.set_priority("j", Resources(cpu_weight=500, is_batch=True))
     assert idle.read_text() == "1"
     assert not weight.exists()  # the kernel rejects a weight for an idle cgroup
     step.set_priority("exited", Resources())

@@ -16,7 +16,7 @@ from discovery.wire.errors import Invalid, Unavailable
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache, compile_profile, kernel_version
 from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 ARCHITECTURE = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}[os.uname().machine]
 # Syscall numbers on x86_64 and aarch64.
@@ -250,7 +250,11 @@ def test_kernel_accepts_the_filter(tmp_path: Path) -> None:
         "print([line.split()[1] for line in open('/proc/self/status') if line.startswith('Seccomp:')])"
     )
     result = subprocess.run(
-        [sys.executable, "-c", script, str(path)], capture_output=True, text=True, timeout=30 * SLOWNESS, check=True
+        [sys.executable, "-c", script, str(path)],
+        capture_output=True,
+        text=True,
+        timeout=30 * TIMEOUT_MULTIPLIER,
+        check=True,
     )
     assert result.stdout.strip() == "['2']"
 

@@ -27,7 +27,7 @@ from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.rootfs.tars import directory, file, link, tar_of
 from tests.rootfs.test_artifacts import CONTENT, DIGEST, BlobServer
 from tests.support import web
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 pytestmark = pytest.mark.needs_root
 
@@ -391,7 +391,7 @@ async def test_oversized_slug_is_rejected_and_cleaned_up(step: FilesStep, tmp_pa
     many_files = add_layer(step, directory("./"), *(file(f"app/{number}") for number in range(100)))
     for slug, reason in ((bomb, "unpacks to more than 1000000 bytes"), (many_files, "more than 61 entries")):
         with pytest.raises(LaunchFailed, match=reason):
-            await step.apply(job_spec(msgspec.structs.replace(slug, unpacked_bytes_max=1_000_000)), hostname="web-1")
+            await step.apply(job_spec(msgspec.structs.replace(slug, unpacked_max_bytes=1_000_000)), hostname="web-1")
         assert list_tree(tmp_path / "state/layers") == []
         await step.apply(job_spec(slug), hostname="web-1")  # An operator's image has no such limit.
         await step.undo("web-1")
@@ -556,7 +556,7 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", script, digest], stdout=subprocess.PIPE) as process:  # noqa: ASYNC220
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
-        async with asyncio.timeout(20 * SLOWNESS):
+        async with asyncio.timeout(20 * TIMEOUT_MULTIPLIER):
             while not list(layers.glob("new-*/f10")):
                 await asyncio.sleep(0.002)
         process.kill()
@@ -614,7 +614,7 @@ async def test_concurrent_requests_fetch_layer_once(tmp_path: Path) -> None:
 async def test_layer_fetch_skips_a_host_that_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, partial_response: bytes
 ) -> None:
-    monkeypatch.setattr(manager, "FETCH_STALL_TIMEOUT_S", 0.5 * SLOWNESS)
+    monkeypatch.setattr(manager, "FETCH_STALL_TIMEOUT_S", 0.5 * TIMEOUT_MULTIPLIER)
 
     async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
@@ -627,6 +627,6 @@ async def test_layer_fetch_skips_a_host_that_stalls(
     ):
         ports = stalled_server.sockets[0].getsockname()[1], port
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{item}" for item in ports])
-        async with asyncio.timeout(5 * SLOWNESS):
+        async with asyncio.timeout(5 * TIMEOUT_MULTIPLIER):
             path = await step.fetch(LayerRef(digest=DIGEST, size_bytes=len(CONTENT)), step.images)
     assert path.read_bytes() == CONTENT
