@@ -102,18 +102,18 @@ class Links:
             _disable_ipv6(name)
             # Without a fixed MAC address, a bridge adopts the lowest one of its ports, and the jobs' neighbour entries
             # become stale.
-            if await self._mac(index) != mac_address(gateway.ip):  # setting the MAC flushes all neighbour entries
+            (link,) = await self._route.link("get", index=index)
+            if link.get("address") != mac_address(gateway.ip):  # setting the MAC flushes all neighbour entries
                 await self._route.link("set", index=index, address=mac_address(gateway.ip))
-            await self._route.link("set", index=index, mtu=mtu, state="up")
+            if (link.get("mtu"), link.get("state")) != (mtu, "up"):
+                await self._route.link("set", index=index, mtu=mtu, state="up")
         with _kernel_errors("RTM_NEWADDR", f"{gateway} on {name}"):
+            if await self._addresses(index) == [gateway]:
+                return
             await self._route.addr("replace", index=index, address=str(gateway.ip), prefixlen=gateway.network.prefixlen)
             for stale in await self._addresses(index):
                 if stale != gateway:
                     await self._route.addr("del", index=index, address=str(stale.ip), prefixlen=stale.network.prefixlen)
-
-    async def _mac(self, index: int) -> str:
-        links = await self._route.link("get", index=index)
-        return str(links[0].get("address"))
 
     async def _addresses(self, index: int = 0) -> list[IPv4Interface]:
         """Return the IPv4 addresses of a device, or of all devices if `index` is 0."""

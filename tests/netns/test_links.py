@@ -54,6 +54,17 @@ async def test_ensure_bridge_is_idempotent_and_corrects_settings() -> None:
         assert not link_index("tbr0")
 
 
+@pytest.mark.parametrize("damage", ["link set tbr0 down", "addr flush dev tbr0", "addr add 10.9.9.1/24 dev tbr0"])
+async def test_ensure_bridge_repairs_a_single_change(damage: str) -> None:
+    async with open_links() as links:
+        await links.ensure_bridge("tbr0", GATEWAY, 1400)
+        topology.ip(*damage.split())
+        await links.ensure_bridge("tbr0", GATEWAY, 1400)
+        (link,) = ip_json("addr", "show", "dev", "tbr0")
+        assert "UP" in link["flags"]
+        assert [a["local"] for a in link["addr_info"] if a["family"] == "inet"] == ["100.100.0.1"]
+
+
 async def test_concurrent_dumps_all_succeed() -> None:
     """The kernel rejects a second dump on a socket while the first is in progress."""
     async with open_links() as links:
