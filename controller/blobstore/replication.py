@@ -30,7 +30,7 @@ REPAIR_DELAY_S = 120.0
 SCAN_INTERVAL_S = 60.0
 """How often this disk is compared with the others."""
 FAST_SCAN_INTERVAL_S = 5.0
-"""The interval while there is no other disk, or while blobs await their first replica."""
+"""How often to look for another disk while there is none, and to scan while blobs await their first replica."""
 REPAIR_BYTES_PER_S = 32 * 1024 * 1024
 
 
@@ -61,7 +61,7 @@ class Replicator:
 
     async def _copy(self, digest: str, *, bytes_per_s: int = 0) -> None:
         """Copy a blob to one other disk, trying those with the most free space first."""
-        urls, failures = await self._find_peers()
+        urls, failures = await self._find_peers(await self._client.instance_urls())
         for url in urls:
             try:
                 return await self._send(url, digest, bytes_per_s)
@@ -71,9 +71,8 @@ class Replicator:
             raise next((error for error in failures if error.retry), failures[0])
         self._never_copied.add(digest)
 
-    async def _find_peers(self) -> tuple[list[str], list[ServiceError]]:
+    async def _find_peers(self, urls: list[str]) -> tuple[list[str], list[ServiceError]]:
         """Return one URL per other disk, most free space first, and the errors of instances that did not respond."""
-        urls = await self._client.instance_urls()
         disks: dict[str, tuple[int, str]] = {}
         failures: list[ServiceError] = []
         for url, result in zip(urls, await asyncio.gather(*map(self._probe, urls)), strict=True):
@@ -117,10 +116,14 @@ class Replicator:
         first_seen_s: dict[str, float] = {}
         while True:
             urls: list[str] = []
+            own_url = ""
             # Take a snapshot, because a blob stored during this pass may be missing from the listing.
             never_copied_before = set(self._never_copied)
             try:
-                urls, _ = await self._find_peers()
+                instance_urls = await self._client.instance_urls()
+                urls, failures = await self._find_peers(instance_urls)
+                if len(instance_urls) == 1 and not urls and not failures:
+                    own_url = instance_urls[0]
                 peer_digests = {blob.digest for url in urls for blob in await self._client.list_blobs(url)}
                 unreplicated = {blob.digest for blob in await asyncio.to_thread(self._disk.list)} - peer_digests
                 now_s = clock.monotonic_s()
@@ -133,4 +136,18 @@ class Replicator:
                         log.info("replicated %s, which had only one copy", digest)
             except (ServiceError, OSError) as error:
                 log.warning("failed to replicate blobs that have only one copy, will retry: %s", error)
-            await asyncio.sleep(SCAN_INTERVAL_S if urls and not self._never_copied else FAST_SCAN_INTERVAL_S)
+            if own_url:
+                await self._wait_while_alone(own_url)
+            else:
+                await asyncio.sleep(SCAN_INTERVAL_S if urls and not self._never_copied else FAST_SCAN_INTERVAL_S)
+
+    async def _wait_while_alone(self, own_url: str) -> None:
+        """Wait for up to `SCAN_INTERVAL_S` while this is the only instance.
+
+        Looking up the instances is much cheaper than a scan, which needs a TLS handshake and lists the whole disk.
+        """
+        with contextlib.suppress(TimeoutError, ServiceError, OSError):  # the next scan reports a failed lookup
+            async with asyncio.timeout(SCAN_INTERVAL_S):
+                await asyncio.sleep(FAST_SCAN_INTERVAL_S)
+                while await self._client.instance_urls() == [own_url]:
+                    await asyncio.sleep(FAST_SCAN_INTERVAL_S)

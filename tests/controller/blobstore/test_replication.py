@@ -10,11 +10,15 @@ import shutil
 import signal
 import sys
 from pathlib import Path
+from unittest.mock import Mock, create_autospec
 
 import pytest
 
 from controller.blobstore import replication
+from controller.blobstore.client import BlobClient
+from controller.blobstore.disk import BlobDisk
 from controller.blobstore.errors import InsufficientStorage
+from controller.blobstore.types import DiskStatus
 from discovery.wire.errors import Unavailable
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
@@ -67,6 +71,21 @@ async def test_second_node_receives_replicas_without_the_repair_delay(
     await async_wait_until(
         "both instances have the blob", lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"}
     )
+
+
+async def test_only_instance_does_not_rescan_until_another_one_registers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replication, "FAST_SCAN_INTERVAL_S", 0.01)
+    disk, client = create_autospec(BlobDisk, instance=True), create_autospec(BlobClient, instance=True)
+    disk.list.return_value = []
+    disk.status.return_value = client.disk_status.return_value = Mock(spec=DiskStatus, id="own", free_bytes=1)
+    client.instance_urls.return_value = ["https://one"]
+    async with asyncio.TaskGroup() as group:
+        repair = group.create_task(replication.Replicator(disk, client).run_repair())
+        await async_wait_until("five lookups", lambda: client.instance_urls.await_count >= 5)
+        assert disk.list.call_count == 1
+        client.instance_urls.return_value = ["https://one", "https://two"]
+        await async_wait_until("another scan", lambda: disk.list.call_count > 1)
+        repair.cancel()
 
 
 async def test_replicas_are_restored_after_a_node_loses_its_data(
