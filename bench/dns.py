@@ -88,6 +88,20 @@ def check_response(response: bytes) -> None:
         raise RuntimeError(f"DNS response has no records; header: {response[:12].hex()}")
 
 
+def fill_cache(port: int, queries: list[bytes]) -> None:
+    """Send each distinct query once. At a fixed rate, cache misses would leave a backlog for the next round."""
+    with connect(port) as sock:
+        sock.settimeout(5.0)
+        for query in dict.fromkeys(queries):
+            sock.send(b"\0\0" + query)
+            check_response(sock.recv(4096))
+
+
+def steal_s() -> float:
+    """Return how long the hypervisor has kept this machine's cores from running, in total. Source: proc_stat(5)."""
+    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK")
+
+
 def measure_queries_per_s(port: int, queries: list[bytes]) -> float:
     """Return the throughput with `QUERIES_IN_FLIGHT` outstanding queries."""
     with connect(port) as sock:
@@ -182,6 +196,7 @@ def unbound_server(directory: Path, port: int) -> Iterator[None]:
         "interface: 127.0.0.1",
         f"port: {port}",
         "num-threads: 1",
+        "so-rcvbuf: 4m",  # the same as ours; the default overflows if unbound is paused for 50 ms
         'module-config: "iterator"',
         'local-zone: "discoverd." static',
     ]
@@ -198,20 +213,18 @@ def unbound_server(directory: Path, port: int) -> Iterator[None]:
 
 def measure(rounds: int) -> list[Row]:
     queries = random_queries()
-
-    def measure_server(port: int) -> tuple[float, float]:
-        return measure_queries_per_s(port, queries), measure_p99_ms(port, queries)
-
     with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         directory, (port, peer_port) = Path(name), free_ports(2)
+        ports = {"hostd": port, "peer": peer_port}
         with discovery_server(directory, port), unbound_server(directory, peer_port):
-            samples = interleave(
-                {"hostd": partial(measure_server, port), "peer": partial(measure_server, peer_port)}, rounds
-            )
-    (rates, p99s), (peer_rates, peer_p99s) = (
-        map(list, zip(*arm_samples, strict=True)) for arm_samples in samples.values()
-    )
+            for arm_port in ports.values():
+                fill_cache(arm_port, queries)
+            # Measure latency first. Throughput rounds saturate two cores, which can make a hypervisor throttle us.
+            steal_before_s = steal_s()
+            p99s = interleave({arm: partial(measure_p99_ms, ports[arm], queries) for arm in ports}, rounds)
+            print(f"dns: steal time during the latency rounds: {(steal_s() - steal_before_s) * 1000:.0f} ms")
+            rates = interleave({arm: partial(measure_queries_per_s, ports[arm], queries) for arm in ports}, rounds)
     return [
-        row("dns_rps", rates, peer_rates, "unbound, 1 thread, same names", "queries/s"),
-        row("dns_p99", p99s, peer_p99s, f"unbound, at {QUERIES_PER_S}/s", "ms"),
+        row("dns_rps", rates["hostd"], rates["peer"], "unbound, 1 thread, same names", "queries/s"),
+        row("dns_p99", p99s["hostd"], p99s["peer"], f"unbound, at {QUERIES_PER_S}/s", "ms"),
     ]
