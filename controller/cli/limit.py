@@ -42,6 +42,8 @@ def with_limit(process: ProcessType, name: str, value: str) -> ProcessType:
     """Return a copy of `process` with one limit changed. Raises `Invalid`."""
     if name not in _LIMIT_NAMES:
         raise Invalid(f"unknown limit {name!r}", hint=f"available limits: {', '.join(_LIMIT_NAMES)}")
+    if name in _SIZE_FIELDS and re.fullmatch(r"[1-9][0-9]{0,3}", value):
+        raise Invalid(f"{name}={value} is too small, because it is in bytes", hint=f"did you mean {name}={value}M?")
     if name in _SIZE_FIELDS:
         resources = {_SIZE_FIELDS[name]: parse_size(value)}
     elif name in _COUNT_FIELDS and re.fullmatch(r"[0-9]{1,18}", value):

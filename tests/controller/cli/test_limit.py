@@ -128,7 +128,8 @@ def test_health_check_can_send_a_host_header(flynn: FlynnRunner, controller: Fak
 @pytest.mark.parametrize(
     ("assignment", "message"),
     [
-        ("memory=512", "512 bytes is outside the allowed range of 4 MiB to 1 PiB"),
+        ("memory=512", "did you mean memory=512M?"),
+        ("memory=1M", "1 MiB is outside the allowed range of 4 MiB to 1 PiB"),
         ("disk=2T", "8 MiB to 1 TiB"),
         ("shm=1K", "64 KiB to 1 TiB"),
         ("cpu=0.001", "10 to 1024000 thousandths of a CPU"),
