@@ -35,7 +35,7 @@ START_TIMEOUT_S = 30.0
 QUERIES_IN_FLIGHT = 64
 QUERIES_PER_S = 5000
 LOST_QUERY_LATENCY_S = 1.0
-_A, _SRV, _OPT = 1, 33, 41
+_TYPE_A, _TYPE_SRV, _TYPE_OPT = 1, 33, 41
 _SO_TIMESTAMPNS = 35
 
 
@@ -48,30 +48,31 @@ def instances() -> Iterator[Instance]:
 
 def wait_until_ready(port: int) -> None:
     """Wait until the server answers a query. Raise `OSError` on timeout."""
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline_s = time.monotonic() + START_TIMEOUT_S
     with connect(port) as sock:
         sock.settimeout(0.2)
         while True:
             try:
-                sock.send(b"\0\0" + encode_query("service-0.discoverd", _A))
+                sock.send(b"\0\0" + encode_query("service-0.discoverd", _TYPE_A))
                 check_response(sock.recv(4096))
                 return
             except OSError:
-                if time.monotonic() > deadline:
+                if time.monotonic() > deadline_s:
                     raise
                 time.sleep(0.02)
 
 
 def encode_query(name: str, query_type: int) -> bytes:
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
-    options = struct.pack(">BHHIH", 0, _OPT, 1232, 0, 0)
+    options = struct.pack(">BHHIH", 0, _TYPE_OPT, 1232, 0, 0)
     return struct.pack(">HHHHH", 0x0100, 1, 0, 0, 1) + labels + struct.pack(">BHH", 0, query_type, 1) + options
 
 
 def random_queries() -> list[bytes]:
     rng = random.Random(1)
     return [
-        encode_query(f"service-{rng.randrange(SERVICE_COUNT)}.discoverd", rng.choice((_A, _SRV))) for _ in range(20_000)
+        encode_query(f"service-{rng.randrange(SERVICE_COUNT)}.discoverd", rng.choice((_TYPE_A, _TYPE_SRV)))
+        for _ in range(20_000)
     ]
 
 
@@ -125,20 +126,20 @@ def measure_p99_ms(port: int, queries: list[bytes]) -> float:
     Queries are sent on schedule, without waiting for responses. Arrival times are kernel timestamps, so the client's
     own scheduling delay is not attributed to the server.
     """
-    total = int(QUERIES_PER_S * DURATION_S)
-    sent_ns, latencies_s = [0] * total, [LOST_QUERY_LATENCY_S] * total
+    query_count = int(QUERIES_PER_S * DURATION_S)
+    sent_ns, latencies_s = [0] * query_count, [LOST_QUERY_LATENCY_S] * query_count
     with connect(port) as sock:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
         started_s, sent_count, received_count = time.monotonic(), 0, 0
-        while received_count < total and time.monotonic() - started_s < DURATION_S + LOST_QUERY_LATENCY_S:
-            while sent_count < total and started_s + sent_count / QUERIES_PER_S <= time.monotonic():
+        while received_count < query_count and time.monotonic() - started_s < DURATION_S + LOST_QUERY_LATENCY_S:
+            while sent_count < query_count and started_s + sent_count / QUERIES_PER_S <= time.monotonic():
                 sent_ns[sent_count] = time.clock_gettime_ns(time.CLOCK_REALTIME)
                 sock.send(sent_count.to_bytes(2) + queries[sent_count % len(queries)])
                 sent_count += 1
             wake_s = (
                 started_s + sent_count / QUERIES_PER_S
-                if sent_count < total
+                if sent_count < query_count
                 else started_s + DURATION_S + LOST_QUERY_LATENCY_S
             )
             if not select.select([sock], [], [], max(0.0, wake_s - time.monotonic()))[0]:
@@ -149,7 +150,7 @@ def measure_p99_ms(port: int, queries: list[bytes]) -> float:
             seconds, nanoseconds = struct.unpack("qq", ancillary[0][2])
             latencies_s[number] = (seconds * 10**9 + nanoseconds - sent_ns[number]) / 1e9
             received_count += 1
-    return sorted(latencies_s)[int(total * 0.99)] * 1000
+    return sorted(latencies_s)[int(query_count * 0.99)] * 1000
 
 
 async def register_instances(address: str) -> None:
@@ -214,17 +215,17 @@ def unbound_server(directory: Path, port: int) -> Iterator[None]:
 def measure(rounds: int) -> list[Row]:
     queries = random_queries()
     with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
-        directory, (port, peer_port) = Path(name), free_ports(2)
-        ports = {"hostd": port, "peer": peer_port}
-        with discovery_server(directory, port), unbound_server(directory, peer_port):
+        directory, (port, baseline_port) = Path(name), free_ports(2)
+        ports = {"hostd": port, "baseline": baseline_port}
+        with discovery_server(directory, port), unbound_server(directory, baseline_port):
             for arm_port in ports.values():
                 fill_cache(arm_port, queries)
             # Measure latency first. Throughput rounds saturate two cores, which can make a hypervisor throttle us.
             steal_before_s = steal_s()
-            p99s = interleave({arm: partial(measure_p99_ms, ports[arm], queries) for arm in ports}, rounds)
+            p99s_ms = interleave({arm: partial(measure_p99_ms, ports[arm], queries) for arm in ports}, rounds)
             print(f"dns: steal time during the latency rounds: {(steal_s() - steal_before_s) * 1000:.0f} ms")
             rates = interleave({arm: partial(measure_queries_per_s, ports[arm], queries) for arm in ports}, rounds)
     return [
-        row("dns_rps", rates["hostd"], rates["peer"], "unbound, 1 thread, same names", "queries/s"),
-        row("dns_p99", p99s["hostd"], p99s["peer"], f"unbound, at {QUERIES_PER_S}/s", "ms"),
+        row("dns_rps", rates["hostd"], rates["baseline"], "unbound, 1 thread, same names", "queries/s"),
+        row("dns_p99", p99s_ms["hostd"], p99s_ms["baseline"], f"unbound, at {QUERIES_PER_S}/s", "ms"),
     ]

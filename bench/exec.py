@@ -43,8 +43,8 @@ class SpawnerExecArm(SpawnerArm):
     async def _run(self, count: int) -> None:
         exits = self._spawner.exits()
         for _ in range(count):
-            self._number += 1
-            request = msgspec.structs.replace(self._template, id=f"inside.exec-{self._number}")
+            self._job_count += 1
+            request = msgspec.structs.replace(self._template, id=f"inside.exec-{self._job_count}")
             (await self._spawner.exec(request)).close()
             async for exit_event in exits:
                 if exit_event.id == request.id:

@@ -1,7 +1,7 @@
 """Measure the memory and CPU usage of an idle node after `make up`, with no apps.
 
 Memory is the proportional set size (PSS) of all platform processes. CPU usage is their CPU time over one minute, as a
-percentage of one core. There is no comparable peer, so the results are compared with fixed budgets.
+percentage of one core. There is no comparable product, so the results are compared with fixed budgets.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from pathlib import Path
 from bench.measure import Row, pss_mib, row
 from bench.support.interrupts import forward_interrupts, raise_if_interrupted
 from vagrant.lab.apps import set_up_user
-from vagrant.lab.sandbox import Sandbox, make_sandbox
+from vagrant.lab.sandbox import Sandbox, open_sandbox
 
 SETTLE_S = 30.0
 """A new node unpacks its images in the background, which can take 15 seconds."""
 SAMPLE_S = 60.0
-_TICK_S = 1 / os.sysconf("SC_CLK_TCK")
+_CLOCK_TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class PlatformProcess:
     def cpu_s(self) -> float:
         """Return the CPU time used so far by the process and its reaped children."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        return sum(int(field) for field in fields[11:15]) * _TICK_S
+        return sum(int(field) for field in fields[11:15]) * _CLOCK_TICK_S
 
 
 def descendants(pid: int) -> Iterator[int]:
@@ -83,7 +83,7 @@ def measure_cpu_percent(processes: Sequence[PlatformProcess]) -> list[float]:
 @contextmanager
 def running_platform() -> Iterator[Sandbox]:
     """Start a complete node in a sandbox."""
-    with make_sandbox() as lab, forward_interrupts():
+    with open_sandbox() as lab, forward_interrupts():
         set_up_user(lab)
         result = lab.make("up")
         if result.status:
@@ -97,17 +97,17 @@ def measure(_: int) -> list[Row]:
         interruptible_sleep(SETTLE_S)
         processes = platform_processes(lab)
         usage = [
-            (process.name, pss_mib(process.pid), cpu)
-            for process, cpu in zip(processes, measure_cpu_percent(processes), strict=True)
+            (process.name, pss_mib(process.pid), cpu_percent)
+            for process, cpu_percent in zip(processes, measure_cpu_percent(processes), strict=True)
         ]
         if {process.pid for process in platform_processes(lab)} != {process.pid for process in processes}:
-            print("idle: the platform was not idle: a process started or exited", file=sys.stderr)
+            print("idle: a platform process started or exited during the measurement", file=sys.stderr)
     print(f"{'idle: component':<16} {'processes':>9} {'PSS MiB':>8} {'% core':>7}")
     for name in sorted({name for name, _, _ in usage}):
-        samples = [(pss, cpu) for component, pss, cpu in usage if component == name]
-        pss, cpu = map(sum, zip(*samples, strict=True))
-        print(f"{name:<16} {len(samples):>9} {pss:>8.1f} {cpu:>7.2f}")
+        samples = [(memory_mib, cpu_percent) for component, memory_mib, cpu_percent in usage if component == name]
+        memory_mib, cpu_percent = map(sum, zip(*samples, strict=True))
+        print(f"{name:<16} {len(samples):>9} {memory_mib:>8.1f} {cpu_percent:>7.2f}")
     return [
-        row("idle_pss", [sum(pss for _, pss, _ in usage)], [300.0], "budget", "MiB"),
-        row("idle_cpu", [sum(cpu for _, _, cpu in usage)], [2.0], "budget", "% core"),
+        row("idle_pss", [sum(memory_mib for _, memory_mib, _ in usage)], [300.0], "budget", "MiB"),
+        row("idle_cpu", [sum(cpu_percent for _, _, cpu_percent in usage)], [2.0], "budget", "% core"),
     ]

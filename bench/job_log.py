@@ -20,7 +20,7 @@ from bench.job_start_spawner import copy_programs
 from bench.measure import Row, interleave, row
 from bench.support import peers
 from hostd.logs.raw import decode
-from hostd.logs.segments import OUTPUT
+from hostd.logs.segments import KIND_OUTPUT
 from hostd.types import Resources
 from vagrant.lab.node import LabNode, node
 
@@ -28,9 +28,9 @@ LINES_PER_FILE = 200_000
 FILE_COPIES = 20
 LINE_BYTES = 100
 PRINTED_BYTES = LINES_PER_FILE * FILE_COPIES * LINE_BYTES
-PEER_READ_LINES = 400_000
+BASELINE_READ_LINES = 400_000
 """Only this many lines of podman's log are read, because reading all of it takes a minute."""
-SCRIPT = (
+LOG_WRITER_SCRIPT = (
     f"seq -f %099.0f 0 {LINES_PER_FILE - 1} > /tmp/lines; date +%s.%N >&2; "
     f"cat{' /tmp/lines' * FILE_COPIES}; date +%s.%N >&2; exit 0"
 )
@@ -49,28 +49,30 @@ def expected_lines() -> bytes:
 class HostdLogArm:
     """Write and read logs through hostd."""
 
-    def __init__(self, lab: LabNode) -> None:
-        self._lab = lab
-        self._number = 0
+    def __init__(self, lab_node: LabNode) -> None:
+        self._lab = lab_node
+        self._job_count = 0
         self._expected_digest = hashlib.sha256(expected_lines() * FILE_COPIES).digest()
 
     @property
     def _job_id(self) -> str:
-        return f"b{self._number}"
+        return f"b{self._job_count}"
 
     def measure_write_mb_per_s(self) -> float:
-        if self._number:
+        if self._job_count:
             self._lab.client().request("DELETE", f"/jobs/{self._job_id}")
-        self._number += 1
-        spec = self._lab.spec(self._job_id, "/bin/sh", "-c", SCRIPT, resources=Resources(memory_bytes=512 * 2**20))
+        self._job_count += 1
+        spec = self._lab.spec(
+            self._job_id, "/bin/sh", "-c", LOG_WRITER_SCRIPT, resources=Resources(memory_bytes=512 * 2**20)
+        )
         self._lab.start(spec)
         job = self._lab.wait_ended(self._job_id)
         assert job.status == "done", job
         digest, stderr = hashlib.sha256(), b""
         for fragment in decode(self._lab.client().stream(f"/jobs/{self._job_id}/log/raw")):
-            if fragment.kind == OUTPUT and fragment.stream == 1:
+            if fragment.kind == KIND_OUTPUT and fragment.stream == 1:
                 digest.update(fragment.data)
-            elif fragment.kind == OUTPUT and fragment.stream == 2:
+            elif fragment.kind == KIND_OUTPUT and fragment.stream == 2:
                 stderr += fragment.data
         assert digest.digest() == self._expected_digest, "the log differs from the job's output"
         return write_mb_per_s(stderr.decode().split())
@@ -96,20 +98,20 @@ class PodmanLogArm(peers.Podman):
 
     def measure_write_mb_per_s(self) -> float:
         self.run("rm", "--force", "--ignore", "logs")
-        self.run("run", "-d", "--name", "logs", "--net", "none", self.cgroup_option, "--memory", "512m", peers.IMAGE,
-                 "/bin/sh", "-c", SCRIPT)  # fmt: skip
+        self.run("run", "-d", "--name", "logs", "--net", "none", self.cgroup_option, "--memory", "512m",
+                 peers.IMAGE_NAME, "/bin/sh", "-c", LOG_WRITER_SCRIPT)  # fmt: skip
         assert self.run("wait", "logs") == "0"
         path = self.run("inspect", "--format", "{{.HostConfig.LogConfig.Path}}", "logs")
         stderr = subprocess.run(["grep", " stderr F ", path], check=True, capture_output=True, text=True).stdout
         return write_mb_per_s([line.split()[-1] for line in stderr.splitlines()])
 
     def measure_read_mb_per_s(self) -> float:
-        """Read the first `PEER_READ_LINES` lines of the last container's log."""
+        """Read the first `BASELINE_READ_LINES` lines of the last container's log."""
         started_s = time.perf_counter()
-        count = _count_lines(["sh", "-c", 'n=$1; shift; "$@" 2>/dev/null | head -n $n', "sh", str(PEER_READ_LINES),
+        count = _count_lines(["sh", "-c", 'n=$1; shift; "$@" 2>/dev/null | head -n $n', "sh", str(BASELINE_READ_LINES),
                               *self.command, "logs", "--timestamps", "logs"])  # fmt: skip
-        assert count == PEER_READ_LINES, count
-        return PEER_READ_LINES * LINE_BYTES / (time.perf_counter() - started_s) / 1e6
+        assert count == BASELINE_READ_LINES, count
+        return BASELINE_READ_LINES * LINE_BYTES / (time.perf_counter() - started_s) / 1e6
 
 
 def _count_lines(command: list[str], environment: dict[str, str] | None = None) -> int:
@@ -123,20 +125,20 @@ def _count_lines(command: list[str], environment: dict[str, str] | None = None) 
 
 def measure(rounds: int) -> list[Row]:
     """Return the rows `log_write` and `log_read`."""
-    with node() as lab, tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
-        lab.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(2**30)
-        lab.up()
-        hostd, peer = HostdLogArm(lab), PodmanLogArm(Path(name) / "podman")
+    with node() as lab_node, tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
+        lab_node.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(2**30)
+        lab_node.up()
+        hostd, podman = HostdLogArm(lab_node), PodmanLogArm(Path(name) / "podman")
         try:
-            peer.build_image()
+            podman.build_image()
             write_samples = interleave(
-                {"hostd": hostd.measure_write_mb_per_s, "podman": peer.measure_write_mb_per_s}, rounds
+                {"hostd": hostd.measure_write_mb_per_s, "podman": podman.measure_write_mb_per_s}, rounds
             )
             read_samples = interleave(
-                {"hostd": hostd.measure_read_mb_per_s, "podman": peer.measure_read_mb_per_s}, rounds
+                {"hostd": hostd.measure_read_mb_per_s, "podman": podman.measure_read_mb_per_s}, rounds
             )
         finally:
-            peer.close()
+            podman.close()
     return [
         row("log_write", write_samples["hostd"], write_samples["podman"], "podman (conmon)", "MB/s", rounds),
         row("log_read", read_samples["hostd"], read_samples["podman"], "podman logs", "MB/s", rounds),

@@ -5,9 +5,9 @@ Our arm sends `PUT /jobs/ID` to the Unix socket of a real hostd, using the contr
 recorded on disk. Its empty network namespace and its disk are released immediately afterwards.
 
 In addition to the work in `job_start_spawner`, our arm sets up a network (a veth pair on the bridge, an address, a
-route and DNS), a log and an init, and writes durable database records. crun only creates an empty network namespace.
-Both use the unpacked `base` image as their root. hostd runs with its own network namespace, state directory and
-cgroups.
+route and DNS), a log and an init. It also writes durable database records. crun only creates an empty network
+namespace. Both use the unpacked `base` image as their root. hostd runs with its own network namespace, state directory
+and cgroups.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from hostd.types import JobEvent, JobSpec, LayerRef, Resources
 from vagrant.lab.node import LabNode, node
 from vagrant.lab.timeouts import wait_until
 
-LIMITS = Resources(memory_bytes=256 * 2**20, cpu_weight=500, pids_max=100)
+JOB_RESOURCES = Resources(memory_bytes=256 * 2**20, cpu_weight=500, pids_max=100)
 
 
 class HostdArm:
     """Run jobs sequentially through hostd's API, using one client with persistent connections."""
 
-    def __init__(self, lab: LabNode, resources: Resources = LIMITS) -> None:
+    def __init__(self, lab_node: LabNode, resources: Resources = JOB_RESOURCES) -> None:
         self._resources = resources
         self._loop = asyncio.new_event_loop()
-        self._layers: tuple[LayerRef, ...] = lab.image().layers
-        self._number = 0
-        self._loop.run_until_complete(self._open(f"unix://{lab.run_dir}/api/hostd.sock"))
+        self._layers: tuple[LayerRef, ...] = lab_node.image().layers
+        self._job_count = 0
+        self._loop.run_until_complete(self._open(f"unix://{lab_node.run_dir}/api/hostd.sock"))
 
     async def _open(self, address: str) -> None:
         self._client = HostClient(address)
@@ -53,9 +53,9 @@ class HostdArm:
 
     async def _run(self, count: int) -> None:
         for _ in range(count):
-            self._number += 1
+            self._job_count += 1
             spec = JobSpec(
-                id=f"b{self._number}",
+                id=f"b{self._job_count}",
                 layers=self._layers,
                 args=("true",),
                 resources=self._resources,
@@ -75,20 +75,20 @@ class HostdArm:
             await self._client.close()
 
 
-def wait_for_base_root(lab: LabNode) -> Path:
+def wait_for_base_root(lab_node: LabNode) -> Path:
     """Wait until hostd has unpacked its images in the background, and return the root of the `base` image."""
-    layers = {layer.digest for name in ("base", "system") for layer in lab.image(name).layers}
-    paths = {digest: lab.state_dir / "layers" / digest.removeprefix("sha256:") for digest in layers}
+    layers = {layer.digest for name in ("base", "system") for layer in lab_node.image(name).layers}
+    paths = {digest: lab_node.state_dir / "layers" / digest.removeprefix("sha256:") for digest in layers}
     wait_until("the images are unpacked", lambda: all(path.is_dir() for path in paths.values()), 120)
-    (base,) = lab.image().layers
+    (base,) = lab_node.image().layers
     return paths[base.digest]
 
 
 def measure(rounds: int) -> list[Row]:
     """Return the row `job_start`."""
-    with node() as lab, tempfile.TemporaryDirectory(prefix="hostd-bench-") as name:
-        lab.up()
-        with closing(HostdArm(lab)) as hostd:
-            crun = CrunArm(Path(name), wait_for_base_root(lab))
+    with node() as lab_node, tempfile.TemporaryDirectory(prefix="hostd-bench-") as name:
+        lab_node.up()
+        with closing(HostdArm(lab_node)) as hostd:
+            crun = CrunArm(Path(name), wait_for_base_root(lab_node))
             samples = interleave({"hostd": hostd.measure_round_ms, "crun": crun.measure_round_ms}, rounds)
     return [row("job_start", samples["hostd"], samples["crun"], "crun run", "ms", rounds * RUNS_PER_ROUND)]

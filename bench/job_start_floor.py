@@ -1,4 +1,4 @@
-"""Compare the spawner with a lower bound: a small C program that makes the same system calls (`floor.c`).
+"""Compare the spawner with a lower bound: a small C program that issues the same system calls (`floor.c`).
 
 The program is compiled for each run and gets the same mount plan, seccomp filter, capabilities and limits. It does in
 one process what hostd, the spawner and the spawner's child do in three.
@@ -20,9 +20,9 @@ from bench.support.cgroups import JobCgroups
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.runtime.security.seccomp import SeccompCache
 from netns import syscalls
-from rootfs.mounts import plan, probe
+from rootfs.mounts import plan, probe_kernel_paths
 
-SOURCE = Path(__file__).with_name("floor.c")
+FLOOR_SOURCE_PATH = Path(__file__).with_name("floor.c")
 
 
 def plan_text(steps: Sequence[Sequence[Any]]) -> str:
@@ -36,16 +36,16 @@ class FloorArm:
     def __init__(self, directory: Path, root: Path) -> None:
         self._directory = directory
         self._program = directory / "floor"
-        subprocess.run(["gcc", "-O2", "-o", str(self._program), str(SOURCE)], check=True)
+        subprocess.run(["gcc", "-O2", "-o", str(self._program), str(FLOOR_SOURCE_PATH)], check=True)
         steps = plan(
             lower=[root, directory / "host"],
             upper=Path("/@JOB@/upper"),
             work=Path("/@JOB@/work"),
-            kernel=probe(),
+            kernel=probe_kernel_paths(),
         )
         (directory / "plan").write_text(plan_text(steps).replace("/@JOB@", "@JOB@"))
         (directory / "floor-jobs").mkdir()
-        self._filter = SeccompCache(directory / "seccomp-floor").path_for(DEFAULT_CAPABILITIES)
+        self._seccomp_path = SeccompCache(directory / "seccomp-floor").path_for(DEFAULT_CAPABILITIES)
         self._cgroups = JobCgroups(f"hostd-bench-floor-{os.getpid()}")
         (directory / "groups").write_text(self._cgroups.floor_config())
 
@@ -55,7 +55,7 @@ class FloorArm:
             str(RUNS_PER_ROUND),
             str(self._directory / "floor-jobs"),
             str(self._directory / "groups"),
-            str(self._filter),
+            str(self._seccomp_path),
             str(self._directory / "plan"),
             "/dev/.hostd-init",
             "/bin/true",

@@ -36,7 +36,7 @@ from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import JOB_NAMESPACES, SpawnRequest
 from netns import syscalls
 from rootfs.layers.removal import remove_tree
-from rootfs.mounts import MASKED_PATHS, READ_ONLY_PATHS, plan, probe
+from rootfs.mounts import MASKED_PATHS, READ_ONLY_PATHS, plan, probe_kernel_paths
 
 RUNS_PER_ROUND = 10
 CONCURRENCY = 4
@@ -60,7 +60,7 @@ def create_minimal_root(directory: Path) -> Path:
         (root / name).mkdir(parents=True)
     copy_programs(root, "/bin/true", "/bin/sh")
     (directory / "host" / ".hostd").mkdir(parents=True)
-    (directory / "host" / ".hostd" / "init").write_bytes(init.program())
+    (directory / "host" / ".hostd" / "init").write_bytes(init.load_binary())
     (directory / "host" / ".hostd" / "init").chmod(0o755)
     return root
 
@@ -72,9 +72,9 @@ class SpawnerArm:
         self._directory, self._root = directory, root
         self._loop = asyncio.new_event_loop()
         self._spawner = self._loop.run_until_complete(Spawner.open(directory / "run"))
-        self._seccomp = str(SeccompCache(directory / "seccomp").path_for(DEFAULT_CAPABILITIES))
-        self._kernel = probe()
-        self._number = 0
+        self._seccomp_path = str(SeccompCache(directory / "seccomp").path_for(DEFAULT_CAPABILITIES))
+        self._kernel = probe_kernel_paths()
+        self._job_count = 0
         self._cgroups = JobCgroups(f"hostd-bench-{os.getpid()}")
 
     def measure_round_ms(self) -> float:
@@ -96,8 +96,8 @@ class SpawnerArm:
     async def _run(self, count: int) -> None:
         exits = self._spawner.exits()
         for _ in range(count):
-            self._number += 1
-            job_id = f"b{self._number}"
+            self._job_count += 1
+            job_id = f"b{self._job_count}"
             request = self._prepare(job_id)
             (await self._spawner.spawn(request)).close()
             async for exit_event in exits:
@@ -109,9 +109,9 @@ class SpawnerArm:
             self._cgroups.remove(job_id)
 
     def _prepare(self, job_id: str) -> SpawnRequest:
-        job = self._directory / job_id
+        job_dir = self._directory / job_id
         for name in ("", "upper", "work", "root"):
-            os.mkdir(f"{job}/{name}")
+            os.mkdir(f"{job_dir}/{name}")
         return SpawnRequest(
             id=job_id,
             args=("true",),
@@ -120,15 +120,15 @@ class SpawnerArm:
             namespaces=(*JOB_NAMESPACES, "net"),
             mounts=plan(
                 lower=[self._root, self._directory / "host"],
-                upper=job / "upper",
-                work=job / "work",
+                upper=job_dir / "upper",
+                work=job_dir / "work",
                 kernel=self._kernel,
             ),
-            root=str(job / "root"),
+            root=str(job_dir / "root"),
             cgroup_procs=self._cgroups.add(job_id),
             rlimits={"NOFILE": 10000},
             capabilities=tuple(DEFAULT_CAPABILITIES),
-            seccomp_path=self._seccomp,
+            seccomp_path=self._seccomp_path,
             has_no_new_privs=True,
             has_init=True,
         )
@@ -146,7 +146,7 @@ class CrunArm:
         self._directory, self._root = directory, root
         self._bundle = directory / name
         self._bundle.mkdir()
-        self._number = 0
+        self._job_count = 0
         (self._bundle / "config.json").write_text(json.dumps(self._config()))
 
     def _config(self) -> dict[str, Any]:
@@ -177,8 +177,8 @@ class CrunArm:
         return mean_ms(self._run_true, RUNS_PER_ROUND)
 
     def _run_true(self) -> None:
-        self._number += 1
-        name = f"hostd-bench-{os.getpid()}-{self._bundle.name}-{self._number}"
+        self._job_count += 1
+        name = f"hostd-bench-{os.getpid()}-{self._bundle.name}-{self._job_count}"
         self._mount()
         self._run_crun("--cgroup-manager=cgroupfs", "run", "--bundle", str(self._bundle), name)
         syscalls.umount2(str(self._bundle / "merged"), syscalls.MNT_DETACH)

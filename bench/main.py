@@ -1,7 +1,7 @@
 """Run the benchmarks, print the results and write `results.json`.
 
 Each benchmark runs in a subprocess with its own session, so Ctrl-C reaches only the runner. The runner forwards the
-signal, and the benchmark cleans up and exits after the current round, or as soon as one of its commands fails. A
+signal. The benchmark then cleans up and exits after the current round, or as soon as one of its commands fails. A
 benchmark includes its pid in the names of the kernel objects that it creates, which lets the runner check for leaks.
 """
 
@@ -20,14 +20,14 @@ from pathlib import Path
 
 import msgspec
 
-from bench.measure import RESULTS_PATH, Row, format_table, save
+from bench.measure import RESULTS_PATH, Row, format_table, save_results
 from bench.support.interrupts import is_interrupted, on_signal
 
 ROOT = Path(__file__).parent.parent
 CLEANUP_TIMEOUT_S = 120.0
 # crun creates directories under the mount point. The tmpfs keeps them off the host's /sys/fs/cgroup.
 _UNMOUNT_SCRIPT = 'v2=/sys/fs/cgroup/unified; umount $v2 2>/dev/null && mount -t tmpfs bench $v2; exec "$@"'
-UNSHARE_MOUNTS = ("unshare", "-m", "--propagation", "private", "sh", "-c", _UNMOUNT_SCRIPT, "sh")
+UNSHARE_COMMAND = ("unshare", "-m", "--propagation", "private", "sh", "-c", _UNMOUNT_SCRIPT, "sh")
 
 
 @dataclass(frozen=True)
@@ -67,13 +67,13 @@ def enter_mount_namespace() -> None:
     if os.environ.get("HOSTD_BENCH_MOUNTS") == "private":
         return
     os.environ["HOSTD_BENCH_MOUNTS"] = "private"
-    os.execvp(UNSHARE_MOUNTS[0], [*UNSHARE_MOUNTS, sys.executable, "-m", "bench.main", *sys.argv[1:]])
+    os.execvp(UNSHARE_COMMAND[0], [*UNSHARE_COMMAND, sys.executable, "-m", "bench.main", *sys.argv[1:]])
 
 
-def run_benchmark(name: str, result: Path) -> int:
-    """Run one benchmark in this process, write its rows to `result` and return the exit status."""
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, on_signal)
+def run_benchmark(name: str, result_path: Path) -> int:
+    """Run one benchmark in this process, write its rows to `result_path` and return the exit status."""
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signum, on_signal)
     benchmark = BENCHMARKS[name]
     if benchmark.needs_mount_namespace:
         enter_mount_namespace()
@@ -83,7 +83,7 @@ def run_benchmark(name: str, result: Path) -> int:
         if is_interrupted():  # the interrupt probably caused the failure
             return 130
         raise
-    result.write_bytes(msgspec.json.encode(rows))
+    result_path.write_bytes(msgspec.json.encode(rows))
     return 0
 
 
@@ -94,15 +94,15 @@ def run_in_subprocess(name: str, directory: Path) -> list[Row]:
         KeyboardInterrupt: The run was interrupted, and the benchmark has cleaned up.
         RuntimeError: The benchmark failed or leaked resources.
     """
-    result = directory / f"{name}.json"
-    command = [sys.executable, "-m", "bench.main", "--benchmark", name, "--result", str(result)]
+    result_path = directory / f"{name}.json"
+    command = [sys.executable, "-m", "bench.main", "--benchmark", name, "--result", str(result_path)]
     with (directory / f"{name}.log").open("wb") as log:
         process = subprocess.Popen(command, cwd=ROOT, start_new_session=True, stdin=subprocess.DEVNULL, stderr=log)
     try:
         process.wait()
     except KeyboardInterrupt:
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, signal.SIG_IGN)  # a second signal must not abort the cleanup
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(signum, signal.SIG_IGN)  # a second signal must not abort the cleanup
         print(f"\nbench: cleaning up after {name} (this may take a moment)", file=sys.stderr)
         process.send_signal(signal.SIGINT)
         process.wait(CLEANUP_TIMEOUT_S)
@@ -112,7 +112,7 @@ def run_in_subprocess(name: str, directory: Path) -> list[Row]:
     if process.returncode:
         tail = (directory / f"{name}.log").read_text(errors="replace")[-4000:]
         raise RuntimeError(f"{name} failed with exit status {process.returncode}:\n{tail}")
-    return msgspec.json.decode(result.read_bytes(), type=list[Row])
+    return msgspec.json.decode(result_path.read_bytes(), type=list[Row])
 
 
 def find_leaks(pid: int) -> list[str]:
@@ -141,7 +141,7 @@ def parse_args(argv: list[str]) -> argparse.Namespace:
         name if spec.rows == (name,) else f"{name} ({' '.join(spec.rows)})" for name, spec in BENCHMARKS.items()
     )
     parser = argparse.ArgumentParser(
-        prog="bench/run", description="Run the benchmarks and compare hostd with its peers."
+        prog="bench/run", description="Run the benchmarks and compare hostd with its baselines."
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"benchmarks or rows to run (default: all): {choices}")
     parser.add_argument("--benchmark", choices=BENCHMARKS, help=argparse.SUPPRESS)
@@ -159,8 +159,8 @@ def main() -> int:
         return 1
     if args.benchmark:
         return run_benchmark(args.benchmark, args.result)
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signum, signal.default_int_handler)
     selected_benchmarks = [
         benchmark
         for benchmark, spec in BENCHMARKS.items()
@@ -180,7 +180,7 @@ def main() -> int:
             except (RuntimeError, subprocess.TimeoutExpired) as error:
                 print(f"bench: {error}", file=sys.stderr)
                 has_failed = True
-    save(rows)
+    save_results(rows)
     print(format_table(rows))
     print(f"\nSaved the results to {RESULTS_PATH.relative_to(ROOT)}. See bench/README.md for what they mean.")
     print("Run `bench/run --report` to update docs/benchmarks.md.")

@@ -1,4 +1,4 @@
-"""Interleaved measurement of our implementation and a peer, and storage of the results.
+"""Interleaved measurement of our implementation and a baseline, and storage of the results.
 
 An arm is one side of a comparison: a callable that performs one round and returns its result.
 """
@@ -24,7 +24,10 @@ RESULTS_PATH = Path(__file__).parent / "results.json"
 
 @dataclass(frozen=True)
 class Row:
-    """One result. `ratio` is the median of hostd/peer over all rounds; `ratio_quartiles` is its Q1 and Q3."""
+    """One entry of results.json. `peer_value` and `peer_name` describe the baseline.
+
+    `ratio` is the median of hostd/baseline over all rounds. `ratio_quartiles` is its Q1 and Q3.
+    """
 
     name: str
     value: float
@@ -44,16 +47,16 @@ def quartiles(values: list[float]) -> tuple[float, float]:
 
 
 def row(
-    name: str, hostd_samples: list[float], peer_samples: list[float], peer_name: str, unit: str, runs: int = 0
+    name: str, hostd_samples: list[float], baseline_samples: list[float], baseline_name: str, unit: str, runs: int = 0
 ) -> Row:
     """Build a row from samples that are paired by round. `runs` defaults to the number of rounds."""
-    ratios = [a / b for a, b in zip(hostd_samples, peer_samples, strict=True)]
+    ratios = [a / b for a, b in zip(hostd_samples, baseline_samples, strict=True)]
     low, high = quartiles(ratios)
     return Row(
         name=name,
         value=round(statistics.median(hostd_samples), 4),
-        peer_value=round(statistics.median(peer_samples), 4),
-        peer_name=peer_name,
+        peer_value=round(statistics.median(baseline_samples), 4),
+        peer_name=baseline_name,
         ratio=round(statistics.median(ratios), 3),
         unit=unit,
         runs=runs or len(hostd_samples),
@@ -92,7 +95,8 @@ def pss_mib(pid: int) -> float:
 
 def format_table(rows: list[Row]) -> str:
     """Format rows as a plain-text table."""
-    header = f"{'name':<20} {'hostd':>10} {'peer':>10} {'unit':<8} {'ratio':>7} {'quartiles':>15} {'runs':>5}  peer"
+    header = f"{'name':<20} {'hostd':>10} {'baseline':>10} {'unit':<8} {'ratio':>7} {'quartiles':>15} {'runs':>5}"
+    header += "  compared with"
     lines = [header, "-" * len(header)]
     for r in rows:
         spread = f"{r.ratio_quartiles[0]:.2f} .. {r.ratio_quartiles[1]:.2f}"
@@ -101,13 +105,13 @@ def format_table(rows: list[Row]) -> str:
     return "\n".join(lines)
 
 
-def load() -> list[Row]:
+def load_results() -> list[Row]:
     """Return the rows of results.json."""
     return msgspec.json.decode(RESULTS_PATH.read_bytes(), type=list[Row])
 
 
-def save(rows: list[Row]) -> None:
+def save_results(rows: list[Row]) -> None:
     """Write rows to results.json, replacing existing rows with the same names."""
     names = {r.name for r in rows}
-    unchanged_rows = [r for r in load() if r.name not in names]
+    unchanged_rows = [r for r in load_results() if r.name not in names]
     RESULTS_PATH.write_text(json.dumps([asdict(r) for r in unchanged_rows + rows], indent=1) + "\n")

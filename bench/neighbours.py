@@ -21,7 +21,7 @@ ALONE_S, CONTENDED_S = 60.0, 300.0
 REQUESTS_PER_S = 100.0
 
 
-CLIENTS = {
+LATENCY_CLIENTS = {
     "neighbours_p99": neighbours.measure_latency_from_job,
     "neighbours_host_p99": neighbours.measure_latency_from_host,
 }
@@ -29,8 +29,8 @@ CLIENTS = {
 
 def measure(rounds: int) -> list[Row]:
     """Return one row per client. Raise `RuntimeError` if any request fails."""
-    alone_ms: dict[str, list[float]] = {name: [] for name in CLIENTS}
-    contended_ms: dict[str, list[float]] = {name: [] for name in CLIENTS}
+    alone_ms: dict[str, list[float]] = {name: [] for name in LATENCY_CLIENTS}
+    contended_ms: dict[str, list[float]] = {name: [] for name in LATENCY_CLIENTS}
     with new_node(has_discovery=False) as node:
         node.up()
         service = neighbours.start_service(node)
@@ -56,15 +56,16 @@ def measure(rounds: int) -> list[Row]:
 
 def run_clients(node: LabNode, service: Job, duration_s: float) -> dict[str, tuple[float, ...]]:
     """Run all clients concurrently and return each client's request latencies in milliseconds."""
-    with ThreadPoolExecutor(len(CLIENTS)) as threads:
+    with ThreadPoolExecutor(len(LATENCY_CLIENTS)) as threads:
         futures = {
-            name: threads.submit(client, node, service, duration_s, REQUESTS_PER_S) for name, client in CLIENTS.items()
+            name: threads.submit(client, node, service, duration_s, REQUESTS_PER_S)
+            for name, client in LATENCY_CLIENTS.items()
         }
     results = {name: future.result() for name, future in futures.items()}
-    if failure_count := sum(result.failed for result in results.values()):
+    if failure_count := sum(result.failure_count for result in results.values()):
         raise RuntimeError(f"{failure_count} requests failed")
     return {name: result.samples_ms for name, result in results.items()}
 
 
 def p99_ms(latencies_ms: tuple[float, ...]) -> float:
-    return neighbours.Latencies(latencies_ms, 0).percentile(99)
+    return neighbours.Latencies(latencies_ms, 0).percentile_ms(99)

@@ -22,8 +22,8 @@ from bench.measure import Row, interleave, row
 from vagrant.lab.sandbox import Sandbox, sh
 from vagrant.lab.timeouts import wait_until
 
-APP = "bench"
-SSHD = "/usr/sbin/sshd"
+APP_NAME = "bench"
+SSHD_PATH = "/usr/sbin/sshd"
 SSHD_PORT = 2022
 POLL_INTERVAL_S = 0.02
 PUSH_TIMEOUT_S = 120.0
@@ -62,7 +62,9 @@ def plain_sshd(lab: Sandbox) -> Iterator[str]:
     process: subprocess.Popen[str] | None = None
     try:
         with (directory / "log").open("w") as log:
-            process = lab.start(SSHD, "-D", "-e", "-f", str(directory / "config"), stdin=subprocess.DEVNULL, stderr=log)
+            process = lab.start(
+                SSHD_PATH, "-D", "-e", "-f", str(directory / "config"), stdin=subprocess.DEVNULL, stderr=log
+            )
         url = f"ssh://root@{lab.host_ip}:{SSHD_PORT}{directory}/bare.git"
         wait_until("sshd accepts connections", lambda: lab.try_run("git", "ls-remote", url).status == 0, 10)
         yield url
@@ -75,21 +77,21 @@ def plain_sshd(lab: Sandbox) -> Iterator[str]:
                 privsep_dir.rmdir()
 
 
-class Site:
+class StaticSiteRepository:
     """The app's repository and its two remotes: the platform and a bare repository."""
 
     def __init__(self, lab: Sandbox, bare_url: str) -> None:
         self._lab, self._bare_url = lab, bare_url
-        self._directory = lab.directory / APP
+        self._directory = lab.directory / APP_NAME
         self._directory.mkdir()
         self._git("init", "-q", "-b", "main")
         (self._directory / "style.css").write_text("body { margin: 2em }\n")
         self._commit_count = 0
         self._last_commit_by_arm = {"hostd": 0, "bare": 0}
         lab.run("flynn", "key-add")
-        lab.run("flynn", "create", APP, cwd=self._directory)
+        lab.run("flynn", "create", APP_NAME, cwd=self._directory)
         remote = lab.run("git", "remote", "-v", cwd=self._directory).out
-        self._domain = f"{APP}.flynn.test"
+        self._domain = f"{APP_NAME}.flynn.test"
         assert "flynn" in remote, remote
         self.commit()
         self.push("flynn")
@@ -160,6 +162,6 @@ class Site:
 def measure(rounds: int) -> list[Row]:
     """Return the row `push_to_200`."""
     with running_platform() as lab, plain_sshd(lab) as bare_url:
-        site = Site(lab, bare_url)
+        site = StaticSiteRepository(lab, bare_url)
         samples = interleave({"hostd": site.platform_push_ms, "bare": site.bare_push_ms}, rounds)
     return [row("push_to_200", samples["hostd"], samples["bare"], "git push over OpenSSH", "ms")]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.measure import Row, load
-from bench.support.plot import Bar, draw
+from bench.measure import Row, load_results
+from bench.support.plot import Bar, draw_bar_chart
 
 ROOT = Path(__file__).parent.parent
 PAGE_PATH = ROOT / "docs" / "benchmarks.md"
@@ -103,8 +103,8 @@ def group_by_section(rows: list[Row]) -> list[tuple[str, list[tuple[Row, RowSpec
     """Group rows in the order of `SECTIONS`. Raise `ValueError` if a row is not listed there."""
     by_name = {row.name: row for row in rows}
     known_names = {name for section in SECTIONS.values() for name in section}
-    if unknown := by_name.keys() - known_names:
-        raise ValueError(f"row {min(unknown)} has no description; add it to SECTIONS in bench/report.py")
+    if unknown_names := by_name.keys() - known_names:
+        raise ValueError(f"row {min(unknown_names)} has no description; add it to SECTIONS in bench/report.py")
     sections = []
     for title, section in SECTIONS.items():
         if lines := [(by_name[name], spec) for name, spec in section.items() if name in by_name]:
@@ -112,22 +112,22 @@ def group_by_section(rows: list[Row]) -> list[tuple[str, list[tuple[Row, RowSpec
     return sections
 
 
-def table(rows: list[Row]) -> str:
+def markdown_table(rows: list[Row]) -> str:
     """Return the generated part of the page, as Markdown."""
-    lines = ["| row | hostd | peer | ratio | target |", "|---|---|---|---|---|"]
+    lines = ["| row | hostd | baseline | ratio | target |", "|---|---|---|---|---|"]
     for _, section in group_by_section(rows):
         for row, spec in section:
-            hostd_value, peer_value = (f"{format_number(value)} {row.unit}" for value in (row.value, row.peer_value))
+            hostd_text, baseline_text = (f"{format_number(value)} {row.unit}" for value in (row.value, row.peer_value))
             ratio = format_ratio(row.ratio) + (" (higher is better)" if spec.is_higher_better else "")
             cells = (
                 f"`{row.name}`: {spec.description}",
-                hostd_value,
-                f"{peer_value}, {row.peer_name}",
+                hostd_text,
+                f"{baseline_text}, {row.peer_name}",
                 ratio,
                 spec.target_text(row),
             )
             lines.append(f"| {' | '.join(cells)} |")
-    image_link = f"![Ratio to the peer and target for each row, on a logarithmic axis]({PLOT_PATH.name})"
+    image_link = f"![Ratio to the baseline and target for each row, on a logarithmic axis]({PLOT_PATH.name})"
     return "\n".join([*lines, "", image_link, ""])
 
 
@@ -143,21 +143,21 @@ def plot_svg(rows: list[Row]) -> str:
             text = f"{format_ratio(row.ratio)} × {row.peer_name}"
             bars.append(Bar(row.name, text, row.ratio**power, target**power if target else None, is_on_target))
         sections.append((title, bars))
-    return draw(sections)
+    return draw_bar_chart(sections)
 
 
-def page(rows: list[Row]) -> str:
+def render_page(rows: list[Row]) -> str:
     """Return the page with its generated part updated."""
     before, begin, rest = PAGE_PATH.read_text().partition(BEGIN_MARKER)
     _, end, after = rest.partition(END_MARKER)
     if not begin or not end:
         raise ValueError(f"{PAGE_PATH.name} is missing the marker {BEGIN_MARKER.strip()} or {END_MARKER.strip()}")
-    return before + begin + table(rows) + end + after
+    return before + begin + markdown_table(rows) + end + after
 
 
 def main() -> None:
-    rows = load()
-    PAGE_PATH.write_text(page(rows))
+    rows = load_results()
+    PAGE_PATH.write_text(render_page(rows))
     PLOT_PATH.write_text(plot_svg(rows))
     print(f"Wrote {len(rows)} rows to {PAGE_PATH.relative_to(ROOT)} and {PLOT_PATH.relative_to(ROOT)}")
 

@@ -67,7 +67,7 @@ class StoreCluster:
     directory: Path
     client_ports: list[int] = field(default_factory=lambda: free_ports(MEMBER_COUNT))
     peer_ports: list[int] = field(default_factory=lambda: free_ports(MEMBER_COUNT))
-    children: list[subprocess.Popen[bytes]] = field(default_factory=list)
+    processes: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
     def prepare(self) -> None:
         """Create the certificates and directories that the members need before their first start."""
@@ -82,18 +82,18 @@ class StoreCluster:
             self.prepare()
         for number in range(MEMBER_COUNT):
             with (self.directory / f"log{number}").open("ab") as log:
-                self.children.append(subprocess.Popen(self.command(number), stdout=log, stderr=log))
+                self.processes.append(subprocess.Popen(self.command(number), stdout=log, stderr=log))
 
     def wait_ready(self) -> int:
         """Wait until a linearizable read succeeds, and return the leader's client port."""
-        deadline = time.monotonic() + START_TIMEOUT_S
+        deadline_s = time.monotonic() + START_TIMEOUT_S
         while True:
             try:
                 port = self.leader_port()
                 post(port, "/v3/kv/range", {"key": "AA=="})
                 return port
             except ServiceError as error:
-                if time.monotonic() > deadline or any(child.poll() is not None for child in self.children):
+                if time.monotonic() > deadline_s or any(process.poll() is not None for process in self.processes):
                     logs = [(self.directory / f"log{number}").read_text()[-1000:] for number in range(MEMBER_COUNT)]
                     raise RuntimeError(f"{self.name} is not responding: {error}: {logs}") from error
                 time.sleep(0.002)
@@ -108,15 +108,15 @@ class StoreCluster:
         raise Unavailable("the cluster has no leader")
 
     def kill(self) -> None:
-        for child in self.children:
-            child.send_signal(signal.SIGKILL)
-        for child in self.children:
-            child.wait()
-        self.children.clear()
+        for process in self.processes:
+            process.send_signal(signal.SIGKILL)
+        for process in self.processes:
+            process.wait()
+        self.processes.clear()
 
     def pss_mib(self) -> float:
         """Return the mean PSS of the members."""
-        return statistics.mean(pss_mib(child.pid) for child in self.children)
+        return statistics.mean(pss_mib(process.pid) for process in self.processes)
 
 
 class DiscoveryCluster(StoreCluster):
@@ -162,17 +162,17 @@ def measure_throughput(clusters: dict[str, StoreCluster], directory: Path, round
     rows = []
     for script, verb, count in (*((put, "put", count) for count in CLIENT_COUNTS), (get, "read", 16)):
 
-        def load(cluster: StoreCluster, script: Path = script, count: int = count) -> WrkResult:
+        def run_load(cluster: StoreCluster, script: Path = script, count: int = count) -> WrkResult:
             return wrk(cluster.leader_port(), count, ("-s", str(script)))
 
-        samples = interleave({name: partial(load, cluster) for name, cluster in clusters.items()}, rounds)
+        samples = interleave({name: partial(run_load, cluster) for name, cluster in clusters.items()}, rounds)
         for suffix, attribute, unit in (
             ("", "requests_per_s", f"{verb}s/s"),
             ("_p50", "p50_ms", "ms"),
             ("_p99", "p99_ms", "ms"),
         ):
             hostd_samples, etcd_samples = (
-                [getattr(load, attribute) for load in samples[name]] for name in ("hostd", "etcd")
+                [getattr(result, attribute) for result in samples[name]] for name in ("hostd", "etcd")
             )
             rows.append(row(f"store_{verb}_{count}{suffix}", hostd_samples, etcd_samples, BASELINE_NAME, unit))
     return rows
@@ -230,7 +230,7 @@ def measure_fan_out(clusters: dict[str, StoreCluster], rounds: int) -> Row:
     return row("store_watch_1000", samples["hostd"], samples["etcd"], BASELINE_NAME, "ms")
 
 
-def populate(port: int) -> None:
+def write_keys(port: int) -> None:
     """Write `KEY_COUNT` keys with 256-byte values."""
     value = b64("v" * 256)
     for start in range(0, KEY_COUNT, _PUTS_PER_TXN):
@@ -252,7 +252,7 @@ def restart_ms(cluster: StoreCluster) -> float:
 
 def measure_restart(clusters: dict[str, StoreCluster], rounds: int) -> list[Row]:
     for cluster in clusters.values():
-        populate(cluster.wait_ready())
+        write_keys(cluster.wait_ready())
     samples = interleave({name: partial(restart_ms, cluster) for name, cluster in clusters.items()}, rounds)
     return [
         row("store_restart", samples["hostd"], samples["etcd"], BASELINE_NAME, "ms"),

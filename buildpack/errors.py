@@ -41,7 +41,7 @@ class KeyNotAllowed(Forbidden):
     code = "key_not_allowed"
 
 
-class HeaderRefused(Unauthorized):
+class ProxyHeaderRefused(Unauthorized):
     """A PROXY protocol header is malformed or was not signed by the router."""
 
     code = "header_refused"

@@ -46,7 +46,7 @@ from discovery.wire.http.server import listen_tcp
 from discovery.wire.logging import configure
 from discovery.wire.tls.services import TlsFiles
 from hostd.client import NodeRecords
-from hostd.types import ENDED, MIB, VOLUME_MAX_BYTES, VOLUME_MIN_BYTES
+from hostd.types import MIB, TERMINAL_JOB_STATUSES, VOLUME_MAX_BYTES, VOLUME_MIN_BYTES
 from router.client import Routes
 
 log = logging.getLogger(__name__)
@@ -65,14 +65,14 @@ class ControllerSettings:
     bind_address: str = "0.0.0.0"  # noqa: S104 — in the job's network namespace, behind hostd's firewall
     controller_id: str = ""
     volume_bytes: int = DEFAULT_VOLUME_BYTES
-    hosts_dir: str = ""
+    host_sockets_dir: str = ""
     tls: TlsFiles | None = None
 
 
 def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
     """Read the settings from the environment. Raises `Invalid` if a variable is missing or malformed."""
-    if missing := [name for name in ("CONTROLLER_KEY", "DISCOVERD", "PORT") if not environment.get(name)]:
-        raise Invalid(f"{missing[0]} is not set", hint="start the controller with `hostd bootstrap`")
+    if missing_names := [name for name in ("CONTROLLER_KEY", "DISCOVERD", "PORT") if not environment.get(name)]:
+        raise Invalid(f"{missing_names[0]} is not set", hint="start the controller with `hostd bootstrap`")
     if not environment["PORT"].isdecimal():
         raise Invalid(f"PORT={environment['PORT']!r} is not a port number")
     volume_mib = environment.get("APP_VOLUME_MIB", str(DEFAULT_VOLUME_BYTES // MIB))
@@ -91,7 +91,7 @@ def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
         bind_address=environment.get("BIND_ADDRESS", "0.0.0.0"),  # noqa: S104 — as above
         controller_id=environment.get("CONTROLLER_ID") or socket.gethostname(),
         volume_bytes=int(volume_mib) * MIB,
-        hosts_dir=environment.get("HOSTD_NODES", ""),
+        host_sockets_dir=environment.get("HOSTD_NODES", ""),
         tls=TlsFiles.from_environment(environment, is_server=True),
     )
 
@@ -104,7 +104,7 @@ class Controller:
         self._missing_blobs = MissingBlobs(store, services, settings.tls) if settings.tls else None
         self.store = ControllerStore(store, volume_bytes=settings.volume_bytes)
         self.routes = Routes(store)
-        self.hosts = HostTracker(services, NodeRecords(store), socket_dir=settings.hosts_dir)
+        self.hosts = HostTracker(services, NodeRecords(store), socket_dir=settings.host_sockets_dir)
         self.desired = DesiredState(store)
         self.jobs = AppJobs(self.store, self.hosts)
         self.backend = ApiBackend(
@@ -122,17 +122,19 @@ class Controller:
 
     def _has_ended(self, job_id: str) -> bool:
         job = self.hosts.job(job_id)
-        return job is not None and job.status in ENDED
+        return job is not None and job.status in TERMINAL_JOB_STATUSES
 
     def _reason_to_defer(self) -> str:
         """Return the problem with this controller's node if another controller runs on a healthy one."""
         own_job = self.hosts.fleet.jobs.get(self._settings.controller_id)
         if own_job is None or not (conditions := self.hosts.by_id[own_job.host_id].conditions):
             return ""
-        peers = [
+        controller_hosts = [
             self.hosts.by_id[job.host_id] for job in self.hosts.fleet.jobs_of(own_job.group.app_id) if job.state == "up"
         ]
-        return conditions[0].message if any(host.is_current and not host.conditions for host in peers) else ""
+        return (
+            conditions[0].message if any(host.is_current and not host.conditions for host in controller_hosts) else ""
+        )
 
     async def run(self, *, started: asyncio.Event | None = None) -> None:
         """Serve the API and take part in leader elections until cancelled."""
@@ -155,7 +157,7 @@ class Controller:
             await self.hosts.fence()
             scheduler = Scheduler(self.store, self.desired, self.hosts, self.routes)
             deployer = Deployer(self.store, self.desired, self.hosts, scheduler)
-            problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting)
+            problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
             tasks = [
                 # Reload for each term, because a watch from before the election may lag behind the previous leader.
                 group.create_task(self.desired.run(), name="desired state"),

@@ -8,15 +8,15 @@ from typing import Any, Literal
 import msgspec
 
 from controller.errors import InvalidName
-from hostd.types import ImageDefaults, LayerRef, Port, Resources, Strict, VolumeMount
+from hostd.types import ImageDefaults, LayerRef, Port, Resources, StrictStruct, VolumeMount
 
 APP_NAME_LENGTH_MAX = 40
 PROCESS_COUNT_MAX = 500
 """The maximum number of jobs of one process type."""
 DEPLOY_TIMEOUT_MAX_S = 3600.0
-REVIEW_TEMPLATE = "review.template"
+REVIEW_TEMPLATE_META_KEY = "review.template"
 """Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""
-REVIEW_OF, REVIEW_BRANCH = "review.of", "review.branch"
+REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY = "review.of", "review.branch"
 """Metadata keys of a review app: the ID of its parent, and its branch."""
 REPOSITORY_KEY_PREFIX, PUSH_KEY_PREFIX = "/buildpack/repositories/", "/buildpack/pushes/"
 """Store prefixes of git-receive, each followed by an app ID: the repository's bundles, and the push in progress."""
@@ -71,7 +71,7 @@ def service_name(app_name: str, type: str) -> str:
     return f"{app_name}-{type}" if type == "web" else f"{app_name}--{type}"
 
 
-class App(Strict, frozen=True, kw_only=True):
+class App(StrictStruct, frozen=True, kw_only=True):
     """An application.
 
     `release_id` is the current release, or empty if there is none yet. `meta["system"]` marks a system app.
@@ -86,7 +86,7 @@ class App(Strict, frozen=True, kw_only=True):
     updated_at: float = 0
 
 
-class NewApp(Strict, frozen=True, kw_only=True):
+class NewApp(StrictStruct, frozen=True, kw_only=True):
     """A request to create an app. An empty `name` selects a random one. Setting `id` makes the request idempotent."""
 
     name: str = ""
@@ -94,32 +94,32 @@ class NewApp(Strict, frozen=True, kw_only=True):
     meta: dict[str, str] = {}
 
 
-class NewReview(Strict, frozen=True, kw_only=True):
+class NewReview(StrictStruct, frozen=True, kw_only=True):
     """A request for the review app of a branch."""
 
     branch: str
 
 
-class AppChange(Strict, frozen=True, kw_only=True):
+class AppChange(StrictStruct, frozen=True, kw_only=True):
     """An update to an app. Fields that are `None` are left unchanged."""
 
     meta: dict[str, str] | None = None
     deploy_timeout_s: float | None = None
 
 
-class AppDeleted(Strict, frozen=True, kw_only=True):
+class AppDeleted(StrictStruct, frozen=True, kw_only=True):
     """The number of objects that were deleted with an app. Its volumes are removed after its last job has ended."""
 
     app_id: str
-    routes: int
-    releases: int
-    volumes: int = 0
+    route_count: int
+    release_count: int
+    volume_count: int = 0
 
 
 NodeState = Literal["up", "down", "removed"]
 
 
-class AppVolume(Strict, frozen=True, kw_only=True):
+class AppVolume(StrictStruct, frozen=True, kw_only=True):
     """A volume of an app and its location. `host_id` is empty until a job first uses the volume.
 
     `problem` explains why jobs cannot use it now, and how to fix that. `error` explains why the last move failed.
@@ -135,13 +135,13 @@ class AppVolume(Strict, frozen=True, kw_only=True):
     error: str = ""
 
 
-class MoveVolume(Strict, frozen=True, kw_only=True):
+class MoveVolume(StrictStruct, frozen=True, kw_only=True):
     """A request to move a volume. Naming its current node cancels a move in progress."""
 
     host_id: str
 
 
-class NewArtifact(Strict, frozen=True, kw_only=True):
+class NewArtifact(StrictStruct, frozen=True, kw_only=True):
     """A request to register an image or a slug.
 
     `layers` are ordered from bottom to top. Setting `id` makes the request idempotent.
@@ -160,7 +160,7 @@ class Artifact(NewArtifact, frozen=True, kw_only=True):
     created_at: float = 0
 
 
-class ProcessType(Strict, frozen=True, kw_only=True):
+class ProcessType(StrictStruct, frozen=True, kw_only=True):
     """The settings of one process type of a release. Most fields mirror `hostd.types.JobSpec`.
 
     Only system apps may set `grants` and `store_prefixes`. A grant gives access to a host interface: `discovery`,
@@ -189,7 +189,7 @@ class ProcessType(Strict, frozen=True, kw_only=True):
     is_singleton: bool = False
 
 
-class NewRelease(Strict, frozen=True, kw_only=True):
+class NewRelease(StrictStruct, frozen=True, kw_only=True):
     """A request to create a release: an immutable set of artifacts, environment variables and process types.
 
     `artifact_ids` are ordered from bottom to top. Setting `id` makes the request idempotent.
@@ -218,7 +218,7 @@ class Release(NewRelease, frozen=True, kw_only=True):
     created_at: float = 0
 
 
-class ReleaseRef(Strict, frozen=True, kw_only=True):
+class ReleaseRef(StrictStruct, frozen=True, kw_only=True):
     """A reference to the release that should become current.
 
     If `base_id` is set, the request succeeds only while that release is current. An empty `base_id` requires that the
@@ -229,7 +229,7 @@ class ReleaseRef(Strict, frozen=True, kw_only=True):
     base_id: str | msgspec.UnsetType = msgspec.UNSET
 
 
-class Formation(Strict, frozen=True, kw_only=True):
+class Formation(StrictStruct, frozen=True, kw_only=True):
     """The desired number of jobs for each process type of a release."""
 
     app_id: str
@@ -238,7 +238,7 @@ class Formation(Strict, frozen=True, kw_only=True):
     updated_at: float = 0
 
 
-class Scale(Strict, frozen=True, kw_only=True):
+class Scale(StrictStruct, frozen=True, kw_only=True):
     """A request to scale. Omitted process types keep their counts. An empty `release_id` means the current release."""
 
     processes: dict[str, int]
@@ -248,7 +248,7 @@ class Scale(Strict, frozen=True, kw_only=True):
 JobState = Literal["pending", "starting", "up", "stopping", "down", "crashed", "failed", "lost"]
 
 
-class AppJob(Strict, frozen=True, kw_only=True):
+class AppJob(StrictStruct, frozen=True, kw_only=True):
     """The last observed state of a job of an app. `type` is empty for a one-off job.
 
     `up` means that the job is running and passes its health check, if it has one. `down` means that it was stopped on
@@ -271,7 +271,7 @@ class AppJob(Strict, frozen=True, kw_only=True):
     error: str = ""
 
 
-class NewJob(Strict, frozen=True, kw_only=True):
+class NewJob(StrictStruct, frozen=True, kw_only=True):
     """A request to run a one-off job.
 
     An empty `release_id` means the current release. `artifact_ids`, if set, replace the release's artifacts, and
@@ -297,20 +297,20 @@ class NewJob(Strict, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
 
 
-RUN_TIMEOUT_S = 86400.0
+SCHEDULE_RUN_TIMEOUT_S = 86400.0
 
 
-class NewSchedule(Strict, frozen=True, kw_only=True):
+class NewSchedule(StrictStruct, frozen=True, kw_only=True):
     """A request to schedule a command. `cron_expression` follows crontab(5). `time_zone` is an IANA name."""
 
     name: str
     cron_expression: str
     args: tuple[str, ...]
     time_zone: str = "UTC"
-    timeout_s: float = RUN_TIMEOUT_S
+    timeout_s: float = SCHEDULE_RUN_TIMEOUT_S
 
 
-class ScheduleRun(Strict, frozen=True, kw_only=True):
+class ScheduleRun(StrictStruct, frozen=True, kw_only=True):
     """The outcome of one scheduled run. `reason` explains why it failed or was missed."""
 
     due_at: float
@@ -337,7 +337,7 @@ class Schedule(NewSchedule, frozen=True, kw_only=True):
 DeploymentStatus = Literal["pending", "running", "complete", "failed"]
 
 
-class Deployment(Strict, frozen=True, kw_only=True):
+class Deployment(StrictStruct, frozen=True, kw_only=True):
     """A transition from one release to another. If it fails, the old release is restored and `error` has the reason.
 
     `processes` are the target counts of the new release. `old_processes` are the counts that a rollback restores.
@@ -364,7 +364,7 @@ class NewDeployment(ReleaseRef, frozen=True, kw_only=True):
     processes: dict[str, int] = {}
 
 
-class DeploymentEvent(Strict, frozen=True, kw_only=True):
+class DeploymentEvent(StrictStruct, frozen=True, kw_only=True):
     """One step of a deployment. The last event has the status `complete` or `failed`."""
 
     deployment_id: str
@@ -378,7 +378,7 @@ class DeploymentEvent(Strict, frozen=True, kw_only=True):
     error: str = ""
 
 
-class NewRoute(Strict, frozen=True, kw_only=True):
+class NewRoute(StrictStruct, frozen=True, kw_only=True):
     """A request to add a route.
 
     An HTTP route uses `domain` and `path`. A TCP route uses `port`, where 0 selects a free port. An empty `service`
@@ -395,7 +395,7 @@ class NewRoute(Strict, frozen=True, kw_only=True):
     private_key: str = ""
 
 
-class RouteChange(Strict, frozen=True, kw_only=True):
+class RouteChange(StrictStruct, frozen=True, kw_only=True):
     """An update to a route. Omitted fields are left unchanged, so a new `certificate` can reuse the existing key."""
 
     service: str | None = None
@@ -404,7 +404,7 @@ class RouteChange(Strict, frozen=True, kw_only=True):
     private_key: str | None = None
 
 
-class SshKey(Strict, frozen=True, kw_only=True):
+class SshKey(StrictStruct, frozen=True, kw_only=True):
     """An SSH public key that may push and clone.
 
     `fingerprint` is the MD5 fingerprint in colon-separated hex, and `sha256` is OpenSSH's SHA256 fingerprint. `apps`
@@ -419,14 +419,14 @@ class SshKey(Strict, frozen=True, kw_only=True):
     created_at: float = 0
 
 
-class NewSshKey(Strict, frozen=True, kw_only=True):
+class NewSshKey(StrictStruct, frozen=True, kw_only=True):
     """A request to register an SSH key. `apps` are app names or IDs. If it is empty, the key may access all apps."""
 
     public_key: str
     apps: tuple[str, ...] = ()
 
 
-class Event(Strict, frozen=True, kw_only=True):
+class Event(StrictStruct, frozen=True, kw_only=True):
     """A change to an app, release, deployment, formation, job, schedule, scheduled run, route or SSH key.
 
     `kind` names the type of object, with the suffix `_deleted` for a deletion. IDs increase but are not consecutive. In
@@ -441,7 +441,7 @@ class Event(Strict, frozen=True, kw_only=True):
     data: dict[str, Any] = {}
 
 
-class ClusterInfo(Strict, frozen=True, kw_only=True):
+class ClusterInfo(StrictStruct, frozen=True, kw_only=True):
     """General information about a cluster."""
 
     version: str
@@ -460,7 +460,7 @@ class ClusterInfo(Strict, frozen=True, kw_only=True):
         return f"http://{app.name}.{self.domain}"
 
 
-class BucketAccess(Strict, frozen=True, kw_only=True):
+class BucketAccess(StrictStruct, frozen=True, kw_only=True):
     """The location of an S3-compatible blob bucket, and the credentials for it.
 
     `url` is `https://HOST/BUCKET` or `https://BUCKET.HOST`. `prefix` is this cluster's key prefix in the bucket.

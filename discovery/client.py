@@ -28,11 +28,11 @@ from discovery.types import (
     Instance,
     InstanceEvent,
     KeyValue,
-    Operation,
     Put,
     Range,
     TransactionResult,
     WatchEvent,
+    WriteOperation,
 )
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
@@ -41,8 +41,8 @@ from discovery.wire.http.client import HttpClient
 log = logging.getLogger(__name__)
 
 VALUE_MAX_BYTES = 1024 * 1024
-RETRY_FIRST_S = 0.05
-RETRY_MAX_S = 2.0
+RETRY_DELAY_MIN_S = 0.05
+RETRY_DELAY_MAX_S = 2.0
 _NEW_LEASE_HINT = "create a new lease and write its keys again"
 
 T = TypeVar("T")
@@ -124,7 +124,7 @@ class Store(_BaseClient):
         """Delete a key and return whether it existed."""
         return (await self._write("/v3/kv/deleterange", {"key": key.encode()})).deleted > 0
 
-    async def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> TransactionResult:
+    async def txn(self, compares: Sequence[Compare], then: Sequence[WriteOperation]) -> TransactionResult:
         """Apply `then` atomically if all `compares` hold. A failed comparison is reported in the result."""
         body = {
             "compare": [_encode_compare(compare) for compare in compares],
@@ -165,7 +165,7 @@ class Store(_BaseClient):
         The generator never ends and does not raise while the store is unavailable. After reconnecting, it resumes at
         the next revision. If that revision was compacted, it yields the difference from the current state as changes.
 
-        With `from_revision` there is no snapshot: the `is_current` event comes first, followed by every change from
+        With `from_revision` there is no snapshot. The `is_current` event comes first, followed by every change from
         that revision on.
 
         Raises:
@@ -222,10 +222,10 @@ class Store(_BaseClient):
         try:
             return replies.decode(await self._http.request("POST", path, body=body), Reply)
         except NotFound as error:
-            # A lease is the only thing that a write can fail to find.
+            # A write fails with `NotFound` only if its lease is missing.
             raise LeaseNotFound("the lease has expired or was revoked", hint=_NEW_LEASE_HINT) from error
 
-    async def _apply_if(self, compares: Sequence[Compare], then: Operation, conflict_message: str) -> int:
+    async def _apply_if(self, compares: Sequence[Compare], then: WriteOperation, conflict_message: str) -> int:
         result = await self.txn(compares, [then])
         if not result.succeeded:
             raise TransactionFailed(conflict_message, hint="read the key again before retrying")
@@ -237,11 +237,11 @@ class Store(_BaseClient):
         Raises:
             Compacted: A revision that has not been yielded yet was compacted.
         """
-        delay_s = RETRY_FIRST_S
+        delay_s = RETRY_DELAY_MIN_S
         while True:
             try:
                 async for result in self._watch_once(prefix, revision):
-                    delay_s = RETRY_FIRST_S
+                    delay_s = RETRY_DELAY_MIN_S
                     for event in result.events:
                         yield _watch_event(event)
                     if result.events:
@@ -297,12 +297,12 @@ class Services(_BaseClient):
         path = _service_path(service, "instances") if service else "/instances"
         known_instances: dict[tuple[str, str], Instance] = {}
         has_sent_current_event = False
-        delay_s = RETRY_FIRST_S
+        delay_s = RETRY_DELAY_MIN_S
         while True:
             snapshot: dict[tuple[str, str], Instance] | None = {}
             try:
                 async for event in self._http.events(path, InstanceEvent, {"follow": "true"}):
-                    delay_s = RETRY_FIRST_S
+                    delay_s = RETRY_DELAY_MIN_S
                     if event.kind == "current" and snapshot is not None:
                         for change in _diff_instances(known_instances, snapshot):
                             yield change
@@ -363,7 +363,7 @@ async def resolve(
 async def _retry(attempt: Callable[[], Awaitable[T]], description: str, timeout_s: float = 0.0) -> T:
     """Retry `attempt` while it raises `Unavailable`, for up to `timeout_s` (0: indefinitely)."""
     deadline_s = clock.monotonic_s() + timeout_s
-    delay_s = RETRY_FIRST_S
+    delay_s = RETRY_DELAY_MIN_S
     while True:
         try:
             return await attempt()
@@ -378,7 +378,7 @@ async def _retry(attempt: Callable[[], Awaitable[T]], description: str, timeout_
 async def _back_off(delay_s: float) -> float:
     """Sleep for up to `delay_s` and return the next delay. Jitter spreads out reconnections after a restart."""
     await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))  # noqa: S311  # not used for security
-    return min(delay_s * 2, RETRY_MAX_S)
+    return min(delay_s * 2, RETRY_DELAY_MAX_S)
 
 
 def _key_value(kv: Kv) -> KeyValue:
@@ -409,7 +409,7 @@ def _encode_put(put: Put) -> dict[str, Any]:
     return {"key": put.key.encode(), "value": put.value} | ({"lease": str(put.lease)} if put.lease else {})
 
 
-def _encode_operation(operation: Operation) -> dict[str, Any]:
+def _encode_operation(operation: WriteOperation) -> dict[str, Any]:
     match operation:
         case Put():
             return {"request_put": _encode_put(operation)}

@@ -34,7 +34,7 @@ from discovery.raft import offline
 from discovery.raft.compactor import run_compactor
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
-from discovery.raft.membership.config import TIMING, RaftConfig, Timing
+from discovery.raft.membership.config import DEFAULT_RAFT_TIMEOUTS, RaftConfig, RaftTimeouts
 from discovery.raft.storage.frames import CorruptFile
 from discovery.raft.transport.messages import MembershipChange
 from discovery.registry.services import Catalog, ServiceRegistry
@@ -90,10 +90,14 @@ class Daemon:
 
     @classmethod
     def create(
-        cls, state_dir: Path, member_id: str, cluster: RaftConfig | None = None, timing: Timing = TIMING
+        cls,
+        state_dir: Path,
+        member_id: str,
+        cluster: RaftConfig | None = None,
+        timeouts: RaftTimeouts = DEFAULT_RAFT_TIMEOUTS,
     ) -> Daemon:
         """Open the state directory and wire up the components."""
-        member = Member(state_dir, member_id, cluster=cluster, timing=timing)
+        member = Member(state_dir, member_id, cluster=cluster, timeouts=timeouts)
         watches, catalog = WatchRegistry(member.state), Catalog(member.state)
         member.on_applied(catalog.on_applied)
         member.on_applied(watches.on_applied)
@@ -125,8 +129,8 @@ class Daemon:
             leader_address=raft_status.leader_address,
             term=raft_status.term,
             revision=member.state.revision,
-            compacted_revision=member.state.compacted,
-            applied_index=raft_status.applied,
+            compacted_revision=member.state.compacted_revision,
+            applied_index=raft_status.applied_index,
             log_entries=len(member.core.wal.entries),
             disk_bytes=member.disk_bytes(),
             keys=member.state.key_count,
@@ -150,9 +154,13 @@ class Daemon:
     def _metrics(self) -> list[Metric]:
         member = self.member
         return [
-            CounterMetricFamily("discovery_proposals_total", "Proposals made by this process.", member.proposals.count),
+            CounterMetricFamily(
+                "discovery_proposals_total", "Proposals made by this process.", member.proposals.total_count
+            ),
             GaugeMetricFamily("discovery_proposals_pending", "Proposals in flight.", len(member.proposals)),
-            CounterMetricFamily("discovery_leader_changes_total", "Leader changes observed.", member.leader_changes),
+            CounterMetricFamily(
+                "discovery_leader_changes_total", "Leader changes observed.", member.leader_change_count
+            ),
             *member.core.wal.sync_histogram.collect(),
         ]
 
@@ -161,7 +169,7 @@ class Daemon:
 
     async def _snapshot(self) -> tuple[StateSnapshot, int, int]:
         await self.member.catch_up()  # Never take a snapshot of stale state.
-        return self.member.state.snapshot(), self.member.index, self.member.term
+        return self.member.state.snapshot(), self.member.applied_index, self.member.term
 
 
 def _parse_address(text: str) -> tuple[str, int]:
@@ -216,12 +224,12 @@ def _listener_config(settings: dict[str, Any]) -> tls_listener.TlsListenerConfig
 
 async def run(settings: dict[str, Any]) -> None:
     """Run until SIGTERM or SIGINT."""
-    stop = asyncio.Event()
+    stop_requested = asyncio.Event()
     loop = asyncio.get_running_loop()
     for signum in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signum, stop.set)
+        loop.add_signal_handler(signum, stop_requested.set)
     if settings["members"]:
-        return await _run_agent(settings, stop)
+        return await _run_agent(settings, stop_requested)
     if result := offline.apply_pending(Path(settings["state_dir"])):
         log.warning("%s", result)
     cluster = _raft_config(settings)
@@ -245,7 +253,7 @@ async def run(settings: dict[str, Any]) -> None:
                     background_tasks.append(tasks.create_task(listener))
                 gc.freeze()
                 log.info("ready on %s", socket)
-                await stop.wait()
+                await stop_requested.wait()
                 await daemon.member.transfer_leadership()
             for task in background_tasks:
                 task.cancel()
@@ -253,7 +261,7 @@ async def run(settings: dict[str, Any]) -> None:
         daemon.member.close()
 
 
-async def _run_agent(settings: dict[str, Any], stop: asyncio.Event) -> None:
+async def _run_agent(settings: dict[str, Any], stop_requested: asyncio.Event) -> None:
     """Run as an agent. The socket opens immediately, but DNS serves the zone only after the first snapshot."""
     addresses = [address.strip().rstrip("/") for address in settings["members"].split(",")]
     for address in addresses:
@@ -274,7 +282,7 @@ async def _run_agent(settings: dict[str, Any], stop: asyncio.Event) -> None:
                 listener = tls_listener.serve_forever(listener_config, agent.application, agent.mirror)
                 background_tasks.append(tasks.create_task(listener))
             log.info("running as an agent of %s on %s", ", ".join(addresses), socket)
-            await stop.wait()
+            await stop_requested.wait()
         for task in background_tasks:
             task.cancel()
 

@@ -95,7 +95,7 @@ class Delete(msgspec.Struct, frozen=True):
     is_prefix: bool = False
 
 
-Operation = Put | Delete
+WriteOperation = Put | Delete
 
 
 class Compare(msgspec.Struct, frozen=True):

@@ -247,9 +247,9 @@ def _check_path(field: str, path: str, length_max: int = 4096) -> None:
         raise _invalid_field(field, path, "an absolute path without ..")
 
 
-def _check_duration(field: str, seconds: float, minimum_s: float = 0.0) -> None:
-    if not math.isfinite(seconds) or not minimum_s <= seconds <= _DURATION_MAX_S:
-        raise _invalid_field(field, seconds, f"{minimum_s:g} to {_DURATION_MAX_S:g} seconds")
+def _check_duration(field: str, duration_s: float, minimum_s: float = 0.0) -> None:
+    if not math.isfinite(duration_s) or not minimum_s <= duration_s <= _DURATION_MAX_S:
+        raise _invalid_field(field, duration_s, f"{minimum_s:g} to {_DURATION_MAX_S:g} seconds")
 
 
 def _check_strings(field: str, texts: Iterable[str]) -> None:

@@ -36,7 +36,7 @@ from hostd.logs.reader import LogReader
 from hostd.node import rotation, self_update, updates
 from hostd.types import (
     API_VERSION,
-    ENDED,
+    TERMINAL_JOB_STATUSES,
     VOLUME_MAX_BYTES,
     VOLUME_MIN_BYTES,
     ClusterReport,
@@ -167,7 +167,7 @@ class HostApi:
         with closing(FrameReader(logs.directory(job_id), start, stream=stream)) as reader:
             batches = self._read_or_follow(request, reader.read)
             return await server.send_stream(
-                request, batches, "application/octet-stream", raw.KEEP_ALIVE, buffer_bytes=_OUTPUT_BUFFER_BYTES
+                request, batches, "application/octet-stream", raw.KEEPALIVE_FRAME, buffer_bytes=_OUTPUT_BUFFER_BYTES
             )
 
     def _read_or_follow(self, request: RequestContext, read: Callable[[], T]) -> AsyncIterator[T]:
@@ -301,19 +301,21 @@ class HostApi:
 
     def _job_endpoints(self) -> list[Endpoint]:
         jobs = self._jobs
-        wait = {"wait": "wait until the job has ended before responding"}
+        wait_query = {"wait": "wait until the job has ended before responding"}
         return [
             Endpoint(
                 "GET", "/jobs", self.list_jobs, "List jobs", list[Job],
                 query=_LABEL_QUERY | {"active": "only jobs that have not ended"},
             ),
-            Endpoint("GET", "/jobs/{id}", self.get_job, "Get a job", Job, query=wait),
+            Endpoint("GET", "/jobs/{id}", self.get_job, "Get a job", Job, query=wait_query),
             Endpoint(
                 "POST", "/fence", self.active_jobs,
                 "Wait for the commands of earlier leaders, then list the jobs that have not ended", list[Job],
             ),
             Endpoint("PUT", "/jobs/{id}", self.put_job, "Submit a job", Job, request=JobSpec),
-            Endpoint("POST", "/jobs/{id}/stop", self.stop_job, "Deregister, drain and stop a job", Job, query=wait),
+            Endpoint(
+                "POST", "/jobs/{id}/stop", self.stop_job, "Deregister, drain and stop a job", Job, query=wait_query,
+            ),
             Endpoint("POST", "/jobs/{id}/signal", self.signal_job, "Send a signal to a job", request=SignalRequest),
             Endpoint(
                 "DELETE", "/jobs/{id}", lambda request: jobs.remove(request.path["id"]),
@@ -325,7 +327,7 @@ class HostApi:
             ),
             Endpoint(
                 "GET", "/jobs/{id}/exec", partial(exec_client, self._execs),
-                "Run a command inside a job and attach to it; the first message is an ExecSpec, as text",
+                "Run a command inside a job and attach to it. The first message is an ExecSpec, as text",
                 kind="websocket",
             ),
             Endpoint(
@@ -340,24 +342,25 @@ class HostApi:
         ]  # fmt: skip
 
     def _log_endpoints(self) -> list[Endpoint]:
-        tail = {"follow": "keep streaming new lines", "lines": "start with this many of the most recent lines"}
-        stream = {"stream": "only this stream: 0 (hostd), 1 (stdout) or 2 (stderr)"}
-        since = {
+        tail_query = {"follow": "keep streaming new lines", "lines": "start with this many of the most recent lines"}
+        stream_query = {"stream": "only this stream: 0 (hostd), 1 (stdout) or 2 (stderr)"}
+        since_query = {
             "since": "only lines after this sequence number",
             "since_ms": "only lines written at or after this time, in milliseconds since the epoch",
         }
         return [
             Endpoint(
-                "GET", "/jobs/{id}/log", self.job_log, "Read a job's log", LogLine, kind="sse", query=tail | since,
+                "GET", "/jobs/{id}/log", self.job_log, "Read a job's log", LogLine, kind="sse",
+                query=tail_query | since_query,
             ),
             Endpoint(
                 "GET", "/jobs/{id}/log/raw", self.job_log_raw,
                 "Read a job's log as binary frames, in the format of `hostd.logs.raw`", bytes,
-                kind="bytes", query=tail | since | stream,
+                kind="bytes", query=tail_query | since_query | stream_query,
             ),
             Endpoint(
                 "GET", "/log", self.log, "Read the merged logs of several jobs", LogLine, kind="sse",
-                query=_LABEL_QUERY | tail | stream,
+                query=_LABEL_QUERY | tail_query | stream_query,
             ),
         ]  # fmt: skip
 
@@ -369,7 +372,7 @@ class HostApi:
             Endpoint("GET", "/time", self.time, "Read the wall clock, in seconds since the epoch", float),
             Endpoint("GET", "/report", lambda _: host.report(), "Describe this node and the store", NodeReport),
             Endpoint(
-                "GET", "/stats", self.stats, "Get the resource usage of the machine and of each running job", Stats,
+                "GET", "/stats", self.stats, "Get the resource usage of the node and of each running job", Stats,
                 query={
                     "follow": "stream samples as Server-Sent Events",
                     "interval_s": "seconds between samples, 1 to 60 (default 2)",
@@ -484,7 +487,7 @@ class HostApi:
             Endpoint("DELETE", "/volumes/{name}", self.remove_volume, "Delete an unused volume"),
             Endpoint(
                 "POST", "/volumes/{name}/content", lambda request: volumes.send(request, request.path["name"]),
-                "Export a volume as a tar archive; jobs that use it are frozen while it is copied", bytes,
+                "Export a volume as a tar archive, freezing its jobs during the copy", bytes,
                 kind="bytes", query={"unused": "read it in place, and fail if a job uses it"},
             ),
             Endpoint(
@@ -494,7 +497,7 @@ class HostApi:
             Endpoint(
                 "POST", "/volumes/{name}/resize", self.resize_volume,
                 "Grow an unused volume, or set its size limit", Volume,
-                query={"size_bytes": "the new size; volumes never shrink"},
+                query={"size_bytes": "the new size, which cannot be smaller than the current one"},
             ),
         ]  # fmt: skip
 
@@ -530,7 +533,7 @@ async def _follow_job(jobs: JobManager, job_id: str, read: Callable[[], T]) -> A
 async def _wait_for_log(jobs: JobManager, job_id: str) -> bool:
     """Wait until the job has been launched or has ended. Return whether its log was not yet open at the call."""
     has_waited = False
-    while job_id in jobs.records and jobs.records.get(job_id).job.status not in ENDED:
+    while job_id in jobs.records and jobs.records.get(job_id).job.status not in TERMINAL_JOB_STATUSES:
         run = jobs.run_of(job_id)
         if run is not None:
             has_waited = has_waited or run.output is None
@@ -563,7 +566,7 @@ class MergedLog:
 
     def _open(self) -> None:
         for job in self._jobs.list(self._labels):
-            if job.status not in ENDED:
+            if job.status not in TERMINAL_JOB_STATUSES:
                 self._active_ids.add(job.spec.id)
             self._readers[job.spec.id] = self._jobs.logs.reader(
                 job.spec.id, job.spec.labels, lines=self._lines, stream=self._stream

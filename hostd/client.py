@@ -15,15 +15,15 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from discovery.errors import TransactionFailed
-from discovery.types import Compare, Delete, Operation, Put
+from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from hostd.errors import NodeHasVolumes
 from hostd.types import (
     API_VERSION,
-    APP_VOLUMES,
-    NODES,
-    ROSTER,
+    APP_VOLUMES_PREFIX,
+    NODES_PREFIX,
+    ROSTER_KEY,
     ClusterRecord,
     Condition,
     HostImage,
@@ -254,7 +254,7 @@ class HostClient:
         return await self._http.request("GET", "/images", into=list[HostImage])
 
     async def blob(self, digest: str) -> AsyncIterator[bytes]:
-        """Yield a layer's content. An interrupted download resumes as long as it makes progress.
+        """Yield a layer's content. An interrupted download resumes as long as each attempt receives data.
 
         Raises `ImageNotFound`.
         """
@@ -281,17 +281,21 @@ class NodeRecords:
 
     async def list(self) -> list[Node]:
         """Return all nodes, sorted by name."""
-        return [_decode_node(item.value) for item in (await self._store.range(NODES)).items]
+        return [_decode_node(item.value) for item in (await self._store.range(NODES_PREFIX)).items]
 
     async def roster(self) -> Roster:
         """Return the cluster's record and all nodes, as of one revision."""
         return (await self._read_roster())[0]
 
     async def _read_roster(self) -> tuple[Roster, dict[str, int]]:
-        result = await self._store.range(ROSTER)
+        result = await self._store.range(ROSTER_KEY)
         values = {item.key: item.value for item in result.items}
-        cluster = msgspec.json.decode(values.get(ROSTER, b"{}"), type=ClusterRecord)
-        nodes = {key.removeprefix(NODES): _decode_node(value) for key, value in values.items() if key.startswith(NODES)}
+        cluster = msgspec.json.decode(values.get(ROSTER_KEY, b"{}"), type=ClusterRecord)
+        nodes = {
+            key.removeprefix(NODES_PREFIX): _decode_node(value)
+            for key, value in values.items()
+            if key.startswith(NODES_PREFIX)
+        }
         revisions = {item.key: item.mod_revision for item in result.items}
         return Roster(cluster=cluster, nodes=nodes, revision=result.revision), revisions
 
@@ -300,13 +304,15 @@ class NodeRecords:
         while True:
             before, revisions = await self._read_roster()
             after = transform(before)
-            writes: dict[str, Operation] = {NODES + id: Delete(NODES + id) for id in before.nodes.keys() - after.nodes}
+            writes: dict[str, WriteOperation] = {
+                NODES_PREFIX + id: Delete(NODES_PREFIX + id) for id in before.nodes.keys() - after.nodes
+            }
             for id, node in after.nodes.items():
                 if node != before.nodes.get(id):
-                    writes[NODES + id] = Put(NODES + id, msgspec.json.encode(node))
+                    writes[NODES_PREFIX + id] = Put(NODES_PREFIX + id, msgspec.json.encode(node))
             if after.cluster != before.cluster:
-                writes[ROSTER] = Put(ROSTER, msgspec.json.encode(after.cluster))
-            comparisons = [Compare(key, "MOD", "EQUAL", revisions.get(key, 0)) for key in {ROSTER, *writes}]
+                writes[ROSTER_KEY] = Put(ROSTER_KEY, msgspec.json.encode(after.cluster))
+            comparisons = [Compare(key, "MOD", "EQUAL", revisions.get(key, 0)) for key in {ROSTER_KEY, *writes}]
             result = await self._store.txn(comparisons, [*writes.values()])
             if result.succeeded:
                 return msgspec.structs.replace(after, revision=result.revision)
@@ -318,7 +324,7 @@ class NodeRecords:
     async def add(self, node: Node) -> None:
         """Add a node. Raises `Conflict` if its name is taken."""
         try:
-            await self._store.create(NODES + node.id, msgspec.json.encode(node))
+            await self._store.create(NODES_PREFIX + node.id, msgspec.json.encode(node))
         except TransactionFailed:
             raise Conflict(
                 f"the cluster already has a node named {node.id}", hint=f"if it is lost, run `hostd remove {node.id}`"
@@ -327,19 +333,19 @@ class NodeRecords:
     async def change(self, id: str, transform: Callable[[Node], Node]) -> Node:
         """Replace a node with `transform(node)`, retrying after conflicts, and return the result. Raises `NotFound`."""
         while True:
-            item = await self._store.get(NODES + id)
+            item = await self._store.get(NODES_PREFIX + id)
             if item is None:
                 raise NotFound(f"node {id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")
             node = transform(_decode_node(item.value))
             try:
-                await self._store.replace(NODES + id, msgspec.json.encode(node), mod_revision=item.mod_revision)
+                await self._store.replace(NODES_PREFIX + id, msgspec.json.encode(node), mod_revision=item.mod_revision)
             except TransactionFailed:
                 continue
             return node
 
     async def volumes(self, id: str) -> Sequence[VolumeRecord]:
         """Return the app volumes whose data is on a node, whether it is up or not."""
-        items = (await self._store.range(APP_VOLUMES)).items
+        items = (await self._store.range(APP_VOLUMES_PREFIX)).items
         records = (msgspec.json.decode(item.value, type=VolumeRecord) for item in items)
         return [volume for volume in records if volume.host_id == id and volume.has_data and volume.state != "missing"]
 
@@ -349,25 +355,25 @@ class NodeRecords:
             names = ", ".join(sorted(f"{volume.name} of app {volume.app_name}" for volume in volumes))
             raise NodeHasVolumes(
                 f"node {id} has volumes that would be lost: {names}",
-                hint="while it is up, move each with `flynn -a APP volume move NAME NODE`; "
-                f"`hostd remove --force {id}` removes it anyway, and these apps stay down until `hostd restore --app` "
+                hint="while it is up, move each with `flynn -a APP volume move NAME NODE`. "
+                f"`hostd remove --force {id}` removes it anyway. These apps then stay down until `hostd restore --app` "
                 "or `flynn volume reset`",
             )
 
     async def remove(self, id: str) -> None:
         """Remove a node, if it exists."""
-        await self._store.delete(NODES + id)
+        await self._store.delete(NODES_PREFIX + id)
 
     async def watch(self) -> AsyncIterator[dict[str, Node]]:
         """Yield all nodes by name, initially and after every change. The iterator never ends and does not raise."""
         nodes: dict[str, Node] = {}
         is_current = False
-        async for event in self._store.watch(NODES):
+        async for event in self._store.watch(NODES_PREFIX):
             is_current = is_current or event.is_current
             if event.value is not None:
-                nodes[event.key.removeprefix(NODES)] = _decode_node(event.value)
+                nodes[event.key.removeprefix(NODES_PREFIX)] = _decode_node(event.value)
             elif not event.is_current:
-                nodes.pop(event.key.removeprefix(NODES), None)
+                nodes.pop(event.key.removeprefix(NODES_PREFIX), None)
             if is_current:
                 yield dict(nodes)
 

@@ -34,7 +34,7 @@ MALLOC_ENV = {
     "MALLOC_TRIM_THRESHOLD_": "131072",
     "MALLOC_MMAP_THRESHOLD_": "65536",
 }
-"""glibc settings that make the daemons return freed memory. They save hostd 16 MiB after it unpacks an image."""
+"""glibc settings that release freed memory to the kernel. They save hostd 16 MiB after it unpacks an image."""
 
 
 def _pattern_parser(pattern: str, hint: str) -> Callable[[str], str]:
@@ -46,16 +46,18 @@ def _pattern_parser(pattern: str, hint: str) -> Callable[[str], str]:
     return parse
 
 
-_NAME = _pattern_parser(r"[a-z0-9][a-z0-9_-]{0,31}", "must be 1 to 32 characters of a-z 0-9 - _")
-_NAT_NAME = _pattern_parser(r"[a-z][a-z0-9_]{0,14}", "must be 1 to 15 characters of a-z 0-9 _, starting with a letter")
-_HOST_ID = _pattern_parser(r"[a-z0-9]{0,32}", "must be 1 to 32 characters of a-z 0-9, without dashes")
-_SUITE = _pattern_parser("[a-z]{1,32}", "must be the code name of a Debian release, such as trixie")
-_BACKEND = _pattern_parser("auto|nft|legacy", "must be auto, nft or legacy")
+_parse_name = _pattern_parser(r"[a-z0-9][a-z0-9_-]{0,31}", "must be 1 to 32 characters of a-z 0-9 - _")
+_parse_nat_name = _pattern_parser(
+    r"[a-z][a-z0-9_]{0,14}", "must be 1 to 15 characters of a-z 0-9 _, starting with a letter"
+)
+_parse_host_id = _pattern_parser(r"[a-z0-9]{0,32}", "must be 1 to 32 characters of a-z 0-9, without dashes")
+_parse_suite = _pattern_parser("[a-z]{1,32}", "must be the code name of a Debian release, such as trixie")
+_parse_backend = _pattern_parser("auto|nft|legacy", "must be auto, nft or legacy")
 # Interface names have at most 15 characters, and those derived from the bridge's name are up to 5 longer.
-_BRIDGE = _pattern_parser(r"[a-z][a-z0-9]{0,9}", "must be 1 to 10 characters of a-z 0-9, starting with a letter")
+_parse_bridge = _pattern_parser(r"[a-z][a-z0-9]{0,9}", "must be 1 to 10 characters of a-z 0-9, starting with a letter")
 
 
-def _subnet(text: str) -> str:
+def _parse_subnet(text: str) -> str:
     if not text:
         return ""
     network = ipaddress.IPv4Network(text)
@@ -64,15 +66,15 @@ def _subnet(text: str) -> str:
     return str(network)
 
 
-def _networks(text: str) -> str:
+def _parse_networks(text: str) -> str:
     return ",".join(str(ipaddress.IPv4Network(part.strip())) for part in text.split(",")) if text else ""
 
 
-def _address(text: str) -> str:
+def _parse_address(text: str) -> str:
     return str(ipaddress.IPv4Address(text)) if text else ""
 
 
-def _listen(text: str) -> str:
+def _parse_listen_address(text: str) -> str:
     host, colon, port = text.rpartition(":")
     if text:
         if host != _HOST_PLACEHOLDER:
@@ -82,7 +84,7 @@ def _listen(text: str) -> str:
     return text
 
 
-def _store_listen(text: str) -> str:
+def _parse_store_listen_address(text: str) -> str:
     host, _, port = text.rpartition(":")
     if text and not 0 < int(port) <= 65535:
         raise ValueError("must be gateway:PORT or IPv4:PORT")
@@ -91,13 +93,13 @@ def _store_listen(text: str) -> str:
     return text
 
 
-def _urls(text: str) -> str:
+def _parse_urls(text: str) -> str:
     if text and not all(re.fullmatch(r"https://[^/\s,]+:\d+/?", url.strip()) for url in text.split(",")):
         raise ValueError("must be a comma-separated list of https://HOST:PORT")
     return text
 
 
-def _mtu(text: str) -> int:
+def _parse_mtu(text: str) -> int:
     if (mtu := int(text)) and not 576 <= mtu <= 9000:
         raise ValueError("must be 0, or 576 to 9000")
     return mtu
@@ -113,54 +115,69 @@ def _range_parser(low: int, high: int, kind: type[int] | type[float] = int) -> C
     return parse
 
 
-_PORT, _COUNT, _PERCENT = _range_parser(1, 65535), _range_parser(0, 1_000_000), _range_parser(1, 100)
-_BYTES, _SECONDS = _range_parser(4096, 2**40), _range_parser(0, 366 * 86400, float)
+_parse_port, _parse_count, _parse_percent = _range_parser(1, 65535), _range_parser(0, 1_000_000), _range_parser(1, 100)
+_parse_bytes, _parse_seconds = _range_parser(4096, 2**40), _range_parser(0, 366 * 86400, float)
 
 SETTINGS: tuple[Setting, ...] = (
     Setting("state_dir", "/var/lib/hostd", str, "directory for persistent state: job records, images, volumes, logs"),
     Setting("run_dir", str(DEFAULT_RUN_DIR), str, "directory for sockets and PID files"),
     Setting("cache_dir", "/var/cache/hostd/images", str, "cache directory for image builds"),
-    Setting("image_suite", DEBIAN_SUITE, _SUITE, "Debian release that the platform's images are based on"),
-    Setting("host_id", "", _HOST_ID, "name of this node in the cluster; defaults to the hostname at the first start"),
-    Setting("host_ip", "", _address, "address of this node; defaults to the source address of the default route"),
-    Setting("bridge", "hostd0", _BRIDGE, "name of the bridge that jobs are attached to"),
-    Setting("subnet", "", _subnet, "address range for jobs; by default hostd selects a free range and remembers it"),
+    Setting("image_suite", DEBIAN_SUITE, _parse_suite, "Debian release that the platform's images are based on"),
+    Setting(
+        "host_id", "", _parse_host_id, "name of this node in the cluster; defaults to the hostname at the first start"
+    ),
+    Setting("host_ip", "", _parse_address, "address of this node; defaults to the source address of the default route"),
+    Setting("bridge", "hostd0", _parse_bridge, "name of the bridge that jobs are attached to"),
+    Setting(
+        "subnet", "", _parse_subnet, "address range for jobs; by default hostd selects a free range and remembers it"
+    ),
     Setting(
         "blocked_networks",
         "",
-        _networks,
+        _parse_networks,
         "comma-separated IPv4 networks that jobs cannot connect to; nodes' published ports stay reachable",
     ),
-    Setting("nat_backend", "auto", _BACKEND, "firewall backend: nft, legacy (iptables) or auto"),
-    Setting("nat_name", "hostd", _NAT_NAME, "name of hostd's nftables table, or prefix of its iptables chains"),
-    Setting("cgroup_parent", "hostd", _NAME, "name of the cgroup that contains all jobs"),
+    Setting("nat_backend", "auto", _parse_backend, "firewall backend: nft, legacy (iptables) or auto"),
+    Setting("nat_name", "hostd", _parse_nat_name, "name of hostd's nftables table, or prefix of its iptables chains"),
+    Setting("cgroup_parent", "hostd", _parse_name, "name of the cgroup that contains all jobs"),
     Setting(
         "api_listen",
         "host:1113",
-        _listen,
+        _parse_listen_address,
         "TLS listen address of the API; host:PORT accepts only cluster nodes, ADDRESS:PORT any client with a "
         "certificate; empty disables TCP, so that no other node can join",
     ),
-    Setting("join_port", 1114, _PORT, "TCP port for joining nodes, open while a token from `hostd token` is valid"),
-    Setting("peer_port", 1115, _PORT, "port on which nodes announce address changes; must be the same on all nodes"),
-    Setting("mesh_port", 51820, _PORT, "UDP port of the WireGuard mesh (`hostd token --mesh`)"),
-    Setting("mesh_mtu", 0, _mtu, "MTU of the mesh in bytes; 0 uses the default route's MTU minus 80"),
-    Setting("port_low", 55000, _PORT, "lowest port that is allocated automatically to a job"),
+    Setting(
+        "join_port", 1114, _parse_port, "TCP port for joining nodes, open while a token from `hostd token` is valid"
+    ),
+    Setting(
+        "peer_port", 1115, _parse_port, "port on which nodes announce address changes; must be the same on all nodes"
+    ),
+    Setting("mesh_port", 51820, _parse_port, "UDP port of the WireGuard mesh (`hostd token --mesh`)"),
+    Setting("mesh_mtu", 0, _parse_mtu, "MTU of the mesh in bytes; 0 uses the default route's MTU minus 80"),
+    Setting("port_low", 55000, _parse_port, "lowest port that is allocated automatically to a job"),
     Setting(
         "port_high",
         APP_PORTS.start - 1,
-        _PORT,
+        _parse_port,
         "highest automatically allocated port; ports above 56999 are reserved for apps",
     ),
     Setting("default_registry", "", str, "registry for image references that do not name one"),
-    Setting("raft_address", "host:4001", _listen, "listen address for Raft traffic between the store's members"),
-    Setting("store", "", _urls, "comma-separated https URLs of an etcd (3.4 or later) to replace the built-in store"),
+    Setting(
+        "raft_address",
+        "host:4001",
+        _parse_listen_address,
+        "listen address for Raft traffic between the store's members",
+    ),
+    Setting(
+        "store", "", _parse_urls, "comma-separated https URLs of an etcd (3.4 or later) to replace the built-in store"
+    ),
     Setting("store_ca", "", str, "file with the CA certificate of the external etcd"),
     Setting("store_cert", "", str, "file with the client certificate and key for the external etcd"),
     Setting(
         "discovery_listen",
         "gateway:1111",
-        _store_listen,
+        _parse_store_listen_address,
         "TLS listen address of the store; gateway:PORT serves only local jobs with a grant, 0.0.0.0:PORT also other "
         "hosts with a certificate; empty disables TCP",
     ),
@@ -173,15 +190,21 @@ SETTINGS: tuple[Setting, ...] = (
         "pass the credentials in the host's proxy variables to builds and `hostd run`; any user who can push can "
         "read them",
     ),
-    Setting("netns_pool", 4, _COUNT, "number of network namespaces to create in advance"),
-    Setting("temp_disk_pool", 4, _COUNT, "number of temp disks to create in advance; 0 disables the temp disk limit"),
-    Setting("starts_max", 4, _COUNT, "maximum number of jobs that start concurrently"),
-    Setting("log_segment_bytes", 16 * 1024 * 1024, _BYTES, "size of a log segment; each job retains its newest two"),
-    Setting("ended_keep_count", 100, _COUNT, "number of most recently ended jobs to retain"),
-    Setting("ended_keep_s", 3600.0, _SECONDS, "minimum time in seconds to retain an ended job"),
-    Setting("gc_layer_keep_s", 86400.0, _SECONDS, "time in seconds to retain an unused, unpacked layer"),
-    Setting("gc_disk_high_percent", 85, _PERCENT, "disk usage above which unused layers, logs and images are deleted"),
-    Setting("gc_disk_low_percent", 75, _PERCENT, "disk usage below which that deletion stops"),
+    Setting("netns_pool", 4, _parse_count, "number of network namespaces to create in advance"),
+    Setting(
+        "temp_disk_pool", 4, _parse_count, "number of temp disks to create in advance; 0 disables the temp disk limit"
+    ),
+    Setting("starts_max", 4, _parse_count, "maximum number of jobs that start concurrently"),
+    Setting(
+        "log_segment_bytes", 16 * 1024 * 1024, _parse_bytes, "size of a log segment; each job retains its newest two"
+    ),
+    Setting("ended_keep_count", 100, _parse_count, "number of most recently ended jobs to retain"),
+    Setting("ended_keep_s", 3600.0, _parse_seconds, "minimum time in seconds to retain an ended job"),
+    Setting("gc_layer_keep_s", 86400.0, _parse_seconds, "time in seconds to retain an unused, unpacked layer"),
+    Setting(
+        "gc_disk_high_percent", 85, _parse_percent, "disk usage above which unused layers, logs and images are deleted"
+    ),
+    Setting("gc_disk_low_percent", 75, _parse_percent, "disk usage below which that deletion stops"),
 )
 
 
@@ -263,7 +286,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     node_pem = _Subpath("tls_dir", "node.pem")
     """This node's own key and self-signed certificate (`hostd.node.identity`)."""
     retired_file = _Subpath("state_dir", "retired")
-    """A symlink that exists once this node must no longer serve; its target is the reason."""
+    """A symlink that exists once this node must no longer serve. Its target is the reason."""
     nodes_file = _Subpath("state_dir", "nodes.json")
     """The last known nodes of the cluster, which a cold start needs."""
     nodes_backup_file = _Subpath("state_dir", "nodes.json.backup")
@@ -284,9 +307,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def member_ports(self) -> tuple[int, ...]:
         """The ports of this host that only the cluster's nodes may reach."""
-        listens = (self.api_listen, self.raft_address)
+        listen_addresses = (self.api_listen, self.raft_address)
         return tuple(
-            int(port) for host, _, port in (listen.rpartition(":") for listen in listens) if host == _HOST_PLACEHOLDER
+            int(port)
+            for host, _, port in (listen.rpartition(":") for listen in listen_addresses)
+            if host == _HOST_PLACEHOLDER
         )
 
     @property
@@ -345,7 +370,7 @@ def load(flags: Mapping[str, Any] | None = None, *, file: Path | None = None) ->
     values = config.load(SETTINGS, prefix="HOSTD", file=file or settings_file(), flags=flags)
     for name in ("state_dir", "run_dir", "cache_dir"):
         values[name] = Path(values[name]).absolute()
-    values["host_id"] = values["host_id"] or stored_host_id(values["state_dir"]) or machine_host_id()
+    values["host_id"] = values["host_id"] or stored_host_id(values["state_dir"]) or host_id_from_hostname()
     try:
         settings = msgspec.convert(values, Config, strict=False)
     except msgspec.ValidationError as error:
@@ -382,8 +407,8 @@ def stored_mesh_address(state_dir: Path) -> ipaddress.IPv4Interface | None:
         return None
 
 
-def machine_host_id() -> str:
-    """Derive a valid host ID from the machine's hostname."""
+def host_id_from_hostname() -> str:
+    """Derive a valid host ID from the system's hostname."""
     return re.sub(r"[^a-z0-9]", "", socket.gethostname().split(".")[0].lower())[:32] or "host"
 
 
@@ -406,7 +431,7 @@ def with_host_ip(settings: Config) -> Config:
 def _source_address() -> str:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect(("192.0.2.1", 9))  # TEST-NET: nothing is sent, the kernel only picks a route
+            probe.connect(("192.0.2.1", 9))  # TEST-NET. The kernel selects a route, but sends nothing.
         except OSError as error:
             raise Unavailable(
                 "cannot determine this host's address because there is no default route",

@@ -40,7 +40,7 @@ from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
 from hostd.jobs.jobs import JobManager
 from hostd.jobs.records import JobRecords
-from hostd.jobs.recovery import Recovery
+from hostd.jobs.recovery import JobRecovery
 from hostd.jobs.store import JobStore
 from hostd.logs.logs import LogManager
 from hostd.node import dirs, identity, self_update, state_format, systemd, tls_listener, updates
@@ -55,7 +55,7 @@ from hostd.node.grants import StoreGrants
 from hostd.node.registry import DiscoveryRegistry, Registry
 from hostd.runtime.cgroup.detect import find_disk, open_cgroups
 from hostd.runtime.cgroup.tree import CgroupStep
-from hostd.runtime.launch import Launcher, NoStore, proxy_variables
+from hostd.runtime.launch import Launcher, NullGrantIssuer, proxy_variables
 from hostd.runtime.network import subnet
 from hostd.runtime.network.manager import NetworkStep
 from hostd.runtime.security.idmap import UidAllocator
@@ -80,7 +80,7 @@ class HostDaemon:
         execs = ExecManager(context, group)
         self._jobs = JobManager(context, execs, group)
         self.host = HostService(context, self._jobs)
-        self._recovery = Recovery(context, self._jobs, execs)
+        self._recovery = JobRecovery(context, self._jobs, execs)
         self.fence = Fence(context.config.host_id, f"unix://{context.config.discovery_socket}")
         self.create_app = HostApi(self._jobs, execs, self.host, self.fence).application
 
@@ -177,13 +177,13 @@ async def open_context(config: Config) -> AsyncIterator[HostContext]:
         stack.push_async_callback(spawner.close)
         retirement = identity.retirement(config)
         conditions.set("removed", retirement)
-        members = [] if retirement else [IPv4Address(node.address) for node in read_nodes(config).values()]
-        network = NetworkStep(config, spawner, members)
+        member_ips = [] if retirement else [IPv4Address(node.address) for node in read_nodes(config).values()]
+        network = NetworkStep(config, spawner, member_ips)
         stack.push_async_callback(network.close)
         clients = _DiscoveryClients(Registry())
         if config.has_discovery and retirement is None:
             clients = _open_clients(stack, config, await _open_registry(config, store, records, spawner), network)
-        grants = StoreGrants(config) if config.store_url and retirement is None else NoStore()
+        grants = StoreGrants(config) if config.store_url and retirement is None else NullGrantIssuer()
         if isinstance(grants, StoreGrants):
             stack.push_async_callback(grants.close)
         files = _create_files_step(config, clients)
@@ -230,7 +230,7 @@ def _create_files_step(config: Config, clients: _DiscoveryClients) -> FilesStep:
         resolve=_resolver(clients.services),
         service_tls=TlsFiles(config.tls_dir / CA_FILE, config.member_pem).client_context,
         peer_addresses=clients.cluster.peer_addresses if clients.cluster else tuple,
-        disk_pool=config.temp_disk_pool,
+        disk_pool_size=config.temp_disk_pool,
     )
 
 
@@ -240,14 +240,14 @@ def _create_launcher(
     network: NetworkStep,
     files: FilesStep,
     spawner: Spawner,
-    grants: StoreGrants | NoStore,
+    grants: StoreGrants | NullGrantIssuer,
 ) -> Launcher:
     return Launcher(
         cgroups=cgroups,
         network=network,
         files=files,
         process=ProcessStep(spawner),
-        users=UidAllocator(start=crc32(str(config.state_dir).encode())),
+        uid_allocator=UidAllocator(start_index=crc32(str(config.state_dir).encode())),
         seccomp=SeccompCache(config.state_dir / "seccomp"),
         nameserver=config.gateway if config.has_discovery else "",
         proxy_env=proxy_variables(os.environ, include_credentials=config.shares_proxy_credentials),
@@ -259,9 +259,9 @@ async def _open_registry(config: Config, store: JobStore, records: JobRecords, s
     async def save_lease(lease: int) -> None:
         await store.save(metadata={"lease": str(lease)}, may_defer=True)
 
-    async def kill_after(seconds: float) -> None:
-        if ids := [record.job.spec.id for record in records.active() if record.job.spec.is_singleton]:
-            await spawner.fence(ids, seconds)
+    async def kill_after(delay_s: float) -> None:
+        if singleton_ids := [record.job.spec.id for record in records.active() if record.job.spec.is_singleton]:
+            await spawner.fence(singleton_ids, delay_s)
 
     old_lease = int(await store.get_metadata("lease", "0"))
     address = f"unix://{config.discovery_socket}"
@@ -349,7 +349,7 @@ def _reopen_check(settings: Config, config: Config) -> Callable[[], bool]:
             return False
         try:
             return with_host_ip(settings).host_ip != config.host_ip
-        except Unavailable:  # the machine has no new address yet
+        except Unavailable:  # the host has no new address yet
             return False
 
     return must_reopen
@@ -383,7 +383,7 @@ async def run(settings: Config) -> None:
         gc.freeze()
         ready.set()
         log.info("ready: host %s at %s, API on %s", config.host_id, config.host_ip, config.api_socket)
-        notifier.notify(systemd.READY)
+        notifier.notify(systemd.STATE_READY)
 
     delay_s = _REOPEN_DELAY_MIN_S
     while True:
@@ -395,7 +395,7 @@ async def run(settings: Config) -> None:
                 dirs.remove_run_dirs(config)
             elif not stop.is_set() and (must_reopen() or with_host_ip(settings).host_ip != config.host_ip):
                 continue  # host_ip also changes when the node joins a mesh
-            notifier.notify(systemd.STOPPING)
+            notifier.notify(systemd.STATE_STOPPING)
             return
         except Exception as error:
             if not ready.is_set():

@@ -1,6 +1,6 @@
 """Reject commands from a controller that is no longer the leader.
 
-The fencing token of a leader is the ID of the lease that holds `CONTROLLER_LEADER`. The host checks
+The fencing token of a leader is the ID of the lease that holds `CONTROLLER_LEADER_KEY`. The host checks
 every token with a linearizable read of that key, like the sequencer check of Chubby (Burrows 2006, section 2.4).
 
 The usual alternative is to store the highest token seen and reject lower ones. Checking the store is stronger:
@@ -23,9 +23,9 @@ from typing import Any
 
 from discovery.client import Store
 from discovery.wire.errors import Unavailable
-from discovery.wire.http.server import Endpoint, Handler, RequestContext
+from discovery.wire.http.server import Endpoint, EndpointHandler, RequestContext
 from hostd.errors import StaleLeader
-from hostd.types import CONTROLLER_LEADER
+from hostd.types import CONTROLLER_LEADER_KEY
 
 log = logging.getLogger(__name__)
 CHECK_TIMEOUT_S = 3.0
@@ -47,7 +47,7 @@ class Fence:
 
     def protect(self, endpoints: Iterable[Endpoint]) -> list[Endpoint]:
         """Add the `fencing_token` parameter to every mutating endpoint. Operators send no token."""
-        parameter = {"fencing_token": "the lease ID of the leading controller; any other is rejected"}
+        parameter = {"fencing_token": "the lease ID of the controller leader; any other is rejected"}
         return [
             endpoint
             if endpoint.method == "GET"
@@ -55,7 +55,7 @@ class Fence:
             for endpoint in endpoints
         ]
 
-    def _guard(self, handler: Handler) -> Handler:
+    def _guard(self, handler: EndpointHandler) -> EndpointHandler:
         async def guarded(request: RequestContext) -> Any:
             if token := request.query_int("fencing_token", 0, high=2**63):
                 await self.check(token, f"{request.method} {request.target}")
@@ -72,7 +72,7 @@ class Fence:
         """
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S), self._check_lock:
-                leader = await self._store.get(CONTROLLER_LEADER)
+                leader = await self._store.get(CONTROLLER_LEADER_KEY)
         except (TimeoutError, Unavailable) as error:
             raise Unavailable(
                 f"node {self._host_id} cannot reach the store to check the controller's leadership",

@@ -22,18 +22,18 @@ JobId = NewType("JobId", str)
 _JOB_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 API_VERSION = 1
 """Every API path is served both with and without the prefix `/v1`. Changes to `/v1` are backward compatible."""
-NODES = "/discoverd/nodes/"
+NODES_PREFIX = "/discoverd/nodes/"
 """Key prefix of each `Node`, followed by its name."""
-ROSTER = "/discoverd/nodes"
-"""The key of the `ClusterRecord`. It is a prefix of `NODES`, so that one read returns a consistent `Roster`."""
-ROUTED_PORTS = "/discoverd/routed_ports/"
+ROSTER_KEY = "/discoverd/nodes"
+"""The key of the `ClusterRecord`. `NODES_PREFIX` starts with it, so one read returns a consistent `Roster`."""
+ROUTED_PORTS_PREFIX = "/discoverd/routed_ports/"
 """Key prefix, followed by a host's address, of a JSON list of the TCP route ports that its router listens on."""
-UPDATES = "/update/"
+UPDATES_PREFIX = "/update/"
 """The store prefix of the state of `hostd update`."""
-PROBLEMS = "/problems/"
+PROBLEMS_PREFIX = "/problems/"
 """Key prefix under which each platform component publishes its problems, as a JSON list of `Condition`."""
-CONTROLLER_LEADER = "/controller/leader"
-"""Key that holds the job ID of the leading controller."""
+CONTROLLER_LEADER_KEY = "/controller/leader"
+"""Key that holds the job ID of the controller leader."""
 PLATFORM_SERVICES = {
     "controller": "apps cannot be deployed or scaled",
     "router": "apps are unreachable from outside the cluster",
@@ -41,10 +41,10 @@ PLATFORM_SERVICES = {
     "blobstore": "apps cannot be pushed, or started on a node where they have not run before",
 }
 """The platform's services, each with the consequence of having no instance."""
-APP_VOLUMES = "/controller/desired/volumes/"
+APP_VOLUMES_PREFIX = "/controller/desired/volumes/"
 """Key prefix of each `VolumeRecord`, followed by `APP_ID.NAME`."""
-BUILD_CACHE = "build-cache"
-"""Name of the volume that an app's builds use. Its content can be recreated."""
+BUILD_CACHE_VOLUME = "build-cache"
+"""Name of the volume for an app's builds. Its content can be recreated."""
 _VOLUME_WITH_ID = re.compile(r"([a-z0-9-]{1,40})\.([a-z0-9._-]{1,63})\+([0-9a-f]{16})(?:\.([0-9a-f]{16}))?")
 APP_PORTS = range(57000, 65536)
 """Host ports that the controller reserves for apps. hostd assigns one only to a `Port` whose `ranges` contain it."""
@@ -80,11 +80,11 @@ def parse_job_id(text: str) -> JobId:
     return JobId(text)
 
 
-class Strict(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class StrictStruct(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Base class of external input. Decoding rejects unknown fields."""
 
 
-class HealthCheck(Strict, frozen=True, kw_only=True):
+class HealthCheck(StrictStruct, frozen=True, kw_only=True):
     """The health check of a port.
 
     The kinds are:
@@ -121,7 +121,7 @@ class HealthCheck(Strict, frozen=True, kw_only=True):
         return 30.0 if self.start_timeout_s is msgspec.UNSET else self.start_timeout_s
 
 
-class ExecSpec(Strict, frozen=True, kw_only=True):
+class ExecSpec(StrictStruct, frozen=True, kw_only=True):
     """An additional command to run inside a running job. Empty fields default to the job's spec.
 
     `env` is merged over the job's environment. `user` may be a name from the job's image. `has_tty` allocates a
@@ -146,10 +146,10 @@ class ExecStarted(msgspec.Struct, frozen=True, kw_only=True):
     pid: int
 
 
-class Port(Strict, frozen=True, kw_only=True):
+class Port(StrictStruct, frozen=True, kw_only=True):
     """A port that the job listens on, published as `host_ip:number`.
 
-    The program listens on `number`, or on `target` if that is not 0. A `target` makes the start slower. The port to
+    The program listens on `number`, or on `target` if that is not 0. A `target` slows down the start. The port to
     listen on is in the environment as `PORT_i`, and the first one also as `PORT`.
 
     `number=0` allocates a free port from `ranges` (inclusive pairs within `APP_PORTS`), or else from the host's range,
@@ -170,7 +170,7 @@ class Port(Strict, frozen=True, kw_only=True):
     target: int = 0
 
 
-class LayerRef(Strict, frozen=True, kw_only=True):
+class LayerRef(StrictStruct, frozen=True, kw_only=True):
     """A reference to an image layer.
 
     `url` is `http://HOST:PORT/PATH` or `http[s]://SERVICE.discoverd/PATH`, and is resolved at download time. It may be
@@ -185,7 +185,7 @@ class LayerRef(Strict, frozen=True, kw_only=True):
     unpacked_max_bytes: int = 0
 
 
-class ImageDefaults(Strict, frozen=True, kw_only=True):
+class ImageDefaults(StrictStruct, frozen=True, kw_only=True):
     """The defaults that an image sets for its jobs, from its OCI configuration."""
 
     entrypoint: tuple[str, ...] = ()
@@ -199,7 +199,7 @@ class ImageDefaults(Strict, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
 
 
-class HostImage(Strict, frozen=True, kw_only=True):
+class HostImage(StrictStruct, frozen=True, kw_only=True):
     """An image in the host's store. `layers` start with the lowest. `reference` is empty unless it was pulled."""
 
     name: str
@@ -209,7 +209,7 @@ class HostImage(Strict, frozen=True, kw_only=True):
     reference: str = ""
 
 
-class ImageUser(Strict, frozen=True, kw_only=True):
+class ImageUser(StrictStruct, frozen=True, kw_only=True):
     """A user as resolved from an image's /etc/passwd and /etc/group.
 
     `groups` are the supplementary groups. `home` may be empty.
@@ -226,14 +226,14 @@ class ImageUser(Strict, frozen=True, kw_only=True):
         return ",".join(map(str, (f"{self.uid}:{self.gid}", *self.groups)))
 
 
-class PruneResult(Strict, frozen=True, kw_only=True):
+class PruneResult(StrictStruct, frozen=True, kw_only=True):
     """The result of `hostd image prune`: bytes of blobs and partial downloads, and the number of unpacked layers."""
 
     freed_bytes: int
-    layers: int
+    layer_count: int
 
 
-class VolumeMount(Strict, frozen=True, kw_only=True):
+class VolumeMount(StrictStruct, frozen=True, kw_only=True):
     """A mount of a named, persistent directory on this host. It is created on first use and outlives the job.
 
     `size_bytes` limits the volume's size. An existing, smaller volume grows if no job has it mounted. With 0, a new
@@ -252,7 +252,7 @@ class VolumeMount(Strict, frozen=True, kw_only=True):
     size_bytes: int = 0
 
 
-class BindMount(Strict, frozen=True, kw_only=True):
+class BindMount(StrictStruct, frozen=True, kw_only=True):
     """A host path mounted into the job. This is privileged and reserved for the platform's own jobs."""
 
     source: str
@@ -281,7 +281,7 @@ def check_mounts(volumes: Sequence[VolumeMount], bind_mounts: Sequence[BindMount
             )
 
 
-class SecretFile(Strict, frozen=True, kw_only=True):
+class SecretFile(StrictStruct, frozen=True, kw_only=True):
     """A read-only file in the job. Its content is never written to disk, except in hostd's own database.
 
     `path` is absolute, or relative to `/run/secrets`. Set either `content` (text) or `content_base64`. The API never
@@ -304,7 +304,7 @@ def redact_secrets(secrets: tuple[SecretFile, ...]) -> tuple[SecretFile, ...]:
     return tuple(msgspec.structs.replace(secret, content="", content_base64="") for secret in secrets)
 
 
-class Resources(Strict, frozen=True, kw_only=True):
+class Resources(StrictStruct, frozen=True, kw_only=True):
     """The resource limits of a job.
 
     `cpu_weight` is a weight, where 1000 is one full share. `cpu_quota_millicores` is a hard limit, or 0 for none. A job
@@ -352,8 +352,8 @@ def _out_of_range(resource: str, value: int, allowed: str) -> Invalid:
     return Invalid(f"{field}: {amount} is outside the allowed range of {allowed}", field=field)
 
 
-class JobSpec(Strict, frozen=True, kw_only=True):
-    """Everything that hostd needs to run one job.
+class JobSpec(StrictStruct, frozen=True, kw_only=True):
+    """The desired state of one job.
 
     Attributes:
         args: The full command.
@@ -414,7 +414,7 @@ class JobSpec(Strict, frozen=True, kw_only=True):
 
 
 JobStatus = Literal["pending", "starting", "running", "stopping", "done", "crashed", "failed"]
-ENDED: frozenset[str] = frozenset({"done", "crashed", "failed"})
+TERMINAL_JOB_STATUSES: frozenset[str] = frozenset({"done", "crashed", "failed"})
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
@@ -434,7 +434,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     - `start-failed`
     - `start-timeout`: killed because it did not become healthy in time
     - `down-timeout`: killed because it was unhealthy for too long
-    - `lost`: the machine went down
+    - `lost`: the host went down
     - `unknown`: its exit was not observed
     """
 
@@ -500,7 +500,7 @@ class JobStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
-    """A sample of the machine. `cpu_s` is the busy time of all cores since boot."""
+    """A sample of the node. `cpu_s` is the busy time of all cores since boot."""
 
     cpus: int
     cpu_s: float
@@ -508,8 +508,8 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
     memory_available_bytes: int
     disk_bytes: int
     disk_free_bytes: int
-    networks_ready: int
-    networks_target: int
+    netns_pool_size: int
+    netns_pool_target_size: int
     hostd_memory_bytes: int
     hostd_cpu_s: float
     spawner_memory_bytes: int
@@ -518,7 +518,7 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stats(msgspec.Struct, frozen=True, kw_only=True):
-    """A sample of the machine and its jobs, taken at `timestamp` (Unix time). Rates are computed from two samples."""
+    """A sample of the node and its jobs, taken at `timestamp` (Unix time). Rates are computed from two samples."""
 
     timestamp: float
     node: NodeStats
@@ -556,7 +556,7 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
 
 
-class SignalRequest(Strict, frozen=True, kw_only=True):
+class SignalRequest(StrictStruct, frozen=True, kw_only=True):
     """A signal to send to a job, 1 to 64."""
 
     number: int
@@ -621,12 +621,12 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
-    """A host that belongs to the cluster, whether it is up or not. It is stored under `NODES`.
+    """A host that belongs to the cluster, whether it is up or not. It is stored under `NODES_PREFIX`.
 
     A node that `is_draining` gets no new jobs, and the controller moves its existing jobs. On a mesh, `mesh_key` is its
     WireGuard public key and `endpoint` is its UDP ADDRESS:PORT.
 
-    `id` is the readable name, which a later machine may reuse. `uuid` is the random identity, which is never reused.
+    `id` is the readable name, which a later node may reuse. `uuid` is the random identity, which is never reused.
     `certificate` is the PEM of the node's own key. `address_serial` counts its address changes. A node that
     `is_superseded` belongs to an earlier generation. It is listed until it is removed, but is not a member.
     """
@@ -645,7 +645,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """The identity of the cluster; all fields are empty before the first node has written it.
+    """The identity of the cluster. All fields are empty before the first node has written it.
 
     `generation` is `NUMBER-RANDOM`. `store_id` is the Raft cluster in which the generation began, empty with an
     external etcd. `removed_nodes` are the most recently removed nodes, oldest first.
@@ -705,7 +705,7 @@ class StoreView(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the cluster, read from the store by a node that is in contact with a quorum.
 
     `services` maps `hostd` and each platform service to the nodes where it is up. `controller_leader` is a node name,
-    or empty. `problems` is everything stored under `PROBLEMS`.
+    or empty. `problems` are the conditions stored under `PROBLEMS_PREFIX`.
     """
 
     is_external: bool = False
@@ -750,11 +750,11 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def store(self) -> StoreView | None:
-        """The store as this node sees it, or else as any other node does."""
+        """The local node's view of the store, or else that of any other node."""
         return next((report.store for report in (self.local_report, *self.reports.values()) if report.store), None)
 
 
-class JoinTokenRequest(Strict, frozen=True, kw_only=True):
+class JoinTokenRequest(StrictStruct, frozen=True, kw_only=True):
     """A request for a `JoinToken` that is valid for `valid_s` seconds."""
 
     valid_s: int = 3600
@@ -768,7 +768,7 @@ class JoinToken(msgspec.Struct, frozen=True, kw_only=True):
     expires_at: float
 
 
-class NewAuthority(Strict, frozen=True, kw_only=True):
+class NewAuthority(StrictStruct, frozen=True, kw_only=True):
     """A CA that is to replace the cluster's. All fields are PEM.
 
     `probe_certificate` is a certificate with its key from the CA that is being replaced, to verify that nodes
@@ -780,7 +780,7 @@ class NewAuthority(Strict, frozen=True, kw_only=True):
     probe_certificate: str = ""
 
 
-class JoinRequest(Strict, frozen=True, kw_only=True):
+class JoinRequest(StrictStruct, frozen=True, kw_only=True):
     """A machine's request to join the cluster, with its preferred name and its mesh parameters.
 
     `secret` is random and known only to this machine. A repeated request must have the same one. `previous_uuid` is the
@@ -812,10 +812,10 @@ class JoinRequest(Strict, frozen=True, kw_only=True):
 
 
 class JoinResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that a machine needs to become a node: its assigned name, the CA with its key, and the roster.
+    """The response to a `JoinRequest`: the new node's name, the CA with its key, and the roster.
 
-    `store`, `store_ca` and `store_cert` are empty unless the cluster uses an external etcd. `mesh` is the address range
-    of the mesh, or empty if there is none.
+    `store`, `store_ca` and `store_cert` are empty unless the cluster uses an external etcd. `mesh_subnet` is the
+    address range of the mesh, or empty if there is none.
     """
 
     host_id: str
@@ -825,7 +825,7 @@ class JoinResponse(msgspec.Struct, frozen=True, kw_only=True):
     store: str = ""
     store_ca: str = ""
     store_cert: str = ""
-    mesh: str = ""
+    mesh_subnet: str = ""
 
 
 class Volume(msgspec.Struct, frozen=True, kw_only=True):
@@ -857,24 +857,24 @@ class VolumeName(NamedTuple):
 
 
 def parse_volume_name(text: str) -> VolumeName | None:
-    """Split a volume's name on a host; return `None` if it contains no ID."""
+    """Split a volume's name on a host. Return `None` if it contains no ID."""
     match = _VOLUME_WITH_ID.fullmatch(text)
     return VolumeName(*match.groups("")) if match else None
 
 
-class VolumeMove(Strict, frozen=True, kw_only=True):
+class VolumeMove(StrictStruct, frozen=True, kw_only=True):
     """A move in progress: the target host, and the ID that the volume will have there."""
 
     host_id: str
     id: str
 
 
-class VolumeRecord(Strict, frozen=True, kw_only=True):
-    """The identity and location of an app's volume. The controller writes it; `hostd remove` reads it.
+class VolumeRecord(StrictStruct, frozen=True, kw_only=True):
+    """The identity and location of an app's volume. The controller writes it, and `hostd remove` reads it.
 
     `state` is `new` until a host has durably created the volume, and no job mounts it before that. It is `missing`
-    if `host_id` responded and did not have it. `error` is why the last move failed. `obsolete_copies` maps the names of
-    replaced copies that are still to be deleted to their hosts.
+    if `host_id` responded and did not have it. `error` is the error of the last move. `obsolete_copies` maps the
+    names of replaced copies that are still to be deleted to their hosts.
     """
 
     app_id: str
@@ -893,11 +893,11 @@ class VolumeRecord(Strict, frozen=True, kw_only=True):
 
     @property
     def has_data(self) -> bool:
-        """Whether losing this volume loses something that cannot be recreated."""
-        return self.state != "new" and self.name != BUILD_CACHE
+        """Whether this volume holds data that cannot be recreated."""
+        return self.state != "new" and self.name != BUILD_CACHE_VOLUME
 
 
-class VolumeSource(Strict, frozen=True, kw_only=True):
+class VolumeSource(StrictStruct, frozen=True, kw_only=True):
     """A volume on another node."""
 
     host_id: str

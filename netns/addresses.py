@@ -35,7 +35,7 @@ def free_subnet(in_use: Collection[IPv4Network], *, start: int) -> IPv4Network:
             subnet = subnets[(start + index) % len(subnets)]
             if not any(subnet.overlaps(network) for network in overlapping):
                 return subnet
-    raise PoolExhausted("every private address range is in use on this machine")
+    raise PoolExhausted("every private address range is in use on this host")
 
 
 class AddressPool:
@@ -48,16 +48,16 @@ class AddressPool:
         self.subnet = subnet
         self.gateway = subnet[1]
         self._allocated: set[IPv4Address] = set()
-        self._last = 1 + start
+        self._last_index = 1 + start
 
     def allocate(self) -> IPv4Address:
         """Allocate the next free address, wrapping around. Raises `PoolExhausted` if there is none."""
         usable_count = self.subnet.num_addresses - 3
         for step in range(usable_count):
-            index = 2 + (self._last - 1 + step) % usable_count
+            index = 2 + (self._last_index - 1 + step) % usable_count
             address = self.subnet[index]
             if address not in self._allocated:
-                self._last = index
+                self._last_index = index
                 self._allocated.add(address)
                 return address
         raise PoolExhausted(f"no free address in {self.subnet}")
@@ -91,11 +91,11 @@ class PortPool:
         if not 1 <= low <= high <= 65535:
             raise ValueError(f"invalid port range {low} to {high}")
         self.low, self.high = low, high
-        self._last = high
+        self._last_port = high
         self._owners: dict[int, str] = {}
         self._sharers: dict[int, set[str]] = {}
         self._sequence = count(1)
-        self._last_allocated: dict[int, int] = {}
+        self._allocation_order: dict[int, int] = {}
 
     def allocate(self, owner: str, *, is_free: Callable[[int], bool] = lambda _: True) -> int:
         """Allocate the next port that has no owner and passes `is_free`, wrapping around.
@@ -103,9 +103,9 @@ class PortPool:
         Raises:
             PoolExhausted: There is no such port.
         """
-        for number in chain(range(self._last + 1, self.high + 1), range(self.low, self._last + 1)):
+        for number in chain(range(self._last_port + 1, self.high + 1), range(self.low, self._last_port + 1)):
             if number not in self._owners and number not in self._sharers and is_free(number):
-                self._last = number
+                self._last_port = number
                 self._owners[number] = owner
                 return number
         raise PoolExhausted(f"no free port from {self.low} to {self.high}")
@@ -118,9 +118,9 @@ class PortPool:
         Raises:
             PoolExhausted: There is no such port.
         """
-        for number in sorted(numbers, key=lambda number: self._last_allocated.get(number, 0)):
+        for number in sorted(numbers, key=lambda number: self._allocation_order.get(number, 0)):
             if number not in self._owners and number not in self._sharers and is_free(number):
-                self._last_allocated[number] = next(self._sequence)
+                self._allocation_order[number] = next(self._sequence)
                 self._owners[number] = owner
                 return number
         raise PoolExhausted("no free port among those reserved for the job")
@@ -140,7 +140,7 @@ class PortPool:
         if holders:
             raise AlreadyAllocated(f"port {number} is in use by {min(holders)}")
         if self.low <= number <= self.high:  # continue from here, so that reuse is also delayed after a restart
-            self._last = number
+            self._last_port = number
         if is_shared:
             self._sharers.setdefault(number, set()).add(owner)
         else:

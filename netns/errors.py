@@ -26,4 +26,4 @@ class AlreadyAllocated(Exception):
 
 
 class NatUnavailable(Exception):
-    """The NAT backend does not work on this machine, or the other backend still has active rules."""
+    """The NAT backend does not work on this host, or the other backend still has active rules."""

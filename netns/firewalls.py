@@ -1,4 +1,4 @@
-"""Let jobs' traffic pass other firewalls on the machine, or report the command that would.
+"""Let jobs' traffic pass other firewalls on the host, or report the command that allows it.
 
 A packet must pass every firewall. All users of iptables (Docker, ufw, libvirt) share the INPUT and FORWARD chains, so
 this module inserts rules there that accept the bridge's traffic. The node's own rules still filter that traffic.
@@ -22,9 +22,9 @@ from netns.nat import Transport
 from netns.syscalls import Nftables
 
 Variant = Literal["nft", "legacy"]
-_LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
-_TIMEOUT_S = 15.0
-_DROPS_ALL = re.compile(r'(?:counter |log (?:prefix "[^"]*" )?)*(?:drop|reject)(?: with .*)?')
+_LEGACY_TABLES_PATH = Path("/proc/thread-self/net/ip_tables_names")
+_IPTABLES_TIMEOUT_S = 15.0
+_DROP_ALL_RULE_PATTERN = re.compile(r'(?:counter |log (?:prefix "[^"]*" )?)*(?:drop|reject)(?: with .*)?')
 
 
 @dataclass(frozen=True)
@@ -53,11 +53,11 @@ class Firewalls:
         If any other rule mentions the bridge, the operator is in control, and the tagged rules are removed. Errors from
         iptables are not raised. `find_problems` reports them.
         """
-        await self._change(lambda saved_table: _accept_rules(saved_table, self._name, self._bridge))
+        await self._sync_tagged_rules(lambda saved_table: _accept_rules(saved_table, self._name, self._bridge))
 
     async def remove(self) -> None:
         """Remove the tagged rules, if there are any."""
-        await self._change(lambda _saved: [])
+        await self._sync_tagged_rules(lambda _saved: [])
 
     def find_problems(self, ports: Iterable[tuple[Transport, int]]) -> tuple[str, ...]:
         """Describe the firewalls that drop jobs' traffic, or incoming traffic to these ports of the host.
@@ -68,13 +68,13 @@ class Firewalls:
         problems = [f"hostd cannot add its rules to iptables: {error}" for error in self._errors.values()]
         for table in dict.fromkeys(chain.table for chain in chains):
             dropping_chains = [chain for chain in chains if chain.table == table]
-            if not _mentions(dropping_chains[0].table_text, self._bridge):
+            if not _mentions_bridge(dropping_chains[0].table_text, self._bridge):
                 problems.append(_describe_blocked_jobs(dropping_chains, self._bridge))
             for chain in dropping_chains:
                 for protocol in ("tcp", "udp") if chain.hook == "input" else ():
                     numbers = {number for kind, number in ports if kind == protocol}
-                    if missing := numbers - _accepted_ports(chain.table_text, protocol, numbers):
-                        problems.append(_describe_blocked_ports(chain, protocol, sorted(missing)))
+                    if blocked_ports := numbers - _accepted_ports(chain.table_text, protocol, numbers):
+                        problems.append(_describe_blocked_ports(chain, protocol, sorted(blocked_ports)))
         return tuple(problems)
 
     def close(self) -> None:
@@ -86,24 +86,24 @@ class Firewalls:
         if "chain FORWARD {" in self._nft.run("list chains ip"):
             yield "nft"
         try:
-            if "filter" in _LEGACY_TABLES.read_text().split():
+            if "filter" in _LEGACY_TABLES_PATH.read_text().split():
                 yield "legacy"
         except OSError:
             return
 
-    async def _change(self, desired_rules: Callable[[str], list[str]]) -> None:
+    async def _sync_tagged_rules(self, desired_rules: Callable[[str], list[str]]) -> None:
         """Make the tagged rules match `desired_rules(saved table)`, in one transaction per iptables variant."""
         self._errors.clear()
         for variant in self._variants():
             try:
-                saved_table = await _run(f"iptables-{variant}-save", "-t", "filter")
+                saved_table = await _run_iptables(f"iptables-{variant}-save", "-t", "filter")
                 desired = desired_rules(saved_table)
                 tagged_rules = [rule for rule in _rules(saved_table) if _is_tagged(rule, self._name)]
                 changes = [f"-D {rule}" for rule in tagged_rules if rule not in desired]
                 changes += [f"-I {rule}" for rule in desired if rule not in tagged_rules]
                 if changes:
                     lines = "\n".join(["*filter", *changes, "COMMIT", ""])
-                    await _run(f"iptables-{variant}-restore", "--noflush", "--wait", "10", stdin=lines)
+                    await _run_iptables(f"iptables-{variant}-restore", "--noflush", "--wait", "10", stdin=lines)
             except KernelError as error:
                 self._errors[variant] = str(error)
 
@@ -120,7 +120,7 @@ def _is_tagged(rule: str, name: str) -> bool:
 def _accept_rules(saved_table: str, name: str, bridge: str) -> list[str]:
     """Return the rules that must be added to a saved filter table for jobs' traffic to pass."""
     rules = _rules(saved_table)
-    if any(_mentions(rule, bridge) for rule in rules if not _is_tagged(rule, name)):
+    if any(_mentions_bridge(rule, bridge) for rule in rules if not _is_tagged(rule, name)):
         return []
     return [
         f"{chain} {direction} {bridge} -m comment --comment {name} -j ACCEPT"
@@ -129,7 +129,7 @@ def _accept_rules(saved_table: str, name: str, bridge: str) -> list[str]:
     ]
 
 
-def _mentions(text: str, bridge: str) -> bool:
+def _mentions_bridge(text: str, bridge: str) -> bool:
     return re.search(rf'(?<![^\s"]){re.escape(bridge)}(?![^\s",])', text) is not None
 
 
@@ -139,7 +139,7 @@ def _chains(ruleset: str) -> Iterator[_Chain]:
         for name, text in re.findall(r"^\tchain (\S+) \{\n(.*?)^\t\}", table_text, re.MULTILINE | re.DOTALL):
             head, *rules = (line.strip() for line in text.splitlines() or [""])
             if hook := re.match(r"type filter hook (input|forward) ", head):
-                drops_by_default = "policy drop;" in head or any(map(_DROPS_ALL.fullmatch, rules))
+                drops_by_default = "policy drop;" in head or any(map(_DROP_ALL_RULE_PATTERN.fullmatch, rules))
                 yield _Chain(table, name, hook[1], drops_by_default, table_text)
 
 
@@ -179,7 +179,7 @@ def _describe_blocked_ports(chain: _Chain, protocol: str, numbers: list[int]) ->
     return f"chain {chain.name} of table {chain.table} blocks {protocol} {ports}; to allow it, run: {fix}"
 
 
-async def _run(*command: str, stdin: str = "") -> str:
+async def _run_iptables(*command: str, stdin: str = "") -> str:
     """Run an iptables command and return its output. Raises `KernelError` on failure or timeout."""
     pipe = asyncio.subprocess.PIPE
     try:
@@ -187,7 +187,7 @@ async def _run(*command: str, stdin: str = "") -> str:
     except OSError as error:
         raise KernelError(error.errno or EIO, "execve", command[0]) from error
     try:
-        async with asyncio.timeout(_TIMEOUT_S):
+        async with asyncio.timeout(_IPTABLES_TIMEOUT_S):
             stdout, stderr = await process.communicate(stdin.encode())
     except TimeoutError as error:
         raise KernelError(ETIMEDOUT, command[0]) from error

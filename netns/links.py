@@ -1,8 +1,8 @@
 """Manage the bridge, veth pairs, addresses, routes and conntrack entries through pyroute2.
 
 Each job gets a veth pair whose inner end is created directly in the job's namespace. The outer end is a bridge port
-that is isolated (jobs communicate only through the host, where the firewall sees their packets), in hairpin mode, and
-locked to the job's MAC address.
+in hairpin mode, locked to the job's MAC address. The port is isolated, so jobs communicate only through the host, where
+the firewall filters their packets.
 
 Deleting a veth waits about 28 ms for an RCU grace period, so jobs leave that to the kernel, which deletes the pair
 together with the namespace. Netlink requests block on the kernel's lock during that cleanup. `Links.connect` therefore
@@ -111,9 +111,11 @@ class Links:
             if await self._addresses(index) == [gateway]:
                 return
             await self._route.addr("replace", index=index, address=str(gateway.ip), prefixlen=gateway.network.prefixlen)
-            for stale in await self._addresses(index):
-                if stale != gateway:
-                    await self._route.addr("del", index=index, address=str(stale.ip), prefixlen=stale.network.prefixlen)
+            for address in await self._addresses(index):
+                if address != gateway:
+                    await self._route.addr(
+                        "del", index=index, address=str(address.ip), prefixlen=address.network.prefixlen
+                    )
 
     async def _addresses(self, index: int = 0) -> list[IPv4Interface]:
         """Return the IPv4 addresses of a device, or of all devices if `index` is 0."""
@@ -202,11 +204,11 @@ class Links:
         routes = [route for route in all_routes if route["dst_len"] == 0 and route.get("oif")]
         if not routes:
             return 0
-        best = min(routes, key=lambda route: int(route.get("priority") or 0))
-        return await self._mtu(int(best.get("oif")))
+        default_route = min(routes, key=lambda route: int(route.get("priority") or 0))
+        return await self._mtu(int(default_route.get("oif")))
 
     async def uplinks(self, addresses: Collection[str], ignored_prefix: str) -> frozenset[str]:
-        """Return the names of the devices that face other machines.
+        """Return the names of the devices that face external networks.
 
         These are the devices with a default route or one of `addresses`, and all whose kind is not in
         `_INTERNAL_LINK_KINDS`, such as network cards, bonds and VLANs. Names that start with `ignored_prefix` are

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from typing import Literal, Protocol
 
-Backend = Literal["nft", "legacy"]
+NatBackend = Literal["nft", "legacy"]
 Transport = Literal["tcp", "udp"]
 
 METADATA_NETWORKS = ("169.254.0.0/16", "168.63.129.16/32", "100.100.100.200/32")
@@ -22,8 +22,8 @@ JOB_SOURCE_PORTS = range(16384, 32768)
 
 The range is below Linux's default ephemeral range and must be the same on all nodes.
 """
-_JOB_ID = re.compile(r"[a-z0-9][a-z0-9.-]{0,62}")
-_NAME = re.compile(r"[a-z][a-z0-9_]{0,14}")
+_JOB_ID_PATTERN = re.compile(r"[a-z0-9][a-z0-9.-]{0,62}")
+_NAME_PATTERN = re.compile(r"[a-z][a-z0-9_]{0,14}")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +41,7 @@ class PortMapping:
     is_public: bool = False
 
     def __post_init__(self) -> None:
-        if not _JOB_ID.fullmatch(self.job_id) or not 1 <= self.port <= 65535:
+        if not _JOB_ID_PATTERN.fullmatch(self.job_id) or not 1 <= self.port <= 65535:
             raise ValueError(f"invalid port mapping: job {self.job_id!r}, port {self.port}")
 
 
@@ -91,7 +91,7 @@ class NatConfig:
     flows_max: int = len(JOB_SOURCE_PORTS) // 2
 
     def __post_init__(self) -> None:
-        if not _NAME.fullmatch(self.name) or not re.fullmatch(r"[a-zA-Z0-9_.-]{1,15}", self.bridge):
+        if not _NAME_PATTERN.fullmatch(self.name) or not re.fullmatch(r"[a-zA-Z0-9_.-]{1,15}", self.bridge):
             raise ValueError(f"invalid NAT name {self.name!r} or bridge name {self.bridge!r}")
 
 
@@ -102,7 +102,7 @@ class Nat(Protocol):
     """
 
     @property
-    def backend(self) -> Backend: ...
+    def backend(self) -> NatBackend: ...
 
     async def ensure_base(self) -> None:
         """Install or repair the base ruleset, preserving existing port mappings and members."""

@@ -1,4 +1,4 @@
-"""Select and open the NAT backend for this machine."""
+"""Select and open the NAT backend for this host."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Literal
 
 from netns import nat_legacy, nat_nft
 from netns.errors import KernelError, NatUnavailable
-from netns.nat import Backend, Nat, NatConfig
+from netns.nat import Nat, NatBackend, NatConfig
 
 
 def open_nat(config: NatConfig, backend: Literal["auto", "nft", "legacy"] = "auto") -> Nat:
     """Open a NAT backend without changing any rule.
 
-    `auto` selects legacy if the machine's `iptables` is the legacy variant and python-iptables is installed, and nft
+    `auto` selects legacy if the host's `iptables` is the legacy variant and python-iptables is installed, and nft
     otherwise.
 
     Raises:
@@ -32,10 +32,10 @@ def open_nat(config: NatConfig, backend: Literal["auto", "nft", "legacy"] = "aut
             )
         return nat_nft.NftNat(config)
     except KernelError as error:
-        raise NatUnavailable(f"NAT backend {backend_name} does not work on this machine: {error}") from error
+        raise NatUnavailable(f"NAT backend {backend_name} does not work on this host: {error}") from error
 
 
-def _detect_backend() -> Backend:
+def _detect_backend() -> NatBackend:
     return "legacy" if _iptables_variant() == "legacy" and nat_legacy.is_installed() else "nft"
 
 

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from netns.errors import KernelError
-from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS, AddressPolicy, Backend, NatConfig, PortMapping, Transport
+from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS, AddressPolicy, NatBackend, NatConfig, PortMapping, Transport
 
 _XTABLES_LOCK_FILE = Path("/run/xtables.lock")
 _LOCK_TIMEOUT_S = 10.0
@@ -50,25 +50,25 @@ class Rule:
     comment: str = ""
 
 
-_ESTABLISHED = (("conntrack", "ctstate", "RELATED,ESTABLISHED"),)
-_REPLIES = (
+_MATCH_ESTABLISHED = (("conntrack", "ctstate", "RELATED,ESTABLISHED"),)
+_ACCEPT_REPLY_RULES = (
     Rule(matches=(("conntrack", "ctdir", "REPLY"),), target="ACCEPT"),
     Rule(matches=(("conntrack", "ctstate", "RELATED"),), target="ACCEPT"),
 )
-"""Narrower than `_ESTABLISHED`, so that a removed member's packets are checked again and its connections are cut."""
+"""Narrower than `_MATCH_ESTABLISHED`, so that the open connections of a removed member are blocked."""
 _REJECT_RULES = (
     Rule(protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"}),
     Rule(target="REJECT"),
 )
 # The virtual state DNAT replaces `--ctstatus`, which does not work through python-iptables.
-_TRANSLATED = (("conntrack", "ctstate", "DNAT"),)
-_TO_LOCAL = (("addrtype", "dst-type", "LOCAL"),)
+_MATCH_DNAT = (("conntrack", "ctstate", "DNAT"),)
+_MATCH_LOCAL_DESTINATION = (("addrtype", "dst-type", "LOCAL"),)
 
 
 class LegacyNat:
     """Implements `Nat` in the legacy nat and filter tables, in the network namespace of the thread that creates it."""
 
-    backend: Backend = "legacy"
+    backend: NatBackend = "legacy"
 
     def __init__(self, config: NatConfig) -> None:
         self._config = config
@@ -78,19 +78,21 @@ class LegacyNat:
 
     async def ensure_base(self) -> None:
         """Rebuild the static chains and insert any missing jumps to them, preserving port mappings and members."""
-        await self._change("filter", self._ensure(_filter_base(self._config)))
-        await self._change("nat", self._ensure(_nat_base(self._config)))
+        await self._change_table("filter", self._base_installer(_filter_base(self._config)))
+        await self._change_table("nat", self._base_installer(_nat_base(self._config)))
 
     async def publish(self, mappings: Iterable[PortMapping]) -> None:
         """Append the rules for these port mappings. Filter rules are added before NAT rules."""
-        for table_name, rules in _rules_of(mappings).items():
+        for table_name, rules in _mapping_rules(mappings).items():
             if rules:
-                await self._change(table_name, functools.partial(self._append, rules=rules))
+                await self._change_table(table_name, functools.partial(self._append, rules=rules))
 
     async def unpublish(self, job_id: str) -> None:
         """Delete the rules that are tagged with the job ID. NAT rules are deleted before filter rules."""
-        await self._change("nat", lambda table: self._purge(table, ("PUBLISHED",), job_id))
-        await self._change("filter", lambda table: self._purge(table, ("PUBLIC", "HOST-PORTS"), job_id))
+        await self._change_table("nat", lambda table: self._delete_tagged_rules(table, ("PUBLISHED",), job_id))
+        await self._change_table(
+            "filter", lambda table: self._delete_tagged_rules(table, ("PUBLIC", "HOST-PORTS"), job_id)
+        )
 
     async def mappings(self) -> tuple[PortMapping, ...]:
         """Reconstruct the port mappings from the rules."""
@@ -100,9 +102,11 @@ class LegacyNat:
         """Rebuild the members' chains in one commit."""
         members = sorted(set(addresses))
         rules = [("MEMBERS", Rule(source=f"{address}/32", target="ACCEPT")) for address in members]
-        reset = functools.partial(Rule, protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"})
+        reset_rule = functools.partial(
+            Rule, protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"}
+        )
         for port in self._config.ports_closed_to_jobs:
-            rules += [("PEERS", reset(destination=f"{address}/32", port=port)) for address in members]
+            rules += [("PEERS", reset_rule(destination=f"{address}/32", port=port)) for address in members]
         for address in members:
             rules.append(("PEERS", Rule(destination=f"{address}/32", target="TO-PEER")))
             rules.append(("PEER-JOBS", Rule(source=f"{address}/32", target="REFUSE")))
@@ -114,7 +118,7 @@ class LegacyNat:
                 table.flush_entries(self._chain(name))
             self._append(table, rules)
 
-        await self._change("filter", change)
+        await self._change_table("filter", change)
 
     async def members(self) -> frozenset[IPv4Address]:
         """Read the current members from the MEMBERS chain."""
@@ -144,8 +148,8 @@ class LegacyNat:
 
     async def remove_all(self) -> None:
         """Remove the node's chains, and the jumps to them, from both tables."""
-        await self._change("nat", lambda table: self._remove(table, _nat_base(self._config)))
-        await self._change("filter", lambda table: self._remove(table, _filter_base(self._config)))
+        await self._change_table("nat", lambda table: self._remove_base(table, _nat_base(self._config)))
+        await self._change_table("filter", lambda table: self._remove_base(table, _filter_base(self._config)))
 
     def close(self) -> None:
         """Stop the worker thread. The rules stay in place."""
@@ -173,7 +177,7 @@ class LegacyNat:
                 continue
             self._iptc.Chain(table, self._chain(name)).append_rule(self._encode(rule, table))
 
-    def _purge(self, table: Any, chains: Iterable[str], comment: str) -> bool:
+    def _delete_tagged_rules(self, table: Any, chains: Iterable[str], comment: str) -> bool:
         has_changed = False
         for name in chains:
             for rule in self._rules(table, name):
@@ -182,7 +186,7 @@ class LegacyNat:
                     has_changed = True
         return has_changed
 
-    def _ensure(self, base: _BaseRuleset) -> Callable[[Any], None]:
+    def _base_installer(self, base: _BaseRuleset) -> Callable[[Any], None]:
         def change(table: Any) -> None:
             for name in (*base.chains, *base.dynamic_chains):
                 if not table.is_chain(self._chain(name)):
@@ -197,17 +201,17 @@ class LegacyNat:
 
         return change
 
-    def _remove(self, table: Any, base: _BaseRuleset) -> None:
+    def _remove_base(self, table: Any, base: _BaseRuleset) -> None:
         node_chains = [self._chain(name) for name in (*base.chains, *base.dynamic_chains)]
         for hook in {hook for hook, _ in base.hooks}:
             chain = self._iptc.Chain(table, hook)
             for rule in list(chain.rules):
                 if _target_of(rule) in node_chains:
                     chain.delete_rule(rule)
-        existing = [name for name in node_chains if table.is_chain(name)]
-        for name in existing:
+        existing_chains = [name for name in node_chains if table.is_chain(name)]
+        for name in existing_chains:
             table.flush_entries(name)
-        for name in existing:
+        for name in existing_chains:
             table.delete_chain(name)
 
     def _encode(self, rule: Rule, table: Any) -> Any:
@@ -236,14 +240,14 @@ class LegacyNat:
 
     def _read_mappings(self) -> tuple[PortMapping, ...]:
         filters = self._table("filter")
-        public = {(_comment_of(rule), *_port_of(rule)) for rule in self._rules(filters, "PUBLIC")}
+        public_ports = {(_comment_of(rule), *_port_of(rule)) for rule in self._rules(filters, "PUBLIC")}
         host_rules = [(rule, None) for rule in self._rules(filters, "HOST-PORTS")]
         dnat_rules = self._rules(self._table("nat"), "PUBLISHED")
         pairs = [*host_rules, *((rule, IPv4Address(rule.target.to_destination)) for rule in dnat_rules)]
         mappings = []
         for rule, address in pairs:
             job_id, (protocol, number) = _comment_of(rule), _port_of(rule)
-            is_public = (job_id, protocol, number) in public
+            is_public = (job_id, protocol, number) in public_ports
             mappings.append(
                 PortMapping(job_id=job_id, protocol=protocol, port=number, address=address, is_public=is_public)
             )
@@ -258,7 +262,7 @@ class LegacyNat:
 
         return await asyncio.get_running_loop().run_in_executor(self._worker, run_and_convert_errors)
 
-    async def _change(self, table_name: str, change: Callable[[Any], bool | None]) -> None:
+    async def _change_table(self, table_name: str, change: Callable[[Any], bool | None]) -> None:
         """Apply `change` to a table on the worker thread. If it returns False, nothing is committed."""
         await self._run_on_worker(lambda: self._commit(table_name, change))
 
@@ -270,13 +274,13 @@ class LegacyNat:
                 table = self._table(table_name)
                 if change(table) is False:
                     return
-                expected = self._rule_counts(table)
+                expected_counts = self._rule_counts(table)
                 try:
                     table.commit()
                 except self._iptc.IPTCError as error:
                     failure = str(error)
                     continue
-                if self._rule_counts(self._table(table_name)) != expected:
+                if self._rule_counts(self._table(table_name)) != expected_counts:
                     raise KernelError(EBADMSG, "iptables", f"table {table_name} differs from what was committed")
                 return
         raise KernelError(EAGAIN, "iptables", failure)
@@ -309,13 +313,13 @@ def _nat_base(config: NatConfig) -> _BaseRuleset:
                 masquerade(protocol="tcp", target_options=job_ports),
                 masquerade(protocol="udp", target_options=job_ports),
                 masquerade(),
-                Rule(source=subnet, destination=subnet, out_interface=bridge, matches=_TRANSLATED, target="MASQUERADE"),
+                Rule(source=subnet, destination=subnet, out_interface=bridge, matches=_MATCH_DNAT, target="MASQUERADE"),
             )
         },
         dynamic_chains=("PUBLISHED",),
         hooks=(
-            ("PREROUTING", Rule(matches=_TO_LOCAL, target="PUBLISHED")),
-            ("OUTPUT", Rule(destination="!127.0.0.0/8", matches=_TO_LOCAL, target="PUBLISHED")),
+            ("PREROUTING", Rule(matches=_MATCH_LOCAL_DESTINATION, target="PUBLISHED")),
+            ("OUTPUT", Rule(destination="!127.0.0.0/8", matches=_MATCH_LOCAL_DESTINATION, target="PUBLISHED")),
             ("POSTROUTING", Rule(target="EGRESS")),
         ),
     )
@@ -330,33 +334,33 @@ def _filter_base(config: NatConfig) -> _BaseRuleset:
                 Rule(target="UPLINKS"),
             ),
             "FROM-UPLINK": (
-                Rule(matches=_ESTABLISHED, target="RETURN"),
-                Rule(matches=_TRANSLATED, target="RETURN"),
+                Rule(matches=_MATCH_ESTABLISHED, target="RETURN"),
+                Rule(matches=_MATCH_DNAT, target="RETURN"),
                 Rule(target="DROP"),
             ),
             "INPUT": (
                 Rule(in_interface=config.bridge, target="TO-HOST"),
                 Rule(in_interface="!lo", destination=f"{config.subnet[1]}/32", target="DROP"),
                 Rule(in_interface="!lo", target="HOST-PORTS"),
-                _from_job_ports("tcp"),
-                _from_job_ports("udp"),
+                _peer_job_rule("tcp"),
+                _peer_job_rule("udp"),
                 *(Rule(in_interface="!lo", protocol="tcp", port=n, target="GUARD") for n in config.member_ports),
             ),
-            "FROM-JOBS": _from_jobs(config, _flow_limit_rule(config)),
+            "FROM-JOBS": _from_jobs_rules(config, _flow_limit_rule(config)),
             "TO-PEER": (
                 *(Rule(protocol=name, target="ACCEPT") for name in ("tcp", "udp", "icmp")),
                 Rule(target="DROP"),
             ),
             "REFUSE": _REJECT_RULES,
             "TO-JOBS": (
-                *_REPLIES,
-                Rule(matches=_TRANSLATED, target="PUBLIC"),
-                Rule(matches=_TRANSLATED, target="MEMBERS"),
+                *_ACCEPT_REPLY_RULES,
+                Rule(matches=_MATCH_DNAT, target="PUBLIC"),
+                Rule(matches=_MATCH_DNAT, target="MEMBERS"),
                 Rule(target="DROP"),
             ),
-            "TO-HOST": _to_host(config, _flow_limit_rule(config)),
+            "TO-HOST": _to_host_rules(config, _flow_limit_rule(config)),
             "GUARD": (
-                *_REPLIES,
+                *_ACCEPT_REPLY_RULES,
                 Rule(in_interface=config.bridge, target="ACCEPT"),
                 Rule(target="PUBLIC"),
                 Rule(target="MEMBERS"),
@@ -380,26 +384,26 @@ def _filter_base(config: NatConfig) -> _BaseRuleset:
 
 
 def _flow_limit_rule(config: NatConfig) -> Rule:
-    """Return the rule that drops packets from a source with too many flows. It must follow `_ESTABLISHED`."""
+    """Return the rule that drops packets from a source with too many flows. It must follow `_MATCH_ESTABLISHED`."""
     return Rule(matches=(("connlimit", "connlimit-above", str(config.flows_max)),), target="DROP")
 
 
-def _from_job_ports(protocol: Transport) -> Rule:
+def _peer_job_rule(protocol: Transport) -> Rule:
     """Return the rule that rejects new flows from the jobs of other members."""
     source_ports = (protocol, "sport", f"{JOB_SOURCE_PORTS[0]}:{JOB_SOURCE_PORTS[-1]}")
     matches = (source_ports, ("conntrack", "ctstate", "NEW"))
     return Rule(in_interface="!lo", protocol=protocol, matches=matches, target="PEER-JOBS")
 
 
-def _from_jobs(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
+def _from_jobs_rules(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
     subnet, bridge = config.subnet, config.bridge
     return (
         Rule(matches=(("conntrack", "ctstate", "INVALID"),), target="DROP"),
         Rule(target="ANTISPOOF"),
-        Rule(matches=_ESTABLISHED, target="ACCEPT"),
+        Rule(matches=_MATCH_ESTABLISHED, target="ACCEPT"),
         Rule(source=f"!{subnet}", target="DROP"),
         flow_limit,
-        Rule(out_interface=bridge, matches=_TRANSLATED, target="ACCEPT"),
+        Rule(out_interface=bridge, matches=_MATCH_DNAT, target="ACCEPT"),
         Rule(out_interface=bridge, target="DROP"),
         *(Rule(destination=address, target=target) for address in METADATA_NETWORKS for target in ("METADATA", "DROP")),
         Rule(target="PEERS"),
@@ -408,7 +412,7 @@ def _from_jobs(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
     )
 
 
-def _to_host(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
+def _to_host_rules(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
     gateway = f"{config.subnet[1]}/32"
     store: tuple[Rule, ...] = ()
     if config.store is not None:
@@ -416,7 +420,7 @@ def _to_host(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
         store = (Rule(protocol="tcp", port=number, destination=f"{address}/32", target="STORE"),)
     return (
         Rule(target="ANTISPOOF"),
-        Rule(matches=_ESTABLISHED, target="ACCEPT"),
+        Rule(matches=_MATCH_ESTABLISHED, target="ACCEPT"),
         Rule(source=f"!{config.subnet}", target="DROP"),
         flow_limit,
         *(
@@ -431,7 +435,7 @@ def _to_host(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
     )
 
 
-def _rules_of(mappings: Iterable[PortMapping]) -> dict[str, list[tuple[str, Rule]]]:
+def _mapping_rules(mappings: Iterable[PortMapping]) -> dict[str, list[tuple[str, Rule]]]:
     """Return the (chain, rule) pairs for these port mappings by table, with the filter table first."""
     filters, nat = [], []
     for mapping in mappings:

@@ -4,7 +4,7 @@ A packet needs one lookup, regardless of the number of mappings. This table cann
 drops. `netns.firewalls` handles that case.
 
 Every packet to a non-public port is checked against `members`, not only the first packet of a connection. Removing a
-member therefore also cuts its open connections.
+member therefore also blocks its open connections.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ipaddress import IPv4Address
 from typing import Any
 
 from netns.errors import KernelError
-from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS, AddressPolicy, Backend, NatConfig, PortMapping, Transport
+from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS, AddressPolicy, NatBackend, NatConfig, PortMapping, Transport
 from netns.syscalls import Nftables
 
 _BASE_RULESET = """
@@ -111,12 +111,12 @@ _PORTS_CLOSED_TO_JOBS_RULE = (
 class NftNat:
     """Implements `Nat` as the table `ip <name>`, in the network namespace of the thread that creates it."""
 
-    backend: Backend = "nft"
+    backend: NatBackend = "nft"
 
     def __init__(self, config: NatConfig) -> None:
         self._config = config
         self._nft = Nftables()
-        self._by_job: dict[str, tuple[PortMapping, ...]] = {}
+        self._mappings_by_job: dict[str, tuple[PortMapping, ...]] = {}
 
     async def ensure_base(self) -> None:
         """Rewrite the table's rules, preserving the elements of its sets."""
@@ -159,31 +159,31 @@ class NftNat:
         A port on the host network can be shared, so its mapping passes to the latest job. Mapping a port that is
         already translated to another address fails with EEXIST.
         """
-        new_mappings = [m for m in mappings if m not in self._by_job.get(m.job_id, ())]
+        new_mappings = [m for m in mappings if m not in self._mappings_by_job.get(m.job_id, ())]
         if not new_mappings:
             return
         shared_ports = {(m.protocol, m.port) for m in new_mappings if m.address is None}
-        existing_mappings = [m for job_mappings in self._by_job.values() for m in job_mappings]
+        existing_mappings = [m for job_mappings in self._mappings_by_job.values() for m in job_mappings]
         replaced_mappings = [m for m in existing_mappings if m.address is None and (m.protocol, m.port) in shared_ports]
         commands = [command for m in replaced_mappings for command in self._element_commands("delete", m)]
         self._nft.run(
             "\n".join([*commands, *(command for m in new_mappings for command in self._element_commands("add", m))])
         )
         for mapping in replaced_mappings:
-            job_mappings = self._by_job[mapping.job_id]
-            self._by_job[mapping.job_id] = tuple(m for m in job_mappings if m != mapping)
-        self._record(new_mappings)
+            job_mappings = self._mappings_by_job[mapping.job_id]
+            self._mappings_by_job[mapping.job_id] = tuple(m for m in job_mappings if m != mapping)
+        self._cache_mappings(new_mappings)
 
     async def unpublish(self, job_id: str) -> None:
         """Delete a job's mappings. If another program changed the table, reload it and delete those that remain."""
         try:
-            self._delete(self._by_job.get(job_id, ()))
+            self._delete(self._mappings_by_job.get(job_id, ()))
         except KernelError as error:
             if error.errno != ENOENT:
                 raise
             await self._reload()
-            self._delete(self._by_job.get(job_id, ()))
-        self._by_job.pop(job_id, None)
+            self._delete(self._mappings_by_job.get(job_id, ()))
+        self._mappings_by_job.pop(job_id, None)
 
     def _delete(self, mappings: Iterable[PortMapping]) -> None:
         if commands := [command for m in mappings for command in self._element_commands("delete", m)]:
@@ -191,18 +191,23 @@ class NftNat:
 
     async def mappings(self) -> tuple[PortMapping, ...]:
         """Reconstruct the port mappings from the table's sets and maps."""
-        public = {_key_of(element) for element in self._read("set", "public")}
-        dnat_elements = [(element, IPv4Address(address)) for element, address in self._read("map", "published")]
+        public_ports = {_protocol_and_port(element) for element in self._list_elements("set", "public")}
+        dnat_elements = [
+            (element, IPv4Address(address)) for element, address in self._list_elements("map", "published")
+        ]
         mappings = []
-        for element, address in [*dnat_elements, *((element, None) for element in self._read("set", "host_ports"))]:
-            protocol, number = _key_of(element)
+        for element, address in [
+            *dnat_elements,
+            *((element, None) for element in self._list_elements("set", "host_ports")),
+        ]:
+            protocol, number = _protocol_and_port(element)
             mappings.append(
                 PortMapping(
                     job_id=element["elem"]["comment"],
                     protocol=protocol,
                     port=number,
                     address=address,
-                    is_public=(protocol, number) in public,
+                    is_public=(protocol, number) in public_ports,
                 )
             )
         return tuple(sorted(mappings, key=lambda m: (m.job_id, m.protocol, m.port)))
@@ -212,7 +217,7 @@ class NftNat:
         self._replace_sets({"members": [str(address) for address in sorted(set(addresses))]})
 
     async def members(self) -> frozenset[IPv4Address]:
-        return frozenset(IPv4Address(element) for element in self._read("set", "members"))
+        return frozenset(IPv4Address(element) for element in self._list_elements("set", "members"))
 
     async def set_policies(self, policies: Iterable[AddressPolicy]) -> None:
         """Replace the sets that implement per-address policies in one transaction."""
@@ -240,7 +245,7 @@ class NftNat:
     async def remove_all(self) -> None:
         """Delete the table."""
         self._nft.run(self._delete_table_commands())
-        self._by_job.clear()
+        self._mappings_by_job.clear()
 
     def close(self) -> None:
         """Free the libnftables context. The rules stay in place."""
@@ -263,7 +268,7 @@ class NftNat:
             commands.append(f"{table} public {{ {element} }}")
         return commands
 
-    def _read(self, kind: str, name: str) -> list[Any]:
+    def _list_elements(self, kind: str, name: str) -> list[Any]:
         try:
             listing = self._nft.run(f"list {kind} ip {self._config.name} {name}")
         except KernelError as error:
@@ -273,12 +278,12 @@ class NftNat:
         return [element for nft_object in _objects(listing, kind) for element in nft_object.get("elem", [])]
 
     async def _reload(self) -> None:
-        self._by_job.clear()
-        self._record(await self.mappings())
+        self._mappings_by_job.clear()
+        self._cache_mappings(await self.mappings())
 
-    def _record(self, mappings: Iterable[PortMapping]) -> None:
+    def _cache_mappings(self, mappings: Iterable[PortMapping]) -> None:
         for mapping in mappings:
-            self._by_job[mapping.job_id] = (*self._by_job.get(mapping.job_id, ()), mapping)
+            self._mappings_by_job[mapping.job_id] = (*self._mappings_by_job.get(mapping.job_id, ()), mapping)
 
 
 def is_active(name: str) -> bool:
@@ -300,6 +305,6 @@ def _objects(listing: str, kind: str) -> list[dict[str, Any]]:
     return [entry[kind] for entry in json.loads(listing or '{"nftables": []}')["nftables"] if kind in entry]
 
 
-def _key_of(element: Any) -> tuple[Transport, int]:
+def _protocol_and_port(element: Any) -> tuple[Transport, int]:
     protocol, number = element["elem"]["val"]["concat"]
     return protocol, number

@@ -21,7 +21,7 @@ Redirects = Mapping[tuple[Transport, int], int]
 
 TIMEOUT_S = 30.0
 # NAT enables connection tracking in the namespace. No cgroup is charged for that memory, so limit the flows.
-_RULES = """
+_BASE_RULESET = """
 add table ip job
 add chain ip job redirects {{ type nat hook prerouting priority dstnat; }}
 add chain ip job untracked {{ type filter hook output priority raw; }}
@@ -38,9 +38,9 @@ async def redirect(netns_fd: int, redirects: Redirects) -> None:
         KernelError: `nft` failed.
         TimeoutError: `nft` did not finish within `TIMEOUT_S`.
     """
-    rules = _RULES.format(flows_max=NatConfig.flows_max)
-    for (protocol, number), target in redirects.items():
-        rules += f"add rule ip job redirects {protocol} dport {number} redirect to :{target}\n"
+    rules = _BASE_RULESET.format(flows_max=NatConfig.flows_max)
+    for (protocol, published_port), target_port in redirects.items():
+        rules += f"add rule ip job redirects {protocol} dport {published_port} redirect to :{target_port}\n"
     command = ("nsenter", f"--net=/proc/self/fd/{netns_fd}", "nft", rules)
     process = await asyncio.create_subprocess_exec(*command, stderr=subprocess.PIPE, pass_fds=[netns_fd])
     async with asyncio.timeout(TIMEOUT_S):

@@ -211,11 +211,11 @@ def pidfd_exit_status(pidfd: int) -> int | None:
 
 @functools.cache
 def syscall_numbers() -> dict[str, int]:
-    """Return this machine's syscall numbers by name. Raises `KernelError` on an unsupported architecture."""
-    machine = os.uname().machine
-    if machine not in ("x86_64", "aarch64"):
-        raise KernelError(errno.ENOSYS, "syscall", machine)
-    return {name: numbers[machine == "aarch64"] for name, numbers in _SYSCALL_NUMBERS.items()}
+    """Return this architecture's syscall numbers by name. Raises `KernelError` on an unsupported architecture."""
+    architecture = os.uname().machine
+    if architecture not in ("x86_64", "aarch64"):
+        raise KernelError(errno.ENOSYS, "syscall", architecture)
+    return {name: numbers[architecture == "aarch64"] for name, numbers in _SYSCALL_NUMBERS.items()}
 
 
 def syscall(number: int, *arguments: int) -> int:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from netns.errors import KernelError
 
-_ROOT = Path("/proc/sys/net")
+_SYSCTL_DIR = Path("/proc/sys/net")
 
 Transform = Callable[[str], str]
 """Computes a sysctl's desired value from its current value."""
@@ -31,8 +31,10 @@ def with_port_ranges(*ranges: range) -> Transform:
 
     def extend(current: str) -> str:
         existing_ranges = [(int(part.split("-")[0]), int(part.split("-")[-1])) for part in current.split(",") if part]
-        missing = [r for r in ranges if not any(first <= r[0] and r[-1] <= last for first, last in existing_ranges)]
-        return ",".join(filter(None, (current, *(f"{r[0]}-{r[-1]}" for r in missing))))
+        missing_ranges = [
+            r for r in ranges if not any(first <= r[0] and r[-1] <= last for first, last in existing_ranges)
+        ]
+        return ",".join(filter(None, (current, *(f"{r[0]}-{r[-1]}" for r in missing_ranges))))
 
     return extend
 
@@ -40,7 +42,7 @@ def with_port_ranges(*ranges: range) -> Transform:
 def read(name: str) -> str | None:
     """Return the value of a sysctl such as `ipv4/ip_forward`, or None if it does not exist."""
     try:
-        return (_ROOT / name).read_text().strip()
+        return (_SYSCTL_DIR / name).read_text().strip()
     except OSError:
         return None
 
@@ -48,7 +50,7 @@ def read(name: str) -> str | None:
 def write(name: str, value: str) -> None:
     """Set a sysctl. Raises `KernelError` on failure."""
     try:
-        (_ROOT / name).write_text(value + "\n")
+        (_SYSCTL_DIR / name).write_text(value + "\n")
     except OSError as error:
         raise KernelError(error.errno or 0, "write", f"/proc/sys/net/{name}") from error
 
@@ -58,14 +60,14 @@ def ensure(transforms: Mapping[str, Transform], backup_file: Path) -> dict[str, 
 
     The original value of each changed sysctl is saved in `backup_file`.
     """
-    current = {name: value for name in transforms if (value := read(name)) is not None}
-    changes = {name: desired for name, value in current.items() if (desired := transforms[name](value)) != value}
+    current_values = {name: value for name in transforms if (value := read(name)) is not None}
+    changes = {name: desired for name, value in current_values.items() if (desired := transforms[name](value)) != value}
     if changes:
-        originals = _load_backup(backup_file)
-        _save_backup(backup_file, {name: current[name] for name in changes} | originals)
+        original_values = _load_backup(backup_file)
+        _save_backup(backup_file, {name: current_values[name] for name in changes} | original_values)
     for name, value in changes.items():
         write(name, value)
-    return current | {name: read(name) or value for name, value in changes.items()}
+    return current_values | {name: read(name) or value for name, value in changes.items()}
 
 
 def original_value(name: str, backup_file: Path) -> str | None:
@@ -91,6 +93,6 @@ def _load_backup(backup_file: Path) -> dict[str, str]:
 
 def _save_backup(backup_file: Path, values: Mapping[str, str]) -> None:
     backup_file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = backup_file.with_name(backup_file.name + ".new")
-    temporary.write_text(json.dumps(values))
-    temporary.replace(backup_file)
+    temporary_file = backup_file.with_name(backup_file.name + ".new")
+    temporary_file.write_text(json.dumps(values))
+    temporary_file.replace(backup_file)

@@ -19,14 +19,14 @@ from urllib.parse import SplitResult, urlsplit
 from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, NameInvalid, RootfsError
 from rootfs.oci.store import BlobWriter, ImageStore
 
-Resolve = Callable[[str], Awaitable[list[tuple[str, int]]]]
+ResolveService = Callable[[str], Awaitable[list[tuple[str, int]]]]
 ServiceTls = Callable[[], ssl.SSLContext]
 
 _SERVICE_SUFFIX = ".discoverd"
-_BATCH_BYTES = 1024 * 1024
+_CHUNK_BYTES = 1024 * 1024
 _CONNECT_TIMEOUT_S = 5.0
 _STALL_TIMEOUT_S = 30.0
-_ATTEMPTS = 3
+_FETCH_ATTEMPTS = 3
 _RETRY_DELAY_S = 0.5
 
 
@@ -38,7 +38,7 @@ class ArtifactFetcher:
     """
 
     def __init__(
-        self, store: ImageStore, *, resolve: Resolve | None = None, service_tls: ServiceTls | None = None
+        self, store: ImageStore, *, resolve: ResolveService | None = None, service_tls: ServiceTls | None = None
     ) -> None:
         self._service_tls = service_tls
         self._store = store
@@ -47,7 +47,7 @@ class ArtifactFetcher:
     async def fetch(self, url: str, digest: str, size_bytes: int | None = None) -> Path:
         """Return the blob's path in the store, downloading the blob if it is missing.
 
-        Tries each address in turn. After a network failure, the whole list is tried again, up to three times in total.
+        Tries each address in order. After a network failure, the whole list is tried again, up to three times in total.
 
         Raises:
             NameInvalid: The URL or the digest is malformed.
@@ -58,16 +58,16 @@ class ArtifactFetcher:
         """
         if self._store.has_blob(digest):
             return self._store.blob(digest)
-        parsed = _parse(url)
+        parsed_url = _parse_url(url)
         failure: Exception | None = None
-        for attempt in range(_ATTEMPTS):
+        for attempt in range(_FETCH_ATTEMPTS):
             if attempt:
                 await asyncio.sleep(_RETRY_DELAY_S * attempt)
-            addresses = await self._addresses(parsed)
+            addresses = await self._addresses(parsed_url)
             permanent_errors: list[RootfsError] = []
             for host, port in addresses:
                 try:
-                    await self._fetch_from(parsed, host, port, digest, size_bytes)
+                    await self._fetch_from(parsed_url, host, port, digest, size_bytes)
                     return self._store.blob(digest)
                 except (BlobMissing, BlobMismatch) as error:
                     permanent_errors.append(error)
@@ -142,7 +142,7 @@ class _Download:
                 offset_bytes = writer.size_bytes
                 with closing(self._connection), self._request(offset_bytes) as response:
                     self._check_response(response, offset_bytes, size_bytes)
-                    problem = _copy(response, writer)
+                    problem = _copy_body(response, writer)
                 if not problem:
                     return
                 if writer.size_bytes == offset_bytes or response.getheader("Accept-Ranges") != "bytes":
@@ -169,23 +169,23 @@ class _Download:
             raise BlobMismatch(f"{url} has {response.length} bytes, expected {size_bytes - offset_bytes}")
 
 
-def _copy(response: HTTPResponse, writer: BlobWriter) -> str:
+def _copy_body(response: HTTPResponse, writer: BlobWriter) -> str:
     """Copy the response body to `writer`. Return why the body is incomplete, or "" if it is complete."""
     try:
-        while chunk := response.read1(_BATCH_BYTES):
+        while chunk := response.read1(_CHUNK_BYTES):
             writer.write(chunk)
     except (ConnectionError, TimeoutError, ssl.SSLError) as error:
         return f"download interrupted: {error}"
     return "download interrupted" if response.length else ""
 
 
-def _parse(url: str) -> SplitResult:
+def _parse_url(url: str) -> SplitResult:
     try:
-        parsed = urlsplit(url)
-        _ = parsed.port  # The port is only validated on access.
+        parsed_url = urlsplit(url)
+        _ = parsed_url.port  # The port is only validated on access.
     except ValueError as error:
         raise NameInvalid(f"invalid URL {url[:200]!r}: {error}") from error
-    if parsed.scheme not in ("http", "https") or not parsed.hostname:
+    if parsed_url.scheme not in ("http", "https") or not parsed_url.hostname:
         hint = "use http://HOST:PORT/PATH or http://SERVICE.discoverd/PATH"
         raise NameInvalid(f"invalid URL {url[:200]!r}", hint=hint)
-    return parsed
+    return parsed_url

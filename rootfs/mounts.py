@@ -50,7 +50,7 @@ from pathlib import Path
 
 from rootfs.errors import NameInvalid
 
-Step = tuple[str | int | None, ...]
+PlanStep = tuple[str | int | None, ...]
 
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC = 1, 2, 4, 8
 MS_REMOUNT, MS_BIND, MS_REC, MS_STRICTATIME = 32, 4096, 16384, 1 << 24
@@ -60,7 +60,7 @@ _REMOUNT_READ_ONLY = MS_REMOUNT | MS_BIND | MS_RDONLY
 INIT_PATH = "/dev/.hostd-init"
 _HOST_LAYER_INIT = "/.hostd/init"
 _OPTIONS_MAX_BYTES = 4095  # The kernel accepts one page of mount data, including the terminating NUL.
-_FIRST_FD = 256
+_FIRST_LAYER_FD = 256
 
 _DEVICES = (("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0))
 _DEV_LINKS = (
@@ -89,7 +89,7 @@ MASKED_PATHS = (
 )
 READ_ONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 _RESERVED_PATHS = ("/proc", "/sys", "/dev", "/.hostd")
-_CGROUPS = "/sys/fs/cgroup"
+_CGROUP_MOUNT_POINT = "/sys/fs/cgroup"
 _TTY_GID = 5
 
 
@@ -114,12 +114,12 @@ class Bind:
     flags: int = 0
 
 
-def probe() -> KernelPaths:
+def probe_kernel_paths() -> KernelPaths:
     """Detect which paths exist. A job's `/proc` and `/sys` come from the same kernel as the host's."""
-    masked = [Path(path) for path in MASKED_PATHS]
+    masked_paths = [Path(path) for path in MASKED_PATHS]
     return KernelPaths(
-        masked_files=tuple(str(path) for path in masked if path.exists() and not path.is_dir()),
-        masked_dirs=tuple(str(path) for path in masked if path.is_dir()),
+        masked_files=tuple(str(path) for path in masked_paths if path.exists() and not path.is_dir()),
+        masked_dirs=tuple(str(path) for path in masked_paths if path.is_dir()),
         read_only=tuple(path for path in READ_ONLY_PATHS if Path(path).exists()),
         has_mqueue="mqueue" in Path("/proc/filesystems").read_text().split(),
     )
@@ -137,14 +137,14 @@ def plan(
     uid_base: int = 0,
     idmaps: Sequence[str] = (),
     attached: Sequence[tuple[str, str, bool]] = (),
-) -> list[Step]:
+) -> list[PlanStep]:
     """Return the mount steps for one job.
 
     Args:
         lower: The layers, bottom first. The last one is the host layer.
         upper: The overlay's upper directory.
         work: The overlay's work directory.
-        kernel: The result of `probe`.
+        kernel: The result of `probe_kernel_paths`.
         binds: Bind mounts, in any order.
         shm_bytes: The size of /dev/shm.
         cgroups: The job's cgroup directories on the host, by controller ("" for cgroup v2). They are mounted
@@ -156,26 +156,26 @@ def plan(
     Raises:
         NameInvalid: A bind target is invalid, or the layers do not fit into one mount call.
     """
-    steps: list[Step] = [("idmap", path) for path in idmaps] if uid_base else []
+    steps: list[PlanStep] = [("idmap", path) for path in idmaps] if uid_base else []
     steps.extend(("attach", *arguments) for arguments in attached)
-    steps.extend(_overlay(lower, upper, work))
+    steps.extend(_overlay_steps(lower, upper, work))
     steps.append(("mount", "proc", "/proc", "proc", _RESTRICTED_FLAGS, None))
-    steps.extend(_dev(has_mqueue=kernel.has_mqueue, shm_bytes=shm_bytes, uid_base=uid_base))
+    steps.extend(_dev_steps(has_mqueue=kernel.has_mqueue, shm_bytes=shm_bytes, uid_base=uid_base))
     steps.append(("mount", "sysfs", "/sys", "sysfs", _RESTRICTED_FLAGS | MS_RDONLY, None))
     steps.extend(_protect_kernel_paths(kernel))
     steps.extend(_cgroup_view(cgroups or {}))
     # Mount parents before children, so that binds can be nested.
     for bind in sorted(binds, key=lambda bind: (bind.target.count("/"), bind.target)):
-        steps.extend(_bind(bind))
+        steps.extend(_bind_steps(bind))
     return steps
 
 
-def read_only(paths: Iterable[str]) -> list[Step]:
+def read_only_steps(paths: Iterable[str]) -> list[PlanStep]:
     """Return steps that make directories of the image read-only. They must come last in a plan.
 
     If `/` is among them, `/tmp` and the existing mounts stay writable. Raises `NameInvalid`.
     """
-    steps: list[Step] = []
+    steps: list[PlanStep] = []
     for path in sorted(set(paths), reverse=True):  # children first, while their parents are still writable
         bind_target, mode = ("/tmp", 0o1777) if path == "/" else (check_target(path), 0o755)
         steps.append(("mkdir", bind_target, mode))
@@ -197,13 +197,13 @@ def check_target(path: str) -> str:
     return path
 
 
-def _overlay(lower: Sequence[Path], upper: Path, work: Path) -> list[Step]:
+def _overlay_steps(lower: Sequence[Path], upper: Path, work: Path) -> list[PlanStep]:
     # volatile: the upper directory is discarded with the job, so fsync and unmount need not wait for the disk.
     other_options = f",upperdir={_escape(upper)},workdir={_escape(work)},volatile"
-    steps: list[Step] = []
+    steps: list[PlanStep] = []
     options = "lowerdir=" + ":".join(_escape(path) for path in reversed(lower)) + other_options
     if len(options.encode()) > _OPTIONS_MAX_BYTES:
-        layer_fds = list(enumerate(reversed(lower), _FIRST_FD))
+        layer_fds = list(enumerate(reversed(lower), _FIRST_LAYER_FD))
         steps = [("open", str(path), fd) for fd, path in layer_fds]
         options = "lowerdir=" + ":".join(f"/proc/self/fd/{fd}" for fd, _ in layer_fds) + other_options
     if len(options.encode()) > _OPTIONS_MAX_BYTES:
@@ -219,24 +219,24 @@ def _escape(path: Path) -> str:
     return str(path).replace("\\", "\\\\").replace(":", "\\:").replace(",", "\\,")
 
 
-def _cgroup_view(cgroups: Mapping[str, str]) -> list[Step]:
+def _cgroup_view(cgroups: Mapping[str, str]) -> list[PlanStep]:
     """Expose the job's cgroups at the standard path, where programs look up their limits."""
-    read_only = MS_BIND | MS_RDONLY | _RESTRICTED_FLAGS
+    read_only_flags = MS_BIND | MS_RDONLY | _RESTRICTED_FLAGS
     if not cgroups:
         return []  # The job's sysfs has an empty directory there.
     if "" in cgroups:
-        return [("mount", cgroups[""], _CGROUPS, None, read_only, None)]
-    steps: list[Step] = [("mount", "tmpfs", _CGROUPS, "tmpfs", _RESTRICTED_FLAGS, "mode=755,size=16k")]
+        return [("mount", cgroups[""], _CGROUP_MOUNT_POINT, None, read_only_flags, None)]
+    steps: list[PlanStep] = [("mount", "tmpfs", _CGROUP_MOUNT_POINT, "tmpfs", _RESTRICTED_FLAGS, "mode=755,size=16k")]
     for name, directory in sorted(cgroups.items()):
-        steps.append(("mkdir", f"{_CGROUPS}/{name}", 0o755))
-        steps.append(("mount", directory, f"{_CGROUPS}/{name}", None, read_only, None))
-    steps.append(("mount", None, _CGROUPS, None, _REMOUNT_READ_ONLY | _RESTRICTED_FLAGS, None))
+        steps.append(("mkdir", f"{_CGROUP_MOUNT_POINT}/{name}", 0o755))
+        steps.append(("mount", directory, f"{_CGROUP_MOUNT_POINT}/{name}", None, read_only_flags, None))
+    steps.append(("mount", None, _CGROUP_MOUNT_POINT, None, _REMOUNT_READ_ONLY | _RESTRICTED_FLAGS, None))
     return steps
 
 
 @lru_cache(64)
-def _dev(*, has_mqueue: bool, shm_bytes: int, uid_base: int) -> tuple[Step, ...]:
-    steps: list[Step] = [
+def _dev_steps(*, has_mqueue: bool, shm_bytes: int, uid_base: int) -> tuple[PlanStep, ...]:
+    steps: list[PlanStep] = [
         ("mount", "tmpfs", "/dev", "tmpfs", MS_NOSUID | MS_NOEXEC | MS_STRICTATIME, "mode=755,size=65536k")
     ]
     steps += [("mknod", f"/dev/{name}", 0o666, major, minor) for name, major, minor in _DEVICES]
@@ -254,8 +254,8 @@ def _dev(*, has_mqueue: bool, shm_bytes: int, uid_base: int) -> tuple[Step, ...]
 
 
 @lru_cache(4)
-def _protect_kernel_paths(kernel: KernelPaths) -> tuple[Step, ...]:
-    steps: list[Step] = []
+def _protect_kernel_paths(kernel: KernelPaths) -> tuple[PlanStep, ...]:
+    steps: list[PlanStep] = []
     for path in kernel.read_only:
         steps.append(("mount", None, path, None, MS_BIND | MS_REC, None))
         steps.append(("mount", None, path, None, _REMOUNT_READ_ONLY | _RESTRICTED_FLAGS, None))
@@ -264,7 +264,7 @@ def _protect_kernel_paths(kernel: KernelPaths) -> tuple[Step, ...]:
     return tuple(steps)
 
 
-def _bind(bind: Bind) -> list[Step]:
+def _bind_steps(bind: Bind) -> list[PlanStep]:
     # Not recursive: the source's submounts must not appear in the job, where they could not be made read-only.
     target = check_target(bind.target)
     flags = MS_REMOUNT | MS_BIND | MS_NOSUID | MS_NODEV | (MS_RDONLY if bind.is_read_only else 0) | bind.flags

@@ -14,8 +14,8 @@ from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import read
 
 _GROUPS_MAX = 64
-_NUMBER = re.compile(r"\d{1,10}")
-_NAME = re.compile(r"[^\s:/\x00]{1,256}")
+_ID_PATTERN = re.compile(r"\d{1,10}")
+_NAME_PATTERN = re.compile(r"[^\s:/\x00]{1,256}")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,13 +39,13 @@ def find_user(layers: Sequence[Path], text: str) -> User:
     """
     user, _, group = text.partition(":")
     user = user or "0"
-    if not _NAME.fullmatch(user) or (group and not _NAME.fullmatch(group)):
+    if not _NAME_PATTERN.fullmatch(user) or (group and not _NAME_PATTERN.fullmatch(group)):
         raise NameInvalid(f"invalid user {text[:80]!r}", hint="use USER or USER:GROUP, as names or numeric IDs")
     name, account = _lookup_user(read(layers, "etc/passwd"), user)
-    if account is None and not _NUMBER.fullmatch(user):
+    if account is None and not _ID_PATTERN.fullmatch(user):
         raise NameInvalid(f"the image has no user {user[:80]!r}", hint="use a numeric user ID instead")
     account = account or User(uid=int(user), gid=0)
-    if _NUMBER.fullmatch(group):
+    if _ID_PATTERN.fullmatch(group):
         return replace(account, gid=int(group))
     groups = _parse_groups(read(layers, "etc/group"))
     if group:
@@ -59,7 +59,7 @@ def find_user(layers: Sequence[Path], text: str) -> User:
 def _lookup_user(content: bytes, name_or_uid: str) -> tuple[str, User | None]:
     for line in content.decode("utf-8", "replace").split("\n"):
         fields = line.split(":")
-        if len(fields) < 6 or not (_NUMBER.fullmatch(fields[2]) and _NUMBER.fullmatch(fields[3])):
+        if len(fields) < 6 or not (_ID_PATTERN.fullmatch(fields[2]) and _ID_PATTERN.fullmatch(fields[3])):
             continue
         if name_or_uid in (fields[0], str(int(fields[2]))):
             home = fields[5] if fields[5].startswith("/") and "\0" not in fields[5] and len(fields[5]) < 4096 else ""
@@ -72,7 +72,7 @@ def _parse_groups(content: bytes) -> dict[str, tuple[int, list[str]]]:
     groups: dict[str, tuple[int, list[str]]] = {}
     for line in content.decode("utf-8", "replace").split("\n"):
         fields = line.strip().split(":")
-        if len(fields) >= 3 and _NUMBER.fullmatch(fields[2]):
+        if len(fields) >= 3 and _ID_PATTERN.fullmatch(fields[2]):
             groups.setdefault(
                 fields[0], (int(fields[2]), fields[3].split(",") if len(fields) > 3 and fields[3] else [])
             )

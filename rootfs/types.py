@@ -7,6 +7,7 @@ it validates the digest.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 import msgspec
 
@@ -19,8 +20,11 @@ MEDIA_CONFIG = "application/vnd.oci.image.config.v1+json"
 MEDIA_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 MEDIA_INDEX = "application/vnd.oci.image.index.v1+json"
 
-_DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
-_IMAGE_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
+_DIGEST_PATTERN = re.compile(r"sha256:([0-9a-f]{64})")
+_IMAGE_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
+
+ReportProgress = Callable[[str], None]
+"""Receives one line of progress for the operator."""
 
 
 class StoredLayer(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,7 +65,7 @@ class StoredImage(msgspec.Struct, frozen=True, kw_only=True):
 
 def digest_hex(digest: str) -> str:
     """Return the 64 hex digits of a digest. Raises `NameInvalid`."""
-    match = _DIGEST.fullmatch(digest)
+    match = _DIGEST_PATTERN.fullmatch(digest)
     if match is None:
         raise NameInvalid(f"invalid digest {digest[:100]!r}", hint="use sha256: followed by 64 lowercase hex digits")
     return match[1]
@@ -75,7 +79,7 @@ PLATFORM_IMAGES = frozenset({"base", "system", "stack", "build"})
 
 def parse_image_name(text: str) -> str:
     """Validate an image name: 1 to 63 of `a-z 0-9 . _ -`, starting with a letter or digit. Raises `NameInvalid`."""
-    if not _IMAGE_NAME.fullmatch(text):
+    if not _IMAGE_NAME_PATTERN.fullmatch(text):
         hint = "use lowercase letters, digits, dots, dashes and underscores"
         raise NameInvalid(f"invalid image name {text[:80]!r}", hint=hint)
     return text

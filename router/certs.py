@@ -16,15 +16,15 @@ from discovery.wire.files import write_private
 from router.table import Certificate
 
 
-def write_all(directory: Path, crt_list: Path, certificates: Iterable[Certificate]) -> None:
+def write_certificates(directory: Path, crt_list: Path, certificates: Iterable[Certificate]) -> None:
     """Write missing certificate files and the crt-list, and remove files that are no longer used."""
     certs_dir = directory / "certs"
     certs_dir.mkdir(mode=0o700, exist_ok=True)
-    default = certs_dir / "default.pem"
-    if not default.exists():
-        make_self_signed(default)
-    lines = [str(default)]
-    used_files = {default}
+    default_file = certs_dir / "default.pem"
+    if not default_file.exists():
+        write_self_signed(default_file)
+    lines = [str(default_file)]
+    used_files = {default_file}
     for certificate in certificates:
         fingerprint = hashlib.sha256((certificate.domain + certificate.pem).encode()).hexdigest()[:24]
         path = certs_dir / f"{fingerprint}.pem"
@@ -33,11 +33,11 @@ def write_all(directory: Path, crt_list: Path, certificates: Iterable[Certificat
         used_files.add(path)
         lines.append(f"{path} {certificate.domain}")
     write_private(crt_list, "\n".join(lines) + "\n")
-    for stale in set(certs_dir.glob("*.pem")) - used_files:
-        stale.unlink()
+    for stale_file in set(certs_dir.glob("*.pem")) - used_files:
+        stale_file.unlink()
 
 
-def make_self_signed(path: Path) -> None:
+def write_self_signed(path: Path) -> None:
     """Create the default certificate in a subprocess, which keeps `cryptography` out of the router's memory."""
     command = [sys.executable, "-P", "-m", "discovery.wire.tls.certificates", "no-such-app.invalid"]
     write_private(path, subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout)

@@ -28,16 +28,16 @@ LAST_ADDED_KEY = "/router/last_added"
 """Updated with every new route, so that two conflicting routes cannot be added concurrently."""
 PROBLEMS_PREFIX = "/router/problems/"
 """Each router that cannot serve all routes has one leased key under this prefix. It maps route IDs to problems."""
-PORTS_REQUEST = "/router/ports_request"
+PORTS_REQUEST_KEY = "/router/ports_request"
 """A random ID. When it changes, every router reports the ports of its backends."""
-PORTS_REPLIES = "/router/ports_replies/"
+PORTS_REPLIES_PREFIX = "/router/ports_replies/"
 """One key per host address. Its value is a JSON pair of the request ID and the ports."""
-TCP_PORT_LOW, TCP_PORT_HIGH = 3000, 3500
+TCP_PORT_MIN, TCP_PORT_MAX = 3000, 3500
 RESERVED_TCP_PORTS = frozenset({80, 443})
-_LABEL = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
-_DOMAIN = re.compile(rf"(\*\.)?{_LABEL}(\.{_LABEL})*")
-_TOKEN = re.compile(r"[0-9a-f]*")
-_PATH = re.compile(r"/([A-Za-z0-9._~!$&'()*+,;=:@%-]+/)*")
+_LABEL_PATTERN = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
+_DOMAIN_PATTERN = re.compile(rf"(\*\.)?{_LABEL_PATTERN}(\.{_LABEL_PATTERN})*")
+_TOKEN_PATTERN = re.compile(r"[0-9a-f]*")
+_PATH_PATTERN = re.compile(r"/([A-Za-z0-9._~!$&'()*+,;=:@%-]+/)*")
 
 
 def validate_route(route: Route) -> Route:
@@ -53,16 +53,16 @@ def validate_route(route: Route) -> Route:
         if route.domain or not 1 <= route.port <= 65535 or route.port in RESERVED_TCP_PORTS:
             hint = "use a port from 1 to 65535 other than 80 and 443, and no domain"
             raise InvalidRoute(f"invalid TCP route on port {route.port}", hint=hint)
-        if not _TOKEN.fullmatch(route.proxy_token):
+        if not _TOKEN_PATTERN.fullmatch(route.proxy_token):
             raise InvalidRoute("the route's PROXY token is not hexadecimal")
         return route
     domain = route.domain.lower().rstrip(".")
-    if len(domain) > 253 or not _DOMAIN.fullmatch(domain):
+    if len(domain) > 253 or not _DOMAIN_PATTERN.fullmatch(domain):
         raise InvalidRoute(
             f"invalid domain {route.domain[:80]!r}", hint="use a name such as www.example.com or *.example.com"
         )
     path = "/" + route.path.strip("/") + "/" if route.path.strip("/") else "/"
-    if len(path) > 500 or not _PATH.fullmatch(path):
+    if len(path) > 500 or not _PATH_PATTERN.fullmatch(path):
         raise InvalidRoute(
             f"path {route.path[:80]!r} cannot be routed", hint="use a path such as /api/, without spaces or a query"
         )
@@ -89,7 +89,7 @@ def validate_key_pair(pem: str) -> None:
         InvalidCertificate: The pair cannot be served.
     """
 
-    def refuse() -> NoReturn:
+    def reject_passphrase() -> NoReturn:
         raise InvalidCertificate(
             "the private key has a passphrase", hint="remove it with `openssl pkey -in KEY -out PLAIN`"
         )
@@ -99,7 +99,7 @@ def validate_key_pair(pem: str) -> None:
         file.flush()
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=refuse)
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=reject_passphrase)
         except (OSError, ValueError) as error:
             reason = (getattr(error, "reason", "") or "invalid PEM data").replace("_", " ")
             raise InvalidCertificate(
@@ -120,15 +120,26 @@ def route_name(route: Route) -> str:
     return f"port {route.port}" if route.kind == "tcp" else route.domain + route.path.rstrip("/")
 
 
-def find_conflict(new: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
-    """Return an existing route that conflicts with `new`, if there is one."""
+def find_conflict(new_route: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
+    """Return an existing route that conflicts with `new_route`, if there is one."""
     for other in routes:
-        if route_key(other) == route_key(new):
+        if route_key(other) == route_key(new_route):
             return other
-    overlapping = [r for r in routes if r.domain and (_covers(r.domain, new.domain) or _covers(new.domain, r.domain))]
-    if new.kind == "tcp" or any((r.owner, r.domain) == (new.owner, new.domain) for r in overlapping):
+    overlapping_routes = [
+        r for r in routes if r.domain and (_covers(r.domain, new_route.domain) or _covers(new_route.domain, r.domain))
+    ]
+    if new_route.kind == "tcp" or any(
+        (r.owner, r.domain) == (new_route.owner, new_route.domain) for r in overlapping_routes
+    ):
         return None
-    return next((r for r in overlapping if r.owner != new.owner and (r.domain == new.domain or not is_default)), None)
+    return next(
+        (
+            r
+            for r in overlapping_routes
+            if r.owner != new_route.owner and (r.domain == new_route.domain or not is_default)
+        ),
+        None,
+    )
 
 
 def _covers(domain: str, name: str) -> bool:
@@ -188,15 +199,15 @@ class Routes:
             return await self._add_free_port(route)
         new_route = validate_route(route)
         while True:
-            last = await self._store.get(LAST_ADDED_KEY)
-            if other := find_conflict(new_route, await self.list(), is_default=is_default):
+            last_added = await self._store.get(LAST_ADDED_KEY)
+            if conflict := find_conflict(new_route, await self.list(), is_default=is_default):
                 raise RouteExists(
-                    f"{route_name(other)} is already routed",
+                    f"{route_name(conflict)} is already routed",
                     hint="remove the existing route first (see `flynn route`), or choose another name",
-                    owner=other.owner,
+                    owner=conflict.owner,
                 )
             result = await self._store.txn(
-                [compare_revision(LAST_ADDED_KEY, last.mod_revision if last else 0)],
+                [compare_revision(LAST_ADDED_KEY, last_added.mod_revision if last_added else 0)],
                 [Put(route_key(new_route), msgspec.json.encode(new_route)), Put(LAST_ADDED_KEY, new_route.id.encode())],
             )
             if result.succeeded:
@@ -204,13 +215,13 @@ class Routes:
 
     async def _add_free_port(self, route: Route) -> Route:
         used_ports = {r.port for r in await self.list() if r.kind == "tcp"}
-        for port in range(TCP_PORT_LOW, TCP_PORT_HIGH + 1):
+        for port in range(TCP_PORT_MIN, TCP_PORT_MAX + 1):
             if port not in used_ports:
                 try:
                     return await self.add(msgspec.structs.replace(route, port=port))
                 except RouteExists:
                     continue  # Another caller took the port first.
-        raise RouteExists(f"all TCP ports from {TCP_PORT_LOW} to {TCP_PORT_HIGH} are routed", owner="")
+        raise RouteExists(f"all TCP ports from {TCP_PORT_MIN} to {TCP_PORT_MAX} are routed", owner="")
 
     async def remove(self, id: str) -> Route:
         """Remove a route by its ID and return it.
@@ -258,14 +269,14 @@ def decode_route(value: bytes) -> Route:
 
 async def request_backend_ports(store: Store, request_id: str) -> None:
     """Ask every router for its backends' ports. `backend_ports` reads the replies. Raises `Unavailable`."""
-    await store.txn([], [Delete(PORTS_REPLIES, is_prefix=True), Put(PORTS_REQUEST, request_id.encode())])
+    await store.txn([], [Delete(PORTS_REPLIES_PREFIX, is_prefix=True), Put(PORTS_REQUEST_KEY, request_id.encode())])
 
 
 async def backend_ports(store: Store, request_id: str) -> dict[str, frozenset[int]]:
     """Return the replies received so far for a request, by router host address. Raises `Unavailable`."""
     ports_by_host = {}
-    for item in (await store.range(PORTS_REPLIES)).items:
+    for item in (await store.range(PORTS_REPLIES_PREFIX)).items:
         reply_id, ports = msgspec.json.decode(item.value, type=tuple[str, frozenset[int]])
         if reply_id == request_id:
-            ports_by_host[item.key.removeprefix(PORTS_REPLIES)] = ports
+            ports_by_host[item.key.removeprefix(PORTS_REPLIES_PREFIX)] = ports
     return ports_by_host

@@ -30,8 +30,8 @@ from discovery.types import Instance
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import ServiceError
 from discovery.wire.tls.services import TlsFiles
-from hostd.types import ROUTED_PORTS, serious_conditions
-from router.client import PORTS_REPLIES, PORTS_REQUEST, PROBLEMS_PREFIX, Routes, decode_route, validate_route
+from hostd.types import ROUTED_PORTS_PREFIX, serious_conditions
+from router.client import PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY, PROBLEMS_PREFIX, Routes, decode_route, validate_route
 from router.errors import InvalidCertificate
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
@@ -44,7 +44,7 @@ CONTROL_SERVICES = frozenset({"controller", "gitreceive"})
 """These services depend on their node's disk and clock, so their requests avoid nodes with a serious condition."""
 RETRY_DELAY_S = 1.0
 PUBLISH_INTERVAL_S = 20
-SWEEP_INTERVAL_S = 10.0
+SERVER_CLEANUP_INTERVAL_S = 10.0
 PROBE_INTERVAL_S = 1.0
 CA_POLL_INTERVAL_S = 1.0
 PROBE_TIMEOUT_S = 1.5
@@ -53,7 +53,7 @@ RELOAD_DEFERRED_MESSAGE = (
     "not served yet: waiting up to 15 minutes for connections from before earlier reloads to close"
 )
 RESERVED_FDS = 1000
-CONNECTION_BYTES = 64 * 1024
+MEMORY_PER_CONNECTION_BYTES = 64 * 1024
 """HAProxy's peak memory for an uploading TLS client. Measured: 24 KiB while the client waits for a response."""
 
 DRAIN_TIMEOUT_S = 25.0
@@ -87,19 +87,23 @@ class Router:
         self._unreachable_hosts: frozenset[str] = frozenset()
         self._has_routes = asyncio.Event()
         self._has_instances = asyncio.Event()
-        self._changed = asyncio.Event()
+        self._table_changed = asyncio.Event()
 
     def desired_table(self) -> RoutingTable:
         """Return the routing table for the current routes and instances."""
         by_service: dict[str, list[Instance]] = {}
         for instance in self._instances.values():
             by_service.setdefault(instance.service, []).append(instance)
-        unhealthy = {instance.host for instance in by_service.get("hostd", ()) if serious_conditions(instance.meta)}
+        unhealthy_hosts = {
+            instance.host for instance in by_service.get("hostd", ()) if serious_conditions(instance.meta)
+        }
         for service in CONTROL_SERVICES & by_service.keys():
-            healthy = [
-                instance for instance in by_service[service] if instance.host not in unhealthy | self._unreachable_hosts
+            healthy_instances = [
+                instance
+                for instance in by_service[service]
+                if instance.host not in unhealthy_hosts | self._unreachable_hosts
             ]
-            by_service[service] = healthy or by_service[service]
+            by_service[service] = healthy_instances or by_service[service]
         return build_table(self._routes.values(), by_service, self._unreachable_hosts, ca_pem=self._ca_pem)
 
     async def run(self) -> None:
@@ -111,7 +115,7 @@ class Router:
                 await self._has_routes.wait()
                 await self._has_instances.wait()
                 group.create_task(self._reconcile())
-                group.create_task(self._sweep())
+                group.create_task(self._delete_drained_servers())
                 group.create_task(self._probe_hosts())
                 group.create_task(self._publish_problems())
                 if self._ca_file:
@@ -136,7 +140,7 @@ class Router:
                 continue
             if ca_pem != self._ca_pem:
                 self._ca_pem = ca_pem
-                self._changed.set()
+                self._table_changed.set()
 
     async def _watch_routes(self) -> None:
         async for event in Routes(self._store).watch():
@@ -144,13 +148,13 @@ class Router:
                 self._has_routes.set()
             else:
                 self._update_route(event.key, event.value)
-            self._changed.set()
+            self._table_changed.set()
 
     def _update_route(self, key: str, value: bytes | None) -> None:
         """Apply a change to a stored route. An invalid route is degraded or skipped, so it cannot affect others."""
-        old = self._routes.pop(key, None)
-        if old is not None:
-            self._certificate_problems.pop(old.id, None)
+        old_route = self._routes.pop(key, None)
+        if old_route is not None:
+            self._certificate_problems.pop(old_route.id, None)
         if value is None:
             return
         try:
@@ -167,7 +171,7 @@ class Router:
     def problems(self) -> dict[str, str]:
         """Return, by route ID, why routes cannot be served as configured."""
         errors = self._haproxy.port_errors
-        ports = {
+        port_problems = {
             r.id: f"not served: port {r.port}: {errors[r.port]}" for r in self._routes.values() if r.port in errors
         }
         deferred_routes = {
@@ -175,7 +179,7 @@ class Router:
             for r in self._routes.values()
             if self._haproxy.is_reload_deferred and not self._haproxy.serves(r)
         }
-        return self._certificate_problems | deferred_routes | ports
+        return self._certificate_problems | deferred_routes | port_problems
 
     async def _publish_problems(self) -> None:
         """Publish `problems` for `flynn route`, under a lease that expires when this router stops."""
@@ -203,7 +207,7 @@ class Router:
             self._ports_changed.clear()
             while (ports := self._ports) != published_ports:
                 try:
-                    await self._store.put(ROUTED_PORTS + self._host_ip, msgspec.json.encode(ports))
+                    await self._store.put(ROUTED_PORTS_PREFIX + self._host_ip, msgspec.json.encode(ports))
                     published_ports = ports
                 except ServiceError:
                     published_ports = None
@@ -211,13 +215,13 @@ class Router:
 
     async def _report_backend_ports(self) -> None:
         """On request, report the ports that this router may connect to, so that the controller does not reuse them."""
-        async for event in self._store.watch(PORTS_REQUEST):
+        async for event in self._store.watch(PORTS_REQUEST_KEY):
             if event.value is not None:
                 ports = {server.port for backend in self._haproxy.running_table.backends for server in backend.servers}
                 ports |= {instance.port for instance in self._instances.values()}
                 reply = msgspec.json.encode((event.value.decode(), sorted(ports)))
                 try:
-                    await self._store.put(PORTS_REPLIES + self._host_ip, reply)
+                    await self._store.put(PORTS_REPLIES_PREFIX + self._host_ip, reply)
                 except ServiceError as error:  # the controller retries
                     log.warning("failed to report backend ports: %s", error.message)
 
@@ -229,7 +233,7 @@ class Router:
                 self._instances.pop((event.instance.service, event.instance.id), None)
             else:
                 self._instances[event.instance.service, event.instance.id] = event.instance
-            self._changed.set()
+            self._table_changed.set()
 
     async def _probe_hosts(self) -> None:
         """Exclude hosts that this router cannot reach. Lease expiry is slower, and does not happen without a quorum."""
@@ -239,18 +243,18 @@ class Router:
             }
             async with asyncio.TaskGroup() as group:
                 probes = {h: group.create_task(_is_reachable(h, port)) for h, port in hosts.items() if len(hosts) > 1}
-            unreachable = frozenset(host for host, probe in probes.items() if not probe.result())
-            if unreachable != self._unreachable_hosts:
-                log.info("unreachable hosts: %s", ", ".join(sorted(unreachable)) or "none")
-                self._unreachable_hosts = unreachable
-                self._changed.set()
+            unreachable_hosts = frozenset(host for host, probe in probes.items() if not probe.result())
+            if unreachable_hosts != self._unreachable_hosts:
+                log.info("unreachable hosts: %s", ", ".join(sorted(unreachable_hosts)) or "none")
+                self._unreachable_hosts = unreachable_hosts
+                self._table_changed.set()
             await asyncio.sleep(PROBE_INTERVAL_S)
 
     async def _reconcile(self) -> None:
         exit_future: asyncio.Future[int] | None = None
         while True:
-            self._changed.clear()
-            retry_s: float | None = RETRY_DELAY_S
+            self._table_changed.clear()
+            retry_delay_s: float | None = RETRY_DELAY_S
             try:
                 old_pid = self._haproxy.pid
                 await self._haproxy.apply(self.desired_table())
@@ -261,23 +265,23 @@ class Router:
                     if exit_future is not None:
                         exit_future.cancel()
                     exit_future = asyncio.ensure_future(self._haproxy.wait_exited())
-                    exit_future.add_done_callback(lambda _: self._changed.set())
+                    exit_future.add_done_callback(lambda _: self._table_changed.set())
                 if self.problems() != self._published_problems:
                     self._problems_changed.set()
                 if not self._haproxy.port_errors and not self._haproxy.is_reload_deferred:
-                    retry_s = None  # Otherwise poll for a port to be freed or an old process to exit.
+                    retry_delay_s = None  # Otherwise poll for a port to be freed or an old process to exit.
             except Exception as error:  # The last table stays in effect until the retry.
                 log.error("failed to apply the routing table: %s", error, exc_info=not isinstance(error, ServiceError))
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(retry_s):
-                    await self._changed.wait()
+                async with asyncio.timeout(retry_delay_s):
+                    await self._table_changed.wait()
             if exit_future is not None and exit_future.done():
                 log.warning("HAProxy exited with status %s, restarting it", exit_future.result())
                 exit_future = None
 
-    async def _sweep(self) -> None:
+    async def _delete_drained_servers(self) -> None:
         while True:
-            await asyncio.sleep(SWEEP_INTERVAL_S)
+            await asyncio.sleep(SERVER_CLEANUP_INTERVAL_S)
             with contextlib.suppress(ServiceError):
                 await self._haproxy.delete_drained_servers()
 
@@ -299,19 +303,19 @@ def connections_max() -> int:
     """Return the connection limit. Each client needs two descriptors, and together they may use a quarter of memory."""
     descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min((descriptors_max - RESERVED_FDS) // 2, memory_bytes // 4 // CONNECTION_BYTES)
+    return min((descriptors_max - RESERVED_FDS) // 2, memory_bytes // 4 // MEMORY_PER_CONNECTION_BYTES)
 
 
 async def main() -> None:
     """Run the router until SIGTERM or SIGINT."""
     wire_logging.configure()
-    address, connections = os.environ["DISCOVERD"], connections_max()
+    address, connection_limit = os.environ["DISCOVERD"], connections_max()
     with tempfile.TemporaryDirectory(prefix="router-", ignore_cleanup_errors=True) as directory:
         settings = HaproxySettings(
             directory=Path(directory),
             user=os.environ.get("ROUTER_USER", ""),
-            connections_max=connections,
-            source_connections_max=int(os.environ.get("SOURCE_CONNECTIONS_MAX") or connections // 4),
+            connections_max=connection_limit,
+            source_connections_max=int(os.environ.get("SOURCE_CONNECTIONS_MAX") or connection_limit // 4),
         )
         task = asyncio.current_task()
         assert task is not None

@@ -123,11 +123,11 @@ def build_table(
             if route.certificate and route.private_key:
                 certificates.setdefault(route.domain.lower(), Certificate(route.domain.lower(), route.pem))
         tcp_instances = [i for i in instances.get(route.service, ()) if i.protocol == "tcp"]
-        reachable = [i for i in tcp_instances if i.host not in unreachable_hosts] or tcp_instances
+        reachable_instances = [i for i in tcp_instances if i.host not in unreachable_hosts] or tcp_instances
         tls_name = server_name(route.service) if route.service in HTTPS_SERVICES else ""
         if tls_name and not ca_pem:
-            reachable = []
-        servers = tuple(sorted({server_for(i, bool(route.proxy_token), tls_name) for i in reachable}))
+            reachable_instances = []
+        servers = tuple(sorted({server_for(i, bool(route.proxy_token), tls_name) for i in reachable_instances}))
         backends[name] = Backend(name, route.service, route.kind, is_sticky, servers)
     return RoutingTable(
         tuple(sorted(http.values())),
@@ -143,13 +143,13 @@ def has_wildcards(table: RoutingTable) -> bool:
     return any(rule.key.startswith("*.") for rule in table.http)
 
 
-def without_reload(running: RoutingTable, desired: RoutingTable, names: Container[str]) -> RoutingTable:
-    """Return the part of `desired` that can be applied without a reload. `names` are the available backends."""
+def without_reload(running: RoutingTable, desired: RoutingTable, backend_names: Container[str]) -> RoutingTable:
+    """Return the part of `desired` that can be applied without a reload, using only `backend_names`."""
     backends = {backend.name: replace(backend, servers=()) for backend in running.backends}
-    backends |= {backend.name: backend for backend in desired.backends if backend.name in names}
+    backends |= {backend.name: backend for backend in desired.backends if backend.name in backend_names}
     rules = (rule for rule in desired.http if has_wildcards(running) or not rule.key.startswith("*."))
     return replace(
-        running, http=tuple(rule for rule in rules if rule.backend in names), backends=tuple(backends.values())
+        running, http=tuple(rule for rule in rules if rule.backend in backend_names), backends=tuple(backends.values())
     )
 
 
@@ -165,10 +165,10 @@ def rule_changes(current: RoutingTable, desired: RoutingTable) -> tuple[RuleChan
     """Return the rule changes from `current` to `desired`. The backends must already exist."""
     before = {rule.key: rule for rule in current.http}
     after = {rule.key: rule for rule in desired.http}
-    removed = [RuleChange("del", before[key]) for key in sorted(before.keys() - after.keys())]
-    added = [RuleChange("add", after[key]) for key in sorted(after.keys() - before.keys())]
-    updated = [RuleChange("set", after[k]) for k in sorted(before.keys() & after.keys()) if before[k] != after[k]]
-    return (*added, *updated, *removed)
+    removals = [RuleChange("del", before[key]) for key in sorted(before.keys() - after.keys())]
+    additions = [RuleChange("add", after[key]) for key in sorted(after.keys() - before.keys())]
+    updates = [RuleChange("set", after[k]) for k in sorted(before.keys() & after.keys()) if before[k] != after[k]]
+    return (*additions, *updates, *removals)
 
 
 @dataclass(frozen=True)

@@ -17,14 +17,14 @@ MAX_FLAKY_TESTS = 5
 # nohup and a shell's `&` ignore these signals, and every process that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-for _number in (signal.SIGHUP, signal.SIGQUIT):
-    if signal.getsignal(_number) is signal.SIG_IGN:
-        signal.signal(_number, signal.SIG_DFL)
+for _signum in (signal.SIGHUP, signal.SIGQUIT):
+    if signal.getsignal(_signum) is signal.SIG_IGN:
+        signal.signal(_signum, signal.SIG_DFL)
 
 _original_parse = ast.parse
 
 
-def _parse_without_collector(*arguments: Any, **options: Any) -> Any:
+def _parse_without_gc(*arguments: Any, **options: Any) -> Any:
     """Call `ast.parse` with the garbage collector disabled.
 
     When a finalizer raises, formatting its traceback calls `ast.parse` again. Python 3.11 then fails the outer call
@@ -39,7 +39,7 @@ def _parse_without_collector(*arguments: Any, **options: Any) -> Any:
             gc.enable()
 
 
-ast.parse = _parse_without_collector
+ast.parse = _parse_without_gc
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

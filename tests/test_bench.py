@@ -26,5 +26,5 @@ def test_benchmarks_and_lab_do_not_import_tests() -> None:
 
 
 def test_report_describes_every_row() -> None:
-    measured = {name for benchmark in BENCHMARKS.values() for name in benchmark.rows}
-    assert measured == {name for section in SECTIONS.values() for name in section}
+    measured_rows = {name for benchmark in BENCHMARKS.values() for name in benchmark.rows}
+    assert measured_rows == {name for section in SECTIONS.values() for name in section}

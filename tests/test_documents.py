@@ -30,7 +30,7 @@ CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 CODE_SPAN = re.compile(r"`([^`]+)`")
 
 
-def read(name: str) -> str:
+def read_tracked_file(name: str) -> str:
     return (ROOT / name).read_text()
 
 
@@ -115,20 +115,22 @@ def test_link_check_finds_missing_files_and_anchors(tmp_path: Path) -> None:
 
 
 def test_index_links_to_every_guide() -> None:
-    linked = {f"docs/{link}" for link in relative_links(ROOT / "docs/README.md")}
-    assert {name for name in guides() if not name.endswith("README.md")} <= linked
+    linked_pages = {f"docs/{link}" for link in relative_links(ROOT / "docs/README.md")}
+    assert {name for name in guides() if not name.endswith("README.md")} <= linked_pages
 
 
 def test_pages_mentioned_in_the_code_exist() -> None:
     sources = tracked_files(*PACKAGES, "vagrant", "bench", "Makefile", "*.md")
     mentions = {
-        (name, page) for name in sources for page in re.findall(r"\bdocs/(?:reference/)?[\w-]+\.md", read(name))
+        (name, page)
+        for name in sources
+        for page in re.findall(r"\bdocs/(?:reference/)?[\w-]+\.md", read_tracked_file(name))
     }
     assert not [f"{name}: {page}" for name, page in sorted(mentions) if not (ROOT / page).exists()]
 
 
 def test_guides_use_existing_commands_and_options() -> None:
-    commands = [(name, argv) for name in guides() for argv in documented_commands(read(name))]
+    commands = [(name, argv) for name in guides() for argv in documented_commands(read_tracked_file(name))]
     assert len(commands) > 100
     assert not [f"{name}: {shlex.join(argv)}: {error}" for name, argv in commands if (error := usage_error(argv))]
 
@@ -145,70 +147,72 @@ def test_command_check_finds_invalid_commands(line: str) -> None:
 
 @pytest.mark.parametrize("page", ["docs/reference/images.md", "docs/reference/heroku.md"])
 def test_compatibility_tables_name_existing_tests(page: str) -> None:
-    rows = [line.split(" | ") for line in read(page).splitlines() if re.match(r"\| (?!---)", line)]
+    rows = [line.split(" | ") for line in read_tracked_file(page).splitlines() if re.match(r"\| (?!---)", line)]
     assert not [row for row in rows if len(row) != 3 or not row[2].strip("| ")], "each row needs a test or a note"
-    tests = re.findall(r"`(\S+\.py)::(\w+)`", read(page))
+    tests = re.findall(r"`(\S+\.py)::(\w+)`", read_tracked_file(page))
     assert len(tests) > 20
-    assert not [f"{file}::{test}" for file, test in tests if f"def {test}(" not in read(f"tests/{file}")]
+    assert not [f"{file}::{test}" for file, test in tests if f"def {test}(" not in read_tracked_file(f"tests/{file}")]
 
 
 def test_changelog_has_the_current_version() -> None:
-    assert re.search(rf"^## {re.escape(VERSION)} - \d{{4}}-\d\d-\d\d$", read("CHANGELOG.md"), re.MULTILINE)
+    assert re.search(rf"^## {re.escape(VERSION)} - \d{{4}}-\d\d-\d\d$", read_tracked_file("CHANGELOG.md"), re.MULTILINE)
 
 
 def test_changelog_has_no_duplicate_entries() -> None:
     """A badly resolved merge can keep both the old and the new version of an entry."""
-    prefixes = [line[:50] for line in read("CHANGELOG.md").splitlines() if line.startswith("- ")]
+    prefixes = [line[:50] for line in read_tracked_file("CHANGELOG.md").splitlines() if line.startswith("- ")]
     duplicates = {prefix for prefix in prefixes if prefixes.count(prefix) > 1}
     assert not duplicates, f"run `git checkout main -- CHANGELOG.md` and add your entries again: {duplicates}"
 
 
 def test_decisions_are_short_and_numbered_in_order() -> None:
     """Gaps are allowed, because a removed decision's number is not reused."""
-    entries = read("DECISIONS.md").split("\n## ")[1:]
+    entries = read_tracked_file("DECISIONS.md").split("\n## ")[1:]
     assert len(entries) > 20
     numbers = [int(entry.partition(".")[0]) for entry in entries]
     assert numbers == sorted(set(numbers))
-    too_long = [entry.partition("\n")[0] for entry in entries if len(entry.strip().splitlines()) > 10]
-    assert not too_long, f"a decision has at most ten lines (context, decision, cost): {too_long}"
+    long_entry_titles = [entry.partition("\n")[0] for entry in entries if len(entry.strip().splitlines()) > 10]
+    assert not long_entry_titles, f"a decision has at most ten lines (context, decision, cost): {long_entry_titles}"
     for entry in entries:
         assert re.findall(r"^- \*\*(\w+):", entry, re.MULTILINE) == ["Context", "Decision", "Cost"], entry
 
 
 def test_documented_make_targets_exist() -> None:
-    targets = set(re.findall(r"^([a-z-]+):.*##", read("Makefile"), re.MULTILINE))
-    text = "".join(read(name) for name in [*guides(), "CONTRIBUTING.md"])
+    targets = set(re.findall(r"^([a-z-]+):.*##", read_tracked_file("Makefile"), re.MULTILINE))
+    text = "".join(read_tracked_file(name) for name in [*guides(), "CONTRIBUTING.md"])
     assert set(re.findall(r"(?:^ *|`|&& |=\S+ )make ([a-z-]+)", text, re.MULTILINE)) <= targets
 
 
 def test_readme_mentions_only_commands_that_are_tested() -> None:
-    page = read("README.md")
-    tested = [command for block in readme.command_blocks(page) for command in block]
+    page = read_tracked_file("README.md")
+    tested_commands = [command for block in readme.command_blocks(page) for command in block]
     for command in re.findall(r"`((?:make|flynn|hostd|git) [^`]+)`", page):
-        assert command in tested or command.endswith("--help"), f"README.md: {command} is not in any sh block"
+        assert command in tested_commands or command.endswith("--help"), f"README.md: {command} is not in any sh block"
 
 
 def test_readme_picture_shows_the_first_deployment() -> None:
-    commands = readme.command_blocks(read("README.md"))[2]
+    commands = readme.command_blocks(read_tracked_file("README.md"))[2]
     assert readme.commands_in_picture() == commands, "regenerate docs/walk.svg: python -m tests.e2e.readme"
 
 
 def test_readme_script_stops_at_the_first_failure() -> None:
     """tests/e2e/test_readme.py relies on this to detect a broken command."""
     page = "```sh\nmake test\necho one    # a comment\nnosuch && true\necho two\n```\n"
-    result = subprocess.run(["bash", "-c", readme.script(page)], capture_output=True, text=True, check=False)
+    result = subprocess.run(["bash", "-c", readme.shell_script(page)], capture_output=True, text=True, check=False)
     assert result.returncode != 0
     assert result.stdout.splitlines() == ["$ echo one", "one", "$ nosuch && true"]
 
 
 def test_every_setting_is_documented() -> None:
     table = "\n".join(f"| `{setting.name}` | {setting.default or '-'} | {setting.help} |" for setting in SETTINGS)
-    assert table in read("docs/reference/settings.md"), f"docs/reference/settings.md must contain:\n{table}"
+    assert table in read_tracked_file("docs/reference/settings.md"), (
+        f"docs/reference/settings.md must contain:\n{table}"
+    )
 
 
 @pytest.mark.parametrize("page", ["ARCHITECTURE.md", "DECISIONS.md"])
 def test_names_in_the_design_documents_exist(page: str) -> None:
-    names = re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.\w+)+)`", read(page))
+    names = re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.\w+)+)`", read_tracked_file(page))
     assert len(names) > 20
     assert not [name for name in names if not is_importable(name)]
 
@@ -237,11 +241,11 @@ def test_no_file_names_a_mirror_or_registry_host() -> None:
 
 def test_benchmark_page_matches_the_results() -> None:
     """Run `bench/run --report` after bench/results.json changes."""
-    rows = measure.load()
-    assert report.page(rows) == read("docs/benchmarks.md")
-    assert report.plot_svg(rows) == read("docs/bench.svg")
+    rows = measure.load_results()
+    assert report.render_page(rows) == read_tracked_file("docs/benchmarks.md")
+    assert report.plot_svg(rows) == read_tracked_file("docs/bench.svg")
     for row in rows:
-        assert f"`{row.name}`" in read("bench/README.md"), f"bench/README.md does not describe {row.name}"
+        assert f"`{row.name}`" in read_tracked_file("bench/README.md"), f"bench/README.md does not describe {row.name}"
 
 
 def test_modules_have_docstrings_and_init_files_are_empty() -> None:

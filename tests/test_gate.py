@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
-BIN = Path(sys.executable).parent
+VENV_BIN_DIR = Path(sys.executable).parent
 
 
 @pytest.mark.parametrize(
@@ -23,5 +23,5 @@ BIN = Path(sys.executable).parent
     ids=lambda command: " ".join(command[:2]),
 )
 def test_static_check_passes(command: tuple[str, ...]) -> None:
-    result = subprocess.run([BIN / command[0], *command[1:]], cwd=ROOT, capture_output=True, text=True)
+    result = subprocess.run([VENV_BIN_DIR / command[0], *command[1:]], cwd=ROOT, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr

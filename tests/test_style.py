@@ -93,5 +93,5 @@ def test_long_functions_are_rare() -> None:
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     ]
-    too_long = [name for name, lines in lengths if lines > MAX_FUNCTION_LINES]
-    assert len(too_long) < 0.003 * len(lengths), too_long
+    long_functions = [name for name, lines in lengths if lines > MAX_FUNCTION_LINES]
+    assert len(long_functions) < 0.003 * len(lengths), long_functions

@@ -14,25 +14,25 @@ class BenchmarkInterrupted(Exception):
     """The benchmark received SIGINT or SIGTERM and must clean up and exit."""
 
 
-class _State:
+class _InterruptState:
     is_interrupted = False
     is_forwarding = False
 
 
 def is_interrupted() -> bool:
-    return _State.is_interrupted
+    return _InterruptState.is_interrupted
 
 
 def raise_if_interrupted() -> None:
     """Raise `BenchmarkInterrupted` if a signal has arrived. Call this wherever it is safe to stop."""
-    if _State.is_interrupted:
+    if _InterruptState.is_interrupted:
         raise BenchmarkInterrupted
 
 
 def on_signal(*_: object) -> None:
     """Record the signal. Inside `forward_interrupts`, also send SIGINT to the process group."""
-    _State.is_interrupted = True
-    if _State.is_forwarding and os.getpgrp() == os.getpid():
+    _InterruptState.is_interrupted = True
+    if _InterruptState.is_forwarding and os.getpgrp() == os.getpid():
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         os.killpg(0, signal.SIGINT)
 
@@ -40,13 +40,13 @@ def on_signal(*_: object) -> None:
 @contextmanager
 def forward_interrupts() -> Iterator[None]:
     """Forward Ctrl-C to the subprocesses of this block, and then wait up to 10 seconds for them to exit."""
-    _State.is_forwarding = True
+    _InterruptState.is_forwarding = True
     try:
         yield
     finally:
-        _State.is_forwarding = False
-        deadline = time.monotonic() + 10
-        while _State.is_interrupted and time.monotonic() < deadline and _other_group_members():
+        _InterruptState.is_forwarding = False
+        deadline_s = time.monotonic() + 10
+        while _InterruptState.is_interrupted and time.monotonic() < deadline_s and _other_group_members():
             time.sleep(0.05)
 
 

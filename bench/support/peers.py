@@ -1,10 +1,10 @@
 """Run Docker and podman in private namespaces, so that they leave nothing behind on the host.
 
-Each peer gets its own mount, network and PID namespaces. Its bridges, iptables chains, mounts and processes (dockerd,
+Each engine gets its own mount, network and PID namespaces. Its bridges, iptables chains, mounts and processes (dockerd,
 containerd, shims, conmon) disappear with them. Writes to `/etc`, `/run` and `/var/lib` go to temporary storage. Only
 cgroups outlive the namespaces, so they are created under one parent and removed explicitly.
 
-The peers use their usual networking and logging: a bridge with NAT, and the `json-file` or `k8s-file` log driver.
+The engines use their usual networking and logging: a bridge with NAT, and the `json-file` or `k8s-file` log driver.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from bench.measure import pss_mib
 
 START_TIMEOUT_S = 60.0
 COMMAND_TIMEOUT_S = 120.0
-IMAGE = "bench:1"
-LIMITS = ("-m", "256m", "--cpus", "1", "--pids-limit", "100")
+IMAGE_NAME = "bench:1"
+LIMIT_OPTIONS = ("-m", "256m", "--cpus", "1", "--pids-limit", "100")
 _SETUP_SCRIPT = """set -e
 umount /sys/fs/cgroup/unified 2>/dev/null || true  # crun rejects hybrid cgroups
 mount -t tmpfs bench /run
@@ -44,12 +44,12 @@ runtime = "crun"
 """
 
 
-class PeerUnavailable(Exception):
-    """A peer cannot run on this machine. The message gives the reason."""
+class EngineUnavailable(Exception):
+    """A container engine cannot run on this machine. The message gives the reason."""
 
 
-class PeerNamespaces:
-    """The namespaces of one peer. They exist for as long as `command` runs."""
+class EngineNamespaces:
+    """The namespaces of one engine. They exist for as long as `command` runs."""
 
     def __init__(self, directory: Path, *command: str) -> None:
         self._directory = directory
@@ -72,7 +72,7 @@ class PeerNamespaces:
             Path(f"/proc/{self._wrapper_process.pid}/task/{self._wrapper_process.pid}/children").read_text().split()
         )
         if not children:
-            raise PeerUnavailable(self.last_log_line())
+            raise EngineUnavailable(self.last_log_line())
         return int(children[0])
 
     def last_log_line(self) -> str:
@@ -80,17 +80,17 @@ class PeerNamespaces:
         return lines[-1][-300:] if lines else "no output"
 
     def wait_for_probe(self, probe: Sequence[str]) -> None:
-        """Wait until the `probe` command succeeds. Raise `PeerUnavailable` on timeout or if the peer exits."""
+        """Wait until the `probe` command succeeds. Raise `EngineUnavailable` on timeout or if the engine exits."""
         if shutil.which(probe[0]) is None:
-            raise PeerUnavailable(f"{probe[0]} is not installed")
-        deadline = time.monotonic() + START_TIMEOUT_S
+            raise EngineUnavailable(f"{probe[0]} is not installed")
+        deadline_s = time.monotonic() + START_TIMEOUT_S
         while subprocess.run(probe, capture_output=True, check=False).returncode:
-            if self._wrapper_process.poll() is not None or time.monotonic() > deadline:
-                raise PeerUnavailable(self.last_log_line())
+            if self._wrapper_process.poll() is not None or time.monotonic() > deadline_s:
+                raise EngineUnavailable(self.last_log_line())
             time.sleep(0.1)
 
-    def pss_of(self, name: str) -> tuple[float, int]:
-        """Return the total PSS in MiB and the number of the peer's processes with this name."""
+    def total_pss_mib_and_count(self, name: str) -> tuple[float, int]:
+        """Return the total PSS in MiB and the number of the engine's processes with this name."""
         pid_namespace = os.readlink(f"/proc/{self.pid}/ns/pid")
         sizes_mib = []
         for entry in Path("/proc").glob("[0-9]*"):
@@ -107,30 +107,30 @@ class PeerNamespaces:
 
 
 def remove_cgroups(name: str) -> None:
-    """Remove a peer's cgroup tree from every hierarchy. Its processes must already have been killed."""
-    deadline = time.monotonic() + 20
+    """Remove an engine's cgroup tree from every hierarchy. Its processes must already have been killed."""
+    deadline_s = time.monotonic() + 20
     while roots := [path for pattern in (name, f"*/{name}") for path in Path("/sys/fs/cgroup").glob(pattern)]:
         for root in roots:
             for path, _, _ in os.walk(root, topdown=False):
                 with contextlib.suppress(OSError):  # the kernel has not released the last process yet
                     Path(path).rmdir()
-        if time.monotonic() > deadline:
+        if time.monotonic() > deadline_s:
             return  # the runner reports the leak
         time.sleep(0.02)
 
 
-class Peer:
-    """A container engine. Methods raise `PeerUnavailable` if it fails to start or a command fails."""
+class ContainerEngine:
+    """A container engine. Methods raise `EngineUnavailable` if it fails to start or a command fails."""
 
     network: str
-    helper: str
+    helper_name: str
     """The name of the process that supervises each container."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._cgroup = f"hostd-bench-{os.getpid()}-{type(self).__name__.lower()}"
         self.cgroup_option = f"--cgroup-parent=/{self._cgroup}"
-        self.namespaces = PeerNamespaces(directory, *self._init_command())
+        self.namespaces = EngineNamespaces(directory, *self._init_command())
         self.command: list[str] = []
         try:
             self._wait_until_ready()
@@ -153,28 +153,38 @@ class Peer:
                 [*self.command, *args], check=True, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S
             )
         except subprocess.CalledProcessError as error:
-            raise PeerUnavailable((error.stderr.strip().splitlines() or ["no output"])[-1][-300:]) from error
+            raise EngineUnavailable((error.stderr.strip().splitlines() or ["no output"])[-1][-300:]) from error
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise PeerUnavailable(str(error)[-300:]) from error
+            raise EngineUnavailable(str(error)[-300:]) from error
         return result.stdout.strip()
 
     def import_image(self, root: Path) -> None:
-        """Import a root file system as `IMAGE`."""
+        """Import a root file system as `IMAGE_NAME`."""
         archive = self._directory.with_suffix(".tar")
         subprocess.run(["tar", "-C", str(root), "-cf", str(archive), "."], check=True)
-        self.run("import", str(archive), IMAGE)
+        self.run("import", str(archive), IMAGE_NAME)
         archive.unlink()
 
     def run_true(self) -> None:
-        self.run("run", "--rm", "--network", self.network, self.cgroup_option, *LIMITS, IMAGE, "/bin/true")
+        self.run("run", "--rm", "--network", self.network, self.cgroup_option, *LIMIT_OPTIONS, IMAGE_NAME, "/bin/true")
 
     def run_idle(self) -> None:
         """Start a container that sleeps."""
-        self.run("run", "-d", "--network", self.network, self.cgroup_option, *LIMITS, IMAGE, "/bin/sleep", "86400")
+        self.run(
+            "run",
+            "-d",
+            "--network",
+            self.network,
+            self.cgroup_option,
+            *LIMIT_OPTIONS,
+            IMAGE_NAME,
+            "/bin/sleep",
+            "86400",
+        )
 
     def helper_pss_mib(self) -> float:
         """Return the mean PSS of the per-container helper processes."""
-        total_mib, count = self.namespaces.pss_of(self.helper)
+        total_mib, count = self.namespaces.total_pss_mib_and_count(self.helper_name)
         return total_mib / count
 
     def close(self) -> None:
@@ -183,11 +193,11 @@ class Peer:
         shutil.rmtree(self._directory, ignore_errors=True)
 
 
-class Podman(Peer):
+class Podman(ContainerEngine):
     """podman with crun, conmon and CNI's bridge."""
 
     network = "podman"
-    helper = "conmon"
+    helper_name = "conmon"
 
     def _init_command(self) -> list[str]:
         (self._directory.with_suffix(".conf")).write_text(_CONTAINERS_CONF)
@@ -207,11 +217,11 @@ class Podman(Peer):
         self.command = [*nsenter_command, "env", f"CONTAINERS_CONF={self._directory}.conf", "podman", *store]
 
 
-class Docker(Peer):
+class Docker(ContainerEngine):
     """dockerd with containerd, runc and the docker0 bridge."""
 
     network = "bridge"
-    helper = "containerd-shim"
+    helper_name = "containerd-shim"
 
     def _init_command(self) -> list[str]:
         return [

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from html import escape
 
 WIDTH_PX, AXIS_LEFT_PX, AXIS_RIGHT_PX, LINE_HEIGHT_PX, TOP_MARGIN_PX = 860, 190, 600, 24, 58
-STYLE = """
+SVG_STYLE = """
 text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 .card { fill: #ffffff; stroke: #d1d9e0 } .soft, .axis { fill: #59636e; font-size: 12px } .title { font-weight: 600 }
-.grid { stroke: #e3e7eb } .peer { stroke: #59636e; stroke-width: 1.5 } .target { stroke: #1f2328; stroke-width: 2.5 }
-.good { fill: #2f81c7 } .bad { fill: #d9762b }
+.grid { stroke: #e3e7eb } .baseline { stroke: #59636e; stroke-width: 1.5 }
+.target { stroke: #1f2328; stroke-width: 2.5 } .good { fill: #2f81c7 } .bad { fill: #d9762b }
 @media (prefers-color-scheme: dark) {
   text { fill: #e6edf3 } .card { fill: #0d1117; stroke: #3d444d } .soft, .axis { fill: #9198a1 }
-  .grid { stroke: #262c34 } .peer { stroke: #9198a1 } .target { stroke: #f0f6fc }
+  .grid { stroke: #262c34 } .baseline { stroke: #9198a1 } .target { stroke: #f0f6fc }
   .good { fill: #4493f8 } .bad { fill: #e8904c }
 }
 """
@@ -23,7 +23,7 @@ text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 
 @dataclass(frozen=True)
 class Bar:
-    """One bar. `value` and `target` are multiples of the peer's cost, so below 1 is better."""
+    """One bar. `value` and `target` are multiples of the baseline's cost, so below 1 is better."""
 
     name: str
     text: str
@@ -32,7 +32,7 @@ class Bar:
     is_on_target: bool
 
 
-def draw(sections: list[tuple[str, list[Bar]]]) -> str:
+def draw_bar_chart(sections: list[tuple[str, list[Bar]]]) -> str:
     """Return the SVG for a list of (title, bars) sections."""
     bars = [bar for _, section in sections for bar in section]
     values = [1.0, *(bar.value for bar in bars), *(bar.target for bar in bars if bar.target)]
@@ -41,16 +41,17 @@ def draw(sections: list[tuple[str, list[Bar]]]) -> str:
     def x_of(value: float) -> float:
         return round(AXIS_LEFT_PX + (math.log10(value) - low) / (high - low) * (AXIS_RIGHT_PX - AXIS_LEFT_PX), 1)
 
-    height = TOP_MARGIN_PX + LINE_HEIGHT_PX * (len(bars) + len(sections)) + 14
+    height_px = TOP_MARGIN_PX + LINE_HEIGHT_PX * (len(bars) + len(sections)) + 14
     elements = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH_PX} {height}"'
-        f' width="{WIDTH_PX}" height="{height}">',
-        f'<style>{STYLE}</style><rect class="card" x=".5" y=".5" width="{WIDTH_PX - 1}" height="{height - 1}" rx="8"/>',
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH_PX} {height_px}"'
+        f' width="{WIDTH_PX}" height="{height_px}">',
+        f"<style>{SVG_STYLE}</style>"
+        f'<rect class="card" x=".5" y=".5" width="{WIDTH_PX - 1}" height="{height_px - 1}" rx="8"/>',
         *_legend(),
     ]
     for tick in _ticks(low, high):
-        kind, x = "peer" if tick == 1 else "grid", x_of(tick)
-        elements.append(f'<line class="{kind}" x1="{x}" x2="{x}" y1="{TOP_MARGIN_PX}" y2="{height - 10}"/>')
+        kind, x = "baseline" if tick == 1 else "grid", x_of(tick)
+        elements.append(f'<line class="{kind}" x1="{x}" x2="{x}" y1="{TOP_MARGIN_PX}" y2="{height_px - 10}"/>')
         elements.append(
             f'<text class="axis" x="{x}" y="{TOP_MARGIN_PX - 6}" text-anchor="middle">{_tick_text(tick)}</text>'
         )
@@ -84,8 +85,8 @@ def _legend() -> list[str]:
     elements = [f'<line class="target" x1="458" x2="458" y1="{y - 13}" y2="{y + 4}"/>']
     for x, kind in ((16, "good"), (222, "bad")):
         elements.append(f'<rect class="{kind}" x="{x}" y="{y - 10}" width="22" height="11" rx="2"/>')
-    labels = {44: "target met (or beats peer)", 250: "target missed (or trails peer)", 466: "target"}
-    labels[AXIS_RIGHT_PX + 14] = "hostd / peer; further left is better"
+    labels = {44: "on target or beats baseline", 250: "off target or trails baseline", 466: "target"}
+    labels[AXIS_RIGHT_PX + 14] = "hostd / baseline; left is better"
     return elements + [f'<text class="soft" x="{x}" y="{y}">{text}</text>' for x, text in labels.items()]
 
 
@@ -97,5 +98,5 @@ def _ticks(low: float, high: float) -> list[float]:
 
 def _tick_text(tick: float) -> str:
     if tick == 1:
-        return "peer"
+        return "baseline"
     return f"{tick:g}×" if tick > 1 else f"1/{round(1 / tick)}"

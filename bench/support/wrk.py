@@ -22,9 +22,17 @@ class WrkResult:
     p99_ms: float
 
 
-def wrk(port: int, clients: int, options: Sequence[str] = ()) -> WrkResult:
-    """Run wrk with `clients` keep-alive connections. Raise `RuntimeError` if any request fails."""
-    command = ["wrk", "-t1", f"-c{clients}", f"-d{DURATION_S}s", "--latency", *options, f"http://127.0.0.1:{port}/"]
+def wrk(port: int, connection_count: int, options: Sequence[str] = ()) -> WrkResult:
+    """Run wrk with `connection_count` keep-alive connections. Raise `RuntimeError` if any request fails."""
+    command = [
+        "wrk",
+        "-t1",
+        f"-c{connection_count}",
+        f"-d{DURATION_S}s",
+        "--latency",
+        *options,
+        f"http://127.0.0.1:{port}/",
+    ]
     output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DURATION_S + 30).stdout
     requests_per_s = re.search(r"Requests/sec:\s+([\d.]+)", output)
     if requests_per_s is None or "Non-2xx" in output or "Socket errors" in output:

@@ -1,7 +1,7 @@
 """Compare benchmarks between two checkouts: `python -m bench.tools.compare CHECKOUT BENCHMARK...` (requires root).
 
 Each checkout runs its own version of the benchmark with the Python of its `.venv`. The two alternate round by round, so
-that background load affects both equally. The peers must already have been installed by `bench/run`.
+that background load affects both equally. The baselines must already have been installed by `bench/run`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import json
 import subprocess
 from pathlib import Path
 
-from bench.main import BENCHMARKS, ROOT, UNSHARE_MOUNTS
+from bench.main import BENCHMARKS, ROOT, UNSHARE_COMMAND
 from bench.measure import Row, format_table, row
 
 # Runs in both checkouts, so it uses only what every version of `bench.measure` provides. It prints `null` and waits for
@@ -32,9 +32,9 @@ def run_when_signaled(arm):
 def synchronized_interleave(arms, rounds):
     return interleave({name: functools.partial(run_when_signaled, arm) for name, arm in arms.items()}, rounds)
 
-def recording_row(name, hostd_samples, peer_samples, peer_name, unit, *args):
+def recording_row(name, hostd_samples, baseline_samples, baseline_name, unit, *args):
     samples[name] = hostd_samples, unit
-    return row(name, hostd_samples, peer_samples, peer_name, unit, *args)
+    return row(name, hostd_samples, baseline_samples, baseline_name, unit, *args)
 
 measure.interleave, measure.row = synchronized_interleave, recording_row
 importlib.import_module("bench." + sys.argv[1]).measure(int(sys.argv[2]))
@@ -47,13 +47,13 @@ _Samples = dict[str, tuple[list[float], str]]
 
 
 def _start_worker(checkout: Path, benchmark: str, rounds: int) -> subprocess.Popen[str]:
-    wrapper = UNSHARE_MOUNTS if BENCHMARKS[benchmark].needs_mount_namespace else ()
+    wrapper = UNSHARE_COMMAND if BENCHMARKS[benchmark].needs_mount_namespace else ()
     command = [*wrapper, ".venv/bin/python", "-c", _WORKER_SCRIPT, benchmark, str(rounds)]
     return subprocess.Popen(command, cwd=checkout, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
 
 
 def compare(other_checkout: Path, benchmark: str, rounds: int) -> list[Row]:
-    """Return a benchmark's rows, with the other checkout as the peer.
+    """Return a benchmark's rows, with the other checkout as the baseline.
 
     Raises:
         RuntimeError: The benchmark failed in one of the checkouts.

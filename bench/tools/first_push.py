@@ -17,9 +17,9 @@ from pathlib import Path
 from bench.idle import SETTLE_S
 from bench.push_to_200 import POLL_INTERVAL_S, PUSH_TIMEOUT_S, fetch_page
 from vagrant.lab.apps import new_app, set_up_user
-from vagrant.lab.sandbox import ROOT, Sandbox, make_sandbox
+from vagrant.lab.sandbox import ROOT, Sandbox, open_sandbox
 
-APPS = {
+APP_FILES_BY_LANGUAGE = {
     "static": {"index.html": "NAME"},
     "python": {"index.html": "NAME", "requirements.txt": "", "Procfile": "web: python -m http.server $PORT"},
     "nodejs": {
@@ -31,7 +31,7 @@ APPS = {
 
 @contextmanager
 def running_node(checkout: Path) -> Iterator[Sandbox]:
-    with make_sandbox("" if checkout == ROOT else "b") as lab:
+    with open_sandbox("" if checkout == ROOT else "b") as lab:
         if checkout != ROOT:
             lab.environment["HOSTD_CACHE_DIR"] = str(checkout / ".cache")
         set_up_user(lab)
@@ -40,12 +40,12 @@ def running_node(checkout: Path) -> Iterator[Sandbox]:
         yield lab
 
 
-def push_twice(lab: Sandbox, stack: str, number: int) -> tuple[float, float]:
+def push_twice(lab: Sandbox, language: str, number: int) -> tuple[float, float]:
     """Create an app and return the durations of its first and second push, in seconds."""
-    name = f"{stack}{number}"
+    name = f"{language}{number}"
     source = lab.directory / f"{name}-source"
     source.mkdir()
-    for file, text in APPS[stack].items():
+    for file, text in APP_FILES_BY_LANGUAGE[language].items():
         (source / file).write_text(text.replace("NAME", name))
     directory = new_app(lab, name, source, "main")
     started_s = time.monotonic()
@@ -63,14 +63,14 @@ def push_twice(lab: Sandbox, stack: str, number: int) -> tuple[float, float]:
 
 
 def compare(current_node: Sandbox, other_node: Sandbox, rounds: int) -> None:
-    for stack in APPS:
+    for language in APP_FILES_BY_LANGUAGE:
         samples = [
-            (*push_twice(current_node, stack, number), *push_twice(other_node, stack, number))
+            (*push_twice(current_node, language, number), *push_twice(other_node, language, number))
             for number in range(rounds)
         ]
         first_s, second_s, other_first_s, other_second_s = map(statistics.median, zip(*samples, strict=True))
         print(
-            f"{stack}: first push {first_s:.2f} s vs. {other_first_s:.2f} s = {first_s / other_first_s:.2f}; "
+            f"{language}: first push {first_s:.2f} s vs. {other_first_s:.2f} s = {first_s / other_first_s:.2f}; "
             f"second {second_s:.2f} s vs. {other_second_s:.2f} s (medians of {rounds})"
         )
 

@@ -14,23 +14,23 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from statistics import median
 
-from bench.support.plot import STYLE
+from bench.support.plot import SVG_STYLE
 from controller.scheduler.diff import JobGroup, ObservedJob, diff
 from controller.scheduler.observed import Fleet, HostInfo, workload_of
-from controller.scheduler.placement import Constraints, place
+from controller.scheduler.placement import PlacementConstraints, place
 
 PLOT_PATH = Path(__file__).parents[2] / "docs" / "scheduler.svg"
 NODE_COUNT, APP_COUNT, JOBS_PER_APP = 1000, 10_000, 5
-SCALES = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
+SCALE_FACTORS = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 EVENT_SAMPLE_COUNT = 300
-SERIES = {
+SERIES_LABELS = {
     "reconcile": "reconcile all apps",
     "node_loss": "reschedule after losing 10% of the nodes",
     "event": "replace one job that exited",
 }
 
 
-class Simulation:
+class SchedulerSimulation:
     """A simulated cluster in which a job is up as soon as it is placed."""
 
     def __init__(self, scale: float) -> None:
@@ -47,9 +47,9 @@ class Simulation:
         start_count = 0
         for app_id in sorted(app_ids):
             jobs = self.fleet.jobs_of(app_id)
-            for start in diff(self.desired[app_id], jobs, evicted=self.fleet.evicted(jobs)).starts:
+            for start in diff(self.desired[app_id], jobs, evicted=self.fleet.evicted_job_ids(jobs)).starts:
                 for _ in range(start.count):
-                    host_id = place(Constraints(workload_of(start.group)), self.fleet.by_load())
+                    host_id = place(PlacementConstraints(workload_of(start.group)), self.fleet.by_load())
                     assert host_id is not None
                     self.fleet.put(ObservedJob(str(next(self._numbers)), start.group, host_id, "up"))
                     start_count += 1
@@ -70,7 +70,7 @@ class Simulation:
         assert self.reconcile(set(self.fleet.changed_app_ids)) == count
 
 
-def cpu_seconds(operation: Callable[[], object]) -> float:
+def cpu_time_s(operation: Callable[[], object]) -> float:
     """Return the CPU time of a call, which excludes other activity on the machine."""
     started_s = time.process_time()
     operation()
@@ -78,12 +78,12 @@ def cpu_seconds(operation: Callable[[], object]) -> float:
 
 
 def measure_cpu_s(scale: float) -> dict[str, float]:
-    """Return the CPU seconds for each of `SERIES`, on a cluster of `scale` times the full size."""
-    simulation = Simulation(scale)
+    """Return the CPU seconds for each of `SERIES_LABELS`, on a cluster of `scale` times the full size."""
+    simulation = SchedulerSimulation(scale)
     gc.collect()
-    cpu_s = {"reconcile": min(cpu_seconds(lambda: simulation.reconcile(simulation.desired)) for _ in range(3))}
-    cpu_s["event"] = median(cpu_seconds(simulation.replace_job) for _ in range(EVENT_SAMPLE_COUNT))
-    cpu_s["node_loss"] = cpu_seconds(simulation.lose_nodes)
+    cpu_s = {"reconcile": min(cpu_time_s(lambda: simulation.reconcile(simulation.desired)) for _ in range(3))}
+    cpu_s["event"] = median(cpu_time_s(simulation.replace_job) for _ in range(EVENT_SAMPLE_COUNT))
+    cpu_s["node_loss"] = cpu_time_s(simulation.lose_nodes)
     return cpu_s
 
 
@@ -92,17 +92,17 @@ def check_growth() -> None:
     factor = 8
     rounds = [(measure_cpu_s(0.01), measure_cpu_s(0.01 * factor)) for _ in range(5)]
     # The best of five rounds filters out CPU frequency changes. Quadratic growth would show in every round.
-    growth = {name: min(large[name] / small[name] for small, large in rounds) for name in SERIES}
+    growth = {name: min(large[name] / small[name] for small, large in rounds) for name in SERIES_LABELS}
     assert growth["event"] < factor / 2, growth
     assert growth["reconcile"] < factor * 3, growth  # quadratic growth would be factor * 8
     assert growth["node_loss"] < factor * 4, growth
 
 
-def draw(results: dict[int, dict[str, float]]) -> str:
+def draw_line_chart(results: dict[int, dict[str, float]]) -> str:
     """Return an SVG line chart of CPU time by number of jobs, with logarithmic axes."""
     left, right, top, bottom = 70, 480, 30, 300
-    times = [cpu_s for entry in results.values() for cpu_s in entry.values()]
-    low, high = math.floor(math.log10(min(times))), math.ceil(math.log10(max(times)))
+    times_s = [cpu_s for entry in results.values() for cpu_s in entry.values()]
+    low, high = math.floor(math.log10(min(times_s))), math.ceil(math.log10(max(times_s)))
     first, last = math.log10(min(results)), math.log10(max(results))
 
     def x(jobs: int) -> float:
@@ -113,7 +113,7 @@ def draw(results: dict[int, dict[str, float]]) -> str:
 
     elements = [
         '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 860 350" width="860" height="350">',
-        f"<style>{STYLE} polyline {{ fill: none; stroke: #2f81c7; stroke-width: 2 }}</style>",
+        f"<style>{SVG_STYLE} polyline {{ fill: none; stroke: #2f81c7; stroke-width: 2 }}</style>",
         '<rect class="card" x=".5" y=".5" width="859" height="349" rx="8"/>',
     ]
     for power in range(low, high + 1):
@@ -124,27 +124,27 @@ def draw(results: dict[int, dict[str, float]]) -> str:
         elements.append(f'<text class="axis" x="{x(jobs)}" y="{bottom + 20}" text-anchor="middle">{jobs:,}</text>')
     elements.append(f'<text class="axis" x="{(left + right) / 2}" y="{bottom + 38}" text-anchor="middle">jobs</text>')
     label_y = float(top)
-    for name, text in sorted(SERIES.items(), key=lambda entry: -results[max(results)][entry[0]]):
+    for name, text in sorted(SERIES_LABELS.items(), key=lambda entry: -results[max(results)][entry[0]]):
         points = " ".join(f"{x(jobs)},{y(cpu_s[name])}" for jobs, cpu_s in results.items())
         full_size_s = results[max(results)][name]
-        ms = f"{full_size_s * 1000:.0f}" if full_size_s > 0.001 else f"{full_size_s * 1000:.2f}"
+        ms_text = f"{full_size_s * 1000:.0f}" if full_size_s > 0.001 else f"{full_size_s * 1000:.2f}"
         elements.append(f'<polyline points="{points}"/>')
         label_y = max(label_y + 18, y(full_size_s) + 4)
-        elements.append(f'<text x="{right + 10}" y="{label_y}">{ms} ms: {text}</text>')
+        elements.append(f'<text x="{right + 10}" y="{label_y}">{ms_text} ms: {text}</text>')
     return "\n".join([*elements, "</svg>", ""])
 
 
 def main() -> None:
     check_growth()
     results = {}
-    for scale in SCALES:
+    for scale in SCALE_FACTORS:
         jobs = round(APP_COUNT * scale) * JOBS_PER_APP
         results[jobs] = measure_cpu_s(scale)
         print(
             f"{round(NODE_COUNT * scale):5} nodes {jobs:6} jobs",
             *(f"{n} {s * 1000:.3f} ms" for n, s in results[jobs].items()),
         )
-    PLOT_PATH.write_text(draw(results))
+    PLOT_PATH.write_text(draw_line_chart(results))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Entry point of the build job: compile an app's source into a slug.
 
-The job fetches the source, runs the buildpack, packs the slug, and uploads it with a `BuildResult`. It talks to no
-cluster service except the blob store. If the app cannot be built, it prints the reason and exits with status 1. Code in
+The job fetches the source, runs the buildpack, packs the slug, and uploads it with a `BuildResult`. The blob store is
+the only cluster service that it uses. If the app cannot be built, it prints the reason and exits with status 1. Code in
 this package can import only the standard library and `packaging`.
 
 Environment:
@@ -33,13 +33,13 @@ from buildpack.builder.errors import BuildError
 
 CACHE_MAX_BYTES = 2 * 1024**3
 SLUG_MAX_BYTES = 1024**3
-STACK = "heroku-24"
+HEROKU_STACK = "heroku-24"
 """Heroku's buildpacks select downloads by this name. It is the newest Heroku stack no newer than our base OS."""
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 _INHERITED_VARIABLES = ("PATH", "LANG", "TZ")
 _PROXY_VARIABLE = re.compile(r"(?:https?|no|all|ftp)_proxy", re.IGNORECASE)
 _RESERVED_VARIABLES = re.compile(r"PATH|HOME|SHELL|IFS|GIT_DIR|CPATH|CPPATH|(?:LD|PYTHON|BASH|DYLD)_?.*")
-_CRONTAB = re.compile(r"([\d*/,-]+\s+){3}")
+_CRON_SCHEDULE_PATTERN = re.compile(r"([\d*/,-]+\s+){3}")
 _ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
@@ -54,18 +54,18 @@ class BuildTask:
     version: str
     app_environment: Mapping[str, str]
     submodules: str
-    blobstores: tuple[str, ...]
+    blobstore_urls: tuple[str, ...]
     lfs_ticket: str
-    root: Path
+    root_dir: Path
     subdirectory: str
-    cache: Path
-    work: Path
+    cache_dir: Path
+    work_dir: Path
     unpacked_max_bytes: int
 
     @property
     def app_dir(self) -> Path:
         """The app's directory within the repository."""
-        return self.root / self.subdirectory
+        return self.root_dir / self.subdirectory
 
     @classmethod
     def read(cls, environment: Mapping[str, str]) -> BuildTask:
@@ -79,12 +79,12 @@ class BuildTask:
             version=environment.get("SOURCE_VERSION", ""),
             app_environment=app_environment,
             submodules=environment.get("SUBMODULES", ""),
-            blobstores=tuple(environment.get("BLOBSTORES", "").split()),
+            blobstore_urls=tuple(environment.get("BLOBSTORES", "").split()),
             lfs_ticket=environment.get("LFS_TICKET", ""),
-            root=Path(environment.get("BUILD_DIR", "/app")),
+            root_dir=Path(environment.get("BUILD_DIR", "/app")),
             subdirectory=source.app_subdirectory(app_environment),
-            cache=Path(environment.get("CACHE_DIR", "/cache")),
-            work=Path(tempfile.mkdtemp(prefix="build-", dir=environment.get("WORK_DIR", "/tmp"))),
+            cache_dir=Path(environment.get("CACHE_DIR", "/cache")),
+            work_dir=Path(tempfile.mkdtemp(prefix="build-", dir=environment.get("WORK_DIR", "/tmp"))),
             unpacked_max_bytes=int(environment["SLUG_UNPACKED_MAX_BYTES"]),
         )
 
@@ -97,13 +97,13 @@ def tool_environment(task: BuildTask, job_environment: Mapping[str, str]) -> dic
         if name in _INHERITED_VARIABLES or _PROXY_VARIABLE.fullmatch(name)
     }
     environment |= {
-        "HOME": str(task.work / "home"),  # keeps the dotfiles that tools write out of the slug
+        "HOME": str(task.work_dir / "home"),  # keeps the dotfiles that tools write out of the slug
         "LANG": job_environment.get("LANG", "C.UTF-8"),
         "APP_DIR": str(task.app_dir),
-        "STACK": STACK,
+        "STACK": HEROKU_STACK,
         "SOURCE_VERSION": task.version,
         "REQUEST_ID": task.version,
-        "TMPDIR": str(task.work),
+        "TMPDIR": str(task.work_dir),
         # Without an askpass program, git's error message prints the URL's user name, which may be a token.
         "GIT_ASKPASS": task.app_environment.get("GIT_ASKPASS", "true"),
     }
@@ -117,54 +117,58 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     """Build the slug and upload it. Raises `BuildError`, or `OSError` if the disk is full."""
     environment = tool_environment(task, job_environment)
     Path(environment["HOME"]).mkdir(exist_ok=True)
-    clear_cache_of_other_stack(task.cache, platform.freedesktop_os_release()["VERSION_CODENAME"])
-    limit_cache_size(task.cache)  # done first, because a full cache may have caused the previous build to fail
+    clear_cache_of_other_stack(task.cache_dir, platform.freedesktop_os_release()["VERSION_CODENAME"])
+    limit_cache_size(task.cache_dir)  # done first, because a full cache may have caused the previous build to fail
     source_fields = fetch_source(task, environment)
-    detection = detect.choose(task.app_dir, task.work, task.app_environment.get("BUILDPACK_URL", ""), environment)
+    detection = detect.select_buildpack(
+        task.app_dir, task.work_dir, task.app_environment.get("BUILDPACK_URL", ""), environment
+    )
     output.step(f"{detection.display_name} app detected")
     procfile_types = procfile.read(task.app_dir)  # before compiling, so that a syntax error is reported immediately
     if detection.pack.name != "dockerfile" and (packages := debian.read_aptfile(task.app_dir)):
-        debian.install(packages, context.BuildContext(task.app_dir, task.cache, {}, environment), is_for_runtime=True)
+        debian.install(
+            packages, context.BuildContext(task.app_dir, task.cache_dir, {}, environment), is_for_runtime=True
+        )
     run_buildpack(detection.pack, task, environment)
     processes = process_types(detection, procfile_types, task, environment)
-    image = task.app_dir / context.IMAGE_DIR
-    if image.is_dir():
-        packed_slug = slug.from_file(image / "layer")
+    image_dir = task.app_dir / context.IMAGE_DIR
+    if image_dir.is_dir():
+        packed_slug = slug.from_file(image_dir / "layer")
     else:
-        launcher.install(task.root, processes, task.subdirectory)
-        packed_slug = slug.pack(task.root, task.work / "slug.tar.zst", task.unpacked_max_bytes)
+        launcher.install(task.root_dir, processes, task.subdirectory)
+        packed_slug = slug.pack(task.root_dir, task.work_dir / "slug.tar.zst", task.unpacked_max_bytes)
     if packed_slug.size_bytes > SLUG_MAX_BYTES:
         raise BuildError(
-            f"Compiled slug size is {slug.human_size(packed_slug.size_bytes)}; "
-            f"the limit is {slug.human_size(SLUG_MAX_BYTES)}",
+            f"Compiled slug size is {slug.format_size(packed_slug.size_bytes)}; "
+            f"the limit is {slug.format_size(SLUG_MAX_BYTES)}",
             slug.TOO_LARGE_HINT,
         )
-    output.step(f"Compiled slug size is {slug.human_size(packed_slug.size_bytes)}")
-    config = json.loads((image / "config.json").read_bytes()) if image.is_dir() else None
+    output.step(f"Compiled slug size is {slug.format_size(packed_slug.size_bytes)}")
+    config = json.loads((image_dir / "config.json").read_bytes()) if image_dir.is_dir() else None
     upload(task, packed_slug, detection.display_name, processes, {**source_fields, "image": config})
 
 
 def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, list[str]]:
     """Fetch the source and apply `.slugignore`. Return the `lfs_digests` and `paths` fields of the `BuildResult`."""
-    source.unpack(task.source_url, task.root)
+    source.unpack(task.source_url, task.root_dir)
     source.fetch_submodules(
-        task.submodules, context.BuildContext(task.root, task.cache, task.app_environment, environment)
+        task.submodules, context.BuildContext(task.root_dir, task.cache_dir, task.app_environment, environment)
     )
-    pointers = source.find_lfs_pointers(task.root)
-    source.apply_slugignore(task.root)
+    pointers = source.find_lfs_pointers(task.root_dir)
+    source.apply_slugignore(task.root_dir)
     paths: list[str] = []
     if task.subdirectory:
-        paths = source.select_subdirectory(task.root, task.subdirectory)
+        paths = source.select_subdirectory(task.root_dir, task.subdirectory)
         source.apply_slugignore(task.app_dir)
-    source.fetch_lfs_objects(pointers, task.blobstores, task.lfs_ticket)
+    source.fetch_lfs_objects(pointers, task.blobstore_urls, task.lfs_ticket)
     return {"lfs_digests": sorted({f"sha256:{sha256}" for sha256, _ in pointers.values()}), "paths": paths}
 
 
 def run_buildpack(pack: detect.Buildpack, task: BuildTask, environment: Mapping[str, str]) -> None:
     """Run the buildpack's `bin/compile`."""
-    env_dir = task.work / "env"
+    env_dir = task.work_dir / "env"
     write_env_dir(env_dir, task.app_environment)
-    cache = task.cache / pack.name
+    cache = task.cache_dir / pack.name
     cache.mkdir(parents=True, exist_ok=True)
     if pack.directory is None:
         pack.module().compile(context.BuildContext(task.app_dir, cache, context.read_env_dir(env_dir), environment))
@@ -194,7 +198,7 @@ def process_types(
     output.step("Discovering process types")
     if procfile_types:
         output.detail(f"Procfile declares types -> {', '.join(procfile_types)}")
-    for name in [name for name, command in procfile_types.items() if _CRONTAB.match(command)]:
+    for name in [name for name, command in procfile_types.items() if _CRON_SCHEDULE_PATTERN.match(command)]:
         output.warn(
             f"The command of {name} starts with a cron schedule, which a Procfile does not support.\n"
             f"Use: flynn cron add {name} 'SCHEDULE' -- COMMAND"
@@ -282,8 +286,8 @@ def limit_cache_size(cache: Path) -> None:
         return
     total_bytes = slug.disk_usage_bytes(cache)
     if total_bytes > limit_bytes:
-        output.detail(f"Clearing the build cache, which has grown to {slug.human_size(total_bytes)}")
-        _clear(cache)
+        output.detail(f"Clearing the build cache, which has grown to {slug.format_size(total_bytes)}")
+        _empty_directory(cache)
 
 
 def clear_cache_of_other_stack(cache: Path, stack: str) -> None:
@@ -294,11 +298,11 @@ def clear_cache_of_other_stack(cache: Path, stack: str) -> None:
         return
     if any(path.name != "lost+found" for path in cache.iterdir()):
         output.detail("Stack has changed, clearing the build cache")
-        _clear(cache)
+        _empty_directory(cache)
     marker.write_text(stack)
 
 
-def _clear(directory: Path) -> None:
+def _empty_directory(directory: Path) -> None:
     for path in directory.iterdir():
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path, ignore_errors=True)

@@ -22,8 +22,8 @@ from buildpack.builder.errors import BuildError
 SYSTEM_DIR = Path(".hostd/system")
 """The app subdirectory whose contents are placed at the root of the slug."""
 CACHE_TTL_S = 7 * 86400.0
-_PACKAGE = re.compile(r"[a-z0-9][a-z0-9+.-]+(:[a-z0-9]+)?(=[\w.+:~-]+)?")
-_COPY_FAILED = "Failed to copy the Debian packages"
+_PACKAGE_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9+.-]+(:[a-z0-9]+)?(=[\w.+:~-]+)?")
+_COPY_FAILED_MESSAGE = "Failed to copy the Debian packages"
 _APT_INSTALL_SCRIPT = """
 set -e
 started=$(date +%s.%N) cache=$1 staging=$2
@@ -45,7 +45,7 @@ def read_aptfile(app: Path) -> list[str]:
     lines = [line.split("#")[0].strip() for line in context.read_optional(app / "Aptfile").splitlines()]
     names = [name for name in lines if name]
     for name in names:
-        if not _PACKAGE.fullmatch(name):
+        if not _PACKAGE_NAME_PATTERN.fullmatch(name):
             raise BuildError(f"Aptfile: {name[:80]!r} is not a Debian package name", "List one package per line.")
     return names
 
@@ -67,7 +67,7 @@ def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtim
         cache_entry = ctx.cache / "debian" / hashlib.sha256(file.read().encode()).hexdigest()
     if is_cache_entry_fresh(cache_entry):
         output.step(f"Restoring Debian packages from the build cache: {names}")
-        ctx.copy(cache_entry, Path("/"), _COPY_FAILED)
+        ctx.copy(cache_entry, Path("/"), _COPY_FAILED_MESSAGE)
     else:
         output.step(f"Installing Debian packages: {names}")
         shutil.rmtree(cache_entry, ignore_errors=True)
@@ -84,4 +84,4 @@ def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtim
         os.utime(staging)
         staging.rename(cache_entry)
     if is_for_runtime:
-        ctx.copy(cache_entry, ctx.app / SYSTEM_DIR, _COPY_FAILED)
+        ctx.copy(cache_entry, ctx.app / SYSTEM_DIR, _COPY_FAILED_MESSAGE)

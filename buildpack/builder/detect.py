@@ -2,8 +2,8 @@
 
 `BUILDPACK_URL` is a git URL, a directory in the app, or the name of a built-in buildpack (`python`, `heroku/python`).
 
-Custom buildpacks implement Heroku's API. `bin/detect BUILD` prints a name and exits 0, `bin/compile BUILD CACHE ENV`
-builds the app, and `bin/release BUILD` prints the default process types. Built-in buildpacks are Python modules with
+Custom buildpacks implement Heroku's API. `bin/detect BUILD` prints a name and exits 0. `bin/compile BUILD CACHE ENV`
+builds the app. `bin/release BUILD` prints the default process types. Built-in buildpacks are Python modules with
 functions of the same names.
 """
 
@@ -72,7 +72,7 @@ class Detection:
     display_name: str
 
 
-def choose(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Detection:
+def select_buildpack(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Detection:
     """Return the buildpack for the app. A git `url` is cloned into `work_dir`. Raises `BuildError`."""
     if (name := url.removeprefix("heroku/")) in BUILT_IN_BUILDPACKS:
         return Detection(Buildpack(name), _detect(Buildpack(name), app, environment) or name)

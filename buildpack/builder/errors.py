@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class BuildError(Exception):
-    """The app cannot be built. The user sees `message` (what failed) and `hint` (what to do)."""
+    """The app cannot be built. `message` describes the failure to the user, and `hint` suggests a fix."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)

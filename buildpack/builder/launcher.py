@@ -11,7 +11,7 @@ from pathlib import Path
 
 from buildpack.builder import context
 
-LAUNCHER = """\
+LAUNCHER_SCRIPT = """\
 #!/bin/sh
 # Run a process of this app in the environment that its buildpack prepared.
 # usage: start TYPE | start -- COMMAND [ARGUMENT...]
@@ -51,4 +51,4 @@ def install(app: Path, processes: Mapping[str, str], subdirectory: str = "") -> 
     for name, command in processes.items():
         (directory / name).write_text(command + "\n", encoding="utf-8")
     suffix = shlex.quote(f"/{subdirectory}") if subdirectory else ""
-    context.write(app / ".hostd" / "start", LAUNCHER.replace("@SUBDIRECTORY@", suffix))
+    context.write(app / ".hostd" / "start", LAUNCHER_SCRIPT.replace("@SUBDIRECTORY@", suffix))

@@ -1,6 +1,6 @@
 """Print build output in the format of Heroku's buildpacks.
 
-Steps start with an arrow, details are indented by seven spaces, and warnings and errors start with `!`.
+Steps start with an arrow. Details are indented by seven spaces. Warnings and errors start with `!`.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from pathlib import Path
 
 from buildpack.builder.errors import BuildError
 
-ARROW = "-----> "
-INDENT = "       "
+STEP_PREFIX = "-----> "
+DETAIL_PREFIX = "       "
 WARNING_PREFIX = " !     "
 
 
@@ -25,12 +25,12 @@ def _print(prefix: str, text: str) -> None:
 
 def step(text: str) -> None:
     """Print the heading of a build step."""
-    _print(ARROW, text)
+    _print(STEP_PREFIX, text)
 
 
 def detail(text: str) -> None:
     """Print a detail of the current step."""
-    _print(INDENT, text)
+    _print(DETAIL_PREFIX, text)
 
 
 def warn(text: str) -> None:
@@ -50,14 +50,14 @@ def run(
     *,
     cwd: Path,
     environment: Mapping[str, str],
-    prefix: str = INDENT,
+    prefix: str = DETAIL_PREFIX,
     silent: bool = False,
-    captured: list[str] | None = None,
+    captured_lines: list[str] | None = None,
 ) -> int:
     """Run a program, print its stdout and stderr with `prefix` on each line, and return its exit status.
 
-    With `silent`, the output is printed only if the program fails. Every line is also appended to `captured`, if given.
-    Raises `BuildError` if the program cannot be started.
+    With `silent`, the output is printed only if the program fails. Every line is also appended to `captured_lines`, if
+    given. Raises `BuildError` if the program cannot be started.
     """
     buffered_lines: list[str] = []
     try:
@@ -77,8 +77,8 @@ def run(
     with process:
         assert process.stdout is not None
         for line in process.stdout:
-            if captured is not None:
-                captured.append(line)
+            if captured_lines is not None:
+                captured_lines.append(line)
             if silent:
                 buffered_lines.append(line)
             else:

@@ -11,7 +11,7 @@ from pathlib import Path
 from buildpack.builder.errors import BuildError
 
 _PROCESS_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)  # must match controller.types
-_HINT = "Each line must be `type: command`, for example `web: node server.js`."
+_SYNTAX_HINT = "Each line must be `type: command`, for example `web: node server.js`."
 
 
 def read(app: Path) -> dict[str, str]:
@@ -30,13 +30,13 @@ def parse(raw: bytes) -> dict[str, str]:
         text = raw.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         number = raw[: error.start].count(b"\n") + 1
-        raise BuildError(f"Procfile line {number}: not UTF-8 text", _HINT) from error
+        raise BuildError(f"Procfile line {number}: not UTF-8 text", _SYNTAX_HINT) from error
     types: dict[str, str] = {}
     for number, line in enumerate(text.splitlines(), 1):
         if line.strip() and not line.lstrip().startswith("#"):
             name, command = _parse_line(number, line)
             if name in types:
-                raise BuildError(f"Procfile line {number}: process type {name!r} is declared twice", _HINT)
+                raise BuildError(f"Procfile line {number}: process type {name!r} is declared twice", _SYNTAX_HINT)
             types[name] = command
     return types
 
@@ -45,16 +45,16 @@ def _parse_line(number: int, line: str) -> tuple[str, str]:
     name, colon, command = line.partition(":")
     name, command = name.strip(), command.strip()
     if not colon:
-        raise BuildError(f"Procfile line {number}: no colon in {_abbreviate(line)}", _HINT)
+        raise BuildError(f"Procfile line {number}: no colon in {_abbreviate(line)}", _SYNTAX_HINT)
     if not _PROCESS_TYPE.fullmatch(name):
         raise BuildError(
             f"Procfile line {number}: {_abbreviate(name)} is not a process type",
             "A process type is 1 to 32 letters, digits, dashes and underscores.",
         )
     if not command:
-        raise BuildError(f"Procfile line {number}: no command after {name!r}", _HINT)
+        raise BuildError(f"Procfile line {number}: no command after {name!r}", _SYNTAX_HINT)
     if "\0" in command:
-        raise BuildError(f"Procfile line {number}: NUL byte in the command", _HINT)
+        raise BuildError(f"Procfile line {number}: NUL byte in the command", _SYNTAX_HINT)
     return name, command
 
 

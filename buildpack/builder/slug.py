@@ -24,8 +24,17 @@ BYTES_PER_ENTRY = 16 * 1024
 """Hosts allow one tar entry per this many bytes of the size limit. Must match `rootfs.layers.stream.UnpackLimits`."""
 TOO_LARGE_HINT = "List files that the app does not need at run time in .slugignore."
 _SIZE_SUFFIXES = "BKMGT"
-_TAR = ["tar", "-c", "--null", "--no-recursion", "--files-from=-", "--format=gnu", "--numeric-owner", "--owner=0"]
-_TAR += [
+_TAR_COMMAND = [
+    "tar",
+    "-c",
+    "--null",
+    "--no-recursion",
+    "--files-from=-",
+    "--format=gnu",
+    "--numeric-owner",
+    "--owner=0",
+]
+_TAR_COMMAND += [
     "--group=0",
     "--mode=u=rwX,go=rX",
     rf"--transform=flags=rhS;s,^\./\?,app/,;s,^app/{re.escape(str(SYSTEM_DIR))}/,,",
@@ -46,7 +55,7 @@ def pack(app: Path, destination: Path, unpacked_max_bytes: int) -> Slug:
     names = b"".join(os.fsencode(f"./{name}") + b"\0" for name in _members(app, unpacked_max_bytes))
     with destination.open("wb") as file:
         with (
-            subprocess.Popen(_TAR, cwd=app, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tar,
+            subprocess.Popen(_TAR_COMMAND, cwd=app, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tar,
             subprocess.Popen(["zstd", "-q", "-T0", "-3", "-c"], stdin=tar.stdout, stdout=file) as compressor,
         ):
             assert tar.stdin is not None
@@ -73,17 +82,17 @@ def _members(app: Path, unpacked_max_bytes: int) -> Iterator[str]:
     size_bytes = 512
     for count, (name, entry) in enumerate(_walk(str(app), ""), 2):
         if count > unpacked_max_bytes // BYTES_PER_ENTRY:
-            raise _too_large(f"has more than {count - 1} files and directories")
+            raise _too_large_error(f"has more than {count - 1} files and directories")
         size_bytes += 512
         if entry.is_file(follow_symlinks=False):
             size_bytes += entry.stat(follow_symlinks=False).st_size
         if size_bytes > unpacked_max_bytes:
-            raise _too_large(f"is more than {human_size(unpacked_max_bytes)} unpacked")
+            raise _too_large_error(f"is more than {format_size(unpacked_max_bytes)} unpacked")
         if name != str(SYSTEM_DIR):
             yield name
 
 
-def _too_large(problem: str) -> BuildError:
+def _too_large_error(problem: str) -> BuildError:
     return BuildError(f"The slug {problem}", TOO_LARGE_HINT)
 
 
@@ -101,7 +110,7 @@ def disk_usage_bytes(directory: Path) -> int:
     return sum({entry.st_ino: entry.st_blocks * 512 for entry in map(os.lstat, directory.rglob("*"))}.values())
 
 
-def human_size(size_bytes: int) -> str:
+def format_size(size_bytes: int) -> str:
     """Format a size as `5.2M`."""
     size = float(size_bytes)
     for suffix in _SIZE_SUFFIXES:

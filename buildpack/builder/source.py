@@ -85,26 +85,28 @@ def find_lfs_pointers(app: Path) -> dict[Path, tuple[str, int]]:
     return pointers
 
 
-def fetch_lfs_objects(pointers: Mapping[Path, tuple[str, int]], blobstores: Sequence[str], ticket: str) -> None:
+def fetch_lfs_objects(pointers: Mapping[Path, tuple[str, int]], blobstore_urls: Sequence[str], ticket: str) -> None:
     """Replace each pointer file that still exists with its content. Raises `BuildError`."""
-    remaining = {path: pointer for path, pointer in pointers.items() if path.exists()}
-    if remaining:
-        output.step(f"Fetching {len(remaining)} files from Git LFS")
-    missing = [
-        path.name for path, pointer in remaining.items() if not _fetch_lfs_object(path, *pointer, blobstores, ticket)
+    remaining_pointers = {path: pointer for path, pointer in pointers.items() if path.exists()}
+    if remaining_pointers:
+        output.step(f"Fetching {len(remaining_pointers)} files from Git LFS")
+    missing_names = [
+        path.name
+        for path, pointer in remaining_pointers.items()
+        if not _fetch_lfs_object(path, *pointer, blobstore_urls, ticket)
     ]
-    if missing:
-        suffix = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
+    if missing_names:
+        suffix = f" and {len(missing_names) - 3} more" if len(missing_names) > 3 else ""
         raise BuildError(
-            f"Git LFS objects are missing for {', '.join(missing[:3])}{suffix}",
+            f"Git LFS objects are missing for {', '.join(missing_names[:3])}{suffix}",
             "Run `git lfs push --all flynn main`, then push again.",
         )
 
 
-def _fetch_lfs_object(path: Path, sha256: str, size_bytes: int, blobstores: Sequence[str], ticket: str) -> bool:
+def _fetch_lfs_object(path: Path, sha256: str, size_bytes: int, blobstore_urls: Sequence[str], ticket: str) -> bool:
     """Download an object from the first blob store instance that has it. Return whether one did."""
-    for instance in blobstores:
-        url = f"{instance}/sha256/{sha256}?ticket={ticket}"
+    for instance_url in blobstore_urls:
+        url = f"{instance_url}/sha256/{sha256}?ticket={ticket}"
         try:
             with transfer.open_url(url, path.name) as content, path.open("wb") as file:
                 shutil.copyfileobj(content, file, transfer.CHUNK_BYTES)

@@ -74,7 +74,7 @@ def _request(
     A build gets only spare CPU time. On a busy node it can miss the server's deadline for the TLS handshake or for the
     first request. The one-time URL is still unused in that case.
     """
-    offset = content.tell() if content else 0
+    offset_bytes = content.tell() if content else 0
     attempts_left = ATTEMPTS_MAX
     while True:
         try:
@@ -89,7 +89,7 @@ def _request(
                 raise
         connection.close()
         if content:
-            content.seek(offset)
+            content.seek(offset_bytes)
 
 
 def _response_error(error_prefix: str, status: int, raw: bytes) -> BuildError:

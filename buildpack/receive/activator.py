@@ -18,17 +18,17 @@ import socket
 import sys
 import time
 
-BACKLOG = 256
+LISTEN_BACKLOG = 256
 CLEANUP_INTERVAL_S = 600.0
-PING = b"GET /ping "
-PONG = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+PING_REQUEST_PREFIX = b"GET /ping "
+PING_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 """hostd's health check needs a response, because a hung process still accepts connections."""
 _FIRST_BYTES_TIMEOUT_S = 0.5
 
 
 def listen(host: str = "", port: int | None = None) -> socket.socket:
     """Return a non-blocking listening socket, by default on `PORT`. Raises `OSError` if the port is in use."""
-    listener = socket.create_server((host, int(os.environ["PORT"]) if port is None else port), backlog=BACKLOG)
+    listener = socket.create_server((host, int(os.environ["PORT"]) if port is None else port), backlog=LISTEN_BACKLOG)
     listener.setblocking(False)
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listener
@@ -53,11 +53,11 @@ def _is_git_client(client: socket.socket) -> bool:
     if not select.select([client], [], [], _FIRST_BYTES_TIMEOUT_S)[0]:
         return True  # the client is waiting for the SSH banner
     try:
-        first_bytes = client.recv(len(PING), socket.MSG_PEEK)
-        if first_bytes != PING:
+        first_bytes = client.recv(len(PING_REQUEST_PREFIX), socket.MSG_PEEK)
+        if first_bytes != PING_REQUEST_PREFIX:
             return bool(first_bytes)
         client.recv(4096)  # closing with unread data would reset the connection
-        client.send(PONG)
+        client.send(PING_RESPONSE)
     except OSError:
         pass
     return False

@@ -48,10 +48,10 @@ from hostd.types import MIB, ImageDefaults, LayerRef, Port, Resources, VolumeMou
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Report = Callable[[str], Awaitable[None]]
+ProgressCallback = Callable[[str], Awaitable[None]]
 
-SHELL = ("/bin/sh", "-c")
-LAUNCHER = ("/bin/sh", "/app/.hostd/start")
+SHELL_COMMAND = ("/bin/sh", "-c")
+LAUNCHER_COMMAND = ("/bin/sh", "/app/.hostd/start")
 SLUG_MAX_BYTES = 1024**3
 RESULT_MAX_BYTES = 1024**2
 ENVIRONMENT_MAX_BYTES = 100 * 1024  # Linux limits one environment variable to 128 KiB
@@ -62,7 +62,7 @@ SLOW_START_NOTICE_S = 2.0
 CLEANUP_TIMEOUT_S = 10.0
 _ENV_META_KEY, _PATHS_META_KEY = "build.env", "build.paths"
 """Release meta keys: a digest of the build's variables and images, and its pathspecs (empty means all files)."""
-_FINAL_STATES = frozenset({"down", "crashed", "failed"})
+_TERMINAL_JOB_STATES = frozenset({"down", "crashed", "failed"})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,11 +133,11 @@ class Builder:
         self._blobstore = blobstore
         self._settings = settings
 
-    async def build(self, source: BuildSource, report: Report) -> BuildOutput:
+    async def build(self, source: BuildSource, report: ProgressCallback) -> BuildOutput:
         """Build a slug from the source. Raises `AppBuildFailed`."""
         await report(f"-----> Building {source.app.name}...")
-        current = await self._current_release(source.app)
-        env = current.env if current else {}
+        current_release = await self._current_release(source.app)
+        env = current_release.env if current_release else {}
         prefix = secrets.token_hex(16)
         instance, lfs_instances = (
             await self._blobstore.pick_instance(),
@@ -159,36 +159,44 @@ class Builder:
 
         The commit is empty if the app's environment or the platform's images have changed since that build.
         """
-        current = await self._current_release(app)
-        if current is None or current.meta.get(_ENV_META_KEY) != self._inputs_digest(current.env):
+        current_release = await self._current_release(app)
+        if current_release is None or current_release.meta.get(_ENV_META_KEY) != self._inputs_digest(
+            current_release.env
+        ):
             return "", []
-        return current.meta["git.commit"], current.meta[_PATHS_META_KEY].splitlines()
+        return current_release.meta["git.commit"], current_release.meta[_PATHS_META_KEY].splitlines()
 
     def _inputs_digest(self, env: Mapping[str, str]) -> str:
         inputs = [env, self._settings.build_artifact, self._settings.stack_artifact]
         return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
 
-    async def deploy(self, source: BuildSource, build_output: BuildOutput, report: Report) -> Release:
+    async def deploy(self, source: BuildSource, build_output: BuildOutput, report: ProgressCallback) -> Release:
         """Create a release from the slug, deploy it, and return it once it is serving.
 
         An app's first release is scaled to one web process. Raises `DeploymentFailed`.
         """
         await report("-----> Creating release...")
-        current = await self._current_release(source.app)  # the configuration may have changed during the build
-        release = await self._create_release(source, current, build_output)
-        kinds = release.processes.keys() - {RELEASE_PROCESS}
+        # The configuration may have changed during the build.
+        current_release = await self._current_release(source.app)
+        release = await self._create_release(source, current_release, build_output)
+        process_types = release.processes.keys() - {RELEASE_PROCESS}
         if RELEASE_PROCESS in release.processes:
             await self._run_release_command(source.app, release, build_output.result, report)
         # If another deployment interferes, rebase the release on its result and retry.
-        while (deployment := await self._start_deployment(release, current)) is None:
+        while (deployment := await self._start_deployment(release, current_release)) is None:
             await asyncio.sleep(RETRY_DELAY_S)
-            if (latest := await self._current_release(source.app)) != current:
-                current, release = latest, await self._create_release(source, latest, build_output)
-        await self._follow_deployment(deployment, report, has_old_release=bool(current and current.artifact_ids))
+            if (latest_release := await self._current_release(source.app)) != current_release:
+                current_release, release = (
+                    latest_release,
+                    await self._create_release(source, latest_release, build_output),
+                )
+        await self._follow_deployment(
+            deployment, report, has_old_release=bool(current_release and current_release.artifact_ids)
+        )
         await report("=====> Application deployed")
-        if kinds and not any(deployment.processes.values()):
-            kind = "web" if "web" in kinds else min(kinds)
-            await report(f"       No processes are running yet. To start one: flynn scale {kind}=1")
+        if process_types and not any(deployment.processes.values()):
+            process_type = "web" if "web" in process_types else min(process_types)
+            await report(f"       No processes are running yet. To start one: flynn scale {process_type}=1")
         return release
 
     async def _start_deployment(self, release: Release, base: Release | None) -> Deployment | None:
@@ -200,12 +208,14 @@ class Builder:
         except (DeploymentInProgress, ReleaseOutdated):
             return None
 
-    async def _run_release_command(self, app: App, release: Release, result: BuildResult, report: Report) -> None:
+    async def _run_release_command(
+        self, app: App, release: Release, result: BuildResult, report: ProgressCallback
+    ) -> None:
         """Run the Procfile's `release` command, such as a database migration. Raises `DeploymentFailed`."""
         await report("-----> Running release command...")
         process = release.processes[RELEASE_PROCESS]
         request = NewJob(
-            args=(*SHELL, result.processes[RELEASE_PROCESS]) if result.image else RELEASE_COMMAND,
+            args=(*SHELL_COMMAND, result.processes[RELEASE_PROCESS]) if result.image else RELEASE_COMMAND,
             release_id=release.id,
             is_detached=True,
             env=process.env,
@@ -240,7 +250,7 @@ class Builder:
                     return_exceptions=True,
                 )
 
-    async def _run_job(self, app: App, request: NewJob, report: Report) -> AppJob:
+    async def _run_job(self, app: App, request: NewJob, report: ProgressCallback) -> AppJob:
         """Run a job, relay its output, and return it once it has ended. Raises `AppBuildFailed` on timeout."""
         job = await self._controller.run_job(app.id, request)
         finished_job: AppJob | None = None
@@ -257,7 +267,7 @@ class Builder:
     async def _stop_orphans(self, app: App) -> None:
         """Stop build jobs left by a crashed git-receive, because two builds must not share the app's cache."""
         for job in await self._controller.jobs(app.id):
-            if job.args == BUILD_COMMAND and job.state not in _FINAL_STATES:
+            if job.args == BUILD_COMMAND and job.state not in _TERMINAL_JOB_STATES:
                 log.warning("stopping orphaned build job %s", job.id)
                 await self._stop_job(app, job)
 
@@ -310,7 +320,7 @@ class Builder:
             labels={"purpose": "build"},
         )
 
-    async def _follow_job(self, app: App, job: AppJob, report: Report) -> AppJob:
+    async def _follow_job(self, app: App, job: AppJob, report: ProgressCallback) -> AppJob:
         """Relay each line of the job's log exactly once, and return the job when it has ended."""
         last_sequence = -1
 
@@ -347,7 +357,7 @@ class Builder:
         """Return the job once it has ended. Tolerates a brief controller outage."""
         try:
             changes = _reconnecting(lambda: self._controller.wait_job(app.id, job.id))
-            return await anext(update async for update in changes if update.state in _FINAL_STATES)
+            return await anext(update async for update in changes if update.state in _TERMINAL_JOB_STATES)
         except NotFound as error:
             raise AppBuildFailed(
                 "the build job no longer exists", hint="its host may have stopped; push again"
@@ -392,13 +402,15 @@ class Builder:
 
     # The release
 
-    async def _create_release(self, source: BuildSource, current: Release | None, build_output: BuildOutput) -> Release:
+    async def _create_release(
+        self, source: BuildSource, current_release: Release | None, build_output: BuildOutput
+    ) -> Release:
         paths = "\n".join(build_output.result.paths)
-        previous = current.processes if current else {}
+        previous_processes = current_release.processes if current_release else {}
         result = build_output.result
-        default_process = ProcessType(volumes=_common_volumes(previous.values()))
+        default_process = ProcessType(volumes=_common_volumes(previous_processes.values()))
         processes = {
-            type: _build_process_type(source.app, type, previous.get(type, default_process), result)
+            type: _build_process_type(source.app, type, previous_processes.get(type, default_process), result)
             for type in sorted(result.processes)
         }
         return await self._controller.create_release(
@@ -407,7 +419,7 @@ class Builder:
                 artifact_ids=(build_output.slug.id,)
                 if result.image
                 else (self._settings.stack_artifact, build_output.slug.id),
-                env=current.env if current else {},
+                env=current_release.env if current_release else {},
                 processes=processes,
                 meta={
                     "git": "true",
@@ -420,7 +432,9 @@ class Builder:
             ),
         )
 
-    async def _follow_deployment(self, deployment: Deployment, report: Report, *, has_old_release: bool) -> None:
+    async def _follow_deployment(
+        self, deployment: Deployment, report: ProgressCallback, *, has_old_release: bool
+    ) -> None:
         reported_states: set[tuple[str, str]] = set()
         async for event in _reconnecting(lambda: self._controller.deployment_events(deployment.id)):
             if event.job_id and (event.job_id, event.job_state) not in reported_states:
@@ -463,10 +477,10 @@ def _build_process_type(app: App, type: str, previous: ProcessType, result: Buil
 
     For an image, run its default command, or pass the Procfile's command to its entrypoint as `docker run` does.
     """
-    args: tuple[str, ...] = (*LAUNCHER, type)
+    args: tuple[str, ...] = (*LAUNCHER_COMMAND, type)
     if result.image:
         command = result.processes[type]
-        args = (*result.image.entrypoint, *SHELL, command) if command else ()
+        args = (*result.image.entrypoint, *SHELL_COMMAND, command) if command else ()
     ports = previous.ports or ((Port(service=service_name(app.name, type)),) if is_web(type) else ())
     return msgspec.structs.replace(previous, args=args, ports=ports)
 

@@ -39,9 +39,7 @@ from discovery.wire.errors import Internal, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)
 
-REPOSITORIES = REPOSITORY_KEY_PREFIX
-PUSHES = PUSH_KEY_PREFIX
-LFS_UPLOADS = "/buildpack/lfs/"
+LFS_UPLOAD_KEY_PREFIX = "/buildpack/lfs/"
 BUNDLES_MAX = 50
 LEASE_TTL_S = 10
 RENEW_INTERVAL_S = 3.0
@@ -78,27 +76,29 @@ class BundleStore:
 
     async def all_chains(self) -> dict[str, BundleChain]:
         """Return the bundle chain of every repository, by app ID."""
-        items = (await self._store.range(REPOSITORIES)).items
-        return {kv.key.removeprefix(REPOSITORIES): msgspec.json.decode(kv.value, type=BundleChain) for kv in items}
+        items = (await self._store.range(REPOSITORY_KEY_PREFIX)).items
+        return {
+            kv.key.removeprefix(REPOSITORY_KEY_PREFIX): msgspec.json.decode(kv.value, type=BundleChain) for kv in items
+        }
 
     async def last_push_lfs_digests(self, app_id: str) -> tuple[str, ...]:
         """Return the digests of the Git LFS objects that the app's last push references."""
-        entry = await self._store.get(REPOSITORIES + app_id)
+        entry = await self._store.get(REPOSITORY_KEY_PREFIX + app_id)
         return msgspec.json.decode(entry.value, type=BundleChain).lfs_digests if entry else ()
 
     async def lfs_objects(self, app_id: str) -> set[str]:
         """Return the digests of an app's LFS objects: those of its last push, and those uploaded for the next."""
-        return {*await self.last_push_lfs_digests(app_id), *(await self.lfs_quota(app_id)).uploaded}
+        return {*await self.last_push_lfs_digests(app_id), *(await self.lfs_quota(app_id)).uploaded_sizes_bytes}
 
     async def lfs_quota(self, app_id: str) -> LfsQuota:
-        """Return an app's current LFS quota; concurrent sessions on this node share one object."""
-        quota = self._quotas.setdefault(app_id, LfsQuota(self._store, f"{LFS_UPLOADS}{app_id}/"))
+        """Return an app's current LFS quota. Concurrent sessions on this node share one object."""
+        quota = self._quotas.setdefault(app_id, LfsQuota(self._store, f"{LFS_UPLOAD_KEY_PREFIX}{app_id}/"))
         await quota.load()
         return quota
 
     async def lfs_uploads(self) -> list[str]:
         """Return the store keys of all apps' LFS uploads."""
-        return [kv.key for kv in (await self._store.range(LFS_UPLOADS)).items]
+        return [kv.key for kv in (await self._store.range(LFS_UPLOAD_KEY_PREFIX)).items]
 
     async def release_lfs_uploads(self, keys: Collection[str], blobs: Collection[str]) -> None:
         """Release the quota of those uploads whose digests are no longer in `blobs`."""
@@ -108,7 +108,7 @@ class BundleStore:
 
     async def delete(self, app_id: str) -> None:
         """Delete a deleted app's bundle chain. The next cleanup deletes the bundles, which are then unreferenced."""
-        await self._store.delete(REPOSITORIES + app_id)
+        await self._store.delete(REPOSITORY_KEY_PREFIX + app_id)
 
     # The push lock
 
@@ -141,7 +141,7 @@ class BundleStore:
         has_reported = False
         while True:
             try:
-                await self._store.create(PUSHES + app_id, b"", lease=lease)
+                await self._store.create(PUSH_KEY_PREFIX + app_id, b"", lease=lease)
                 return
             except TransactionFailed:
                 if clock.monotonic_s() > deadline_s:
@@ -168,7 +168,7 @@ class BundleStore:
         """
         async with self._update_locks[app_id]:
             repository = await self._repositories.prepare(app_id)
-            entry = await self._store.get(REPOSITORIES + app_id)
+            entry = await self._store.get(REPOSITORY_KEY_PREFIX + app_id)
             if entry is None:
                 return StoredChain()
             chain = msgspec.json.decode(entry.value, type=BundleChain)
@@ -192,22 +192,22 @@ class BundleStore:
         await self._repositories.remove(app_id)
         await self._repositories.prepare(app_id)
 
-    async def restart_if_lost(self, app_id: str, member_count: int) -> StoredChain | None:
+    async def reset_if_lost(self, app_id: str, member_count: int) -> StoredChain | None:
         """Empty the local copy if a bundle is permanently lost, and return the state for a push to build on.
 
         A bundle is lost only if the disks of all `member_count` nodes respond and none has it. Otherwise return `None`.
         The record stays until a push replaces it, so another node can still restore the bundles from its copy.
         """
         async with self._update_locks[app_id]:
-            entry = await self._store.get(REPOSITORIES + app_id)
+            entry = await self._store.get(REPOSITORY_KEY_PREFIX + app_id)
             if entry is None:
                 return None
             chain = msgspec.json.decode(entry.value, type=BundleChain)
-            disks, missing = set(), {bundle.digest for bundle in chain.bundles}
+            disks, missing_digests = set(), {bundle.digest for bundle in chain.bundles}
             for instance in await self._blobstore.instance_urls():
                 disks.add((await self._blobstore.disk_status(instance)).id)
-                missing -= {blob.digest for blob in await self._blobstore.list_blobs(instance)}
-            if not missing or not 0 < member_count <= len(disks):
+                missing_digests -= {blob.digest for blob in await self._blobstore.list_blobs(instance)}
+            if not missing_digests or not 0 < member_count <= len(disks):
                 return None
             await self._reset_local_copy(app_id)
             return StoredChain(entry.mod_revision, msgspec.structs.replace(chain, bundles=()))
@@ -221,7 +221,7 @@ class BundleStore:
             except BlobNotFound as error:
                 raise RepositoryMissing(
                     "no reachable node has this app's repository",
-                    hint="start the nodes that are down; if they are permanently lost, `hostd remove --force` them "
+                    hint="start the nodes that are down. If they are permanently lost, `hostd remove --force` them "
                     "and push, or run `flynn repository reset`",
                 ) from error
             except Internal as error:
@@ -258,7 +258,7 @@ class BundleStore:
 
     async def record(self, app_id: str, previous: StoredChain, chain: BundleChain) -> None:
         """Store the chain of a push. Raises `PushOvertaken` if another push was recorded since `previous` was read."""
-        key, value = REPOSITORIES + app_id, msgspec.json.encode(chain)
+        key, value = REPOSITORY_KEY_PREFIX + app_id, msgspec.json.encode(chain)
         deadline_s = clock.monotonic_s() + RECORD_TIMEOUT_S
         while True:
             try:

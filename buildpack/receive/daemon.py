@@ -2,7 +2,7 @@
 
 Clients authenticate with SSH keys registered at the controller. They can push, fetch and transfer Git LFS objects for
 the apps that their key allows. There is no shell, terminal, forwarding or SFTP. Connections, concurrent commands, login
-time, and the size and duration of a push are limited. Any number of nodes can run an instance; they share repositories
+time, and the size and duration of a push are limited. Any number of nodes can run an instance. They share repositories
 through `buildpack.receive.bundles`. Clients connect through the router's TCP route 2222.
 
 Usage: `python3 -m buildpack.receive.daemon [LISTENING_FD [CLIENT_FD]]`. With file descriptors, as passed by
@@ -16,7 +16,7 @@ Environment (defaults in parentheses):
     BUILD_ARTIFACT, STACK_ARTIFACT: the artifact IDs of the `build` and `stack` images.
     GIT_DATA (/data/repos), GIT_RESERVE_MIB (256): where repositories are stored, and the free space to keep.
     BUILD_MEMORY_MIB (2048), BUILD_DISK_MIB (16384), BUILD_CACHE_MIB (4096 per app), SLUG_UNPACKED_MIB (4096).
-    BUILDS_MAX: the number of concurrent builds (derived from the machine's size).
+    BUILDS_MAX: the number of concurrent builds (derived from the node's cores and memory).
     ROUTER_TOKEN: the route's `proxy_token`.
     TLS_DIR: the CA bundle that verifies the controller and the blob store.
 """
@@ -79,20 +79,20 @@ KEY_COMMANDS_MAX = 16
 KEY_REQUESTS_MAX = 64
 """The limit on one key's running and queued commands together."""
 CHUNK_BYTES = 64 * 1024
-SERVICES = ("git-receive-pack", "git-upload-pack", "git-lfs-transfer")
-NOTHING_TO_PUSH = b"0000"
+GIT_SERVICES = ("git-receive-pack", "git-upload-pack", "git-lfs-transfer")
+FLUSH_PACKET = b"0000"
 """The flush packet that a client sends if the server's refs are already up to date."""
-OBJECTS_REFUSED = b""" !     git refused the push before the build started. See its output above.
+OBJECTS_REFUSED_MESSAGE = b""" !     git refused the push before the build started. See its output above.
  !     If the history contains a corrupt object, find it with `git fsck --strict` and repair it with `git rebase`.
 """
-REPOSITORY_LOST = b""" !     This app's repository was lost: no node in the cluster has a copy.
+REPOSITORY_LOST_MESSAGE = b""" !     This app's repository was lost: no node in the cluster has a copy.
  !     This push starts a new one. Push other branches and tags again if you need them.
 """
 LINGER_S = 2 * PUSH_TIMEOUT_S
 """How long the daemon keeps running after a command starts. More pushes often follow, and git gc may be running."""
 UNREFERENCED_RETENTION_S = 2 * PUSH_TIMEOUT_S
 """How long an unreferenced blob is retained. A push references its bundle only after its release is serving."""
-_PEM = re.compile(r"-----BEGIN [^-]+-----.+?-----END [^-]+-----", re.DOTALL)
+_PEM_BLOCK_PATTERN = re.compile(r"-----BEGIN [^-]+-----.+?-----END [^-]+-----", re.DOTALL)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -167,7 +167,9 @@ def default_builds_max(build_memory_bytes: int) -> int:
 def host_keys(text: str) -> list[asyncssh.SSHKey]:
     """Parse the server's private keys. Raises `Invalid`."""
     try:
-        keys = [asyncssh.import_private_key(pem + "\n") for pem in _PEM.findall(text.replace("\\n", "\n"))]
+        keys = [
+            asyncssh.import_private_key(pem + "\n") for pem in _PEM_BLOCK_PATTERN.findall(text.replace("\\n", "\n"))
+        ]
     except asyncssh.KeyImportError as error:
         raise Invalid(f"SSH_PRIVATE_KEYS: {error}") from error
     if not keys:
@@ -206,7 +208,7 @@ def parse_command(command: str | None) -> GitCommand:
         raise PushRefused("large files need Git LFS 3.0 or newer", hint="check with: git lfs version")
     operations = ("upload", "download") if service == "git-lfs-transfer" else ("",)
     path, operation = (*details, "", "")[:2]
-    if service not in SERVICES or len(details) > 2 or operation not in operations:
+    if service not in GIT_SERVICES or len(details) > 2 or operation not in operations:
         raise PushRefused("only git push and git clone are supported")
     name = path.removeprefix("/").removesuffix("/").removesuffix(".git")
     return GitCommand(service.removeprefix("git-"), parse_app_name(name), operation)
@@ -272,16 +274,18 @@ class GitServer:
                 await self._bundles.update(app.id)
             log.info("clone of %s by %s", app.name, pusher)
             command = self._repositories.upload_command(self._repositories.path(app.id))
-            return await _bridge(process, command, {})
+            return await _run_git_session(process, command, {})
         if "system" in app.meta:
             raise AppProtected(f"{app.name} is part of the platform and cannot be deployed by a push")
         if request.service == "lfs-transfer":
             log.info("LFS %s for %s by %s", request.operation, app.name, pusher)
-            digests, scratch = set(await self._bundles.last_push_lfs_digests(app.id)), self._repositories.directory
+            digests, scratch_dir = set(await self._bundles.last_push_lfs_digests(app.id)), self._repositories.directory
             if request.operation == "upload":  # an earlier push may have omitted objects that its build did not need
                 digests &= await self._blobstore.all_digests()
             quota = await self._bundles.lfs_quota(app.id)
-            return await lfs.LfsSession(process, request.operation, self._blobstore, digests, scratch, quota).serve()
+            return await lfs.LfsSession(
+                process, request.operation, self._blobstore, digests, scratch_dir, quota
+            ).serve()
         self._repositories.check_space()
         log.info("push to %s by %s", app.name, pusher)
         push = Push(app, self._repositories.path(app.id), pusher, deadline)
@@ -295,20 +299,22 @@ class GitServer:
         try:
             return await self._bundles.update(app.id)
         except RepositoryMissing:
-            stored_chain = await self._bundles.restart_if_lost(app.id, (await self._controller.cluster()).member_count)
+            stored_chain = await self._bundles.reset_if_lost(app.id, (await self._controller.cluster()).member_count)
             if stored_chain is None:
                 raise
         log.warning("the repository of %s is lost; this push replaces it", app.name)
-        process.stderr.write(REPOSITORY_LOST)
+        process.stderr.write(REPOSITORY_LOST_MESSAGE)
         return stored_chain
 
     async def _receive_pack(self, process: asyncssh.SSHServerProcess[bytes], push: Push, token: str) -> int:
         """Run `git receive-pack`. The pre-receive hook decides whether the push is accepted."""
-        extra_env = {"HOSTD_PUSH_TOKEN": token, "HOSTD_PUSH_SOCKET": str(self._hooks.socket)}
+        extra_env = {"HOSTD_PUSH_TOKEN": token, "HOSTD_PUSH_SOCKET": str(self._hooks.socket_path)}
         counter = ByteCounter()
-        status = await _bridge(process, self._repositories.receive_command(push.repository), extra_env, counter)
-        if counter.total_bytes > len(NOTHING_TO_PUSH) and not push.has_hook_run:
-            process.stderr.write(OBJECTS_REFUSED)
+        status = await _run_git_session(
+            process, self._repositories.receive_command(push.repository), extra_env, counter
+        )
+        if counter.total_bytes > len(FLUSH_PACKET) and not push.has_hook_run:
+            process.stderr.write(OBJECTS_REFUSED_MESSAGE)
         await self._repositories.pack_refs(push.repository)
         return status
 
@@ -391,7 +397,7 @@ def _refuse(process: asyncssh.SSHServerProcess[bytes], error: ServiceError) -> N
             process.stdout.write(b"%04x" % (len(payload) + 4) + payload)
 
 
-async def _bridge(
+async def _run_git_session(
     process: asyncssh.SSHServerProcess[bytes],
     command: list[str],
     extra_env: Mapping[str, str],
@@ -431,7 +437,7 @@ async def _bridge(
 async def _relay_stdin(
     process: asyncssh.SSHServerProcess[bytes], stdin: asyncio.StreamWriter, counter: ByteCounter
 ) -> None:
-    with contextlib.suppress(OSError, asyncssh.Error):  # git or the client exited; `_bridge` handles either case
+    with contextlib.suppress(OSError, asyncssh.Error):  # `_run_git_session` handles an exit of git or the client
         while chunk := await process.stdin.read(CHUNK_BYTES):
             counter.total_bytes += len(chunk)
             stdin.write(chunk)
@@ -470,8 +476,8 @@ async def running(
     socket is closed on exit.
     """
     keys = host_keys(settings.host_keys)
-    with listener, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
-        repositories = Repositories(settings.data_dir, Path(scratch, "hooks"), reserve_bytes=settings.reserve_bytes)
+    with listener, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch_dir:
+        repositories = Repositories(settings.data_dir, Path(scratch_dir, "hooks"), reserve_bytes=settings.reserve_bytes)
         repositories.open(may_have_crashed=not clients)  # the first run after a crash never has a client
         blobstore = BlobClient(settings.blobstore_url, settings.blobstore_key, peer=settings.blobstore_peer)
         async with (
@@ -483,7 +489,12 @@ async def running(
             bundles = BundleStore(store, blobstore, repositories)
             builder = Builder(controller, blobstore, settings.build)
             hooks = HookServer(
-                controller, builder, repositories, bundles, Path(scratch, "push.sock"), builds_max=settings.builds_max
+                controller,
+                builder,
+                repositories,
+                bundles,
+                Path(scratch_dir, "push.sock"),
+                builds_max=settings.builds_max,
             )
             server = GitServer(controller, blobstore, repositories, bundles, hooks)
             ssh_server = SshFrontend(controller, settings.router_token, keys, server.handle)
@@ -499,13 +510,13 @@ async def running(
                 signal.raise_signal(signal.SIGTERM)
 
             async with hooks.listening(), asyncio.TaskGroup() as tasks:
-                background = [
+                background_tasks = [
                     tasks.create_task(work) for work in (acceptor.serve(clients), bundles.renew_leases(), clean_up())
                 ]
                 try:
                     yield listener.getsockname()[1]
                 finally:
-                    for task in background:
+                    for task in background_tasks:
                         task.cancel()
                     ssh_server.close()
 

@@ -1,4 +1,4 @@
-"""A semaphore that is fair between SSH keys: keys take turns, and each key's share of the slots is limited.
+"""A semaphore that serves SSH keys round-robin and limits each key's share of the slots.
 
 A key's first request belongs to the current round, its second to the next, and so on. Rounds are served in order.
 """
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 @dataclass(eq=False)
 class _Waiter:
-    """A queued request. `position` is 1 for the next in line, and 0 once it has a slot."""
+    """A queued request. `position` is 1 at the head of the queue, and 0 once it has a slot."""
 
     key: str
     round: int
@@ -23,15 +23,15 @@ class _Waiter:
 
 
 class FairSemaphore:
-    """A semaphore with `count` slots, of which one key holds at most `per_key_max`."""
+    """A semaphore with `slot_count` slots, of which one key holds at most `per_key_max`."""
 
-    def __init__(self, count: int, per_key_max: int) -> None:
-        self._count = count
+    def __init__(self, slot_count: int, per_key_max: int) -> None:
+        self._slot_count = slot_count
         self._per_key_max = per_key_max
         self._slots_by_key: Counter[str] = Counter()
         self._queue: list[_Waiter] = []
-        self._round = 0
-        self._rounds: dict[str, int] = {}
+        self._current_round = 0
+        self._last_round_by_key: dict[str, int] = {}
         """The round of each key's latest request."""
 
     def request_count(self, key: str) -> int:
@@ -41,10 +41,10 @@ class FairSemaphore:
     @asynccontextmanager
     async def slot(self, key: str, notify: Callable[[int], Awaitable[None]]) -> AsyncIterator[None]:
         """Wait for a slot and hold it. `notify` is called with the queue position whenever that changes."""
-        self._rounds[key] = max(self._round, self._rounds.get(key, -1) + 1)
-        waiter = _Waiter(key, self._rounds[key])
+        self._last_round_by_key[key] = max(self._current_round, self._last_round_by_key.get(key, -1) + 1)
+        waiter = _Waiter(key, self._last_round_by_key[key])
         self._queue.append(waiter)
-        self._advance()
+        self._assign_slots()
         try:
             while waiter.position:
                 waiter.position_changed.clear()
@@ -56,16 +56,16 @@ class FairSemaphore:
                 self._queue.remove(waiter)
             else:
                 self._slots_by_key[key] -= 1
-            self._advance()
+            self._assign_slots()
 
-    def _advance(self) -> None:
+    def _assign_slots(self) -> None:
         """Assign free slots in queue order, and update the positions of the remaining waiters."""
         position = 0
         for waiter in sorted(self._queue, key=lambda waiter: waiter.round):
-            if self._slots_by_key.total() < self._count and self._slots_by_key[waiter.key] < self._per_key_max:
+            if self._slots_by_key.total() < self._slot_count and self._slots_by_key[waiter.key] < self._per_key_max:
                 self._queue.remove(waiter)
                 self._slots_by_key[waiter.key] += 1
-                self._round = max(self._round, waiter.round)
+                self._current_round = max(self._current_round, waiter.round)
                 waiter.position = 0
                 waiter.position_changed.set()
                 continue

@@ -4,15 +4,15 @@
 would take most of its run time.
 
 The request, sent to `HOSTD_PUSH_SOCKET`, is the environment (`NAME=VALUE`) and then the ref updates, separated by NUL
-bytes and followed by `END`. The response is lines to print, then a NUL byte and the exit status. If the status is
-missing, the daemon has died and the push is refused.
+bytes and followed by `REQUEST_TERMINATOR`. The response is lines to print, then a NUL byte and the exit status. If the
+status is missing, the daemon has died and the push is refused.
 """
 
 import _socket
 import os
 import sys
 
-END = b"\0\0\n"
+REQUEST_TERMINATOR = b"\0\0\n"
 
 
 def main() -> int:
@@ -21,7 +21,7 @@ def main() -> int:
     connection = _socket.socket(_socket.AF_UNIX)
     try:
         connection.connect(os.environ["HOSTD_PUSH_SOCKET"])
-        connection.sendall(b"\0".join(parts) + END)
+        connection.sendall(b"\0".join(parts) + REQUEST_TERMINATOR)
         for line in os.fdopen(connection.detach(), "rb"):
             if line.startswith(b"\0"):
                 return int(line[1:])

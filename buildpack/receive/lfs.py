@@ -25,11 +25,11 @@ from discovery.wire.errors import Invalid, ServiceError
 from hostd.types import MIB
 
 PACKET_BYTES = 32 * 1024
-_FLUSH, _DELIMITER = b"0000", b"0001"
+_FLUSH_PACKET, _DELIMITER_PACKET = b"0000", b"0001"
 _VERBS_WITHOUT_CONTENT = ("version", "verify-object", "list-lock", "list-locks", "quit")
 _BATCH_ENTRY = re.compile(rb"([0-9a-f]{64}) (\d+)")
-_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
-_SIZE = re.compile(rb"size=(\d{1,18})\n?")
+_DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
+_SIZE_ARGUMENT_PATTERN = re.compile(rb"size=(\d{1,18})\n?")
 BATCH_OBJECTS_MAX = 1000
 """git-lfs sends 100 by default."""
 
@@ -37,7 +37,7 @@ BATCH_OBJECTS_MAX = 1000
 class LfsSession:
     """One client's `upload` or `download` session.
 
-    `stored_digests` identify the objects of the app's last push. `scratch` is a directory for staging downloads.
+    `stored_digests` identify the objects of the app's last push. `scratch_dir` is a directory for staging downloads.
     `quota` limits and records uploads.
     """
 
@@ -47,14 +47,14 @@ class LfsSession:
         operation: str,
         blobstore: BlobClient,
         stored_digests: Collection[str],
-        scratch: Path,
+        scratch_dir: Path,
         quota: LfsQuota,
     ) -> None:
         self._stdin, self._stdout = process.stdin, process.stdout
         self._operation = operation
         self._blobstore = blobstore
         self._stored_digests = stored_digests
-        self._scratch = scratch
+        self._scratch_dir = scratch_dir
         self._quota = quota
         self._is_request_fully_read = True
         """Whether the current request has been read completely."""
@@ -62,7 +62,7 @@ class LfsSession:
     async def serve(self) -> int:
         """Answer requests until the client quits, and return the exit status."""
         self._write(b"version=1\n")
-        self._stdout.write(_FLUSH)
+        self._stdout.write(_FLUSH_PACKET)
         try:
             while True:
                 self._is_request_fully_read = False
@@ -101,24 +101,24 @@ class LfsSession:
                 if len(objects) > BATCH_OBJECTS_MAX:
                     hint = "git config lfs.transfer.batchSize 100"
                     raise Invalid(f"the batch has more than {BATCH_OBJECTS_MAX} objects;", hint=hint)
-        self._respond(200, *(self._action(id, size_bytes) for id, size_bytes in objects))
+        self._respond(200, *(self._batch_response_line(id, size_bytes) for id, size_bytes in objects))
 
     async def _put(self, digest: str) -> None:
         if self._operation != "upload":
             raise Invalid("a download session cannot upload")
-        if not _DIGEST.fullmatch(digest):
+        if not _DIGEST_PATTERN.fullmatch(digest):
             raise Invalid("an object ID must be 64 lowercase hex digits")
         size_bytes = -1
         async for packet in self._section_packets():
-            if match := _SIZE.fullmatch(packet):
+            if match := _SIZE_ARGUMENT_PATTERN.fullmatch(packet):
                 size_bytes = int(match[1])
         if not 0 <= size_bytes <= PUSH_MAX_BYTES:
             raise BlobTooLarge(f"an upload must state a size of at most {PUSH_MAX_BYTES // MIB} MiB")
-        async with self._quota.reserved(digest, size_bytes):
+        async with self._quota.reserve(digest, size_bytes):
             await self._blobstore.store(digest, self._content(size_bytes), timeout_s=PUSH_TIMEOUT_S)
         self._respond(200)
 
-    def _action(self, id: str, size_bytes: int) -> str:
+    def _batch_response_line(self, id: str, size_bytes: int) -> str:
         """Return an object's line in a batch response: the session's operation, or `noop`."""
         if size_bytes > PUSH_MAX_BYTES:
             raise BlobTooLarge(f"a file is {size_bytes // MIB} MiB; the limit is {PUSH_MAX_BYTES // MIB} MiB")
@@ -136,22 +136,22 @@ class LfsSession:
     async def _get(self, digest: str) -> None:
         if digest not in self._stored_digests:
             raise BlobNotFound("the last push has no such file")
-        with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="new-") as file:
+        with tempfile.NamedTemporaryFile(dir=self._scratch_dir, prefix="new-") as file:
             await self._blobstore.fetch(digest, Path(file.name))
             self._write(b"status 200\n", f"size={Path(file.name).stat().st_size}\n".encode())
-            self._stdout.write(_DELIMITER)
+            self._stdout.write(_DELIMITER_PACKET)
             while content := file.read(PACKET_BYTES):
                 self._write(content)
                 await self._stdout.drain()
-        self._stdout.write(_FLUSH)
+        self._stdout.write(_FLUSH_PACKET)
 
     # pkt-line framing
 
     async def _read_packet(self) -> bytes | None:
         """Return the next packet, or None at a flush or delimiter packet."""
         length = await self._stdin.readexactly(4)
-        if length in (_FLUSH, _DELIMITER):
-            self._is_request_fully_read = length == _FLUSH
+        if length in (_FLUSH_PACKET, _DELIMITER_PACKET):
+            self._is_request_fully_read = length == _FLUSH_PACKET
             return None
         return await self._stdin.readexactly(int(length, 16) - 4)
 
@@ -170,6 +170,6 @@ class LfsSession:
 
     def _respond(self, status: int, *lines: str) -> None:
         self._write(f"status {status}\n".encode())
-        self._stdout.write(_DELIMITER)
+        self._stdout.write(_DELIMITER_PACKET)
         self._write(*(f"{line}\n".encode() for line in lines))
-        self._stdout.write(_FLUSH)
+        self._stdout.write(_FLUSH_PACKET)

@@ -15,7 +15,7 @@ import struct
 from collections.abc import Iterator
 from ipaddress import ip_address
 
-from buildpack.errors import HeaderRefused
+from buildpack.errors import ProxyHeaderRefused
 
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 HEADER_MAX_BYTES = 536
@@ -25,7 +25,7 @@ _VERSION_2_PROXY = 0x21
 _ADDRESS_BYTES = {0x11: 4, 0x21: 16}
 """TCP over IPv4 and over IPv6."""
 _PORTS_BYTES = 4
-_UNIQUE_ID = 0x05
+_PP2_TYPE_UNIQUE_ID = 0x05
 
 
 def signature_of(address: bytes, token: str) -> bytes:
@@ -36,32 +36,32 @@ def signature_of(address: bytes, token: str) -> bytes:
 def read(data: bytes, tokens: str) -> tuple[str, bytes] | None:
     """Return the client's address and the data after the header, or `None` if the header is incomplete.
 
-    `tokens` is a comma-separated list. Raises `HeaderRefused`.
+    `tokens` is a comma-separated list. Raises `ProxyHeaderRefused`.
     """
     if len(data) < _FIXED_HEADER.size:
         return None
-    signature, command, family, size = _FIXED_HEADER.unpack_from(data)
+    signature, command, family, body_bytes = _FIXED_HEADER.unpack_from(data)
     address_bytes = _ADDRESS_BYTES.get(family, 0)
-    fields_offset = 2 * address_bytes + _PORTS_BYTES
-    end = _FIXED_HEADER.size + size
+    fields_offset_bytes = 2 * address_bytes + _PORTS_BYTES
+    end = _FIXED_HEADER.size + body_bytes
     if signature != SIGNATURE or command != _VERSION_2_PROXY or not address_bytes:
-        raise HeaderRefused("not a PROXY version 2 header for a TCP connection")
-    if size < fields_offset or end > HEADER_MAX_BYTES:
-        raise HeaderRefused(f"invalid header length: {end} bytes")
+        raise ProxyHeaderRefused("not a PROXY version 2 header for a TCP connection")
+    if body_bytes < fields_offset_bytes or end > HEADER_MAX_BYTES:
+        raise ProxyHeaderRefused(f"invalid header length: {end} bytes")
     if len(data) < end:
         return None
     body = data[_FIXED_HEADER.size : end]
-    unique_id = dict(_fields(body[fields_offset:])).get(_UNIQUE_ID, b"")
+    unique_id = dict(_fields(body[fields_offset_bytes:])).get(_PP2_TYPE_UNIQUE_ID, b"")
     address = body[:address_bytes]
     if not any(hmac.compare_digest(unique_id, signature_of(address, token)) for token in tokens.split(",") if token):
-        raise HeaderRefused("the header is not signed with the router's token")
+        raise ProxyHeaderRefused("the header is not signed with the router's token")
     return str(ip_address(address)), data[end:]
 
 
 def _fields(data: bytes) -> Iterator[tuple[int, bytes]]:
     while data:
         if len(data) < 3 or len(data) < 3 + int.from_bytes(data[1:3]):
-            raise HeaderRefused("a field of the header is truncated")
+            raise ProxyHeaderRefused("a field of the header is truncated")
         end = 3 + int.from_bytes(data[1:3])
         yield data[0], data[3:end]
         data = data[end:]

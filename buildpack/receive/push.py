@@ -19,14 +19,14 @@ import msgspec
 
 from buildpack.errors import PushInProgress, PushRefused
 from buildpack.receive import hook
-from buildpack.receive.build import Builder, BuildSource, Report
+from buildpack.receive.build import Builder, BuildSource, ProgressCallback
 from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.ssh_server import Pusher
 from buildpack.types import BundleChain
 from controller.client import ControllerClient
-from controller.types import REVIEW_BRANCH, REVIEW_TEMPLATE, App
+from controller.types import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App
 from discovery.wire.acceptor import close_server
 from discovery.wire.errors import ServiceError
 from discovery.wire.sanitize import escape_controls
@@ -42,14 +42,14 @@ REF_CHARS_MAX = 255
 REF_PARTS_MAX = 10
 """Limited because a ref name becomes a path in the repository."""
 PUSH_REFS_MAX = 1000
-REBUILD = "rebuild"
+REBUILD_OPTION = "rebuild"
 """The push option that forces a build of unchanged source, for example to update unlocked dependencies."""
 _ZERO_ID = "0" * 40
-_HEADS = "refs/heads/"
-_UPDATE = re.compile(r"[0-9a-f]{40} [0-9a-f]{40} (?P<ref>.+)", re.DOTALL)
+_BRANCH_REF_PREFIX = "refs/heads/"
+_REF_UPDATE_PATTERN = re.compile(r"[0-9a-f]{40} [0-9a-f]{40} (?P<ref>.+)", re.DOTALL)
 _FORBIDDEN_IN_REF = re.compile(r"[\x00-\x20\x7f~^:?*\[\\]|\.\.|@\{|//|/\.|\.lock(/|$)|[/.]$")
 """The rules of git-check-ref-format(1)."""
-_OPTION = re.compile(r"[ -~]{0,255}")
+_PUSH_OPTION_PATTERN = re.compile(r"[ -~]{0,255}")
 _OTHER_BRANCH_HINT = "to deploy another branch: git push flynn BRANCH:main"
 
 
@@ -62,7 +62,7 @@ class PushTarget:
 
     @property
     def ref(self) -> str:
-        return _HEADS + self.branch
+        return _BRANCH_REF_PREFIX + self.branch
 
     @property
     def is_review(self) -> bool:
@@ -92,8 +92,10 @@ class HookRequest:
         check_updates(updates)
         options = [value for name, value in env.items() if re.fullmatch(r"GIT_PUSH_OPTION_[0-9]+", name)]
         for option in options:
-            if not _OPTION.fullmatch(option):
-                raise PushRefused(f"invalid push option {option[:60]!r}", hint=f"the only option is -o {REBUILD}")
+            if not _PUSH_OPTION_PATTERN.fullmatch(option):
+                raise PushRefused(
+                    f"invalid push option {option[:60]!r}", hint=f"the only option is -o {REBUILD_OPTION}"
+                )
         quarantine = {name: value for name, value in env.items() if name in QUARANTINE_VARIABLES}
         for name, value in quarantine.items():
             # git splits a list of alternates at colons, and unquotes an entry that starts with a quote.
@@ -104,7 +106,7 @@ class HookRequest:
 
 def _decode(raw: bytes) -> tuple[dict[str, str], str]:
     """Split the hook's request into its environment and its standard input. Raises `ValueError`."""
-    *pairs, lines = raw.removesuffix(hook.END).decode("utf-8", "replace").split("\0")
+    *pairs, lines = raw.removesuffix(hook.REQUEST_TERMINATOR).decode("utf-8", "replace").split("\0")
     return dict(pair.split("=", 1) for pair in pairs), lines
 
 
@@ -128,7 +130,7 @@ def check_updates(updates: Sequence[str]) -> None:
             hint="push only the branch to deploy: git push flynn main",
         )
     for update in updates:
-        if not (match := _UPDATE.fullmatch(update)):
+        if not (match := _REF_UPDATE_PATTERN.fullmatch(update)):
             raise PushRefused(f"invalid ref update {update[:60]!r}: expected two object IDs and a ref name")
         ref = match["ref"]
         if "\N{REPLACEMENT CHARACTER}" in ref:
@@ -147,7 +149,7 @@ def branches(updates: Sequence[str]) -> dict[str, str]:
     """Return the new commit of each pushed branch, or all zeros for a deleted one. Raises `PushRefused`."""
     check_updates(updates)
     fields = (update.split(" ") for update in updates)
-    return {ref.removeprefix(_HEADS): new for _, new, ref in fields if ref.startswith(_HEADS)}
+    return {ref.removeprefix(_BRANCH_REF_PREFIX): new for _, new, ref in fields if ref.startswith(_BRANCH_REF_PREFIX)}
 
 
 def select_target(updates: Sequence[str], *, has_reviews: bool = False) -> PushTarget | None:
@@ -192,7 +194,7 @@ class HookServer:
         builder: Builder,
         repositories: Repositories,
         bundles: BundleStore,
-        socket: Path,
+        socket_path: Path,
         *,
         builds_max: int,
     ) -> None:
@@ -200,7 +202,7 @@ class HookServer:
         self._builder = builder
         self._repositories = repositories
         self._bundles = bundles
-        self.socket = socket
+        self.socket_path = socket_path
         self._pushes: dict[str, Push] = {}
         self._handlers: set[asyncio.Task[None]] = set()
         self._build_slots = FairSemaphore(builds_max, max(1, builds_max - 1))
@@ -225,7 +227,7 @@ class HookServer:
     async def listening(self) -> AsyncIterator[None]:
         """Serve hook requests. On exit, wait up to `STOP_TIMEOUT_S` for cancelled builds to stop."""
         server = await asyncio.start_unix_server(
-            self._handle, self.socket, limit=REQUEST_MAX_BYTES, start_serving=False
+            self._handle, self.socket_path, limit=REQUEST_MAX_BYTES, start_serving=False
         )
         try:
             await server.start_serving()
@@ -241,7 +243,7 @@ class HookServer:
 
     async def _serve_hook(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            env, lines = _decode(await reader.readuntil(hook.END))
+            env, lines = _decode(await reader.readuntil(hook.REQUEST_TERMINATOR))
             push = self._pushes[env["HOSTD_PUSH_TOKEN"]]
         except (ValueError, KeyError, EOFError, asyncio.LimitOverrunError):
             return
@@ -254,10 +256,10 @@ class HookServer:
         status = 1
         try:
             async with asyncio.TaskGroup() as tasks:
-                work = tasks.create_task(self._deploy(push, env, lines, channel))
-                watch = tasks.create_task(_cancel_on_disconnect(reader, work))
-                status = await work
-                watch.cancel()
+                deploy_task = tasks.create_task(self._deploy(push, env, lines, channel))
+                disconnect_task = tasks.create_task(_cancel_on_disconnect(reader, deploy_task))
+                status = await deploy_task
+                disconnect_task.cancel()
         except* (OSError, asyncio.CancelledError):
             log.info("push to %s: client disconnected", push.app.name)
         finally:
@@ -279,10 +281,10 @@ class HookServer:
             return 1
         return 0
 
-    async def _process_push(self, push: Push, request: HookRequest, report: Report) -> None:
+    async def _process_push(self, push: Push, request: HookRequest, report: ProgressCallback) -> None:
         """Validate, deploy and record a push. Raises `ServiceError` if git must refuse it."""
         assert push.stored_chain is not None
-        quarantine, has_reviews = request.quarantine, REVIEW_TEMPLATE in push.app.meta
+        quarantine, has_reviews = request.quarantine, REVIEW_TEMPLATE_META_KEY in push.app.meta
         target = select_target(request.updates, has_reviews=has_reviews)
         await self._repositories.check_size(push.repository)
         if target:
@@ -303,15 +305,15 @@ class HookServer:
         if has_reviews:
             await self._update_review_apps(push.app, branches(request.updates), target, report)
         await self._bundles.record(push.app.id, push.stored_chain, chain)
-        with suppress(ServiceError):  # already recorded; the next command will notice that this copy differs
+        with suppress(ServiceError):  # the push is recorded, so the next command will update this copy
             await self._repositories.set_head(push.repository, refs["HEAD"])
 
     async def _update_review_apps(
-        self, parent: App, pushed_branches: Mapping[str, str], target: PushTarget | None, report: Report
+        self, parent: App, pushed_branches: Mapping[str, str], target: PushTarget | None, report: ProgressCallback
     ) -> None:
         """Delete the review apps of deleted branches, and report those whose branch was pushed but not deployed."""
         for app in await self._controller.reviews(parent.id):
-            branch = app.meta.get(REVIEW_BRANCH, "")
+            branch = app.meta.get(REVIEW_BRANCH_META_KEY, "")
             if pushed_branches.get(branch) == _ZERO_ID:
                 await self._controller.delete_app(app.id, with_volumes=True)
                 await report(f"=====> Deleted review app {app.name}")
@@ -319,7 +321,13 @@ class HookServer:
                 await report(f"       {app.name} was not updated. To deploy it, push {branch} separately.")
 
     async def _build_and_deploy(
-        self, push: Push, app: App, target: PushTarget, refs: Mapping[str, str], request: HookRequest, report: Report
+        self,
+        push: Push,
+        app: App,
+        target: PushTarget,
+        refs: Mapping[str, str],
+        request: HookRequest,
+        report: ProgressCallback,
     ) -> BundleChain:
         """Build and deploy a commit unless the app already runs it. Return the bundle chain to record."""
 
@@ -329,11 +337,11 @@ class HookServer:
 
         assert push.stored_chain is not None
         quarantine = request.quarantine
-        if REBUILD not in request.options and await self._is_built(push, app, target.commit, quarantine):
+        if REBUILD_OPTION not in request.options and await self._is_built(push, app, target.commit, quarantine):
             chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
             await report("=====> No changes affect this app, keeping the current release")
             await report(
-                f"       To force a build, push a new commit with: git push -o {REBUILD} flynn {target.branch}"
+                f"       To force a build, push a new commit with: git push -o {REBUILD_OPTION} flynn {target.branch}"
             )
             return chain
         async with self._build_slots.slot(push.pusher.key.sha256, report_position):
@@ -366,10 +374,10 @@ class HookServer:
         )
 
 
-async def _cancel_on_disconnect(reader: asyncio.StreamReader, work: asyncio.Task[int]) -> None:
-    """Cancel `work` when the hook disconnects. The hook sends nothing after its request."""
+async def _cancel_on_disconnect(reader: asyncio.StreamReader, deploy_task: asyncio.Task[int]) -> None:
+    """Cancel `deploy_task` when the hook disconnects. The hook sends nothing after its request."""
     await reader.read(1)
-    work.cancel()
+    deploy_task.cancel()
 
 
 class _HookChannel:

@@ -40,9 +40,9 @@ CHUNK_BYTES = 256 * 1024
 GIT_STOP_TIMEOUT_S = 5.0
 END_OF_OPTIONS = "--end-of-options"
 """Precedes every revision on a command line, so that git never reads one as an option (gitcli(7))."""
-HOOK = Path(__file__).with_name("hook.py")
+HOOK_SCRIPT_PATH = Path(__file__).with_name("hook.py")
 _TOO_LARGE_HINT = "remove generated files and dependencies from the commit, then push again"
-_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
+_APP_ID_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 IGNORED_FSCK_ERRORS = (
     "badDate",
     "badDateOverflow",
@@ -123,28 +123,28 @@ async def wait_for_exit(process: asyncio.subprocess.Process) -> None:
 
 
 def _size_bytes(directory: Path) -> int:
-    total = 0
+    total_bytes = 0
     for parent, _, names in os.walk(directory):
         for name in names:
             with suppress(FileNotFoundError):  # git gc may run in the background
-                total += Path(parent, name).stat().st_size
-    return total
+                total_bytes += Path(parent, name).stat().st_size
+    return total_bytes
 
 
 class Repositories:
     """The directory of repositories, and the directory that holds the pre-receive hook."""
 
-    def __init__(self, directory: Path, hooks: Path, *, reserve_bytes: int) -> None:
+    def __init__(self, directory: Path, hooks_dir: Path, *, reserve_bytes: int) -> None:
         self.directory = directory
-        self.hooks = hooks
+        self.hooks_dir = hooks_dir
         self._reserve_bytes = reserve_bytes
 
     def open(self, *, may_have_crashed: bool = True) -> None:
         """Create the directories and write the hook. If `may_have_crashed`, also remove leftovers of a crash."""
         self.directory.mkdir(parents=True, exist_ok=True)
-        self.hooks.mkdir(parents=True, exist_ok=True)
-        hook = self.hooks / "pre-receive"
-        hook.write_text(f'#!/bin/sh\nexec "{sys.executable}" -SIE "{HOOK}"\n', encoding="utf-8")
+        self.hooks_dir.mkdir(parents=True, exist_ok=True)
+        hook = self.hooks_dir / "pre-receive"
+        hook.write_text(f'#!/bin/sh\nexec "{sys.executable}" -SIE "{HOOK_SCRIPT_PATH}"\n', encoding="utf-8")
         hook.chmod(0o755)
         if not may_have_crashed:
             return
@@ -185,15 +185,15 @@ class Repositories:
 
         Raises `PushRefused` if the push would grow the number of refs beyond the limit, or if git cannot apply it.
         """
-        before = await self.refs(repository)
-        after = dict(before)
+        old_refs = await self.refs(repository)
+        new_refs = dict(old_refs)
         for _, new, ref in (update.split(" ", 2) for update in updates):
-            after.pop(ref, None)
+            new_refs.pop(ref, None)
             if new.strip("0"):
-                after[ref] = new
-        if len(after) > max(REFS_MAX + 1, len(before)):
+                new_refs[ref] = new
+        if len(new_refs) > max(REFS_MAX + 1, len(old_refs)):
             raise PushRefused(
-                f"the repository would have {len(after) - 1} branches and tags; the limit is {REFS_MAX}",
+                f"the repository would have {len(new_refs) - 1} branches and tags; the limit is {REFS_MAX}",
                 hint="push only main, or delete old refs with it: git push flynn main :refs/tags/OLD",
             )
         steps = [f"update {ref} {new} {old}" for old, new, ref in (update.split(" ", 2) for update in updates)]
@@ -202,7 +202,7 @@ class Repositories:
             await self._git("update-ref", "--stdin", cwd=repository, stdin=dry_run, env=quarantine)
         except Internal as error:
             raise PushRefused(f"git cannot update these branches and tags: {error.message}") from error
-        return after
+        return new_refs
 
     async def check_commit(
         self, repository: Path, commit: str, updates: Sequence[str], quarantine: Mapping[str, str]
@@ -225,7 +225,7 @@ class Repositories:
             if set(new_commits.split()) & set((repository / shallow_file).read_text("ascii").split()):
                 raise PushRefused(
                     "cannot push from a shallow clone",
-                    hint="run `git fetch --unshallow` and push again; in GitHub's checkout action, set fetch-depth: 0",
+                    hint="run `git fetch --unshallow` and push again. In GitHub's checkout action, set fetch-depth: 0",
                 )
 
     async def check_size(self, repository: Path) -> None:
@@ -284,7 +284,7 @@ class Repositories:
 
     def path(self, app_id: str) -> Path:
         """Return the path of an app's repository. Raises `Invalid` if the ID is not a safe directory name."""
-        if not _ID.fullmatch(app_id):
+        if not _APP_ID_PATTERN.fullmatch(app_id):
             raise Invalid(f"invalid app id {app_id[:80]!r}")
         return self.directory / f"{app_id}.git"
 
@@ -292,9 +292,9 @@ class Repositories:
         """Return the path of the app's repository, creating it if necessary."""
         repository = self.path(app_id)
         if not repository.is_dir():
-            staging = self.directory / f"new-{secrets.token_hex(8)}"
-            await self._git("init", "--quiet", "--bare", "--template=", "--initial-branch=master", str(staging))
-            staging.rename(repository)
+            staging_dir = self.directory / f"new-{secrets.token_hex(8)}"
+            await self._git("init", "--quiet", "--bare", "--template=", "--initial-branch=master", str(staging_dir))
+            staging_dir.rename(repository)
         return repository
 
     def ids(self) -> list[str]:
@@ -310,7 +310,7 @@ class Repositories:
     def receive_command(self, repository: Path) -> list[str]:
         """Return the `git receive-pack` command line, configured to run the pre-receive hook."""
         settings = {
-            "core.hooksPath": str(self.hooks),
+            "core.hooksPath": str(self.hooks_dir),
             "receive.maxInputSize": str(PUSH_MAX_BYTES),
             "receive.unpackLimit": "1",  # keep the pack instead of writing a file per object
             "receive.fsckObjects": "true",
@@ -327,7 +327,7 @@ class Repositories:
 
     def upload_command(self, repository: Path) -> list[str]:
         """Return the command line that serves a clone or fetch."""
-        options = ["-c", f"core.hooksPath={self.hooks / 'none'}"]
+        options = ["-c", f"core.hooksPath={self.hooks_dir / 'none'}"]
         return ["git", *options, "upload-pack", "--strict", f"--timeout={UPLOAD_IDLE_TIMEOUT_S}", str(repository)]
 
     async def have_same_files(
@@ -370,10 +370,10 @@ class Repositories:
         """
         ref_lines = [f"{id} {ref}" for ref, id in refs.items() if ref != "HEAD"]
         yield "\n".join(["# v2 git bundle", *ref_lines, "", ""]).encode()
-        included = {id for ref, id in refs.items() if ref != "HEAD"}
-        excluded = {f"^{id}" for ref, id in known_refs.items() if ref != "HEAD"}
+        included_revisions = {id for ref, id in refs.items() if ref != "HEAD"}
+        excluded_revisions = {f"^{id}" for ref, id in known_refs.items() if ref != "HEAD"}
         arguments = ("pack-objects", "--revs", "--thin", "--delta-base-offset", "--stdout", "-q")
-        stdin = "\n".join([*included, *excluded, ""])
+        stdin = "\n".join([*included_revisions, *excluded_revisions, ""])
         async for chunk in self._stream(*arguments, cwd=repository, env=quarantine, stdin=stdin):
             yield chunk
 

@@ -17,9 +17,9 @@ from typing import Any, cast
 
 import asyncssh
 
-from buildpack.errors import HeaderRefused, KeyNotAllowed
+from buildpack.errors import KeyNotAllowed, ProxyHeaderRefused
 from buildpack.receive import proxyheader
-from buildpack.receive.activator import PING, PONG
+from buildpack.receive.activator import PING_REQUEST_PREFIX, PING_RESPONSE
 from controller.client import ControllerClient
 from controller.types import App, SshKey
 from discovery.wire.connlimit import ConnectionLimit
@@ -27,7 +27,7 @@ from discovery.wire.errors import NotFound, ServiceError
 
 log = logging.getLogger(__name__)
 
-USER = "git"
+SSH_USER = "git"
 CONNECTIONS_MAX = 256
 LOGIN_TIMEOUT_S = 60.0
 """The time allowed from connecting to the first git command. The user may have to type a passphrase."""
@@ -131,13 +131,13 @@ class SshConnection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         self.address = peer[0] if peer else ""  # no peer if the connection was already reset
         self._frontend.connections.add(self)
-        self._frontend.limit.opened(self)
+        self._frontend.limit.on_opened(self)
         self._header_timer = asyncio.get_running_loop().call_later(HEADER_TIMEOUT_S, self._on_header_timeout)
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
-        if self._buffer.startswith(PING):
-            self._transport.write(PONG)
+        if self._buffer.startswith(PING_REQUEST_PREFIX):
+            self._transport.write(PING_RESPONSE)
             self._transport.close()
             return
         try:
@@ -147,7 +147,7 @@ class SshConnection(asyncio.Protocol):
                     return
                 self.address, self._buffer = header
                 self._frontend.limit.set_idle(self)
-        except HeaderRefused as error:
+        except ProxyHeaderRefused as error:
             log.info("refused a connection from %s: %s", self.address, error.message)
             self.abort()
         else:
@@ -228,10 +228,10 @@ class SshAuthenticator(asyncssh.SSHServer):
     async def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
         fingerprint = key.get_fingerprint("sha256")
         # Clients offer a key first, then sign with it.
-        if username == USER and fingerprint == self._offered_fingerprint:
+        if username == SSH_USER and fingerprint == self._offered_fingerprint:
             return True
-        text = f"Log in as {USER}, not as {username[:40]!r}"
-        if username == USER:
+        text = f"Log in as {SSH_USER}, not as {username[:40]!r}"
+        if username == SSH_USER:
             text = await self._frontend.rejection_reason(fingerprint)
         if text and self._ssh is not None and not self._has_sent_banner:
             self._has_sent_banner = True  # a client may try several keys; one message is enough

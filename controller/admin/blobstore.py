@@ -20,7 +20,7 @@ import click
 import msgspec
 
 from controller.admin import rootcommand
-from controller.admin.bootstrap.actions import PREFIX, Bootstrapper
+from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX, Bootstrapper
 from controller.admin.bootstrap.command import BUCKET_OUTPUT
 from controller.admin.evacuation import evacuate
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
@@ -40,46 +40,51 @@ class BlobLocation:
 
     async def access(self) -> BucketAccess | None:
         """Return the bucket that is in use or being drained, or `None` if blobs are on the disks."""
-        stored = await self._clients.store.get(PREFIX + BUCKET_OUTPUT)
-        text = msgspec.json.decode(stored.value, type=dict[str, str])["access"] if stored else ""
+        entry = await self._clients.store.get(BOOTSTRAP_PREFIX + BUCKET_OUTPUT)
+        text = msgspec.json.decode(entry.value, type=dict[str, str])["access"] if entry else ""
         return msgspec.json.decode(text, type=BucketAccess) if text else None
 
     async def describe(self) -> str:
         """Describe where the blobs are stored. Raises `Unavailable` if an instance or the bucket is unreachable."""
         access, blobs = await self.access(), await self._clients.blobstore()
-        total, in_bucket = len(await blobs.locate_all()), await blobs.list_bucket()
+        blob_count, bucket_sizes_bytes = len(await blobs.locate_all()), await blobs.list_bucket()
         if access is None:
-            return f"Blobs are on the nodes' disks: {total} blobs."
-        size = f"{len(in_bucket)} blobs, {sum(in_bucket.values()) / MIB:.1f} MiB"
+            return f"Blobs are on the nodes' disks: {blob_count} blobs."
+        size = f"{len(bucket_sizes_bytes)} blobs, {sum(bucket_sizes_bytes.values()) / MIB:.1f} MiB"
         if access.is_draining:
             return f"Blobs are being moved out of {access.url}: {size} remain. Resume with `hostd blobstore disks`."
         text = f"Blobs are in {access.url}, prefix {access.prefix}: {size}."
-        on_disks = total - len(in_bucket)
-        return text + (f" Another {on_disks} on the nodes' disks will be moved automatically." if on_disks else "")
+        disk_blob_count = blob_count - len(bucket_sizes_bytes)
+        return text + (
+            f" Another {disk_blob_count} on the nodes' disks will be moved automatically." if disk_blob_count else ""
+        )
 
-    async def use_bucket(self, new: BucketAccess) -> None:
+    async def use_bucket(self, new_access: BucketAccess) -> None:
         """Switch to a bucket, or update the settings of the current one.
 
         Raises:
             Conflict: a different bucket is in use.
             Unavailable: an instance cannot use the bucket. Nothing has changed.
         """
-        if current := await self.access():
-            if current.url != new.url:
-                raise Conflict(f"blobs are in {current.url}", hint="first move them back with `hostd blobstore disks`")
-            new = msgspec.structs.replace(new, prefix=current.prefix)
-        await (await self._clients.blobstore()).probe_bucket(new)
-        await self._redeploy(new)
+        if old_access := await self.access():
+            if old_access.url != new_access.url:
+                raise Conflict(
+                    f"blobs are in {old_access.url}", hint="first move them back with `hostd blobstore disks`"
+                )
+            new_access = msgspec.structs.replace(new_access, prefix=old_access.prefix)
+        await (await self._clients.blobstore()).probe_bucket(new_access)
+        await self._redeploy(new_access)
 
     async def use_disks(self, *, abandon_bucket: bool) -> None:
-        """Move all blobs back to the disks. Raises `Unavailable` if a copy fails; the call can be repeated."""
+        """Move all blobs back to the disks. Raises `Unavailable` if a copy fails. The call is safe to retry."""
         if not (access := await self.access()):
             return
         await self._redeploy(msgspec.structs.replace(access, is_draining=True))
         blobs = await self._clients.blobstore()
-        while not abandon_bucket and (in_bucket := await blobs.list_bucket()):
-            print_line(f"Copying {len(in_bucket)} blobs to the nodes' disks, {sum(in_bucket.values()) / MIB:.1f} MiB")
-            for digest in in_bucket:
+        while not abandon_bucket and (bucket_sizes_bytes := await blobs.list_bucket()):
+            size_mib = sum(bucket_sizes_bytes.values()) / MIB
+            print_line(f"Copying {len(bucket_sizes_bytes)} blobs to the nodes' disks, {size_mib:.1f} MiB")
+            for digest in bucket_sizes_bytes:
                 try:
                     await move_to_disks(blobs, digest)
                 except Unavailable as error:
@@ -90,7 +95,7 @@ class BlobLocation:
     async def _redeploy(self, access: BucketAccess | None) -> None:
         """Save the bucket setting and redeploy the blob store with it."""
         text = msgspec.json.encode(access).decode() if access else ""
-        await self._clients.store.put(PREFIX + BUCKET_OUTPUT, msgspec.json.encode({"access": text}))
+        await self._clients.store.put(BOOTSTRAP_PREFIX + BUCKET_OUTPUT, msgspec.json.encode({"access": text}))
         bootstrapper = await Bootstrapper.open(self._clients)
         bootstrapper.outputs["controller-key"] = await bootstrapper.stored_output("controller-key")
         await bootstrapper.change_environment("blobstore", {"BLOBSTORE_BUCKET": text})

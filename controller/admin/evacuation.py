@@ -22,7 +22,7 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
 
     Raises:
         NotFound: the node is not a member of the cluster. A node that is down is still a member.
-        Conflict: it is the only node, or it is unreachable and an app needs a blob that no reachable node has.
+        Conflict: it is the only node, or it is unreachable and may have the last copy of a required blob.
         Unavailable: the store or every blob store is down, or a blob could not be copied.
     """
     node_ids = {node.id for node in await NodeRecords(clients.store).list()}
@@ -46,8 +46,8 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
     sources, targets = await asyncio.gather(_list_reachable(blobs, source_urls), _list_reachable(blobs, target_urls))
 
     if not sources:
-        if missing := find_missing(records, _digests(targets)):
-            details = "".join(f"\n  {condition.message}" for condition in missing)
+        if missing_blob_conditions := find_missing(records, _digests(targets)):
+            details = "".join(f"\n  {condition.message}" for condition in missing_blob_conditions)
             raise Conflict(f"the blob store on node {node_id} is unreachable and may have the last copies:{details}")
         print_line(
             f"The blob store on {node_id} is unreachable. The other nodes have every app's current slug and repository."
@@ -58,11 +58,11 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
         return
     print_line(f"Copying {len(last_copies)} blobs from {node_id} to the other nodes.")
     for digest in sorted(last_copies):
-        await _copy(blobs, digest, list(sources), list(targets))
+        await _copy_blob(blobs, digest, list(sources), list(targets))
     # A blob that the source no longer lists was garbage collected. A failed listing of the source must raise.
-    remaining = last_copies & {blob.digest for url in sources for blob in await blobs.list_blobs(url)}
-    if remaining := remaining - _digests(await _list_reachable(blobs, target_urls)):
-        raise Unavailable(f"{len(remaining)} blobs are still only on node {node_id}")
+    uncopied_digests = last_copies & {blob.digest for url in sources for blob in await blobs.list_blobs(url)}
+    if uncopied_digests := uncopied_digests - _digests(await _list_reachable(blobs, target_urls)):
+        raise Unavailable(f"{len(uncopied_digests)} blobs are still only on node {node_id}")
 
 
 def _digests(listings: dict[str, set[str]]) -> set[str]:
@@ -84,7 +84,7 @@ async def _list_reachable(blobs: BlobClient, urls: Sequence[str]) -> dict[str, s
     return listings
 
 
-async def _copy(blobs: BlobClient, digest: str, sources: Sequence[str], targets: Sequence[str]) -> None:
+async def _copy_blob(blobs: BlobClient, digest: str, sources: Sequence[str], targets: Sequence[str]) -> None:
     """Copy a blob to the first target that accepts it. Raises `Unavailable` if none does."""
     reason = "no other node has a reachable blob store"
     for target in targets:

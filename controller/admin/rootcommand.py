@@ -38,7 +38,7 @@ class RootClients(NamedTuple):
         """Return a client for the hostd of any node."""
         return HostClient(f"unix://{self.run_dir}/api/nodes/{id}.sock")
 
-    def peer(self, service: str) -> ServicePeer:
+    def service_peer(self, service: str) -> ServicePeer:
         """Return the TLS settings that verify a platform service, such as `controller`, with the node's CAs."""
         return ServicePeer(service, TlsFiles(self.run_dir / "tls" / CA_FILE))
 
@@ -51,7 +51,7 @@ class RootClients(NamedTuple):
         key = msgspec.json.decode(stored_key.value, type=dict[str, str])["value"]
         urls = [instance.https_url for instance in instances]
         return BlobClient(
-            f"https://{BLOBSTORE_SERVICE}.discoverd", key, peer=self.peer(BLOBSTORE_SERVICE), instances=urls
+            f"https://{BLOBSTORE_SERVICE}.discoverd", key, peer=self.service_peer(BLOBSTORE_SERVICE), instances=urls
         )
 
 
@@ -65,11 +65,11 @@ def require_access(run_dir: Path) -> None:
 async def connect(run_dir: Path, *, store_timeout_s: float = 10.0) -> AsyncIterator[RootClients]:
     """Yield clients for the sockets in `run_dir`. Raises `Unauthorized` if this user may not connect to them."""
     require_access(run_dir)
-    discoverd = f"unix://{run_dir / _DISCOVERY_SOCKET}"
+    discovery_url = f"unix://{run_dir / _DISCOVERY_SOCKET}"
     async with (
         HostClient(f"unix://{run_dir / _HOSTD_SOCKET}") as host,
-        Store(discoverd, timeout_s=store_timeout_s) as store,
-        Services(discoverd) as services,
+        Store(discovery_url, timeout_s=store_timeout_s) as store,
+        Services(discovery_url) as services,
     ):
         yield RootClients(run_dir, host, store, services)
 

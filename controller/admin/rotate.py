@@ -24,18 +24,18 @@ import msgspec
 
 from controller.admin import rootcommand
 from controller.admin.bootstrap import secrets
-from controller.admin.bootstrap.actions import PREFIX, Bootstrapper
-from controller.admin.bootstrap.command import MANIFEST, cluster_outputs, load_manifest
+from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX, Bootstrapper
+from controller.admin.bootstrap.command import MANIFEST_PATH, cluster_outputs, load_manifest
 from controller.admin.bootstrap.steps import (
     AddRoute,
     AppPlan,
     BootstrapManifest,
     DeployApp,
     GenRandom,
-    Log,
-    Outputs,
+    LogStep,
     RunApp,
     SecretStep,
+    StepOutputs,
     references,
     substitute,
 )
@@ -48,21 +48,21 @@ from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.client import HostClient
-from hostd.types import PROBLEMS, Condition, NewAuthority, NodeStatus
+from hostd.types import PROBLEMS_PREFIX, Condition, NewAuthority, NodeStatus
 
 T = TypeVar("T")
 
 LOCK_KEY = "/discoverd/rotation/lock"
-PREVIOUS_KEYS = "/discoverd/rotation/previous-keys"
+PREVIOUS_SECRETS_KEY = "/discoverd/rotation/previous-keys"
 """JSON: for each `gen-random` step, the replaced keys that some job may still be sending."""
-UNFINISHED_KEY = PROBLEMS + "rotation"
+ROTATION_UNFINISHED_KEY = PROBLEMS_PREFIX + "rotation"
 LOCK_TTL_S = 20
 RELOAD_DELAY_S = 3.0
 """Every daemon applies a changed `ca.pem` within this time. The slowest is the router, which polls once a second."""
-SETTLE_TIMEOUT_S = 120.0
+PROPAGATION_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 0.5
 _RESTART_VARIABLE = "CA_ROTATION"
-"""Changing this variable restarts an app's jobs. The first deployment of the keys removes it."""
+"""Changing this variable restarts an app's jobs. The first deployment in `replace_keys` removes it."""
 _RETRY_HINT = "the cluster keeps working; run `hostd rotate` again to finish"
 _NOT_REPLACED_NOTICE = """
 The previous cluster key, pin and SSH host key are no longer valid. Certificates from `hostd tls client` and open join
@@ -73,11 +73,11 @@ Warning: this command cannot replace the client certificate of an external store
 A removed node that still has a valid one can read the new keys. Revoke it at the store, and then rotate."""
 
 
-def secret_variables(manifest: BootstrapManifest, outputs: Outputs) -> dict[str, dict[str, str]]:
+def secret_variables(manifest: BootstrapManifest, outputs: StepOutputs) -> dict[str, dict[str, str]]:
     """Return, for each platform app, the variables that refer to a generated secret, filled from `outputs`."""
     ids = {step.id for step in manifest.steps if isinstance(step, SecretStep)}
     variables = {}
-    for plan in _plans(manifest):
+    for plan in _app_plans(manifest):
         if env := {name: text for name, text in plan.env.items() if references(text) & ids}:
             step = substitute(
                 DeployApp(id=plan.name, app=msgspec.structs.replace(plan, env=env, processes={})), outputs
@@ -87,11 +87,11 @@ def secret_variables(manifest: BootstrapManifest, outputs: Outputs) -> dict[str,
     return variables
 
 
-def _plans(manifest: BootstrapManifest) -> list[AppPlan]:
+def _app_plans(manifest: BootstrapManifest) -> list[AppPlan]:
     return [step.app for step in manifest.steps if isinstance(step, RunApp | DeployApp)]
 
 
-class Rotation:
+class KeyRotation:
     """One run of `hostd rotate`. `owner` is the value of the lock that it holds."""
 
     def __init__(
@@ -120,7 +120,7 @@ class Rotation:
             print_line(_EXTERNAL_STORE_WARNING)
         message = "A key rotation is running or was interrupted, so old keys may still be valid."
         condition = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
-        await self._write(Put(UNFINISHED_KEY, msgspec.json.encode([condition])))
+        await self._write_if_locked(Put(ROTATION_UNFINISHED_KEY, msgspec.json.encode([condition])))
         old_key = self._outputs["controller-key"]["value"]
         await self.replace_authority()
         await self.replace_keys()
@@ -130,75 +130,77 @@ class Rotation:
         await configure_clis(self._clients)
         for node in self._nodes:
             await self._verify_router(node, old_key)
-        await self._store.delete(UNFINISHED_KEY)
-        await self._report()
+        await self._store.delete(ROTATION_UNFINISHED_KEY)
+        await self._print_summary()
 
     async def replace_authority(self) -> None:
         """Replace the CA on all nodes."""
-        new = await self._clients.host.generate_authority()
-        public = NewAuthority(certificate=new.certificate)
+        authority = await self._clients.host.generate_authority()
+        public_authority = NewAuthority(certificate=authority.certificate)
         await self._begin_phase("[1/7] Trusting the new CA alongside the old one")
-        await self._change_authority("trust", public)
+        await self._change_authority("trust", public_authority)
         await self._restart_store_clients()
         await self._begin_phase("[2/7] Reissuing all certificates from the new CA")
-        await self._change_authority("switch", NewAuthority(certificate=new.certificate, key=new.key))
+        await self._change_authority("switch", NewAuthority(certificate=authority.certificate, key=authority.key))
         await self._restart_store_clients()
         await self._begin_phase("[3/7] Dropping the old CA, and verifying that every node refuses it")
-        await self._change_authority("drop", public)
+        await self._change_authority("drop", public_authority)
         await self._on_nodes(
             lambda host: host.change_authority(
-                "verify", msgspec.structs.replace(public, probe_certificate=new.probe_certificate)
+                "verify", msgspec.structs.replace(public_authority, probe_certificate=authority.probe_certificate)
             )
         )
 
-    async def _change_authority(self, step: str, new: NewAuthority) -> None:
-        await self._on_nodes(lambda host: host.change_authority(step, new))
+    async def _change_authority(self, step: str, authority: NewAuthority) -> None:
+        await self._on_nodes(lambda host: host.change_authority(step, authority))
         await asyncio.sleep(RELOAD_DELAY_S)
 
     async def _restart_store_clients(self) -> None:
         """Restart the apps that have a store certificate, because a job receives it and `ca.pem` only at startup."""
-        plans = [plan for plan in _plans(self._manifest) if any(p.store_prefixes for p in plan.processes.values())]
+        plans = [plan for plan in _app_plans(self._manifest) if any(p.store_prefixes for p in plan.processes.values())]
         await self._deploy({plan.name: {_RESTART_VARIABLE: token_hex(4)} for plan in plans})
 
     async def replace_keys(self) -> None:
         """Replace the output of every step that generates a secret."""
-        new = {step.id: secrets.generate(substitute(step, self._outputs)) for step in self._secret_steps}  # type: ignore[arg-type]
-        stored = await self._store.get(PREVIOUS_KEYS)
-        previous = msgspec.json.decode(stored.value, type=dict[str, list[str]]) if stored else {}
-        old = {
-            step.id: [self._outputs[step.id]["value"], *previous.get(step.id, [])]
+        new_outputs = {step.id: secrets.generate(substitute(step, self._outputs)) for step in self._secret_steps}  # type: ignore[arg-type]
+        stored = await self._store.get(PREVIOUS_SECRETS_KEY)
+        previous_keys = msgspec.json.decode(stored.value, type=dict[str, list[str]]) if stored else {}
+        old_keys = {
+            step.id: [self._outputs[step.id]["value"], *previous_keys.get(step.id, [])]
             for step in self._secret_steps
             if isinstance(step, GenRandom)
         }
         await self._begin_phase("[4/7] Accepting the new keys alongside the old ones")
-        await self._deploy_keys({id: [*keys, new[id]["value"]] for id, keys in old.items()})
+        await self._deploy_keys({id: [*keys, new_outputs[id]["value"]] for id, keys in old_keys.items()})
 
         await self._begin_phase("[5/7] Switching to the new keys, SSH host key and controller certificate")
-        records = [Put(PREFIX + id, msgspec.json.encode(output)) for id, output in new.items()]
-        await self._write(Put(PREVIOUS_KEYS, msgspec.json.encode(old)), *records)
-        self._outputs.update(new)
-        await self._deploy_keys({id: [new[id]["value"], *keys] for id, keys in old.items()})
+        records = [Put(BOOTSTRAP_PREFIX + id, msgspec.json.encode(output)) for id, output in new_outputs.items()]
+        await self._write_if_locked(Put(PREVIOUS_SECRETS_KEY, msgspec.json.encode(old_keys)), *records)
+        self._outputs.update(new_outputs)
+        await self._deploy_keys({id: [new_outputs[id]["value"], *keys] for id, keys in old_keys.items()})
         for step in self._manifest.steps:
             if isinstance(step, AddRoute):
                 await self._bootstrapper.run_step(substitute(step, self._outputs), print_line)
         await asyncio.sleep(RELOAD_DELAY_S)
 
         await self._begin_phase("[6/7] Dropping the old keys")
-        await self._store.delete(PREVIOUS_KEYS)
+        await self._store.delete(PREVIOUS_SECRETS_KEY)
         await self._deploy_keys({})
 
-    async def _deploy_keys(self, lists: Mapping[str, Sequence[str]]) -> None:
-        outputs = self._outputs | {id: {"value": ",".join(keys)} for id, keys in lists.items()}
+    async def _deploy_keys(self, keys_by_step: Mapping[str, Sequence[str]]) -> None:
+        outputs = self._outputs | {id: {"value": ",".join(keys)} for id, keys in keys_by_step.items()}
         await self._deploy(secret_variables(self._manifest, outputs), unset=_RESTART_VARIABLE)
 
     async def _deploy(self, variables: Mapping[str, dict[str, str]], *, unset: str = "") -> None:
         """Deploy apps with these variables, and wait until none of their jobs runs with the old values."""
         for name, env in variables.items():
             await self._bootstrapper.change_environment(name, env, unset=unset)
-            deadline_s = clock.monotonic_s() + SETTLE_TIMEOUT_S
-            while stale := await self._stale_jobs(name, env):
+            deadline_s = clock.monotonic_s() + PROPAGATION_TIMEOUT_S
+            while stale_ids := await self._stale_jobs(name, env):
                 if clock.monotonic_s() > deadline_s:
-                    raise Unavailable(f"{', '.join(stale)} still run with old keys", hint="stop them with `hostd stop`")
+                    raise Unavailable(
+                        f"{', '.join(stale_ids)} still run with old keys", hint="stop them with `hostd stop`"
+                    )
                 await asyncio.sleep(_POLL_INTERVAL_S)
             print_line(f"      Redeployed {name}")
 
@@ -215,7 +217,7 @@ class Rotation:
             http = SyncHttpClient(url, key=key, pin=pin, connect_to=node.address, timeout_s=10.0)
             await asyncio.to_thread(http.request, "GET", "/cluster")
 
-        deadline_s = clock.monotonic_s() + SETTLE_TIMEOUT_S
+        deadline_s = clock.monotonic_s() + PROPAGATION_TIMEOUT_S
         while True:
             try:
                 await request_with(self._outputs["controller-key"]["value"])
@@ -228,8 +230,8 @@ class Rotation:
                     raise Unavailable(f"the router on node {node.id}: {error.message}") from error
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _report(self) -> None:
-        platform_app_ids = {(await self._bootstrapper.app(plan.name)).id for plan in _plans(self._manifest)}
+    async def _print_summary(self) -> None:
+        platform_app_ids = {(await self._bootstrapper.app(plan.name)).id for plan in _app_plans(self._manifest)}
         for jobs in await self._on_nodes(lambda host: host.jobs(active_only=True)):
             for job in jobs:
                 if job.spec.store_prefixes and job.spec.labels.get("app") not in platform_app_ids:
@@ -238,20 +240,20 @@ class Rotation:
         print_line(f"Replaced the CA and all platform keys on {node_ids}.{_NOT_REPLACED_NOTICE}")
         print_line("\nOn every other computer that uses this cluster, run:")
         for step in self._manifest.steps:
-            if isinstance(step, Log):
+            if isinstance(step, LogStep):
                 await self._bootstrapper.run_step(
                     substitute(step, self._outputs), lambda text: print_line(_cluster_add_line(text))
                 )
 
     async def _begin_phase(self, phase: str) -> None:
         """Announce a phase, after checking that this run still has the lock and that the nodes are the same."""
-        await self._write()
-        before = {(node.id, node.uuid) for node in self._nodes}
-        if changed := before ^ {(node.id, node.uuid) for node in await self._clients.host.nodes()}:
-            raise Conflict(f"node {min(changed)[0]} joined or was removed during the rotation")
+        await self._write_if_locked()
+        initial_nodes = {(node.id, node.uuid) for node in self._nodes}
+        if changed_nodes := initial_nodes ^ {(node.id, node.uuid) for node in await self._clients.host.nodes()}:
+            raise Conflict(f"node {min(changed_nodes)[0]} joined or was removed during the rotation")
         print_line(phase)
 
-    async def _write(self, *puts: Put) -> None:
+    async def _write_if_locked(self, *puts: Put) -> None:
         """Write atomically. Raises `Conflict` if the lock was lost."""
         if not (await self._store.txn([compare_value(LOCK_KEY, self._owner)], puts)).succeeded:
             raise Conflict("this rotation lost its lock")
@@ -268,7 +270,7 @@ def _cluster_add_line(text: str) -> str:
 async def _on_nodes(
     clients: RootClients, nodes: Iterable[NodeStatus], action: Callable[[HostClient], Awaitable[T]]
 ) -> list[T]:
-    """Call every node in turn. Raises the first `ServiceError`, with the node's name."""
+    """Call the nodes sequentially. Raises the first `ServiceError`, with the node's name."""
     results = []
     for node in nodes:
         async with clients.node(node.id) as host:
@@ -288,7 +290,7 @@ async def configure_clis(clients: RootClients) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _locked(store: Store) -> AsyncIterator[bytes]:
+async def _rotation_lock(store: Store) -> AsyncIterator[bytes]:
     """Hold the cluster-wide lock and yield its value. Raises `Conflict` if another rotation holds it."""
     owner, deadline_s = token_hex(16).encode(), clock.monotonic_s() + 1.5 * LOCK_TTL_S
     if await store.get(LOCK_KEY):
@@ -318,8 +320,8 @@ async def _locked(store: Store) -> AsyncIterator[bytes]:
 
 async def rotate(run_dir: Path) -> None:
     """Rotate the keys of the cluster of the host whose sockets are in `run_dir`. Raises `ServiceError`."""
-    async with rootcommand.connect(run_dir, store_timeout_s=30.0) as clients, _locked(clients.store) as owner:
-        rotation = Rotation(clients, await Bootstrapper.open(clients), load_manifest(MANIFEST), owner)
+    async with rootcommand.connect(run_dir, store_timeout_s=30.0) as clients, _rotation_lock(clients.store) as owner:
+        rotation = KeyRotation(clients, await Bootstrapper.open(clients), load_manifest(MANIFEST_PATH), owner)
         await rotation.prepare()
         try:
             await rotation.run()

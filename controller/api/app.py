@@ -112,7 +112,7 @@ def _openapi_document() -> bytes:
         Endpoint(
             endpoint.method,
             endpoint.path,
-            _not_served,
+            _documentation_only_handler,
             endpoint.summary,
             endpoint.response_type,
             request=endpoint.body_type,
@@ -125,5 +125,5 @@ def _openapi_document() -> bytes:
     return msgspec.json.encode(openapi("controller", VERSION, descriptions))
 
 
-async def _not_served(http: RequestContext) -> None:
+async def _documentation_only_handler(http: RequestContext) -> None:
     raise AssertionError("this endpoint exists only for the OpenAPI document")

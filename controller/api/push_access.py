@@ -2,7 +2,7 @@
 
 git-receive parses input from every pusher, so its key is the most likely one to leak. The key holds few permissions
 (`controller.auth.permissions`), and this module narrows those that could do more than build and deploy code.
-SECURITY.md lists what remains allowed.
+SECURITY.md lists the requests that remain allowed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from controller.types import (
     BUILD_COMMAND,
     RELEASE_COMMAND,
     RELEASE_PROCESS,
-    REVIEW_OF,
+    REVIEW_PARENT_META_KEY,
     App,
     NewArtifact,
     NewDeployment,
@@ -31,7 +31,7 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.errors import Forbidden
-from hostd.types import BUILD_CACHE, Port, VolumeMount
+from hostd.types import BUILD_CACHE_VOLUME, Port, VolumeMount
 
 _PUSH_JOB_PURPOSES = ("build", RELEASE_PROCESS)
 """The values of the label `purpose` on the jobs of a push."""
@@ -39,7 +39,7 @@ _PUSH_JOB_PURPOSES = ("build", RELEASE_PROCESS)
 
 async def check_request(permission: Permission, request: ApiRequest[Any]) -> None:
     """Raise `Forbidden` if git-receive holds the permission, but may not use it for this request."""
-    condition = _CONDITIONS.get(permission)
+    condition = _CONDITIONS_BY_PERMISSION.get(permission)
     if condition is not None and not await condition(request):
         raise Forbidden(
             f"git-receive's key may not make this request: {request.http.method} {request.http.target}",
@@ -53,15 +53,15 @@ def changes_only_code(app: App, new: NewRelease, base: Release | None) -> bool:
     base_volumes = {volume for process in base_processes.values() for volume in process.volumes}
     for type, process in new.processes.items():
         volumes = tuple(volume for volume in process.volumes if volume in base_volumes)
-        old = base_processes.get(type, ProcessType(volumes=volumes))
-        ports = old.ports or ((Port(service=service_name(app.name, type)),) if is_web(type) else ())
-        if process != replace(old, args=process.args, ports=ports):
+        base_process = base_processes.get(type, ProcessType(volumes=volumes))
+        ports = base_process.ports or ((Port(service=service_name(app.name, type)),) if is_web(type) else ())
+        if process != replace(base_process, args=process.args, ports=ports):
             return False
     return new.env == (base.env if base else {})
 
 
 async def _is_review_app(request: ApiRequest[None]) -> bool:
-    return REVIEW_OF in request.app.meta
+    return REVIEW_PARENT_META_KEY in request.app.meta
 
 
 async def _is_slug(request: ApiRequest[NewArtifact]) -> bool:
@@ -110,7 +110,8 @@ async def _is_build(store: ControllerStore, new: NewJob) -> bool:
     return (
         new.args == BUILD_COMMAND
         and [artifact.kind for artifact in await store.artifacts(new.artifact_ids)] == ["image"]
-        and [replace(volume, size_bytes=0) for volume in new.volumes] == [VolumeMount(name=BUILD_CACHE, path="/cache")]
+        and [replace(volume, size_bytes=0) for volume in new.volumes]
+        == [VolumeMount(name=BUILD_CACHE_VOLUME, path="/cache")]
     )
 
 
@@ -130,7 +131,7 @@ def _is_release_command(new: NewJob, release: Release) -> bool:
     )
 
 
-_CONDITIONS: dict[Permission, Callable[[ApiRequest[Any]], Awaitable[bool]]] = {
+_CONDITIONS_BY_PERMISSION: dict[Permission, Callable[[ApiRequest[Any]], Awaitable[bool]]] = {
     Permission.APP_DELETE: _is_review_app,
     Permission.ARTIFACT_CREATE: _is_slug,
     Permission.DEPLOYMENT_CREATE: _is_code_deployment,

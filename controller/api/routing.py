@@ -19,7 +19,7 @@ from typing import Any, Generic, Literal, TypeVar, get_args, get_type_hints
 import msgspec
 from starlette.responses import Response
 
-from controller.apps.cron import Schedules
+from controller.apps.cron import ScheduleStore
 from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.reviews import ReviewApps
@@ -57,7 +57,7 @@ class ApiBackend:
         self.deployments = DeploymentStore(store)
         self.provisioner = AppProvisioner(store, routes, domain)
         self.reviews = ReviewApps(store, self.provisioner.create_app)
-        self.schedules = Schedules(store)
+        self.schedules = ScheduleStore(store)
         self.volumes = AppVolumes(store, hosts)
 
 

@@ -32,11 +32,11 @@ from discovery.client import compare_exists, compare_missing, compare_revision
 from discovery.types import Delete, Put
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, ServiceError
-from hostd.types import ENDED
+from hostd.types import TERMINAL_JOB_STATUSES
 
 log = logging.getLogger(__name__)
 POLL_INTERVAL_S = 1.0
-LOST_TIMEOUT_S = 60.0
+LOST_RUN_TIMEOUT_S = 60.0
 """A run counts as lost if no node reports its job for this long. The delay allows for a node restart."""
 RECHECK_INTERVAL_S = 10.0
 """How often to check for due times that were computed while the clock was ahead."""
@@ -47,8 +47,8 @@ NO_REPEAT_WINDOW_S = 3 * 3600.0
 SCHEDULES_MAX = 50
 COMMAND_MAX_BYTES = 4096
 RUNS_MAX = 10
-_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
-_NICKNAMES = {
+_SCHEDULE_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
+_CRON_NICKNAMES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -62,7 +62,7 @@ _CRON_EXPRESSION_HINT = "quote the five crontab(5) fields, as in '30 3 * * mon-f
 
 def _expanded_expression(schedule: NewSchedule) -> str:
     """Return the cron expression, with a nickname such as `@daily` expanded to its five fields."""
-    return _NICKNAMES.get(schedule.cron_expression, schedule.cron_expression)
+    return _CRON_NICKNAMES.get(schedule.cron_expression, schedule.cron_expression)
 
 
 def _occurrences(schedule: NewSchedule, from_s: float, *, is_backward: bool = False) -> Iterator[float]:
@@ -70,21 +70,21 @@ def _occurrences(schedule: NewSchedule, from_s: float, *, is_backward: bool = Fa
     return (occurrence.timestamp() for occurrence in CronSim(_expanded_expression(schedule), moment, is_backward))
 
 
-def next_due(schedule: NewSchedule, after_s: float) -> float:
+def next_due_at(schedule: NewSchedule, after_s: float) -> float:
     """Return the first scheduled time after `after_s`. All times are Unix timestamps."""
     return next(due_s for due_s in _occurrences(schedule, after_s) if due_s > after_s)  # see findings/cronsim-*
 
 
-def corrected_due(schedule: Schedule, now_s: float) -> float:
+def corrected_due_at(schedule: Schedule, now_s: float) -> float:
     """Return the time of the next run, corrected for a clock that was ahead.
 
     Such a clock moves `due_at` too far into the future. The result is never later than `due_at`.
     """
     has_fixed_time = "*" not in "".join(_expanded_expression(schedule).split()[:2])
     no_repeat_until_s = now_s + (NO_REPEAT_WINDOW_S if has_fixed_time else CLOCK_JUMP_S)
-    due_s = next_due(schedule, now_s)
+    due_s = next_due_at(schedule, now_s)
     while due_s < no_repeat_until_s and _has_run(schedule, due_s):
-        due_s = next_due(schedule, due_s)
+        due_s = next_due_at(schedule, due_s)
     return min(due_s, schedule.due_at)
 
 
@@ -94,9 +94,9 @@ def _has_run(schedule: Schedule, due_s: float) -> bool:
 
 def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
     """Validate a new schedule and compute its first due time. Raises `Invalid`."""
-    if not _NAME.fullmatch(new.name):
+    if not _SCHEDULE_NAME_PATTERN.fullmatch(new.name):
         raise Invalid(f"invalid schedule name {new.name[:60]!r}", hint="use 1 to 32 lowercase letters, digits, - and _")
-    validation.job(NewJob(args=new.args))
+    validation.check_job(NewJob(args=new.args))
     if len(encode([new.cron_expression, *new.args])) > COMMAND_MAX_BYTES:
         raise Invalid(f"the command has more than {COMMAND_MAX_BYTES} bytes", hint="move it into a script in the app")
     if not new.timeout_s >= 1:
@@ -107,12 +107,12 @@ def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
         raise Invalid(
             f"unknown time zone {new.time_zone[:60]!r}", hint="use an IANA name such as UTC or Europe/Berlin"
         ) from error
-    if new.cron_expression not in _NICKNAMES and len(new.cron_expression.split()) != 5:
+    if new.cron_expression not in _CRON_NICKNAMES and len(new.cron_expression.split()) != 5:
         raise Invalid(
             f"invalid cron expression {new.cron_expression[:60]!r}: expected five fields", hint=_CRON_EXPRESSION_HINT
         )
     try:
-        return Schedule(**msgspec.structs.asdict(new), app_id=app.id, due_at=next_due(new, now_s))
+        return Schedule(**msgspec.structs.asdict(new), app_id=app.id, due_at=next_due_at(new, now_s))
     except (CronSimError, StopIteration, ValueError) as error:
         raise Invalid(
             f"invalid cron expression {new.cron_expression[:60]!r}: {str(error).lower() or 'it never matches'}",
@@ -125,13 +125,13 @@ def with_run(schedule: Schedule, run: ScheduleRun) -> Schedule:
     runs = [run if (entry.due_at, entry.state) == (run.due_at, "running") else entry for entry in schedule.runs]
     if run not in runs:  # Order by insertion, because a wrong clock can leave runs that are dated in the future.
         runs.insert(0, run)
-    running = [entry for entry in runs if entry.state == "running"]
-    unsuccessful = [entry for entry in runs if entry.state in ("failed", "missed")]
-    retained = {*runs[:RUNS_MAX], *unsuccessful[:RUNS_MAX], *running}
-    return replace(schedule, runs=tuple(entry for entry in runs if entry in retained))
+    active_runs = [entry for entry in runs if entry.state == "running"]
+    unsuccessful_runs = [entry for entry in runs if entry.state in ("failed", "missed")]
+    retained_runs = {*runs[:RUNS_MAX], *unsuccessful_runs[:RUNS_MAX], *active_runs}
+    return replace(schedule, runs=tuple(entry for entry in runs if entry in retained_runs))
 
 
-class Schedules:
+class ScheduleStore:
     """Store the schedules of all apps."""
 
     def __init__(self, store: ControllerStore) -> None:
@@ -176,19 +176,19 @@ class Cron:
         self._desired = desired
         self._hosts = hosts
         self._jobs = jobs
-        self._busy_ids: set[str] = set()
+        self._reconciling_ids: set[str] = set()
         self._missing_since_s: dict[str, float] = {}
         self._running_since_s: dict[str, float] = {}
 
     async def run(self) -> None:
         """Check the schedules every second until cancelled. Each has its own task, so a slow node blocks no others."""
-        offset_s, paused_until_s, next_recheck_s = clock.now_s() - clock.monotonic_s(), 0.0, 0.0
+        clock_offset_s, paused_until_s, next_recheck_s = clock.now_s() - clock.monotonic_s(), 0.0, 0.0
         async with asyncio.TaskGroup() as group:
             while True:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 now_s = clock.monotonic_s()
-                previous_offset_s, offset_s = offset_s, clock.now_s() - now_s
-                if abs(offset_s - previous_offset_s) > CLOCK_JUMP_S:
+                previous_clock_offset_s, clock_offset_s = clock_offset_s, clock.now_s() - now_s
+                if abs(clock_offset_s - previous_clock_offset_s) > CLOCK_JUMP_S:
                     paused_until_s = now_s + CLOCK_JUMP_PAUSE_S
                 if now_s < paused_until_s:
                     continue
@@ -197,18 +197,18 @@ class Cron:
                 if is_recheck := now_s >= next_recheck_s:
                     next_recheck_s = now_s + RECHECK_INTERVAL_S
                 for id, schedule in self._desired.schedules.items():
-                    if id not in self._busy_ids and (
+                    if id not in self._reconciling_ids and (
                         is_recheck or schedule.due_at <= clock.now_s() or _active_run(schedule)
                     ):
-                        self._busy_ids.add(id)
+                        self._reconciling_ids.add(id)
                         group.create_task(self._reconcile(id, schedule), name="cron")
 
     async def _reconcile(self, id: str, schedule: Schedule) -> None:
         try:
-            if (run := _active_run(schedule)) and (ended := await self._check_run(run, schedule.timeout_s)):
-                schedule = await self._record(schedule, ended, due_at=self._due_after(schedule, ended))
+            if (run := _active_run(schedule)) and (ended_run := await self._check_run(run, schedule.timeout_s)):
+                schedule = await self._record(schedule, ended_run, due_at=self._due_at_after_run(schedule, ended_run))
                 self._running_since_s.pop(run.job_id, None)
-            if (due_s := corrected_due(schedule, clock.now_s())) < schedule.due_at:
+            if (due_s := corrected_due_at(schedule, clock.now_s())) < schedule.due_at:
                 await self._compare_and_swap(schedule, replace(schedule, due_at=due_s))
             elif schedule.due_at <= clock.now_s():
                 await self._start(await self._skip_missed(schedule))
@@ -217,27 +217,27 @@ class Cron:
         except Exception:
             log.exception("unexpected error while processing schedule %s", id)
         finally:
-            self._busy_ids.discard(id)
+            self._reconciling_ids.discard(id)
 
-    def _due_after(self, schedule: Schedule, run: ScheduleRun) -> float:
+    def _due_at_after_run(self, schedule: Schedule, run: ScheduleRun) -> float:
         """Return the next due time, which is the run's own time if a failed start can be retried on another node."""
         job, failures = self._hosts.job(run.job_id), self._hosts.failures((schedule.app_id, ""))
-        attempts = sum(entry.due_at == run.due_at for entry in schedule.runs)
+        attempt_count = sum(entry.due_at == run.due_at for entry in schedule.runs)
         should_retry = job is not None and job.status == "failed" and self._hosts.by_id.keys() - failures.keys()
-        return run.due_at if should_retry and attempts < len(self._hosts.by_id) else schedule.due_at
+        return run.due_at if should_retry and attempt_count < len(self._hosts.by_id) else schedule.due_at
 
     async def _check_run(self, run: ScheduleRun, timeout_s: float) -> ScheduleRun | None:
         """Return the finished run, or `None` while its job is still active. Stop a job that exceeds the timeout."""
         job = self._hosts.job(run.job_id)
         missing_since_s = self._missing_since_s.pop(run.job_id, clock.monotonic_s())
         if job is None:
-            if clock.monotonic_s() - missing_since_s > LOST_TIMEOUT_S:
+            if clock.monotonic_s() - missing_since_s > LOST_RUN_TIMEOUT_S:
                 return replace(run, state="failed", reason="no node reports its job; it may have run partially")
             self._missing_since_s[run.job_id] = missing_since_s
             return None
         # A new leader restarts the timeout, because `started_at` comes from another node's clock.
         is_overdue = clock.monotonic_s() - self._running_since_s.setdefault(run.job_id, clock.monotonic_s()) > timeout_s
-        if job.status not in ENDED:
+        if job.status not in TERMINAL_JOB_STATUSES:
             if is_overdue and job.status != "stopping":
                 await self._hosts.stop(run.job_id)
             return None
@@ -253,7 +253,7 @@ class Cron:
 
     async def _skip_missed(self, schedule: Schedule) -> Schedule:
         """Advance to the most recent due time, and record all earlier ones as a single missed run."""
-        now_s, second_due_s = clock.now_s(), next_due(schedule, schedule.due_at)
+        now_s, second_due_s = clock.now_s(), next_due_at(schedule, schedule.due_at)
         if second_due_s > now_s:
             return schedule
         last_due_s = max(second_due_s, next(_occurrences(schedule, now_s, is_backward=True)))
@@ -268,7 +268,7 @@ class Cron:
         is_done = any(run.due_at == schedule.due_at and run.state == "done" for run in schedule.runs)
         # A clock that was behind can make a completed run due again.
         if is_done and clock.now_s() - schedule.due_at > CLOCK_JUMP_S:
-            await self._compare_and_swap(schedule, replace(schedule, due_at=next_due(schedule, schedule.due_at)))
+            await self._compare_and_swap(schedule, replace(schedule, due_at=next_due_at(schedule, schedule.due_at)))
             return
         try:
             if _active_run(schedule):
@@ -280,7 +280,7 @@ class Cron:
                 await self._compare_and_swap(schedule, replace(schedule, wait_reason=error.message))
             return
         run = ScheduleRun(due_at=schedule.due_at, state="running", job_id=spec.id, started_at=clock.now_s())
-        schedule = await self._record(schedule, run, due_at=next_due(schedule, schedule.due_at), wait_reason="")
+        schedule = await self._record(schedule, run, due_at=next_due_at(schedule, schedule.due_at), wait_reason="")
         try:
             await self._jobs.start(host_id, spec)
         except ServiceError as error:

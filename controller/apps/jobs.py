@@ -18,7 +18,7 @@ from controller.errors import AppJobNotFound, NoHosts, NoRelease, VolumeUnavaila
 from controller.scheduler import translate
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.observed import claim_of
-from controller.scheduler.placement import Constraints, explain_unplaceable, is_last_resort, place
+from controller.scheduler.placement import PlacementConstraints, explain_unplaceable, is_last_resort, place
 from controller.scheduler.volumes import AppVolumes, volume_hosts_of
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore
@@ -28,7 +28,7 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from discovery.wire.http.server import MessageSocket, iter_messages
 from hostd.errors import HostFull
-from hostd.types import BUILD_CACHE, ENDED, Job, JobSpec, VolumeMount
+from hostd.types import BUILD_CACHE_VOLUME, TERMINAL_JOB_STATUSES, Job, JobSpec, VolumeMount
 
 HOSTS_TIMEOUT_S = 10.0
 _POLL_INTERVAL_S = 30.0
@@ -68,12 +68,14 @@ class AppJobs:
         """List an app's jobs, oldest first."""
         await self.wait_for_hosts()
         jobs = [job for job in self._hosts.jobs() if job.spec.labels.get("app") == app.id]
-        jobs = [job for job in jobs if include_ended or job.status not in ENDED]
+        jobs = [job for job in jobs if include_ended or job.status not in TERMINAL_JOB_STATUSES]
         app_jobs = [translate.app_job_of(job) for job in jobs]
         for job in self._hosts.jobs_on_down_nodes() if include_ended else ():
             if job.spec.labels.get("app") == app.id:
                 app_job = translate.app_job_of(job)
-                app_jobs.append(app_job if job.status in ENDED else msgspec.structs.replace(app_job, state="lost"))
+                app_jobs.append(
+                    app_job if job.status in TERMINAL_JOB_STATUSES else msgspec.structs.replace(app_job, state="lost")
+                )
         return sorted(app_jobs, key=lambda job: (job.created_at, job.id))
 
     async def find(self, app: App, job_id: str) -> Job:
@@ -115,7 +117,7 @@ class AppJobs:
 
     async def place(self, app: App, new: NewJob, *, name: str = "run") -> tuple[str, JobSpec]:
         """Return the host ID and spec for a one-off job whose ID includes `name`. Raises `NoRelease` or `NoHosts`."""
-        validation.job(new)
+        validation.check_job(new)
         release_id = new.release_id or app.release_id
         release = await self._store.release(app.id, release_id) if release_id else None
         volumes = new.volumes or (_shared_volumes(release) if release and not new.artifact_ids else ())
@@ -129,20 +131,20 @@ class AppJobs:
         records = [record for name, record in (await self._store.volumes(app.id)).items() if name in names]
         if problem := self._volumes.problem(records):
             raise VolumeUnavailable(problem)
-        pins = volume_hosts_of(records)
-        constraints = Constraints(
+        volume_hosts = volume_hosts_of(records)
+        constraints = PlacementConstraints(
             (app.id, ""),
             claim_of((), new.volumes, new.resources),
-            volume_hosts=pins,
+            volume_hosts=volume_hosts,
             failures=self._hosts.failures((app.id, "")),
         )
-        cache_host = self._hosts.fleet.hosts.get(pins.get(f"{app.id}.{BUILD_CACHE}", ""))
-        avoids_cache = cache_host is not None and (
+        cache_host = self._hosts.fleet.hosts.get(volume_hosts.get(f"{app.id}.{BUILD_CACHE_VOLUME}", ""))
+        avoids_cache_host = cache_host is not None and (
             cache_host.info.is_draining or is_last_resort(constraints, cache_host)
         )
         host_id = place(constraints, self._hosts.fleet.by_load())
-        if (host_id is None or avoids_cache) and pins.pop(f"{app.id}.{BUILD_CACHE}", ""):
-            # The build cache is optional, so retry without it. `constraints` refers to the same `pins` dictionary.
+        if (host_id is None or avoids_cache_host) and volume_hosts.pop(f"{app.id}.{BUILD_CACHE_VOLUME}", ""):
+            # The build cache is optional, so retry without it. `constraints` shares the `volume_hosts` dictionary.
             host_id = place(constraints, self._hosts.fleet.by_load()) or host_id
         if host_id is None:
             raise NoHosts(
@@ -193,7 +195,7 @@ class AppJobs:
             if current != previous:
                 previous = current
                 yield current
-            if job.status in ENDED:
+            if job.status in TERMINAL_JOB_STATUSES:
                 return
             await self._hosts.notifier.wait(version, _POLL_INTERVAL_S)
             job = self._hosts.job(job_id) or await self._query_hosts(job_id)
@@ -234,7 +236,7 @@ async def _relay(client: MessageSocket, host: MessageSocket) -> int | None:
 
     async def to_host() -> int:
         while (message := await client.receive())["type"] == "websocket.receive":
-            with suppress(OSError):  # the host has closed, but `to_client` may still have its last frames to deliver
+            with suppress(OSError):  # the host has disconnected, but `to_client` may still deliver frames
                 await host.send_bytes(message["bytes"])
         return int(message.get("code", _CLOSE_ABNORMAL))
 

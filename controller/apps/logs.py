@@ -18,7 +18,7 @@ from discovery.wire.errors import ServiceError
 from hostd.types import LogLine
 
 log = logging.getLogger(__name__)
-_QUEUE_MAX = 1000
+_QUEUED_LINES_MAX = 1000
 _HOST_TIMEOUT_S = 3.0
 _FUTURE_TOLERANCE_S = 10.0
 _HOST_POLL_INTERVAL_S = 2.0
@@ -40,18 +40,18 @@ def merge(sources: Sequence[tuple[float, Sequence[LogLine]]]) -> list[LogLine]:
     sortable_lines: list[tuple[float, LogLine]] = []
     for time_s, lines in sources:
         skew_s = time_s - now_s if abs(time_s - now_s) > _HOST_TIMEOUT_S else 0.0
-        latest: dict[str, float] = {}
+        latest_timestamps: dict[str, float] = {}
         for line in lines:
             candidates = (line.timestamp - skew_s, line.timestamp)
             timestamp = next((value for value in candidates if value <= now_s + _FUTURE_TOLERANCE_S), 0.0)
-            latest[line.job_id] = max(timestamp, latest.get(line.job_id, 0.0))
-            sortable_lines.append((latest[line.job_id], line))
+            latest_timestamps[line.job_id] = max(timestamp, latest_timestamps.get(line.job_id, 0.0))
+            sortable_lines.append((latest_timestamps[line.job_id], line))
     return [line for _, line in sorted(sortable_lines, key=lambda pair: pair[0])]
 
 
 async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | None) -> list[LogLine]:
     """Return a warning for each missing node, then the last `lines` lines (all if `None`), oldest first."""
-    missing = hosts.down_nodes()
+    missing_nodes = hosts.down_nodes()
 
     async def read(host: TrackedHost) -> tuple[float, list[LogLine]] | None:
         try:
@@ -60,12 +60,12 @@ async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | No
             return time_s, [line async for line in host.client.logs(labels, lines=lines)]
         except ServiceError as error:
             log.warning("failed to read the log from host %s: %s", host.id, error.message)
-            missing.append(host.id)
+            missing_nodes.append(host.id)
             return None
 
-    merged = merge([source for source in await asyncio.gather(*map(read, list(hosts.by_id.values()))) if source])
-    tail = merged if lines is None else merged[len(merged) - min(lines, len(merged)) :]
-    return [*map(missing_node_warning, sorted(missing)), *tail]
+    merged_lines = merge([source for source in await asyncio.gather(*map(read, list(hosts.by_id.values()))) if source])
+    tail = merged_lines if lines is None else merged_lines[len(merged_lines) - min(lines, len(merged_lines)) :]
+    return [*map(missing_node_warning, sorted(missing_nodes)), *tail]
 
 
 @asynccontextmanager
@@ -73,7 +73,7 @@ async def follow(
     hosts: HostTracker, labels: Mapping[str, str], lines: int | None
 ) -> AsyncIterator[AsyncIterator[LogLine]]:
     """Open an endless stream of stored and new lines, including those of jobs and hosts that appear later."""
-    queue: asyncio.Queue[LogLine] = asyncio.Queue(_QUEUE_MAX)
+    queue: asyncio.Queue[LogLine] = asyncio.Queue(_QUEUED_LINES_MAX)
     async with asyncio.TaskGroup() as group:
         follower = group.create_task(_follow_hosts(hosts, labels, lines, queue, group))
         try:
@@ -96,13 +96,13 @@ async def _follow_hosts(
 ) -> None:
     """Follow the log of every host. Request stored lines only on the first connection to each host."""
     tasks: dict[str, asyncio.Task[None]] = {}
-    down: list[str] = []
+    down_nodes: list[str] = []
     try:
         while True:
             version = hosts.notifier.version
-            reported, down = down, hosts.down_nodes()
-            for id in down:
-                if id not in reported:
+            reported_nodes, down_nodes = down_nodes, hosts.down_nodes()
+            for id in down_nodes:
+                if id not in reported_nodes:
                     await queue.put(missing_node_warning(id))
             for id, host in hosts.by_id.items():
                 if id not in tasks or tasks[id].done():

@@ -28,7 +28,7 @@ class AppProvisioner:
             AppExists: The name or ID is in use.
             RouteExists: Another app has a route for the default domain.
         """
-        app = validation.app(new, clock.now_s())
+        app = validation.validate_app(new, clock.now_s())
         # Create the route first. If the controller crashes in between, garbage collection removes the orphaned route.
         route = await self._add_default_route(app) if self._domain else None
         try:
@@ -41,7 +41,7 @@ class AppProvisioner:
     async def add_route(self, app: App, new: NewRoute, *, is_default: bool = False) -> Route:
         """Add a route to an app. Raises `RouteExists`, with the name of the owner in `detail["app"]`."""
         try:
-            return await self._routes.add(validation.route(new, app, clock.now_s()), is_default=is_default)
+            return await self._routes.add(validation.build_route(new, app, clock.now_s()), is_default=is_default)
         except RouteExists as error:
             if not error.detail["owner"]:
                 raise

@@ -18,9 +18,9 @@ from controller.state import ownership, validation
 from controller.state.store import ControllerStore
 from controller.types import (
     APP_NAME_LENGTH_MAX,
-    REVIEW_BRANCH,
-    REVIEW_OF,
-    REVIEW_TEMPLATE,
+    REVIEW_BRANCH_META_KEY,
+    REVIEW_PARENT_META_KEY,
+    REVIEW_TEMPLATE_META_KEY,
     App,
     NewApp,
     NewRelease,
@@ -65,7 +65,7 @@ class ReviewApps:
         self._create_app = create_app
 
     async def of_app(self, parent: App) -> list[App]:
-        return [app for app in await self._store.apps() if app.meta.get(REVIEW_OF) == parent.id]
+        return [app for app in await self._store.apps() if app.meta.get(REVIEW_PARENT_META_KEY) == parent.id]
 
     async def ensure(self, parent: App, branch: str) -> App:
         """Return the review app of a branch. Create it, or complete an interrupted creation, if necessary.
@@ -74,10 +74,10 @@ class ReviewApps:
             Conflict: Review apps are disabled, the limit is reached, or the template was deleted.
             AppProtected: The template is a system app.
         """
-        if REVIEW_TEMPLATE not in parent.meta:
+        if REVIEW_TEMPLATE_META_KEY not in parent.meta:
             raise Conflict(f"review apps are not enabled for {parent.name}", hint="run `flynn review enable`")
         reviews = await self.of_app(parent)
-        app = next((review for review in reviews if review.meta.get(REVIEW_BRANCH) == branch), None)
+        app = next((review for review in reviews if review.meta.get(REVIEW_BRANCH_META_KEY) == branch), None)
         if app is not None and app.release_id:
             return app
         if app is None and len(reviews) >= REVIEW_APPS_MAX:
@@ -87,8 +87,8 @@ class ReviewApps:
         app = app or await self._create_review(parent, branch)
         if template is None:
             return app
-        new = initial_release(app, template, copy_env=bool(parent.meta[REVIEW_TEMPLATE]))
-        release = await self._store.create_release(validation.release(new, app, clock.now_s()))
+        new = initial_release(app, template, copy_env=bool(parent.meta[REVIEW_TEMPLATE_META_KEY]))
+        release = await self._store.create_release(validation.validate_release(new, app, clock.now_s()))
 
         def set_release(app: App) -> App:
             return replace(app, release_id=app.release_id or release.id, deploy_timeout_s=parent.deploy_timeout_s)
@@ -97,7 +97,7 @@ class ReviewApps:
 
     async def _template_release(self, parent: App) -> Release | None:
         try:
-            app = await self._store.app(parent.meta[REVIEW_TEMPLATE] or parent.id)
+            app = await self._store.app(parent.meta[REVIEW_TEMPLATE_META_KEY] or parent.id)
         except AppNotFound as error:
             raise Conflict(
                 "the template for review apps was deleted", hint="choose another with `flynn review enable --from APP`"
@@ -106,9 +106,9 @@ class ReviewApps:
         return await self._store.release(app.id, app.release_id) if app.release_id else None
 
     async def _create_review(self, parent: App, branch: str) -> App:
-        meta = {REVIEW_OF: parent.id, REVIEW_BRANCH: branch}
-        preferred, fallback = candidate_names(parent, branch)
+        meta = {REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: branch}
+        preferred_name, fallback_name = candidate_names(parent, branch)
         try:
-            return await self._create_app(NewApp(name=preferred, meta=meta))
+            return await self._create_app(NewApp(name=preferred_name, meta=meta))
         except AlreadyExists:
-            return await self._create_app(NewApp(name=fallback, meta=meta))
+            return await self._create_app(NewApp(name=fallback_name, meta=meta))

@@ -2,7 +2,7 @@
 
 The formations of the two releases record the progress, so another controller can resume a rollout. The first new job of
 each type must stay up for a few seconds before any old job stops. If a new job exits or does not come up in time, the
-deployment fails: the old release is scaled back up, and then the new one is removed.
+deployment fails. The old release is then scaled back up before the new one is removed.
 
 Singletons and types with a fixed port cannot overlap, so the old job stops before the new one starts.
 """
@@ -26,11 +26,11 @@ from controller.scheduler.loop import Scheduler
 from controller.scheduler.observed import fixed_ports
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore, new_id
-from controller.state.validation import check_base, count_max
+from controller.state.validation import check_base, process_count_max
 from controller.types import App, Deployment, Formation, NewDeployment, Release, is_web
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
-from hostd.types import ENDED, Job
+from hostd.types import TERMINAL_JOB_STATUSES, Job
 
 log = logging.getLogger(__name__)
 MIN_UPTIME_S = 3.0
@@ -52,12 +52,12 @@ def plan(
     app: App, release: Release, formations: Iterable[Formation], new: NewDeployment, *, id: str, now_s: float
 ) -> Deployment:
     """Compute a deployment's targets: the old release's counts, for the process types that the new release has."""
-    by_release = {formation.release_id: formation.processes for formation in formations}
+    counts_by_release = {formation.release_id: formation.processes for formation in formations}
     old_id = app.release_id if app.release_id != release.id else ""
-    old = by_release.get(old_id, {}) if old_id else {}
-    initial = by_release.get(release.id, {}) or ({} if any(old.values()) else new.processes)
+    old_counts = counts_by_release.get(old_id, {}) if old_id else {}
+    initial_counts = counts_by_release.get(release.id, {}) or ({} if any(old_counts.values()) else new.processes)
     targets = {
-        type: min(max(old.get(type, 0), initial.get(type, 0)), count_max(process))
+        type: min(max(old_counts.get(type, 0), initial_counts.get(type, 0)), process_count_max(process))
         for type, process in release.processes.items()
     }
     return Deployment(
@@ -68,7 +68,7 @@ def plan(
         status="pending",
         timeout_s=new.timeout_s or app.deploy_timeout_s,
         processes={type: count for type, count in targets.items() if count},
-        old_processes=old,
+        old_processes=old_counts,
         created_at=now_s,
     )
 
@@ -108,15 +108,21 @@ class Deployer:
 
     async def run(self) -> None:
         """Execute deployments until cancelled."""
-        running: dict[str, asyncio.Task[None]] = {}
+        tasks_by_deployment: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:
                 version = self._desired.notifier.version
                 for deployment in self._desired.active_deployments() if self._desired.is_current else []:
-                    if deployment.id not in running:
-                        running[deployment.id] = group.create_task(self._execute(deployment), name="deployment")
-                for id in [id for id, task in running.items() if task.done() and id not in self._desired.deployments]:
-                    del running[id]
+                    if deployment.id not in tasks_by_deployment:
+                        tasks_by_deployment[deployment.id] = group.create_task(
+                            self._execute(deployment), name="deployment"
+                        )
+                for id in [
+                    id
+                    for id, task in tasks_by_deployment.items()
+                    if task.done() and id not in self._desired.deployments
+                ]:
+                    del tasks_by_deployment[id]
                 await self._desired.notifier.wait(version, 10.0)
 
     async def _execute(self, deployment: Deployment) -> None:
@@ -154,7 +160,7 @@ class Rollout:
         self._global_types: dict[str, Mapping[str, str]] = {}
         self._start_timeouts_s: dict[str, float] = {}
         self._started_s = clock.monotonic_s()
-        self._reported_waiting = ""
+        self._reported_wait_reason = ""
 
     async def run(self) -> None:
         """Roll out the new release, or roll back if that fails. Record the outcome before returning."""
@@ -176,9 +182,9 @@ class Rollout:
         try:
             for type in sorted({*deployment.processes, *deployment.old_processes}):
                 if type in self._crashing_types and old and old.artifact_ids == new.artifact_ids:
-                    await self._replace(type)
+                    await self._replace_crashing_type(type)
                 else:
-                    await self._roll(type, is_exclusive=_is_exclusive(type, (new, old)))
+                    await self._replace_incrementally(type, is_exclusive=_is_exclusive(type, (new, old)))
         except RolloutFailed as failure:
             await self._roll_back(str(failure), new, old)
             return
@@ -188,7 +194,8 @@ class Rollout:
     async def _wait_ended(self, release_id: str, types: Collection[str], timeout_s: float) -> None:
         """Wait until all jobs of these types have ended, but no longer than `timeout_s`."""
         await self._hosts.notifier.wait_until(
-            lambda: all(job.status in ENDED for type in types for job in self._jobs(release_id, type)), timeout_s
+            lambda: all(job.status in TERMINAL_JOB_STATUSES for type in types for job in self._jobs(release_id, type)),
+            timeout_s,
         )
 
     async def _release(self, release_id: str) -> Release | None:
@@ -209,14 +216,14 @@ class Rollout:
 
     # Rolling forward
 
-    async def _replace(self, type: str) -> None:
+    async def _replace_crashing_type(self, type: str) -> None:
         """Replace a crashing type without waiting for it to come up, because a fix may take several config changes."""
         deployment = self._deployment
         await self._set_count(deployment.old_release_id, type, 0)
         await self._wait_down(deployment.old_release_id, type, 0, must_end=True)
         await self._set_count(deployment.new_release_id, type, deployment.processes.get(type, 0))
 
-    async def _roll(self, type: str, *, is_exclusive: bool) -> None:
+    async def _replace_incrementally(self, type: str, *, is_exclusive: bool) -> None:
         """Replace the jobs of one type, one at a time."""
         deployment = self._deployment
         target = deployment.processes.get(type, 0)
@@ -260,10 +267,10 @@ class Rollout:
         """
 
         def is_healthy() -> bool:
-            needed = count
+            required_count = count
             if count and type in self._global_types and release_id == self._deployment.new_release_id:
-                needed = len(self._hosts.fleet.with_tags(self._global_types[type], only_reachable=True))
-            are_up = sum(map(_is_up, self._jobs(release_id, type))) >= needed
+                required_count = len(self._hosts.fleet.with_tags(self._global_types[type], only_reachable=True))
+            are_up = sum(map(_is_up, self._jobs(release_id, type))) >= required_count
             return are_up and self._first_failure(release_id, type) is None
 
         deadline_s = clock.monotonic_s() + self._start_timeouts_s.get(type, self._deployment.timeout_s)
@@ -286,15 +293,15 @@ class Rollout:
         A job that failed to start, was lost with its node, or ended on an unhealthy node is retried elsewhere. It fails
         the deployment only once a second job has ended on the same node.
         """
-        ended = [
+        ended_jobs = [
             job
             for job in self._jobs(release_id, type)
-            if job.status in ENDED
+            if job.status in TERMINAL_JOB_STATUSES
             and self._has_changed_during_rollout(job)
             and not (job.is_stop_requested or self._hosts.was_stop_requested(job.spec.id))
         ]
         failed_hosts: set[str] = set()
-        for job in sorted(ended, key=lambda job: self._hosts.times(job).changed_s):
+        for job in sorted(ended_jobs, key=lambda job: self._hosts.times(job).changed_s):
             host = self._hosts.fleet.hosts.get(job.host_id)
             is_node_fault = job.status == "failed" or job.end_reason == "lost" or (host and host.info.is_unhealthy)
             if job.host_id in failed_hosts or not is_node_fault or len(self._hosts.by_id) == 1:
@@ -310,22 +317,22 @@ class Rollout:
     async def _report_waiting(self, release_id: str, type: str) -> None:
         """Record why the next job cannot be placed, whenever the reason changes."""
         group = JobGroup(self._deployment.app_id, release_id, type)
-        reason = self._scheduler.waiting.get(group.app_id, {}).get(group, "")
-        if reason and reason != self._reported_waiting:
+        reason = self._scheduler.waiting_reasons.get(group.app_id, {}).get(group, "")
+        if reason and reason != self._reported_wait_reason:
             event = self._deployments.event(self._deployment, "running", job_type=type, wait_reason=reason)
             await self._deployments.add_events(self._deployment, [event])
-        self._reported_waiting = reason
+        self._reported_wait_reason = reason
 
     async def _wait_down(self, release_id: str, type: str, count: int, *, must_end: bool) -> None:
         """Wait until at most `count` jobs remain. Stopping jobs count as remaining only if `must_end` is set."""
 
-        def remaining() -> int:
+        def remaining_count() -> int:
             return sum(
-                job.status not in ENDED and (must_end or job.status != "stopping")
+                job.status not in TERMINAL_JOB_STATUSES and (must_end or job.status != "stopping")
                 for job in self._jobs(release_id, type)
             )
 
-        if not await self._hosts.notifier.wait_until(lambda: remaining() <= count, self._deployment.timeout_s):
+        if not await self._hosts.notifier.wait_until(lambda: remaining_count() <= count, self._deployment.timeout_s):
             raise RolloutFailed(f"an old {type} job did not stop within {self._deployment.timeout_s:g} s")
         await self._report_jobs(release_id, type, "down")
 
@@ -365,15 +372,15 @@ class Rollout:
         def has_reached_state(job: Job) -> bool:
             if state == "up":
                 return _is_up(job) and self._has_changed_during_rollout(job)
-            ended_earlier = job.status in ENDED and not self._has_changed_during_rollout(job)
+            ended_earlier = job.status in TERMINAL_JOB_STATUSES and not self._has_changed_during_rollout(job)
             return self._hosts.was_stop_requested(job.spec.id) and not ended_earlier
 
         ids = [job.spec.id for job in self._jobs(release_id, type) if has_reached_state(job)]
-        unreported = [id for id in ids if (id, state) not in self._reported_job_states]
-        self._reported_job_states |= {(id, state) for id in unreported}
+        unreported_ids = [id for id in ids if (id, state) not in self._reported_job_states]
+        self._reported_job_states |= {(id, state) for id in unreported_ids}
         events = [
             self._deployments.event(self._deployment, "running", job_type=type, job_id=id, job_state=state)
-            for id in unreported
+            for id in unreported_ids
         ]
         if events:
             await self._deployments.add_events(self._deployment, events)
@@ -400,14 +407,14 @@ class Rollout:
     async def _describe_timeout(self, release_id: str, type: str) -> str:
         timeout_s = self._start_timeouts_s.get(type, self._deployment.timeout_s)
         group = JobGroup(self._deployment.app_id, release_id, type)
-        if reason := self._scheduler.waiting.get(group.app_id, {}).get(group):
+        if reason := self._scheduler.waiting_reasons.get(group.app_id, {}).get(group):
             return f"no {type} job could start within {timeout_s:g} s: {reason}"
-        starting = [job for job in self._jobs(release_id, type) if translate.state_of(job) == "starting"]
+        starting_jobs = [job for job in self._jobs(release_id, type) if translate.state_of(job) == "starting"]
         expectation = "answer on $PORT" if is_web(type) else "come up"
         problem = f"did not {expectation} within {timeout_s:g} s"
-        if not starting:
+        if not starting_jobs:
             return f"a new {type} job {problem}"
-        return f"{type} job {starting[0].spec.id} {problem}; {await self._log_tail(starting[0])}"
+        return f"{type} job {starting_jobs[0].spec.id} {problem}; {await self._log_tail(starting_jobs[0])}"
 
 
 def _is_exclusive(type: str, releases: Iterable[Release | None]) -> bool:

@@ -34,7 +34,7 @@ BUCKET_PROBE_TIMEOUT_S = 60.0
 STALL_TIMEOUT_S = 30.0
 
 
-def _path(digest: str) -> str:
+def _blob_url_path(digest: str) -> str:
     """Return the URL path of a permanent blob. Raises `Invalid` if the digest is malformed."""
     if not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
         raise Invalid(f"invalid blob digest {digest[:80]!r}")
@@ -51,15 +51,15 @@ class BlobClient:
     def __init__(
         self, address: str, keys: str, *, peer: ServicePeer | None = None, instances: Sequence[str] = ()
     ) -> None:
-        self._instances = instances
+        self._instance_urls = instances
         self._peer = peer
         self.address = address.rstrip("/")
         self._key = keys.split(",")[0]
 
     async def instance_urls(self) -> list[str]:
         """Return the base URLs of all instances. Instances resolved through DNS are in random order."""
-        if self._instances:
-            return list(self._instances)
+        if self._instance_urls:
+            return list(self._instance_urls)
         if service := service_of(self.address):
             return [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(service)]
         return [self.address] if self.address else []
@@ -106,14 +106,14 @@ class BlobClient:
 
     def layer_url(self, digest: str) -> str:
         """Return the URL from which hosts download a permanent blob. It does not depend on any one instance."""
-        return f"{self.address}{_path(digest)}"
+        return f"{self.address}{_blob_url_path(digest)}"
 
     async def create_ticket(
         self, url: str, method: Literal["GET", "PUT"], name: str, *, ttl_s: float, max_bytes: int = 0
     ) -> str:
         """Return a URL that permits one request for a temporary blob at the instance `url`.
 
-        `max_bytes` limits an upload; 0 means no limit. `delete_temp` revokes the ticket.
+        `max_bytes` limits an upload, unless it is 0. `delete_temp` revokes the ticket.
         """
         ticket = NewTicket(token=secrets.token_hex(32), method=method, ttl_s=ttl_s, max_bytes=max_bytes)
         await self._request(url, "POST", f"/temp/{name}/tickets", body=ticket)
@@ -157,7 +157,7 @@ class BlobClient:
 
     async def store(self, digest: str, content: AsyncIterator[bytes], *, timeout_s: float) -> None:
         """Store a permanent blob on any instance, which replicates it. Raises `DigestMismatch`."""
-        path = _path(digest)
+        path = _blob_url_path(digest)
         await self._request(await self.pick_instance(), "PUT", path, data=content, timeout_s=timeout_s)
 
     async def put_replica(
@@ -173,7 +173,7 @@ class BlobClient:
 
         `stored_at` is the Unix time at which the original was stored.
         """
-        path = f"{_path(digest)}?stored_at={int(stored_at)}"
+        path = f"{_blob_url_path(digest)}?stored_at={int(stored_at)}"
         await self._request(url, "PUT", path, data=content, timeout_s=timeout_s)
 
     @asynccontextmanager
@@ -189,7 +189,7 @@ class BlobClient:
         for url in urls:
             async with self._connect(url) as http, contextlib.AsyncExitStack() as stack:
                 try:
-                    chunks = await stack.enter_async_context(http.stream("GET", _path(digest)))
+                    chunks = await stack.enter_async_context(http.stream("GET", _blob_url_path(digest)))
                 except NotFound:
                     continue
                 yield chunks
@@ -212,8 +212,8 @@ class BlobClient:
                 failures.append(error)
             except TimeoutError:
                 failures.append(Unavailable(f"the download from the blob store at {url} stalled"))
-        others = (error for error in failures if not isinstance(error, NotFound))
-        raise next(others, None) or BlobNotFound(f"blob {digest} not found on any of {len(failures)} instances")
+        other_errors = (error for error in failures if not isinstance(error, NotFound))
+        raise next(other_errors, None) or BlobNotFound(f"blob {digest} not found on any of {len(failures)} instances")
 
     async def _fetch_from(self, url: str, digest: str, path: Path) -> None:
         """Download from one instance. Resume with range requests (RFC 9110, 14) while each attempt makes progress."""
@@ -241,10 +241,10 @@ class BlobClient:
     async def _read_range(self, url: str, digest: str, offset_bytes: int, write: Callable[[bytes], None]) -> None:
         await self._ping(url)
         headers = {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}
-        async with asyncio.timeout(STALL_TIMEOUT_S) as stall, self._connect(url) as http:
-            async with http.stream("GET", _path(digest), headers=headers) as chunks:
+        async with asyncio.timeout(STALL_TIMEOUT_S) as stall_timeout, self._connect(url) as http:
+            async with http.stream("GET", _blob_url_path(digest), headers=headers) as chunks:
                 async for chunk in chunks:
-                    stall.reschedule(asyncio.get_running_loop().time() + STALL_TIMEOUT_S)
+                    stall_timeout.reschedule(asyncio.get_running_loop().time() + STALL_TIMEOUT_S)
                     write(chunk)
 
     async def list_blobs(self, url: str) -> list[Blob]:
@@ -285,7 +285,7 @@ class BlobClient:
         A missing blob is not an error.
         """
         with contextlib.suppress(NotFound):
-            path = _path(digest)
+            path = _blob_url_path(digest)
             await self._request(url, "DELETE", path, query={"min_age_s": str(int(min_age_s))})
 
     async def delete_temp(self, url: str, name: str) -> None:

@@ -37,10 +37,10 @@ from starlette.responses import FileResponse, Response, StreamingResponse
 from starlette.types import Message, Receive, Scope, Send
 
 from controller.blobstore.client import BlobClient
-from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, Upload, parse_hex, parse_name
+from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, Upload, parse_hex_digest, parse_temp_name
 from controller.blobstore.errors import QuotaExceeded, TooManyTransfers
 from controller.blobstore.replication import Replicator
-from controller.blobstore.tickets import Ticket, Tickets
+from controller.blobstore.tickets import Ticket, TicketRegistry
 from controller.blobstore.transfer_limits import AppQuotas, TransferPool
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.types import BucketAccess
@@ -49,7 +49,7 @@ from discovery.wire import logging as wire_logging
 from discovery.wire.acceptor import run_until_signal
 from discovery.wire.errors import Invalid, ServiceError, Unauthorized
 from discovery.wire.http.server import (
-    SENT,
+    RESPONSE_SENT,
     Application,
     Endpoint,
     RequestContext,
@@ -67,9 +67,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("controller.blobstore.daemon")  # __name__ is "__main__" when run with -m
 
-VERSION = "1"
+API_VERSION = "1"
 TEMP_TTL_S = 3600
-SWEEP_INTERVAL_S = 60.0
+CLEANUP_INTERVAL_S = 60.0
 APP_QUOTA_BYTES = 10240 * MIB
 TRANSFERS_MAX = 32
 """The size of each of three pools: platform downloads, platform uploads, and transfers by build jobs."""
@@ -120,7 +120,7 @@ class BlobStore:
         self._replicator = replicator
         self._keys = tuple(keys)
         self._bucket = bucket
-        self._tickets = Tickets()
+        self._tickets = TicketRegistry()
         self._quotas = AppQuotas(app_quota_bytes)
         self._downloads = TransferPool(TRANSFERS_MAX, STALL_TIMEOUT_S)
         self._uploads = TransferPool(TRANSFERS_MAX, UPLOAD_STALL_TIMEOUT_S)
@@ -128,29 +128,42 @@ class BlobStore:
 
     def application(self) -> Application:
         """Create the ASGI application."""
-        return application("hostd blob store", VERSION, self._endpoints(), self.authorize)
+        return application("hostd blob store", API_VERSION, self._endpoints(), self.authorize)
 
     def _endpoints(self) -> list[Endpoint]:
         """Return the endpoints. Those marked public also accept other credentials, and do their own authorization."""
         blob_path, temp_path = "/sha256/{hex}", "/temp/{name}"
-        min_age = {"min_age_s": "keep the blob if it is younger than this, by the instance's clock"}
-        replica = {"stored_at": "marks a replica: the Unix time at which the original was stored"}
-        ticket = {"ticket": "a ticket's token, instead of the key"}
-        app = {"app": "the ID of the app whose quota is charged"}
-        read, write = "Read a temporary blob; a ticket permits one read", "Store a temporary blob"
+        min_age_query = {"min_age_s": "keep the blob if it is younger than this, by the instance's clock"}
+        replica_query = {"stored_at": "marks a replica: the Unix time at which the original was stored"}
+        ticket_query = {"ticket": "a ticket's token, instead of the key"}
+        app_query = {"app": "the ID of the app whose quota is charged"}
+        read_summary, write_summary = "Read a temporary blob; a ticket permits one read", "Store a temporary blob"
         return [
             Endpoint("GET", "/disk", self._disk_status, "Get the disk's identity and free space", DiskStatus),
             Endpoint("GET", "/sha256", self._list, "List permanent blobs", list[Blob]),
-            Endpoint("GET", blob_path, self._read, "Read a blob", bytes, kind="bytes", is_public=True, query=ticket),
-            Endpoint("PUT", blob_path, self._store, "Store a blob", Blob, request=bytes, query=replica),
-            Endpoint("DELETE", blob_path, self._delete, "Delete a blob", query=min_age),
+            Endpoint(
+                "GET", blob_path, self._read, "Read a blob", bytes, kind="bytes", is_public=True, query=ticket_query
+            ),
+            Endpoint("PUT", blob_path, self._store, "Store a blob", Blob, request=bytes, query=replica_query),
+            Endpoint("DELETE", blob_path, self._delete, "Delete a blob", query=min_age_query),
             Endpoint("GET", "/bucket", self._list_bucket, "List the blobs in the S3 bucket", list[Blob]),
             Endpoint("POST", "/bucket", self._probe_bucket, "Test access to an S3 bucket", request=BucketAccess),
-            Endpoint("GET", temp_path, self._read_temp, read, bytes, kind="bytes", is_public=True, query=ticket),
-            Endpoint("PUT", temp_path, self._store_temp, write, Blob, request=bytes, is_public=True, query=ticket),
+            Endpoint(
+                "GET", temp_path, self._read_temp, read_summary, bytes, kind="bytes", is_public=True, query=ticket_query
+            ),
+            Endpoint(
+                "PUT",
+                temp_path,
+                self._store_temp,
+                write_summary,
+                Blob,
+                request=bytes,
+                is_public=True,
+                query=ticket_query,
+            ),
             Endpoint("DELETE", temp_path, self._delete_temp, "Delete a temporary blob and revoke its tickets"),
             Endpoint("POST", f"{temp_path}/tickets", self._add_ticket, "Register a ticket", request=NewTicket),
-            Endpoint("POST", f"{temp_path}/commit", self._commit_temp, "Make a blob permanent", Blob, query=app),
+            Endpoint("POST", f"{temp_path}/commit", self._commit_temp, "Make a blob permanent", Blob, query=app_query),
         ]
 
     async def authorize(self, connection: HTTPConnection) -> str:
@@ -172,7 +185,10 @@ class BlobStore:
         """Return the request's ticket, or `None` if it comes from a node or has the key. Raises `Unauthorized`."""
         if "ticket" in request.query:
             return self._tickets.authorize_read(request.query["ticket"], f"sha256:{hex_digest}")
-        if identity.unit_of(identity.peer_certificate(request.transport) or {}) != identity.MEMBER:
+        if (
+            identity.organizational_unit_of(identity.peer_certificate(request.transport) or {})
+            != identity.OU_RAFT_MEMBER
+        ):
             await self.authorize(request.raw)
         return None
 
@@ -184,8 +200,8 @@ class BlobStore:
         """
         if ticket is None:
             pool = self._uploads if request.method == "PUT" else self._downloads
-            async with pool.slot(request.transport) as progress:
-                yield progress
+            async with pool.slot(request.transport) as report_progress:
+                yield report_progress
             return
         if ticket.active_transfers >= TRANSFERS_PER_TICKET:
             raise TooManyTransfers(f"the ticket already has {TRANSFERS_PER_TICKET} downloads in progress")
@@ -193,25 +209,25 @@ class BlobStore:
         request.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         ticket.active_transfers += 1
         try:
-            async with self._ticket_transfers.slot(request.transport) as progress:
+            async with self._ticket_transfers.slot(request.transport) as report_progress:
 
                 def checked_progress() -> None:
                     ticket.check_valid()
-                    progress()
+                    report_progress()
 
                 yield checked_progress
         finally:
             ticket.active_transfers -= 1
 
     async def _add_ticket(self, request: RequestContext) -> None:
-        self._tickets.add(parse_name(request.path["name"]), request.body)
+        self._tickets.add(parse_temp_name(request.path["name"]), request.body)
 
     async def _disk_status(self, _: RequestContext) -> DiskStatus:
         return self._disk.status()
 
     async def _list(self, request: RequestContext) -> list[Blob]:
-        in_bucket = {blob.digest: blob for blob in await self._list_bucket(request)}
-        return list((in_bucket | {blob.digest: blob for blob in await asyncio.to_thread(self._disk.list)}).values())
+        bucket_blobs = {blob.digest: blob for blob in await self._list_bucket(request)}
+        return list((bucket_blobs | {blob.digest: blob for blob in await asyncio.to_thread(self._disk.list)}).values())
 
     async def _list_bucket(self, _: RequestContext) -> list[Blob]:
         return await self._bucket.list_blobs() if self._bucket else []
@@ -222,9 +238,9 @@ class BlobStore:
         await Bucket(request.body).probe()
 
     async def _read(self, request: RequestContext) -> Response:
-        hex_digest = parse_hex(request.path["hex"])
-        async with self._transfer(request, await self._authorize_read(request, hex_digest)) as progress:
-            return await _send(request, await self._blob_response(request, hex_digest), progress)
+        hex_digest = parse_hex_digest(request.path["hex"])
+        async with self._transfer(request, await self._authorize_read(request, hex_digest)) as report_progress:
+            return await _send(request, await self._blob_response(request, hex_digest), report_progress)
 
     async def _blob_response(self, request: RequestContext, hex_digest: str) -> Response:
         headers = {"Cache-Control": "private, max-age=31536000, immutable", "Accept-Ranges": "bytes"}
@@ -245,7 +261,7 @@ class BlobStore:
         return StreamingResponse(self._disk.read(hex_digest), headers=headers, media_type=_OCTET_STREAM)
 
     async def _store(self, request: RequestContext) -> Blob:
-        hex_digest, stored_at = parse_hex(request.path["hex"]), request.query_int("stored_at", 0) or None
+        hex_digest, stored_at = parse_hex_digest(request.path["hex"]), request.query_int("stored_at", 0) or None
         async with self._receive_upload(request, None) as upload:
             blob = await asyncio.to_thread(self._disk.commit, upload, hex_digest, stored_at=stored_at)
         if stored_at is None:
@@ -253,7 +269,7 @@ class BlobStore:
         return blob
 
     async def _delete(self, request: RequestContext) -> None:
-        hex_digest, min_age_s = parse_hex(request.path["hex"]), request.query_int("min_age_s", 0)
+        hex_digest, min_age_s = parse_hex_digest(request.path["hex"]), request.query_int("min_age_s", 0)
         stored_before = clock.now_s() - min_age_s if min_age_s else math.inf
         if self._bucket:
             await self._bucket.delete(hex_digest, stored_before=stored_before)
@@ -261,28 +277,28 @@ class BlobStore:
             self._disk.delete(hex_digest, stored_before=stored_before)
 
     async def _read_temp(self, request: RequestContext) -> Response:
-        name = parse_name(request.path["name"])
+        name = parse_temp_name(request.path["name"])
         ticket = await self._authorize_temp(request, name)
-        async with self._transfer(request, ticket) as progress:
+        async with self._transfer(request, ticket) as report_progress:
             response_class = _ReadOnceResponse if ticket else _BlobResponse
             response = response_class(
                 self._disk.find_temp(name), headers={"Cache-Control": "no-store"}, media_type=_OCTET_STREAM
             )
-            return await _send(request, response, progress)
+            return await _send(request, response, report_progress)
 
     async def _store_temp(self, request: RequestContext) -> Blob:
-        name = parse_name(request.path["name"])
+        name = parse_temp_name(request.path["name"])
         async with self._receive_upload(request, await self._authorize_temp(request, name)) as upload:
             # Run on the event loop, so that no DELETE can come between the ticket's last check and the rename.
             return self._disk.store_temp(upload, name, expires_at=clock.now_s() + TEMP_TTL_S)
 
     async def _delete_temp(self, request: RequestContext) -> None:
-        name = parse_name(request.path["name"])
+        name = parse_temp_name(request.path["name"])
         self._tickets.revoke(name)
         self._disk.find_temp(name).unlink(missing_ok=True)
 
     async def _commit_temp(self, request: RequestContext) -> Blob:
-        name = parse_name(request.path["name"])
+        name = parse_temp_name(request.path["name"])
         if app_id := request.query.get("app"):
             path = self._disk.find_temp(name)
             try:
@@ -298,33 +314,33 @@ class BlobStore:
     async def _receive_upload(self, request: RequestContext, ticket: Ticket | None) -> AsyncIterator[Upload]:
         """Write the request body to disk, and yield the complete upload."""
         size_bytes = int(request.raw.headers.get("Content-Length", 0))
-        async with self._transfer(request, ticket) as progress:
+        async with self._transfer(request, ticket) as report_progress:
             max_bytes = ticket.terms.max_bytes if ticket else 0
             with self._disk.begin_upload(size_bytes=size_bytes, max_bytes=max_bytes) as upload:
                 buffer = bytearray()
                 async for chunk in iter_body(request):
-                    progress()
+                    report_progress()
                     buffer += chunk
                     if len(buffer) >= CHUNK_BYTES:
                         await asyncio.to_thread(upload.write, bytes(buffer))
                         buffer.clear()
                 await asyncio.to_thread(upload.write, bytes(buffer))
-                progress()
+                report_progress()
                 yield upload
 
-    async def sweep(self) -> None:
+    async def run_cleanup(self) -> None:
         """Delete expired temporary blobs periodically, until cancelled."""
         while True:
             try:
-                count = await asyncio.to_thread(self._disk.sweep, clock.now_s(), TEMP_TTL_S)
+                count = await asyncio.to_thread(self._disk.delete_expired, clock.now_s(), TEMP_TTL_S)
                 if count:
                     log.info("deleted %d expired temporary blobs", count)
             except OSError:
                 log.exception("failed to delete expired temporary blobs")
-            await asyncio.sleep(SWEEP_INTERVAL_S)
+            await asyncio.sleep(CLEANUP_INTERVAL_S)
 
 
-async def _send(request: RequestContext, response: Response, progress: Callable[[], None]) -> Response:
+async def _send(request: RequestContext, response: Response, report_progress: Callable[[], None]) -> Response:
     """Send a response now, so that the caller's slot is held until the last chunk has left the write buffer."""
     has_started = False
 
@@ -335,7 +351,7 @@ async def _send(request: RequestContext, response: Response, progress: Callable[
             await request.send({**message, "more_body": True})
             message = {"type": "http.response.body"}  # the server drains its buffer before a message, not after it
         await request.send(message)
-        progress()
+        report_progress()
 
     try:
         await response(request.raw.scope, request.raw.receive, send)
@@ -343,7 +359,7 @@ async def _send(request: RequestContext, response: Response, progress: Callable[
         if not has_started:
             raise
         request.transport.abort()  # too late for an error response: the client sees a truncated body
-    return SENT
+    return RESPONSE_SENT
 
 
 def _presented_key(header: str) -> str:
@@ -374,14 +390,14 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
     app_quota_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_QUOTA_BYTES // MIB)) * MIB
     store = BlobStore(disk, replicator, keys, bucket, app_quota_bytes=app_quota_bytes)
     async with asyncio.TaskGroup() as tasks:
-        background = [tasks.create_task(store.sweep()), tasks.create_task(replicator.run_repair())]
+        background_tasks = [tasks.create_task(store.run_cleanup()), tasks.create_task(replicator.run_repair())]
         try:
             port, context = int(environment.get("PORT", "0")), tls.server_context if tls else None
             async with listen_tcp(store.application(), host, port, context=context) as port:
                 log.info("blob store listening on port %d", port)
                 yield port
         finally:
-            for task in background:
+            for task in background_tasks:
                 task.cancel()
 
 

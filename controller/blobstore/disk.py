@@ -1,7 +1,7 @@
 """Store blobs in a local directory. All functions block.
 
-    sha256/XX/HEX   a permanent blob; XX is the first two digits of HEX, and the mtime is when it was stored
-    temp/NAME.HEX   a temporary blob; the mtime is when it expires
+    sha256/XX/HEX   a permanent blob, whose mtime is the time it was stored (XX is the first two digits of HEX)
+    temp/NAME.HEX   a temporary blob, whose mtime is its expiry time
     incoming/       uploads in progress
     corrupt/        blobs that no longer match their digest
 
@@ -39,27 +39,27 @@ from hostd.types import MIB
 
 log = logging.getLogger(__name__)
 
-_HEX = re.compile(r"[0-9a-f]{64}")
-_NAME = re.compile(r"[a-z0-9][a-z0-9-]{7,62}")
+_HEX_DIGEST_PATTERN = re.compile(r"[0-9a-f]{64}")
+_TEMP_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{7,62}")
 RESERVE_INODES = 1000
 """A disk with fewer free inodes counts as full, so that pushes use another node."""
 RESERVE_BYTES = 2048 * MIB
 """The default reserve of free space. It is 5 % of the disk if that is less."""
 CHUNK_BYTES = 256 * 1024
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 _SPACE_CHECK_BYTES = 8 * 1024 * 1024
 
 
-def parse_hex(text: str) -> str:
+def parse_hex_digest(text: str) -> str:
     """Validate and return a hexadecimal SHA-256 digest. Raises `Invalid`."""
-    if not _HEX.fullmatch(text):
+    if not _HEX_DIGEST_PATTERN.fullmatch(text):
         raise Invalid(f"invalid blob digest {text[:80]!r}", hint="use 64 lowercase hexadecimal digits")
     return text
 
 
-def parse_name(text: str) -> str:
+def parse_temp_name(text: str) -> str:
     """Validate and return the name of a temporary blob. Raises `Invalid`."""
-    if not _NAME.fullmatch(text):
+    if not _TEMP_NAME_PATTERN.fullmatch(text):
         raise Invalid(f"invalid blob name {text[:80]!r}", hint="use 8 to 63 lowercase letters, digits and dashes")
     return text
 
@@ -73,20 +73,20 @@ class DigestVerifier:
     def __init__(self, hex_digest: str) -> None:
         self._hex_digest = hex_digest
         self._hash = hashlib.sha256()
-        self._pending = b""
+        self._withheld_chunk = b""
 
     def add(self, chunk: bytes) -> bytes:
         """Hash a chunk and return the previous one, which is empty on the first call."""
         self._hash.update(chunk)
-        previous, self._pending = self._pending, chunk
-        return previous
+        previous_chunk, self._withheld_chunk = self._withheld_chunk, chunk
+        return previous_chunk
 
     def finish(self) -> bytes:
         """Return the last chunk. Raises `BlobCorrupt` if the digest does not match."""
         if self._hash.hexdigest() != self._hex_digest:
             log.error("blob sha256:%s is corrupt", self._hex_digest)
             raise BlobCorrupt(f"blob sha256:{self._hex_digest} is corrupt", hint="another instance may have a replica")
-        return self._pending
+        return self._withheld_chunk
 
 
 class Upload:
@@ -155,7 +155,7 @@ class BlobDisk:
         if status.f_favail < min(status.f_files // 20, RESERVE_INODES):  # btrfs has no limit, and reports 0 of 0
             free_bytes = -1
         return DiskStatus(
-            id=f"{_BOOT_ID.read_text().strip()}-{directory.st_dev}-{directory.st_ino}", free_bytes=free_bytes
+            id=f"{_BOOT_ID_PATH.read_text().strip()}-{directory.st_dev}-{directory.st_ino}", free_bytes=free_bytes
         )
 
     def check_space(self, needed_bytes: int) -> None:
@@ -244,8 +244,8 @@ class BlobDisk:
         path, verifier = self.find(hex_digest), DigestVerifier(hex_digest)
         with path.open("rb") as file:
             while chunk := file.read(CHUNK_BYTES):
-                if previous := verifier.add(chunk):
-                    yield previous
+                if previous_chunk := verifier.add(chunk):
+                    yield previous_chunk
         try:
             yield verifier.finish()
         except BlobCorrupt:
@@ -275,17 +275,17 @@ class BlobDisk:
         files = sorted((self.directory / "sha256").glob("*/*"))
         return [Blob(digest=f"sha256:{path.name}", size_bytes=path.stat().st_size) for path in files]
 
-    def sweep(self, now_s: float, max_age_s: float) -> int:
+    def delete_expired(self, now_s: float, max_age_s: float) -> int:
         """Delete expired temporary blobs and uploads idle for `max_age_s`. Return the number of deleted files."""
-        latest_s = now_s + 2 * max_age_s  # any later expiry was set while the clock was ahead
-        expired = [
-            path for path in (self.directory / "temp").iterdir() if not now_s <= path.stat().st_mtime <= latest_s
+        latest_expiry_s = now_s + 2 * max_age_s  # any later expiry was set while the clock was ahead
+        expired_paths = [
+            path for path in (self.directory / "temp").iterdir() if not now_s <= path.stat().st_mtime <= latest_expiry_s
         ]
         uploads = (self.directory / "incoming").iterdir()
-        expired += [path for path in uploads if path.stat().st_mtime < now_s - max_age_s]
-        for path in expired:
+        expired_paths += [path for path in uploads if path.stat().st_mtime < now_s - max_age_s]
+        for path in expired_paths:
             path.unlink(missing_ok=True)
-        return len(expired)
+        return len(expired_paths)
 
 
 def _sync_directory(directory: Path) -> None:

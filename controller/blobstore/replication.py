@@ -40,7 +40,7 @@ class Replicator:
     def __init__(self, disk: BlobDisk, client: BlobClient) -> None:
         self._disk = disk
         self._client = client
-        self._never_copied: set[str] = set()
+        self._never_copied_digests: set[str] = set()
         """Blobs stored while there was no other disk. No offline node has a copy, so `REPAIR_DELAY_S` is skipped."""
 
     async def replicate(self, digest: str) -> None:
@@ -69,7 +69,7 @@ class Replicator:
                 failures.append(error)
         if failures:
             raise next((error for error in failures if error.retry), failures[0])
-        self._never_copied.add(digest)
+        self._never_copied_digests.add(digest)
 
     async def _find_peers(self, urls: list[str]) -> tuple[list[str], list[ServiceError]]:
         """Return one URL per other disk, most free space first, and the errors of instances that did not respond."""
@@ -118,19 +118,19 @@ class Replicator:
             urls: list[str] = []
             own_url = ""
             # Take a snapshot, because a blob stored during this pass may be missing from the listing.
-            never_copied_before = set(self._never_copied)
+            never_copied_before = set(self._never_copied_digests)
             try:
                 instance_urls = await self._client.instance_urls()
                 urls, failures = await self._find_peers(instance_urls)
                 if len(instance_urls) == 1 and not urls and not failures:
                     own_url = instance_urls[0]
                 peer_digests = {blob.digest for url in urls for blob in await self._client.list_blobs(url)}
-                unreplicated = {blob.digest for blob in await asyncio.to_thread(self._disk.list)} - peer_digests
+                unreplicated_digests = {blob.digest for blob in await asyncio.to_thread(self._disk.list)} - peer_digests
                 now_s = clock.monotonic_s()
-                first_seen_s = {digest: first_seen_s.get(digest, now_s) for digest in sorted(unreplicated)}
-                due = {digest for digest, seen_s in first_seen_s.items() if now_s - seen_s >= REPAIR_DELAY_S}
-                self._never_copied -= never_copied_before - unreplicated
-                for digest in sorted(due | (unreplicated & self._never_copied)) if urls else ():
+                first_seen_s = {digest: first_seen_s.get(digest, now_s) for digest in sorted(unreplicated_digests)}
+                due_digests = {digest for digest, seen_s in first_seen_s.items() if now_s - seen_s >= REPAIR_DELAY_S}
+                self._never_copied_digests -= never_copied_before - unreplicated_digests
+                for digest in sorted(due_digests | (unreplicated_digests & self._never_copied_digests)) if urls else ():
                     with contextlib.suppress(BlobNotFound, BlobCorrupt):  # deleted or quarantined since the listing
                         await self._copy(digest, bytes_per_s=REPAIR_BYTES_PER_S)
                         log.info("replicated %s, which had only one copy", digest)
@@ -139,7 +139,9 @@ class Replicator:
             if own_url:
                 await self._wait_while_alone(own_url)
             else:
-                await asyncio.sleep(SCAN_INTERVAL_S if urls and not self._never_copied else FAST_SCAN_INTERVAL_S)
+                await asyncio.sleep(
+                    SCAN_INTERVAL_S if urls and not self._never_copied_digests else FAST_SCAN_INTERVAL_S
+                )
 
     async def _wait_while_alone(self, own_url: str) -> None:
         """Wait for up to `SCAN_INTERVAL_S` while this is the only instance.

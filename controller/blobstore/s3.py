@@ -54,11 +54,11 @@ class Bucket:
     def __init__(self, access: BucketAccess) -> None:
         self.url = access.url
         url = urlsplit(access.url)
-        host, name = f"{url.scheme}://{url.netloc}", url.path.strip("/")
-        self._objects = S3Store(
+        endpoint_url, name = f"{url.scheme}://{url.netloc}", url.path.strip("/")
+        self._s3_store = S3Store(
             name or url.netloc.partition(".")[0],
             prefix=access.prefix,
-            endpoint=host,
+            endpoint=endpoint_url,
             virtual_hosted_style_request=not name,
             region=access.region,
             access_key_id=access.access_key_id,
@@ -91,22 +91,23 @@ class Bucket:
         """Check that objects can be written, listed, read and deleted."""
         with self._translate_errors():
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                await self._objects.put_async(_PROBE_KEY, b"")
-                await self._objects.list(_PROBE_KEY).collect_async()
-                await (await self._objects.get_async(_PROBE_KEY)).bytes_async()
-                await self._objects.delete_async(_PROBE_KEY)
+                await self._s3_store.put_async(_PROBE_KEY, b"")
+                await self._s3_store.list(_PROBE_KEY).collect_async()
+                await (await self._s3_store.get_async(_PROBE_KEY)).bytes_async()
+                await self._s3_store.delete_async(_PROBE_KEY)
 
     async def list_blobs(self) -> list[Blob]:
         """Return all blobs in the bucket."""
         return [
-            Blob(digest=f"sha256:{hex_digest}", size_bytes=size) for hex_digest, _, size in await self._list_versions()
+            Blob(digest=f"sha256:{hex_digest}", size_bytes=size_bytes)
+            for hex_digest, _, size_bytes in await self._list_versions()
         ]
 
     async def _list_versions(self, hex_digest: str = "") -> list[tuple[str, int, int]]:
         """Return (hex digest, Unix time, size in bytes) for the versions of one blob or of all, newest last."""
         with self._translate_errors():
             async with asyncio.timeout(RESPONSE_TIMEOUT_S if hex_digest else PART_TIMEOUT_S):
-                objects = await self._objects.list(f"sha256/{hex_digest}".rstrip("/")).collect_async()
+                objects = await self._s3_store.list(f"sha256/{hex_digest}".rstrip("/")).collect_async()
         names = [(entry["path"].split("/"), entry["size"]) for entry in objects]
         return sorted((name, int(stored_at), size_bytes) for (_, name, stored_at), size_bytes in names)
 
@@ -122,7 +123,7 @@ class Bucket:
         if not versions or versions[-1] < int(stored_at):
             with self._translate_errors():
                 name = f"sha256/{hex_digest}/{int(stored_at)}"
-                await self._objects.put_async(name, disk.read(hex_digest), max_concurrency=_CONCURRENT_PARTS)
+                await self._s3_store.put_async(name, disk.read(hex_digest), max_concurrency=_CONCURRENT_PARTS)
             await self.delete(hex_digest, stored_before=int(stored_at))
         if disk.has(hex_digest):
             disk.delete(hex_digest, stored_before=math.nextafter(stored_at, math.inf))
@@ -142,7 +143,7 @@ class Bucket:
                 _, stored_at, size_bytes = versions[-1]
                 with self._translate_errors(), contextlib.suppress(FileNotFoundError):
                     async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                        response = await self._objects.get_async(f"sha256/{hex_digest}/{stored_at}", options=options)
+                        response = await self._s3_store.get_async(f"sha256/{hex_digest}/{stored_at}", options=options)
                     chunks = aiter(response.stream(min_chunk_size=CHUNK_BYTES))
                     return size_bytes, self._stream(chunks, None if offset_bytes else DigestVerifier(hex_digest))
         raise BlobNotFound(f"blob sha256:{hex_digest} not found")
@@ -163,7 +164,7 @@ class Bucket:
         for _, stored_at, _ in await self._list_versions(hex_digest):
             if stored_at < stored_before:
                 with self._translate_errors():
-                    await self._objects.delete_async(f"sha256/{hex_digest}/{stored_at}")
+                    await self._s3_store.delete_async(f"sha256/{hex_digest}/{stored_at}")
 
 
 class BucketUploader(Replicator):
@@ -183,17 +184,17 @@ class BucketUploader(Replicator):
 
         Such blobs were stored before the bucket was configured, or while it was unreachable.
         """
-        previous: set[str] = set()
+        previous_digests: set[str] = set()
         while True:
-            current = {blob.digest for blob in await asyncio.to_thread(self._disk.list)}
-            for digest in sorted(current & previous):
+            current_digests = {blob.digest for blob in await asyncio.to_thread(self._disk.list)}
+            for digest in sorted(current_digests & previous_digests):
                 try:
                     await self._copy(digest)
                 except (ServiceError, OSError) as error:
                     log.warning("failed to move %s to the bucket, will retry: %s", digest, error)
                     if not isinstance(error, BlobCorrupt):  # the remaining blobs would also fail
                         break
-            previous = current
+            previous_digests = current_digests
             await asyncio.sleep(MIGRATION_INTERVAL_S)
 
 

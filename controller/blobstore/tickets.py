@@ -1,7 +1,7 @@
 """Tickets: random tokens that give a build job limited access to one blob store instance, without the key.
 
-An instance holds its tickets in memory. Therefore no other instance accepts them, a restart revokes them, and their
-lifetime is measured on a single monotonic clock.
+An instance holds its tickets in memory, so no other instance accepts them. A restart revokes them. Their lifetime is
+measured on that instance's monotonic clock.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Ticket:
             raise TicketRefused("the ticket has expired, or its build has ended", hint="push again")
 
 
-class Tickets:
+class TicketRegistry:
     """The tickets of one instance, by token."""
 
     def __init__(self) -> None:

@@ -64,11 +64,11 @@ class AppQuotas:
         """Charge a blob to the app's quota. Raises `QuotaExceeded` without charging it if it does not fit."""
         now_s = clock.monotonic_s()
         self._charges = [charge for charge in self._charges if charge[0] > now_s - QUOTA_WINDOW_S]
-        used_bytes = sum(size for _, owner, size in self._charges if owner == app_id)
+        used_bytes = sum(charged_bytes for _, owner, charged_bytes in self._charges if owner == app_id)
         if used_bytes + size_bytes > self._max_bytes:
             raise QuotaExceeded(
                 f"this app's pushes stored {used_bytes // MIB} MiB in the last {QUOTA_WINDOW_S / 3600:g} hours, and "
                 f"another {size_bytes // MIB} MiB would exceed the limit of {self._max_bytes // MIB} MiB",
-                hint="push again later, and make the slug smaller with .slugignore",
+                hint="push again later, and reduce the slug's size with .slugignore",
             )
         self._charges.append((now_s, app_id, size_bytes))

@@ -8,7 +8,7 @@ import msgspec
 
 
 class Blob(msgspec.Struct, frozen=True, kw_only=True):
-    """A stored blob; `digest` is `sha256:HEX` of its content."""
+    """A stored blob. `digest` is `sha256:HEX` of its content."""
 
     digest: str
     size_bytes: int

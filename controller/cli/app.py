@@ -16,7 +16,7 @@ from discovery.wire.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from router.types import Route, RouteStatus
 
-_REMOTE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
+_REMOTE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
 
 
 @click.command("create", cls=CliCommand, example="flynn create example")
@@ -38,7 +38,7 @@ def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None
     """
     if name:
         parse_app_name(name)
-    if remote and not _REMOTE_NAME.fullmatch(remote):
+    if remote and not _REMOTE_NAME_PATTERN.fullmatch(remote):
         raise Invalid(f"invalid git remote name {remote!r}", hint="use letters, digits, dots, dashes and underscores")
     should_add_remote = bool(remote) and git.is_repository()
     existing_url = git.remotes().get(remote) if should_add_remote else None
@@ -56,7 +56,9 @@ def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None
         git.set_remote(remote, url)
     print(f"Created {app.name}")
     if remote and not should_add_remote:
-        output.note(f"This is not a git repository. In the app's repository, run: git remote add {remote} {url}")
+        output.print_notice(
+            f"This is not a git repository. In the app's repository, run: git remote add {remote} {url}"
+        )
 
 
 @click.command("apps", cls=CliCommand, example="flynn apps")
@@ -68,7 +70,7 @@ def list_apps(session: Session, is_json: bool) -> None:
     if is_json:
         output.print_json(apps)
     else:
-        output.table(("ID", "NAME"), [(app.id, app.name) for app in sorted(apps, key=lambda app: app.name)])
+        output.print_table(("ID", "NAME"), [(app.id, app.name) for app in sorted(apps, key=lambda app: app.name)])
 
 
 def route_url(route: Route, git_address: str) -> str:
@@ -127,11 +129,13 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, remote: str
         contents += f", and its review apps {', '.join(review.name for review in reviews)}"
     if not is_confirmed and not output.confirm(f"Delete {app.name} with {contents}?"):
         raise CommandFailed("cancelled; the app was not deleted")
-    deleted = session.request("DELETE", session.app_path(), AppDeleted, query={"volumes": ""} if with_volumes else None)
+    deletion = session.request(
+        "DELETE", session.app_path(), AppDeleted, query={"volumes": ""} if with_volumes else None
+    )
     if git.remotes().get(remote) == git.app_url(session.cluster.git_address, app.name):
         git.remove_remote(remote)
-    volume_count = f", volumes: {deleted.volumes}" if deleted.volumes else ""
-    print(f"Deleted {app.name} (releases: {deleted.releases}, routes: {deleted.routes}{volume_count})")
+    volumes_text = f", volumes: {deletion.volume_count}" if deletion.volume_count else ""
+    print(f"Deleted {app.name} (releases: {deletion.release_count}, routes: {deletion.route_count}{volumes_text})")
 
 
 def release_label(releases: list[Release], release_id: str) -> str:

@@ -13,17 +13,17 @@ import msgspec
 
 from controller.cli import completion, config, output, ssh
 from controller.cli.options import json_option
-from controller.cli.session import SyncControllerClient, is_plaintext, refresh
+from controller.cli.session import SyncControllerClient, is_plaintext, refresh_cluster_profile
 from controller.types import ClusterInfo
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.keepalive import enable_keepalive
 
 GIT_PORT = 2222
-CHECK_TIMEOUT_S = 5.0
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-_ADDRESS = re.compile(r"\[?[A-Za-z0-9.:_-]+?\]?:\d{1,5}")
-_DOMAIN = re.compile(r"(?=.{1,253}$)[A-Za-z0-9](?:[A-Za-z0-9.-]*[A-Za-z0-9])?(?::\d{1,5})?")
+VERIFY_TIMEOUT_S = 5.0
+_CLUSTER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_GIT_ADDRESS_PATTERN = re.compile(r"\[?[A-Za-z0-9.:_-]+?\]?:\d{1,5}")
+_DOMAIN_PATTERN = re.compile(r"(?=.{1,253}$)[A-Za-z0-9](?:[A-Za-z0-9.-]*[A-Za-z0-9])?(?::\d{1,5})?")
 
 group = CliGroup("cluster", help="Manage the configured clusters.", default_command="list")
 
@@ -47,7 +47,7 @@ def list_clusters(is_json: bool) -> None:
         (cluster.name, cluster.url, cluster.git_address, "default" if cluster.name == settings.default else "")
         for cluster in settings.clusters
     ]
-    output.table(("NAME", "CONTROLLER", "GIT", ""), rows)
+    output.print_table(("NAME", "CONTROLLER", "GIT", ""), rows)
 
 
 @group.command(
@@ -83,17 +83,17 @@ def add(
         if not git:
             raise Invalid("the controller key is missing", hint="usage: flynn cluster add -p PIN NAME DOMAIN KEY")
         domain, key = git.rpartition(":")[0], domain
-    if key == "-":  # Arguments are visible to every user of the machine.
+    if key == "-":  # Arguments are visible to every local user.
         key = sys.stdin.readline().strip()
     cluster = msgspec.structs.replace(parse_cluster(name, domain, key, git, pin, address), host_socket=host_socket)
     if is_plaintext(cluster):
-        output.note("flynn: warning: http:// sends the key unencrypted, which is safe only on this machine")
+        output.print_notice("flynn: warning: http:// sends the key unencrypted, which is safe only on localhost")
     settings = config.load().with_cluster(cluster, is_default=is_default, is_forced=is_forced)
     cluster = _verify(cluster, has_explicit_git_address=bool(git))
     settings = msgspec.structs.replace(settings, clusters=(*settings.clusters[:-1], cluster))
     config.save(settings)
     if cluster.url.startswith("https:"):
-        refresh(cluster, SyncControllerClient(cluster, CHECK_TIMEOUT_S))
+        refresh_cluster_profile(cluster, SyncControllerClient(cluster, VERIFY_TIMEOUT_S))
     print(f"Cluster {cluster.name!r} added" + (" (default)" if settings.default == cluster.name else ""))
 
 
@@ -105,11 +105,11 @@ def parse_cluster(name: str, domain: str, key: str, git: str, pin: str, address:
         _ = parts.port  # Raises `ValueError` if the port is out of range.
     except ValueError as error:
         raise Invalid(f"{domain!r} is not a domain or URL: {error}", hint="for example: example.test") from error
-    if not _NAME.fullmatch(name):
+    if not _CLUSTER_NAME_PATTERN.fullmatch(name):
         raise Invalid(f"invalid cluster name {name!r}", hint="use letters, digits, dots, dashes and underscores")
-    if parts.scheme != "unix" and not (parts.scheme in ("https", "http") and _DOMAIN.fullmatch(parts.netloc)):
+    if parts.scheme != "unix" and not (parts.scheme in ("https", "http") and _DOMAIN_PATTERN.fullmatch(parts.netloc)):
         raise Invalid(f"{domain!r} is not a domain or URL", hint="for example: https://controller.example.test")
-    if git and not _ADDRESS.fullmatch(git):
+    if git and not _GIT_ADDRESS_PATTERN.fullmatch(git):
         raise Invalid(f"git address {git!r} is not HOST:PORT", hint=f"for example: example.test:{GIT_PORT}")
     if pin and not re.fullmatch(r"[A-Za-z0-9+/]{43}=", pin):
         raise Invalid(f"invalid pin {pin!r}", hint="use the 44 base64 characters that `hostd bootstrap` printed")
@@ -131,9 +131,9 @@ def _verify(cluster: config.ClusterProfile, *, has_explicit_git_address: bool) -
     """
     try:
         with output.Spinner(cluster.url):
-            info = SyncControllerClient(cluster, CHECK_TIMEOUT_S).request("GET", "/cluster", into=ClusterInfo)
+            info = SyncControllerClient(cluster, VERIFY_TIMEOUT_S).request("GET", "/cluster", into=ClusterInfo)
     except Unavailable as error:
-        output.note(f"flynn: warning: {error.message}; the key was not verified")
+        output.print_notice(f"flynn: warning: {error.message}; the key was not verified")
         return cluster
     if has_explicit_git_address or cluster.address or not info.git_address:
         return cluster
@@ -152,16 +152,16 @@ def connect(name: str) -> None:
     host, _, port = cluster.git_address.rpartition(":")
     try:
         client.connect_to_router().close()  # A frozen node accepts connections, but fails the TLS handshake.
-        refresh(cluster, client)
+        refresh_cluster_profile(cluster, client)
         host = client.connect_to or host
     except ServiceError as error:  # The host key still protects the push.
-        output.note(f"flynn: warning: {error.message}")
+        output.print_notice(f"flynn: warning: {error.message}")
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), CHECK_TIMEOUT_S) as connection:
+        with socket.create_connection((host.strip("[]"), int(port)), VERIFY_TIMEOUT_S) as connection:
             connection.settimeout(None)
             enable_keepalive(connection)
-            with socket.socket(fileno=os.dup(1)) as to_ssh:
-                socket.send_fds(to_ssh, [b"\0"], [connection.fileno()])  # ProxyUseFdpass in ssh_config(5)
+            with socket.socket(fileno=os.dup(1)) as ssh_socket:
+                socket.send_fds(ssh_socket, [b"\0"], [connection.fileno()])  # ProxyUseFdpass in ssh_config(5)
     except OSError as error:
         raise Unavailable(
             f"cannot connect ssh to {host}:{port}: {error}", hint="run `hostd doctor` on that node"

@@ -17,7 +17,7 @@ REQUEST_TIMEOUT_S = 1.5
 """The shell is blocked until the request ends."""
 
 
-class _Resource(msgspec.Struct, frozen=True):
+class _CompletionFields(msgspec.Struct, frozen=True):
     """The fields of apps, jobs and releases that completion uses. Importing `controller.types` would delay it."""
 
     id: str
@@ -46,8 +46,8 @@ def _get(session: Session, path: str, into: type[T]) -> T:
     return session.client.request("GET", path, into=into)
 
 
-def _release(session: Session) -> _Resource:
-    return _get(session, session.app_path("release"), _Resource)
+def _release(session: Session) -> _CompletionFields:
+    return _get(session, session.app_path("release"), _CompletionFields)
 
 
 @_completer
@@ -59,13 +59,13 @@ def clusters(session: Session) -> Iterable[str]:
 @_completer
 def apps(session: Session) -> Iterable[str]:
     """Complete an app name."""
-    return [app.name for app in _get(session, "/apps", list[_Resource])]
+    return [app.name for app in _get(session, "/apps", list[_CompletionFields])]
 
 
 @_completer
 def jobs(session: Session) -> Iterable[str]:
     """Complete the ID of an active job."""
-    return [job.id for job in _get(session, session.app_path("jobs"), list[_Resource])]
+    return [job.id for job in _get(session, session.app_path("jobs"), list[_CompletionFields])]
 
 
 @_completer

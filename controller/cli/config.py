@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from controller.cli.output import note
+from controller.cli.output import print_notice
 from discovery.wire.errors import AlreadyExists, Invalid, NotFound
 from discovery.wire.files import write_private
 
@@ -43,9 +43,9 @@ class ClientConfig(
 
     def find(self, name: str) -> ClusterProfile:
         """Return a cluster by name. An empty name selects the default or only cluster. Raises `NotFound`."""
-        selected = name or self.default or (self.clusters[0].name if len(self.clusters) == 1 else "")
+        selected_name = name or self.default or (self.clusters[0].name if len(self.clusters) == 1 else "")
         for cluster in self.clusters:
-            if cluster.name == selected:
+            if cluster.name == selected_name:
                 return cluster
         if not self.clusters:
             raise NotFound(
@@ -53,17 +53,17 @@ class ClientConfig(
                 hint="run the `flynn cluster add` command that `hostd bootstrap` printed",
             )
         names = ", ".join(cluster.name for cluster in self.clusters)
-        if not selected:
+        if not selected_name:
             raise NotFound("no default cluster is set", hint=f"run `flynn cluster default NAME` with one of: {names}")
-        raise NotFound(f"no cluster named {selected!r}", hint=f"configured clusters: {names}")
+        raise NotFound(f"no cluster named {selected_name!r}", hint=f"configured clusters: {names}")
 
     def with_cluster(self, cluster: ClusterProfile, *, is_default: bool, is_forced: bool) -> ClientConfig:
         """Return a copy with `cluster` added. The first cluster becomes the default. Raises `AlreadyExists`."""
-        others = tuple(existing for existing in self.clusters if existing.name != cluster.name)
-        if len(others) < len(self.clusters) and not is_forced:
+        other_clusters = tuple(existing for existing in self.clusters if existing.name != cluster.name)
+        if len(other_clusters) < len(self.clusters) and not is_forced:
             raise AlreadyExists(f"a cluster named {cluster.name!r} already exists", hint="pass -f to replace it")
-        default = cluster.name if is_default or not others else self.default
-        return ClientConfig(default=default, clusters=(*others, cluster))
+        default = cluster.name if is_default or not other_clusters else self.default
+        return ClientConfig(default=default, clusters=(*other_clusters, cluster))
 
     def without_cluster(self, name: str) -> ClientConfig:
         """Return a copy without the named cluster. Raises `NotFound`."""
@@ -93,7 +93,7 @@ def load() -> ClientConfig:
     except OSError as error:
         raise Invalid(f"cannot read {file}: {error.strerror}") from error
     if config.clusters and file.stat().st_mode & 0o077:
-        note(f"flynn: warning: {file} contains keys and is accessible to other users; run: chmod 600 {file}")
+        print_notice(f"flynn: warning: {file} contains keys and is accessible to other users; run: chmod 600 {file}")
     return config
 
 

@@ -11,7 +11,7 @@ from controller.cli import output
 from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import Session
 from controller.errors import ScheduleNotFound
-from controller.types import RUN_TIMEOUT_S, NewSchedule, Schedule, ScheduleRun
+from controller.types import SCHEDULE_RUN_TIMEOUT_S, NewSchedule, Schedule, ScheduleRun
 from discovery.wire.cli import CliGroup
 
 group = CliGroup("cron", help="Run commands on a schedule.", default_command="list")
@@ -37,11 +37,13 @@ def list_schedules(session: Session, is_json: bool) -> None:
         return
     rows = []
     for schedule in schedules:
-        last_run = f"{schedule.runs[0].state}, {output.age(schedule.runs[0].due_at)}" if schedule.runs else "none yet"
+        last_run = (
+            f"{schedule.runs[0].state}, {output.format_age(schedule.runs[0].due_at)}" if schedule.runs else "none yet"
+        )
         next_run = _format_time(schedule.due_at)
         command = shlex.join(schedule.args)
         rows.append((schedule.name, schedule.cron_expression, schedule.time_zone, last_run, next_run, command))
-    output.table(("NAME", "SCHEDULE", "TIME ZONE", "LAST RUN", "NEXT RUN", "COMMAND"), rows)
+    output.print_table(("NAME", "SCHEDULE", "TIME ZONE", "LAST RUN", "NEXT RUN", "COMMAND"), rows)
     report_problems(schedules)
 
 
@@ -49,10 +51,10 @@ def report_problems(schedules: list[Schedule]) -> None:
     """Report schedules that are blocked, or that recently failed or missed a run, on stderr."""
     for schedule in schedules:
         if schedule.wait_reason:
-            output.note(f"cron {schedule.name} is waiting: {schedule.wait_reason}")
+            output.print_notice(f"cron {schedule.name} is waiting: {schedule.wait_reason}")
         # Check the last two runs, because a late run follows a missed one immediately.
         if run := next((run for run in schedule.runs[:2] if run.reason), None):
-            output.note(f"cron {schedule.name} {run.state} at {_format_time(run.due_at)}: {run.reason}")
+            output.print_notice(f"cron {schedule.name} {run.state} at {_format_time(run.due_at)}: {run.reason}")
 
 
 @group.command("add", example="flynn cron add cleanup '30 3 * * *' -- python manage.py clearsessions")
@@ -64,7 +66,7 @@ def report_problems(schedules: list[Schedule]) -> None:
     "--timeout",
     "timeout_s",
     metavar="SECONDS",
-    default=int(RUN_TIMEOUT_S),
+    default=int(SCHEDULE_RUN_TIMEOUT_S),
     help="Stop a run after this long. Default: one day.",
 )
 @with_app
@@ -77,8 +79,8 @@ def add(session: Session, name: str, schedule: str, command: tuple[str, ...], ti
     body = NewSchedule(
         name=name, cron_expression=schedule, args=job_args(command), time_zone=time_zone, timeout_s=timeout_s
     )
-    created = session.request("POST", session.app_path("schedules"), Schedule, body)
-    print(f"Added {created.name}; its first run is at {_format_time(created.due_at)}")
+    new_schedule = session.request("POST", session.app_path("schedules"), Schedule, body)
+    print(f"Added {new_schedule.name}; its first run is at {_format_time(new_schedule.due_at)}")
 
 
 @group.command("history", example="flynn cron history cleanup")
@@ -97,12 +99,14 @@ def history(session: Session, name: str, is_json: bool) -> None:
     if is_json:
         output.print_json(schedule.runs)
     else:
-        output.table(("DUE", "STATE", "STARTED", "DURATION", "JOB", "REASON"), [_row(run) for run in schedule.runs])
+        output.print_table(
+            ("DUE", "STATE", "STARTED", "DURATION", "JOB", "REASON"), [_history_row(run) for run in schedule.runs]
+        )
 
 
-def _row(run: ScheduleRun) -> tuple[str, ...]:
+def _history_row(run: ScheduleRun) -> tuple[str, ...]:
     duration = f"{max(0, run.ended_at - run.started_at):.1f} s" if run.ended_at else ""
-    return _format_time(run.due_at), run.state, output.age(run.started_at), duration, run.job_id, run.reason
+    return _format_time(run.due_at), run.state, output.format_age(run.started_at), duration, run.job_id, run.reason
 
 
 @group.command("remove", example="flynn cron remove cleanup")

@@ -51,14 +51,14 @@ def next_release(current: Release | None, **changes: Any) -> NewRelease:
     """Return a copy of `current`, or an empty release, with `changes` applied."""
     if current is None:
         return NewRelease(artifact_ids=(), **changes)
-    inherited: dict[str, Any] = {"env": current.env, "processes": current.processes, "meta": current.meta}
-    return NewRelease(artifact_ids=current.artifact_ids, **(inherited | changes))
+    inherited_fields: dict[str, Any] = {"env": current.env, "processes": current.processes, "meta": current.meta}
+    return NewRelease(artifact_ids=current.artifact_ids, **(inherited_fields | changes))
 
 
 def create_release(session: Session, new: NewRelease) -> Release:
     """Create a release that is about to be deployed. Raises `DeploymentInProgress` if it could not be deployed now.
 
-    The controller itself accepts releases during a deployment, because a push waits for its turn.
+    The controller itself accepts releases during a deployment, because a push waits until that deployment ends.
     """
     deployments = session.request("GET", session.app_path("deployments"), list[Deployment])
     if any(deployment.status in ("pending", "running") for deployment in deployments):
@@ -82,7 +82,7 @@ def apply_release(session: Session, current: Release | None, new: NewRelease) ->
 
 def _watch(session: Session, deployment: Deployment) -> str | None:
     """Follow a deployment to its end, across controller restarts. Return its error, or `None` on success."""
-    printed: set[DeploymentEvent] = set()
+    printed_events: set[DeploymentEvent] = set()
     path = f"/deployments/{deployment.id}"
     deadline_s = math.inf  # Set at the first failure, because a healthy deployment can be quiet for minutes.
     with output.Spinner("the deployment") as spinner:
@@ -91,15 +91,17 @@ def _watch(session: Session, deployment: Deployment) -> str | None:
                 events = session.client.events(f"{path}/events", DeploymentEvent, read_timeout_s=STREAM_READ_TIMEOUT_S)
                 for event in events:
                     deadline_s = math.inf
-                    if event in printed:
+                    if event in printed_events:
                         continue
-                    printed.add(event)
+                    printed_events.add(event)
                     _print_event(spinner, event)
                     if event.status in ("complete", "failed"):
                         return None if event.status == "complete" else event.error or "no reason given"
-                final = session.client.request("GET", path, into=Deployment)
-                if final.status in ("complete", "failed"):
-                    return None if final.status == "complete" else final.error or "no reason given"
+                latest_deployment = session.client.request("GET", path, into=Deployment)
+                if latest_deployment.status in ("complete", "failed"):
+                    return (
+                        None if latest_deployment.status == "complete" else latest_deployment.error or "no reason given"
+                    )
             except Unavailable:
                 deadline_s = min(deadline_s, clock.monotonic_s() + RECONNECT_TIMEOUT_S)
                 if clock.monotonic_s() > deadline_s:
@@ -108,7 +110,7 @@ def _watch(session: Session, deployment: Deployment) -> str | None:
 
 
 def _print_event(spinner: output.Spinner, event: DeploymentEvent) -> None:
-    prefix = f"{output.time_of_day(event.timestamp)} ==>"
+    prefix = f"{output.format_time_of_day(event.timestamp)} ==>"
     if event.job_id:
         reason = f": {event.error}" if event.error else ""
         spinner.print_line(f"{prefix} {event.job_type} {event.job_id} {event.job_state}{reason}")
@@ -134,12 +136,12 @@ def list_deployments(session: Session, is_json: bool) -> None:
             deployment.status,
             release_label(releases, deployment.old_release_id),
             release_label(releases, deployment.new_release_id),
-            output.age(deployment.created_at),
+            output.format_age(deployment.created_at),
             f"{deployment.finished_at - deployment.created_at:.1f} s" if deployment.finished_at else "",
         )
         for deployment in deployments
     ]
-    output.table(("ID", "STATUS", "FROM", "TO", "CREATED", "DURATION"), rows)
+    output.print_table(("ID", "STATUS", "FROM", "TO", "CREATED", "DURATION"), rows)
 
 
 @group.command("show", example="flynn deployment show ID")
@@ -158,9 +160,9 @@ def show(session: Session, deployment_id: str, is_json: bool) -> None:
     print(f"Status:   {deployment.status}")
     print(f"From:     {deployment.old_release_id or 'none'}")
     print(f"To:       {deployment.new_release_id}")
-    print(f"Created:  {output.utc(deployment.created_at)}")
+    print(f"Created:  {output.format_utc(deployment.created_at)}")
     if deployment.finished_at:
-        print(f"Finished: {output.utc(deployment.finished_at)}")
+        print(f"Finished: {output.format_utc(deployment.finished_at)}")
     if deployment.error:
         print(f"Error:    {deployment.error}")
 

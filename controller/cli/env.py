@@ -17,7 +17,7 @@ from controller.types import Release, is_port
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
-_KEY = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_VARIABLE_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _type_option = click.option(
     "-t",
     "--type",
@@ -31,9 +31,9 @@ _type_option = click.option(
 group = CliGroup("env", help="Manage an app's environment variables.", default_command="list")
 
 
-def parse_key(text: str) -> str:
+def parse_variable_name(text: str) -> str:
     """Validate and return a variable name. Raises `Invalid`."""
-    if not _KEY.fullmatch(text):
+    if not _VARIABLE_NAME_PATTERN.fullmatch(text):
         raise Invalid(
             f"invalid variable name {text!r}", hint="use letters, digits and underscores, and do not start with a digit"
         )
@@ -51,7 +51,7 @@ def parse_assignments(assignments: Iterable[str]) -> dict[str, str]:
             raise Invalid(f"the value of {key} contains a NUL character")
         if key == "PORT" and value and not is_port(value):
             raise Invalid("PORT must be a number from 1 to 65535", hint="leave it unset to have a port assigned")
-        env[parse_key(key)] = value
+        env[parse_variable_name(key)] = value
     return env
 
 
@@ -61,8 +61,8 @@ def _env(release: Release | None, process_type: str) -> dict[str, str]:
         return release.env if release else {}
     processes = release.processes if release else {}
     if process_type not in processes:
-        available = ", ".join(sorted(processes)) or "none"
-        raise NotFound(f"no process type {process_type!r}", hint=f"available types: {available}")
+        available_types = ", ".join(sorted(processes)) or "none"
+        raise NotFound(f"no process type {process_type!r}", hint=f"available types: {available_types}")
     return processes[process_type].env
 
 
@@ -87,7 +87,7 @@ def list_variables(session: Session, process_type: str, is_json: bool) -> None:
 @with_app
 def get(session: Session, key: str, process_type: str, is_json: bool) -> None:
     """Print the value of a variable."""
-    parse_key(key)
+    parse_variable_name(key)
     env = _env(current_release(session), process_type)
     if key not in env:
         raise NotFound(f"{key} is not set", hint="`flynn env` lists the variables")
@@ -122,11 +122,11 @@ def unset(session: Session, keys: tuple[str, ...], process_type: str) -> None:
 
     This creates and deploys a release. New jobs start before the old ones stop.
     """
-    keys = tuple(parse_key(key) for key in keys)
+    keys = tuple(parse_variable_name(key) for key in keys)
     current = current_release(session)
     env = _env(current, process_type)
-    if missing := [key for key in keys if key not in env]:
-        raise NotFound(f"{missing[0]} is not set", hint="`flynn env` lists the variables")
+    if missing_keys := [key for key in keys if key not in env]:
+        raise NotFound(f"{missing_keys[0]} is not set", hint="`flynn env` lists the variables")
     _replace_env(session, current, process_type, {key: value for key, value in env.items() if key not in keys})
 
 

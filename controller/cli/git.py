@@ -10,7 +10,7 @@ import subprocess
 
 from discovery.wire.errors import Invalid
 
-_URL = re.compile(r"ssh://git@(?P<address>[^/]+)/(?P<app>[^/]+?)(?:\.git)?/?")
+_APP_URL_PATTERN = re.compile(r"ssh://git@(?P<address>[^/]+)/(?P<app>[^/]+?)(?:\.git)?/?")
 
 
 def app_url(git_address: str, app: str) -> str:
@@ -20,7 +20,7 @@ def app_url(git_address: str, app: str) -> str:
 
 def parse_url(url: str) -> tuple[str, str] | None:
     """Return the git address and the app name in a URL from `app_url`, or `None` for any other URL."""
-    match = _URL.fullmatch(url)
+    match = _APP_URL_PATTERN.fullmatch(url)
     return (match["address"], match["app"]) if match else None
 
 

@@ -19,7 +19,7 @@ from discovery.wire.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
 from hostd.types import HealthCheck, Port
 
-_DEFAULT = HealthCheck()
+_DEFAULT_CHECK = HealthCheck()
 
 group = CliGroup("healthcheck", help="Manage the health checks of web processes.", default_command="list")
 
@@ -36,7 +36,7 @@ def list_checks(session: Session, is_json: bool) -> None:
         output.print_json(checks)
     else:
         rows = [(name, *_columns(check)) for name, check in checks.items()]
-        output.table(("TYPE", "PATH", "HOST", "STATUS", "START-TIMEOUT"), rows)
+        output.print_table(("TYPE", "PATH", "HOST", "STATUS", "START-TIMEOUT"), rows)
 
 
 def _columns(check: HealthCheck) -> tuple[str, ...]:
@@ -97,7 +97,7 @@ def _parse_changes(
         raise Invalid(f"invalid HTTP status {status!r}", hint="use a number from 200 to 599")
     changes: dict[str, Any] = {}
     if path == "":
-        changes.update(kind=_DEFAULT.kind, path=_DEFAULT.path, host=UNSET, status=UNSET)
+        changes.update(kind=_DEFAULT_CHECK.kind, path=_DEFAULT_CHECK.path, host=UNSET, status=UNSET)
     if path or host or status:
         changes["kind"] = "http"
     if path:

@@ -75,7 +75,7 @@ def _print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_c
         "ID": [job.id for job in jobs],
         "TYPE": [job.type or "run" for job in jobs],
         "STATE": [str(job.state) for job in jobs],
-        "CREATED": [output.age(job.created_at) for job in jobs],
+        "CREATED": [output.format_age(job.created_at) for job in jobs],
         "RELEASE": [release_label(releases, job.release_id) for job in jobs],
     }
     if show_exit:
@@ -84,7 +84,7 @@ def _print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_c
         columns["COMMAND"] = [shlex.join(job.args) for job in jobs]
     if jobs and session.request("GET", "/cluster", ClusterInfo).host_count > 1:
         columns["NODE"] = [job.host_id for job in jobs]
-    output.table(list(columns), list(zip(*columns.values(), strict=True)))
+    output.print_table(list(columns), list(zip(*columns.values(), strict=True)))
 
 
 @click.command("kill", cls=CliCommand, example="flynn kill JOB")
@@ -129,7 +129,7 @@ def run(
 
     env = parse_assignments(assignments)
     has_tty = sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty() and not no_tty and not is_detached
-    rows, columns = terminal.size() if has_tty else (24, 80)
+    rows, columns = terminal.window_size() if has_tty else (24, 80)
     if has_tty:
         env.setdefault("TERM", os.environ.get("TERM", "xterm"))
     body = NewJob(
@@ -147,7 +147,7 @@ def run(
         return _attach(session, job.id, has_tty=has_tty)
     print(job.id)
     if sys.stderr.isatty():
-        output.note(f"The job is running in the background. To follow its log, run: flynn log -f -j {job.id}")
+        output.print_notice(f"The job is running in the background. To follow its log, run: flynn log -f -j {job.id}")
     return 0
 
 
@@ -155,11 +155,11 @@ def _attach(session: Session, job_id: str, *, has_tty: bool) -> int:
     """Connect the standard streams to a job and return its exit status."""
     from discovery.wire import terminal
 
-    stdin = os.open(os.devnull, os.O_RDONLY) if sys.stdin is None else sys.stdin.fileno()
+    stdin_fd = os.open(os.devnull, os.O_RDONLY) if sys.stdin is None else sys.stdin.fileno()
     path = session.app_path("jobs", job_id, "attach")
     try:
         with output.Spinner(f"job {job_id}") as spinner:
-            return terminal.attach(session.client, path, has_tty=has_tty, stdin=stdin, on_open=spinner.stop)
+            return terminal.attach(session.client, path, has_tty=has_tty, stdin=stdin_fd, on_open=spinner.stop)
     except Unavailable as error:
         error.hint = error.hint or f"the job may still be running; check `flynn ps`, or run `flynn kill {job_id}`"
         raise

@@ -19,7 +19,7 @@ from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
 KEY_FILE_MAX_BYTES = 64 * 1024
-_PUBLIC_KEY = re.compile(r"(?:ssh-|ecdsa-|sk-)[a-z0-9@.-]+ +AAAA[A-Za-z0-9+/=]+(?: .*)?")
+_PUBLIC_KEY_PATTERN = re.compile(r"(?:ssh-|ecdsa-|sk-)[a-z0-9@.-]+ +AAAA[A-Za-z0-9+/=]+(?: .*)?")
 
 group = CliGroup("key", help="Manage the SSH keys that may push and clone.", default_command="list")
 
@@ -38,8 +38,8 @@ def list_keys(session: Session, is_json: bool) -> None:
     rows = []
     for key in keys:
         apps = ", ".join(names.get(app_id, "(deleted)") for app_id in key.apps) or "all"
-        rows.append((key.sha256, key.comment, apps, output.age(key.created_at)))
-    output.table(("FINGERPRINT", "COMMENT", "APPS", "ADDED"), rows)
+        rows.append((key.sha256, key.comment, apps, output.format_age(key.created_at)))
+    output.print_table(("FINGERPRINT", "COMMENT", "APPS", "ADDED"), rows)
 
 
 @group.command("add", example="flynn key add --app example colleague.pub")
@@ -56,7 +56,7 @@ def list_keys(session: Session, is_json: bool) -> None:
     metavar="APP",
     multiple=True,
     shell_complete=completion.apps,
-    help="Restrict the key to this app. Can be repeated. Default: all apps.",
+    help="Restrict the key to this app. Repeatable. Default: all apps.",
 )
 @with_cluster
 def add(session: Session, file: str | None, apps: tuple[str, ...]) -> None:
@@ -92,7 +92,7 @@ def parse_public_key(text: str, source: str) -> str:
     if "PRIVATE KEY" in text:
         raise Invalid(f"{source} is a private key", hint=f"pass the public key instead: {source}.pub")
     for line in text.splitlines():
-        if _PUBLIC_KEY.fullmatch(line.strip()):
+        if _PUBLIC_KEY_PATTERN.fullmatch(line.strip()):
             return line.strip()
     raise Invalid(f"{source} contains no SSH public key", hint="expected a line such as `ssh-ed25519 AAAA... you@host`")
 

@@ -16,7 +16,7 @@ from controller.types import NewRelease, ProcessType, Release, parse_process_typ
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
-_SIZE = re.compile(r"([1-9][0-9]{0,8})([KMGT]?)(?:i?B)?", re.IGNORECASE)
+_SIZE_PATTERN = re.compile(r"([1-9][0-9]{0,8})([KMGT]?)(?:i?B)?", re.IGNORECASE)
 _SIZE_FIELDS = {"memory": "memory_bytes", "disk": "temp_disk_bytes", "shm": "shm_bytes"}
 _COUNT_FIELDS = {"processes": "pids_max", "files": "open_files_max"}
 _LIMIT_NAMES = (*_SIZE_FIELDS, "cpu", *_COUNT_FIELDS, "stop-timeout")
@@ -24,16 +24,16 @@ _LIMIT_NAMES = (*_SIZE_FIELDS, "cpu", *_COUNT_FIELDS, "stop-timeout")
 group = CliGroup("limit", help="Manage the resource limits of process types.", default_command="list")
 
 
-def parse_size(text: str) -> int:
+def parse_size_bytes(text: str) -> int:
     """Convert a size such as `512M` or `10G` to bytes. Units are powers of 1024. Raises `Invalid`."""
-    match = _SIZE.fullmatch(text)
+    match = _SIZE_PATTERN.fullmatch(text)
     if match is None:
         raise Invalid(f"invalid size {text!r}", hint="use a whole number and a unit, such as 512M or 10G")
     return int(match[1]) << 10 * " KMGT".index(match[2].upper() or " ")
 
 
 def format_size(size_bytes: int) -> str:
-    """Format a size in the largest unit that divides it, as `parse_size` accepts it."""
+    """Format a size in the largest unit that divides it, as `parse_size_bytes` accepts it."""
     power = next((power for power in (4, 3, 2, 1) if size_bytes and size_bytes % 1024**power == 0), 0)
     return f"{size_bytes // 1024**power}{' KMGT'[power].strip()}"
 
@@ -45,7 +45,7 @@ def with_limit(process: ProcessType, name: str, value: str) -> ProcessType:
     if name in _SIZE_FIELDS and re.fullmatch(r"[1-9][0-9]{0,3}", value):
         raise Invalid(f"{name}={value} is too small, because it is in bytes", hint=f"did you mean {name}={value}M?")
     if name in _SIZE_FIELDS:
-        resources = {_SIZE_FIELDS[name]: parse_size(value)}
+        resources = {_SIZE_FIELDS[name]: parse_size_bytes(value)}
     elif name in _COUNT_FIELDS and re.fullmatch(r"[0-9]{1,18}", value):
         resources = {_COUNT_FIELDS[name]: int(value)}
     elif name == "cpu" and re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,3})?", value):
@@ -74,7 +74,7 @@ def list_limits(session: Session, is_json: bool) -> None:
         sizes = [format_size(getattr(resources, field)) for field in _SIZE_FIELDS.values()]
         counts = [str(getattr(resources, field)) for field in _COUNT_FIELDS.values()]
         rows.append((name, *sizes, cpu, *counts, f"{process.stop_grace_s:g} s"))
-    output.table(("TYPE", *map(str.upper, _LIMIT_NAMES)), rows)
+    output.print_table(("TYPE", *map(str.upper, _LIMIT_NAMES)), rows)
 
 
 @group.command("set", example="flynn limit set web memory=512M stop-timeout=30")
@@ -107,8 +107,8 @@ def get_process_type(release: Release | None, name: str) -> ProcessType:
     """Return a process type of a release. Before the first push, any name is accepted. Raises `NotFound`."""
     processes = release.processes if release else {}
     if name not in processes and release is not None and release.artifact_ids:
-        available = ", ".join(sorted(processes)) or "none; check the Procfile"
-        raise NotFound(f"no process type {name!r}", hint=f"available types: {available}")
+        available_types = ", ".join(sorted(processes)) or "none; check the Procfile"
+        raise NotFound(f"no process type {name!r}", hint=f"available types: {available_types}")
     return processes.get(parse_process_type(name), ProcessType())
 
 

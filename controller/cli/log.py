@@ -75,8 +75,10 @@ def _warn_if_unknown(session: Session, process_type: str) -> None:
     release = current_release(session)
     processes = release.processes if release else {}
     if process_type not in processes:
-        available = ", ".join(sorted({*processes, "run"}))
-        output.note(f"the current release has no process type {process_type!r}; available types: {available}")
+        available_types = ", ".join(sorted({*processes, "run"}))
+        output.print_notice(
+            f"the current release has no process type {process_type!r}; available types: {available_types}"
+        )
 
 
 def _read_lines(session: Session, query: dict[str, str]) -> Iterator[LogLine]:
@@ -88,7 +90,7 @@ def _read_lines(session: Session, query: dict[str, str]) -> Iterator[LogLine]:
             for line in session.client.events(session.app_path("log"), LogLine, query):
                 deadline_s = math.inf
                 if not line.job_id:  # A notice from the controller.
-                    output.note(line.text)
+                    output.print_notice(line.text)
                 elif line.sequence > last_sequence.get(line.job_id, -1):
                     last_sequence[line.job_id] = line.sequence
                     yield line
@@ -106,4 +108,4 @@ def _prefix(line: LogLine) -> str:
     source = "app" if line.stream else "flynn"
     process_type = line.labels.get("type")
     job = line.job_id if process_type is None else f"{process_type or 'run'}.{line.job_id}"
-    return f"{output.utc(line.timestamp)} {source}[{job}]:"
+    return f"{output.format_utc(line.timestamp)} {source}[{job}]:"

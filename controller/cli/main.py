@@ -34,7 +34,13 @@ COMMANDS = {
     "review": "controller.cli.review:group",
     "deployment": "controller.cli.deployment:group",
 }
-ALIASES = {"server": "cluster", "keys": "key", "routes": "route", "releases": "release", "deployments": "deployment"}
+COMMAND_ALIASES = {
+    "server": "cluster",
+    "keys": "key",
+    "routes": "route",
+    "releases": "release",
+    "deployments": "deployment",
+}
 
 
 class FlynnGroup(CliGroup):
@@ -53,7 +59,7 @@ class FlynnGroup(CliGroup):
 @click.group(
     cls=FlynnGroup,
     lazy_commands=COMMANDS,
-    aliases=ALIASES,
+    aliases=COMMAND_ALIASES,
     invoke_without_command=True,
     example="flynn create example && git push flynn main && flynn scale web=3",
 )
@@ -89,9 +95,9 @@ def version(is_json: bool) -> None:
 @click.pass_context
 def show_help(ctx: click.Context, command: tuple[str, ...]) -> None:
     """Show help for a command."""
-    ctx, remaining = ctx.find_root(), list(command)
-    while remaining and isinstance(ctx.command, click.Group):
-        name, subcommand, remaining = ctx.command.resolve_command(ctx, remaining)
+    ctx, remaining_args = ctx.find_root(), list(command)
+    while remaining_args and isinstance(ctx.command, click.Group):
+        name, subcommand, remaining_args = ctx.command.resolve_command(ctx, remaining_args)
         if subcommand is not None:
             ctx = click.Context(subcommand, ctx, name)
     print(ctx.get_help())

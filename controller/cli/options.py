@@ -12,7 +12,7 @@ from controller.cli import completion
 from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
 from discovery.wire.errors import Invalid
 
-Callback = Callable[..., int | None]
+CommandCallback = Callable[..., int | None]
 
 
 def _store_selection(ctx: click.Context, parameter: click.Parameter, value: str | None) -> None:
@@ -24,7 +24,7 @@ def _store_selection(ctx: click.Context, parameter: click.Parameter, value: str 
         ctx.meta[APP_OPTION if parameter.name == "app" else CLUSTER_OPTION] = value
 
 
-def app_option(*flags: str) -> Callable[[Callback], Callback]:
+def app_option(*flags: str) -> Callable[[CommandCallback], CommandCallback]:
     """Create the option that selects the app."""
     return click.option(
         *flags,
@@ -36,7 +36,7 @@ def app_option(*flags: str) -> Callable[[Callback], Callback]:
     )
 
 
-def cluster_option(*flags: str) -> Callable[[Callback], Callback]:
+def cluster_option(*flags: str) -> Callable[[CommandCallback], CommandCallback]:
     """Create the option that selects the cluster."""
     return click.option(
         *flags,
@@ -52,20 +52,20 @@ json_option = click.option("--json", "is_json", is_flag=True, help="Print JSON."
 yes_option = click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Do not ask for confirmation.")
 
 
-def with_cluster(callback: Callback) -> Callback:
+def with_cluster(callback: CommandCallback) -> CommandCallback:
     """Add `--cluster`, and pass a `Session` as the first argument. Must be the innermost decorator."""
 
     @functools.wraps(callback)
     def wrapper(**parameters: Any) -> int | None:
         session = Session.from_context(click.get_current_context())
         status = callback(session, **parameters)
-        session.refresh()
+        session.refresh_profile()
         return status
 
     return cluster_option("--cluster")(wrapper)
 
 
-def with_app(callback: Callback) -> Callback:
+def with_app(callback: CommandCallback) -> CommandCallback:
     """Like `with_cluster`, and also add `-a, --app`."""
     return app_option("-a", "--app")(with_cluster(callback))
 

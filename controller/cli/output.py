@@ -19,10 +19,17 @@ from discovery.wire.sanitize import write_unescaped
 
 SPINNER_DELAY_S = 2.0
 SPINNER_FRAMES = "|/-\\"
-_UNITS = ((86400 * 365, "year"), (86400 * 30, "month"), (86400, "day"), (3600, "hour"), (60, "minute"), (1, "second"))
+_TIME_UNITS = (
+    (86400 * 365, "year"),
+    (86400 * 30, "month"),
+    (86400, "day"),
+    (3600, "hour"),
+    (60, "minute"),
+    (1, "second"),
+)
 
 
-def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print aligned columns, two spaces apart, without trailing whitespace."""
     lines = [header, *rows]
     widths = [max(len(line[column]) for line in lines) for column in range(len(header))]
@@ -35,31 +42,31 @@ def print_json(value: Any) -> None:
     print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
 
 
-def age(timestamp: float) -> str:
+def format_age(timestamp: float) -> str:
     """Format a Unix time as `3 minutes ago`. Return an empty string for 0, which means never."""
     if not timestamp:
         return ""
     elapsed_s = max(0, int(clock.now_s() - timestamp))
-    for unit_s, name in _UNITS:
+    for unit_s, name in _TIME_UNITS:
         if elapsed_s >= unit_s:
             count = elapsed_s // unit_s
             return f"{count} {name}{'s' if count > 1 else ''} ago"
     return "just now"
 
 
-def time_of_day(timestamp: float) -> str:
+def format_time_of_day(timestamp: float) -> str:
     """Format a Unix time as `08:18:38.123`, in local time."""
     moment = datetime.fromtimestamp(timestamp, UTC).astimezone()
     return f"{moment:%H:%M:%S}.{moment.microsecond // 1000:03d}"
 
 
-def utc(timestamp: float) -> str:
+def format_utc(timestamp: float) -> str:
     """Format a Unix time as `2026-11-23T08:18:38.123Z`."""
     moment = datetime.fromtimestamp(timestamp, UTC)
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{moment.microsecond // 1000:03d}Z"
 
 
-def note(text: str) -> None:
+def print_notice(text: str) -> None:
     """Print a message to stderr."""
     print(text, file=sys.stderr)
 
@@ -126,5 +133,5 @@ class Spinner:
                     write_unescaped(sys.stderr, f"\r{SPINNER_FRAMES[frame]} {message}\x1b[K")
                     self._is_drawn = True
                 elif now_s - started_s >= next_report_s:
-                    note(f"... {message}")
+                    print_notice(f"... {message}")
                     next_report_s = max(10.0, next_report_s * 2)

@@ -18,14 +18,14 @@ from controller.types import App, Release
 from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
-_REFERENCE = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,62}")
+_RELEASE_REFERENCE_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,62}")
 _LIST_HINT = "`flynn release` lists the releases"
 
 group = CliGroup("release", help="Inspect releases and roll back.", default_command="list")
 
 
-def _find(session: Session, reference: str) -> Release:
-    if not _REFERENCE.fullmatch(reference):
+def _find_release(session: Session, reference: str) -> Release:
+    if not _RELEASE_REFERENCE_PATTERN.fullmatch(reference):
         raise Invalid(f"{reference!r} is not a release ID or version", hint=_LIST_HINT)
     return get_release(session, reference)
 
@@ -45,14 +45,14 @@ def list_releases(session: Session, is_json: bool) -> None:
         (
             f"v{release.number}",
             release.id,
-            output.age(release.created_at),
+            output.format_age(release.created_at),
             release.meta.get("git.commit", "")[:8],
             release.reason,
             "current" if release.id == current_id else _outcome(release),
         )
         for release in releases
     ]
-    output.table(("VERSION", "ID", "CREATED", "COMMIT", "REASON", "OUTCOME"), rows)
+    output.print_table(("VERSION", "ID", "CREATED", "COMMIT", "REASON", "OUTCOME"), rows)
 
 
 def _outcome(release: Release) -> str:
@@ -65,13 +65,13 @@ def _outcome(release: Release) -> str:
 @with_app
 def show(session: Session, reference: str | None, is_json: bool) -> None:
     """Show a release."""
-    release = _find(session, reference) if reference else current_release(session)
+    release = _find_release(session, reference) if reference else current_release(session)
     if release is None:
         raise NotFound("the app has no release yet", hint="deploy with `git push flynn main`")
     if is_json:
         output.print_json(release)
         return
-    print(f"Version:  v{release.number}\nID:       {release.id}\nCreated:  {output.utc(release.created_at)}")
+    print(f"Version:  v{release.number}\nID:       {release.id}\nCreated:  {output.format_utc(release.created_at)}")
     if release.reason:
         print(f"Reason:   {release.reason}")
     if commit := release.meta.get("git.commit"):
@@ -99,7 +99,7 @@ def rollback(session: Session, reference: str | None, is_confirmed: bool) -> Non
     jobs start before the old ones stop. When run from a terminal, the command asks for confirmation.
     """
     current = current_release(session)
-    target = _find(session, reference) if reference else _previous_release(session, current)
+    target = _find_release(session, reference) if reference else _previous_release(session, current)
     if current is not None and target.id == current.id:
         raise Conflict(f"v{target.number} is already the current release", hint=_LIST_HINT)
     if current is not None and target.number < current.number:

@@ -7,7 +7,14 @@ import click
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import REVIEW_BRANCH, REVIEW_TEMPLATE, App, AppChange, ClusterInfo, parse_app_name
+from controller.types import (
+    REVIEW_BRANCH_META_KEY,
+    REVIEW_TEMPLATE_META_KEY,
+    App,
+    AppChange,
+    ClusterInfo,
+    parse_app_name,
+)
 from discovery.wire.cli import CliGroup
 
 group = CliGroup("review", help="Deploy branches as review apps.", default_command="list")
@@ -24,11 +31,12 @@ def list_reviews(session: Session, is_json: bool) -> None:
         return
     cluster = session.request("GET", "/cluster", ClusterInfo)
     rows = [
-        (app.meta.get(REVIEW_BRANCH, ""), app.name, cluster.url_of(app), output.age(app.updated_at)) for app in apps
+        (app.meta.get(REVIEW_BRANCH_META_KEY, ""), app.name, cluster.url_of(app), output.format_age(app.updated_at))
+        for app in apps
     ]
-    output.table(("BRANCH", "APP", "URL", "UPDATED"), rows)
-    if REVIEW_TEMPLATE not in session.request("GET", session.app_path(), App).meta:
-        output.note("Review apps are disabled. To enable them, run: flynn review enable")
+    output.print_table(("BRANCH", "APP", "URL", "UPDATED"), rows)
+    if REVIEW_TEMPLATE_META_KEY not in session.request("GET", session.app_path(), App).meta:
+        output.print_notice("Review apps are disabled. To enable them, run: flynn review enable")
 
 
 @group.command("enable", example="flynn review enable --from staging")
@@ -50,10 +58,12 @@ def enable(session: Session, template: str | None) -> None:
     """
     template_id = session.request("GET", f"/apps/{parse_app_name(template)}", App).id if template else ""
     app = session.request("GET", session.app_path(), App)
-    session.request("POST", session.app_path(), App, AppChange(meta={**app.meta, REVIEW_TEMPLATE: template_id}))
+    session.request(
+        "POST", session.app_path(), App, AppChange(meta={**app.meta, REVIEW_TEMPLATE_META_KEY: template_id})
+    )
     print(f"Review apps are enabled for {app.name}. To create one, run: git push flynn BRANCH")
     if template_id:
-        output.note(
+        output.print_notice(
             f"Warning: every SSH key that can push to {app.name} can now read all variables of {template}, "
             "including keys that are limited with --app"
         )
@@ -64,6 +74,6 @@ def enable(session: Session, template: str | None) -> None:
 def disable(session: Session) -> None:
     """Stop deploying branches. Existing review apps remain until `flynn -a NAME delete`."""
     app = session.request("GET", session.app_path(), App)
-    meta = {name: value for name, value in app.meta.items() if name != REVIEW_TEMPLATE}
+    meta = {name: value for name, value in app.meta.items() if name != REVIEW_TEMPLATE_META_KEY}
     session.request("POST", session.app_path(), App, AppChange(meta=meta))
     print(f"Review apps are disabled for {app.name}")

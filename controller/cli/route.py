@@ -38,7 +38,7 @@ def list_routes(session: Session, is_json: bool) -> None:
     for route in routes:
         sticky, tls = "yes" if route.is_sticky else "no", "custom" if route.certificate else ""
         rows.append((_label(route), route.service, route.id, sticky, tls, route.problem))
-    output.table(("ROUTE", "SERVICE", "ID", "STICKY", "TLS", "PROBLEM"), rows)
+    output.print_table(("ROUTE", "SERVICE", "ID", "STICKY", "TLS", "PROBLEM"), rows)
 
 
 def _label(route: Route) -> str:
@@ -123,7 +123,7 @@ def update(
     )
     if change == RouteChange():
         raise Invalid("no setting was given", hint="pass --service, --cert, --key, --sticky or --no-sticky")
-    route = _find(session, name)
+    route = _find_route(session, name)
     session.request("POST", session.app_path("routes", route.id), Route, change)
     print(f"Route {_label(route)} updated")
 
@@ -133,12 +133,12 @@ def update(
 @with_app
 def remove(session: Session, name: str) -> None:
     """Remove a route."""
-    route = _find(session, name)
+    route = _find_route(session, name)
     session.request("DELETE", session.app_path("routes", route.id))
     print(f"Route {_label(route)} removed")
 
 
-def _find(session: Session, name: str) -> RouteStatus:
+def _find_route(session: Session, name: str) -> RouteStatus:
     """Return the route with this ID, domain or port. Raises `NotFound` unless exactly one matches."""
     name = name.removesuffix("/")
     routes = session.request("GET", session.app_path("routes"), list[RouteStatus])

@@ -21,16 +21,16 @@ from discovery.wire import clock
 from discovery.wire.cli import CliCommand, CommandFailed
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 
-FINISHED_STATES = ("down", "crashed", "failed")
-FAILURES_MAX = 5
+TERMINAL_JOB_STATES = ("down", "crashed", "failed")
+JOB_FAILURES_MAX = 5
 MIN_POLL_INTERVAL_S = 0.1
 MAX_POLL_INTERVAL_S = 0.5
-MODES = ("global", "singleton")
+PLACEMENT_MODES = ("global", "singleton")
 
 
 @dataclass(frozen=True)
 class ScaleRequest:
-    """The requested job count, node tags and mode (one of `MODES`, or empty) of a process type."""
+    """The requested job count, node tags and mode (one of `PLACEMENT_MODES`, or empty) of a process type."""
 
     count: int
     tags: dict[str, str]
@@ -46,7 +46,7 @@ def parse_requests(arguments: Iterable[str]) -> dict[str, ScaleRequest]:
         if not separator:
             raise Invalid(f"{argument!r} is not TYPE=N", hint="for example: flynn scale web=3")
         parse_process_type(name)
-        mode = count if count in MODES else ""
+        mode = count if count in PLACEMENT_MODES else ""
         if not mode and (not (count.isascii() and count.isdigit()) or len(count) > 6 or int(count) > PROCESS_COUNT_MAX):
             raise Invalid(
                 f"invalid count {count!r} for {name}",
@@ -100,23 +100,23 @@ def scale(
     )
     processes = release.processes if release else {}
     if not requests:
-        _show(processes, old_counts, is_json=is_json)
+        _print_scale(processes, old_counts, is_json=is_json)
         return
     counts = {name: request.count for name, request in requests.items()}
     job_states: dict[str, str] = {job.id: job.state for job in _jobs(session)}
     body = Scale(processes=counts, release_id=release.id if release and reference else "")
     formation = session.request("PUT", session.app_path("scale"), Formation, body)
-    changed = {name: count for name, count in counts.items() if old_counts.get(name, 0) != count}
+    changed_counts = {name: count for name, count in counts.items() if old_counts.get(name, 0) != count}
     if is_json:
         output.print_json(formation)
-    elif not changed:
+    elif not changed_counts:
         print("requested scale equals current scale, nothing to do!")
     else:
-        summary = ", ".join(f"{name}: {old_counts.get(name, 0)}=>{count}" for name, count in changed.items())
+        summary = ", ".join(f"{name}: {old_counts.get(name, 0)}=>{count}" for name, count in changed_counts.items())
         print(f"scaling {summary}", flush=True)
-    if changed and not no_wait:
+    if changed_counts and not no_wait:
         global_types = {name for name, process in processes.items() if process.is_global}
-        _ScaleWatcher(session, formation.release_id, changed, global_types, job_states, is_json).wait(timeout_s)
+        _ScaleWatcher(session, formation.release_id, changed_counts, global_types, job_states, is_json).wait(timeout_s)
 
 
 def _deploy_placement(session: Session, requests: dict[str, ScaleRequest]) -> Release | None:
@@ -135,7 +135,7 @@ def _deploy_placement(session: Session, requests: dict[str, ScaleRequest]) -> Re
     return release
 
 
-def _show(processes: Mapping[str, ProcessType], counts: dict[str, int], *, is_json: bool) -> None:
+def _print_scale(processes: Mapping[str, ProcessType], counts: dict[str, int], *, is_json: bool) -> None:
     if is_json:
         output.print_json(counts)
         return
@@ -190,7 +190,7 @@ class _ScaleWatcher:
     def _report(self, spinner: output.Spinner, text: str) -> None:
         # Print the current time, because jobs do not record when they became healthy.
         if not self.is_quiet:
-            spinner.print_line(f"{output.time_of_day(clock.now_s())} ==> {text}")
+            spinner.print_line(f"{output.format_time_of_day(clock.now_s())} ==> {text}")
 
     def _report_jobs(self, spinner: output.Spinner, jobs: list[AppJob]) -> None:
         for job in sorted(jobs, key=lambda job: job.created_at):
@@ -210,17 +210,17 @@ class _ScaleWatcher:
                 self._report(spinner, f"{name} is waiting: {reason}")
 
     def _is_scale_reached(self, jobs: list[AppJob]) -> bool:
-        active = Counter(job.type for job in jobs if job.state not in FINISHED_STATES)
-        healthy = Counter(job.type for job in jobs if job.state == "up" and job.release_id == self.release_id)
+        active_counts = Counter(job.type for job in jobs if job.state not in TERMINAL_JOB_STATES)
+        healthy_counts = Counter(job.type for job in jobs if job.state == "up" and job.release_id == self.release_id)
         for name, count in self.counts.items():
-            expected = max(healthy[name], 1) if count and name in self.global_types else count
-            if not active[name] == healthy[name] == expected:
+            expected_count = max(healthy_counts[name], 1) if count and name in self.global_types else count
+            if not active_counts[name] == healthy_counts[name] == expected_count:
                 return False
         return True
 
     def _check_failures_and_timeout(self, elapsed_s: float, timeout_s: float) -> None:
         for name, count in self.failures.items():
-            if count >= FAILURES_MAX:
+            if count >= JOB_FAILURES_MAX:
                 raise CommandFailed(
                     f"{name} failed {count} times; the scheduler keeps restarting it with increasing delays",
                     f"see `flynn log -t {name} -n 50`",

@@ -33,7 +33,7 @@ T = TypeVar("T")
 IPv4 = Annotated[str, msgspec.Meta(pattern=r"^\d{1,3}(\.\d{1,3}){3}\Z")]
 DEFAULT_REMOTE = "flynn"
 LOCAL_TIMEOUT_S = 2.0
-"""Timeout for hostd and for a controller on this machine."""
+"""Timeout for hostd and for a controller on this node."""
 FAST_CONNECT_TIMEOUT_S, SLOW_CONNECT_TIMEOUT_S = 2.0, 6.0
 """Connect timeouts per node, for the first and the second pass over the nodes."""
 RETRY_TIMEOUT_S = 5.0
@@ -42,7 +42,7 @@ RECONNECT_TIMEOUT_S = 30.0
 """How long a command that follows progress tolerates an unavailable controller."""
 APP_OPTION, CLUSTER_OPTION = "flynn.app", "flynn.cluster"
 """The keys of `click.Context.meta` that hold the values of `--app` and `--cluster`."""
-_LOOPBACK = re.compile(r"127(\.\d{1,3}){3}|::1|localhost")
+_LOOPBACK_PATTERN = re.compile(r"127(\.\d{1,3}){3}|::1|localhost")
 _APP_NAME_OR_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 
 
@@ -94,17 +94,22 @@ class Session:
     def _remote(self) -> tuple[ClusterProfile, str] | None:
         from controller.cli import git
 
-        selected = self.config.find(self._cluster) if self._cluster else None
+        selected_cluster = self.config.find(self._cluster) if self._cluster else None
         by_address = {cluster.git_address: cluster for cluster in reversed(self.config.clusters)}
         if default := next((cluster for cluster in self.config.clusters if cluster.name == self.config.default), None):
             by_address[default.git_address] = default
         for _, url in sorted(git.remotes().items(), key=lambda item: (item[0] != DEFAULT_REMOTE, item[0])):
-            parsed = git.parse_url(url)
-            cluster = by_address.get(parsed[0]) if parsed else None
-            if parsed and selected and selected.git_address == parsed[0]:
-                cluster = selected
-            if parsed and cluster and selected in (None, cluster) and _APP_NAME_OR_ID.fullmatch(parsed[1]):
-                return cluster, parsed[1]
+            parsed_url = git.parse_url(url)
+            cluster = by_address.get(parsed_url[0]) if parsed_url else None
+            if parsed_url and selected_cluster and selected_cluster.git_address == parsed_url[0]:
+                cluster = selected_cluster
+            if (
+                parsed_url
+                and cluster
+                and selected_cluster in (None, cluster)
+                and _APP_NAME_OR_ID.fullmatch(parsed_url[1])
+            ):
+                return cluster, parsed_url[1]
         return None
 
     @cached_property
@@ -112,10 +117,10 @@ class Session:
         """The client for the selected cluster's controller."""
         return SyncControllerClient(self.cluster)
 
-    def refresh(self) -> None:
+    def refresh_profile(self) -> None:
         """Store the cluster's current node addresses and host keys, if this command has reached it."""
         if "client" in vars(self) and self.client.has_connected and self.cluster.url.startswith("https:"):
-            refresh(self.cluster, self.client)
+            refresh_cluster_profile(self.cluster, self.client)
 
     def app_path(self, *parts: str) -> str:
         """Return an API path below the app: `app_path("jobs", id)` is `/apps/APP/jobs/ID`."""
@@ -156,7 +161,7 @@ class _Endpoints(msgspec.Struct, frozen=True):
     git_host_keys: tuple[str, ...] = ()
 
 
-def refresh(cluster: ClusterProfile, client: SyncControllerClient) -> None:
+def refresh_cluster_profile(cluster: ClusterProfile, client: SyncControllerClient) -> None:
     """Fetch and store the node addresses and host keys, and configure ssh. On failure, keep the stored values."""
     with contextlib.suppress(ServiceError, msgspec.MsgspecError):
         endpoints = client.request("GET", "/cluster", into=_Endpoints, timeout_s=SLOW_CONNECT_TIMEOUT_S)
@@ -164,21 +169,22 @@ def refresh(cluster: ClusterProfile, client: SyncControllerClient) -> None:
         addresses = endpoints.addresses
         if client.connect_to in (*addresses, cluster.address):
             addresses = tuple(dict.fromkeys((client.connect_to, *addresses)))
-        keys = tuple(key for key in endpoints.git_host_keys if ssh.HOST_KEY.fullmatch(key))
-        updated = msgspec.structs.replace(cluster, addresses=addresses, git_host_keys=keys)
+        keys = tuple(key for key in endpoints.git_host_keys if ssh.HOST_KEY_PATTERN.fullmatch(key))
+        updated_profile = msgspec.structs.replace(cluster, addresses=addresses, git_host_keys=keys)
         settings = load()
-        if updated != cluster:
+        if updated_profile != cluster:
             settings = msgspec.structs.replace(
-                settings, clusters=tuple(updated if stored == cluster else stored for stored in settings.clusters)
+                settings,
+                clusters=tuple(updated_profile if stored == cluster else stored for stored in settings.clusters),
             )
             save(settings)
         ssh.install(settings)
 
 
 def is_plaintext(cluster: ClusterProfile) -> bool:
-    """Return whether the cluster uses plain HTTP. Raises `Invalid` if it does and is not on this machine."""
+    """Return whether the cluster uses plain HTTP. Raises `Invalid` if it does and is not on localhost."""
     parts = parse_url(cluster.url, hint="run `flynn cluster add` again")
-    if parts.scheme == "http" and not _LOOPBACK.fullmatch(cluster.address or parts.hostname or ""):
+    if parts.scheme == "http" and not _LOOPBACK_PATTERN.fullmatch(cluster.address or parts.hostname or ""):
         raise Invalid(
             f"refusing to send the controller key unencrypted to {cluster.url}",
             hint="run `flynn cluster add` with an https:// URL and -p PIN; http:// is allowed only for localhost",
@@ -203,12 +209,12 @@ class SyncControllerClient(SyncHttpClient):
         self.has_connected = False
 
     def connect(self) -> socket.socket:
-        """Connect to a controller on this machine if possible, and otherwise to a router."""
+        """Connect to a controller on this node if possible, and otherwise to a router."""
         for address in self._local_addresses() if self._host_socket else []:
             with contextlib.suppress(OSError):
                 context = TlsFiles(Path(self._host_socket).parent.parent / "tls" / CA_FILE).client_context()
-                plain = socket.create_connection(address, LOCAL_TIMEOUT_S)
-                connection = context.wrap_socket(plain, server_hostname=server_name("controller"))
+                tcp_socket = socket.create_connection(address, LOCAL_TIMEOUT_S)
+                connection = context.wrap_socket(tcp_socket, server_hostname=server_name("controller"))
                 connection.settimeout(self.timeout_s)
                 self.has_connected = True
                 return connection
@@ -220,15 +226,15 @@ class SyncControllerClient(SyncHttpClient):
         Nothing has been sent at this point, so trying another node never repeats a request.
         Raises `Unauthorized` or `Unavailable` if every node fails.
         """
-        last_used = (self.connect_to,) if self.has_connected else ()
-        addresses = list(dict.fromkeys((*last_used, *self._addresses, self._configured_address)))
+        last_used_addresses = (self.connect_to,) if self.has_connected else ()
+        addresses = list(dict.fromkeys((*last_used_addresses, *self._addresses, self._configured_address)))
         errors: list[ServiceError] = []
         for timeout_s in (FAST_CONNECT_TIMEOUT_S, SLOW_CONNECT_TIMEOUT_S) if len(addresses) > 1 else (self.timeout_s,):
             self.connect_timeout_s = timeout_s
             for self.connect_to in addresses:
                 try:
                     connection = super().connect()
-                except (Unavailable, Unauthorized) as error:  # A former node's address may have been reassigned.
+                except (Unavailable, Unauthorized) as error:  # A removed node's address may have been reassigned.
                     errors.append(error)
                     continue
                 connection.settimeout(self.timeout_s)

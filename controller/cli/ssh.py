@@ -12,12 +12,12 @@ import sys
 from pathlib import Path
 
 from controller.cli import config
-from controller.cli.output import note
+from controller.cli.output import print_notice
 from discovery.wire.files import write_private
 
-HOST_KEY = re.compile(r"[a-z0-9@.-]+ [A-Za-z0-9+/]+=*")
-_GIT_ADDRESS = re.compile(r"\[?([A-Za-z0-9.:_-]+?)\]?:(\d{1,5})")
-_HEADER = "# Written by flynn. Changes are overwritten.\n"
+HOST_KEY_PATTERN = re.compile(r"[a-z0-9@.-]+ [A-Za-z0-9+/]+=*")
+_GIT_ADDRESS_PATTERN = re.compile(r"\[?([A-Za-z0-9.:_-]+?)\]?:(\d{1,5})")
+_GENERATED_FILE_HEADER = "# Written by flynn. Changes are overwritten.\n"
 
 
 def install(client_config: config.ClientConfig) -> None:
@@ -32,18 +32,20 @@ def install(client_config: config.ClientConfig) -> None:
     keys = [f"flynn-{cluster.name.lower()} {key}\n" for cluster in clusters for key in cluster.git_host_keys]
     try:
         directory.mkdir(mode=0o700, exist_ok=True)
-        _write(known_hosts, _HEADER + "".join(keys))
-        _write(settings, _HEADER + "".join(_section(cluster, known_hosts) for cluster in clusters))
-        include, existing = f'Include "{settings}"\n', user_config.read_text() if user_config.exists() else ""
-        if include not in existing:
+        _write_if_changed(known_hosts, _GENERATED_FILE_HEADER + "".join(keys))
+        _write_if_changed(
+            settings, _GENERATED_FILE_HEADER + "".join(_section(cluster, known_hosts) for cluster in clusters)
+        )
+        include, user_config_text = f'Include "{settings}"\n', user_config.read_text() if user_config.exists() else ""
+        if include not in user_config_text:
             # The line must come first. Otherwise it would belong to the `Host` block above it.
-            _write(user_config.resolve(), include + existing)
+            _write_if_changed(user_config.resolve(), include + user_config_text)
     except (OSError, UnicodeDecodeError) as error:
-        note(f"flynn: warning: cannot configure ssh in {directory}, so `git push` will not fail over: {error}")
+        print_notice(f"flynn: warning: cannot configure ssh in {directory}, so `git push` will not fail over: {error}")
 
 
 def _section(cluster: config.ClusterProfile, known_hosts: Path) -> str:
-    address = _GIT_ADDRESS.fullmatch(cluster.git_address)
+    address = _GIT_ADDRESS_PATTERN.fullmatch(cluster.git_address)
     if address is None:
         return ""
     program = [executable] if (executable := shutil.which("flynn")) else [sys.executable, "-m", "controller.cli.main"]
@@ -59,6 +61,6 @@ Match originalhost {address[1]} user git exec "test %p = {address[2]}"
 """
 
 
-def _write(path: Path, text: str) -> None:
+def _write_if_changed(path: Path, text: str) -> None:
     if not path.exists() or path.read_text() != text:
         write_private(path, text, sync=True)

@@ -10,7 +10,7 @@ import msgspec
 from controller.cli import output
 from controller.cli.app import current_release
 from controller.cli.deployment import apply_release
-from controller.cli.limit import format_size, get_process_type, parse_size, with_processes
+from controller.cli.limit import format_size, get_process_type, parse_size_bytes, with_processes
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.types import AppVolume, MoveVolume, Release
@@ -40,9 +40,11 @@ def list_volumes(session: Session, is_json: bool) -> None:
                 name = _short_name(release, mount)
                 location = ("every node", "") if process.is_global else _location(volumes.get(name))
                 rows.append((name, mount.path, process_type, format_size(mount.size_bytes), *location))
-    mounted = {row[0] for row in rows}
-    rows += [(name, "", "none", "", *_location(volume)) for name, volume in volumes.items() if name not in mounted]
-    output.table(("NAME", "PATH", "TYPE", "SIZE", "NODE", "STATE"), rows)
+    mounted_names = {row[0] for row in rows}
+    rows += [
+        (name, "", "none", "", *_location(volume)) for name, volume in volumes.items() if name not in mounted_names
+    ]
+    output.print_table(("NAME", "PATH", "TYPE", "SIZE", "NODE", "STATE"), rows)
     for volume in volumes.values():
         if volume.problem:
             print(volume.problem)
@@ -72,7 +74,7 @@ def add(session: Session, volume: str, size: str | None, process_type: str | Non
     name, _, path = volume.partition(":")
     if not name or not path.startswith("/") or path == "/":
         raise Invalid(f"{volume!r} is not NAME:PATH", hint="for example: flynn volume add data:/data")
-    mount = VolumeMount(name=name, path=path, size_bytes=parse_size(size) if size else 0)
+    mount = VolumeMount(name=name, path=path, size_bytes=parse_size_bytes(size) if size else 0)
     current = current_release(session)
     type_names = [process_type] if process_type else sorted(current.processes if current else ()) or ["web"]
     processes = {}
@@ -97,9 +99,9 @@ def remove(session: Session, name: str) -> None:
     processes = {}
     if current:
         for process_type, process in current.processes.items():
-            remaining = tuple(mount for mount in process.volumes if _short_name(current, mount) != name)
-            if remaining != process.volumes:
-                processes[process_type] = msgspec.structs.replace(process, volumes=remaining)
+            remaining_mounts = tuple(mount for mount in process.volumes if _short_name(current, mount) != name)
+            if remaining_mounts != process.volumes:
+                processes[process_type] = msgspec.structs.replace(process, volumes=remaining_mounts)
     if not processes:
         raise NotFound(f"no process type mounts volume {name!r}", hint=_LIST_HINT)
     apply_release(session, current, with_processes(current, processes))
@@ -118,13 +120,13 @@ def move(session: Session, name: str, node: str) -> None:
     The move continues if this command is interrupted. To cancel it, move the volume to the node that it is on.
     `hostd nodes` lists the nodes.
     """
-    moving = session.request(
+    moving_volumes = session.request(
         "PUT", session.app_path("volumes", name, "node"), list[AppVolume], MoveVolume(host_id=node)
     )
-    if not moving:
+    if not moving_volumes:
         print(f"Volume {name} stays on {node}")
         return
-    names = [volume.name for volume in moving]
+    names = [volume.name for volume in moving_volumes]
     print(f"Moving {', '.join(names)} to {node}; processes are stopped during the copy", flush=True)
     for volume in _wait_for_moves(session, names):
         if volume.host_id != node:

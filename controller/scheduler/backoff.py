@@ -1,7 +1,7 @@
 """Compute the restart delay of a process type that keeps crashing.
 
-The schedule follows Flynn's and is counted per desired job. Restarts before the 5th are immediate, those before the
-15th wait 10 s, and later ones wait 30 s. The count is reset after 5 minutes of uptime.
+The schedule follows Flynn's and is counted per desired job. Restarts before the 5th are immediate. The delay is 10 s
+from the 5th restart and 30 s from the 15th. The count is reset after 5 minutes of uptime.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class CrashHistory:
     last_exit_s: float = 0.0
 
 
-def delay_s(restarts: int) -> float:
+def restart_delay_s(restarts: int) -> float:
     """Return the delay before restart number `restarts`, counted from 1."""
     for limit, step_delay_s in _DELAY_STEPS:
         if restarts < limit:
@@ -30,11 +30,11 @@ def delay_s(restarts: int) -> float:
 
 
 def record_exit(history: CrashHistory, *, uptime_s: float, exit_time_s: float, is_lost: bool = False) -> CrashHistory:
-    """Return the history after one more exit. A job that was lost with its machine does not count as a crash."""
+    """Return the history after one more exit. A job that was lost with its host does not count as a crash."""
     count = history.count if is_lost else 1 if uptime_s >= RESET_AFTER_S else history.count + 1
     return CrashHistory(count, max(exit_time_s, history.last_exit_s))
 
 
 def next_start_s(history: CrashHistory, desired_count: int) -> float:
     """Return the monotonic time at which the group may start jobs again."""
-    return history.last_exit_s + delay_s(history.count // max(1, desired_count))
+    return history.last_exit_s + restart_delay_s(history.count // max(1, desired_count))

@@ -44,12 +44,12 @@ class DesiredState:
         self._formations_of: defaultdict[str, set[str]] = defaultdict(set)
         self.notifier = ChangeNotifier()
         self._tables: Mapping[str, tuple[dict[str, Any], Callable[[bytes], Any]]] = {
-            keyspace.APPS: (self.apps, Decoder(App).decode),
-            keyspace.FORMATIONS: (self.formations, Decoder(Formation).decode),
-            keyspace.DEPLOYMENTS: (self.deployments, Decoder(Deployment).decode),
-            keyspace.SCHEDULES: (self.schedules, Decoder(Schedule).decode),
-            keyspace.TOMBSTONES: (self.deleted_apps, Decoder(float).decode),
-            keyspace.VOLUMES: (self.volumes, Decoder(VolumeRecord).decode),
+            keyspace.APPS_PREFIX: (self.apps, Decoder(App).decode),
+            keyspace.FORMATIONS_PREFIX: (self.formations, Decoder(Formation).decode),
+            keyspace.DEPLOYMENTS_PREFIX: (self.deployments, Decoder(Deployment).decode),
+            keyspace.SCHEDULES_PREFIX: (self.schedules, Decoder(Schedule).decode),
+            keyspace.TOMBSTONES_PREFIX: (self.deleted_apps, Decoder(float).decode),
+            keyspace.VOLUMES_PREFIX: (self.volumes, Decoder(VolumeRecord).decode),
         }
 
     def formations_of(self, app_id: str) -> list[Formation]:
@@ -76,7 +76,7 @@ class DesiredState:
                 table.clear()
             self._formations_of.clear()
             try:
-                async for event in self._store.watch(keyspace.DESIRED):
+                async for event in self._store.watch(keyspace.DESIRED_PREFIX):
                     self._apply(event)
             except ServiceError as error:
                 log.warning("failed to watch the desired state: %s", error.message)
@@ -92,9 +92,9 @@ class DesiredState:
         for prefix, (table, decode) in self._tables.items():
             if event.key.startswith(prefix):
                 name = event.key.removeprefix(prefix)
-                app_id = name.partition("." if prefix == keyspace.VOLUMES else "/")[0]
+                app_id = name.partition("." if prefix == keyspace.VOLUMES_PREFIX else "/")[0]
                 self.changed_app_ids.add(app_id)
-                if prefix == keyspace.FORMATIONS:
+                if prefix == keyspace.FORMATIONS_PREFIX:
                     names = self._formations_of[app_id]
                     (names.discard if event.value is None else names.add)(name)
                 try:

@@ -1,7 +1,8 @@
 """Compare desired with observed jobs and decide which to start and stop. Uses no clock, randomness or I/O.
 
-Jobs are compared by group: one process type of one release of one app. Two kinds of job are exempt. One-off jobs are
-stopped only when their app is deleted. Jobs that bootstrap started are not stopped until their app has a formation.
+Jobs are compared by group, which is one process type of one release of one app. Two kinds of job are exempt. One-off
+jobs are stopped only when their app is deleted. Jobs that bootstrap started are not stopped until their app has a
+formation.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class StopAction:
     reason: StopReason
 
 
-Surplus = list[tuple[ObservedJob, StopReason]]
+SurplusJobs = list[tuple[ObservedJob, StopReason]]
 
 
 @dataclass(frozen=True)
@@ -104,16 +105,16 @@ def diff(
         evicted: IDs of jobs to stop one by one, as their replacements come up.
         global_hosts: For each global group, the hosts that must run one job each, regardless of its count.
     """
-    active: defaultdict[JobGroup, list[ObservedJob]] = defaultdict(list)
+    active_jobs: defaultdict[JobGroup, list[ObservedJob]] = defaultdict(list)
     for job in observed:
         if job.state in ACTIVE_STATES or (job.is_singleton and job.state == "stopping"):
-            active[job.group].append(job)
+            active_jobs[job.group].append(job)
     apps_with_formation = {group.app_id for group in desired}
     starts: list[StartAction] = []
     stops: list[StopAction] = []
     missing: dict[JobGroup, int] = {}
-    for group in sorted(desired.keys() | active.keys()):
-        jobs = active[group]
+    for group in sorted(desired.keys() | active_jobs.keys()):
+        jobs = active_jobs[group]
         if group.app_id in deleted_apps:
             stops.extend(StopAction(job.id, job.host_id, "app deleted") for job in _in_stop_order(jobs))
             continue
@@ -136,28 +137,32 @@ def diff(
 
 def _diff_replicated(
     group: JobGroup, jobs: list[ObservedJob], count: int, evicted: Collection[str]
-) -> tuple[list[StartAction], Surplus]:
+) -> tuple[list[StartAction], SurplusJobs]:
     """Compare job counts across all hosts. A singleton must end before its replacement starts."""
     retained_jobs = [job for job in jobs if job.id not in evicted]
     evicted_jobs = [job for job in jobs if job.id in evicted]
     is_singleton = any(job.is_singleton for job in jobs)
     shortfall = count - len(jobs if is_singleton else retained_jobs)
-    needed = 0 if is_singleton else count - sum(job.state == "up" for job in retained_jobs)
-    surplus = sum(job.state in ACTIVE_STATES for job in retained_jobs) - count
-    stops: Surplus = [
-        (job, "surplus" if count else "unwanted") for job in _in_stop_order(retained_jobs)[: max(0, surplus)]
+    needed_count = 0 if is_singleton else count - sum(job.state == "up" for job in retained_jobs)
+    surplus_count = sum(job.state in ACTIVE_STATES for job in retained_jobs) - count
+    stops: SurplusJobs = [
+        (job, "surplus" if count else "unwanted") for job in _in_stop_order(retained_jobs)[: max(0, surplus_count)]
     ]
-    stops += [(job, "moved") for job in _in_stop_order(evicted_jobs)[: max(0, len(evicted_jobs) - max(0, needed))]]
+    stops += [
+        (job, "moved") for job in _in_stop_order(evicted_jobs)[: max(0, len(evicted_jobs) - max(0, needed_count))]
+    ]
     return ([StartAction(group, shortfall)] if shortfall > 0 else []), stops
 
 
-def _diff_global(group: JobGroup, jobs: list[ObservedJob], hosts: Collection[str]) -> tuple[list[StartAction], Surplus]:
+def _diff_global(
+    group: JobGroup, jobs: list[ObservedJob], hosts: Collection[str]
+) -> tuple[list[StartAction], SurplusJobs]:
     """Plan exactly one job on each of `hosts`, and none elsewhere."""
     by_host: defaultdict[str, list[ObservedJob]] = defaultdict(list)
     for job in jobs:
         by_host[job.host_id].append(job)
     starts = [StartAction(group, 1, host_id) for host_id in sorted(hosts) if host_id not in by_host]
-    stops: Surplus = []
+    stops: SurplusJobs = []
     for host_id in sorted(by_host):
         host_jobs = _in_stop_order(by_host[host_id])
         stops += [(job, "surplus") for job in (host_jobs[:-1] if host_id in hosts else host_jobs)]

@@ -18,10 +18,10 @@ from controller.state.store import ControllerStore
 from controller.types import App, Release
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import ENDED, parse_volume_name
+from hostd.types import TERMINAL_JOB_STATUSES, parse_volume_name
 
 log = logging.getLogger(__name__)
-INTERVAL_S = 10.0
+GC_INTERVAL_S = 10.0
 SLUG_MIN_AGE_S = 600.0
 """The minimum age of a slug or release before it is collected. During a push, both are briefly unused."""
 INACTIVE_SLUGS_MAX = 10
@@ -30,17 +30,17 @@ META_INACTIVE_SLUGS = "gc.max_inactive_slug_releases"
 
 
 def stale_releases(
-    releases: Sequence[Release], slugs: Collection[str], active: Collection[str], max_idle_slugs: int
+    releases: Sequence[Release], slugs: Collection[str], active_ids: Collection[str], max_idle_slugs: int
 ) -> list[Release]:
     """Return the releases whose slug is idle and not among the `max_idle_slugs` newest idle slugs.
 
-    `releases` are those of one app, newest first. `slugs` holds the IDs of all slugs, and `active` the IDs of the
-    releases that must be kept.
+    `releases` are those of one app, newest first. `slugs` holds the IDs of all slugs, and `active_ids` the IDs of
+    the releases that must be kept.
     """
     slug_of = {release.id: next((id for id in release.artifact_ids if id in slugs), "") for release in releases}
-    running = {slug_of[release.id] for release in releases if release.id in active}
-    idle = list(dict.fromkeys(slug for slug in slug_of.values() if slug and slug not in running))
-    return [release for release in releases if slug_of[release.id] in idle[max_idle_slugs:]]
+    active_slugs = {slug_of[release.id] for release in releases if release.id in active_ids}
+    idle_slugs = list(dict.fromkeys(slug for slug in slug_of.values() if slug and slug not in active_slugs))
+    return [release for release in releases if slug_of[release.id] in idle_slugs[max_idle_slugs:]]
 
 
 class AgeTracker:
@@ -57,18 +57,18 @@ class AgeTracker:
 
 
 class GarbageCollector:
-    """The garbage collector of the leading controller."""
+    """The garbage collector of the controller leader."""
 
     def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker) -> None:
         self._store = store
         self._desired = desired
         self._hosts = hosts
-        self._deleted_apps, self._releases, self._slugs = AgeTracker(), AgeTracker(), AgeTracker()
+        self._deleted_app_ages, self._release_ages, self._slug_ages = AgeTracker(), AgeTracker(), AgeTracker()
 
     async def run(self) -> None:
         """Clean up after deleted apps until cancelled."""
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(GC_INTERVAL_S)
             try:
                 if self._desired.is_current:
                     await self.collect_deleted_apps()
@@ -78,8 +78,10 @@ class GarbageCollector:
     async def collect_deleted_apps(self) -> None:
         """Remove the remaining data of every deleted app whose last job has ended."""
         await self._remove_logs()
-        apps_with_jobs = {job.spec.labels.get("app") for job in self._hosts.jobs() if job.status not in ENDED}
-        for app_id in self._deleted_apps.older_than(INTERVAL_S, self._desired.deleted_apps):
+        apps_with_jobs = {
+            job.spec.labels.get("app") for job in self._hosts.jobs() if job.status not in TERMINAL_JOB_STATUSES
+        }
+        for app_id in self._deleted_app_ages.older_than(GC_INTERVAL_S, self._desired.deleted_apps):
             if app_id not in apps_with_jobs:
                 if await self._remove_volumes(app_id):
                     await self._store.remove_app_from_ssh_keys(app_id)
@@ -91,7 +93,7 @@ class GarbageCollector:
             for job in list(host.jobs.values()):
                 labels = job.spec.labels
                 is_app_job = {"app", "app_name", "release"} <= labels.keys()
-                if not is_app_job or job.status not in ENDED or labels["app"] in self._desired.apps:
+                if not is_app_job or job.status not in TERMINAL_JOB_STATUSES or labels["app"] in self._desired.apps:
                     continue
                 try:
                     if await self._store.raw.get(keyspace.app(labels["app"])) is None:  # the watch may lag
@@ -102,23 +104,23 @@ class GarbageCollector:
 
     async def sweep(self) -> None:
         """Remove releases that are too old to roll back to, then the slugs that no release uses."""
-        old_release_ids = self._releases.older_than(
-            SLUG_MIN_AGE_S, [release.id for release in await self._store.list_of(keyspace.RELEASES, Release)]
+        old_release_ids = self._release_ages.older_than(
+            SLUG_MIN_AGE_S, [release.id for release in await self._store.list_of(keyspace.RELEASES_PREFIX, Release)]
         )
         slugs = {artifact.id for artifact in await self._store.all_artifacts() if artifact.kind == "slug"}
         for app in list(self._desired.apps.values()):
             releases = await self._store.history(app.id)
             # Rejected pushes must not displace the release that a rollback would restore.
-            previous = [
+            rollback_targets = [
                 release_history.rollback_target(releases, release)
                 for release in releases
                 if release.id == app.release_id
             ]
-            protected = self._active_release_ids(app) | {release.id for release in previous if release}
-            for release in stale_releases(releases, slugs, protected, _max_idle_slugs(app)):
+            protected_ids = self._active_release_ids(app) | {release.id for release in rollback_targets if release}
+            for release in stale_releases(releases, slugs, protected_ids, _max_idle_slugs(app)):
                 if release.id in old_release_ids and await self._store.remove_release(app, release.id):
                     log.info("removed old release v%d of %s", release.number, app.name)
-        await self._store.delete_unused_slugs(self._slugs.older_than(SLUG_MIN_AGE_S, slugs))
+        await self._store.delete_unused_slugs(self._slug_ages.older_than(SLUG_MIN_AGE_S, slugs))
 
     def _active_release_ids(self, app: App) -> set[str]:
         formations = [formation for formation in self._desired.formations_of(app.id) if formation.processes]

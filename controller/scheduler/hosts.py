@@ -1,4 +1,4 @@
-"""Track all hosts and their jobs, so that the controller knows what is running without polling.
+"""Track all hosts and their jobs, so that the controller has the observed state without polling.
 
 Hosts are the instances of the `hostd` service. Each host has an event stream (a snapshot, a `current` marker, then
 changes) that is reopened whenever it breaks. Only hosts store jobs. The last known jobs of an unreachable host still
@@ -25,10 +25,10 @@ from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
 from hostd.client import HostClient, NodeRecords
-from hostd.types import ENDED, Condition, Job, JobSpec, Node, serious_conditions
+from hostd.types import TERMINAL_JOB_STATUSES, Condition, Job, JobSpec, Node, serious_conditions
 
 log = logging.getLogger(__name__)
-SERVICE = "hostd"
+HOSTD_SERVICE = "hostd"
 _RETRY_DELAYS_S = (0.1, 0.2, 0.5, 1.0, 2.0)
 _REJECTED_JOBS_MAX = 100
 CONCURRENT_STARTS_MAX = 8
@@ -142,10 +142,10 @@ class HostTracker:
         self.by_id: dict[str, TrackedHost] = {}
         self._last_jobs: dict[str, list[Job]] = {}
         self._has_host_list = False
-        self._rejected: deque[Job] = deque(maxlen=_REJECTED_JOBS_MAX)
+        self._rejected_jobs: deque[Job] = deque(maxlen=_REJECTED_JOBS_MAX)
         self._rejected_times: dict[str, JobTimes] = {}
         self._failures: deque[tuple[float, Workload, str]] = deque(maxlen=_FAILURES_MAX)
-        self._stop_requested: set[str] = set()
+        self._stop_requested_ids: set[str] = set()
         self.notifier = ChangeNotifier()
         self.listener: Callable[[Job | None, Job, bool], None] | None = None
         """Called on each job change with the old job (or `None`), the new job, and `JobTimes.is_change_observed`."""
@@ -179,13 +179,13 @@ class HostTracker:
         """Yield every job that a host has a record of, then the most recently rejected jobs."""
         for host in self.by_id.values():
             yield from host.jobs.values()
-        yield from self._rejected
+        yield from self._rejected_jobs
 
     def job(self, job_id: str) -> Job | None:
         for host in self.by_id.values():
             if (job := host.jobs.get(job_id)) is not None:
                 return job
-        return next((job for job in self._rejected if job.spec.id == job_id), None)
+        return next((job for job in self._rejected_jobs if job.spec.id == job_id), None)
 
     def host_of(self, job_id: str) -> TrackedHost:
         """Return the host of a job. Raises `AppJobNotFound`."""
@@ -202,13 +202,13 @@ class HostTracker:
     def failures(self, workload: Workload) -> Counter[str]:
         """Count a workload's recent failed starts and OOM kills by host ID."""
         now_s = clock.monotonic_s()
-        recent = sorted(
+        recent_failures = sorted(
             (failure_time_s, host_id)
             for failure_time_s, failed_workload, host_id in self._failures
             if failed_workload == workload and now_s - failure_time_s < FAILURE_PENALTY_MAX_S
         )
-        counts = Counter(host_id for _, host_id in recent)
-        for host_id, last_s in {host_id: failure_time_s for failure_time_s, host_id in recent}.items():
+        counts = Counter(host_id for _, host_id in recent_failures)
+        for host_id, last_s in {host_id: failure_time_s for failure_time_s, host_id in recent_failures}.items():
             if now_s - last_s >= FAILURE_PENALTY_S * 2 ** (counts[host_id] - 1):
                 del counts[host_id]
         return counts
@@ -223,7 +223,7 @@ class HostTracker:
 
     def was_stop_requested(self, job_id: str) -> bool:
         """Return whether the job was observed in the `stopping` state."""
-        return job_id in self._stop_requested
+        return job_id in self._stop_requested_ids
 
     def drop_unconfirmed_jobs(self) -> None:
         """Remove the fleet's jobs that were requested but that no host has confirmed."""
@@ -268,14 +268,18 @@ class HostTracker:
         host = self.host_of(job_id)
         job = await host.client.stop(job_id)
         tracked_job = host.jobs.get(job_id)
-        if tracked_job is not None and tracked_job.status not in ENDED and tracked_job.status != "stopping":
+        if (
+            tracked_job is not None
+            and tracked_job.status not in TERMINAL_JOB_STATUSES
+            and tracked_job.status != "stopping"
+        ):
             self._record_job(host, job)
 
     def record_rejection(self, job: Job) -> None:
         """Record a job that its host rejected, so that users and rollouts can see the reason."""
-        if len(self._rejected) == _REJECTED_JOBS_MAX:
-            self._rejected_times.pop(self._rejected[0].spec.id, None)
-        self._rejected.append(job)
+        if len(self._rejected_jobs) == _REJECTED_JOBS_MAX:
+            self._rejected_times.pop(self._rejected_jobs[0].spec.id, None)
+        self._rejected_jobs.append(job)
         self._rejected_times[job.spec.id] = JobTimes(clock.monotonic_s(), clock.monotonic_s(), True)
         self._publish_change(None, job, is_change_observed=True)
 
@@ -289,7 +293,7 @@ class HostTracker:
             delays_s = iter(_RETRY_DELAYS_S)
             while True:
                 try:
-                    async for event in self._services.watch(SERVICE):
+                    async for event in self._services.watch(HOSTD_SERVICE):
                         delays_s = iter(_RETRY_DELAYS_S)
                         if event.kind == "current":
                             self._has_host_list, self._last_loss_s = True, clock.monotonic_s()
@@ -349,19 +353,19 @@ class HostTracker:
     async def _watch_host(self, host: TrackedHost) -> None:
         attempt = 0
         while True:
-            missing = set(host.jobs)  # jobs absent from the snapshot were removed while disconnected
+            unreported_job_ids = set(host.jobs)  # jobs absent from the snapshot were removed while disconnected
             try:
                 async for event in host.client.events():
                     attempt = 0
                     if event.kind == "current":
-                        while missing:
-                            self._remove_job(host, missing.pop())
+                        while unreported_job_ids:
+                            self._remove_job(host, unreported_job_ids.pop())
                         host.is_current = host.has_reported_jobs = True
                         self._update_host_info(host)
                     elif event.job is not None and event.kind == "removed":
                         self._remove_job(host, event.job.spec.id)
                     elif event.job is not None:
-                        missing.discard(event.job.spec.id)
+                        unreported_job_ids.discard(event.job.spec.id)
                         self._record_job(
                             host, event.job, is_change_observed=host.has_reported_jobs, host_now_s=event.timestamp
                         )
@@ -379,7 +383,7 @@ class HostTracker:
         host.jobs.pop(job_id, None)
         host.times.pop(job_id, None)
         self.fleet.remove(job_id)
-        self._stop_requested.discard(job_id)
+        self._stop_requested_ids.discard(job_id)
         self.notifier.notify()
 
     def _record_job(
@@ -388,23 +392,25 @@ class HostTracker:
         if self.by_id.get(host.id) is not host:
             return  # the host left the cluster while a request to it was in flight
         before = host.jobs.get(job.spec.id)
-        if before == job or (before is not None and before.status in ENDED and job.status not in ENDED):
+        if before == job or (
+            before is not None and before.status in TERMINAL_JOB_STATUSES and job.status not in TERMINAL_JOB_STATUSES
+        ):
             return  # unchanged, or a response that is older than the event stream
         host.jobs[job.spec.id] = job
         now_s = clock.monotonic_s()
         created_s = host.times[job.spec.id].created_s if before else now_s - max(0.0, host_now_s - job.created_at)
         age_s = 0.0 if is_change_observed else max(0.0, host_now_s - (job.ended_at or job.started_at or job.created_at))
         host.times[job.spec.id] = JobTimes(created_s, now_s - age_s, is_change_observed)
-        if job.status in ENDED:
+        if job.status in TERMINAL_JOB_STATUSES:
             self.fleet.remove(job.spec.id)
         else:
             self.fleet.put(observed_job(job, host.id, created_s))
         if job.status == "stopping":
-            self._stop_requested.add(job.spec.id)
+            self._stop_requested_ids.add(job.spec.id)
         self._publish_change(before, job, is_change_observed=is_change_observed)
 
     def _publish_change(self, before: Job | None, job: Job, *, is_change_observed: bool) -> None:
-        if may_be_node_fault(job) and (before is None or before.status not in ENDED):
+        if may_be_node_fault(job) and (before is None or before.status not in TERMINAL_JOB_STATUSES):
             self._failures.append((self.times(job).changed_s, workload_of(group_of(job)), job.host_id))
         if self.listener:
             self.listener(before, job, is_change_observed)

@@ -1,4 +1,4 @@
-"""The scheduler's reconciliation loop, which runs in the leading controller.
+"""The scheduler's reconciliation loop, which runs in the controller leader.
 
 Changed apps are reconciled immediately, and all apps every `RESYNC_INTERVAL_S`. The decisions are pure functions in
 `diff`, `placement` and `backoff`. This module holds the state between passes: unconfirmed starts, waiting groups and
@@ -23,7 +23,7 @@ from controller.scheduler.gc import AgeTracker, GarbageCollector
 from controller.scheduler.hosts import HostTracker, group_of
 from controller.scheduler.observed import Workload, claim_of, workload_of
 from controller.scheduler.placement import (
-    Constraints,
+    PlacementConstraints,
     explain_unplaceable,
     improves_balance,
     is_last_resort,
@@ -41,7 +41,7 @@ from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
 from hostd.client import NodeRecords
 from hostd.errors import HostFull, StaleLeader
-from hostd.types import ENDED, Job, JobSpec
+from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec
 from router.client import Routes
 
 log = logging.getLogger(__name__)
@@ -90,15 +90,15 @@ class Scheduler:
         """The hosts chosen for volumes that are being created, so that all jobs of a volume go to the same one."""
         self._crashes: defaultdict[str, dict[JobGroup, CrashHistory]] = defaultdict(dict)
         self._tasks = asyncio.TaskGroup()
-        self._starting: dict[str, asyncio.Task[None]] = {}
-        self._stopping: set[str] = set()
-        self._moving: set[str] = set()
+        self._start_tasks: dict[str, asyncio.Task[None]] = {}
+        self._stopping_job_ids: set[str] = set()
+        self._moving_job_ids: set[str] = set()
         self._last_rebalance: tuple[str, float] = ("", 0.0)
         """The ID of the job that was last chosen for rebalancing, and the monotonic time of that choice."""
         self._next_rebalance_s = 0.0
         self._last_move_s: dict[Workload, float] = {}
-        self._usable_hosts = AgeTracker()
-        self._orphan_routes = AgeTracker()
+        self._usable_host_ages = AgeTracker()
+        self._orphan_route_ages = AgeTracker()
         self._next_reconcile_s: dict[str, float] = {}
         """By app ID, the monotonic time at which to reconcile the app even if nothing changes."""
         self._next_resync_s = 0.0
@@ -107,7 +107,7 @@ class Scheduler:
         self._tcp_services: frozenset[str] | None = None
         """The services that TCP routes point to, cached for one pass."""
         self._events: asyncio.Queue[Put] = asyncio.Queue(EVENT_QUEUE_MAX)
-        self.waiting: dict[str, dict[JobGroup, str]] = {}
+        self.waiting_reasons: dict[str, dict[JobGroup, str]] = {}
         """By app ID, the groups that are short of jobs because no host is eligible, with the reason."""
         self._published_waiting: dict[str, dict[str, str]] | None = None
 
@@ -161,7 +161,7 @@ class Scheduler:
             await self._reconcile_app(app_id, now_s)
         waiting = {
             app_id: {group.type: reason for group, reason in reasons.items()}
-            for app_id, reasons in self.waiting.items()
+            for app_id, reasons in self.waiting_reasons.items()
         }
         if waiting != self._published_waiting:
             await self._store.set_waiting(waiting)
@@ -174,21 +174,21 @@ class Scheduler:
     def _due_apps(self, now_s: float) -> list[str]:
         """Return the apps to reconcile: changed apps, waiting apps if there is new capacity, and periodically all."""
         fleet, desired = self._fleet, self._desired
-        due = (
+        due_app_ids = (
             fleet.changed_app_ids
             | desired.changed_app_ids
             | {id for id, due_s in self._next_reconcile_s.items() if due_s <= now_s}
         )
         if fleet.has_new_capacity:
-            due |= self.waiting.keys() | self._global_apps
+            due_app_ids |= self.waiting_reasons.keys() | self._global_apps
         if now_s >= self._next_resync_s:
             self._next_resync_s = now_s + RESYNC_INTERVAL_S
-            self._moving &= fleet.jobs.keys()
-            due |= desired.apps.keys() | desired.deleted_apps.keys() | fleet.apps()
+            self._moving_job_ids &= fleet.jobs.keys()
+            due_app_ids |= desired.apps.keys() | desired.deleted_apps.keys() | fleet.app_ids()
         fleet.changed_app_ids.clear()
         desired.changed_app_ids.clear()
         fleet.has_new_capacity = False
-        return sorted(due)
+        return sorted(due_app_ids)
 
     async def _reconcile_app(self, app_id: str, now_s: float) -> None:
         """Start and stop the jobs of one app to match its desired state."""
@@ -199,7 +199,7 @@ class Scheduler:
 
         def make_plan() -> ReconcilePlan:
             jobs, deleted_apps = self._fleet.jobs_of(app_id), self._desired.deleted_apps
-            evicted = self._fleet.evicted(jobs) | self._moving
+            evicted = self._fleet.evicted_job_ids(jobs) | self._moving_job_ids
             return diff(
                 counts,
                 jobs,
@@ -216,13 +216,13 @@ class Scheduler:
             plan = make_plan()
             self._place_all(app_id, [(start, templates.get(start.group)) for start in plan.starts])
         else:
-            self.waiting.pop(app_id, None)
+            self.waiting_reasons.pop(app_id, None)
             if not plan.missing and not plan.stops:
                 await self._spread(app_id, counts.keys() - global_hosts.keys(), now_s)
         for stop in plan.stops:
             self._request_stop(stop)
-        if retry_times := [retry_s for group, retry_s in backing_off.items() if group in plan.missing]:
-            self._requeue(app_id, min(retry_times))
+        if retry_times_s := [retry_s for group, retry_s in backing_off.items() if group in plan.missing]:
+            self._requeue(app_id, min(retry_times_s))
 
     async def _spread(self, app_id: str, groups: Collection[JobGroup], now_s: float) -> None:
         """Move one job of each group if a host has far fewer of them, for example after recovering from an outage."""
@@ -240,30 +240,30 @@ class Scheduler:
             constraints = constraints_of(group, process, {}, self._hosts) if process else None
             if constraints and (candidate := job_to_spread(jobs, constraints, self._fleet.by_load())):
                 log.info("moving %s from %s to a node with fewer jobs of its type", candidate.id, candidate.host_id)
-                self._moving.add(candidate.id)
+                self._moving_job_ids.add(candidate.id)
                 self._requeue(app_id, now_s)
 
     async def _rebalance(self, now_s: float) -> None:
         """Move one job of any app to a much less loaded host. The job stops once its replacement is up."""
         fleet = self._fleet
-        usable = [
+        usable_host_ids = [
             host.id
             for host in fleet.hosts.values()
             if host.info.is_reachable and not host.info.is_unhealthy and not host.info.is_draining
         ]
-        stable_hosts = self._usable_hosts.older_than(STABLE_AFTER_S, usable)  # excludes flapping nodes
+        stable_hosts = self._usable_host_ages.older_than(STABLE_AFTER_S, usable_host_ids)  # excludes flapping nodes
         self._next_rebalance_s = now_s + REBALANCE_INTERVAL_S
-        if (last := fleet.jobs.get(self._last_rebalance[0])) and last.id in self._moving:
+        if (moved_job := fleet.jobs.get(self._last_rebalance[0])) and moved_job.id in self._moving_job_ids:
             if now_s - self._last_rebalance[1] > MOVE_TIMEOUT_S:
-                self._moving.discard(last.id)  # its replacement did not come up and is now surplus
-                self._requeue(last.group.app_id, now_s)
+                self._moving_job_ids.discard(moved_job.id)  # its replacement did not come up and is now surplus
+                self._requeue(moved_job.group.app_id, now_s)
             return
         self._last_move_s = {
             workload: time_s for workload, time_s in self._last_move_s.items() if now_s - time_s < MOVE_COOLDOWN_S
         }
         if len(stable_hosts) > 1 and (job := await self._job_to_rebalance(stable_hosts, now_s)):
             log.info("moving %s from %s to a less loaded node", job.id, job.host_id)
-            self._moving.add(job.id)
+            self._moving_job_ids.add(job.id)
             self._last_rebalance, self._last_move_s[workload_of(job.group)] = (job.id, now_s), now_s
             self._requeue(job.group.app_id, now_s)
         else:
@@ -274,12 +274,12 @@ class Scheduler:
         jobs = [job for job in fleet.jobs.values() if job.group.type and job.state != "stopping"]
         for job in jobs:
             load[job.host_id] += job.claim.cpu_weight
-        per_cpu = {id: load[id] / fleet.hosts[id].info.cpus for id in stable_hosts}
-        lowest = min(per_cpu.values())
+        load_per_cpu = {id: load[id] / fleet.hosts[id].info.cpus for id in stable_hosts}
+        lowest_load = min(load_per_cpu.values())
         busy_apps = {deployment.app_id for deployment in self._desired.active_deployments()}
         busy_apps |= {job.group.app_id for job in jobs if job.state != "up" or now_s - job.created_at < STABLE_AFTER_S}
-        for job in sorted(jobs, key=lambda job: (-per_cpu.get(job.host_id, 0), job.id)):
-            if per_cpu.get(job.host_id, 0) <= lowest:
+        for job in sorted(jobs, key=lambda job: (-load_per_cpu.get(job.host_id, 0), job.id)):
+            if load_per_cpu.get(job.host_id, 0) <= lowest_load:
                 break
             is_unmovable = job.is_singleton or job.claim.is_pinned or workload_of(job.group) in self._last_move_s
             process = None if is_unmovable or job.group.app_id in busy_apps else await self._process_type(job.group)
@@ -350,11 +350,11 @@ class Scheduler:
             start.group: reason for start, template in starts if template and (reason := self._place(start, template))
         }
         for group, reason in waiting.items():
-            if group not in self.waiting.get(app_id, ()):
+            if group not in self.waiting_reasons.get(app_id, ()):
                 log.warning("%s is waiting: %s", "/".join(group), reason)
-        self.waiting.pop(app_id, None)
+        self.waiting_reasons.pop(app_id, None)
         if waiting:
-            self.waiting[app_id] = waiting
+            self.waiting_reasons[app_id] = waiting
 
     def _place(self, start: StartAction, template: JobTemplate) -> str:
         """Choose a host for each missing job and start it. Return why a job has to wait, or an empty string."""
@@ -388,24 +388,24 @@ class Scheduler:
                     spec.id, group, host_id, "pending", clock.monotonic_s(), False, spec.is_singleton, constraints.claim
                 )
             )
-            self._starting[spec.id] = self._tasks.create_task(self._start(host_id, spec, template.app, names))
+            self._start_tasks[spec.id] = self._tasks.create_task(self._start(host_id, spec, template.app, names))
         return ""
 
     async def _start(self, host_id: str, spec: JobSpec, app: App, volumes: Sequence[str]) -> None:
         """Start a job on a host, retrying with the same ID for as long as the job is in the fleet."""
         log.info("starting %s on %s", spec.id, host_id)
         attempts = 0
-        attached: JobSpec | None = None
+        attached_spec: JobSpec | None = None
         try:
             while spec.id in self._fleet.jobs:
                 try:
-                    if attached is None:  # a retry must send the same spec
+                    if attached_spec is None:  # a retry must send the same spec
                         with_ports = await self._with_ports(app, host_id, spec)
-                        attached = await self._volumes.attach(app, host_id, with_ports, volumes)
-                    await self._hosts.start(host_id, attached)
+                        attached_spec = await self._volumes.attach(app, host_id, with_ports, volumes)
+                    await self._hosts.start(host_id, attached_spec)
                     return
                 except StaleLeader:
-                    return  # not a job failure; the next leader decides again
+                    return  # This is not a job failure. The next leader reconciles the app again.
                 except VolumeUnavailable as error:
                     # Not a job failure. The job waits once the volume's record shows the problem.
                     log.warning("failed to start %s: %s", spec.id, error.message)
@@ -424,7 +424,7 @@ class Scheduler:
                     log.warning("failed to start %s: %s", spec.id, error.message)
                 await asyncio.sleep(0.5 * min(attempts, START_ATTEMPTS_MAX))
         finally:
-            self._starting.pop(spec.id, None)
+            self._start_tasks.pop(spec.id, None)
             for name in volumes:
                 self._new_volume_hosts.pop(name, None)
 
@@ -447,8 +447,8 @@ class Scheduler:
 
     def _request_stop(self, stop: StopAction) -> None:
         host = self._fleet.hosts.get(stop.host_id)
-        if stop.job_id not in self._stopping and host is not None and host.info.is_reachable:
-            self._stopping.add(stop.job_id)
+        if stop.job_id not in self._stopping_job_ids and host is not None and host.info.is_reachable:
+            self._stopping_job_ids.add(stop.job_id)
             self._tasks.create_task(self._stop(stop))
 
     async def _stop(self, stop: StopAction) -> None:
@@ -457,7 +457,7 @@ class Scheduler:
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 if self._hosts.job(stop.job_id) is None:  # the host may have the job if only its response was lost
-                    if start := self._starting.get(stop.job_id):
+                    if start := self._start_tasks.get(stop.job_id):
                         start.cancel()
                     await self._hosts.by_id[stop.host_id].client.stop(stop.job_id)
                     self._fleet.remove(stop.job_id)
@@ -470,7 +470,7 @@ class Scheduler:
             if job is not None:
                 self._requeue(job.group.app_id, clock.monotonic_s() + RETRY_DELAY_S)
         finally:
-            self._stopping.discard(stop.job_id)
+            self._stopping_job_ids.discard(stop.job_id)
             self._hosts.notifier.notify()
 
     # Job events
@@ -481,14 +481,18 @@ class Scheduler:
             app_job = translate.app_job_of(job)
             if app_job.app_id and not self._events.full():
                 self._events.put_nowait(event_put("job", app_job.app_id, app_job.id, app_job))
-            has_failed = job.status in ENDED and job.exit_status != 0
+            has_failed = job.status in TERMINAL_JOB_STATUSES and job.exit_status != 0
             if has_failed and job.spec.labels.get("purpose") == "release" and not self._events.full():
                 self._events.put_nowait(outcome_put(app_job.app_id, app_job.release_id, "the release command failed"))
 
     def _record_exit(self, before: Job | None, job: Job) -> None:
         """Add an unrequested exit to the group's crash history, once per job."""
         group = group_of(job)
-        if not group.type or job.status not in ENDED or (before is not None and before.status in ENDED):
+        if (
+            not group.type
+            or job.status not in TERMINAL_JOB_STATUSES
+            or (before is not None and before.status in TERMINAL_JOB_STATUSES)
+        ):
             return
         # The stop may also have been requested by another controller or by an operator on the host.
         if job.is_stop_requested or self._hosts.was_stop_requested(job.spec.id):
@@ -533,7 +537,7 @@ class Scheduler:
         orphans = [
             route.id for route in await self._routes.list() if route.owner and route.owner not in self._desired.apps
         ]
-        for route_id in self._orphan_routes.older_than(SWEEP_INTERVAL_S, orphans):
+        for route_id in self._orphan_route_ages.older_than(SWEEP_INTERVAL_S, orphans):
             log.info("removing route %s because its app no longer exists", route_id)
             await self._routes.remove(route_id)
         addresses = [node.address for node in await NodeRecords(self._store.raw).list()]
@@ -543,9 +547,9 @@ class Scheduler:
 
 def constraints_of(
     group: JobGroup, process: ProcessType, volume_hosts: Mapping[str, str], hosts: HostTracker
-) -> Constraints:
+) -> PlacementConstraints:
     """Return the placement constraints of a formation's job. `volume_hosts` maps volume names to host IDs."""
-    return Constraints(
+    return PlacementConstraints(
         workload_of(group),
         claim_of(process.ports, process.volumes, process.resources, is_platform=bool(process.grants)),
         process.tags,

@@ -75,15 +75,15 @@ class HostLoad:
 
     def account(self, job: ObservedJob, sign: int) -> None:
         """Add a job's claim to the totals (`sign=1`) or subtract it (`sign=-1`)."""
-        _add(self.jobs_by_workload, workload_of(job.group), sign)
+        _add_count(self.jobs_by_workload, workload_of(job.group), sign)
         for number in job.claim.ports:
-            _add(self.ports, number, sign)
+            _add_count(self.ports, number, sign)
         self.memory_bytes += sign * job.claim.memory_bytes
         self.cpu_weight += sign * job.claim.cpu_weight
         (self.job_ids.add if sign > 0 else self.job_ids.discard)(job.id)
 
 
-def _add(counts: dict[T, int], key: T, number: int) -> None:
+def _add_count(counts: dict[T, int], key: T, number: int) -> None:
     counts[key] = counts.get(key, 0) + number
     if not counts[key]:
         del counts[key]
@@ -113,11 +113,11 @@ class Fleet:
     def jobs_of(self, app_id: str) -> list[ObservedJob]:
         return [self.jobs[id] for id in self._job_ids_by_app.get(app_id, ())]
 
-    def apps(self) -> set[str]:
+    def app_ids(self) -> set[str]:
         """Return the IDs of the apps that have jobs."""
         return set(self._job_ids_by_app)
 
-    def evicted(self, jobs: Iterable[ObservedJob]) -> set[str]:
+    def evicted_job_ids(self, jobs: Iterable[ObservedJob]) -> set[str]:
         """Return the IDs of the jobs that are on a draining host and are not pinned to it."""
         return {job.id for job in jobs if self.hosts[job.host_id].info.is_draining and not job.claim.is_pinned}
 

@@ -20,7 +20,7 @@ LISTED_HOSTS_MAX = 3
 
 
 @dataclass(frozen=True)
-class Constraints:
+class PlacementConstraints:
     """A job's requirements on its host. `volume_hosts` maps volume names to host IDs."""
 
     workload: Workload
@@ -32,7 +32,7 @@ class Constraints:
     """The number of recent failures of this workload, by host ID."""
 
 
-def rejection_reason(constraints: Constraints, host: HostLoad) -> str:
+def rejection_reason(constraints: PlacementConstraints, host: HostLoad) -> str:
     """Return why a host cannot run the job, or an empty string if it can."""
     info, claim = host.info, constraints.claim
     for volume, host_id in constraints.volume_hosts.items():
@@ -53,7 +53,7 @@ def rejection_reason(constraints: Constraints, host: HostLoad) -> str:
     return ""
 
 
-def place(constraints: Constraints, hosts: Iterable[HostLoad]) -> str | None:
+def place(constraints: PlacementConstraints, hosts: Iterable[HostLoad]) -> str | None:
     """Return the ID of the best eligible host, or `None`. `hosts` must be sorted by ascending load."""
     best: HostLoad | None = None
     lowest_cost = (False, 0, 0)
@@ -70,7 +70,7 @@ def place(constraints: Constraints, hosts: Iterable[HostLoad]) -> str | None:
     return best.id if best is not None else None
 
 
-def is_last_resort(constraints: Constraints, host: HostLoad) -> bool:
+def is_last_resort(constraints: PlacementConstraints, host: HostLoad) -> bool:
     """Return whether a host is only a last resort for this job."""
     return host.info.is_unhealthy or bool(constraints.failures.get(host.id))
 
@@ -85,12 +85,12 @@ def improves_balance(job: ObservedJob, source: HostLoad, target: HostLoad, cpu_w
     workload, weight = workload_of(job.group), job.claim.cpu_weight
     if target.jobs_by_workload.get(workload, 0) >= source.jobs_by_workload.get(workload, 0):
         return False
-    after = (cpu_weight.get(target.id, 0) + weight) / target.info.cpus
-    return weight > 0 and after <= (cpu_weight[source.id] - 2 * weight) / source.info.cpus
+    new_target_load = (cpu_weight.get(target.id, 0) + weight) / target.info.cpus
+    return weight > 0 and new_target_load <= (cpu_weight[source.id] - 2 * weight) / source.info.cpus
 
 
 def job_to_spread(
-    jobs: Sequence[ObservedJob], constraints: Constraints, hosts: Iterable[HostLoad]
+    jobs: Sequence[ObservedJob], constraints: PlacementConstraints, hosts: Iterable[HostLoad]
 ) -> ObservedJob | None:
     """Return the job of a group to move, if an eligible host runs at least two fewer of the group's jobs."""
     counts = Counter(job.host_id for job in jobs)
@@ -103,7 +103,7 @@ def job_to_spread(
     return max((job for job in jobs if job.host_id == host_id), key=lambda job: (job.created_at, job.id))
 
 
-def explain_unplaceable(constraints: Constraints, hosts: Iterable[HostLoad]) -> str:
+def explain_unplaceable(constraints: PlacementConstraints, hosts: Iterable[HostLoad]) -> str:
     """Explain why no host is eligible, for example `no eligible node: already uses port 80 (one, two)`."""
     rejected: defaultdict[str, list[str]] = defaultdict(list)
     hosts = list(hosts)

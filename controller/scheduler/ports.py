@@ -27,7 +27,7 @@ from router.client import backend_ports, request_backend_ports
 
 log = logging.getLogger(__name__)
 
-PREFIX = "/ports/"
+RESERVATIONS_PREFIX = "/ports/"
 """Reservations by first port. Backups omit them because they describe the routers of this cluster only."""
 PORTS_PER_BLOCK = 8
 
@@ -42,18 +42,18 @@ class PortReservation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        return f"{PREFIX}{self.first}"
+        return f"{RESERVATIONS_PREFIX}{self.first}"
 
 
 class PortReservations:
-    """The cluster's port reservations, as the leading controller manages them."""
+    """The cluster's port reservations, which the controller leader manages."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._cache: dict[int, PortReservation] = {}
         self._lock = asyncio.Lock()
         self._request_id = ""
-        self._releasable: list[PortReservation] = []
+        self._release_candidates: list[PortReservation] = []
 
     async def assign(self, spec: JobSpec, jobs_on_host: int) -> JobSpec:
         """Return the spec with its automatic ports confined to the blocks of its process type.
@@ -65,7 +65,7 @@ class PortReservations:
             Unavailable: the store cannot be written.
         """
         app_id, type = spec.labels["app"], spec.labels["type"]
-        automatic = sum(not port.number for port in spec.ports)
+        automatic_port_count = sum(not port.number for port in spec.ports)
         async with self._lock:
             if not self._cache:
                 await self._load()
@@ -73,7 +73,9 @@ class PortReservations:
                 if port.number and port.protocol == "tcp":
                     await self._reserve_fixed(app_id, port.number)
             # Reserve ports for one extra job, because a host may not yet have freed those of a job that just ended.
-            while len(blocks := self._blocks(app_id, type)) * PORTS_PER_BLOCK < automatic * (jobs_on_host + 1):
+            while len(blocks := self._blocks(app_id, type)) * PORTS_PER_BLOCK < automatic_port_count * (
+                jobs_on_host + 1
+            ):
                 await self._reserve_block(app_id, type)
         ranges = tuple((block.first, block.last) for block in blocks)
         ports = tuple(port if port.number else msgspec.structs.replace(port, ranges=ranges) for port in spec.ports)
@@ -82,23 +84,23 @@ class PortReservations:
     async def release_unused(self, app_ids: Container[str], node_addresses: Collection[str]) -> None:
         """Free the reservations of apps other than `app_ids` that no router uses. Raises `Unavailable`.
 
-        Call it periodically: one call asks the routers, and the next one reads their replies.
+        Call it periodically. One call queries the routers, and the next one reads their replies.
         """
         async with self._lock:
-            if self._releasable:
+            if self._release_candidates:
                 replies = await backend_ports(self._store, self._request_id)
                 if replies.keys() >= set(node_addresses):
                     await self._release(app_ids, frozenset().union(*replies.values()))
             await self._load()
-            self._releasable = [
+            self._release_candidates = [
                 reservation for reservation in self._cache.values() if reservation.app_id not in app_ids
             ]
-            if self._releasable:
+            if self._release_candidates:
                 self._request_id = secrets.token_hex(8)
                 await request_backend_ports(self._store, self._request_id)
 
     async def _release(self, app_ids: Container[str], in_use: frozenset[int]) -> None:
-        for reservation in self._releasable:
+        for reservation in self._release_candidates:
             if reservation.app_id not in app_ids and in_use.isdisjoint(range(reservation.first, reservation.last + 1)):
                 self._cache.pop(reservation.first, None)
                 await self._store.txn(
@@ -143,6 +145,7 @@ class PortReservations:
 
     async def _load(self) -> None:
         stored = (
-            msgspec.json.decode(item.value, type=PortReservation) for item in (await self._store.range(PREFIX)).items
+            msgspec.json.decode(item.value, type=PortReservation)
+            for item in (await self._store.range(RESERVATIONS_PREFIX)).items
         )
         self._cache = {reservation.first: reservation for reservation in stored}

@@ -1,4 +1,4 @@
-"""Publish the apps that are not running as desired, for `hostd doctor`. Runs in the leading controller.
+"""Publish the apps that are not running as desired, for `hostd doctor`. Runs in the controller leader.
 
 A rollout or a change of scale is not a problem. A process type is reported if its jobs cannot be placed, keep failing,
 or stay below the desired count for longer than their start timeout. All durations are on the monotonic clock.
@@ -20,12 +20,12 @@ from controller.scheduler.volumes import problem_of
 from controller.state.store import ControllerStore
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import ENDED, PROBLEMS, Condition, Job
+from hostd.types import PROBLEMS_PREFIX, TERMINAL_JOB_STATUSES, Condition, Job
 
 log = logging.getLogger(__name__)
 
-PROBLEMS_KEY = PROBLEMS + "controller"
-INTERVAL_S = 5.0
+PROBLEMS_KEY = PROBLEMS_PREFIX + "controller"
+PUBLISH_INTERVAL_S = 5.0
 WAITING_GRACE_S = 5.0
 START_GRACE_S = 60.0
 CRASH_LOOP_FAILURES_MIN = 3
@@ -47,7 +47,7 @@ class AppProblems:
         self._store = store
         self._desired = desired
         self._hosts = hosts
-        self._waiting = waiting
+        self._waiting_reasons = waiting
         self._ended_job_ids: set[str] | None = None
         self._failures: defaultdict[JobGroup, list[tuple[float, Job]]] = defaultdict(list)
         self._degraded_since_s: dict[JobGroup, float] = {}
@@ -57,23 +57,26 @@ class AppProblems:
         published: list[Condition] | None = None
         while True:
             try:
-                if self._desired.is_current and (problems := await self._find(clock.monotonic_s())) != published:
+                if (
+                    self._desired.is_current
+                    and (problems := await self._find_problems(clock.monotonic_s())) != published
+                ):
                     await self._store.raw.put(PROBLEMS_KEY, msgspec.json.encode(problems))
                     published = problems
             except ServiceError as error:
                 log.warning("failed to publish app problems: %s", error.message)
                 published = None
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(PUBLISH_INTERVAL_S)
 
-    async def _find(self, now_s: float) -> list[Condition]:
+    async def _find_problems(self, now_s: float) -> list[Condition]:
         self._count_failures(now_s)
         problems, degraded_since_s = [], {}
-        deploying = {deployment.app_id for deployment in self._desired.active_deployments()}
+        deploying_app_ids = {deployment.app_id for deployment in self._desired.active_deployments()}
         for app in list(self._desired.apps.values()):
             for group, count in self._desired.counts(app.id).items():
                 jobs = [job for job in self._hosts.fleet.jobs_of(app.id) if job.group == group]
                 up_count = sum(job.state == "up" for job in jobs)
-                waiting = self._waiting().get(app.id, {}).get(group, "")
+                waiting = self._waiting_reasons().get(app.id, {}).get(group, "")
                 desired_count = max(count, len(jobs))  # a global process has count 1, and a job on each node
                 is_degraded = up_count < desired_count or bool(waiting)
                 if is_degraded:
@@ -83,11 +86,11 @@ class AppProblems:
                 if len(failures) >= CRASH_LOOP_FAILURES_MIN and (
                     is_degraded or now_s - failures[-1][0] < FAILURE_HOLD_S
                 ):
-                    kind, reason = "app-failing", f"keeps failing, most recently {_describe(failures[-1][1])}"
+                    kind, reason = "app-failing", f"keeps failing, most recently {_describe_failure(failures[-1][1])}"
                 elif waiting and degraded_s >= WAITING_GRACE_S:
                     kind, reason = "app-waiting", f"is waiting: {waiting}"
                 elif (
-                    app.id not in deploying
+                    app.id not in deploying_app_ids
                     and degraded_s > START_GRACE_S
                     and degraded_s > await self._start_timeout_s(group)
                 ):
@@ -119,7 +122,7 @@ class AppProblems:
 
     def _count_failures(self, now_s: float) -> None:
         """Record the unrequested exits since the last call. The first call ignores exits of unknown age."""
-        ended = {job.spec.id: job for job in self._hosts.jobs() if job.status in ENDED}
+        ended = {job.spec.id: job for job in self._hosts.jobs() if job.status in TERMINAL_JOB_STATUSES}
         for id in ended.keys() - self._ended_job_ids if self._ended_job_ids is not None else ():
             job = ended[id]
             if not job.is_stop_requested and job.end_reason != "lost":
@@ -133,7 +136,7 @@ class AppProblems:
                 del self._failures[group]
 
 
-def _describe(job: Job) -> str:
+def _describe_failure(job: Job) -> str:
     if job.error:
         return f"on node {job.host_id}: {job.error.message}"
     return f"on node {job.host_id}: {job.end_reason or 'exited'} with status {job.exit_status}"

@@ -41,9 +41,9 @@ ORIGIN_BOOTSTRAP = "bootstrap"
 SLUG_RUNNER = ("/bin/sh", "/app/.hostd/start")
 """The launcher in every slug. It runs a process type (`TYPE`) or a command (`-- COMMAND`) in the app's environment."""
 _GRANT_PATHS = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
-PLATFORM_CODE = "/opt/hostd"
+PLATFORM_CODE_DIR = "/opt/hostd"
 _RESERVED_LABELS = frozenset({"app", "app_name", "release", "type", "origin"})
-_STATES: Mapping[str, JobState] = {
+_JOB_STATE_BY_STATUS: Mapping[str, JobState] = {
     "pending": "pending",
     "starting": "starting",
     "running": "starting",
@@ -221,8 +221,8 @@ def one_off_spec(
     """Build the spec of a one-off job. The command is appended to the image's entrypoint or the slug's runner."""
     config = config_of(artifacts)
     release_id = release.id if release else ""
-    inherited = dict(release.env) if release and new.inherits_env else {}
-    terminal = {"TERM": "xterm-256color"} if new.has_tty else {}
+    inherited_env = dict(release.env) if release and new.inherits_env else {}
+    terminal_env = {"TERM": "xterm-256color"} if new.has_tty else {}
     labels = {key: value for key, value in new.labels.items() if key not in _RESERVED_LABELS}
     return JobSpec(
         id=id,
@@ -230,8 +230,8 @@ def one_off_spec(
         args=_one_off_args(new, artifacts),
         env={"PATH": DEFAULT_PATH}
         | config.env
-        | inherited
-        | terminal
+        | inherited_env
+        | terminal_env
         | new.env
         | _platform_env(app, release_id, "", host, ProcessType()),
         working_dir=new.working_dir or config.working_dir or "/",
@@ -243,7 +243,7 @@ def one_off_spec(
         has_log=new.has_log,
         volumes=new.volumes,
         resources=new.resources,
-        read_only_paths=(PLATFORM_CODE,) if new.args == BUILD_COMMAND else (),  # builds install packages elsewhere
+        read_only_paths=(PLATFORM_CODE_DIR,) if new.args == BUILD_COMMAND else (),  # builds install packages elsewhere
         can_bind_mount=new.can_bind_mount,
         inherits_proxy=new.inherits_proxy,
         labels=labels | {"app": app.id, "app_name": app.name, "release": release_id, "type": ""},
@@ -252,7 +252,7 @@ def one_off_spec(
 
 def state_of(job: Job) -> JobState:
     """Map hostd's job status to the controller's job state. A job is `up` once it is running and healthy."""
-    return "up" if job.status == "running" and job.is_up else _STATES[job.status]
+    return "up" if job.status == "running" and job.is_up else _JOB_STATE_BY_STATUS[job.status]
 
 
 def app_job_of(job: Job) -> AppJob:

@@ -1,4 +1,4 @@
-"""Locate volumes on the hosts, move them, and stop jobs that use a replaced copy. Runs in the leading controller.
+"""Locate volumes on the hosts, move them, and stop jobs that use a replaced copy. Runs in the controller leader.
 
 A move has four steps. Each is idempotent, so a new leader continues where the old one stopped.
 
@@ -29,7 +29,15 @@ from controller.types import NodeState
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, NotFound, ServiceError, Unavailable
 from hostd.errors import VolumeInUse
-from hostd.types import ENDED, Job, VolumeMove, VolumeName, VolumeRecord, VolumeSource, parse_volume_name
+from hostd.types import (
+    TERMINAL_JOB_STATUSES,
+    Job,
+    VolumeMove,
+    VolumeName,
+    VolumeRecord,
+    VolumeSource,
+    parse_volume_name,
+)
 
 log = logging.getLogger(__name__)
 INVENTORY_INTERVAL_S = 5.0
@@ -101,11 +109,15 @@ class VolumeManager:
 
     async def _stop_jobs_of_replaced_copies(self) -> None:
         for job in [job for host in self._reachable_hosts() for job in host.jobs.values()]:
-            if job.status in ENDED or job.status == "stopping" or not _mounts_replaced_copy(job, self._desired.volumes):
+            if (
+                job.status in TERMINAL_JOB_STATUSES
+                or job.status == "stopping"
+                or not _mounts_replaced_copy(job, self._desired.volumes)
+            ):
                 continue
             try:
                 async with asyncio.timeout(HOST_TIMEOUT_S):
-                    # The job may be newer than what the watch has delivered.
+                    # The job may be newer than the last watch event.
                     if _mounts_replaced_copy(job, await self._store.volumes(job.spec.labels["app"])):
                         log.info(
                             "stopping %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id

@@ -20,7 +20,7 @@ from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore
 from controller.types import App, AppVolume, NodeState, ProcessType, Release
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.client import HostClient
-from hostd.types import BUILD_CACHE, JobSpec, VolumeMove, VolumeName, VolumeRecord
+from hostd.types import BUILD_CACHE_VOLUME, JobSpec, VolumeMove, VolumeName, VolumeRecord
 
 
 def new_volume_id() -> str:
@@ -64,13 +64,13 @@ def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
 
 def _empty_replacement(volume: VolumeRecord, host_id: str, *, deletes_old: bool) -> VolumeRecord:
     """Return the record of an empty replacement for `volume`. Older copies are kept unless `deletes_old` is set."""
-    old = {volume.name_on_host: volume.host_id} if volume.host_id else {}
-    obsolete = volume.obsolete_copies | old if deletes_old else {}
+    old_copy = {volume.name_on_host: volume.host_id} if volume.host_id else {}
+    obsolete = volume.obsolete_copies | old_copy if deletes_old else {}
     return replace(volume, id=new_volume_id(), host_id=host_id, state="new", error="", obsolete_copies=obsolete)
 
 
 class AppVolumes:
-    """The volumes of all apps. Any controller may call these methods; the leader carries out the moves."""
+    """The volumes of all apps. Any controller may call these methods. The leader performs the moves."""
 
     def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
         self._store = store
@@ -92,7 +92,7 @@ class AppVolumes:
         return [
             self._to_app_volume(record)
             for record in (await self._store.volumes(app.id)).values()
-            if record.name != BUILD_CACHE
+            if record.name != BUILD_CACHE_VOLUME
         ]
 
     def _to_app_volume(self, volume: VolumeRecord) -> AppVolume:
@@ -121,12 +121,12 @@ class AppVolumes:
         if host is None:
             raise NotFound(f"host {host_id} is no longer registered", retry=True)
         names_on_host = {
-            name: (await self._ensure(app, name, host_id, host.client)).name_on_host for name in sorted(names)
+            name: (await self._ensure_volume(app, name, host_id, host.client)).name_on_host for name in sorted(names)
         }
         mounts = tuple(replace(mount, name=names_on_host.get(mount.name, mount.name)) for mount in spec.volumes)
         return replace(spec, volumes=mounts)
 
-    async def _ensure(self, app: App, full_name: str, host_id: str, client: HostClient) -> VolumeRecord:
+    async def _ensure_volume(self, app: App, full_name: str, host_id: str, client: HostClient) -> VolumeRecord:
         name = full_name.removeprefix(f"{app.id}.")
         for _ in range(CAS_ATTEMPTS_MAX):
             volume = (await self._store.volumes(app.id)).get(full_name)

@@ -1,7 +1,7 @@
 """Store deployments and their events. A lock key allows one deployment per app at a time.
 
-Every change that a deployment makes is guarded by that lock. If two controllers both believe that they lead, only one
-of them makes progress.
+Every change that a deployment makes is guarded by that lock. If two controllers both act as the leader, only one of
+them makes progress.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from controller.state import keyspace
 from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, deployment_deletes, encode, event_put, outcome_put
 from controller.types import App, Deployment, DeploymentEvent, DeploymentStatus, Formation
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
-from discovery.types import Compare, Delete, Operation, Put
+from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
 
@@ -33,7 +33,7 @@ class DeploymentStore:
         """List an app's deployments, newest first."""
         deployments = [
             deployment
-            for deployment in await self._store.list_of(keyspace.DEPLOYMENTS, Deployment)
+            for deployment in await self._store.list_of(keyspace.DEPLOYMENTS_PREFIX, Deployment)
             if deployment.app_id == app_id
         ]
         return sorted(deployments, key=lambda deployment: -deployment.created_at)
@@ -64,7 +64,7 @@ class DeploymentStore:
         An unfinished deployment locks the app. One that had no jobs to replace is already finished, and switches the
         app to the new release immediately.
         """
-        writes: list[Operation] = [Put(keyspace.deployment_lock(app.id), deployment.id.encode())]
+        writes: list[WriteOperation] = [Put(keyspace.deployment_lock(app.id), deployment.id.encode())]
         if deployment.finished_at:
             after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
             writes = [Put(keyspace.app(app.id), encode(after)), outcome_put(app.id, deployment.new_release_id)]

@@ -6,46 +6,46 @@ artifacts) and informational records are outside that prefix.
 
 from __future__ import annotations
 
-from hostd.types import APP_VOLUMES, CONTROLLER_LEADER
+from hostd.types import APP_VOLUMES_PREFIX, CONTROLLER_LEADER_KEY
 
-ROOT = "/controller/"
-DESIRED = ROOT + "desired/"
-APPS = DESIRED + "apps/"
-FORMATIONS = DESIRED + "formations/"
-DEPLOYMENTS = DESIRED + "deployments/"
-TOMBSTONES = DESIRED + "deleted/"
-VOLUMES = APP_VOLUMES
-SCHEDULES = DESIRED + "schedules/"
+ROOT_PREFIX = "/controller/"
+DESIRED_PREFIX = ROOT_PREFIX + "desired/"
+APPS_PREFIX = DESIRED_PREFIX + "apps/"
+FORMATIONS_PREFIX = DESIRED_PREFIX + "formations/"
+DEPLOYMENTS_PREFIX = DESIRED_PREFIX + "deployments/"
+TOMBSTONES_PREFIX = DESIRED_PREFIX + "deleted/"
+VOLUMES_PREFIX = APP_VOLUMES_PREFIX
+SCHEDULES_PREFIX = DESIRED_PREFIX + "schedules/"
 
-APP_NAMES = ROOT + "app_names/"
-ARTIFACTS = ROOT + "artifacts/"
-RELEASES = ROOT + "releases/"
-RELEASE_NUMBERS = ROOT + "release_numbers/"
-OUTCOMES = ROOT + "release_outcomes/"
-DEPLOYMENT_LOCKS = ROOT + "deploying/"
-DEPLOYMENT_EVENTS = ROOT + "deployment_events/"
-SSH_KEYS = ROOT + "ssh_keys/"
-EVENTS = ROOT + "events/"
-RESTORE_JOURNALS = ROOT + "restoring/"
-LEADER = CONTROLLER_LEADER
-WAITING_REASONS = ROOT + "waiting"
+APP_NAMES_PREFIX = ROOT_PREFIX + "app_names/"
+ARTIFACTS_PREFIX = ROOT_PREFIX + "artifacts/"
+RELEASES_PREFIX = ROOT_PREFIX + "releases/"
+RELEASE_NUMBERS_PREFIX = ROOT_PREFIX + "release_numbers/"
+OUTCOMES_PREFIX = ROOT_PREFIX + "release_outcomes/"
+DEPLOYMENT_LOCKS_PREFIX = ROOT_PREFIX + "deploying/"
+DEPLOYMENT_EVENTS_PREFIX = ROOT_PREFIX + "deployment_events/"
+SSH_KEYS_PREFIX = ROOT_PREFIX + "ssh_keys/"
+EVENTS_PREFIX = ROOT_PREFIX + "events/"
+RESTORE_JOURNALS_PREFIX = ROOT_PREFIX + "restoring/"
+LEADER_KEY = CONTROLLER_LEADER_KEY
+WAITING_REASONS_KEY = ROOT_PREFIX + "waiting"
 """The leader's latest reasons why jobs cannot be placed, by app ID and process type."""
 
 
 def app(app_id: str) -> str:
-    return APPS + app_id
+    return APPS_PREFIX + app_id
 
 
 def app_name(name: str) -> str:
-    return APP_NAMES + name
+    return APP_NAMES_PREFIX + name
 
 
 def artifact(artifact_id: str) -> str:
-    return ARTIFACTS + artifact_id
+    return ARTIFACTS_PREFIX + artifact_id
 
 
 def releases(app_id: str) -> str:
-    return f"{RELEASES}{app_id}/"
+    return f"{RELEASES_PREFIX}{app_id}/"
 
 
 def release(app_id: str, release_id: str) -> str:
@@ -54,15 +54,15 @@ def release(app_id: str, release_id: str) -> str:
 
 def outcomes(app_id: str, release_id: str = "") -> str:
     """Return the prefix of an app's release outcomes, or of one release's `served` and `failed` keys."""
-    return f"{OUTCOMES}{app_id}/" + (f"{release_id}/" if release_id else "")
+    return f"{OUTCOMES_PREFIX}{app_id}/" + (f"{release_id}/" if release_id else "")
 
 
 def release_number(app_id: str) -> str:
-    return RELEASE_NUMBERS + app_id
+    return RELEASE_NUMBERS_PREFIX + app_id
 
 
 def formations(app_id: str) -> str:
-    return f"{FORMATIONS}{app_id}/"
+    return f"{FORMATIONS_PREFIX}{app_id}/"
 
 
 def formation(app_id: str, release_id: str) -> str:
@@ -70,7 +70,7 @@ def formation(app_id: str, release_id: str) -> str:
 
 
 def schedules(app_id: str) -> str:
-    return f"{SCHEDULES}{app_id}/"
+    return f"{SCHEDULES_PREFIX}{app_id}/"
 
 
 def schedule(app_id: str, name: str) -> str:
@@ -78,30 +78,30 @@ def schedule(app_id: str, name: str) -> str:
 
 
 def deployment(deployment_id: str) -> str:
-    return DEPLOYMENTS + deployment_id
+    return DEPLOYMENTS_PREFIX + deployment_id
 
 
 def deployment_lock(app_id: str) -> str:
     """Return the key of an app's deployment lock. Its value is the ID of the running deployment."""
-    return DEPLOYMENT_LOCKS + app_id
+    return DEPLOYMENT_LOCKS_PREFIX + app_id
 
 
 def deployment_events(deployment_id: str) -> str:
-    return f"{DEPLOYMENT_EVENTS}{deployment_id}/"
+    return f"{DEPLOYMENT_EVENTS_PREFIX}{deployment_id}/"
 
 
 def tombstone(app_id: str) -> str:
     """Return the key of a deleted app's tombstone, which is kept until the app has been cleaned up."""
-    return TOMBSTONES + app_id
+    return TOMBSTONES_PREFIX + app_id
 
 
 def restore_journal(app_id: str) -> str:
     """Return the key of the journal of an app's unfinished restore."""
-    return RESTORE_JOURNALS + app_id
+    return RESTORE_JOURNALS_PREFIX + app_id
 
 
 def volumes(app_id: str) -> str:
-    return f"{VOLUMES}{app_id}."
+    return f"{VOLUMES_PREFIX}{app_id}."
 
 
 def volume(app_id: str, name: str) -> str:
@@ -109,4 +109,4 @@ def volume(app_id: str, name: str) -> str:
 
 
 def ssh_key(fingerprint: str) -> str:
-    return SSH_KEYS + fingerprint.replace(":", "")
+    return SSH_KEYS_PREFIX + fingerprint.replace(":", "")

@@ -1,12 +1,15 @@
-"""Elect the one controller that schedules and deploys, and fence everything that it does.
+"""Elect the one controller that schedules and deploys, and fence its writes and commands.
 
-The leader holds `keyspace.LEADER`, bound to a lease. A leader that stops releases the key. If it was killed, another
+The leader holds `keyspace.LEADER_KEY` under a lease. A leader that stops releases the key. If it was killed, another
 controller takes the key as soon as the host reports that the leader's job has ended, or when the lease expires.
 
 The lease ID is the fencing token of the term. Every task started inside `Leadership.lead` inherits the term through a
-context variable, so no code path of the leader can omit it. Three checks use it: `fencing_token` checks the lease on
-the monotonic clock, `FencedStore` guards each write with the leader key, and hosts check each command
-(`hostd.fencing`). The first is only an optimization, because the clock of a paused virtual machine may not advance.
+context variable, so no code path of the leader can omit it. Three checks use the term:
+
+- `fencing_token` checks the lease on the monotonic clock. This is only an optimization, because the clock of a paused
+  virtual machine may not advance.
+- `FencedStore` guards each write with the leader key.
+- Hosts check each command (see `hostd.fencing`).
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from dataclasses import dataclass, field
 from controller.state import keyspace
 from discovery.client import Store, compare_exists, compare_lease
 from discovery.errors import LeaseNotFound, TransactionFailed
-from discovery.types import Compare, Delete, Operation, Put, TransactionResult
+from discovery.types import Compare, Delete, Put, TransactionResult, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError, Unavailable
 from hostd.errors import StaleLeader
@@ -36,12 +39,12 @@ RETRY_DELAY_S = 0.4
 DEFER_DELAY_S = 5.0
 """How long a controller on an unhealthy node waits for another controller to take the leader key."""
 LAST_RESORT_TERM_S = 60.0
-"""How long such a controller leads before it steps down again, if no other controller took the key."""
+"""How long such a controller remains the leader before it steps down again, if no other controller took the key."""
 
 
 @dataclass
 class Term:
-    """One period of leadership. `valid_until_s` is on the monotonic clock, and `lost` is set when the term is over."""
+    """One period of leadership. `valid_until_s` is on the monotonic clock. `lost` is set when the term is over."""
 
     lease: int
     valid_until_s: float
@@ -81,12 +84,12 @@ def fencing_token() -> int:
 class FencedStore(Store):
     """A store client that applies the leader's writes only during its term, and raises `StaleLeader` afterward."""
 
-    async def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> TransactionResult:
+    async def txn(self, compares: Sequence[Compare], then: Sequence[WriteOperation]) -> TransactionResult:
         term = _term.get()
         if term is None:
             return await super().txn(compares, then)
         try:
-            result = await super().txn([compare_lease(keyspace.LEADER, fencing_token()), *compares], then)
+            result = await super().txn([compare_lease(keyspace.LEADER_KEY, fencing_token()), *compares], then)
         except Unavailable:
             term.has_failed_write = True
             raise
@@ -103,7 +106,7 @@ class FencedStore(Store):
 
 
 async def _holds_key(store: Store, term: Term) -> bool:
-    entry = await store.get(keyspace.LEADER)
+    entry = await store.get(keyspace.LEADER_KEY)
     return entry is not None and entry.lease == term.lease
 
 
@@ -163,14 +166,14 @@ class Leadership:
 
     async def _clear_stale_key(self) -> bool:
         """Return whether the key is free, after removing one left by an ended job or by this controller's last term."""
-        entry = await self._store.get(keyspace.LEADER)
+        entry = await self._store.get(keyspace.LEADER_KEY)
         if entry is None:
             return True
         holder = entry.value.decode()
         if holder != self._holder and not self._has_ended(holder):
             return False
         try:
-            await self._store.remove(keyspace.LEADER, mod_revision=entry.mod_revision)
+            await self._store.remove(keyspace.LEADER_KEY, mod_revision=entry.mod_revision)
         except TransactionFailed:
             return False
         return True
@@ -179,7 +182,7 @@ class Leadership:
         sent_s = clock.monotonic_s()
         lease = await self._store.lease_grant(LEASE_TTL_S)
         try:
-            await self._store.create(keyspace.LEADER, self._holder.encode(), lease=lease)
+            await self._store.create(keyspace.LEADER_KEY, self._holder.encode(), lease=lease)
         except TransactionFailed:
             await self._store.lease_revoke(lease)
             return None
@@ -193,8 +196,8 @@ class Leadership:
             sent_s = clock.monotonic_s()
             try:
                 if term.has_failed_write:
-                    probe = Put(keyspace.LEADER, self._holder.encode(), term.lease)
-                    await self._store.txn([compare_lease(keyspace.LEADER, term.lease)], [probe])
+                    probe = Put(keyspace.LEADER_KEY, self._holder.encode(), term.lease)
+                    await self._store.txn([compare_lease(keyspace.LEADER_KEY, term.lease)], [probe])
                     term.has_failed_write = False
                 await self._store.lease_keep_alive(term.lease)
                 if not await _holds_key(self._store, term):

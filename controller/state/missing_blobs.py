@@ -1,4 +1,4 @@
-"""Find blobs that an app needs and no blob store has: its current slug, its git bundles and its Git LFS objects.
+"""Find the blobs of an app that are missing from all blob stores: its current slug, git bundles and Git LFS objects.
 
 Slugs of older releases are not reported, because nothing could restore them and the app works without them.
 """
@@ -17,13 +17,13 @@ from controller.types import App, Artifact, Release
 from discovery.client import Services, Store
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.tls.services import ServicePeer, TlsFiles
-from hostd.types import PROBLEMS, Condition
+from hostd.types import PROBLEMS_PREFIX, Condition
 
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 30.0
-PROBLEMS_KEY = PROBLEMS + "blobs"
-REPOSITORIES = "/buildpack/repositories/"
+PROBLEMS_KEY = PROBLEMS_PREFIX + "blobs"
+REPOSITORIES_PREFIX = "/buildpack/repositories/"
 """The key prefix under which git-receive records each app's repository."""
 BLOBSTORE_KEY = "/bootstrap/blobstore-key"
 _LISTED_DIGESTS_MAX = 3
@@ -52,7 +52,7 @@ def find_missing(records: Mapping[str, bytes], stored_digests: Collection[str]) 
     """
     problems = []
     for app in (
-        msgspec.json.decode(value, type=App) for key, value in records.items() if key.startswith(keyspace.APPS)
+        msgspec.json.decode(value, type=App) for key, value in records.items() if key.startswith(keyspace.APPS_PREFIX)
     ):
         for kind, needed in needed_blobs(app, records).items():
             if missing := sorted(digest for digest in set(needed) if digest not in stored_digests):
@@ -70,7 +70,7 @@ def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]
         values = (records.get(keyspace.artifact(id)) for id in msgspec.json.decode(release, type=Release).artifact_ids)
         layers = (layer for value in values if value for layer in msgspec.json.decode(value, type=Artifact).layers)
         needed["slug"] = [layer.digest for layer in layers if "://blobstore.discoverd/" in layer.url]
-    if value := records.get(REPOSITORIES + app.id):
+    if value := records.get(REPOSITORIES_PREFIX + app.id):
         repository = msgspec.json.decode(value, type=_Repository)
         needed["git repository"] = [bundle.digest for bundle in repository.bundles]
         needed["Git LFS objects"] = repository.lfs_digests
@@ -79,11 +79,11 @@ def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]
 
 async def read_records(store: Store) -> dict[str, bytes]:
     """Return the records that `find_missing` needs."""
-    records = {item.key: item.value for item in (await store.range(keyspace.APPS)).items}
+    records = {item.key: item.value for item in (await store.range(keyspace.APPS_PREFIX)).items}
     for app in [msgspec.json.decode(value, type=App) for value in records.values()]:
         if release := await store.get(keyspace.release(app.id, app.release_id)):
             records[release.key] = release.value
-    for prefix in (keyspace.ARTIFACTS, REPOSITORIES):
+    for prefix in (keyspace.ARTIFACTS_PREFIX, REPOSITORIES_PREFIX):
         records |= {item.key: item.value for item in (await store.range(prefix)).items}
     return records
 

@@ -18,8 +18,8 @@ from hostd.types import VolumeMount
 
 SYSTEM_PORTS = frozenset({22, 53, 80, 443, 1111, 1113, 1114, 1115, 2222, 4001})
 """Ports that the host uses: SSH, DNS, the router, discovery, hostd (API, join, peers) and git."""
-JOB_PORTS_LOW = 55000
-_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
+JOB_PORT_MIN = 55000
+_VOLUME_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
 def is_own_volume(app_id: str, name: str) -> bool:
@@ -35,7 +35,7 @@ def qualify_volumes(app_id: str, mounts: Iterable[VolumeMount], *, size_bytes: i
 
     def qualify(name: str) -> str:
         short_name = name.removeprefix(f"{app_id}.")
-        if not _NAME.fullmatch(short_name):
+        if not _VOLUME_NAME_PATTERN.fullmatch(short_name):
             raise Invalid(
                 f"invalid volume name {name[:80]!r}", hint="use 1 to 63 lowercase letters, digits, dots and dashes"
             )

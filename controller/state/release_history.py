@@ -16,12 +16,12 @@ from controller.types import ProcessType, Release
 def rollback_target(releases: Iterable[Release], current: Release) -> Release | None:
     """Return the last release that served before `current`, or before the release that `current` rolled back to."""
     limit = current.rollback_to or current.number
-    served = [
+    served_releases = [
         release
         for release in releases
         if release.outcome == "served" and release.artifact_ids and release.number < limit
     ]
-    return max(served, key=lambda release: release.number, default=None)
+    return max(served_releases, key=lambda release: release.number, default=None)
 
 
 def rollback_processes(old: Release, current: Release) -> dict[str, ProcessType]:
@@ -61,7 +61,7 @@ def changed_variables(before: Release, after: Release) -> list[str]:
     ]
 
 
-def reason(release: Release, base: Release | None) -> str:
+def creation_reason(release: Release, base: Release | None) -> str:
     """Describe why a release was created, based on how it differs from the release that was current."""
     base = base or replace(release, artifact_ids=(), env={}, processes={})
     if release.artifact_ids != base.artifact_ids:

@@ -34,7 +34,7 @@ from controller.types import (
     SshKey,
 )
 from discovery.client import Store, compare_exists, compare_missing, compare_revision, compare_value
-from discovery.types import Delete, Operation, Put
+from discovery.types import Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
 from hostd.types import MIB, VolumeMount, VolumeRecord
@@ -66,7 +66,7 @@ def event_put(kind: str, app_id: str = "", object_id: str = "", data: Any = None
         object_id=object_id,
         data=msgspec.to_builtins(data) if data else {},
     )
-    return Put(f"{keyspace.EVENTS}{int(now_s * 1e6):017d}-{secrets.token_hex(4)}", encode(event))
+    return Put(f"{keyspace.EVENTS_PREFIX}{int(now_s * 1e6):017d}-{secrets.token_hex(4)}", encode(event))
 
 
 def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
@@ -80,7 +80,7 @@ def event_from(value: bytes, revision: int) -> Event:
     return msgspec.structs.replace(msgspec.json.decode(value, type=Event), id=revision)
 
 
-def deployment_deletes(deployments: Iterable[Deployment]) -> list[Operation]:
+def deployment_deletes(deployments: Iterable[Deployment]) -> list[WriteOperation]:
     """Build the writes that delete deployments and their events."""
     return [
         operation
@@ -129,7 +129,7 @@ class ControllerStore:
     # Apps
 
     async def apps(self) -> list[App]:
-        return sorted(await self.list_of(keyspace.APPS, App), key=lambda app: app.name)
+        return sorted(await self.list_of(keyspace.APPS_PREFIX, App), key=lambda app: app.name)
 
     async def app(self, app: str) -> App:
         """Return an app by name or ID. Raises `AppNotFound`."""
@@ -193,7 +193,7 @@ class ControllerStore:
         releases = await self.releases(app.id)
         deployments = [
             deployment
-            for deployment in await self.list_of(keyspace.DEPLOYMENTS, Deployment)
+            for deployment in await self.list_of(keyspace.DEPLOYMENTS_PREFIX, Deployment)
             if deployment.app_id == app.id
         ]
         result = await self.raw.txn(
@@ -219,8 +219,8 @@ class ControllerStore:
     async def reset_repository(self, app: App) -> None:
         """Record the app's git repository as empty. Raises `Conflict` during a push."""
         # Write an empty record. If it were deleted, git-receive would record a node's remaining copy again.
-        empty = Put(REPOSITORY_KEY_PREFIX + app.id, encode({"bundles": [], "head": "refs/heads/main"}))
-        writes = [empty, event_put("repository_deleted", app.id, app.id)]
+        empty_record = Put(REPOSITORY_KEY_PREFIX + app.id, encode({"bundles": [], "head": "refs/heads/main"}))
+        writes = [empty_record, event_put("repository_deleted", app.id, app.id)]
         if not (await self.raw.txn([compare_missing(PUSH_KEY_PREFIX + app.id)], writes)).succeeded:
             raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has finished")
 
@@ -243,7 +243,7 @@ class ControllerStore:
         return stored
 
     async def all_artifacts(self) -> list[Artifact]:
-        return await self.list_of(keyspace.ARTIFACTS, Artifact)
+        return await self.list_of(keyspace.ARTIFACTS_PREFIX, Artifact)
 
     async def delete_unused_slugs(self, candidates: Collection[str]) -> int:
         """Delete the `candidates` that are slugs and that no release uses. Return their number."""
@@ -265,7 +265,7 @@ class ControllerStore:
         return len(unused)
 
     async def _used_artifacts(self) -> set[str]:
-        return {id for release in await self.list_of(keyspace.RELEASES, Release) for id in release.artifact_ids}
+        return {id for release in await self.list_of(keyspace.RELEASES_PREFIX, Release) for id in release.artifact_ids}
 
     async def artifacts(self, ids: Sequence[str]) -> list[Artifact]:
         return [await self.artifact(id) for id in ids]
@@ -415,11 +415,11 @@ class ControllerStore:
 
     async def set_waiting(self, waiting: dict[str, dict[str, str]]) -> None:
         """Publish why jobs are waiting, by app ID and process type."""
-        await self.raw.put(keyspace.WAITING_REASONS, encode(waiting))
+        await self.raw.put(keyspace.WAITING_REASONS_KEY, encode(waiting))
 
     async def waiting(self, app_id: str) -> dict[str, str]:
         """Return why an app's jobs are waiting, by process type."""
-        stored = await self.get(keyspace.WAITING_REASONS, dict[str, dict[str, str]])
+        stored = await self.get(keyspace.WAITING_REASONS_KEY, dict[str, dict[str, str]])
         return stored[0].get(app_id, {}) if stored else {}
 
     async def raise_guard_failure(self, app_id: str, deployment_id: str) -> None:
@@ -437,7 +437,7 @@ class ControllerStore:
     # SSH keys
 
     async def ssh_keys(self) -> list[SshKey]:
-        return sorted(await self.list_of(keyspace.SSH_KEYS, SshKey), key=lambda key: key.created_at)
+        return sorted(await self.list_of(keyspace.SSH_KEYS_PREFIX, SshKey), key=lambda key: key.created_at)
 
     async def ssh_key(self, fingerprint: str) -> SshKey:
         """Return a key by MD5 or `SHA256:` fingerprint. Raises `SshKeyNotFound`."""
@@ -494,7 +494,7 @@ class ControllerStore:
         }
 
     async def swap_volumes(self, *changes: tuple[VolumeRecord | None, VolumeRecord]) -> bool:
-        """Replace volume records atomically, each pair being (expected or `None`, new).
+        """Replace volume records atomically. Each change is a pair of the expected record (or `None`) and the new one.
 
         Returns `False` and changes nothing if a record is not as expected, or if its app was deleted.
         """
@@ -511,7 +511,7 @@ class ControllerStore:
 
     async def prune_events(self) -> None:
         """Drop the oldest events beyond `EVENTS_MAX`."""
-        stored = await self.raw.range(keyspace.EVENTS)
+        stored = await self.raw.range(keyspace.EVENTS_PREFIX)
         oldest_first = sorted(stored.items, key=lambda item: item.mod_revision)
         surplus = [Delete(item.key) for item in oldest_first[: max(0, len(stored.items) - EVENTS_MAX)]]
         for start in range(0, len(surplus), 100):
@@ -520,13 +520,13 @@ class ControllerStore:
     async def events(self, *, app_id: str = "", since: int | None = None) -> AsyncIterator[Event]:
         """Yield the retained events after `since` (none if `None`), a `current` marker, and then every new event."""
 
-        stored = await self.raw.range(keyspace.EVENTS)
+        stored = await self.raw.range(keyspace.EVENTS_PREFIX)
         if since is not None:
             for item in sorted(stored.items, key=lambda item: item.mod_revision):
                 event = event_from(item.value, item.mod_revision)
                 if event.id > since and app_id in ("", event.app_id):
                     yield event
-        async for change in self.raw.watch(keyspace.EVENTS, from_revision=stored.revision + 1):
+        async for change in self.raw.watch(keyspace.EVENTS_PREFIX, from_revision=stored.revision + 1):
             if change.is_current:
                 yield Event(id=stored.revision, timestamp=clock.now_s(), kind="current")
             elif change.value is not None:

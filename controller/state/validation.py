@@ -16,7 +16,7 @@ from collections.abc import Mapping
 import msgspec
 
 from controller.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
-from controller.state.ownership import JOB_PORTS_LOW, SYSTEM_PORTS
+from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS
 from controller.types import (
     PROCESS_COUNT_MAX,
     App,
@@ -36,7 +36,7 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.errors import Invalid
-from hostd.types import BUILD_CACHE, check_mounts, check_resources
+from hostd.types import BUILD_CACHE_VOLUME, check_mounts, check_resources
 from router.types import Route
 
 ENV_MAX_BYTES = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
@@ -44,11 +44,11 @@ PROCESS_TYPES_MAX = 64
 META_ENTRIES_MAX = 64
 SYSTEM_META_KEY = "system"
 HIDDEN_VALUE = "(hidden)"
-_ID = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,62}[a-z0-9])?")
-_ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,254}")
-_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
-_LAYER_URL = re.compile(r"(https?://[a-z0-9-]+\.discoverd/[!-~]*)?")
-KEY_TYPES = frozenset(
+_ID_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,62}[a-z0-9])?")
+_ENV_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,254}")
+_DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
+_LAYER_URL_PATTERN = re.compile(r"(https?://[a-z0-9-]+\.discoverd/[!-~]*)?")
+SSH_KEY_TYPES = frozenset(
     {
         "ssh-ed25519",
         "ssh-rsa",
@@ -93,7 +93,7 @@ def check_changeable(app: App) -> None:
 
 def checked_id(text: str) -> str:
     """Validate an ID that the caller chose, or generate one if `text` is empty."""
-    if text and not _ID.fullmatch(text):
+    if text and not _ID_PATTERN.fullmatch(text):
         raise Invalid(f"invalid ID {text[:80]!r}", hint="use 1 to 64 lowercase letters, digits and dashes")
     return text or secrets.token_hex(16)
 
@@ -120,7 +120,7 @@ def check_app_meta(meta: Mapping[str, str]) -> None:
         )
 
 
-def app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
+def validate_app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
     """Validate a new app and return its record. `is_system` marks it as a system app. Raises `InvalidName`."""
     check_app_meta(new.meta)
     name = parse_app_name(new.name) if new.name else random_app_name()
@@ -128,7 +128,7 @@ def app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
     return App(id=checked_id(new.id), name=name, meta=meta, created_at=now_s, updated_at=now_s)
 
 
-def artifact(new: NewArtifact, now_s: float) -> Artifact:
+def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
     """Validate a new artifact and return its record.
 
     Layer URLs must point to cluster services, because hosts fetch them and have wider network access than jobs.
@@ -137,12 +137,12 @@ def artifact(new: NewArtifact, now_s: float) -> Artifact:
     if not new.layers:
         raise Invalid("an artifact needs at least one layer")
     for layer in new.layers:
-        if not _DIGEST.fullmatch(layer.digest) or layer.size_bytes < 0:
+        if not _DIGEST_PATTERN.fullmatch(layer.digest) or layer.size_bytes < 0:
             raise Invalid(
                 f"invalid digest or size of layer {layer.digest[:80]!r}",
                 hint="use `sha256:` followed by 64 hex digits, and a size of at least 0",
             )
-        if not _LAYER_URL.fullmatch(layer.url):
+        if not _LAYER_URL_PATTERN.fullmatch(layer.url):
             raise Invalid(
                 f"invalid layer URL {layer.url[:80]!r}",
                 hint="use the URL of a cluster service: http://SERVICE.discoverd/PATH",
@@ -153,7 +153,7 @@ def artifact(new: NewArtifact, now_s: float) -> Artifact:
 def check_env(env: Mapping[str, str]) -> None:
     """Reject environment variables that cannot be passed to a process."""
     for name, value in env.items():
-        if not _ENV_NAME.fullmatch(name):
+        if not _ENV_NAME_PATTERN.fullmatch(name):
             raise Invalid(
                 f"invalid environment variable name {name[:80]!r}",
                 hint="use letters, digits and underscores, and do not start with a digit",
@@ -167,8 +167,10 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     check_env(process.env)
     check_mounts(process.volumes)
     check_resources(process.resources)
-    if any(volume.name == BUILD_CACHE for volume in process.volumes):  # It is not backed up, and may be discarded.
-        raise Invalid(f"the volume name {BUILD_CACHE} is reserved for builds", hint="choose another name")
+    if any(
+        volume.name == BUILD_CACHE_VOLUME for volume in process.volumes
+    ):  # It is not backed up, and may be discarded.
+        raise Invalid(f"the volume name {BUILD_CACHE_VOLUME} is reserved for builds", hint="choose another name")
     uses_host_namespace = process.has_host_network or process.user_namespace == "host"
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace
     if is_privileged and not is_system(owner):
@@ -181,14 +183,14 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     if process.is_singleton and (process.is_global or process.restart != "never"):
         raise Invalid(f"process type {name}: a singleton cannot be global or have a restart policy")
     for port in process.ports:
-        if not 0 <= port.number < JOB_PORTS_LOW or (port.number in SYSTEM_PORTS and not is_system(owner)):
-            hint = f"use 0 (automatic) or a port below {JOB_PORTS_LOW} that the host does not use"
+        if not 0 <= port.number < JOB_PORT_MIN or (port.number in SYSTEM_PORTS and not is_system(owner)):
+            hint = f"use 0 (automatic) or a port below {JOB_PORT_MIN} that the host does not use"
             raise Invalid(f"process type {name}: port {port.number} is not allowed", hint=hint)
         if port.ranges:
             raise Invalid(f"process type {name}: the scheduler assigns port ranges", hint="omit `ranges`")
 
 
-def release(new: NewRelease, owner: App, now_s: float) -> Release:
+def validate_release(new: NewRelease, owner: App, now_s: float) -> Release:
     """Validate a new release and return its record. The caller must check that its artifacts exist."""
     _check_meta(new.meta)
     check_env(new.env)
@@ -217,18 +219,18 @@ def public_release(release: Release, owner: App) -> Release:
     return msgspec.structs.replace(release, env=dict.fromkeys(release.env, HIDDEN_VALUE), processes=processes)
 
 
-def route(new: NewRoute, owner: App, now_s: float) -> Route:
+def build_route(new: NewRoute, owner: App, now_s: float) -> Route:
     """Return the record of an app's new route. The service defaults to the app's web service."""
     fields = msgspec.structs.asdict(new) | {"service": new.service or service_name(owner.name, "web")}
     return Route(**fields, id=secrets.token_hex(16), owner=owner.id, created_at=now_s)
 
 
-def count_max(process: ProcessType) -> int:
+def process_count_max(process: ProcessType) -> int:
     """Return the maximum count that a process type can be scaled to."""
     return 1 if process.is_singleton or process.is_global else PROCESS_COUNT_MAX
 
 
-def counts(scale: Scale, release: Release, owner: App, before: Mapping[str, int]) -> dict[str, int]:
+def validate_scale(scale: Scale, release: Release, owner: App, before: Mapping[str, int]) -> dict[str, int]:
     """Return the process counts after scaling. Types that `scale` omits keep their count.
 
     Raises `NoRelease`, `Invalid` or `AppProtected`.
@@ -244,7 +246,7 @@ def counts(scale: Scale, release: Release, owner: App, before: Mapping[str, int]
                 f"release v{release.number} has no process type {name[:40]!r}",
                 hint=f"available types: {available_types} (see the Procfile)",
             )
-        if count > count_max(release.processes[name]):
+        if count > process_count_max(release.processes[name]):
             scope = "on each node" if release.processes[name].is_global else "in the cluster"
             raise Invalid(
                 f"invalid count {name[:40]}={count}: this process type runs once {scope}", hint=f"use {name[:40]}=1"
@@ -257,7 +259,7 @@ def counts(scale: Scale, release: Release, owner: App, before: Mapping[str, int]
     return {**before, **scale.processes}
 
 
-def job(new: NewJob) -> None:
+def check_job(new: NewJob) -> None:
     """Validate a one-off job."""
     check_env(new.env)
     check_mounts(new.volumes)
@@ -270,7 +272,7 @@ def job(new: NewJob) -> None:
         raise Invalid(f"invalid terminal size {new.rows} x {new.columns}")
 
 
-def ssh_key(text: str, now_s: float) -> SshKey:
+def parse_ssh_key(text: str, now_s: float) -> SshKey:
     """Parse an OpenSSH public key line (`TYPE BASE64 [COMMENT]`). Raises `Invalid`."""
     if "PRIVATE KEY" in text:
         raise Invalid("this is a private key", hint="register the matching .pub file, and keep the private key secret")
@@ -280,7 +282,7 @@ def ssh_key(text: str, now_s: float) -> SshKey:
             "not an SSH public key", hint="expected one line: TYPE BASE64 [COMMENT], as in ~/.ssh/id_ed25519.pub"
         )
     kind, encoded = fields[0], fields[1]
-    if kind not in KEY_TYPES:
+    if kind not in SSH_KEY_TYPES:
         raise Invalid(f"unsupported SSH key type {kind[:60]!r}", hint="generate a key with `ssh-keygen -t ed25519`")
     try:
         blob = base64.b64decode(encoded, validate=True)

@@ -98,19 +98,19 @@ class Role:
     @property
     def may_read_services(self) -> bool:
         """Whether this role may read the service registry."""
-        return self.name in (identity.CONTROLLER, identity.HOST, identity.READ_ONLY)
+        return self.name in (identity.ROLE_CONTROLLER, identity.ROLE_HOST, identity.ROLE_READ_ONLY)
 
     @property
     def may_write_services(self) -> bool:
         """Whether this role may change the service registry."""
-        return self.name in (identity.CONTROLLER, identity.HOST)
+        return self.name in (identity.ROLE_CONTROLLER, identity.ROLE_HOST)
 
 
-CONTROLLER = Role(identity.CONTROLLER, (b"",), (b"",), may_lease=True, may_operate=True)
-HOST = Role(identity.HOST, (b"",), (_DISCOVERY_PREFIX,), may_lease=True)
-READ_ONLY = Role(identity.READ_ONLY, (b"",))
+CONTROLLER_ROLE = Role(identity.ROLE_CONTROLLER, (b"",), (b"",), may_lease=True, may_operate=True)
+HOST_ROLE = Role(identity.ROLE_HOST, (b"",), (_DISCOVERY_PREFIX,), may_lease=True)
+READ_ONLY_ROLE = Role(identity.ROLE_READ_ONLY, (b"",))
 NO_ACCESS = Role("")
-_ROLES = {role.name: role for role in (CONTROLLER, HOST, READ_ONLY)}
+_ROLES = {role.name: role for role in (CONTROLLER_ROLE, HOST_ROLE, READ_ONLY_ROLE)}
 
 
 def permission_denied() -> RequestRefused:
@@ -118,15 +118,15 @@ def permission_denied() -> RequestRefused:
     return RequestRefused(PERMISSION_DENIED, "permission denied")
 
 
-def role_of(certificate: identity.Certificate | None) -> Role:
+def role_of(certificate: identity.PeerCertificate | None) -> Role:
     """Return the role of a certificate from `getpeercert`. `None` stands for a connection without TLS."""
     if certificate is None:
-        return CONTROLLER
-    unit = identity.unit_of(certificate)
-    if unit != identity.JOB:
-        return _ROLES.get(unit, NO_ACCESS)
+        return CONTROLLER_ROLE
+    organizational_unit = identity.organizational_unit_of(certificate)
+    if organizational_unit != identity.ROLE_JOB:
+        return _ROLES.get(organizational_unit, NO_ACCESS)
     prefixes = identity.prefixes_of(certificate)
-    return Role(identity.JOB, prefixes, prefixes, may_lease=bool(prefixes), grant=identity.grant_of(certificate))
+    return Role(identity.ROLE_JOB, prefixes, prefixes, may_lease=bool(prefixes), grant=identity.grant_of(certificate))
 
 
 def _check_prefixes(prefixes: tuple[bytes, ...], key: bytes, range_end: bytes) -> None:

@@ -14,7 +14,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from discovery.etcd.access import Role, role_of
-from discovery.etcd.gateway import ETCD_CLUSTER_VERSION, ETCD_VERSION, PREFIXES, Gateway, encode_error
+from discovery.etcd.gateway import API_PATH_PREFIXES, ETCD_CLUSTER_VERSION, ETCD_VERSION, Gateway, encode_error
 from discovery.etcd.jsonstream import JsonSplitter
 from discovery.etcd.maintenance import MaintenanceApi
 from discovery.etcd.watchstream import EventLineCache, WatchStream
@@ -40,7 +40,7 @@ from discovery.wire.http.server import (
 from discovery.wire.tls import identity
 from discovery.wire.version import VERSION
 
-_JSON = "application/json"
+_JSON_CONTENT_TYPE = "application/json"
 
 
 class EtcdApi:
@@ -55,7 +55,7 @@ class EtcdApi:
 
     def add_to(self, app: Application) -> None:
         """Add the endpoints to an application."""
-        for prefix in PREFIXES:
+        for prefix in API_PATH_PREFIXES:
             for path, handler in (("/watch", self.watch), ("/{path:path}", self.handle)):
                 endpoint = Endpoint("POST", prefix + path, handler, "", request=bytes)
                 app.router.routes += routes_of(endpoint)
@@ -74,7 +74,7 @@ class EtcdApi:
         except DeadlineExceeded as error:
             return _error_response(error)
         status, body = await self._gateway.handle(path, raw, request_role(ctx.raw))
-        return Response(body, status, media_type=_JSON)
+        return Response(body, status, media_type=_JSON_CONTENT_TYPE)
 
     async def version(self, _: Request) -> Response:
         return json_response({"etcdserver": ETCD_VERSION, "etcdcluster": ETCD_CLUSTER_VERSION})
@@ -91,12 +91,12 @@ class EtcdApi:
         try:
             self._member.check_ready()
             async with asyncio.timeout(BODY_TIMEOUT_S):
-                await stream.read_first(chunks, splitter)
+                await stream.read_first_message(chunks, splitter)
         except (RequestRefused, ServiceError) as error:
             return _error_response(error)
         except TimeoutError:
             return _error_response(DeadlineExceeded(f"no watch request arrived within {BODY_TIMEOUT_S:g} s"))
-        await ctx.start_response(_JSON)
+        await ctx.start_response(_JSON_CONTENT_TYPE)
         self._streams.add(stream)
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -124,23 +124,32 @@ class ServicesApi:
 
     def endpoints(self) -> list[Endpoint]:
         """Return the endpoint table."""
-        follow = {"follow": "stream events: the existing instances, `current`, then changes"}
+        follow_query = {"follow": "stream events: the existing instances, `current`, then changes"}
         service, instances, instance_list = "/services/{service}", "/services/{service}/instances", list[Instance]
         instance = instances + "/{id}"
-        leader = {"follow": "stream events: the leader, `current`, then each new leader"}
-        lease = {"lease": "remove the instance when this lease ends"}
+        leader_query = {"follow": "stream events: the leader, `current`, then each new leader"}
+        lease_query = {"lease": "remove the instance when this lease ends"}
         return [
             Endpoint("GET", "/services", self.list, "List services", list[Service]),
             Endpoint("PUT", service, self.create, "Create a service", Service, request=Service),
             Endpoint("GET", service, self.get, "Show a service", Service),
             Endpoint("DELETE", service, self.remove, "Remove a service and its instances"),
             Endpoint(
-                "GET", "/instances", self.instances, "List the instances of all services", instance_list, query=follow
+                "GET",
+                "/instances",
+                self.instances,
+                "List the instances of all services",
+                instance_list,
+                query=follow_query,
             ),
-            Endpoint("GET", instances, self.instances, "List instances, oldest first", instance_list, query=follow),
-            Endpoint("PUT", instance, self.register, "Register an instance", Instance, request=Instance, query=lease),
+            Endpoint(
+                "GET", instances, self.instances, "List instances, oldest first", instance_list, query=follow_query
+            ),
+            Endpoint(
+                "PUT", instance, self.register, "Register an instance", Instance, request=Instance, query=lease_query
+            ),
             Endpoint("DELETE", instance, self.deregister, "Remove an instance"),
-            Endpoint("GET", service + "/leader", self.leader, "Show the leader", Instance, query=leader),
+            Endpoint("GET", service + "/leader", self.leader, "Show the leader", Instance, query=leader_query),
             Endpoint("PUT", service + "/leader", self.set_leader, "Set the leader", request=LeaderChoice),
             Endpoint("GET", service + "/meta", self.meta, "Show metadata", ServiceMeta),
             Endpoint(
@@ -230,4 +239,4 @@ def request_role(request: HTTPConnection) -> Role:
 
 def _error_response(error: RequestRefused | ServiceError) -> Response:
     status, body = encode_error(error)
-    return Response(body, status, media_type=_JSON)
+    return Response(body, status, media_type=_JSON_CONTENT_TYPE)

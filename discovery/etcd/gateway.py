@@ -20,7 +20,7 @@ from typing import cast
 import msgspec
 
 from discovery.etcd import requests
-from discovery.etcd.access import CONTROLLER, Role
+from discovery.etcd.access import CONTROLLER_ROLE, Role
 from discovery.etcd.jsonstream import JsonSplitter
 from discovery.etcd.requests import Json
 from discovery.etcd.tls_listener import client_urls
@@ -55,9 +55,9 @@ log = logging.getLogger(__name__)
 ETCD_VERSION, ETCD_CLUSTER_VERSION = "3.4.23", "3.4.0"
 """The etcd release that the gateway is compatible with. Clients use it to select their API variant."""
 LEASE_TTL_MIN_S = 2
-PREFIXES = ("/v3", "/v3beta", "/v3alpha")
+API_PATH_PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 
-_PEER_URL = re.compile(r"https?://([^/\s@]+:\d+)/?")
+_PEER_URL_PATTERN = re.compile(r"https?://([^/\s@]+:\d+)/?")
 _STANDALONE_CLUSTER_NAME = "hostd"
 _HTTP_STATUS_BY_GRPC_CODE = {
     INVALID_ARGUMENT: 400,
@@ -118,9 +118,9 @@ class Gateway:
             handlers["/auth/role/" + verb] = _rejecting_handler(FAILED_PRECONDITION, "role name not found")
         for path in ("/auth/user/add", "/auth/role/add"):
             handlers[path] = _rejecting_handler(UNIMPLEMENTED, "users are not supported; use client certificates")
-        self.handlers = {prefix + path: handler for prefix in PREFIXES for path, handler in handlers.items()}
+        self.handlers = {prefix + path: handler for prefix in API_PATH_PREFIXES for path, handler in handlers.items()}
 
-    async def handle(self, path: str, raw: bytes, role: Role = CONTROLLER) -> tuple[int, bytes]:
+    async def handle(self, path: str, raw: bytes, role: Role = CONTROLLER_ROLE) -> tuple[int, bytes]:
         """Handle a request and return the HTTP status and JSON body. `path` must be in `handlers`. Never raises."""
         if role.grant is not None:
             role = role.effective(self._member.state.value)
@@ -159,7 +159,7 @@ class Gateway:
     async def _range(self, raw: bytes, role: Role) -> bytes:
         request = requests.decode(raw, requests.RangeJson)
         operation = request.to_operation()
-        if role is not CONTROLLER:
+        if role is not CONTROLLER_ROLE:
             role.check_range(operation.key, operation.range_end)
         result = await self._member.read(operation, serializable=request.serializable)
         return self._encode_reply(requests.encode_range(result))
@@ -181,12 +181,12 @@ class Gateway:
     async def _compaction(self, raw: bytes, role: Role) -> bytes:
         role.check_operator()
         revision = requests.decode(raw, requests.CompactJson).revision
-        if revision or self._member.state.compacted:
+        if revision or self._member.state.compacted_revision:
             await self._member.propose(Compact(revision=revision))
         return self._encode_reply({})
 
     async def _propose(self, operation: PutRequest | DeleteRequest | TxnRequest, role: Role) -> Outcome:
-        if role is not CONTROLLER:
+        if role is not CONTROLLER_ROLE:
             role.check_operation(operation)
         return await self._member.propose(operation)
 
@@ -256,9 +256,9 @@ class Gateway:
         reply: Json = {
             "version": ETCD_VERSION,
             "dbSize": size_bytes,
-            "raftIndex": str(status.index),
+            "raftIndex": str(status.last_index),
             "raftTerm": str(status.term),
-            "raftAppliedIndex": str(status.applied),
+            "raftAppliedIndex": str(status.applied_index),
             "dbSizeInUse": size_bytes,
         }
         if status.leader_id:
@@ -287,7 +287,7 @@ class Gateway:
         """Add a member. It must then be started with the `host:port` of its peer URL as its name."""
         role.check_operator()
         request = requests.decode(raw, requests.MemberJson)
-        matches = [_PEER_URL.fullmatch(url) for url in request.peerURLs]
+        matches = [_PEER_URL_PATTERN.fullmatch(url) for url in request.peerURLs]
         if not matches or matches[0] is None or not all(matches):
             raise RequestRefused(INVALID_ARGUMENT, "given member URLs are invalid")
         name = matches[0][1]

@@ -43,13 +43,13 @@ class MaintenanceApi:
 
     def endpoints(self) -> list[Endpoint]:
         """Return the endpoint table."""
-        promote = "Make a member a voter once it has caught up, or add a new member if an address is given"
-        new_member = {"address": "HOST:PORT of a new member", "uuid": "UUID of the new member's node"}
+        promote_summary = "Make a member a voter once it has caught up, or add a new member if an address is given"
+        new_member_query = {"address": "HOST:PORT of a new member", "uuid": "UUID of the new member's node"}
         return [
             Endpoint("GET", "/status", self._status, "Show the daemon's status", StoreStatus),
             Endpoint("GET", "/metrics", self._metrics, "Show Prometheus metrics", bytes, kind="bytes"),
             Endpoint("GET", "/snapshot", self._snapshot, "Download a snapshot of the store", bytes, kind="bytes"),
-            Endpoint("POST", "/members/{id}/promote", self._change_member, promote, query=new_member),
+            Endpoint("POST", "/members/{id}/promote", self._change_member, promote_summary, query=new_member_query),
             Endpoint("POST", "/members/{id}/demote", self._change_member, "Turn a voter into a learner"),
             Endpoint("POST", "/members/{id}/remove", self._change_member, "Remove a member"),
         ]

@@ -1,8 +1,11 @@
 """Decode the requests of etcd v3's JSON gateway into store operations, and encode the results.
 
-The encoding follows etcd's gateway. 64-bit integers are strings, bytes are base64, enums are names, and zero values are
-omitted. Requests may also use numbers for integers and enums, and camelCase field names. `null` counts as absent, and
-unknown fields are ignored.
+The encoding follows etcd's gateway:
+
+- 64-bit integers are strings, and enums are names. Requests may also use numbers for both.
+- Bytes are base64.
+- Zero values are omitted. In a request, `null` counts as absent.
+- Requests may also use camelCase field names. Unknown fields are ignored.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ from discovery.types import COMPARE_FIELDS
 
 T = TypeVar("T", bound=msgspec.Struct)
 Json = dict[str, Any]
-Enum = str | int
+EnumValue = str | int
 _SORT_ORDERS, _SORT_TARGETS = get_args(SortOrder), get_args(SortTarget)
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
@@ -46,8 +49,8 @@ class RangeJson(msgspec.Struct, forbid_unknown_fields=True):
     range_end: bytes = b""
     limit: Int64 = 0
     revision: Int64 = 0
-    sort_order: Enum = 0
-    sort_target: Enum = 0
+    sort_order: EnumValue = 0
+    sort_target: EnumValue = 0
     serializable: bool = False
     keys_only: bool = False
     count_only: bool = False
@@ -109,8 +112,8 @@ class DeleteJson(msgspec.Struct, forbid_unknown_fields=True):
 class CompareJson(msgspec.Struct, forbid_unknown_fields=True):
     key: bytes = b""
     range_end: bytes = b""
-    target: Enum = 0
-    result: Enum = 0
+    target: EnumValue = 0
+    result: EnumValue = 0
     version: Int64 = 0
     create_revision: Int64 = 0
     mod_revision: Int64 = 0
@@ -180,7 +183,7 @@ class WatchCreateJson(msgspec.Struct, forbid_unknown_fields=True):
     range_end: bytes = b""
     start_revision: Int64 = 0
     progress_notify: bool = False
-    filters: list[Enum] = []
+    filters: list[EnumValue] = []
     prev_kv: bool = False
     watch_id: Int64 = 0
     fragment: bool = False
@@ -210,9 +213,9 @@ class MemberJson(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class AlarmJson(msgspec.Struct, forbid_unknown_fields=True):
-    action: Enum = 0
+    action: EnumValue = 0
     memberID: Int64 = 0
-    alarm: Enum = 0
+    alarm: EnumValue = 0
 
 
 @cache
@@ -262,7 +265,7 @@ def _is_message(part: Any) -> bool:
     return isinstance(part, type) and issubclass(part, msgspec.Struct)
 
 
-def _enum_name(value: Enum, names: tuple[str, ...], field: str) -> Any:
+def _enum_name(value: EnumValue, names: tuple[str, ...], field: str) -> Any:
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 10:
         value = int(value)
     if isinstance(value, int) and 0 <= value < len(names):
@@ -333,7 +336,7 @@ def _encode_result(result: RangeResult | PutResult | DeleteResult) -> tuple[str,
 
 
 class _TxnEncoder:
-    """Encodes a transaction's replies. Those before its first write carry the old revision, the rest the new one."""
+    """Encodes a transaction's replies. Their revision advances at the transaction's first write."""
 
     def __init__(self, outcome: Outcome) -> None:
         self._new_revision = outcome.revision

@@ -57,7 +57,7 @@ async def listen(config: TlsListenerConfig, make_app: Callable[[], Application])
 async def serve_forever(config: TlsListenerConfig, make_app: Callable[[], Application], member: Replica) -> None:
     """Serve and publish the client URL until cancelled, retrying if the listener cannot start.
 
-    The certificates may be created after the daemon starts, and an address that is in use must not take the store down.
+    The certificates may be created after the daemon starts. An address that is in use must not stop the store.
     """
     has_warned = False
     while True:

@@ -28,7 +28,7 @@ PROGRESS_INTERVAL_S = 60.0
 FRAGMENT_BYTES = 1024 * 1024
 WATCHES_MAX = 10_000
 
-_NO_ID = -1
+_NO_WATCH_ID = -1
 
 
 @dataclass
@@ -80,7 +80,7 @@ class WatchStream:
         self._wakeup = asyncio.Event()
         self._is_closed = False
 
-    async def read_first(self, chunks: AsyncIterator[bytes], splitter: JsonSplitter) -> None:
+    async def read_first_message(self, chunks: AsyncIterator[bytes], splitter: JsonSplitter) -> None:
         """Wait for the first message, which decides whether the request is accepted as a stream.
 
         Raises:
@@ -141,7 +141,7 @@ class WatchStream:
                 yield from self._cancel(message.cancel_request.watch_id)
             elif message.progress_request is not None:
                 yield from self._changes()
-                yield self._header(None) | _watch_id_field(_NO_ID)
+                yield self._header(None) | _watch_id_field(_NO_WATCH_ID)
         yield from self._changes()
         yield from self._progress()
 
@@ -166,7 +166,9 @@ class WatchStream:
 
     def _rejection(self, reason: str) -> Json:
         return (
-            self._header(None) | _watch_id_field(_NO_ID) | {"created": True, "canceled": True, "cancel_reason": reason}
+            self._header(None)
+            | _watch_id_field(_NO_WATCH_ID)
+            | {"created": True, "canceled": True, "cancel_reason": reason}
         )
 
     def _free_id(self) -> int:
@@ -186,7 +188,7 @@ class WatchStream:
                 events = active.watch.next_batch()
             except RequestRefused:
                 self._watches.remove(self._active_watches.pop(id).watch)
-                cancellation = {"canceled": True, "compact_revision": str(self._state.compacted)}
+                cancellation = {"canceled": True, "compact_revision": str(self._state.compacted_revision)}
                 yield self._header(0) | _watch_id_field(id) | cancellation
                 continue
             if active.request.filters:

@@ -58,7 +58,7 @@ class AgentGateway(Gateway):
                 self._check_lease(path.rpartition("/")[2], raw, role)
             elif is_write:
                 role.check_operator()
-            elif not (role.may_operate or role.name == identity.HOST):
+            elif not (role.may_operate or role.name == identity.ROLE_HOST):
                 raise permission_denied()
             reply = await self._upstream.request(upstream_path, raw or b"{}", is_write=is_write)
             if is_write:
@@ -107,7 +107,7 @@ class Agent:
             role="agent",
             term=self.mirror.term,
             revision=state.revision,
-            compacted_revision=state.compacted,
+            compacted_revision=state.compacted_revision,
             keys=state.key_count,
             history_events=state.history_events,
             history_bytes=state.history_bytes,
@@ -130,8 +130,8 @@ class Agent:
     def _metrics(self) -> list[Metric]:
         mirror = self.mirror
         return [
-            CounterMetricFamily("discovery_agent_snapshots_total", "Full copies of the store.", mirror.resyncs),
-            CounterMetricFamily("discovery_agent_failures_total", "Failures to follow a member.", mirror.failures),
+            CounterMetricFamily("discovery_agent_snapshots_total", "Full copies of the store.", mirror.resync_count),
+            CounterMetricFamily("discovery_agent_failures_total", "Failures to follow a member.", mirror.failure_count),
         ]
 
     async def run(self) -> None:

@@ -6,11 +6,10 @@ is complete.
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
 from discovery.etcd.replies import Kv, Reply
+from discovery.etcd.requests import Json
 from discovery.store.operations import (
     CompareClause,
     DeleteRequest,
@@ -27,16 +26,14 @@ from discovery.store.operations import (
 from discovery.types import COMPARE_FIELDS
 from discovery.wire.errors import Internal
 
-Json = dict[str, Any]
 
-
-def request(operation: TxnOp) -> tuple[str, Json]:
+def gateway_request(operation: TxnOp) -> tuple[str, Json]:
     """Return the URL path and JSON body for an operation."""
     verb, body = _encode_operation(operation)
     return "/v3/kv/" + verb.replace("_", ""), body
 
 
-def result(operation: TxnOp, reply: Reply) -> RangeResult | PutResult | DeleteResult | TxnResult:
+def operation_result(operation: TxnOp, reply: Reply) -> RangeResult | PutResult | DeleteResult | TxnResult:
     """Convert the reply to an operation into its result."""
     match operation:
         case RangeRequest():
@@ -50,7 +47,10 @@ def result(operation: TxnOp, reply: Reply) -> RangeResult | PutResult | DeleteRe
             if len(operations) != len(reply.responses):
                 raise Internal("the member's reply does not match the transaction")
             pairs = zip(operations, reply.responses, strict=True)
-            return TxnResult(reply.succeeded, [result(nested, response.inner()) for nested, response in pairs])
+            return TxnResult(
+                reply.succeeded,
+                [operation_result(nested_operation, response.inner()) for nested_operation, response in pairs],
+            )
 
 
 def range_result(reply: Reply) -> RangeResult:
@@ -63,7 +63,7 @@ def key_version(kv: Kv) -> KeyVersion:
     return KeyVersion(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
-def _fields(body: msgspec.Struct) -> Json:
+def _non_default_fields(body: msgspec.Struct) -> Json:
     """Return the fields that differ from their defaults. They already have etcd's names."""
     return {
         field.name: getattr(body, field.name)
@@ -76,26 +76,26 @@ def _encode_operation(operation: TxnOp) -> tuple[str, Json]:
     """Return etcd's name for an operation, and its JSON body."""
     match operation:
         case RangeRequest():
-            return "range", _fields(operation)
+            return "range", _non_default_fields(operation)
         case PutRequest():
-            return "put", _fields(operation)
+            return "put", _non_default_fields(operation)
         case DeleteRequest():
-            return "delete_range", _fields(operation) | {"prev_kv": True}
+            return "delete_range", _non_default_fields(operation) | {"prev_kv": True}
         case TxnRequest():
-            compare = [_compare(clause) for clause in operation.compare]
+            compare = [_encode_compare(clause) for clause in operation.compare]
             return "txn", {
                 "compare": compare,
-                "success": _branch(operation.success),
-                "failure": _branch(operation.failure),
+                "success": _encode_branch(operation.success),
+                "failure": _encode_branch(operation.failure),
             }
 
 
-def _branch(operations: tuple[TxnOp, ...]) -> list[Json]:
+def _encode_branch(operations: tuple[TxnOp, ...]) -> list[Json]:
     return [{"request_" + verb: body} for verb, body in map(_encode_operation, operations)]
 
 
-def _compare(clause: CompareClause) -> Json:
-    encoded: Json = {"key": clause.key, "target": clause.target, "result": clause.result}
+def _encode_compare(clause: CompareClause) -> Json:
+    encoded_clause: Json = {"key": clause.key, "target": clause.target, "result": clause.result}
     if clause.range_end:
-        encoded["range_end"] = clause.range_end
-    return encoded | {COMPARE_FIELDS[clause.target]: clause.value}
+        encoded_clause["range_end"] = clause.range_end
+    return encoded_clause | {COMPARE_FIELDS[clause.target]: clause.value}

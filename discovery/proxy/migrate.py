@@ -31,7 +31,7 @@ async def import_snapshot(file: Path, upstream: Upstream) -> dict[str, int]:
         ServiceError: The file cannot be read, or etcd failed. Some keys may already have been written.
     """
     state = offline.read_snapshot(file).state
-    path, body = encode.request(RangeRequest(key=b"\0", range_end=b"\0", limit=1))
+    path, body = encode.gateway_request(RangeRequest(key=b"\0", range_end=b"\0", limit=1))
     if replies.decode(await upstream.request(path, body, is_write=False), replies.Reply).kvs:
         raise Conflict("the configured etcd cluster is not empty", hint="empty it with `etcdctl del --prefix ''`")
     unleased_records = [
@@ -39,7 +39,7 @@ async def import_snapshot(file: Path, upstream: Upstream) -> dict[str, int]:
     ]
     for records in _batches(unleased_records):
         puts = tuple(PutRequest(key=record.key, value=record.value) for record in records)
-        await upstream.request(*encode.request(TxnRequest(success=puts)), is_write=True)
+        await upstream.request(*encode.gateway_request(TxnRequest(success=puts)), is_write=True)
     return {"revision": state.revision, "keys": len(unleased_records)}
 
 
@@ -65,11 +65,11 @@ async def _run(file: str, urls: str, ca: str, certificate: str) -> int:
             await upstream.close()
         return 0
     except RequestRefused as refusal:
-        return offline.fail(Invalid(refusal.message))
+        return offline.report_error(Invalid(refusal.message))
     except OSError as error:
-        return offline.fail(Invalid(f"cannot load store_ca or store_cert: {error}"))
+        return offline.report_error(Invalid(f"cannot load store_ca or store_cert: {error}"))
     except ServiceError as error:
-        return offline.fail(error)
+        return offline.report_error(error)
 
 
 if __name__ == "__main__":

@@ -50,8 +50,8 @@ PROBE_INTERVAL_S = 5.0
 LAG_MAX_S = 5.0
 """How long the watch may lag behind a read from the same member."""
 PAGE_TIMEOUT_S = 30.0
-PAGE_KEYS_FIRST, PAGE_KEYS_MAX, PAGE_BYTES = 100, 5000, 2 * 1024 * 1024
-"""Each snapshot page aims for `PAGE_BYTES`. Its key limit is estimated from the size of the previous page."""
+PAGE_KEYS_FIRST, PAGE_KEYS_MAX, PAGE_TARGET_BYTES = 100, 5000, 2 * 1024 * 1024
+"""A snapshot page's key limit is estimated from the previous page, so that its size is near `PAGE_TARGET_BYTES`."""
 READ_YOUR_WRITES_TIMEOUT_S = 2.0
 """How long a write waits to appear in the mirror."""
 RETRY_FIRST_S, RETRY_MAX_S = 0.1, 5.0
@@ -68,8 +68,8 @@ class Mirror:
     def __init__(self, upstream: Upstream, name: str) -> None:
         self.state = State()
         self.member_id = name
-        self.resyncs = 0
-        self.failures = 0
+        self.resync_count = 0
+        self.failure_count = 0
         self._upstream = upstream
         self._header = Header()
         self.is_connected = False
@@ -128,7 +128,7 @@ class Mirror:
         if serializable:
             self.check_ready()
             return self.state.read(request)
-        path, body = encode.request(request)
+        path, body = encode.gateway_request(request)
         reply = replies.decode(await self._upstream.request(path, body, is_write=False), Reply)
         return encode.range_result(reply)
 
@@ -141,11 +141,11 @@ class Mirror:
             DeadlineExceeded: The write may or may not have been applied.
         """
         assert isinstance(body, PutRequest | DeleteRequest | TxnRequest), "AgentGateway forwards other operations"
-        path, request_body = encode.request(body)
+        path, request_body = encode.gateway_request(body)
         reply = replies.decode(await self._upstream.request(path, request_body, is_write=True), Reply)
         revision = reply.header.revision
         await self.wait_revision(revision, READ_YOUR_WRITES_TIMEOUT_S)
-        return Outcome(encode.result(body, reply), revision or self.state.revision, [])
+        return Outcome(encode.operation_result(body, reply), revision or self.state.revision, [])
 
     async def wait_revision(self, revision: int, timeout_s: float) -> bool:
         """Wait until the mirror reaches a revision. Return `False` on timeout."""
@@ -166,7 +166,7 @@ class Mirror:
         """Mirror the store until cancelled."""
         delay_s, needs_resync = RETRY_FIRST_S, True
         while True:
-            member = self._upstream.address
+            member_address = self._upstream.address
             try:
                 if needs_resync:
                     await self._resync()
@@ -174,17 +174,17 @@ class Mirror:
                 await self._watch()
             except ResyncNeeded as reason:
                 log.warning("a new snapshot is needed: %s", reason)
-                needs_resync, delay_s = True, self._next_delay(delay_s)
+                needs_resync, delay_s = True, self._next_delay_s(delay_s)
             except (ServiceError, RequestRefused) as error:
-                if self.is_connected or not self.failures:
-                    log.warning("cannot mirror member %s: %s; trying the next member", member, error)
-                delay_s = self._next_delay(delay_s)
-                self.failures += 1
-                self._upstream.fail_over(member)
+                if self.is_connected or not self.failure_count:
+                    log.warning("cannot mirror member %s: %s; trying the next member", member_address, error)
+                delay_s = self._next_delay_s(delay_s)
+                self.failure_count += 1
+                self._upstream.fail_over(member_address)
             self.is_connected = False
             await asyncio.sleep(delay_s * (0.5 + random.SystemRandom().random()))
 
-    def _next_delay(self, delay_s: float) -> float:
+    def _next_delay_s(self, delay_s: float) -> float:
         return RETRY_FIRST_S if self.is_connected else min(delay_s * 2, RETRY_MAX_S)
 
     # Watching
@@ -197,8 +197,8 @@ class Mirror:
             ServiceError: The member can no longer be watched.
         """
         await self._probe()
-        create = {"key": _ALL_KEYS, "range_end": _ALL_KEYS, "start_revision": self.state.revision + 1}
-        body = {"create_request": create | {"progress_notify": True}}
+        create_request = {"key": _ALL_KEYS, "range_end": _ALL_KEYS, "start_revision": self.state.revision + 1}
+        body = {"create_request": create_request | {"progress_notify": True}}
         failure: Exception = Unavailable("the member closed the watch")
         try:
             async with asyncio.timeout(None) as scope, asyncio.TaskGroup() as tasks:
@@ -292,7 +292,7 @@ class Mirror:
         previous_revision = self.state.revision
         self.state.replace_with(State.from_snapshot(snapshot))
         self._header = header
-        self.resyncs += 1
+        self.resync_count += 1
         self._ready.set()
         self.on_reset.notify(min(previous_revision, snapshot.revision))
         self._notify([])
@@ -304,7 +304,9 @@ class Mirror:
         key, limit = _ALL_KEYS, PAGE_KEYS_FIRST
         while True:
             revision = header.revision if header else 0
-            path, body = encode.request(RangeRequest(key=key, range_end=_ALL_KEYS, limit=limit, revision=revision))
+            path, body = encode.gateway_request(
+                RangeRequest(key=key, range_end=_ALL_KEYS, limit=limit, revision=revision)
+            )
             try:
                 body["serializable"] = is_serializable or header is not None
                 raw = await self._upstream.request_current(path, body, PAGE_TIMEOUT_S)
@@ -319,4 +321,4 @@ class Mirror:
                 # Deletions at the snapshot's own revision are unknown, so that revision counts as compacted.
                 return StateSnapshot(header.revision, header.revision + 1, [], records, []), header
             key = records[-1].key + b"\0"
-            limit = min(max(limit * PAGE_BYTES // len(raw), 1), PAGE_KEYS_MAX, limit * 10)
+            limit = min(max(limit * PAGE_TARGET_BYTES // len(raw), 1), PAGE_KEYS_MAX, limit * 10)

@@ -1,8 +1,8 @@
 """Send requests to store or etcd members with failover, without ever applying a write twice.
 
 If a member is unreachable or reports that it is unavailable, it has applied nothing, so the next member is tried. If
-the connection breaks after the request was sent, or etcd times out, the outcome is unknown. A read is then retried, and
-a write raises `DeadlineExceeded`.
+the connection breaks after the request was sent, or etcd times out, the outcome is unknown. A read is then retried.
+A write raises `DeadlineExceeded`.
 
 Source: etcd 3.4 and 3.5, `api/v3rpc/rpctypes/error.go`.
 """
@@ -27,12 +27,12 @@ from discovery.wire.http.client import HttpClient
 ATTEMPT_TIMEOUT_S = 2.0
 """How long one member may take to connect or to serve a read before the next is tried."""
 RETRY_DELAY_S = 0.1
-_UNKNOWN_OUTCOME = re.compile("timed out|leader changed|server stopped|transport|connection")
+_UNKNOWN_OUTCOME_PATTERN = re.compile("timed out|leader changed|server stopped|transport|connection")
 """Matches etcd errors after which a write may have been applied. Only the text distinguishes them, not the code."""
 _PROBE_BODY = msgspec.json.encode({"key": b"\0"})
 
 
-class _Error(msgspec.Struct):
+class _GatewayError(msgspec.Struct):
     code: int = INTERNAL
     message: str = ""
 
@@ -61,7 +61,7 @@ class Upstream:
             await client.close()
 
     async def request(self, path: str, body: Any, *, is_write: bool, timeout_s: float = 10.0) -> bytes:
-        """Try the members in turn and return the body of the first successful response.
+        """Try the members in order and return the body of the first successful response.
 
         Raises:
             RequestRefused: The store rejected the request.
@@ -128,10 +128,10 @@ class Upstream:
         if status < 400:
             return raw
         try:
-            error = msgspec.json.decode(raw, type=_Error)
+            error = msgspec.json.decode(raw, type=_GatewayError)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             raise Internal(f"{client.address}{path} returned {status}: {raw[:200]!r}") from None
-        if error.code == DEADLINE_EXCEEDED or (status >= 500 and _UNKNOWN_OUTCOME.search(error.message)):
+        if error.code == DEADLINE_EXCEEDED or (status >= 500 and _UNKNOWN_OUTCOME_PATTERN.search(error.message)):
             raise DeadlineExceeded(error.message, hint="the write may have been applied; read the key before retrying")
         if error.code == UNAVAILABLE:
             raise Unavailable(f"{client.address}: {error.message}")

@@ -5,9 +5,9 @@ join that cluster with its current incarnation. It joins as a learner, and `memb
 promotes it.
 
 A cluster is bootstrapped only after every initial member has reported that it is in none. The member that has data
-bootstraps it, or else the member with the lowest ID, and the others join. A wiped member can therefore neither create a
+bootstraps it, or else the member with the lowest ID. The others join. A wiped member can therefore neither create a
 second cluster nor vote twice in the first. If any member reports that it was in a cluster and lost its log, no cluster
-is bootstrapped. The members log an error and wait for that cluster to return.
+is bootstrapped. The members log an error and wait for a member that still has the log.
 """
 
 from __future__ import annotations
@@ -59,14 +59,14 @@ class LocalMember(Protocol):
     not_ready_reason: str
 
     def save_identity(self) -> None: ...
-    def between_turns(self, callback: Callable[[], None]) -> None: ...
+    def call_in_next_iteration(self, callback: Callable[[], None]) -> None: ...
     def wake(self) -> None: ...
     async def wait_applied(self, index: int) -> None: ...
     async def transfer_leadership(self) -> None: ...
 
 
 class MembershipManager:
-    """Joins or bootstraps the cluster and, on the leader, carries out membership changes."""
+    """Joins or bootstraps the cluster and, on the leader, applies membership changes."""
 
     def __init__(self, member: LocalMember, cluster: RaftConfig) -> None:
         self._member = member
@@ -96,12 +96,12 @@ class MembershipManager:
     async def _reconcile(self) -> bool:
         """Take the next step that is due. Return whether the membership is idle and can be polled less often."""
         member, core = self._member, self._member.core
-        current = core.membership
-        local_peer = current.find(member.member_id) if current else None
-        if current is None or local_peer is None or local_peer.incarnation != member.identity.incarnation:
+        current_membership = core.membership
+        local_peer = current_membership.find(member.member_id) if current_membership else None
+        if current_membership is None or local_peer is None or local_peer.incarnation != member.identity.incarnation:
             await self._try_to_join()
             return False
-        self._record_cluster(current)
+        self._record_cluster(current_membership)
         if local_peer.address != self._cluster.address or (self._cluster.uuid and not local_peer.uuid):
             await self._announce_address()
             return False
@@ -110,7 +110,7 @@ class MembershipManager:
             return True
         if has_disk_space or core.is_sole_voter:
             await self._adjust_voters()
-            return core.is_membership_settled and all(peer.is_voter for peer in current.peers)
+            return core.is_membership_settled and all(peer.is_voter for peer in current_membership.peers)
         log.warning("the disk is full: transferring leadership")
         await member.transfer_leadership()
         return True
@@ -119,8 +119,10 @@ class MembershipManager:
 
     async def _try_to_join(self) -> None:
         member = self._member
-        current = member.core.membership
-        other_ids = {peer.id for peer in current.peers} if current else set(self._cluster.initial)
+        current_membership = member.core.membership
+        other_ids = (
+            {peer.id for peer in current_membership.peers} if current_membership else set(self._cluster.initial_members)
+        )
         other_ids.discard(member.member_id)
         results = await asyncio.gather(*(member.rpc.call(id, Probe(), _RPC_TIMEOUT_S) for id in other_ids))
         probes = {id: result for id, result in zip(other_ids, results, strict=True) if isinstance(result, ProbeReply)}
@@ -134,7 +136,7 @@ class MembershipManager:
         lost_log_ids += [member.member_id] if member.identity.lost_cluster_id else []
         if lost_log_ids and not cluster_ids:
             self._log_lost_cluster(lost_log_ids, other_ids - probes.keys())
-        elif current is None and len(probes) == len(other_ids) and not cluster_ids:
+        elif current_membership is None and len(probes) == len(other_ids) and not cluster_ids:
             self._bootstrap_if_first(probes)
 
     def _update_identity(self, **changes: int) -> None:
@@ -144,7 +146,7 @@ class MembershipManager:
             self._member.identity = identity
             self._member.save_identity()
 
-    def _record_cluster(self, current: Membership) -> None:
+    def _record_cluster(self, current_membership: Membership) -> None:
         """Record the cluster ID outside the log, so that a member that loses its log does not consider itself new.
 
         A log lost by an earlier incarnation counts as recovered once this incarnation is a voter.
@@ -153,7 +155,7 @@ class MembershipManager:
         self._member.not_ready_reason = ""
         lost_cluster_id = 0 if core.is_voter else self._member.identity.lost_cluster_id
         self._update_identity(
-            cluster_id=current.cluster_id, lost_cluster_id=lost_cluster_id, is_sole_voter=core.is_sole_voter
+            cluster_id=current_membership.cluster_id, lost_cluster_id=lost_cluster_id, is_sole_voter=core.is_sole_voter
         )
 
     def _log_lost_cluster(self, lost_log_ids: list[str], unreachable_ids: set[str]) -> None:
@@ -186,9 +188,9 @@ class MembershipManager:
             raise Conflict(
                 f"{' and '.join(sorted(ids_with_data))} each have data of their own and cannot form one cluster"
             )
-        if member.member_id != (ids_with_data or [min(self._cluster.initial)])[0]:
+        if member.member_id != (ids_with_data or [min(self._cluster.initial_members)])[0]:
             return
-        peers = [Peer(id, address) for id, address in sorted(self._cluster.initial.items())]
+        peers = [Peer(id, address) for id, address in sorted(self._cluster.initial_members.items())]
         local_peer = Peer(
             member.member_id, self._cluster.address, member.identity.incarnation, True, True, self._cluster.uuid
         )
@@ -201,7 +203,7 @@ class MembershipManager:
                 self._update_identity(cluster_id=initial_membership.cluster_id)
                 member.core.bootstrap(initial_membership)
 
-        member.between_turns(bootstrap)
+        member.call_in_next_iteration(bootstrap)
 
     async def _join(self, id: str, cluster_id: int) -> bool:
         """Send a join request to a member, and return whether it was accepted. Raises `Conflict`."""
@@ -221,15 +223,15 @@ class MembershipManager:
         return Join(self._cluster.address, self._member.identity.incarnation)
 
     async def _announce_address(self) -> None:
-        """Have the leader record this member's current address. Peers may be unable to respond until it is known."""
+        """Send this member's current address to the leader. Peers may be unable to respond until it is recorded."""
         member = self._member
         try:
             if member.core.is_leader:
                 await self._admit(member.member_id, self._cluster.uuid, self._join_request())
-            elif leader := member.core.leader_id:
-                await member.rpc.call(leader, self._join_request(), _RPC_TIMEOUT_S)
+            elif leader_id := member.core.leader_id:
+                await member.rpc.call(leader_id, self._join_request(), _RPC_TIMEOUT_S)
             else:
-                for id in self._cluster.initial.keys() - {member.member_id}:
+                for id in self._cluster.initial_members.keys() - {member.member_id}:
                     await member.rpc.call(id, self._join_request(), _RPC_TIMEOUT_S / 4)
         except ServiceError as error:
             log.info("failed to announce this member's new address, will retry: %s", error.message)
@@ -246,8 +248,8 @@ class MembershipManager:
             return
         deadline_s = clock.monotonic_s() + timeout_s
         while True:
-            leader = member.core.leader_id
-            result = await member.rpc.call(leader, change, deadline_s - clock.monotonic_s()) if leader else None
+            leader_id = member.core.leader_id
+            result = await member.rpc.call(leader_id, change, deadline_s - clock.monotonic_s()) if leader_id else None
             if isinstance(result, OkReply) or _is_change_applied(change, member.core.membership):
                 return
             if isinstance(result, ErrorReply) and result.code != NotLeader.code:
@@ -277,40 +279,40 @@ class MembershipManager:
             return
         reply(OkReply())
 
-    async def _forward_join(self, id: str, uuid: str, request: Join, leader: str) -> None:
+    async def _forward_join(self, id: str, uuid: str, request: Join, leader_id: str) -> None:
         """Forward a join request to the leader, with the identity from the certificate that this member verified."""
         change = MembershipChange("join", id, f"{request.incarnation} {request.address}", uuid)
-        result = await self._member.rpc.call(leader, change, _RPC_TIMEOUT_S)
+        result = await self._member.rpc.call(leader_id, change, _RPC_TIMEOUT_S)
         if isinstance(result, ErrorReply):
             raise _to_service_error(result)
         if result is None:
-            raise Unavailable(f"{leader} did not respond")
+            raise Unavailable(f"{leader_id} did not respond")
 
     async def _admit(self, id: str, uuid: str, request: Join) -> None:
-        def transform(current: Membership) -> Membership:
-            peer = current.find(id)
-            if peer is None or not current.has_node(id, uuid):
+        def transform(current_membership: Membership) -> Membership:
+            peer = current_membership.find(id)
+            if peer is None or not current_membership.has_node(id, uuid):
                 raise NotFound(f"this node is not registered as member {id} of this cluster", hint="add it first")
             peer = msgspec.structs.replace(peer, address=request.address, uuid=uuid)
             if peer.incarnation == request.incarnation:
-                return current.with_peer(peer)
-            return current.with_peer(peer).with_incarnation(id, request.address, request.incarnation)
+                return current_membership.with_peer(peer)
+            return current_membership.with_peer(peer).with_incarnation(id, request.address, request.incarnation)
 
         await self._propose(transform, _RPC_TIMEOUT_S)
 
     async def _apply_change(self, change: MembershipChange, timeout_s: float) -> None:
         id = change.member_id
 
-        def transform(current: Membership) -> Membership:
+        def transform(current_membership: Membership) -> Membership:
             match change.verb:
                 case "add":
-                    return current.with_new_member(id, change.address, change.uuid)
+                    return current_membership.with_new_member(id, change.address, change.uuid)
                 case "remove":
-                    return current.without_member(id)
+                    return current_membership.without_member(id)
                 case "promote":
-                    return current.with_promotable(id)
+                    return current_membership.with_promotable(id)
                 case "demote":
-                    return current.with_demotion(id)
+                    return current_membership.with_demotion(id)
             raise Invalid(f"unknown membership change {change.verb!r}")
 
         if change.verb == "join":
@@ -322,7 +324,7 @@ class MembershipManager:
             await self._propose(transform, timeout_s)
 
     async def _propose(self, transform: Callable[[Membership], Membership], timeout_s: float) -> None:
-        """Wait for the previous membership change to commit, then propose `transform(current)` and wait for it.
+        """Wait for the previous change to commit, then propose the transformed membership and wait for it.
 
         Raises:
             ServiceError: the change was refused, or it timed out and may still be committed.
@@ -334,23 +336,23 @@ class MembershipManager:
                     if not core.is_leader:
                         raise NotLeader("this member is no longer the leader", hint="nothing was changed")
                     await asyncio.sleep(0.02)
-                current = core.membership
-                assert current is not None
-                proposed = transform(current)
-                if proposed == current:
+                current_membership = core.membership
+                assert current_membership is not None
+                proposed_membership = transform(current_membership)
+                if proposed_membership == current_membership:
                     return
-                if not core.has_quorum(proposed):
+                if not core.has_quorum(proposed_membership):
                     raise Conflict(
                         "the store would lose quorum, because too few of the resulting voters are reachable",
                         hint="remove the unreachable members first",
                     )
                 term = core.term
-                index = core.propose_membership(proposed)
+                index = core.propose_membership(proposed_membership)
                 self._member.wake()
                 await self._member.wait_applied(index)
-                if core.membership_at(index) != proposed:
+                if core.membership_at(index) != proposed_membership:
                     raise NotLeader(f"leadership was lost in term {term}", hint="nothing was changed")
-                if core.membership == current:
+                if core.membership == current_membership:
                     raise Unavailable("the new voter stopped responding", hint="nothing was changed")
         except TimeoutError as error:
             raise Unavailable(
@@ -363,20 +365,25 @@ class MembershipManager:
     async def _adjust_voters(self) -> None:
         """Promote or demote one member if necessary. A committed change triggers the next reconciliation at once."""
         core = self._member.core
-        current = core.membership
-        if current is None or not core.is_membership_settled or self._is_stepping_down:
+        current_membership = core.membership
+        if current_membership is None or not core.is_membership_settled or self._is_stepping_down:
             return
         peer = voters.next_change(
-            current, self._member.member_id, core.ready_peers(_READY_LAG_ENTRIES_MAX), core.lost_peers()
+            current_membership, self._member.member_id, core.ready_peers(_READY_LAG_ENTRIES_MAX), core.lost_peers()
         )
         if peer is not None:
-            await self._toggle_voter(current, peer)
+            await self._toggle_voter(current_membership, peer)
 
-    async def _toggle_voter(self, current: Membership, peer: Peer) -> None:
-        """Promote a learner or demote a voter, unless the membership has changed since `current`."""
-        proposed = current.with_vote(peer.id, is_voter=not peer.is_voter)
+    async def _toggle_voter(self, current_membership: Membership, peer: Peer) -> None:
+        """Promote a learner or demote a voter, unless the membership has changed since `current_membership`."""
+        proposed_membership = current_membership.with_voter_status(peer.id, is_voter=not peer.is_voter)
         try:
-            await self._propose(lambda latest: proposed if latest == current else latest, _RPC_TIMEOUT_S)
+            await self._propose(
+                lambda latest_membership: (
+                    proposed_membership if latest_membership == current_membership else latest_membership
+                ),
+                _RPC_TIMEOUT_S,
+            )
         except ServiceError as error:
             log.warning("failed to promote or demote %s, will retry: %s", peer.id, error.message)
             return
@@ -387,19 +394,19 @@ class MembershipManager:
         core = self._member.core
         self._is_stepping_down = True  # Otherwise `_adjust_voters` would demote the second voter immediately.
         try:
-            current = core.membership
-            if core.is_leader and core.is_sole_voter and current is not None:
+            current_membership = core.membership
+            if core.is_leader and core.is_sole_voter and current_membership is not None:
                 ready_ids = core.ready_peers(_READY_LAG_ENTRIES_MAX)
-                if successors := [peer for peer in current.peers if peer.id in ready_ids]:
-                    await self._toggle_voter(current, max(successors, key=lambda peer: peer.is_promotable))
+                if successors := [peer for peer in current_membership.peers if peer.id in ready_ids]:
+                    await self._toggle_voter(current_membership, max(successors, key=lambda peer: peer.is_promotable))
             await self._member.transfer_leadership()
         finally:
             self._is_stepping_down = False
 
 
-def _is_change_applied(change: MembershipChange, current: Membership | None) -> bool:
+def _is_change_applied(change: MembershipChange, current_membership: Membership | None) -> bool:
     """Return whether the membership already reflects a change whose response was lost."""
-    peer = current.find(change.member_id) if current else None
+    peer = current_membership.find(change.member_id) if current_membership else None
     match change.verb:
         case "add":
             return peer is not None and peer.address == change.address

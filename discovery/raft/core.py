@@ -8,7 +8,6 @@ Terms used in this package:
 - A *voter* counts towards majorities. A *learner* receives the log but does not count.
 - A *quorum* is a majority of the voters in the latest membership in the log, committed or not.
 - An *incarnation* identifies one lifetime of a member's disk (see `membership.config`).
-- A *turn* is one iteration of the member's loop (see `member`).
 
 pysyncobj starts elections and advances the leader's commit index (see `pysyncobj_adapter`). `Core` does no I/O except
 through the WAL, and must be driven by a single task. Messages passed to `post` are sent immediately. Messages added to
@@ -23,7 +22,7 @@ import random
 from collections.abc import Callable
 
 from discovery.raft.membership import config as membership
-from discovery.raft.membership.config import Membership, Timing
+from discovery.raft.membership.config import Membership, RaftTimeouts
 from discovery.raft.pysyncobj_adapter import Consensus, Progress
 from discovery.raft.storage.wal import WriteAheadLog
 from discovery.raft.transport import messages
@@ -41,14 +40,14 @@ from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 
-REGULAR, NO_OP, MEMBERSHIP = 0, 1, 2
+ENTRY_REGULAR, ENTRY_NO_OP, ENTRY_MEMBERSHIP = 0, 1, 2
 """Entry types, stored in the first byte of a log entry."""
 _IN_FLIGHT_MAX_BYTES = 4 * 1024 * 1024
 """Maximum size of the entries that have been sent to a follower but not acknowledged."""
 _COMMIT_DELAY_S = 0.002
 """How long the leader delays announcing a new commit index, in case it can be sent along with an entry."""
 _APPLY_BUDGET_S, _APPLY_BATCH_ENTRIES = 0.02, 16
-"""Time budget for applying entries in one turn, and the number of entries applied between clock checks."""
+"""Time budget for applying entries in one step, and the number of entries applied between clock checks."""
 ReadIndexCallback = Callable[[int | None], None]
 
 
@@ -68,10 +67,10 @@ class Core(Consensus):
         wal: WriteAheadLog,
         apply: Callable[[bytes, int], object],
         post: Callable[[str, RaftMessage], object],
-        timing: Timing,
+        timeouts: RaftTimeouts,
         *,
         applied_index: int = 0,
-        base: Membership | None = None,
+        base_membership: Membership | None = None,
         incarnation: int = 0,
     ) -> None:
         self.member_id = member_id
@@ -84,7 +83,7 @@ class Core(Consensus):
         self.is_commit_urgent = self.is_transferring_leadership = self.is_low_on_disk = False
         self._apply = apply
         self.post = post
-        self._timing = timing
+        self._timeouts = timeouts
         self._may_campaign = self._is_transfer_target = False
         self._pre_vote_term = 0
         self._pre_votes: set[Progress] = set()
@@ -102,12 +101,12 @@ class Core(Consensus):
         self._round_reads: list[ReadIndexCallback] = []
         self._reads: list[ReadIndexCallback] = []
         # The first entry of the log stands for the snapshot, or is an initial no-op. It counts as applied.
-        self.applied = max(applied_index, 1)
-        self._memberships = [] if base is None else [(0, base)]
+        self.applied_index = max(applied_index, 1)
+        self._memberships = [] if base_membership is None else [(0, base_membership)]
         for command, index, _ in wal.entries:
-            if command[0] == MEMBERSHIP and index > applied_index:
+            if command[0] == ENTRY_MEMBERSHIP and index > applied_index:
                 self._memberships.append((index, membership.decode(command[1:])))
-        super().__init__(member_id, wal, timing, post)
+        super().__init__(member_id, wal, timeouts, post)
         self.election_due_s = 0.0
         self._activate_membership()
 
@@ -120,7 +119,7 @@ class Core(Consensus):
     @property
     def is_caught_up(self) -> bool:
         """Return whether this member has applied the log up to the leader's commit index."""
-        return self.applied >= self._leader_commit
+        return self.applied_index >= self._leader_commit
 
     @property
     def is_membership_settled(self) -> bool:
@@ -128,7 +127,7 @@ class Core(Consensus):
 
         The previous change and an entry of the current term must both be committed.
         """
-        return self.is_leader and self.commit >= max(self._memberships[-1][0], self._term_start_index)
+        return self.is_leader and self.commit_index >= max(self._memberships[-1][0], self._term_start_index)
 
     @property
     def is_sole_voter(self) -> bool:
@@ -136,7 +135,7 @@ class Core(Consensus):
 
     @property
     def ids_needing_snapshot(self) -> set[str]:
-        """Return the followers that need entries which have been compacted away."""
+        """Return the followers that need entries which have been compacted."""
         return {peer.id for peer in self._connected_peers if peer.needs_snapshot}
 
     def membership_at(self, index: int) -> Membership | None:
@@ -149,7 +148,7 @@ class Core(Consensus):
 
     def next_step_s(self) -> float:
         """Return the monotonic time at which `step` is next due if no message arrives first."""
-        if self.applied < self.commit:
+        if self.applied_index < self.commit_index:
             return 0.0
         if self.is_leader and self._progress:
             return min(self._heartbeat_due_s, self._commit_due_s or math.inf)
@@ -159,56 +158,60 @@ class Core(Consensus):
 
     def ready_peers(self, max_lag_entries: int) -> set[str]:
         """Return the responsive peers that lag at most `max_lag_entries` behind the commit index."""
-        min_match = max(1, self.commit - max_lag_entries)
-        return {peer.id for peer in self._connected_peers if self._is_responsive(peer) and peer.match >= min_match}
+        min_match_index = max(1, self.commit_index - max_lag_entries)
+        return {
+            peer.id
+            for peer in self._connected_peers
+            if self._is_responsive(peer) and peer.match_index >= min_match_index
+        }
 
     def lost_peers(self) -> set[str]:
-        """Return the peers that have not responded to this leader for `Timing.lost_after_s`."""
-        cutoff_s = clock.monotonic_s() - self._timing.lost_after_s
+        """Return the peers that have not responded for `RaftTimeouts.lost_voter_timeout_s`."""
+        cutoff_s = clock.monotonic_s() - self._timeouts.lost_voter_timeout_s
         return {id for id, peer in self._progress.items() if peer.last_contact_s < cutoff_s}
 
-    def has_quorum(self, proposed: Membership) -> bool:
-        """Return whether a majority of the voters in `proposed` have recently responded to this leader."""
-        voters = [peer.id for peer in proposed.voters()]
+    def has_quorum(self, proposed_membership: Membership) -> bool:
+        """Return whether a majority of the voters in `proposed_membership` have responded recently."""
+        voters = [peer.id for peer in proposed_membership.voters()]
         responsive_ids = {peer.id for peer in self._progress.values() if self._is_responsive(peer)} | {self.member_id}
         return len(responsive_ids & set(voters)) > len(voters) / 2
 
     def _is_responsive(self, peer: Progress) -> bool:
-        return peer.last_contact_s > clock.monotonic_s() - self._timing.election_s
+        return peer.last_contact_s > clock.monotonic_s() - self._timeouts.election_timeout_s
 
     def _is_quorum(self, peers: set[Progress]) -> bool:
         """Return whether this member and the voters in `peers` form a quorum."""
         return len(peers & self.voters) + 1 > (len(self.voters) + 1) / 2
 
-    # Turns
+    # Stepping
 
     def step(self) -> None:
         """Run one step: campaign if due, commit, apply, append pending proposals and replicate."""
-        commit = self.commit
+        previous_commit_index = self.commit_index
         self._revert_stalled_promotion()
         if self.is_leader or self._may_start_election():
             self.tick()
-        if self.applied < self.commit:
+        if self.applied_index < self.commit_index:
             self._apply_committed()
         if not self.is_leader:
             return
-        self._leader_commit = self.commit
+        self._leader_commit = self.commit_index
         if not self.is_transferring_leadership:
             proposals, self.proposals = self.proposals, []
             for command in proposals:
                 self._append_entry(command, self.last_index + 1, self.term)
         self._advance_reads()
         now_s = clock.monotonic_s()
-        if self.commit > commit and self._progress:
+        if self.commit_index > previous_commit_index and self._progress:
             self._commit_due_s = self._commit_due_s or now_s + _COMMIT_DELAY_S
         is_heartbeat_due = now_s >= self._heartbeat_due_s
         is_commit_due = bool(self._commit_due_s) and (self.is_commit_urgent or now_s >= self._commit_due_s)
         is_commit_sent = True
         for peer in self._connected_peers:
-            self._replicate(peer, force=is_heartbeat_due or (is_commit_due and peer.sent_commit < self.commit))
-            is_commit_sent &= peer.sent_commit == self.commit
+            self._replicate(peer, force=is_heartbeat_due or (is_commit_due and peer.sent_commit < self.commit_index))
+            is_commit_sent &= peer.sent_commit == self.commit_index
         if is_heartbeat_due:
-            self._heartbeat_due_s = now_s + self._timing.heartbeat_s
+            self._heartbeat_due_s = now_s + self._timeouts.heartbeat_interval_s
         if is_commit_due:
             self.is_commit_urgent = False
         if is_commit_due or is_commit_sent:
@@ -217,16 +220,16 @@ class Core(Consensus):
     def _apply_committed(self) -> None:
         """Apply committed entries until the time budget is spent, so that a backlog cannot delay heartbeats."""
         deadline_s = clock.monotonic_s() + _APPLY_BUDGET_S
-        while self.applied < self.commit:
-            offset = self.applied + 1 - self.wal.entries[0][1]
+        while self.applied_index < self.commit_index:
+            first_position = self.applied_index + 1 - self.wal.entries[0][1]
             for command, index, _ in self.wal.entries[
-                offset : offset + min(_APPLY_BATCH_ENTRIES, self.commit - self.applied)
+                first_position : first_position + min(_APPLY_BATCH_ENTRIES, self.commit_index - self.applied_index)
             ]:
-                if command[0] == REGULAR:
+                if command[0] == ENTRY_REGULAR:
                     self._apply(command[1:], index)
-                elif command[0] not in (NO_OP, MEMBERSHIP):
+                elif command[0] not in (ENTRY_NO_OP, ENTRY_MEMBERSHIP):
                     log.error("log entry of kind %d ignored", command[0])
-                self.applied = index
+                self.applied_index = index
             if clock.monotonic_s() >= deadline_s:
                 return
 
@@ -235,9 +238,9 @@ class Core(Consensus):
     def _may_start_election(self) -> bool:
         """Return whether pysyncobj may start an election now. Start a pre-vote if the election timer has expired.
 
-        A *pre-vote* (thesis §9.6) asks each voter whether it would vote for this member in the next term, and changes
-        no state on either side. A voter agrees only if this member's log is at least as up to date as its own, and it
-        has had no contact with a leader for an election timeout.
+        A *pre-vote* (thesis §9.6) checks whether each voter would vote for this member in the next term. It changes no
+        state on either side. A voter grants it only if this member's log is at least as up to date as its own. The
+        voter must also have had no contact with a leader for an election timeout.
 
         Invariant: a member starts an election only after a quorum has granted its pre-vote, or the leader has sent it
         `TimeoutNow`, or it is the sole voter. A partitioned member therefore keeps its term, and cannot force a healthy
@@ -279,7 +282,8 @@ class Core(Consensus):
         The sole voter does not wait at all. A member that is low on disk space waits longer than the others, so that
         one of them is elected instead.
         """
-        timeout_s = self._timing.election_s * (random.uniform(1, 2) + 2 * self.is_low_on_disk)  # noqa: S311 — not secret
+        multiplier = random.uniform(1, 2) + 2 * self.is_low_on_disk  # noqa: S311 — not secret
+        timeout_s = self._timeouts.election_timeout_s * multiplier
         self.election_due_s = 0.0 if self.is_sole_voter else clock.monotonic_s() + timeout_s
 
     def _campaign(self) -> None:
@@ -290,7 +294,7 @@ class Core(Consensus):
     def become_leader(self) -> None:
         """Become the leader, and sync the term's first entry because the sole voter commits it immediately."""
         for peer in self._progress.values():
-            peer.match, peer.last_contact_s = 0, clock.monotonic_s()
+            peer.match_index, peer.last_contact_s = 0, clock.monotonic_s()
             self._restart_replication(peer)
         self._term_start_index = self.last_index + 1
         self._heartbeat_due_s = 0.0
@@ -314,7 +318,7 @@ class Core(Consensus):
         ready_ids = [
             peer.id
             for peer in self.voters
-            if peer.is_connected and peer.match == self.last_index and self._is_responsive(peer)
+            if peer.is_connected and peer.match_index == self.last_index and self._is_responsive(peer)
         ]
         if not self.is_leader or not ready_ids:
             return ""
@@ -323,17 +327,21 @@ class Core(Consensus):
 
     # Membership
 
-    def bootstrap(self, initial: Membership) -> None:
+    def bootstrap(self, initial_membership: Membership) -> None:
         """Create a cluster from this member's data. The initial membership is durable when this returns."""
         self.set_term(self.term + 1, self.member_id)
-        self._append_entry(bytes((MEMBERSHIP,)) + membership.encode(initial), self.last_index + 1, self.term)
+        self._append_entry(
+            bytes((ENTRY_MEMBERSHIP,)) + membership.encode(initial_membership), self.last_index + 1, self.term
+        )
         self.wal.sync_now()
 
-    def propose_membership(self, proposed: Membership) -> int:
+    def propose_membership(self, proposed_membership: Membership) -> int:
         """Queue a membership change for the next step, and return the log index that it will have."""
         assert self.is_membership_settled, "the previous membership change is not committed"
-        assert not any(command[0] == MEMBERSHIP for command in self.proposals), "a membership change is already queued"
-        self.proposals.append(bytes((MEMBERSHIP,)) + membership.encode(proposed))
+        assert not any(command[0] == ENTRY_MEMBERSHIP for command in self.proposals), (
+            "a membership change is already queued"
+        )
+        self.proposals.append(bytes((ENTRY_MEMBERSHIP,)) + membership.encode(proposed_membership))
         return self.last_index + len(self.proposals)
 
     def _revert_stalled_promotion(self) -> None:
@@ -354,30 +362,30 @@ class Core(Consensus):
         """
         if not self.is_leader or len(self.voters) != 1:
             return
-        if not self._memberships[-1][0] > self.commit >= self._term_start_index:
+        if not self._memberships[-1][0] > self.commit_index >= self._term_start_index:
             return
         previous_membership = self._memberships[-2][1]
         (new_voter,) = self.voters
-        has_voter_timed_out = new_voter.last_contact_s < clock.monotonic_s() - self._timing.election_s / 2
+        has_voter_timed_out = new_voter.last_contact_s < clock.monotonic_s() - self._timeouts.election_timeout_s / 2
         if has_voter_timed_out and [peer.id for peer in previous_membership.voters()] == [self.member_id]:
             log.info("%s did not acknowledge its promotion; this member is the sole voter again", new_voter.id)
             self._append_entry(
-                bytes((MEMBERSHIP,)) + membership.encode(previous_membership), self.last_index + 1, self.term
+                bytes((ENTRY_MEMBERSHIP,)) + membership.encode(previous_membership), self.last_index + 1, self.term
             )
 
     def _append_entry(self, command: bytes, index: int, term: int) -> None:
         """Append an entry to the log. A membership entry takes effect immediately."""
         self.wal.append(command, index, term)
-        if command[0] == MEMBERSHIP:
+        if command[0] == ENTRY_MEMBERSHIP:
             self._memberships.append((index, membership.decode(command[1:])))
             self._activate_membership()
 
     def _activate_membership(self) -> None:
         """Switch to the latest membership in the log, discarding the progress of replaced incarnations."""
-        current = self.membership = self._memberships[-1][1] if self._memberships else None
-        peers = {peer.id: peer for peer in current.peers} if current else {}
+        current_membership = self.membership = self._memberships[-1][1] if self._memberships else None
+        peers = {peer.id: peer for peer in current_membership.peers} if current_membership else {}
         local_peer = peers.pop(self.member_id, None)
-        is_standalone = current is None and self.incarnation == 0
+        is_standalone = current_membership is None and self.incarnation == 0
         self.is_voter = is_standalone or (
             local_peer is not None and local_peer.is_voter and local_peer.incarnation == self.incarnation
         )
@@ -393,12 +401,12 @@ class Core(Consensus):
             self.election_due_s = 0.0
         self._update_connected()
 
-    def connected(self, id: str, incarnation: int) -> None:
+    def on_peer_connected(self, id: str, incarnation: int) -> None:
         """Record that a peer has connected with the given incarnation."""
         self._incarnations[id] = incarnation
         self._update_connected()
 
-    def disconnected(self, id: str) -> None:
+    def on_peer_disconnected(self, id: str) -> None:
         """Record that a peer has disconnected. Unacknowledged messages to it may have been lost."""
         self._incarnations.pop(id, None)
         self._update_connected()
@@ -418,8 +426,8 @@ class Core(Consensus):
 
     def _replicate(self, peer: Progress, *, force: bool) -> None:
         """Send new entries to a follower, up to the in-flight limit. With `force`, send at least a heartbeat."""
-        head, last = self.wal.entries[0][1], self.last_index
-        if not peer.needs_snapshot and peer.next <= head:
+        first_index, last_index = self.wal.entries[0][1], self.last_index
+        if not peer.needs_snapshot and peer.next_index <= first_index:
             peer.needs_snapshot = force = True
             peer.in_flight.clear()
         if peer.needs_snapshot:
@@ -428,21 +436,23 @@ class Core(Consensus):
             return
         while (
             not peer.is_probing
-            and peer.next <= last
+            and peer.next_index <= last_index
             and sum(size_bytes for _, size_bytes in peer.in_flight) < _IN_FLIGHT_MAX_BYTES
         ):
-            entries, size_bytes = self.wal.batch_from(peer.next, messages.APPEND_MAX_BYTES)
+            entries, size_bytes = self.wal.batch_from(peer.next_index, messages.APPEND_MAX_BYTES)
             self._send_entries(peer, entries)
-            peer.next += len(entries)
-            peer.in_flight.append((peer.next - 1, size_bytes))
+            peer.next_index += len(entries)
+            peer.in_flight.append((peer.next_index - 1, size_bytes))
             force = False
         if force:
             self._send_entries(peer, [])
 
     def _send_entries(self, peer: Progress, entries: list[tuple[int, bytes]]) -> None:
-        peer.sent_commit = self.commit
-        previous = peer.next - 1
-        message = AppendEntries(self.term, previous, self.term_at(previous), self.commit, entries, self._round)
+        peer.sent_commit = self.commit_index
+        previous_index = peer.next_index - 1
+        message = AppendEntries(
+            self.term, previous_index, self.term_at(previous_index), self.commit_index, entries, self._round
+        )
         self.post(peer.id, message)
 
     # Receiving
@@ -498,7 +508,7 @@ class Core(Consensus):
         is_up_to_date = (message.last_term, message.last_index) >= last_entry
         if message.is_pre_vote:
             has_leader_timed_out = (
-                clock.monotonic_s() - self._leader_contact_s >= self._timing.election_s and not self.is_leader
+                clock.monotonic_s() - self._leader_contact_s >= self._timeouts.election_timeout_s and not self.is_leader
             )
             is_granted = message.term > self.term and is_up_to_date and has_leader_timed_out
             self.post(id, VoteReply(message.term if is_granted else self.term, is_granted, True))
@@ -537,7 +547,7 @@ class Core(Consensus):
             return
         self._accept_leader(id, message)
         match_index = self._merge_entries(message)
-        self.commit = max(self.commit, min(message.commit, match_index))
+        self.commit_index = max(self.commit_index, min(message.commit, match_index))
         self.outbox.append((id, AppendEntriesReply(self.term, match_index >= 0, abs(match_index), message.round)))
 
     def _accept_leader(self, id: str, message: AppendEntries) -> None:
@@ -561,33 +571,33 @@ class Core(Consensus):
 
         Return the last index known to match. On a mismatch, return the negated index that the leader should try next.
         """
-        head, last, previous = self.wal.entries[0][1], self.last_index, message.prev_index
+        first_index, last_index, previous_index = self.wal.entries[0][1], self.last_index, message.prev_index
         entries = message.entries
-        if previous > last:
-            return -(last + 1)
-        if previous < head:
+        if previous_index > last_index:
+            return -(last_index + 1)
+        if previous_index < first_index:
             # Entries in the snapshot are committed, so they match the leader's.
-            entries = entries[head - previous :]
-            if previous + len(message.entries) <= head:
-                return min(previous + len(message.entries), head)
-            previous = head
-        elif self.term_at(previous) != message.prev_term:
-            first, conflict_term = previous, self.term_at(previous)
-            while first > head + 1 and self.term_at(first - 1) == conflict_term:
-                first -= 1
-            return -max(first, self.commit + 1)
-        index = previous
-        for index, (term, command) in enumerate(entries, previous + 1):
-            if index <= last:
+            entries = entries[first_index - previous_index :]
+            if previous_index + len(message.entries) <= first_index:
+                return min(previous_index + len(message.entries), first_index)
+            previous_index = first_index
+        elif self.term_at(previous_index) != message.prev_term:
+            conflict_index, conflict_term = previous_index, self.term_at(previous_index)
+            while conflict_index > first_index + 1 and self.term_at(conflict_index - 1) == conflict_term:
+                conflict_index -= 1
+            return -max(conflict_index, self.commit_index + 1)
+        index = previous_index
+        for index, (term, command) in enumerate(entries, previous_index + 1):
+            if index <= last_index:
                 if self.term_at(index) == term:
                     continue
                 self._truncate_log(index)
-                last = index - 1
+                last_index = index - 1
             self._append_entry(command, index, term)
         return index
 
     def _truncate_log(self, index: int) -> None:
-        if index <= max(self.commit, self.applied):
+        if index <= max(self.commit_index, self.applied_index):
             raise LogConflict(
                 f"entry {index} is committed on this member, but leader {self.leader_id} has a different one"
             )
@@ -612,26 +622,26 @@ class Core(Consensus):
             if not peer.needs_snapshot:
                 peer.acknowledge(message.index)
             return
-        if message.index <= peer.match:
+        if message.index <= peer.match_index:
             log.error("%s has lost entry %d from its disk after acknowledging it", peer.id, message.index)
             # Lower the match index, or the leader would retry the same entry forever. Keep the commit index.
-            peer.match = max(0, message.index - 1)
-        peer.probe(max(peer.match + 1, min(message.index, self.last_index + 1)))
+            peer.match_index = max(0, message.index - 1)
+        peer.probe(max(peer.match_index + 1, min(message.index, self.last_index + 1)))
         self._replicate(peer, force=True)
 
     # Snapshots
 
-    def on_snapshot_installed(self, index: int, base: Membership | None) -> None:
+    def on_snapshot_installed(self, index: int, base_membership: Membership | None) -> None:
         """Reset the state after a snapshot has replaced the log (see `WriteAheadLog.reset`)."""
-        self.applied = self.commit = index
-        self._memberships = [(0, base)] if base is not None else []
+        self.applied_index = self.commit_index = index
+        self._memberships = [(0, base_membership)] if base_membership is not None else []
         self._activate_membership()
 
     def on_snapshot_acknowledged(self, peer: Progress, index: int) -> None:
         """Resume replication to a follower that has installed the snapshot at `index`."""
         peer.needs_snapshot = False
         if self.is_leader:
-            peer.next = index + 1
+            peer.next_index = index + 1
             peer.acknowledge(index)
             self._replicate(peer, force=True)
 
@@ -645,7 +655,7 @@ class Core(Consensus):
 
         1. The leader has committed an entry of its own term. Until then its commit index may be lower than that of its
         predecessor.
-        2. No newer leader existed when the read started. The leader proves this with a *round*: it sends heartbeats
+        2. No newer leader existed when the read started. The leader proves this with a *round*. It sends heartbeats
         with a new round number and waits until a quorum has echoed that number in the current term.
 
         Invariant: a read is served only by a round that started after the read did. Reads that arrive during a round
@@ -663,9 +673,9 @@ class Core(Consensus):
             self._round_index, self._round_reads = None, []
             for reply in reads:
                 reply(index)
-        if self._round_index is None and self._reads and self.commit >= self._term_start_index:
+        if self._round_index is None and self._reads and self.commit_index >= self._term_start_index:
             self._round += 1
-            self._round_index, self._round_reads, self._reads = self.commit, self._reads, []
+            self._round_index, self._round_reads, self._reads = self.commit_index, self._reads, []
             self._round_acks = set()
             self._heartbeat_due_s = 0.0  # Send the round's heartbeats in this step.
             if self.is_sole_voter:

@@ -59,9 +59,11 @@ class StateMachine:
         CodecError: the snapshot was written by an incompatible version.
     """
 
-    def __init__(self, stored: SnapshotFile | None) -> None:
-        meta, state_snapshot = codec.decode_snapshot(stored.chunks) if stored else (codec.SnapshotMeta(b"", []), None)
-        self.position = (stored.index, stored.term) if stored else (0, 0)
+    def __init__(self, snapshot_file: SnapshotFile | None) -> None:
+        meta, state_snapshot = (
+            codec.decode_snapshot(snapshot_file.chunks) if snapshot_file else (codec.SnapshotMeta(b"", []), None)
+        )
+        self.position = (snapshot_file.index, snapshot_file.term) if snapshot_file else (0, 0)
         """The index and term of the snapshot."""
         self.membership = membership.decode(meta.membership) if meta.membership else None
         """The membership as of the snapshot."""

@@ -35,7 +35,7 @@ class Leases:
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._deadlines: dict[int, float] = {}
+        self._deadlines_s: dict[int, float] = {}
         self._revoking_ids: set[int] = set()
         self._changed = asyncio.Event()
         self._term = 0
@@ -64,7 +64,7 @@ class Leases:
             outcome = await self._member.propose(LeaseRevoke(id=id), leader_term=term)
         finally:
             self._revoking_ids.discard(id)
-        self._deadlines.pop(id, None)
+        self._deadlines_s.pop(id, None)
         return outcome
 
     async def keep_alive(self, id: int) -> int:
@@ -105,30 +105,30 @@ class Leases:
         lease = self._member.state.lease(id)
         if lease is None or id in self._revoking_ids:
             return 0
-        self._deadlines[id] = clock.monotonic_s() + lease.ttl_s
+        self._deadlines_s[id] = clock.monotonic_s() + lease.ttl_s
         return lease.ttl_s
 
     def _remaining_s(self, id: int) -> int:
         lease = self._member.state.lease(id)
         if lease is None:
             return -1
-        deadline_s = self._deadlines.get(id)
+        deadline_s = self._deadlines_s.get(id)
         return lease.ttl_s if deadline_s is None else max(0, int(deadline_s - clock.monotonic_s()))
 
     def _on_grant(self, grant: LeaseGrant) -> None:
         if self._member.is_leader:
-            self._deadlines[grant.id] = clock.monotonic_s() + grant.ttl_s
+            self._deadlines_s[grant.id] = clock.monotonic_s() + grant.ttl_s
             self._changed.set()
 
     def _on_leader_changed(self, status: MemberStatus) -> None:
         """Reset every lease to its full TTL when this member becomes the leader."""
         if not status.is_leader:
             self._term = 0
-            self._deadlines.clear()
+            self._deadlines_s.clear()
         elif status.term != self._term:
             self._term = status.term
             now_s = clock.monotonic_s()
-            self._deadlines = {lease.id: now_s + lease.ttl_s for lease in self._member.state.leases()}
+            self._deadlines_s = {lease.id: now_s + lease.ttl_s for lease in self._member.state.leases()}
         self._changed.set()
 
     async def run(self) -> None:
@@ -144,8 +144,8 @@ class Leases:
     async def _revoke_expired(self) -> float | None:
         """Revoke the expired leases. Return the seconds until the next check, or `None` if there are no leases."""
         now_s = clock.monotonic_s()
-        for id in [id for id, deadline_s in self._deadlines.items() if deadline_s <= now_s]:
-            if self._deadlines.get(id, math.inf) > now_s:
+        for id in [id for id, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]:
+            if self._deadlines_s.get(id, math.inf) > now_s:
                 continue  # This lease was renewed while another one was being revoked.
             try:
                 await self._revoke(id, self._member.term)
@@ -153,10 +153,10 @@ class Leases:
             except RequestRefused as refusal:
                 if refusal.code != NOT_FOUND:
                     raise
-                self._deadlines.pop(id, None)
+                self._deadlines_s.pop(id, None)
             except ServiceError as error:
                 log.warning("failed to revoke expired lease %d, will retry: %s", id, error.message)
                 return _RETRY_DELAY_S
-        if not self._deadlines:
+        if not self._deadlines_s:
             return None
-        return max(0.05, min(self._deadlines.values()) - clock.monotonic_s())
+        return max(0.05, min(self._deadlines_s.values()) - clock.monotonic_s())

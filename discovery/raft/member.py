@@ -1,12 +1,12 @@
 """A member of the replicated store: the loop that connects the Raft core, the WAL and the transport.
 
-Each iteration of the loop is called a *turn*:
+Each iteration of the loop runs these steps:
 
     handle received messages → step the core (elect, commit, apply, append) → send new entries to the followers
     → sync the WAL → send acknowledgements → wait
 
-This order guarantees that an acknowledged entry is durable. The leader syncs the entries that a turn appends before the
-next turn can commit them, and a follower acknowledges entries only after its own sync. Proposals and messages that
+This order guarantees that an acknowledged entry is durable. The leader syncs the entries of one iteration before the
+next iteration can commit them. A follower acknowledges entries only after its own sync. Proposals and messages that
 arrive during a sync share the next one (group commit).
 
 Without a `RaftConfig` the member is *standalone* and opens no port.
@@ -24,19 +24,19 @@ from discovery.raft.bootstrap import MembershipManager
 from discovery.raft.core import Core, LogConflict
 from discovery.raft.fsm import StateMachine
 from discovery.raft.membership import config as membership
-from discovery.raft.membership.config import TIMING, Identity, MemberStatus, RaftConfig, Timing
+from discovery.raft.membership.config import DEFAULT_RAFT_TIMEOUTS, Identity, MemberStatus, RaftConfig, RaftTimeouts
 from discovery.raft.proposals import Proposals, not_leader
 from discovery.raft.read_index import ReadIndexQueue
 from discovery.raft.replica import Listeners
 from discovery.raft.snapshotter import SnapshotLimits, Snapshotter
 from discovery.raft.storage import snapshot, wal
-from discovery.raft.storage.disk import DISK, DiskIO, locked
+from discovery.raft.storage.disk import DISK, DiskIO, lock_directory
 from discovery.raft.storage.frames import CorruptFile
 from discovery.raft.storage.wal import WriteAheadLog
 from discovery.raft.timer import DeadlineTimer
 from discovery.raft.transport.connections import MemberCredentials, PeerTransport, WriteBatch
 from discovery.raft.transport.messages import (
-    VERSION,
+    PROTOCOL_VERSION,
     ErrorReply,
     GetLeaseTtls,
     Hello,
@@ -89,7 +89,7 @@ class Member:
         *,
         cluster: RaftConfig | None = None,
         disk: DiskIO = DISK,
-        timing: Timing = TIMING,
+        timeouts: RaftTimeouts = DEFAULT_RAFT_TIMEOUTS,
     ) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.member_id = member_id
@@ -98,11 +98,11 @@ class Member:
         self._cluster = cluster
         self._inbox: list[tuple[str, Hello, Message]] = []
         self._hellos: dict[str, Hello] = {}
-        self._turn_callbacks: list[Callable[[], None]] = []
+        self._deferred_callbacks: list[Callable[[], None]] = []
         self._lease_handlers: dict[type, LeaseHandler] = {}
         self.on_leader = Listeners[MemberStatus]()
         """Notified when the leader changes, and when this member becomes ready."""
-        self.leader_changes = 0
+        self.leader_change_count = 0
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._last_leader: tuple[int, str] = (0, "")
         self._last_membership: object = None
@@ -114,23 +114,23 @@ class Member:
         self.not_ready_reason = ""
         self._tasks: asyncio.TaskGroup | None = None
         with contextlib.ExitStack() as files:
-            files.enter_context(locked(directory))
-            self._open(files, timing)
+            files.enter_context(lock_directory(directory))
+            self._open(files, timeouts)
             self._files = files.pop_all()
 
-    def _open(self, files: contextlib.ExitStack, timing: Timing) -> None:
+    def _open(self, files: contextlib.ExitStack, timeouts: RaftTimeouts) -> None:
         """Load the snapshot and the WAL, and create the components that depend on them."""
         directory, disk, cluster = self._directory, self._disk, self._cluster
-        machine = StateMachine(snapshot.load(directory, disk))
+        state_machine = StateMachine(snapshot.load(directory, disk))
         has_log = wal.exists(directory, disk)
         if not has_log:
-            self._check_missing_wal(machine)
+            self._check_missing_wal(state_machine)
         self.identity = Identity(self.member_id, 0)
         if cluster:
             self.identity = membership.load_identity(directory, self.member_id, disk, has_log=has_log)
         if not has_log:
             wal.clear(directory, disk)
-        index, term = machine.position
+        index, term = state_machine.position
         self._wal = WriteAheadLog(directory, snapshot_index=index, snapshot_term=term, disk=disk)
         files.callback(self._wal.close)
         self.core = Core(
@@ -138,9 +138,9 @@ class Member:
             self._wal,
             lambda payload, index: self.proposals.apply(payload, index),
             self.post,
-            timing,
+            timeouts,
             applied_index=index,
-            base=machine.membership,
+            base_membership=state_machine.membership,
             incarnation=self.identity.incarnation,
         )
         if cluster is None and self.core.membership is not None:
@@ -152,26 +152,26 @@ class Member:
             )
         self._batch = self._transport.batch if self._transport else WriteBatch()
         self.membership_manager = MembershipManager(self, cluster) if cluster else None
-        self.state = machine.state
-        self.on_applied = machine.on_applied
-        self.on_reset = machine.on_reset
-        self.on_grant = machine.on_grant
+        self.state = state_machine.state
+        self.on_applied = state_machine.on_applied
+        self.on_reset = state_machine.on_reset
+        self.on_grant = state_machine.on_grant
         self.rpc = RpcClient(self.post)
-        self.proposals: Proposals = Proposals(self.core, machine, self.rpc, self.wake, directory, disk)
+        self.proposals: Proposals = Proposals(self.core, state_machine, self.rpc, self.wake, directory, disk)
         self._reads = ReadIndexQueue(self.core, self.rpc, self.wake)
         limits = SnapshotLimits(COMPACT_ENTRIES, COMPACT_BYTES, KEEP_ENTRIES)
-        self.snapshotter = Snapshotter(self.core, machine, self.between_turns, directory, disk, limits)
+        self.snapshotter = Snapshotter(self.core, state_machine, self.call_in_next_iteration, directory, disk, limits)
         files.callback(self.snapshotter.close)
 
-    def _check_missing_wal(self, machine: StateMachine) -> None:
+    def _check_missing_wal(self, state_machine: StateMachine) -> None:
         """Check that a directory without a WAL is either new or can be recovered from other members.
 
         Raises:
             CorruptFile: the WAL was lost and there is no other member to recover it from.
         """
-        directory, disk, index = self._directory, self._disk, machine.position[0]
+        directory, disk, index = self._directory, self._disk, state_machine.position[0]
         identity = membership.read_identity(directory, disk) if disk.exists(directory / "identity") else None
-        was_in_cluster = machine.membership is not None or (identity is not None and bool(identity.cluster_id))
+        was_in_cluster = state_machine.membership is not None or (identity is not None and bool(identity.cluster_id))
         if self._cluster is not None and (was_in_cluster or identity is not None):
             return
         if index or was_in_cluster or wal.ever_existed(directory, disk):
@@ -190,9 +190,9 @@ class Member:
         return self.core.term
 
     @property
-    def index(self) -> int:
+    def applied_index(self) -> int:
         """Return the index of the last applied entry."""
-        return self.core.applied
+        return self.core.applied_index
 
     @property
     def is_leader(self) -> bool:
@@ -202,22 +202,24 @@ class Member:
     @property
     def cluster_id(self) -> int:
         """Return the ID of the cluster that this member belongs to or is joining, or 0 if there is none."""
-        current = self.core.membership
-        return current.cluster_id if current else self.identity.cluster_id
+        current_membership = self.core.membership
+        return current_membership.cluster_id if current_membership else self.identity.cluster_id
 
     def status(self) -> MemberStatus:
         """Return this member's view of the cluster."""
-        core, current = self.core, self.core.membership
-        leader = current.find(core.leader_id) if current else None
+        core, current_membership = self.core, self.core.membership
+        leader = current_membership.find(core.leader_id) if current_membership else None
         return MemberStatus(
             is_leader=self.is_leader,
             is_learner=not core.is_voter,
             term=core.term,
-            index=core.last_index,
-            applied=core.applied,
+            last_index=core.last_index,
+            applied_index=core.applied_index,
             leader_id="" if self._failure else core.leader_id,
             leader_address=leader.address if leader else "",
-            members=list(current.peers) if current else [membership.Peer(self.member_id, "", 0, True, True)],
+            members=list(current_membership.peers)
+            if current_membership
+            else [membership.Peer(self.member_id, "", 0, True, True)],
         )
 
     def disk_bytes(self) -> int:
@@ -250,10 +252,10 @@ class Member:
         """Return whether the local state is known to be current without contacting another member."""
         core = self.core
         return self._cluster is None or (
-            core.is_sole_voter and core.is_membership_settled and core.applied >= core.commit
+            core.is_sole_voter and core.is_membership_settled and core.applied_index >= core.commit_index
         )
 
-    # Reading and changing
+    # Reads and writes
 
     async def read(
         self, request: RangeRequest, *, serializable: bool = False, timeout_s: float = REQUEST_TIMEOUT_S
@@ -281,7 +283,7 @@ class Member:
         deadline_s = clock.monotonic_s() + timeout_s
         try:
             index = await self._reads.index(deadline_s)
-            if self.core.applied < index:
+            if self.core.applied_index < index:
                 async with asyncio.timeout(deadline_s - clock.monotonic_s()):
                     await self.wait_applied(index)
         except TimeoutError as error:
@@ -291,7 +293,7 @@ class Member:
     async def wait_applied(self, index: int) -> None:
         """Wait until the log is applied up to an index."""
         self._check_usable()
-        if self.core.applied >= index:
+        if self.core.applied_index >= index:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._applied_waiters.append((index, future))
@@ -380,7 +382,7 @@ class Member:
                     self._tasks.create_task(self._transport.run())
                     self._tasks.create_task(self.membership_manager.run())
                 while True:
-                    await self._turn(self._tasks)
+                    await self._run_iteration(self._tasks)
         except* OSError as group:
             error = group.exceptions[0]
             self._failure = f"disk error: {error}"
@@ -415,10 +417,10 @@ class Member:
         """Close the files. Call this only after `run` has ended."""
         self._files.close()
 
-    async def _turn(self, tasks: asyncio.TaskGroup) -> None:
+    async def _run_iteration(self, tasks: asyncio.TaskGroup) -> None:
         self._wakeup.clear()
         with self._batch:  # Send before the sync, so that the followers sync in parallel with the leader.
-            callbacks, self._turn_callbacks = self._turn_callbacks, []
+            callbacks, self._deferred_callbacks = self._deferred_callbacks, []
             for callback in callbacks:
                 callback()
             inbox, self._inbox = self._inbox, []
@@ -445,13 +447,13 @@ class Member:
             for id, message in outbox:
                 self.post(id, message)
 
-    def between_turns(self, callback: Callable[[], None]) -> None:
-        """Schedule `callback` for the start of the next turn, when no WAL sync is in progress."""
-        self._turn_callbacks.append(callback)
+    def call_in_next_iteration(self, callback: Callable[[], None]) -> None:
+        """Schedule `callback` for the start of the next iteration, when no WAL sync is in progress."""
+        self._deferred_callbacks.append(callback)
         self._wakeup.set()
 
     def wake(self) -> None:
-        """Start the next turn now."""
+        """Start the next iteration now."""
         self._wakeup.set()
 
     def _after_step(self) -> None:
@@ -469,31 +471,31 @@ class Member:
             self._update_peers()
             if self.membership_manager is not None:
                 self.membership_manager.wake()
-        self._refuse_former_members()
+        self._refuse_removed_members()
         if self._applied_waiters:
             waiters, self._applied_waiters = self._applied_waiters, []
             for index, future in waiters:
-                if core.applied < index:
+                if core.applied_index < index:
                     self._applied_waiters.append((index, future))
                 elif not future.done():
                     future.set_result(None)
 
-    def _refuse_former_members(self) -> None:
+    def _refuse_removed_members(self) -> None:
         """Disconnect removed nodes. Wait until the removal is applied, because until then they can still be elected."""
-        applied_membership = self.core.membership_at(self.core.applied)
+        applied_membership = self.core.membership_at(self.core.applied_index)
         if (
             applied_membership is not self._applied_membership
             and applied_membership is not None
             and self._transport is not None
         ):
             self._applied_membership = applied_membership
-            self._transport.refuse({peer.uuid for peer in applied_membership.former_peers})
+            self._transport.refuse({peer.uuid for peer in applied_membership.removed_peers})
 
     def _on_leader_changed(self) -> None:
         core, previous_leader_id = self.core, self._last_leader[1]
         self._last_leader = (core.term, core.leader_id)
         if core.leader_id != previous_leader_id:
-            self.leader_changes += 1
+            self.leader_change_count += 1
             leader = "this member" if core.is_leader else core.leader_id
             summary = f"{leader} is the leader" if leader else "no leader"
             log.info(
@@ -511,7 +513,7 @@ class Member:
     def local_hello(self) -> Hello:
         """Return this member's `Hello`."""
         address, uuid = (self._cluster.address, self._cluster.uuid) if self._cluster else ("", "")
-        return Hello(VERSION, self.cluster_id, self.identity.incarnation, address, uuid)
+        return Hello(PROTOCOL_VERSION, self.cluster_id, self.identity.incarnation, address, uuid)
 
     def peer_connected(self, id: str, hello: Hello) -> None:
         """Handle a new connection to a peer."""
@@ -524,17 +526,17 @@ class Member:
 
     def _register_peer(self, id: str, hello: Hello) -> None:
         if hello.cluster_id == self.cluster_id != 0:
-            self.core.connected(id, hello.incarnation)
+            self.core.on_peer_connected(id, hello.incarnation)
 
     def peer_disconnected(self, id: str) -> None:
         """Handle a lost connection to a peer. Messages sent to it may not have arrived."""
         self._hellos.pop(id, None)
-        self.core.disconnected(id)
+        self.core.on_peer_disconnected(id)
         self.snapshotter.retain_transfers(self.core.ids_needing_snapshot)
         self.rpc.on_disconnected(id)
 
     def message_received(self, id: str, hello: Hello, message: Message) -> None:
-        """Queue a message for the next turn."""
+        """Queue a message for the next iteration."""
         self._inbox.append((id, hello, message))
         self._wakeup.set()
 
@@ -545,8 +547,12 @@ class Member:
     def _update_peers(self) -> None:
         if self._transport is None or self._cluster is None:
             return
-        current = self.core.membership
-        addresses = {peer.id: peer.address for peer in current.peers} if current else dict(self._cluster.initial)
+        current_membership = self.core.membership
+        addresses = (
+            {peer.id: peer.address for peer in current_membership.peers}
+            if current_membership
+            else dict(self._cluster.initial_members)
+        )
         addresses.pop(self.member_id, None)
         self._transport.set_peers(addresses)
         self._transport.resend_hello()
@@ -584,8 +590,12 @@ class Member:
 
         Raft messages are exempt, because a lagging member must accept a leader that is not yet in its membership.
         """
-        current = self.core.membership
-        return current is not None and hello.cluster_id in (0, current.cluster_id) and current.has_node(id, hello.uuid)
+        current_membership = self.core.membership
+        return (
+            current_membership is not None
+            and hello.cluster_id in (0, current_membership.cluster_id)
+            and current_membership.has_node(id, hello.uuid)
+        )
 
     def _handle_request(self, id: str, hello: Hello, envelope: RpcRequest) -> None:
         def reply(result: RpcResult) -> None:
@@ -607,9 +617,9 @@ class Member:
                 if self._tasks is not None:
                     self._tasks.create_task(self._handle_lease_request(request, reply))
             case Probe():
-                current = self.core.membership
+                current_membership = self.core.membership
                 has_data = self.core.last_index > 1
-                cluster_id, identity = current.cluster_id if current else 0, self.identity
+                cluster_id, identity = current_membership.cluster_id if current_membership else 0, self.identity
                 reply(ProbeReply(cluster_id, identity.incarnation, has_data, identity.lost_cluster_id))
             case Join() | MembershipChange():
                 if self._tasks is not None and self.membership_manager is not None:

@@ -2,21 +2,21 @@
 
 These paths are siblings of the state directory D:
 
-    D.draft       a store that is still being written; the next attempt deletes it
+    D.tmp         an incomplete store, which the next attempt deletes
     D.next        a complete, synced store that will replace D
-    D.before-N    a replaced store; never deleted automatically
-    D.force       a request to turn the member in D into a new single-member cluster
+    D.before-N    a replaced store, which is never deleted automatically
+    D.force       a request to convert the member in D into a new single-member cluster
 
-A new store is written to `D.draft`, synced and renamed to `D.next`. The next process to open the store (the daemon, or
+A new store is written to `D.tmp`, synced and renamed to `D.next`. The next process to open the store (the daemon, or
 this program if the daemon is stopped) moves D aside and renames `D.next` to D. Each step is a single rename, so a crash
-leaves either the old store or the new one, and the next start completes the swap.
+leaves either the old store or the new one. The next start completes the swap.
 
 The new store skips far ahead in revisions and has no history. Clients may have seen the skipped revisions on changes
 that are now lost, and must not confuse those with later changes.
 
 A cluster member becomes the only member of a cluster with a new ID. Former members cannot join until they are wiped, so
-two histories never mix. Forcing applies every entry in the member's log. This includes entries that it did not know to
-be committed, because they may have been acknowledged. Entries that only other members had are lost.
+two histories never mix. Forcing applies every entry in the member's log. This includes entries beyond its commit index,
+because they may have been acknowledged. Entries that only other members had are lost.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from discovery.raft.core import MEMBERSHIP, REGULAR
+from discovery.raft.core import ENTRY_MEMBERSHIP, ENTRY_REGULAR
 from discovery.raft.fsm import StateMachine
 from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Identity, Membership, Peer
 from discovery.raft.storage import snapshot, wal
-from discovery.raft.storage.disk import DISK, locked
+from discovery.raft.storage.disk import DISK, lock_directory
 from discovery.raft.storage.frames import CorruptFile
 from discovery.raft.storage.wal import WriteAheadLog
 from discovery.store import codec
@@ -82,18 +82,18 @@ def stage_snapshot(file: Path, directory: Path, *, may_discard: bool, address: s
     Raises:
         Conflict: `directory` already holds a store and `may_discard` is not set.
     """
-    machine = read_snapshot(file)
+    state_machine = read_snapshot(file)
     if not may_discard and has_store(directory):
         raise Conflict(
             f"{directory} holds a store, which the snapshot would replace",
             hint="use --discard-current to replace it. Changes made since the snapshot are lost, and the old store is"
             f" moved to {directory.name}.before-N",
         )
-    _stage(directory, machine.state, *machine.position, [], address)
-    return summarize(machine.state)
+    _stage(directory, state_machine.state, *state_machine.position, [], address)
+    return summarize_state(state_machine.state)
 
 
-def summarize(state: State) -> dict[str, int]:
+def summarize_state(state: State) -> dict[str, int]:
     """Return a store's revision and its key and lease counts."""
     return {"revision": state.revision, "keys": state.key_count, "leases": state.lease_count}
 
@@ -101,20 +101,20 @@ def summarize(state: State) -> dict[str, int]:
 def _stage(
     directory: Path, state: State, index: int, term: int, command_ids: list[tuple[int, int]], address: str
 ) -> None:
-    draft, staged_dir = sibling_path(directory, ".draft"), sibling_path(directory, ".next")
-    for stale_dir in (draft, staged_dir):
+    temp_dir, staged_dir = sibling_path(directory, ".tmp"), sibling_path(directory, ".next")
+    for stale_dir in (temp_dir, staged_dir):
         shutil.rmtree(stale_dir, ignore_errors=True)
-    draft.mkdir(mode=0o700, parents=True)
+    temp_dir.mkdir(mode=0o700, parents=True)
     encoded_membership = b""
     if (directory / "identity").exists():
-        encoded_membership = _bootstrap_cluster(directory, draft, address)
+        encoded_membership = _bootstrap_cluster(directory, temp_dir, address)
     snapshot.save(
-        draft,
+        temp_dir,
         index,
         term,
         codec.encode_snapshot(codec.SnapshotMeta(encoded_membership, command_ids), _bumped_snapshot(state)),
     )
-    draft.rename(staged_dir)
+    temp_dir.rename(staged_dir)
     DISK.sync_directory(staged_dir.parent)
 
 
@@ -125,38 +125,38 @@ def _bumped_snapshot(state: State) -> StateSnapshot:
     return StateSnapshot(revision, revision, state.leases(), live_records, [])
 
 
-def _bootstrap_cluster(directory: Path, draft: Path, address: str) -> bytes:
-    """Write a new incarnation to `draft`, and return the encoded membership of a new single-member cluster."""
+def _bootstrap_cluster(directory: Path, temp_dir: Path, address: str) -> bytes:
+    """Write a new incarnation to `temp_dir`, and return the encoded membership of a new single-member cluster."""
     old_identity = membership.read_identity(directory)
     cluster_id = secrets.randbits(62) + 1
     new_identity = Identity(old_identity.member_id, secrets.randbits(62) + 1, cluster_id)
-    membership.save_identity(draft, new_identity)
+    membership.save_identity(temp_dir, new_identity)
     local_peer = Peer(old_identity.member_id, address, new_identity.incarnation, True, True)
     return membership.encode(Membership(cluster_id, (local_peer,)))
 
 
-def load(directory: Path) -> tuple[StateMachine, int, int]:
+def load_store(directory: Path) -> tuple[StateMachine, int, int]:
     """Load a store that is not in use and apply its whole log. Return it with the last index and term.
 
     Raises:
         CorruptFile, CodecError: the files are corrupt or were written by an incompatible version.
     """
-    machine = StateMachine(snapshot.load(directory))
-    index, term = machine.position
+    state_machine = StateMachine(snapshot.load(directory))
+    index, term = state_machine.position
     raft_log = WriteAheadLog(directory, snapshot_index=index, snapshot_term=term)
     try:
         for payload, entry_index, entry_term in [entry for entry in raft_log.entries if entry[1] > index]:
-            if payload[0] == MEMBERSHIP:
-                machine.membership = membership.decode(payload[1:])
-            elif payload[0] == REGULAR:
-                machine.apply(payload[1:], entry_index)
+            if payload[0] == ENTRY_MEMBERSHIP:
+                state_machine.membership = membership.decode(payload[1:])
+            elif payload[0] == ENTRY_REGULAR:
+                state_machine.apply(payload[1:], entry_index)
             index, term = entry_index, entry_term
-        return machine, index, max(term, raft_log.term)
+        return state_machine, index, max(term, raft_log.term)
     finally:
         raft_log.close()
 
 
-def force(directory: Path) -> dict[str, int]:
+def force_new_cluster(directory: Path) -> dict[str, int]:
     """Stage a member's store as a new single-member cluster, and return its summary.
 
     Raises:
@@ -167,12 +167,12 @@ def force(directory: Path) -> dict[str, int]:
         raise NotFound(f"there is no store in {directory}")
     if not (directory / "identity").exists():
         raise Conflict("cannot force a new cluster: this member is already standalone")
-    with locked(directory):
+    with lock_directory(directory):
         _check_has_log(directory)
-        store, index, term = load(directory)
+        store, index, term = load_store(directory)
         local_peer = store.membership.find(membership.read_identity(directory).member_id) if store.membership else None
         _stage(directory, store.state, index, term, store.dedup.entries(), local_peer.address if local_peer else "")
-    return summarize(store.state)
+    return summarize_state(store.state)
 
 
 def _check_has_log(directory: Path) -> None:
@@ -205,13 +205,13 @@ def apply_pending(directory: Path) -> str:
         Conflict: a daemon is using the store.
     """
     messages = []
-    if old_store := adopt_staged(directory):
-        messages.append(f"switched to the staged store; the old one is in {old_store}")
+    if old_store_dir := adopt_staged(directory):
+        messages.append(f"switched to the staged store; the old one is in {old_store_dir}")
     force_marker = sibling_path(directory, ".force")
     if force_marker.exists():
-        force(directory)
-        old_store = adopt_staged(directory)
-        messages.append(f"forced a new cluster with only this member; the old store is in {old_store}")
+        force_new_cluster(directory)
+        old_store_dir = adopt_staged(directory)
+        messages.append(f"forced a new cluster with only this member; the old store is in {old_store_dir}")
         force_marker.unlink()
         DISK.sync_directory(directory.parent)
     return "; ".join(messages)
@@ -229,7 +229,7 @@ def adopt_staged(directory: Path) -> Path | None:
     Raises:
         Conflict: a daemon is using the current store.
     """
-    staged_dir, old_store = sibling_path(directory, ".next"), None
+    staged_dir, old_store_dir = sibling_path(directory, ".next"), None
     if not staged_dir.exists():
         return None
     with sibling_path(directory, ".swap").open("w") as lock_file:
@@ -238,14 +238,14 @@ def adopt_staged(directory: Path) -> Path | None:
             return None
         WriteAheadLog(staged_dir).close()  # Create an empty WAL, or the store would appear to have lost its log.
         if directory.exists():
-            with locked(directory, hint="restart the daemon to switch to the new store"):
-                old_store = next(
+            with lock_directory(directory, hint="restart the daemon to switch to the new store"):
+                old_store_dir = next(
                     path for n in range(1, 10_000) if not (path := sibling_path(directory, f".before-{n}")).exists()
                 )
-                directory.rename(old_store)
+                directory.rename(old_store_dir)
         staged_dir.rename(directory)
         DISK.sync_directory(directory.parent)
-    return old_store
+    return old_store_dir
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -269,7 +269,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         output: dict[str, int] | dict[str, str] = {}
         if options.command == "verify":
-            output = summarize(read_snapshot(options.file).state)
+            output = summarize_state(read_snapshot(options.file).state)
         elif options.command == "restore":
             output = stage_snapshot(
                 options.file, options.state_dir, may_discard=options.discard_current, address=options.address
@@ -279,19 +279,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
         elif options.on_next_start:
             request_force(options.state_dir)
         else:
-            output = force(options.state_dir)
+            output = force_new_cluster(options.state_dir)
             adopt_staged(options.state_dir)
         print(json.dumps(output))
     except ServiceError as error:
-        return fail(error)
+        return report_error(error)
     except (CorruptFile, CodecError) as error:
-        return fail(Internal(f"the store's files cannot be used: {error}"))
+        return report_error(Internal(f"the store's files cannot be used: {error}"))
     except OSError as error:
-        return fail(Internal(f"disk error: {error}"))
+        return report_error(Internal(f"disk error: {error}"))
     return 0
 
 
-def fail(error: ServiceError) -> int:
+def report_error(error: ServiceError) -> int:
     """Print an error to stderr as JSON, and return its exit status."""
     print(json.dumps({"message": error.message, "hint": error.hint, "code": error.code}), file=sys.stderr)
     return error.exit_code

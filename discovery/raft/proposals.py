@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from discovery.raft.core import REGULAR, Core
+from discovery.raft.core import ENTRY_REGULAR, Core
 from discovery.raft.fsm import StateMachine, result_lost_error
 from discovery.raft.storage.disk import DiskIO
 from discovery.raft.timer import MIN_SCAN_INTERVAL_S, DeadlineTimer
@@ -26,9 +26,9 @@ from discovery.wire.errors import DeadlineExceeded, NotLeader, Unavailable
 DISK_RESERVE_BYTES = 32 * 1024 * 1024
 """The leader refuses writes below this much free space, so that the disk does not fill up in the middle of a record."""
 COMMAND_MAX_BYTES = 2 * 1024 * 1024
-_PENDING_MAX = 20_000
+_PENDING_PROPOSALS_MAX = 20_000
 _RETRY_DELAY_S = 0.05
-_REGULAR = bytes((REGULAR,))
+_REGULAR_ENTRY_PREFIX = bytes((ENTRY_REGULAR,))
 
 
 @dataclass(eq=False, slots=True)
@@ -58,14 +58,20 @@ class _Proposal:
 
 
 class Proposals:
-    """Tracks this member's pending proposals. `wake` starts the member's next turn."""
+    """Tracks this member's pending proposals. `wake` wakes the member's loop."""
 
     def __init__(
-        self, core: Core, machine: StateMachine, rpc: RpcClient, wake: Callable[[], None], directory: Path, disk: DiskIO
+        self,
+        core: Core,
+        state_machine: StateMachine,
+        rpc: RpcClient,
+        wake: Callable[[], None],
+        directory: Path,
+        disk: DiskIO,
     ) -> None:
-        self.count = 0
+        self.total_count = 0
         self._core = core
-        self._machine = machine
+        self._state_machine = state_machine
         self._rpc = rpc
         self._wake = wake
         self._directory = directory
@@ -75,7 +81,7 @@ class Proposals:
         self._pending: dict[int, _Proposal] = {}
         self._timer = DeadlineTimer(self._expire_overdue)
         self._random = random.Random()  # noqa: S311 — IDs must be unique, not secret
-        machine.on_reset(self._on_reset)
+        state_machine.on_reset(self._on_reset)
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -88,16 +94,16 @@ class Proposals:
             id=self._random.getrandbits(63),
             time_ms=int(clock.now_s() * 1000),
             operation=operation,
-            proposer_index=self._core.applied,
+            proposer_index=self._core.applied_index,
         )
-        payload = _REGULAR + codec.encode_command(command)
+        payload = _REGULAR_ENTRY_PREFIX + codec.encode_command(command)
         if len(payload) > COMMAND_MAX_BYTES:
             raise RequestRefused(INVALID_ARGUMENT, "request is too large")
-        if len(self._pending) >= _PENDING_MAX:
+        if len(self._pending) >= _PENDING_PROPOSALS_MAX:
             raise Unavailable("too many changes are pending", hint="try again in a moment")
         future, deadline_s = asyncio.get_running_loop().create_future(), clock.monotonic_s() + timeout_s
         proposal = self._pending[command.id] = _Proposal(payload, future, leader_term, timeout_s, deadline_s)
-        self.count += 1
+        self.total_count += 1
         self._submit(proposal)
         self._timer.set(deadline_s)
         try:
@@ -158,13 +164,13 @@ class Proposals:
 
     def apply(self, payload: bytes, index: int) -> None:
         """Apply a committed command, and complete its proposal if it originated on this member."""
-        id, outcome = self._machine.apply(payload, index)
+        id, outcome = self._state_machine.apply(payload, index)
         if proposal := self._pending.get(id):
             proposal.complete(outcome)
 
     def _on_reset(self, _: int) -> None:
         for id, proposal in self._pending.items():
-            if self._machine.dedup.is_duplicate(id):
+            if self._state_machine.dedup.is_duplicate(id):
                 proposal.complete(result_lost_error())
 
     def fail(self, reason: str) -> None:
@@ -178,7 +184,7 @@ class Proposals:
             return not_leader(self._core.leader_id)
         try:
             self._check_disk_space()
-            if request.command[:1] != _REGULAR or len(request.command) > COMMAND_MAX_BYTES:
+            if request.command[:1] != _REGULAR_ENTRY_PREFIX or len(request.command) > COMMAND_MAX_BYTES:
                 raise codec.CodecError("the proposal is not a valid command")
             codec.decode_command(request.command[1:])
         except (Unavailable, codec.CodecError) as error:
@@ -203,6 +209,6 @@ class Proposals:
             raise Unavailable(f"the disk of {self._directory} is full", hint="free some space; reads still work")
 
 
-def not_leader(leader: str) -> ErrorReply:
-    """Return the error for a request that only the leader can handle. `leader` is empty if none is known."""
-    return ErrorReply("not_leader", f"the leader is {leader}" if leader else "there is no leader")
+def not_leader(leader_id: str) -> ErrorReply:
+    """Return the error for a request that only the leader can handle. `leader_id` is empty if none is known."""
+    return ErrorReply("not_leader", f"the leader is {leader_id}" if leader_id else "there is no leader")

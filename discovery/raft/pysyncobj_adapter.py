@@ -1,9 +1,9 @@
 """The adapter to pysyncobj. No other module imports the library or uses its private names.
 
-pysyncobj's public API runs a whole cluster: it opens ports, trusts every client and unpickles what it receives. Most of
-its message handlers also violate Raft's safety rules, as `tests/discovery/raft/test_core.py` demonstrates. So
-`core.Core` handles messages, membership and applying entries. The library is left with three decisions: when a member
-becomes a candidate, which entries a quorum has acknowledged, and when a leader without a quorum steps down.
+pysyncobj's public API runs a whole cluster. It opens ports, trusts every client and unpickles received data. Most of
+its message handlers also violate Raft's safety rules, as `tests/discovery/raft/test_core.py` demonstrates. `core.Core`
+therefore handles messages, membership and applying entries. The library only starts elections, advances the leader's
+commit index, and deposes a leader that has lost its quorum.
 
 The public API offers no way to divide the work like this. Each private name below has a comment that states the
 incorrect behaviour that it prevents. Review all of them before changing the pinned version.
@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-from discovery.raft.membership.config import Timing
+from discovery.raft.membership.config import RaftTimeouts
 from discovery.raft.storage.wal import NO_OP_COMMAND, WriteAheadLog
 from discovery.raft.transport.messages import VoteRequest
 from discovery.wire import clock
@@ -64,31 +64,31 @@ pysyncobj.syncobj.monotonicTime = lambda: clock.monotonic_s()
 class Progress:
     """The leader's view of one incarnation of a peer. It also serves as pysyncobj's node object.
 
-    `match` and `next` are the paper's matchIndex and nextIndex. `in_flight` holds the last index and the size in bytes
+    `match_index` and `next_index` are defined in the Raft paper. `in_flight` holds the last index and the size in bytes
     of each unacknowledged message. `last_contact_s` is the monotonic time of the peer's last response.
     """
 
     id: str
     incarnation: int
-    next: int
+    next_index: int
     last_contact_s: float
-    match: int = 0
+    match_index: int = 0
     is_connected: bool = False
     is_probing: bool = True
     needs_snapshot: bool = False
     sent_commit: int = 0
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)
 
-    def probe(self, next: int) -> None:
+    def probe(self, next_index: int) -> None:
         """Send no entries until the peer has reported where its log matches the leader's."""
-        self.next, self.is_probing, self.sent_commit = next, True, 0
+        self.next_index, self.is_probing, self.sent_commit = next_index, True, 0
         self.in_flight.clear()
 
     def acknowledge(self, index: int) -> None:
         """Record that the peer's log matches the leader's up to `index`."""
         self.is_probing = False
-        self.match = max(self.match, index)
-        self.next = max(self.next, index + 1)
+        self.match_index = max(self.match_index, index)
+        self.next_index = max(self.next_index, index + 1)
         while self.in_flight and self.in_flight[0][0] <= index:
             self.in_flight.popleft()
 
@@ -132,8 +132,8 @@ class _ProgressField:
 
 def _private_property(name: str) -> Any:
     """Return a property that reads and writes a private attribute of `SyncObj`."""
-    mangled = f"_SyncObj__{name}"
-    return property(attrgetter(mangled), lambda self, value: setattr(self, mangled, value))
+    mangled_name = f"_SyncObj__{name}"
+    return property(attrgetter(mangled_name), lambda self, value: setattr(self, mangled_name, value))
 
 
 class Consensus(SyncObj):
@@ -144,7 +144,7 @@ class Consensus(SyncObj):
     """
 
     # On a follower only pysyncobj's AppendEntries handler can set this, and it commits entries that it has not matched.
-    commit: int = _private_property("raftCommitIndex")
+    commit_index: int = _private_property("raftCommitIndex")
     # The public API changes the voters through pickled log entries, and lets two changes overlap.
     voters: set[Progress] = _private_property("otherNodes")
     # pysyncobj has no pre-vote. Unless `Core` controls this deadline, a reconnecting member deposes a healthy leader.
@@ -152,7 +152,9 @@ class Consensus(SyncObj):
     # On a follower only pysyncobj's AppendEntries handler can set this, so the leader would never be known.
     _leader: Any = _private_property("raftLeader")
 
-    def __init__(self, id: str, wal: WriteAheadLog, timing: Timing, post: Callable[[str, VoteRequest], object]) -> None:
+    def __init__(
+        self, id: str, wal: WriteAheadLog, timeouts: RaftTimeouts, post: Callable[[str, VoteRequest], object]
+    ) -> None:
         def send(node: Progress, message: dict[str, Any]) -> None:
             assert message["type"] == "request_vote", message["type"]
             post(node.id, VoteRequest(message["term"], message["last_log_index"], message["last_log_term"]))
@@ -162,11 +164,11 @@ class Consensus(SyncObj):
             wal.append(NO_OP_COMMAND, 1, 0)  # pysyncobj requires a log that is never empty.
         configuration = SyncObjConf(
             autoTick=False,
-            appendEntriesPeriod=timing.heartbeat_s,
-            raftMinTimeout=timing.election_s,
-            raftMaxTimeout=2 * timing.election_s,
-            connectionTimeout=10 * timing.election_s,
-            leaderFallbackTimeout=timing.election_s,
+            appendEntriesPeriod=timeouts.heartbeat_interval_s,
+            raftMinTimeout=timeouts.election_timeout_s,
+            raftMaxTimeout=2 * timeouts.election_timeout_s,
+            connectionTimeout=10 * timeouts.election_timeout_s,
+            leaderFallbackTimeout=timeouts.election_timeout_s,
             # Disable the library's log compaction. `Snapshotter` takes the snapshots.
             logCompactionMinEntries=sys.maxsize,
             logCompactionMinTime=math.inf,
@@ -179,10 +181,10 @@ class Consensus(SyncObj):
         self.set_term(max(wal.term, wal.entries[-1][2]), wal.vote)
         # pysyncobj's file journal has no checksums and does not sync entries before they are acknowledged.
         self._SyncObj__raftLog = _JournalAdapter(wal)
-        self.commit = wal.entries[0][1]  # Only the snapshot is known to be committed.
+        self.commit_index = wal.entries[0][1]  # Only the snapshot is known to be committed.
         # Otherwise only pysyncobj's reply handler updates these two. Its replies have no term, so a delayed one could
         # commit an entry that the follower no longer has.
-        self._SyncObj__raftMatchIndex = _ProgressField("match")
+        self._SyncObj__raftMatchIndex = _ProgressField("match_index")
         self._SyncObj__lastResponseTime = _ProgressField("last_contact_s")
 
     @property
@@ -221,9 +223,9 @@ class Consensus(SyncObj):
 
     # Callbacks and overrides
 
-    def _state_changed(self, old: int, new: int) -> None:
-        self.is_leader, self.is_candidate = new == _LEADER, new == _CANDIDATE
-        if old == _LEADER:
+    def _state_changed(self, old_role: int, new_role: int) -> None:
+        self.is_leader, self.is_candidate = new_role == _LEADER, new_role == _CANDIDATE
+        if old_role == _LEADER:
             self.on_step_down()
 
     def _SyncObj__onBecomeLeader(self) -> None:
@@ -240,5 +242,5 @@ class Consensus(SyncObj):
         pass
 
     def _SyncObj__applyLogEntries(self) -> None:
-        # The original unpickles log entries, which executes code, and never gets past an entry that raises.
+        # The original unpickles log entries, which executes code, and blocks forever on an entry that raises.
         pass

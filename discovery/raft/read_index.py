@@ -1,7 +1,7 @@
 """Batch linearizable reads into read index requests to the leader.
 
 `Core.request_read_index` defines the read index. At most one request is outstanding. A request cannot serve a read that
-started after it was sent, so such reads wait and share the next request. The outstanding request is repeated when the
+started after it was sent, so such reads wait and share the next request. The outstanding request is resent when the
 leader changes or reconnects, and when its response is overdue. A response travels on the connection that the leader
 dialled, so it can be lost while the connection that carried the request stays open.
 """
@@ -25,14 +25,14 @@ PendingReads = dict["asyncio.Future[int]", float]
 
 
 class ReadIndexQueue:
-    """The reads on this member that are waiting for a read index. `wake` starts the member's next turn."""
+    """The reads on this member that are waiting for a read index. `wake` wakes the member's loop."""
 
     def __init__(self, core: Core, rpc: RpcClient, wake: Callable[[], None]) -> None:
         self._core = core
         self._rpc = rpc
         self._wake = wake
-        self._queued: PendingReads = {}
-        self._in_flight: PendingReads = {}
+        self._queued_reads: PendingReads = {}
+        self._in_flight_reads: PendingReads = {}
         self._sequence = 0
         self._response_timeout_s = _RESPONSE_TIMEOUT_S
         self._timer = DeadlineTimer(self._expire_overdue)
@@ -40,39 +40,41 @@ class ReadIndexQueue:
     def index(self, deadline_s: float) -> asyncio.Future[int]:
         """Return a future for the read index of a read that starts now. It raises `TimeoutError` at `deadline_s`."""
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._queued[future] = deadline_s
+        self._queued_reads[future] = deadline_s
         self._timer.set(deadline_s)
-        if not self._in_flight:
+        if not self._in_flight_reads:
             self._send_request()
         return future
 
     def resend(self) -> None:
-        """Repeat the outstanding request, because its response may never arrive."""
-        self._queued, self._in_flight = self._in_flight | self._queued, {}
+        """Resend the outstanding request, because its response may never arrive."""
+        self._queued_reads, self._in_flight_reads = self._in_flight_reads | self._queued_reads, {}
         self._send_request()
 
     def fail(self, error: Exception) -> None:
         """Fail all pending reads with `error`."""
-        pending_reads, self._queued, self._in_flight = self._in_flight | self._queued, {}, {}
+        pending_reads, self._queued_reads, self._in_flight_reads = self._in_flight_reads | self._queued_reads, {}, {}
         for future in pending_reads:
             if not future.done():
                 future.set_exception(error)
 
     def _expire_overdue(self) -> None:
         now_s = clock.monotonic_s()
-        for future, deadline_s in (self._in_flight | self._queued).items():
+        for future, deadline_s in (self._in_flight_reads | self._queued_reads).items():
             if deadline_s > now_s:
                 self._timer.set(max(deadline_s, now_s + MIN_SCAN_INTERVAL_S))
             elif not future.done():
                 future.set_exception(TimeoutError())
 
     def _send_request(self) -> None:
-        self._queued = {future: deadline_s for future, deadline_s in self._queued.items() if not future.done()}
-        if not self._queued:
+        self._queued_reads = {
+            future: deadline_s for future, deadline_s in self._queued_reads.items() if not future.done()
+        }
+        if not self._queued_reads:
             return
         self._sequence += 1
         sequence = self._sequence
-        self._in_flight, self._queued = self._queued, {}
+        self._in_flight_reads, self._queued_reads = self._queued_reads, {}
         if self._core.is_leader:
             self._core.request_read_index(lambda index: self._complete(sequence, index))
             self._wake()
@@ -98,17 +100,17 @@ class ReadIndexQueue:
     def _complete(self, sequence: int, index: int | None) -> None:
         if sequence != self._sequence:
             return
-        in_flight, self._in_flight = self._in_flight, {}
+        in_flight, self._in_flight_reads = self._in_flight_reads, {}
         if index is None:
-            self._queued = in_flight | self._queued
+            self._queued_reads = in_flight | self._queued_reads
             asyncio.get_running_loop().call_later(_RETRY_DELAY_S, self._retry, sequence)
             return
         for future in in_flight:
             if not future.done():
                 future.set_result(index)
-        if self._queued:
+        if self._queued_reads:
             self._send_request()
 
     def _retry(self, sequence: int) -> None:
-        if sequence == self._sequence and not self._in_flight:
+        if sequence == self._sequence and not self._in_flight_reads:
             self._send_request()

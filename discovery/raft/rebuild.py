@@ -2,7 +2,7 @@
 
 Usage: `python -m discovery.raft.rebuild --state-dir DIR`, while the daemon is stopped.
 
-Use this if the files are corrupt or the disk was restored from an old copy. On its next start the member finds an empty
+Use this if the files are corrupt or the disk was restored from an old copy. On its next start the member has an empty
 directory and rejoins the cluster (see `bootstrap`). A standalone member or a sole voter may hold the only copy of the
 data, so rebuilding it requires `--force`.
 """
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from discovery.raft.membership import config as membership
-from discovery.raft.storage.disk import locked
+from discovery.raft.storage.disk import lock_directory
 from discovery.raft.storage.frames import CorruptFile
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
@@ -35,7 +35,7 @@ def move_aside(directory: Path, *, force: bool = False) -> Path:
             f"the member in {directory} is standalone or the sole voter, so it may hold the only copy of the data",
             hint="use --force to discard the data",
         )
-    with locked(directory):
+    with lock_directory(directory):
         destination = directory.with_name(f"{directory.name}.damaged-{int(clock.now_s())}")
         destination.mkdir(mode=0o700)
         for path in directory.iterdir():

@@ -39,8 +39,8 @@ Arguments = TypeVarTuple("Arguments")
 class SnapshotLimits:
     """The log length that triggers a snapshot, and the number of entries to retain for lagging followers."""
 
-    entries: int
-    bytes: int
+    log_entries_max: int
+    log_max_bytes: int
     keep_entries: int
 
 
@@ -50,18 +50,18 @@ class Snapshotter:
     def __init__(
         self,
         core: Core,
-        machine: StateMachine,
-        between_turns: Callable[[Callable[[], None]], None],
+        state_machine: StateMachine,
+        call_in_next_iteration: Callable[[Callable[[], None]], None],
         directory: Path,
         disk: DiskIO,
         limits: SnapshotLimits,
     ) -> None:
         self.limits = limits
-        self.position = machine.position
+        self.position = state_machine.position
         self.save_task: asyncio.Task[None] | None = None
         self._core = core
-        self._machine = machine
-        self._between_turns = between_turns
+        self._state_machine = state_machine
+        self._call_in_next_iteration = call_in_next_iteration
         self._directory = directory
         self._disk = disk
         self._wal = core.wal
@@ -89,10 +89,12 @@ class Snapshotter:
         """
         if not self._is_snapshot_due():
             return
-        index = self._core.applied
-        term, current = self._core.term_at(index), self._core.membership_at(index)
-        meta = codec.SnapshotMeta(membership.encode(current) if current else b"", self._machine.dedup.entries())
-        state_snapshot = self._machine.state.snapshot()
+        index = self._core.applied_index
+        term, current_membership = self._core.term_at(index), self._core.membership_at(index)
+        meta = codec.SnapshotMeta(
+            membership.encode(current_membership) if current_membership else b"", self._state_machine.dedup.entries()
+        )
+        state_snapshot = self._state_machine.state.snapshot()
         try:
             self._wal.rotate()
         except OSError as error:
@@ -105,9 +107,11 @@ class Snapshotter:
     def _is_snapshot_due(self) -> bool:
         if (self.save_task is not None and not self.save_task.done()) or self._install_task is not None:
             return False
-        entries = self._core.applied - self.position[0]
-        exceeds_limit = entries > self.limits.entries or self._wal.bytes_since_snapshot > self.limits.bytes
-        return exceeds_limit and entries > 0 and clock.monotonic_s() >= self._retry_at_s
+        new_entry_count = self._core.applied_index - self.position[0]
+        exceeds_limit = (
+            new_entry_count > self.limits.log_entries_max or self._wal.uncompacted_bytes > self.limits.log_max_bytes
+        )
+        return exceeds_limit and new_entry_count > 0 and clock.monotonic_s() >= self._retry_at_s
 
     async def _save(self, index: int, term: int, meta: codec.SnapshotMeta, state_snapshot: StateSnapshot) -> None:
         try:
@@ -174,14 +178,14 @@ class Snapshotter:
 
     def _has_entries_through(self, index: int, term: int) -> bool:
         """Return whether this member already has every entry that a snapshot covers."""
-        if index <= self._core.applied:
+        if index <= self._core.applied_index:
             return True
-        first, last = self._wal.entries[0][1], self._wal.entries[-1][1]
-        return first <= index <= last and self._core.term_at(index) == term
+        first_index, last_index = self._wal.entries[0][1], self._wal.entries[-1][1]
+        return first_index <= index <= last_index and self._core.term_at(index) == term
 
     async def _install(self, id: str, size_bytes: int) -> None:
         try:
-            machine = await self._run_in_worker(self._load_received)
+            state_machine = await self._run_in_worker(self._load_received)
             if self.save_task is not None:
                 await asyncio.wait([self.save_task])
         except (CorruptFile, codec.CodecError) as error:
@@ -189,26 +193,26 @@ class Snapshotter:
             self._receiver.discard()
             self._install_task = None
             return
-        self._between_turns(lambda: self._finish_install(id, size_bytes, machine))
+        self._call_in_next_iteration(lambda: self._finish_install(id, size_bytes, state_machine))
 
     def _load_received(self) -> StateMachine:
         return StateMachine(self._receiver.finish())
 
-    def _finish_install(self, id: str, size_bytes: int, machine: StateMachine) -> None:
+    def _finish_install(self, id: str, size_bytes: int, state_machine: StateMachine) -> None:
         """Switch to the received snapshot, unless the log has caught up in the meantime."""
         self._install_task = None
-        if self._has_entries_through(*machine.position):
+        if self._has_entries_through(*state_machine.position):
             self._receiver.discard()
             return
         self._receiver.publish()
-        self.position = machine.position
-        self._wal.reset(*machine.position)
-        self._core.on_snapshot_installed(machine.position[0], machine.membership)
-        self._machine.restore(machine)
+        self.position = state_machine.position
+        self._wal.reset(*state_machine.position)
+        self._core.on_snapshot_installed(state_machine.position[0], state_machine.membership)
+        self._state_machine.restore(state_machine)
         log.info(
             "installed the snapshot at log index %d from %s, revision %d",
-            machine.position[0],
+            state_machine.position[0],
             id,
-            self._machine.state.revision,
+            self._state_machine.state.revision,
         )
-        self._core.post(id, SnapshotChunkReply(self._core.term, machine.position[0], size_bytes))
+        self._core.post(id, SnapshotChunkReply(self._core.term, state_machine.position[0], size_bytes))

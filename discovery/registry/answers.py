@@ -6,14 +6,14 @@
     INSTANCE.SERVICE._i.discoverd  A, AAAA, SRV        one instance
 
 Names are case-insensitive, and the response preserves the case of the query. The TTL is 0 because instances move. ANY
-returns all record types. An unknown name gets NXDOMAIN, and a name without records of the requested type gets an empty
+returns all record types. An unknown name gets NXDOMAIN. A name without records of the requested type gets an empty
 answer. Both include the SOA. An oversized response is truncated to whole records and has the TC flag. Additional
 addresses that do not fit into an SRV response are omitted without that flag (RFC 2181, section 9).
 
 dnspython takes about 0.3 ms to encode a response, so encoded responses are cached by question and options. A change to
 a service invalidates its entries. Only the ID, the case of the question and the order of the answer records differ
 between clients. Reordering is safe because each other name in the response is a compression pointer into the question,
-a pointer past the answer section, or written in full. A truncated response is rebuilt from time to time, so that every
+a pointer past the answer section, or written in full. A truncated response is rebuilt periodically, so that every
 instance receives traffic.
 """
 
@@ -44,8 +44,8 @@ from dns.rdtypes.IN.SRV import SRV
 from discovery.registry.services import Catalog
 from discovery.types import Instance
 
-ZONE = dns.name.from_text("discoverd.")
-UDP_BYTES_DEFAULT = 512
+DISCOVERD_ZONE = dns.name.from_text("discoverd.")
+UDP_DEFAULT_BYTES = 512
 UDP_MAX_BYTES = 1232
 """The largest UDP response that avoids fragmentation (DNS Flag Day 2020)."""
 TCP_MAX_BYTES = 65535
@@ -54,8 +54,10 @@ TRUNCATED_RESPONSE_REUSE_COUNT = 32
 CACHE_ENTRIES_MAX = 4096
 _TAIL_MAX_BYTES = 64
 
-_SOA = dns.rrset.from_text(ZONE, 0, "IN", "SOA", "ns.discoverd. hostmaster.discoverd. 1 3600 600 86400 0")
-_ZONE_WIRE = ZONE.to_wire() or b""
+_SOA_RRSET = dns.rrset.from_text(
+    DISCOVERD_ZONE, 0, "IN", "SOA", "ns.discoverd. hostmaster.discoverd. 1 3600 600 86400 0"
+)
+_ZONE_WIRE = DISCOVERD_ZONE.to_wire() or b""
 _RECORD_TYPES = (RdataType.A, RdataType.AAAA, RdataType.SRV)
 _RECORD_BYTES = 12
 """Size of a record without its data: name pointer, type, class, TTL and length."""
@@ -91,37 +93,44 @@ class ZoneResponder:
 
     def cached_answer(self, raw: bytes, *, is_udp: bool) -> bytes | None:
         """Return the response to a query from the cache, or `None` on a miss."""
-        name_end = _question_name_end(raw)
-        if not name_end:
+        name_end_bytes = _question_name_end_bytes(raw)
+        if not name_end_bytes:
             return None
-        name = raw[12:name_end].lower()
-        options = (raw[2:12], raw[name_end:], is_udp)
+        name = raw[12:name_end_bytes].lower()
+        options = (raw[2:12], raw[name_end_bytes:], is_udp)
         if entry := self._cache.get((name, *options)):
             if entry.is_truncated and self._random.random() < 1 / TRUNCATED_RESPONSE_REUSE_COUNT:
                 return None
             records = entry.records
             if len(records) > 1:
-                offset = int(self._random.random() * len(records))
-                records = records[offset:] + records[:offset]
+                rotation = int(self._random.random() * len(records))
+                records = records[rotation:] + records[:rotation]
             return b"".join(
-                (raw[:2], entry.header, raw[12:name_end], raw[name_end : name_end + 4], *records, entry.tail)
+                (
+                    raw[:2],
+                    entry.header,
+                    raw[12:name_end_bytes],
+                    raw[name_end_bytes : name_end_bytes + 4],
+                    *records,
+                    entry.tail,
+                )
             )
-        if (len(name), *options) in self._negative_cache and self._find(_labels(name))[1] is None:
+        if (len(name), *options) in self._negative_cache and self._resolve_labels(_labels(name))[1] is None:
             wire = self._negative_cache[len(name), *options]
-            return raw[:2] + wire[2:12] + raw[12:name_end] + wire[name_end:]
+            return raw[:2] + wire[2:12] + raw[12:name_end_bytes] + wire[name_end_bytes:]
         return None
 
     def answer(self, raw: bytes, query: dns.message.Message, *, is_udp: bool) -> bytes:
         """Build and cache the response to a query that has one question in the zone."""
         response, service = self._respond(query, is_udp=is_udp)
-        wire = _encode_truncated(response, _size_limit(query, is_udp=is_udp))
-        name_end = _question_name_end(raw)
-        if name_end and wire[12:name_end] == raw[12:name_end]:
-            name, options = raw[12:name_end].lower(), (raw[2:12], raw[name_end:], is_udp)
+        wire = _encode_truncated(response, _size_limit_bytes(query, is_udp=is_udp))
+        name_end_bytes = _question_name_end_bytes(raw)
+        if name_end_bytes and wire[12:name_end_bytes] == raw[12:name_end_bytes]:
+            name, options = raw[12:name_end_bytes].lower(), (raw[2:12], raw[name_end_bytes:], is_udp)
             if response.rcode() == dns.rcode.NXDOMAIN:
                 _clear_if_full(self._negative_cache)[len(name), *options] = wire
             else:
-                self._store((name, *options), wire, name_end + 4, service)
+                self._cache_response((name, *options), wire, name_end_bytes + 4, service)
         return wire
 
     def _respond(self, query: dns.message.Message, *, is_udp: bool) -> tuple[dns.message.Message, str]:
@@ -133,24 +142,24 @@ class ZoneResponder:
             response.flags &= ~dns.flags.AA
             response.set_rcode(dns.rcode.REFUSED)
             return response, ""
-        if question.name.canonicalize() == ZONE:
+        if question.name.canonicalize() == DISCOVERD_ZONE:
             if question.rdtype in (RdataType.SOA, RdataType.ANY):
-                response.answer.append(_SOA)
+                response.answer.append(_SOA_RRSET)
             else:
-                response.authority.append(_SOA)
+                response.authority.append(_SOA_RRSET)
             return response, ""
         labels = [label.decode("ascii", "replace").lower() for label in question.name.labels[:-2]]
-        service, instances = self._find(labels)
+        service, instances = self._resolve_labels(labels)
         if instances is None:
             response.set_rcode(dns.rcode.NXDOMAIN)
         elif instances:
-            free_bytes = _size_limit(query, is_udp=is_udp) - len(question.name.to_wire() or b"") - 12 - 4 - 11
+            free_bytes = _size_limit_bytes(query, is_udp=is_udp) - len(question.name.to_wire() or b"") - 12 - 4 - 11
             self._add_instances(response, question.rdtype, instances, free_bytes)
         if not response.answer:
-            response.authority.append(_SOA)
+            response.authority.append(_SOA_RRSET)
         return response, service
 
-    def _find(self, labels: list[str]) -> tuple[str, Sequence[Instance] | None]:
+    def _resolve_labels(self, labels: list[str]) -> tuple[str, Sequence[Instance] | None]:
         """Return the service and the instances that a name refers to. The instances are `None` for NXDOMAIN."""
         match labels:
             case ["_tcp" | "_udp" | "_i"]:
@@ -192,11 +201,11 @@ class ZoneResponder:
                 continue
             if rdtype == RdataType.SRV:
                 records: list[dns.rdata.Rdata] = [
-                    _srv(instance) for instance in _fitting_instances(shuffled_instances, free_bytes)
+                    _srv_record(instance) for instance in _fitting_instances(shuffled_instances, free_bytes)
                 ]
                 is_truncated = len(records) < len(shuffled_instances)
             else:
-                records, is_truncated = _addresses(shuffled_instances, rdtype, free_bytes)
+                records, is_truncated = _address_records(shuffled_instances, rdtype, free_bytes)
             if is_truncated:
                 response.flags |= dns.flags.TC
             if records:
@@ -212,15 +221,15 @@ class ZoneResponder:
             if free_bytes < 0:
                 return
             rrset = dns.rrset.from_rdata_list(
-                _instance_name(instance.id, instance.service), 0, [_address(instance.host)]
+                _instance_name(instance.id, instance.service), 0, [_address_record(instance.host)]
             )
             response.additional.append(rrset)
 
-    def _store(self, key: CacheKey, wire: bytes, question_end: int, service: str) -> None:
+    def _cache_response(self, key: CacheKey, wire: bytes, question_end_bytes: int, service: str) -> None:
         if len(self._cache) >= CACHE_ENTRIES_MAX:
             self._keys_by_service.clear()
-        records, end = _split_records(wire, question_end)
-        _clear_if_full(self._cache)[key] = _CacheEntry(wire[2:12], records, wire[end:], bool(wire[2] & 0x02))
+        records, end_bytes = _split_records(wire, question_end_bytes)
+        _clear_if_full(self._cache)[key] = _CacheEntry(wire[2:12], records, wire[end_bytes:], bool(wire[2] & 0x02))
         self._keys_by_service.setdefault(service, set()).add(key)
 
     def _invalidate(self, service: str) -> None:
@@ -230,50 +239,54 @@ class ZoneResponder:
 
 def is_in_zone(query: dns.message.Message) -> bool:
     """Return whether the query's question is in the `discoverd` zone."""
-    return query.question[0].name.is_subdomain(ZONE)
+    return query.question[0].name.is_subdomain(DISCOVERD_ZONE)
 
 
-def _question_name_end(raw: bytes) -> int:
+def _question_name_end_bytes(raw: bytes) -> int:
     """Return the offset of the end of the question name, without parsing the rest of the query.
 
     Return 0 unless this is a standard query with one uncompressed question in the zone. No other query is cached.
     """
     if raw[2] & 0xF8 or raw[4:10] != b"\0\1\0\0\0\0":
         return 0
-    offset = last = 12
+    offset_bytes = last_label_bytes = 12
     try:
-        while length := raw[offset]:
-            if length > 63:
+        while length_bytes := raw[offset_bytes]:
+            if length_bytes > 63:
                 return 0
-            last, offset = offset, offset + length + 1
+            last_label_bytes, offset_bytes = offset_bytes, offset_bytes + length_bytes + 1
     except IndexError:
         return 0
-    end = offset + 1
-    if raw[last:end].lower() != _ZONE_WIRE or end - 12 > 255 or not 4 <= len(raw) - end <= _TAIL_MAX_BYTES:
+    end_bytes = offset_bytes + 1
+    if (
+        raw[last_label_bytes:end_bytes].lower() != _ZONE_WIRE
+        or end_bytes - 12 > 255
+        or not 4 <= len(raw) - end_bytes <= _TAIL_MAX_BYTES
+    ):
         return 0
-    return end
+    return end_bytes
 
 
-def _split_records(wire: bytes, offset: int) -> tuple[list[bytes], int]:
-    """Split the answer section that starts at `offset` into records. Also return the offset of its end."""
+def _split_records(wire: bytes, offset_bytes: int) -> tuple[list[bytes], int]:
+    """Split the answer section that starts at `offset_bytes` into records. Also return the offset of its end."""
     records = []
     for _ in range(int.from_bytes(wire[6:8])):
-        end = offset
-        while 0 < wire[end] < 0xC0:
-            end += wire[end] + 1
-        end += 2 if wire[end] else 1
-        end += 10 + int.from_bytes(wire[end + 8 : end + 10])
-        records.append(wire[offset:end])
-        offset = end
-    return records, offset
+        end_bytes = offset_bytes
+        while 0 < wire[end_bytes] < 0xC0:
+            end_bytes += wire[end_bytes] + 1
+        end_bytes += 2 if wire[end_bytes] else 1
+        end_bytes += 10 + int.from_bytes(wire[end_bytes + 8 : end_bytes + 10])
+        records.append(wire[offset_bytes:end_bytes])
+        offset_bytes = end_bytes
+    return records, offset_bytes
 
 
 def _labels(name: bytes) -> list[str]:
     """Return the labels of a wire-format name, without those of the zone."""
-    labels, offset = [], 0
-    while offset < len(name) - len(_ZONE_WIRE):
-        labels.append(name[offset + 1 : offset + 1 + name[offset]].decode("ascii", "replace"))
-        offset += name[offset] + 1
+    labels, offset_bytes = [], 0
+    while offset_bytes < len(name) - len(_ZONE_WIRE):
+        labels.append(name[offset_bytes + 1 : offset_bytes + 1 + name[offset_bytes]].decode("ascii", "replace"))
+        offset_bytes += name[offset_bytes] + 1
     return labels
 
 
@@ -284,14 +297,14 @@ def _clear_if_full(cache: dict[K, T]) -> dict[K, T]:
     return cache
 
 
-def _size_limit(query: dns.message.Message, *, is_udp: bool) -> int:
+def _size_limit_bytes(query: dns.message.Message, *, is_udp: bool) -> int:
     if not is_udp:
         return TCP_MAX_BYTES
-    return min(max(query.payload, UDP_BYTES_DEFAULT), UDP_MAX_BYTES) if query.edns >= 0 else UDP_BYTES_DEFAULT
+    return min(max(query.payload, UDP_DEFAULT_BYTES), UDP_MAX_BYTES) if query.edns >= 0 else UDP_DEFAULT_BYTES
 
 
 @lru_cache(maxsize=16384)
-def _address(host: str) -> dns.rdata.Rdata:
+def _address_record(host: str) -> dns.rdata.Rdata:
     if ipaddress.ip_address(host).version == 4:
         return A(RdataClass.IN, RdataType.A, host)  # type: ignore[no-untyped-call]
     return AAAA(RdataClass.IN, RdataType.AAAA, host)  # type: ignore[no-untyped-call]
@@ -299,14 +312,14 @@ def _address(host: str) -> dns.rdata.Rdata:
 
 @lru_cache(maxsize=16384)
 def _instance_name(id: str, service: str) -> dns.name.Name:
-    return dns.name.Name((id.encode(), service.encode(), b"_i", *ZONE.labels))
+    return dns.name.Name((id.encode(), service.encode(), b"_i", *DISCOVERD_ZONE.labels))
 
 
 def _name_bytes(instance: Instance) -> int:
     return len(instance.id) + len(instance.service) + 5 + len(_ZONE_WIRE)
 
 
-def _srv(instance: Instance) -> SRV:
+def _srv_record(instance: Instance) -> SRV:
     target = _instance_name(instance.id, instance.service)
     return SRV(RdataClass.IN, RdataType.SRV, 1, 1, instance.port, target)  # type: ignore[no-untyped-call]
 
@@ -320,12 +333,14 @@ def _fitting_instances(instances: Iterable[Instance], free_bytes: int) -> Iterab
         yield instance
 
 
-def _addresses(instances: Iterable[Instance], rdtype: RdataType, free_bytes: int) -> tuple[list[dns.rdata.Rdata], bool]:
+def _address_records(
+    instances: Iterable[Instance], rdtype: RdataType, free_bytes: int
+) -> tuple[list[dns.rdata.Rdata], bool]:
     """Return the distinct addresses of one family that fit, and whether any were left out."""
     is_v6 = rdtype == RdataType.AAAA
     hosts = list(dict.fromkeys(instance.host for instance in instances if (":" in instance.host) == is_v6))
     count_max = max(1, free_bytes // (_RECORD_BYTES + (16 if is_v6 else 4)))
-    return [_address(host) for host in hosts[:count_max]], len(hosts) > count_max
+    return [_address_record(host) for host in hosts[:count_max]], len(hosts) > count_max
 
 
 def _encode_truncated(response: dns.message.Message, limit_bytes: int) -> bytes:
@@ -338,8 +353,8 @@ def _encode_truncated(response: dns.message.Message, limit_bytes: int) -> bytes:
                 del response.additional[len(response.additional) // 2 :]
                 continue
             response.flags |= dns.flags.TC
-            last = response.answer[-1]
-            remaining_records = list(last)[: len(last) // 2]
+            last_rrset = response.answer[-1]
+            remaining_records = list(last_rrset)[: len(last_rrset) // 2]
             response.answer[-1:] = (
-                [dns.rrset.from_rdata_list(last.name, 0, remaining_records)] if remaining_records else []
+                [dns.rrset.from_rdata_list(last_rrset.name, 0, remaining_records)] if remaining_records else []
             )

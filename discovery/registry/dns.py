@@ -1,8 +1,8 @@
 """The DNS server that runs on every host, over UDP and TCP.
 
 Names in the `discoverd` zone are served from the local catalog. All other queries are forwarded to the host's
-resolvers. Neither needs a quorum. The number of concurrent forwards is limited, and a forward returns SERVFAIL if no
-resolver responds. Other opcodes, EDNS versions above 0 and zone transfers are refused.
+resolvers. Neither needs a quorum. The number of concurrent forwarded queries is limited. The response is SERVFAIL if
+no resolver responds. Other opcodes, EDNS versions above 0 and zone transfers are refused.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from discovery.wire.connlimit import ConnectionLimit
 
 log = logging.getLogger(__name__)
 
-FORWARDS_MAX = 256
+FORWARDED_QUERIES_MAX = 256
 TCP_CONNECTIONS_MAX = 128
-TCP_IDLE_S = 10.0
-BIND_RETRY_S = 1.0
+TCP_IDLE_TIMEOUT_S = 10.0
+BIND_RETRY_DELAY_S = 1.0
 _QUERY_MAX_BYTES = 4096
 _DATAGRAM_BATCH_SIZE = 64
 """Datagrams handled before yielding to the event loop, so that a flood cannot starve the store."""
@@ -49,9 +49,9 @@ class DnsServer:
         self._responder = ZoneResponder(catalog)
         self._is_ready = is_ready
         self._resolvers = resolvers
-        self._forward_slots = asyncio.Semaphore(FORWARDS_MAX)
+        self._forward_slots = asyncio.Semaphore(FORWARDED_QUERIES_MAX)
         self._connection_count = 0
-        self._limit = ConnectionLimit(TCP_CONNECTIONS_MAX, TCP_IDLE_S)
+        self._limit = ConnectionLimit(TCP_CONNECTIONS_MAX, TCP_IDLE_TIMEOUT_S)
         self._limit.count_connections = lambda: self._connection_count
         self._tasks: asyncio.TaskGroup | None = None
 
@@ -59,48 +59,48 @@ class DnsServer:
         """Serve until cancelled. The address need not exist yet, and binding is retried while it is in use."""
         loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as self._tasks:
-            udp, tcp = await _bind(host, port)
-            with udp:
-                server = await asyncio.start_server(self._on_accepted, sock=tcp, start_serving=False)
-                loop.add_reader(udp, self._on_readable, udp)
+            udp_socket, tcp_socket = await _bind(host, port)
+            with udp_socket:
+                server = await asyncio.start_server(self._on_accepted, sock=tcp_socket, start_serving=False)
+                loop.add_reader(udp_socket, self._on_readable, udp_socket)
                 try:
                     await server.start_serving()
-                    log.info("DNS on %s port %d", host, udp.getsockname()[1])
+                    log.info("DNS on %s port %d", host, udp_socket.getsockname()[1])
                     if ready is not None:
                         ready.set()
                     await loop.create_future()
                 finally:
-                    loop.remove_reader(udp)
+                    loop.remove_reader(udp_socket)
                     # Since Python 3.12, `async with server` waits for clients. The task group ends them instead.
                     await close_server(server)
 
-    def _on_readable(self, udp: socket.socket) -> None:
+    def _on_readable(self, udp_socket: socket.socket) -> None:
         for _ in range(_DATAGRAM_BATCH_SIZE):
             try:
-                raw, peer = udp.recvfrom(_QUERY_MAX_BYTES)
+                raw, peer = udp_socket.recvfrom(_QUERY_MAX_BYTES)
             except OSError:  # No datagram is queued, or an earlier response was undeliverable.
                 return
             try:
-                self._on_datagram(raw, peer, udp)
+                self._on_datagram(raw, peer, udp_socket)
             except Exception:
                 log.exception("failed to handle a DNS query from %s", peer)
 
-    def _on_datagram(self, raw: bytes, peer: tuple[str, int], udp: socket.socket) -> None:
+    def _on_datagram(self, raw: bytes, peer: tuple[str, int], udp_socket: socket.socket) -> None:
         """Answer a local query immediately, or start a task to forward it."""
         if len(raw) < 12 or raw[2] & 0x80:
             return  # The header is incomplete, or this is a response. Replying could create a loop.
         response = self._answer(raw, is_udp=True)
         if isinstance(response, bytes):
-            _send(udp, response, peer)
+            _send(udp_socket, response, peer)
         elif self._tasks is not None and not self._forward_slots.locked():
-            self._tasks.create_task(self._forward_datagram(raw, response, peer, udp))
+            self._tasks.create_task(self._forward_datagram(raw, response, peer, udp_socket))
         else:
-            _send(udp, _error_response(response, dns.rcode.SERVFAIL), peer)
+            _send(udp_socket, _error_response(response, dns.rcode.SERVFAIL), peer)
 
     def _answer(self, raw: bytes, *, is_udp: bool) -> bytes | dns.message.Message:
         """Return the encoded response, or the parsed query if it must be forwarded."""
-        if (cached := self._responder.cached_answer(raw, is_udp=is_udp)) is not None:
-            return cached
+        if (cached_response := self._responder.cached_answer(raw, is_udp=is_udp)) is not None:
+            return cached_response
         query = _parse(raw)
         if isinstance(query, bytes) or not is_in_zone(query):
             return query
@@ -109,10 +109,10 @@ class DnsServer:
         return self._responder.answer(raw, query, is_udp=is_udp)
 
     async def _forward_datagram(
-        self, raw: bytes, query: dns.message.Message, peer: tuple[str, int], udp: socket.socket
+        self, raw: bytes, query: dns.message.Message, peer: tuple[str, int], udp_socket: socket.socket
     ) -> None:
         response = await self._forward(raw, query, is_udp=True)
-        _send(udp, response, peer)
+        _send(udp_socket, response, peer)
 
     async def _forward(self, raw: bytes, query: dns.message.Message, *, is_udp: bool) -> bytes:
         async with self._forward_slots:
@@ -124,7 +124,7 @@ class DnsServer:
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._connection_count += 1
-        self._limit.opened(writer.transport)
+        self._limit.on_opened(writer.transport)
         try:
             with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
                 await self._serve_stream(reader, writer)
@@ -136,7 +136,7 @@ class DnsServer:
 
     async def _serve_stream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while True:
-            async with asyncio.timeout(TCP_IDLE_S):
+            async with asyncio.timeout(TCP_IDLE_TIMEOUT_S):
                 raw = await reader.readexactly(struct.unpack(">H", await reader.readexactly(2))[0])
             if len(raw) < 12 or raw[2] & 0x80:
                 return
@@ -145,15 +145,15 @@ class DnsServer:
             if not isinstance(response, bytes):
                 response = await self._forward(raw, response, is_udp=False)
             writer.write(struct.pack(">H", len(response)) + response)
-            async with asyncio.timeout(TCP_IDLE_S):
+            async with asyncio.timeout(TCP_IDLE_TIMEOUT_S):
                 await writer.drain()
             self._limit.set_idle(writer.transport)
 
 
-def _send(udp: socket.socket, response: bytes, peer: tuple[str, int]) -> None:
+def _send(udp_socket: socket.socket, response: bytes, peer: tuple[str, int]) -> None:
     """Send a response, or drop it if the socket does not accept it. The client will retry."""
     with contextlib.suppress(OSError):
-        udp.sendto(response, peer)
+        udp_socket.sendto(response, peer)
 
 
 def _parse(raw: bytes) -> dns.message.Message | bytes:
@@ -199,4 +199,4 @@ async def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
             if not has_logged:
                 log.error("cannot bind DNS to %s port %d, retrying: %s", host, port, error)
                 has_logged = True
-            await asyncio.sleep(BIND_RETRY_S)
+            await asyncio.sleep(BIND_RETRY_DELAY_S)

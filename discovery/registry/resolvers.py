@@ -1,10 +1,10 @@
 """Forward DNS queries to the host's name servers.
 
 Servers are tried in the order of `/etc/resolv.conf`, each for `FORWARD_TIMEOUT_S`. A server that does not respond is
-tried last for `DEMOTION_S`, so a dead first server does not delay every query. After SERVFAIL or REFUSED the next
-server is tried, and the error is returned only if no server succeeds.
+tried last for `DEMOTION_PERIOD_S`, so a dead first server does not delay every query. After SERVFAIL or REFUSED the
+next server is tried. The error is returned only if no server succeeds.
 
-To resist spoofing, each UDP query uses a new source port and a random ID, and responses to a different question are
+To resist spoofing, each UDP query uses a new source port and a random ID. Responses to a different question are
 ignored.
 """
 
@@ -21,7 +21,7 @@ from pathlib import Path
 from discovery.wire import clock
 
 FORWARD_TIMEOUT_S = 2.0
-DEMOTION_S = 30.0
+DEMOTION_PERIOD_S = 30.0
 
 _SERVFAIL, _REFUSED = 2, 5
 
@@ -33,17 +33,17 @@ class Resolvers:
         self._file = file
         self._local_address = local_address
         self._port = port
-        self._mtime = 0.0
+        self._mtime_s = 0.0
         self._servers: list[str] = []
         self._demoted_until_s: dict[str, float] = {}
 
     def servers(self) -> list[str]:
         """Return the server addresses in file order, with recently unresponsive servers last."""
         try:
-            mtime = self._file.stat().st_mtime
-            if mtime != self._mtime:
-                self._servers = self._read()
-                self._mtime = mtime
+            mtime_s = self._file.stat().st_mtime
+            if mtime_s != self._mtime_s:
+                self._servers = self._read_resolv_conf()
+                self._mtime_s = mtime_s
                 self._demoted_until_s.clear()
         except OSError:
             pass  # The file may be missing temporarily. Keep the known servers.
@@ -59,14 +59,14 @@ class Resolvers:
                 async with asyncio.timeout(FORWARD_TIMEOUT_S):
                     response = await send_query(raw, server, self._port)
             except (OSError, TimeoutError, asyncio.IncompleteReadError):
-                self._demoted_until_s[server] = clock.monotonic_s() + DEMOTION_S
+                self._demoted_until_s[server] = clock.monotonic_s() + DEMOTION_PERIOD_S
                 continue
             if len(response) >= 12 and response[3] & 0x0F not in (_SERVFAIL, _REFUSED):
                 return response
             error_response = error_response or response
         return error_response
 
-    def _read(self) -> list[str]:
+    def _read_resolv_conf(self) -> list[str]:
         servers = []
         for line in self._file.read_text(errors="replace").splitlines():
             fields = line.split()
@@ -100,11 +100,11 @@ def _is_response_to(query: bytes, data: bytes) -> bool:
         return False
     if data[4:6] == b"\0\0":
         return data[3] & 0x0F != 0  # An error response may omit the question.
-    end = 12
-    while end < len(query) and query[end]:
-        end += query[end] + 1
-    end += 5
-    return data[12:end].lower() == query[12:end].lower()
+    question_end_bytes = 12
+    while question_end_bytes < len(query) and query[question_end_bytes]:
+        question_end_bytes += query[question_end_bytes] + 1
+    question_end_bytes += 5
+    return data[12:question_end_bytes].lower() == query[12:question_end_bytes].lower()
 
 
 async def _query_udp(raw: bytes, server: str, port: int) -> bytes:

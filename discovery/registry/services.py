@@ -47,14 +47,14 @@ INSTANCES_PREFIX = b"/discoverd/instances/"
 META_PREFIX = b"/discoverd/meta/"
 LEADERS_PREFIX = b"/discoverd/leaders/"
 
-_PREFIX = b"/discoverd/"
-_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_REGISTRY_PREFIX = b"/discoverd/"
+_DNS_LABEL_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _PROTOCOLS = ("tcp", "udp")
 
 
 def check_label(text: str, noun: str) -> str:
     """Return `text` if it is a valid path segment and DNS label. Otherwise raise `Invalid`."""
-    if not _LABEL.fullmatch(text):
+    if not _DNS_LABEL_PATTERN.fullmatch(text):
         raise Invalid(
             f"invalid {noun} name {text[:80]!r}",
             hint="use 1 to 63 lowercase letters, digits and dashes, with no dash at either end",
@@ -122,7 +122,7 @@ class Catalog:
         previous_names = {*self._services, *self._instances, *self._manual_leaders}
         for table in (self._services, self._instances, self._manual_leaders, self._sorted_instances):
             table.clear()
-        result = self._state.read(RangeRequest(key=_PREFIX, range_end=prefix_end(_PREFIX)))
+        result = self._state.read(RangeRequest(key=_REGISTRY_PREFIX, range_end=prefix_end(_REGISTRY_PREFIX)))
         self.on_applied([KeyEvent(record, None) for record in result.records])
         for service in previous_names:
             self.on_changed.notify(service)
@@ -131,7 +131,7 @@ class Catalog:
         """Update the index from store events."""
         for event in events:
             key = event.record.key
-            if not key.startswith(_PREFIX):
+            if not key.startswith(_REGISTRY_PREFIX):
                 continue
             if key.startswith(INSTANCES_PREFIX):
                 self._apply_instance(event.record)
@@ -252,10 +252,10 @@ class ServiceRegistry:
         value = msgspec.json.encode(msgspec.structs.replace(instance, created_index=0))
         if not self._is_stored(key, value, lease):
             service_key = SERVICES_PREFIX + instance.service.encode()
-            create = PutRequest(key=service_key, value=msgspec.json.encode(Service(name=instance.service)))
+            put_service = PutRequest(key=service_key, value=msgspec.json.encode(Service(name=instance.service)))
             put = PutRequest(key=key, value=value, lease=lease)
             await self._propose(
-                TxnRequest(compare=(_compare_missing(service_key),), success=(create, put), failure=(put,))
+                TxnRequest(compare=(_compare_missing(service_key),), success=(put_service, put), failure=(put,))
             )
         return self._catalog.instance(instance.service, instance.id) or instance  # It may already be deleted.
 
@@ -318,12 +318,13 @@ class ServiceRegistry:
             Unavailable: The daemon is not ready, or is stopping.
         """
         self._member.check_ready()
-        wakeup, start = asyncio.Event(), self._member.state.revision + 1
+        wakeup, start_revision = asyncio.Event(), self._member.state.revision + 1
         prefix, name = INSTANCES_PREFIX + service.encode() + b"/", service.encode()
         watches = [
-            self._watches.add(key, b"", start, wakeup) for key in (SERVICES_PREFIX + name, LEADERS_PREFIX + name)
+            self._watches.add(key, b"", start_revision, wakeup)
+            for key in (SERVICES_PREFIX + name, LEADERS_PREFIX + name)
         ]
-        watches.append(self._watches.add(prefix, prefix_end(prefix), start, wakeup))
+        watches.append(self._watches.add(prefix, prefix_end(prefix), start_revision, wakeup))
         try:
             leader = self._catalog.leader(service)
             if leader is not None:

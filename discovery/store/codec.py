@@ -24,9 +24,9 @@ class CodecError(Exception):
     """Stored data cannot be decoded."""
 
 
-class _Header(msgspec.Struct, frozen=True, array_like=True):
+class _SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     revision: int
-    compacted: int
+    compacted_revision: int
     leases: list[Lease]
     base_count: int
     events_count: int
@@ -40,7 +40,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, tag="meta"):
 
 
 _meta_decoder = msgspec.msgpack.Decoder(SnapshotMeta)
-_header_decoder = msgspec.msgpack.Decoder(_Header)
+_header_decoder = msgspec.msgpack.Decoder(_SnapshotHeader)
 _records_decoder = msgspec.msgpack.Decoder(list[KeyVersion])
 
 
@@ -60,7 +60,9 @@ def decode_command(payload: bytes) -> StoreCommand:
 def encode_state(snapshot: StateSnapshot) -> Iterator[bytes]:
     """Encode a state as a header followed by chunks of records, so that no single step takes long."""
     yield _encoder.encode(
-        _Header(snapshot.revision, snapshot.compacted, snapshot.leases, len(snapshot.base), len(snapshot.events))
+        _SnapshotHeader(
+            snapshot.revision, snapshot.compacted_revision, snapshot.leases, len(snapshot.base), len(snapshot.events)
+        )
     )
     for records in (snapshot.base, snapshot.events):
         for start in range(0, len(records), CHUNK_RECORDS):
@@ -101,7 +103,11 @@ def decode_state(chunks: Iterable[bytes]) -> StateSnapshot:
     if len(records) != header.base_count + header.events_count:
         raise CodecError(f"snapshot has {len(records)} records, expected {header.base_count + header.events_count}")
     snapshot = StateSnapshot(
-        header.revision, header.compacted, header.leases, records[: header.base_count], records[header.base_count :]
+        header.revision,
+        header.compacted_revision,
+        header.leases,
+        records[: header.base_count],
+        records[header.base_count :],
     )
     if inconsistency := _find_inconsistency(snapshot):
         raise CodecError(f"snapshot is inconsistent: {inconsistency}")
@@ -111,18 +117,18 @@ def decode_state(chunks: Iterable[bytes]) -> StateSnapshot:
 def _find_inconsistency(snapshot: StateSnapshot) -> str:
     """Describe the first inconsistency in a snapshot, or return "" if there is none."""
     leases = {lease.id for lease in snapshot.leases}
-    newest: dict[bytes, KeyVersion] = {}
-    last_revision = snapshot.compacted
+    latest_versions: dict[bytes, KeyVersion] = {}
+    last_revision = snapshot.compacted_revision
     for record in snapshot.base:
-        if record.mod_revision >= snapshot.compacted or record.key in newest or not record.version:
+        if record.mod_revision >= snapshot.compacted_revision or record.key in latest_versions or not record.version:
             return f"invalid base version of key {record.key[:80]!r}"
-        newest[record.key] = record
+        latest_versions[record.key] = record
     for record in snapshot.events:
         if not last_revision <= record.mod_revision <= snapshot.revision:
             return f"revision {record.mod_revision} of key {record.key[:80]!r} is out of order"
         last_revision = record.mod_revision
-        newest[record.key] = record
-    for record in newest.values():
+        latest_versions[record.key] = record
+    for record in latest_versions.values():
         if record.lease and record.lease not in leases:
             return f"key {record.key[:80]!r} refers to missing lease {record.lease}"
     return ""

@@ -1,6 +1,6 @@
 """The store's operations and their results, named after etcd's v3 API.
 
-These types are written to the log as they are (see `codec`). For compatibility between versions, add fields only at the
+These types are written to the log unchanged (see `codec`). For compatibility between versions, add fields only at the
 end and with a default, and never change the meaning of a tag.
 """
 
@@ -116,7 +116,7 @@ class StoreCommand(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class RangeResult(msgspec.Struct, frozen=True):
-    """The result of a read. `count` is the number of keys in the range, and `records` holds those within the limit."""
+    """The result of a read. `count` is the number of keys in the range. `records` holds those within the limit."""
 
     records: list[KeyVersion]
     count: int
@@ -161,10 +161,13 @@ class Lease(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StateSnapshot(msgspec.Struct, frozen=True):
-    """The whole state as plain data. `base` holds the versions older than `compacted`, and `events` all later ones."""
+    """The whole state as plain data.
+
+    `base` holds the versions older than `compacted_revision`. `events` holds all later ones.
+    """
 
     revision: int
-    compacted: int
+    compacted_revision: int
     leases: list[Lease]
     base: list[KeyVersion]
     events: list[KeyVersion]

@@ -2,11 +2,11 @@
 
 It uses no clock, randomness or I/O, so the same commands produce the same state on every member. A command is validated
 in full before its first change, so a refused command changes nothing. The semantics are those of etcd v3. The revision
-starts at 1 and increases by one for each command that changes a key, and all changes in a transaction share one
+starts at 1 and increases by one for each command that changes a key. All changes in a transaction share one
 revision.
 
-Invariant: `_versions[key]` holds at most one version older than `compacted`, followed by every later version. `_events`
-holds the same later versions of all keys, in the order in which they were written.
+Invariant: `_versions[key]` holds at most one version older than `compacted_revision`, followed by every later version.
+`_events` holds the same later versions of all keys, in the order in which they were written.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ KEY_MAX_BYTES = 64 * 1024
 TXN_OPS_MAX = 128
 TXN_DEPTH_MAX = 8
 LEASE_TTL_MAX_S = 9_000_000_000
-_REVISION, _EVENT_REVISION = attrgetter("mod_revision"), attrgetter("record.mod_revision")
+_RECORD_REVISION, _EVENT_REVISION = attrgetter("mod_revision"), attrgetter("record.mod_revision")
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class State:
 
     def __init__(self) -> None:
         self.revision = 1
-        self.compacted = 0
+        self.compacted_revision = 0
         self.history_bytes = 0
         self._versions: dict[bytes, list[KeyVersion]] = {}
         self._live_keys: list[bytes] = []
@@ -111,7 +111,7 @@ class State:
         Raises:
             RequestRefused: the revision is compacted.
         """
-        if revision < self.compacted:
+        if revision < self.compacted_revision:
             raise RequestRefused(OUT_OF_RANGE, "mvcc: required revision has been compacted")
         start = bisect_left(self._events, revision, key=_EVENT_REVISION)
         return self._events[start:]
@@ -157,7 +157,7 @@ class State:
                 _check_transaction(operation)
                 branch = self._choose_branch(operation)
                 self._check_branch(branch)
-                result = self._run(branch, events)
+                result = self._run_branch(branch, events)
             case LeaseGrant():
                 result = self._grant(operation)
             case LeaseRevoke():
@@ -174,16 +174,18 @@ class State:
 
     def snapshot(self) -> StateSnapshot:
         """Return a snapshot of the state. Later changes do not affect it."""
-        base = [versions[0] for versions in self._versions.values() if versions[0].mod_revision < self.compacted]
+        base = [
+            versions[0] for versions in self._versions.values() if versions[0].mod_revision < self.compacted_revision
+        ]
         return StateSnapshot(
-            self.revision, self.compacted, self.leases(), base, [event.record for event in self._events]
+            self.revision, self.compacted_revision, self.leases(), base, [event.record for event in self._events]
         )
 
     @classmethod
     def from_snapshot(cls, snapshot: StateSnapshot) -> State:
         """Create a state from a snapshot."""
         state = cls()
-        state.revision, state.compacted = snapshot.revision, snapshot.compacted
+        state.revision, state.compacted_revision = snapshot.revision, snapshot.compacted_revision
         for lease in snapshot.leases:
             state._leases[lease.id], state._lease_keys[lease.id] = lease, set()
         for record in snapshot.base:
@@ -232,7 +234,7 @@ class State:
     # Read helpers
 
     def _read(self, request: RangeRequest, *, has_txn_written: bool) -> RangeResult:
-        """Read a range. Once a transaction has written (`has_changed`), `self.revision` is a historical revision."""
+        """Read a range. If `has_txn_written` is set, `self.revision` is a historical revision."""
         self._check_revision(request.revision)
         is_current = request.revision == 0 or (request.revision == self.revision and not has_txn_written)
         if (
@@ -243,7 +245,7 @@ class State:
         ):
             return self._read_current(request)
         records = list(self._records_at(request, 0 if is_current else request.revision))
-        return _select(records, request)
+        return _filter_sort_limit(records, request)
 
     def _current_version(self, key: bytes) -> KeyVersion | None:
         versions = self._versions.get(key)
@@ -252,30 +254,30 @@ class State:
     def _read_current(self, request: RangeRequest) -> RangeResult:
         if not request.range_end:
             record = self._current_version(request.key)
-            records = [] if record is None or request.count_only else [_project(record, request)]
+            records = [] if record is None or request.count_only else [_apply_keys_only(record, request)]
             return RangeResult(records, int(record is not None))
-        low, high = _span(self._live_keys, request.key, request.range_end)
+        low, high = _key_index_range(self._live_keys, request.key, request.range_end)
         if request.count_only:
             return RangeResult([], high - low)
         stop = min(high, low + request.limit) if request.limit > 0 else high
-        records = [_project(self._versions[key][-1], request) for key in self._live_keys[low:stop]]
+        records = [_apply_keys_only(self._versions[key][-1], request) for key in self._live_keys[low:stop]]
         return RangeResult(records, high - low, stop < high)
 
     def _records_at(self, request: RangeRequest, revision: int) -> Iterator[KeyVersion]:
         """Yield the records of a range at a revision, in key order. Revision 0 means the current state."""
-        low, high = _span(self._all_keys, request.key, request.range_end)
+        low, high = _key_index_range(self._all_keys, request.key, request.range_end)
         for key in self._all_keys[low:high]:
             versions = self._versions[key]
             position = len(versions)
             if revision:
-                position = bisect_right(versions, revision, key=_REVISION)
+                position = bisect_right(versions, revision, key=_RECORD_REVISION)
             if position and versions[position - 1].version:
                 yield versions[position - 1]
 
     def _check_revision(self, revision: int) -> None:
         if revision > self.revision:
             raise RequestRefused(OUT_OF_RANGE, "mvcc: required revision is a future revision")
-        if 0 < revision < self.compacted:
+        if 0 < revision < self.compacted_revision:
             raise RequestRefused(OUT_OF_RANGE, "mvcc: required revision has been compacted")
 
     # Transactions: choose the branch, validate it, run it
@@ -288,7 +290,7 @@ class State:
         )
 
     def _evaluate_clause(self, clause: CompareClause) -> bool:
-        low, high = _span(self._live_keys, clause.key, clause.range_end)
+        low, high = _key_index_range(self._live_keys, clause.key, clause.range_end)
         records = [self._versions[key][-1] for key in self._live_keys[low:high]]
         if not records:
             # A missing key compares as all zeros, but fails every comparison of its value.
@@ -320,7 +322,7 @@ class State:
         if (put.ignore_value or put.ignore_lease) and self._current_version(put.key) is None:
             raise RequestRefused(INVALID_ARGUMENT, "key not found")
 
-    def _run(self, branch: _Branch, events: list[KeyEvent]) -> TxnResult:
+    def _run_branch(self, branch: _Branch, events: list[KeyEvent]) -> TxnResult:
         responses: list[RangeResult | PutResult | DeleteResult | TxnResult] = []
         for step in branch.steps:
             match step:
@@ -331,7 +333,7 @@ class State:
                 case RangeRequest():
                     responses.append(self._read(step, has_txn_written=bool(events)))
                 case _Branch():
-                    responses.append(self._run(step, events))
+                    responses.append(self._run_branch(step, events))
         return TxnResult(branch.succeeded, responses)
 
     # Mutations. They run after validation, so they cannot fail halfway.
@@ -353,7 +355,7 @@ class State:
         return PutResult(previous if put.prev_kv else None)
 
     def _delete(self, request: DeleteRequest, events: list[KeyEvent]) -> DeleteResult:
-        low, high = _span(self._live_keys, request.key, request.range_end)
+        low, high = _key_index_range(self._live_keys, request.key, request.range_end)
         keys = self._live_keys[low:high]
         del self._live_keys[low:high]
         return DeleteResult([self._add_tombstone(key, events) for key in keys], request.prev_kv)
@@ -399,18 +401,18 @@ class State:
         del self._leases[revoke.id], self._lease_keys[revoke.id]
 
     def _compact(self, revision: int) -> None:
-        if revision <= self.compacted:
+        if revision <= self.compacted_revision:
             raise RequestRefused(OUT_OF_RANGE, "mvcc: required revision has been compacted")
         if revision > self.revision:
             raise RequestRefused(OUT_OF_RANGE, "mvcc: required revision is a future revision")
-        first = bisect_left(self._events, revision, key=_EVENT_REVISION)
-        dropped_events, self._events = self._events[:first], self._events[first:]
+        first_retained_index = bisect_left(self._events, revision, key=_EVENT_REVISION)
+        dropped_events, self._events = self._events[:first_retained_index], self._events[first_retained_index:]
         self.history_bytes -= sum(_size_bytes(event.record) for event in dropped_events)
-        self.compacted = revision
+        self.compacted_revision = revision
         has_removed_keys = False
         for key in {event.record.key for event in dropped_events}:
             versions = self._versions[key]
-            position = bisect_left(versions, revision, key=_REVISION)
+            position = bisect_left(versions, revision, key=_RECORD_REVISION)
             retained_versions = versions[max(position - 1, 0) :]
             if position and not retained_versions[0].version:
                 del retained_versions[0]
@@ -423,7 +425,7 @@ class State:
             self._all_keys = [key for key in self._all_keys if key in self._versions]
 
 
-def _span(keys: list[bytes], start: bytes, end: bytes) -> tuple[int, int]:
+def _key_index_range(keys: list[bytes], start: bytes, end: bytes) -> tuple[int, int]:
     low = bisect_left(keys, start)
     if not end:
         return low, low + (low < len(keys) and keys[low] == start)
@@ -435,7 +437,7 @@ def _size_bytes(record: KeyVersion) -> int:
     return len(record.key) + len(record.value) + 100
 
 
-def _project(record: KeyVersion, request: RangeRequest) -> KeyVersion:
+def _apply_keys_only(record: KeyVersion, request: RangeRequest) -> KeyVersion:
     if not request.keys_only:
         return record
     return KeyVersion(record.key, b"", record.create_revision, record.mod_revision, record.version, record.lease)
@@ -459,7 +461,7 @@ def _is_within_revision_bounds(record: KeyVersion, request: RangeRequest) -> boo
     )
 
 
-def _select(records: list[KeyVersion], request: RangeRequest) -> RangeResult:
+def _filter_sort_limit(records: list[KeyVersion], request: RangeRequest) -> RangeResult:
     """Filter, sort and limit, in that order. As in etcd, the count is taken before filtering."""
     count = len(records)
     if request.count_only:
@@ -471,7 +473,7 @@ def _select(records: list[KeyVersion], request: RangeRequest) -> RangeResult:
     if request.sort_order == "DESCEND":
         records.reverse()
     page = records[: request.limit] if request.limit > 0 else records
-    return RangeResult([_project(record, request) for record in page], count, len(page) < len(records))
+    return RangeResult([_apply_keys_only(record, request) for record in page], count, len(page) < len(records))
 
 
 def _satisfies_clause(record: KeyVersion, clause: CompareClause) -> bool:
@@ -507,24 +509,24 @@ def _check_transaction(txn: TxnRequest, depth: int = 1) -> None:
 
 
 def _check_no_overlap(steps: Iterable[TxnOp]) -> None:
-    puts, deletes = list(_puts(steps)), list(_deletes(steps))
+    puts, deletes = list(_put_keys(steps)), list(_delete_requests(steps))
     has_duplicates = len(set(puts)) < len(puts)
     if has_duplicates or any(in_range(key, deletion.key, deletion.range_end) for key in puts for deletion in deletes):
         raise RequestRefused(INVALID_ARGUMENT, "duplicate key given in txn request")
 
 
-def _puts(steps: Iterable[TxnOp]) -> Iterator[bytes]:
+def _put_keys(steps: Iterable[TxnOp]) -> Iterator[bytes]:
     """Yield the keys that a branch puts. A key in both branches of a nested transaction is yielded once."""
     for step in steps:
         if isinstance(step, PutRequest):
             yield step.key
         elif isinstance(step, TxnRequest):
-            yield from {*_puts(step.success), *_puts(step.failure)}
+            yield from {*_put_keys(step.success), *_put_keys(step.failure)}
 
 
-def _deletes(steps: Iterable[TxnOp]) -> Iterator[DeleteRequest]:
+def _delete_requests(steps: Iterable[TxnOp]) -> Iterator[DeleteRequest]:
     for step in steps:
         if isinstance(step, DeleteRequest):
             yield step
         elif isinstance(step, TxnRequest):
-            yield from (*_deletes(step.success), *_deletes(step.failure))
+            yield from (*_delete_requests(step.success), *_delete_requests(step.failure))

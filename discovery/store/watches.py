@@ -47,10 +47,10 @@ class Watch:
         """
         if self._pending_revision is None:
             return []
-        first, self._pending_revision = max(self._pending_revision, self._start_revision), None
+        first_revision, self._pending_revision = max(self._pending_revision, self._start_revision), None
         batch: list[KeyEvent] = []
         size_bytes = 0
-        for event in self._state.events_from(first):
+        for event in self._state.events_from(first_revision):
             if size_bytes > BATCH_BYTES and event.record.mod_revision != batch[-1].record.mod_revision:
                 self.notify(event.record.mod_revision)
                 break
@@ -60,7 +60,7 @@ class Watch:
         return batch
 
     def close(self) -> None:
-        """Close the watch, which makes `changes` raise `RequestRefused`."""
+        """Close the watch. `changes` then raises `RequestRefused`."""
         self.is_closed = True
         self._wakeup.set()
 

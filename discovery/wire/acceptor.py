@@ -67,10 +67,10 @@ class Acceptor:
         """Leave new connections in the socket's backlog, where another process can accept them."""
         self._is_accepting = False
 
-    async def serve(self, accepted: Iterable[socket.socket] = ()) -> None:
-        """Serve the already `accepted` sockets and accept more until cancelled, which aborts pending handshakes."""
+    async def serve(self, accepted_sockets: Iterable[socket.socket] = ()) -> None:
+        """Serve `accepted_sockets` and accept more until cancelled, which aborts pending handshakes."""
         async with asyncio.TaskGroup() as group:
-            for connection in accepted:
+            for connection in accepted_sockets:
                 self._start_handshake(group, connection)
             while self._is_accepting:
                 if client := await self._try_accept():
@@ -99,10 +99,10 @@ class Acceptor:
 
     def _start_handshake(self, group: asyncio.TaskGroup, connection: socket.socket) -> None:
         if len(self._handshakes) >= self._handshakes_max:
-            oldest = next(iter(self._handshakes))
+            oldest_handshake = next(iter(self._handshakes))
             # The task ends in a later loop iteration. Remove it now so that it is not picked twice.
-            del self._handshakes[oldest]
-            oldest.cancel()
+            del self._handshakes[oldest_handshake]
+            oldest_handshake.cancel()
         self._unclaimed_sockets.add(connection)
         task = group.create_task(self._handshake(connection))
         self._handshakes[task] = None
@@ -153,7 +153,7 @@ async def _wait_until_readable(listener: socket.socket) -> None:
 
 
 def shut_down(connection: socket.socket) -> None:
-    """Make the transport of an interrupted handshake see EOF, so that it closes the socket itself.
+    """Shut down the socket of an interrupted handshake, so that its transport reads EOF and closes it.
 
     If the handshake had just completed, the transport is still waiting for the peer's close_notify. Closing the socket
     here would leave its descriptor registered with the event loop, where the next connection could reuse it.
@@ -171,7 +171,7 @@ async def close_server(server: asyncio.Server) -> None:
     try:
         for listener in server.sockets:
             asyncio.get_running_loop().remove_reader(listener.fileno())
-        # One iteration each creates the transport, calls `connection_made`, and starts the handler's task.
+        # Creating the transport, calling `connection_made` and starting the handler take one loop iteration each.
         for _ in range(3):
             await asyncio.sleep(0)
     finally:
@@ -180,8 +180,8 @@ async def close_server(server: asyncio.Server) -> None:
 
 async def run_until_signal(server: AbstractAsyncContextManager[object]) -> None:
     """Keep a server running until SIGTERM or SIGINT."""
-    stopped = asyncio.Event()
+    stop_requested = asyncio.Event()
     for signum in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(signum, stopped.set)
+        asyncio.get_running_loop().add_signal_handler(signum, stop_requested.set)
     async with server:
-        await stopped.wait()
+        await stop_requested.wait()

@@ -111,16 +111,16 @@ class CliCommand(click.Command):
             raise
 
     def _split_short_options(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Rewrite this command's `-a=VALUE` options as `-a VALUE`, because click would make `=` part of the value."""
+        """Rewrite this command's `-a=VALUE` options as `-a VALUE`, because click would include `=` in the value."""
         options = [param for param in self.params if isinstance(param, click.Option) and not param.is_flag]
         names = {name for option in options for name in option.opts}
         result: list[str] = []
-        remaining = iter(args)
-        for arg in remaining:
+        remaining_args = iter(args)
+        for arg in remaining_args:
             if arg == "--" or not (arg.startswith("-") or ctx.allow_interspersed_args):
-                return [*result, arg, *remaining]
+                return [*result, arg, *remaining_args]
             if arg in names:
-                result += [arg, *islice(remaining, 1)]
+                result += [arg, *islice(remaining_args, 1)]
             elif arg[:2] in names and arg[2:3] == "=":
                 result += [arg[:2], arg[3:]]
             else:
@@ -189,10 +189,12 @@ class CliGroup(CliCommand, click.Group):
         name = self.aliases.get(args[0], args[0])
         command = self.get_command(ctx, name)
         if command is None and not ctx.resilient_parsing:
-            raise Invalid(f"unknown command {name!r} for `{ctx.command_path}`", hint=self._suggest(ctx, name))
+            raise Invalid(
+                f"unknown command {name!r} for `{ctx.command_path}`", hint=self._unknown_command_hint(ctx, name)
+            )
         return name if command else None, command, args[1:]
 
-    def _suggest(self, ctx: click.Context, name: str) -> str:
+    def _unknown_command_hint(self, ctx: click.Context, name: str) -> str:
         names = self.list_commands(ctx)
         if matches := difflib.get_close_matches(name, names, n=1):
             return f"did you mean `{ctx.command_path} {matches[0]}`?"
@@ -205,7 +207,7 @@ def run_cli(command: click.Command, args: Sequence[str] | None = None, *, obj: A
     """Run a command line (by default `sys.argv`) and return its exit status.
 
     The name of `command` is the program name, and `obj` becomes `click.Context.obj`. A callback may return an exit
-    status; `None` means 0. Errors are printed to stderr as `PROGRAM: MESSAGE` and an optional hint. An unexpected
+    status. `None` means 0. Errors are printed to stderr as `PROGRAM: MESSAGE` and an optional hint. An unexpected
     exception propagates only if the environment variable `PROGRAM_DEBUG` is set.
     """
     program = str(command.name)
@@ -216,24 +218,24 @@ def run_cli(command: click.Command, args: Sequence[str] | None = None, *, obj: A
         if sys.stdout is not None:
             sys.stdout.flush()
     except (ServiceError, CommandFailed) as error:
-        return _report(program, error.message, error.hint, error.exit_code)
+        return _report_error(program, error.message, error.hint, error.exit_code)
     except click.ClickException as error:
-        return _report(program, *_describe_usage_error(error), Invalid.exit_code)
+        return _report_error(program, *_describe_usage_error(error), Invalid.exit_code)
     except (KeyboardInterrupt, click.Abort):
         return EXIT_INTERRUPTED
     except BrokenPipeError:
         _flush_or_discard_stdout()
         return EXIT_BROKEN_PIPE
     except UnicodeEncodeError:
-        return _report(program, "an argument is not valid UTF-8", "", Invalid.exit_code)
+        return _report_error(program, "an argument is not valid UTF-8", "", Invalid.exit_code)
     except OSError as error:
         subject = f"{error.filename}: " if error.filename else ""
-        return _report(program, f"{subject}{error.strerror or error}", "", os.EX_IOERR)
+        return _report_error(program, f"{subject}{error.strerror or error}", "", os.EX_IOERR)
     except Exception as error:  # Users get a one-line report instead of a traceback.
         if os.environ.get(debug_variable):
             raise
         hint = f"set {debug_variable}=1 to see the traceback, and please report this bug"
-        return _report(program, f"internal error: {type(error).__name__}: {error}", hint, os.EX_SOFTWARE)
+        return _report_error(program, f"internal error: {type(error).__name__}: {error}", hint, os.EX_SOFTWARE)
     return status
 
 
@@ -296,7 +298,7 @@ def _flush_or_discard_stdout() -> None:
             os.dup2(null.fileno(), sys.stdout.fileno())
 
 
-def _report(program: str, message: str, hint: str, status: int) -> int:
+def _report_error(program: str, message: str, hint: str, status: int) -> int:
     _flush_or_discard_stdout()
     sys.stderr.write(f"{program}: {message}\n" + (f"  hint: {hint}\n" if hint else ""))
     return status

@@ -34,7 +34,7 @@ class ConnectionLimit:
         self._sequence = itertools.count()
         self._is_full = False
 
-    def opened(self, transport: Any) -> None:
+    def on_opened(self, transport: Any) -> None:
         """Register a new connection, which is closed unless it sends a request within `first_request_timeout_s`."""
         self._set_state(transport, is_busy=False).awaits_first_request = True
         asyncio.get_running_loop().call_later(self._first_request_timeout_s, self._close_if_unused, transport)
@@ -80,11 +80,12 @@ class ConnectionLimit:
             (connection for connection in self._connections.values() if connection.is_open()),
             key=lambda connection: connection.sequence_number,
         )
-        idle, busy = (
+        idle_connections, busy_connections = (
             [connection for connection in connections if not connection.is_busy],
             [connection for connection in connections if connection.is_busy],
         )
-        candidates = busy if busy and len(idle) <= 1 else idle  # The new connection itself counts as idle.
+        # The new connection itself counts as idle.
+        candidates = busy_connections if busy_connections and len(idle_connections) <= 1 else idle_connections
         if not candidates:
             return ""
         top_source = Counter(connection.source for connection in candidates).most_common(1)[0][0]

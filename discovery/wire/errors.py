@@ -61,8 +61,8 @@ class ServiceError(Exception):
     @staticmethod
     def from_body(body: ErrorBody) -> ServiceError:
         """Create an error of the class named by the body's code, falling back to its family and then to `Internal`."""
-        table = ServiceError._by_code
-        cls = table.get(body.code) or table.get(body.family) or Internal
+        classes_by_code = ServiceError._by_code
+        cls = classes_by_code.get(body.code) or classes_by_code.get(body.family) or Internal
         error = cls(body.message, hint=body.hint, retry=body.retry)
         error.detail = body.detail
         error.exit_code = body.detail.get("exit_code", cls.exit_code)
@@ -70,7 +70,7 @@ class ServiceError(Exception):
 
 
 class Invalid(ServiceError):
-    """The request is invalid, and repeating it will not help."""
+    """The request is invalid, so a retry cannot succeed."""
 
     code = family = "invalid"
     http_status = 400

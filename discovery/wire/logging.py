@@ -15,5 +15,5 @@ def configure(level: int = logging.INFO) -> None:
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level)
-    for noisy in ("asyncssh", "pyroute2", "asyncio"):
-        logging.getLogger(noisy).setLevel(logging.WARNING)
+    for library_name in ("asyncssh", "pyroute2", "asyncio"):
+        logging.getLogger(library_name).setLevel(logging.WARNING)

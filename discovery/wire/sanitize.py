@@ -11,17 +11,17 @@ import re
 import sys
 from typing import TextIO
 
-_RESET = "\x1b[0m"
-_CONTROLS = re.compile(r"(\x1b\[[0-9;:]*m|\r(?=\n))|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+_SGR_RESET = "\x1b[0m"
+_CONTROL_PATTERN = re.compile(r"(\x1b\[[0-9;:]*m|\r(?=\n))|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Group 1 matches what is allowed: SGR (colours) and CR before LF. The rest is C0 and C1 (ECMA-48) except HT and LF."""
 
 
 def escape_controls(text: str) -> str:
     """Escape control characters other than colours, and reset the colours at the end of each coloured line."""
-    escaped = _CONTROLS.sub(lambda match: match[1] or _caret_notation(match[0]), text)
-    if "\x1b" not in escaped:
-        return escaped
-    return "\n".join(line + _RESET if "\x1b" in line else line for line in escaped.split("\n"))
+    escaped_text = _CONTROL_PATTERN.sub(lambda match: match[1] or _caret_notation(match[0]), text)
+    if "\x1b" not in escaped_text:
+        return escaped_text
+    return "\n".join(line + _SGR_RESET if "\x1b" in line else line for line in escaped_text.split("\n"))
 
 
 def _caret_notation(control: str) -> str:
@@ -40,8 +40,8 @@ def sanitize_stdio() -> None:
         if isinstance(stream, io.TextIOWrapper) and not isinstance(stream, _SanitizedStream) and stream.isatty():
             stream.flush()
             raw = io.FileIO(stream.fileno(), "w", closefd=False)
-            sanitized = _SanitizedStream(io.BufferedWriter(raw), stream.encoding, "replace", line_buffering=True)
-            setattr(sys, name, sanitized)
+            sanitized_stream = _SanitizedStream(io.BufferedWriter(raw), stream.encoding, "replace", line_buffering=True)
+            setattr(sys, name, sanitized_stream)
 
 
 def write_unescaped(stream: TextIO, text: str) -> None:

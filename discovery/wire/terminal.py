@@ -1,6 +1,6 @@
 """Attach this process's stdin, stdout and stderr to a job.
 
-On a terminal, stdin is put into raw mode so that every key, including Ctrl-C, reaches the job, and window size changes
+On a terminal, stdin is put into raw mode so that every key, including Ctrl-C, reaches the job. Window size changes
 are forwarded. Otherwise stdin is sent until EOF and the usual signals are forwarded.
 
 This is a single `poll` loop without threads or asyncio, to keep the commands' startup fast. It installs signal
@@ -29,7 +29,7 @@ from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unava
 from discovery.wire.http.sync_client import SyncHttpClient
 
 READ_BYTES = 32 * 1024
-"""At least one TLS record (16 KiB), so that no data remains in the TLS layer where `poll` cannot see it."""
+"""At least one TLS record (16 KiB), so that no data remains in the TLS layer where `poll` cannot detect it."""
 CONSECUTIVE_READS_MAX = 8
 """After this many reads, stdin and signals are polled, so that Ctrl-C reaches a job that floods its output."""
 OUTGOING_MAX_BYTES = 256 * 1024
@@ -39,7 +39,7 @@ READ_TIMEOUT_S = 90.0
 HANGUP_GRACE_S = 5.0
 SIGNAL_TIMEOUT_S = 5.0
 INTERRUPTS_TO_EXIT = 3
-DETACHED = 256
+DETACHED_STATUS = 256
 """Returned by `attach` instead of an exit status when the user detaches and leaves the job running."""
 BROKEN_PIPE_STATUS = 128 + signal.SIGPIPE
 
@@ -48,7 +48,7 @@ _WATCHED_SIGNALS = (*_FORWARDED_SIGNALS, signal.SIGWINCH, signal.SIGCONT)
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
-def size(descriptor: int = 1) -> tuple[int, int]:
+def window_size(descriptor: int = 1) -> tuple[int, int]:
     """Return the rows and columns of a terminal, or 24 by 80 if they are unknown."""
     try:
         columns, rows = os.get_terminal_size(descriptor)
@@ -68,7 +68,7 @@ def attach(
     detach_keys: bytes = b"",
     signal_path: str = "",
 ) -> int:
-    """Attach to a job and block until it exits. Return its exit status (0 to 255), or `DETACHED`.
+    """Attach to a job and block until it exits. Return its exit status (0 to 255), or `DETACHED_STATUS`.
 
     Args:
         client: Provides the server's address, key and pin.
@@ -184,16 +184,16 @@ class _DetachScanner:
         """Return the part of `data` to forward to the job."""
         if not self._keys:
             return data
-        forwarded = bytearray()
+        forwarded_input = bytearray()
         for byte in data:
             self._partial_match += bytes((byte,))
             while not self._keys.startswith(self._partial_match):
-                forwarded.append(self._partial_match[0])
+                forwarded_input.append(self._partial_match[0])
                 self._partial_match = self._partial_match[1:]
             if self._partial_match == self._keys:
                 self.is_detached = True
                 break
-        return bytes(forwarded)
+        return bytes(forwarded_input)
 
 
 class _Session:
@@ -236,17 +236,17 @@ class _Session:
         if self.websocket.is_closed:
             raise OSError("the server closed it without sending the job's exit status")
         self.websocket.flush()
-        ready = self._wait()
-        if self.signal_fd in ready:
+        ready_fds = self._wait()
+        if self.signal_fd in ready_fds:
             for number in os.read(self.signal_fd, 512):
                 self._on_signal(number)
             if self.interrupt_count >= INTERRUPTS_TO_EXIT:
                 return 128 + signal.SIGINT
-        if self.stdin is not None and self.stdin in ready:
+        if self.stdin is not None and self.stdin in ready_fds:
             self._read_stdin(self.stdin)
             if self.detach_scanner.is_detached:
                 self.websocket.flush()
-                return DETACHED
+                return DETACHED_STATUS
         return self._check_timeouts()
 
     def _wait(self) -> set[int]:
@@ -276,7 +276,7 @@ class _Session:
         except OSError as error:
             if error.errno in (errno.EAGAIN, errno.EINTR):
                 return
-            data = b""  # EIO means that the terminal was closed, EBADF that there is no stdin.
+            data = b""  # EIO means that the terminal was closed. EBADF means that there is no stdin.
         if not data:
             self.stdin = None
             if self.raw_fd is not None:  # The local terminal was closed. EOF on a pipe only ends the input.
@@ -305,7 +305,7 @@ class _Session:
 
     def _resize(self) -> None:
         if self.has_tty:
-            current_size = size(self.terminal_fd)
+            current_size = window_size(self.terminal_fd)
             if current_size != self.sent_size:  # Dragging a window sends hundreds of signals.
                 self.sent_size = current_size
                 self.websocket.send(frames.Resize(*current_size))
@@ -341,7 +341,7 @@ def _write_all(descriptor: int, payload: bytes) -> None:
     while view:
         try:
             view = view[os.write(descriptor, view) :]
-        except BlockingIOError:  # Another process made the descriptor non-blocking.
+        except BlockingIOError:  # Another process set O_NONBLOCK.
             poll = select.poll()
             poll.register(descriptor, select.POLLOUT)
             poll.poll()
@@ -364,7 +364,7 @@ def _signal_pipe() -> Iterator[int]:
     """Yield a descriptor from which each watched signal can be read as one byte, its number."""
     reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     previous_handlers: dict[int, Any] = {number: signal.getsignal(number) for number in _WATCHED_SIGNALS}
-    wakeup = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    previous_wakeup_fd = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
     try:
         for number in _WATCHED_SIGNALS:
             if previous_handlers[number] is not signal.SIG_IGN:  # Respect nohup and similar wrappers.
@@ -373,6 +373,6 @@ def _signal_pipe() -> Iterator[int]:
     finally:
         for signum, handler in previous_handlers.items():
             signal.signal(signum, handler if handler is not None else signal.SIG_DFL)
-        signal.set_wakeup_fd(wakeup)
+        signal.set_wakeup_fd(previous_wakeup_fd)
         os.close(reader)
         os.close(writer)

@@ -40,7 +40,7 @@ def attach_terminal(client: SyncHttpClient, spec: JobSpec, detach_keys: str, *, 
         detach_keys=terminal.parse_detach_keys(detach_keys),
         signal_path=job_path(spec.id) + "/signal",
     )
-    if status != terminal.DETACHED:
+    if status != terminal.DETACHED_STATUS:
         return status
     print(f"\ndetached; reattach with `hostd attach {spec.id}`", file=sys.stderr)
     return 0

@@ -1,4 +1,4 @@
-"""Start and stop the daemon in the background, on machines without systemd and in tests.
+"""Start and stop the daemon in the background, on hosts without systemd and in tests.
 
 `up` is idempotent. It runs the daemon under a small shell supervisor, which restarts the daemon if it is killed,
 because the host's lease expires after ten seconds without a daemon. `down` asks the daemon to stop the jobs, discovery
@@ -80,13 +80,13 @@ def up(config: Config) -> HostStatus:
     while clock.monotonic_s() < deadline_s:
         # Check on every iteration: a killed daemon holds its lock until the kernel has flushed its volumes.
         if process is None and _supervisor_pid(config) is None and not is_running(config):
-            process, log_offset = _start(config)
+            process, log_offset_bytes = _start(config)
         try:
             return client.request("GET", "/status", into=HostStatus)
         except Unavailable:
             pass
         if process is not None and process.poll() is not None:
-            raise Internal(f"hostd did not start: {_log_tail(config.daemon_log, log_offset)}", hint=hint)
+            raise Internal(f"hostd did not start: {_log_tail(config.daemon_log, log_offset_bytes)}", hint=hint)
         time.sleep(_POLL_INTERVAL_S)
     raise DeadlineExceeded(f"hostd is not ready after {START_TIMEOUT_S:g} s", hint=hint)
 
@@ -96,7 +96,7 @@ def _start(config: Config) -> tuple[subprocess.Popen[bytes], int]:
     config.state_dir.mkdir(parents=True, exist_ok=True)
     config.state_dir.chmod(0o700)
     with config.daemon_log.open("ab") as output:
-        log_offset = output.tell()
+        log_offset_bytes = output.tell()
         argv = [sys.executable, "-P", "-m", "hostd.cli", "daemon", *config.flags()]
         process = subprocess.Popen(
             ["/bin/sh", "-c", _SUPERVISOR_SCRIPT, _SUPERVISOR_NAME, *argv] if config.is_supervised else argv,
@@ -108,11 +108,11 @@ def _start(config: Config) -> tuple[subprocess.Popen[bytes], int]:
         )
     if config.is_supervised:
         config.supervisor_pid_file.write_text(f"{process.pid}\n")
-    return process, log_offset
+    return process, log_offset_bytes
 
 
-def _log_tail(path: Path, offset: int) -> str:
-    text = path.read_bytes()[offset:][-_LOG_TAIL_BYTES:].decode("utf-8", "replace").strip()
+def _log_tail(path: Path, offset_bytes: int) -> str:
+    text = path.read_bytes()[offset_bytes:][-_LOG_TAIL_BYTES:].decode("utf-8", "replace").strip()
     return text or "it logged nothing"
 
 
@@ -177,10 +177,10 @@ def stop_daemon(config: Config, grace_s: float) -> None:
 
     The supervisor's pid file is kept, because it also records that the node should be running.
     """
-    if supervisor := _supervisor_pid(config):
-        terminate(supervisor, grace_s)
+    if supervisor_pid := _supervisor_pid(config):
+        terminate(supervisor_pid, grace_s)
     # A daemon that hangs early in its startup has no pid file yet.
-    if pid := daemon_pid(config) or (supervisor and _daemon_in_session(supervisor)):
+    if pid := daemon_pid(config) or (supervisor_pid and _daemon_in_session(supervisor_pid)):
         terminate(pid, grace_s)
 
 

@@ -53,7 +53,7 @@ def drain(target: DaemonTarget, node_id: str) -> None:
 
 
 def _pin_reason(spec: JobSpec) -> str:
-    """Return why draining does not move a job, or an empty string if it does."""
+    """Return the reason that a job stays on a draining node, or an empty string if it moves."""
     if spec.labels.get("scope") == "global" or spec.labels.get("origin") == "bootstrap":
         return "runs on every node"
     if not spec.labels.get("type"):
@@ -123,7 +123,7 @@ def _evacuate_blobs(target: DaemonTarget, node_id: str) -> None:
     """Copy the blobs that exist only on the node to other nodes. Raises `ServiceError` if any could be lost."""
     hint = f"`hostd remove --force {node_id}` removes it anyway, and may lose slugs and git repositories"
     if target.is_remote:
-        raise Invalid("blobs cannot be copied through --host", hint=f"run this command on a node; {hint}")
+        raise Invalid("blobs cannot be copied through --host", hint=f"run this command on a node. {hint}")
     config, nodes = target.local_config(), target.client().request("GET", "/nodes", into=list[NodeStatus])
     if node_id == config.host_id or node_id not in {node.id for node in nodes}:
         return  # the daemon refuses the removal and explains why
@@ -131,5 +131,5 @@ def _evacuate_blobs(target: DaemonTarget, node_id: str) -> None:
     if subprocess.run(command, check=False).returncode:
         raise Conflict(
             f"node {node_id} may have the last copy of some blobs",
-            hint=f"start the nodes that are down (see `hostd doctor`) and retry; {hint}",
+            hint=f"start the nodes that are down (see `hostd doctor`) and retry. {hint}",
         )

@@ -1,4 +1,4 @@
-"""`hostd discovery`: inspect and maintain the cluster's store, through this machine's discovery daemon."""
+"""`hostd discovery`: inspect and maintain the cluster's store, through this node's discovery daemon."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def promote_member(target: DaemonTarget, member: str, address: str | None) -> No
     The store automatically keeps 1, 3 or 5 voters, chosen from the eligible members that have caught up.
     """
     _change_member(target, member, "promote", {"address": address} if address else None)
-    print(f"{member} is eligible to vote; the store keeps 1, 3 or 5 voters among the members that have caught up")
+    print(f"{member} is eligible to vote. The store keeps 1, 3 or 5 voters among the members that have caught up")
 
 
 @discovery_group.command("demote", example="hostd discovery demote node4")
@@ -136,7 +136,7 @@ def force_new_cluster(target: DaemonTarget, accept_data_loss: bool, ignore_leade
     if status and status.leader_id and not ignore_leader:
         raise Conflict(
             f"the store has a leader, {status.leader_id}, and needs no recovery",
-            hint="pass --ignore-leader to proceed anyway; this node then receives no more writes from other members",
+            hint="pass --ignore-leader to proceed anyway. This node then receives no more writes from other members",
         )
     if not accept_data_loss:
         raise Invalid(
@@ -154,9 +154,7 @@ def force_new_cluster(target: DaemonTarget, accept_data_loss: bool, ignore_leade
         print(
             f"Superseded: {', '.join(superseded_ids)}. If one of them returns, it stops its jobs and keeps its volumes."
         )
-        print(
-            "Run `hostd remove NODE` for each. To add a machine again, run the join command from `hostd token` on it."
-        )
+        print("Run `hostd remove NODE` for each. To add a node again, run the join command from `hostd token` on it.")
 
 
 def _wait_for_new_generation(config: Config, old_generation: str) -> None:
@@ -231,7 +229,7 @@ def restore_snapshot(target: DaemonTarget, file: str, discard_current: bool) -> 
         return
     from hostd.node import state_format
 
-    state_format.initialize(config.state_dir)  # on a new machine, the restored store is the first state
+    state_format.initialize(config.state_dir)  # on a new node, the restored store is the first state
     directory = config.discovery_state_dir
     flags = [f"--address={config.raft_address}", *(["--discard-current"] if discard_current else [])]
     summary = _run_offline("restore", file, "--state-dir", str(directory), *flags)

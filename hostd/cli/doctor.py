@@ -68,7 +68,7 @@ def _diagnose_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condit
         yield Condition(
             "node-superseded",
             f"{subject} belongs to an earlier generation of the cluster and cannot rejoin automatically.",
-            f"Run `hostd remove {node.id}`. To use the machine again, join it with `hostd token`.",
+            f"Run `hostd remove {node.id}`. To use the node again, join it with `hostd token`.",
         )
     elif node.id in cluster.local_report.clock_offsets_s:
         yield Condition(
@@ -81,7 +81,7 @@ def _diagnose_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condit
         yield Condition(
             "node-down",
             f"{subject} is down.",
-            "Start the machine; it rejoins automatically. If it is running, run `hostd doctor` there. "
+            "Start the node. It rejoins automatically. If it is running, run `hostd doctor` there. "
             f"If it is permanently lost, run `hostd remove {node.id}`.",
         )
     else:
@@ -95,13 +95,13 @@ def _diagnose_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condit
 def _store_unavailable(cluster: ClusterReport) -> Condition:
     """Report that the store is unavailable on every reachable node.
 
-    One node cannot know that a majority is lost: it may itself be cut off, removed or at a new address. Forcing a new
-    cluster in those cases splits the cluster, so the hint lists what to check and never names that command.
+    One node cannot detect the loss of a majority, because it may itself be partitioned, removed or at a new address.
+    Forcing a new cluster in those cases splits the cluster. The hint therefore lists checks and omits that command.
     """
     unreachable_ids = [node.id for node in cluster.nodes if node.id not in cluster.reports]
     message = (
         f"The store is unavailable on {', '.join(sorted(cluster.reports))} ({cluster.local_report.store_error}). "
-        "Apps keep running, but nothing can be changed from there."
+        "Apps keep running, but changes from there fail."
     )
     if unreachable_ids:
         hint = (
@@ -113,7 +113,7 @@ def _store_unavailable(cluster: ClusterReport) -> Condition:
     elif len(cluster.nodes) == 1:
         hint = (
             "See discovery.log in the state directory. This node lists no peers. If its cluster has other nodes, "
-            "nodes.json and its backup in that directory are both damaged: run `hostd down`, copy nodes.json from "
+            "nodes.json and its backup in that directory are both damaged. Run `hostd down`, copy nodes.json from "
             "another node, and run `hostd up`."
         )
     else:

@@ -53,7 +53,7 @@ def exec_in_job(
     from discovery.wire import terminal
 
     client = target.client()
-    rows, columns = terminal.size(0) if tty else (24, 80)
+    rows, columns = terminal.window_size(0) if tty else (24, 80)
     terminal_env = {"TERM": os.environ["TERM"]} if tty and "TERM" in os.environ else {}
     spec = ExecSpec(
         args=command[1:] if command[0] == "--" else command,  # click keeps a `--` that follows the job ID

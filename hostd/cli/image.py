@@ -19,7 +19,7 @@ from hostd.types import HostImage, PruneResult
 
 _replace_option = click.option("--replace", is_flag=True, help="Replace an existing image with the same name.")
 _insecure_option = click.option(
-    "--insecure", is_flag=True, help="Use plain HTTP. Credentials are then sent only to a registry on this machine."
+    "--insecure", is_flag=True, help="Use plain HTTP. Credentials are then sent only to a registry on this host."
 )
 
 
@@ -198,7 +198,7 @@ def prune_images(target: DaemonTarget, as_json: bool) -> None:
     if as_json:
         print_json(result)
     else:
-        print(f"{format_mib(result.freed_bytes)} freed, {result.layers} layers removed")
+        print(f"{format_mib(result.freed_bytes)} freed, {result.layer_count} layers removed")
 
 
 def _print_progress(text: str) -> None:

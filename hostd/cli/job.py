@@ -21,7 +21,7 @@ from hostd.cli.options import (
 )
 from hostd.cli.output import format_age, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, job_path
-from hostd.types import ENDED, Job, SignalRequest
+from hostd.types import TERMINAL_JOB_STATUSES, Job, SignalRequest
 
 _jobs_argument = click.argument("job_ids", nargs=-1, required=True, metavar="JOB...", shell_complete=complete_job_id)
 
@@ -149,7 +149,9 @@ def forget_jobs(target: DaemonTarget, job_ids: Sequence[str]) -> None:
     """
     client = target.client()
     if not job_ids:
-        job_ids = [job.spec.id for job in client.request("GET", "/jobs", into=list[Job]) if job.status in ENDED]
+        job_ids = [
+            job.spec.id for job in client.request("GET", "/jobs", into=list[Job]) if job.status in TERMINAL_JOB_STATUSES
+        ]
     for job_id in job_ids:
         client.request("DELETE", job_path(job_id))
         print(f"{job_id} removed")

@@ -72,16 +72,17 @@ def print_token(target: DaemonTarget, valid_s: int, mesh: bool, cloud_init: bool
     fetch_command = (
         f"echo user=join:{token.secret} | curl -sSfk -K - --pinnedpubkey '{_public_key_pin(config)}' {token.url}"
     )
-    line = f"({fetch_command} || echo exit 1) | sh"
+    join_command = f"({fetch_command} || echo exit 1) | sh"
     if as_json:
-        print_json({"line": line, "url": token.url, "secret": token.secret, "expires_at": token.expires_at})
+        print_json({"line": join_command, "url": token.url, "secret": token.secret, "expires_at": token.expires_at})
     elif cloud_init:
-        print(f'#cloud-config\nruncmd:\n  - "{line}"')
+        print(f'#cloud-config\nruncmd:\n  - "{join_command}"')
     else:
         time_format = "%H:%M" if token.expires_at - clock.now_s() < _SECONDS_PER_UNIT["d"] else "%F %H:%M"
         expiry = time.strftime(time_format, time.localtime(token.expires_at))
         print(
-            f"Paste this as root on a Debian 12 or 13 machine. It is valid for one machine, until {expiry}:\n\n{line}"
+            f"Paste this as root on a Debian 12 or 13 machine. It is valid for one machine, until {expiry}:\n\n"
+            f"{join_command}"
         )
 
 
@@ -138,8 +139,9 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     if not token:
         raise Invalid("JOIN_TOKEN is not set", hint="run `hostd token` on a node, and run its output on this machine")
     token_hash = hashlib.sha256(token.encode()).hexdigest()
-    marker, is_retired = config.state_dir / "joined_by", identity.retirement(config) is not None
-    if not is_retired and marker.exists() and marker.read_text() == token_hash:  # a retry of an interrupted install
+    marker_file, is_retired = config.state_dir / "joined_by", identity.retirement(config) is not None
+    if not is_retired and marker_file.exists() and marker_file.read_text() == token_hash:
+        # This is a retry of an interrupted install.
         print(f"this machine is node {config.host_id}")
         return
     if not is_retired and config.discovery_state_dir.exists():
@@ -151,48 +153,48 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     tls = ssl.create_default_context(cadata=read_ca_file(ca_file))
     state_format.initialize(config.state_dir)
     # The new identity is staged in its own directory, so that a refused join leaves the machine unchanged.
-    staging = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
+    staging_config = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
     client = SyncHttpClient(f"https://{join_url.netloc}", key=token, tls=tls)
-    response = client.request("POST", join_url.path, into=JoinResponse, body=_join_request(config, staging))
+    response = client.request("POST", join_url.path, into=JoinResponse, body=_join_request(config, staging_config))
     if is_retired:
         _discard_previous_cluster(config)
-    _install_identity(config, staging, response)
+    _install_identity(config, staging_config, response)
     config.retired_file.unlink(missing_ok=True)
-    write_durably(marker, token_hash.encode())
-    shutil.rmtree(staging.state_dir.parent)
+    write_durably(marker_file, token_hash.encode())
+    shutil.rmtree(staging_config.state_dir.parent)
     print(f"this machine is node {response.host_id} of a cluster of {len(response.roster.members)}")
 
 
-def _join_request(config: Config, staging: Config) -> JoinRequest:
-    """Build the join request. Its ID, keys and secret are saved in `staging`, so that a retry sends the same ones."""
+def _join_request(config: Config, staging_config: Config) -> JoinRequest:
+    """Build the join request. Its ID, keys and secret are staged on disk, so that a retry sends the same ones."""
     from hostd.node import identity
     from hostd.node.cluster import mesh
     from rootfs.files import write_durably
 
-    certificate = asyncio.run(identity.ensure_key(staging))
-    secret_file = staging.state_dir / "secret"
+    certificate = asyncio.run(identity.ensure_key(staging_config))
+    secret_file = staging_config.state_dir / "secret"
     if not secret_file.exists():
         write_durably(secret_file, identity.new_id().encode(), mode=0o600)
     return JoinRequest(
         host_id=config.host_id,
-        uuid=identity.node_uuid(staging),
+        uuid=identity.node_uuid(staging_config),
         certificate=certificate,
         secret=secret_file.read_text(),
         address=config.external_ip,
-        mesh_key=asyncio.run(mesh.public_key(staging)),
+        mesh_key=asyncio.run(mesh.public_key(staging_config)),
         mesh_port=config.mesh_port,
         previous_uuid=identity.node_uuid(config) if config.uuid_file.exists() else "",
     )
 
 
-def _install_identity(config: Config, staging: Config, response: JoinResponse) -> None:
+def _install_identity(config: Config, staging_config: Config, response: JoinResponse) -> None:
     """Write the staged keys, the cluster's credentials and its roster to the state directory."""
     from hostd.node.cluster import mesh, roster
     from rootfs.files import write_durably
 
     config.tls_dir.mkdir(mode=0o700, exist_ok=True)
-    for path in (staging.uuid_file, staging.node_pem, staging.mesh_key):
-        write_durably(config.state_dir / path.relative_to(staging.state_dir), path.read_bytes(), mode=0o600)
+    for path in (staging_config.uuid_file, staging_config.node_pem, staging_config.mesh_key):
+        write_durably(config.state_dir / path.relative_to(staging_config.state_dir), path.read_bytes(), mode=0o600)
     files = {
         "tls/ca.key": response.authority_key,
         "tls/ca.pem": response.authority,
@@ -203,9 +205,9 @@ def _install_identity(config: Config, staging: Config, response: JoinResponse) -
         _configure_external_store(response.store, config)
     for name, text in files.items():
         write_durably(config.state_dir / name, text.encode())  # only root can enter this directory
-    if response.mesh:
+    if response.mesh_subnet:
         mesh.save_address(
-            config, IPv4Address(response.roster.nodes[response.host_id].address), IPv4Network(response.mesh)
+            config, IPv4Address(response.roster.nodes[response.host_id].address), IPv4Network(response.mesh_subnet)
         )
     roster.write(config, response.roster)
 

@@ -1,4 +1,4 @@
-"""Take this machine out of service: `hostd leave` keeps its volumes, `hostd purge` deletes everything."""
+"""Decommission this node. `hostd leave` keeps its volumes, and `hostd purge` deletes all of its data."""
 
 from __future__ import annotations
 
@@ -70,10 +70,10 @@ def purge(target: DaemonTarget, yes: bool) -> None:
 
     background.require_root()
     config = target.local_config()
-    script = self_update.SOURCE / "vagrant" / "provision.sh"
+    script = self_update.SOURCE_DIR / "vagrant" / "provision.sh"
     if not script.exists():
         raise Unavailable("this hostd runs from a checkout and is not installed", hint="run `make purge` there")
-    print(f"This stops every job and deletes {config.state_dir}, {config.cache_dir} and {self_update.PREFIX}.")
+    print(f"This stops every job and deletes {config.state_dir}, {config.cache_dir} and {self_update.INSTALL_PREFIX}.")
     volumes = sorted(path.name for path in (config.state_dir / "volumes").glob("[!.]*"))
     print("These volumes are deleted and cannot be recovered:" if volumes else "This node has no volumes.")
     for name in volumes:
@@ -83,7 +83,7 @@ def purge(target: DaemonTarget, yes: bool) -> None:
     if not yes:
         _confirm(config)
     paths = {
-        "HOSTD_PREFIX": self_update.PREFIX,
+        "HOSTD_PREFIX": self_update.INSTALL_PREFIX,
         "HOSTD_STATE_DIR": config.state_dir,
         "HOSTD_RUN_DIR": config.run_dir,
         "HOSTD_CACHE_DIR": config.cache_dir,

@@ -21,7 +21,7 @@ from hostd.cli.target import DaemonTarget, job_path
 from hostd.types import LogLine
 
 if TYPE_CHECKING:
-    from hostd.logs.lines import Block, LogFragment
+    from hostd.logs.lines import LineBlock, LogFragment
 
 _RECONNECT_TIMEOUT_S = 30.0
 """How long after its last output `--follow` keeps reconnecting to a daemon that is restarting."""
@@ -124,12 +124,12 @@ class _LogPrinter:
 
     def feed(self, fragment: LogFragment) -> None:
         """Print the lines that a fragment completes, or in raw mode the fragment itself."""
-        from hostd.logs.segments import OUTPUT
+        from hostd.logs.segments import KIND_OUTPUT
 
         if self._raw:
             # Stream 0 carries hostd's own messages, which raw mode prints only on request.
             if (
-                fragment.kind == OUTPUT
+                fragment.kind == KIND_OUTPUT
                 and self._is_selected(fragment.stream)
                 and (fragment.stream or self._stream == 0)
             ):
@@ -154,7 +154,7 @@ class _LogPrinter:
                 written_bytes += os.write(fd, data[written_bytes:])
 
 
-def _format_block(block: Block, *, timestamps: bool) -> list[bytes | memoryview]:
+def _format_block(block: LineBlock, *, timestamps: bool) -> list[bytes | memoryview]:
     """Return a block's lines as buffers for `writev`. Each line ends with a newline and may start with a timestamp."""
     data = block.data
     if b"\r\n" in data:  # a pseudo-terminal ends lines with CRLF

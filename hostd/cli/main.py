@@ -120,7 +120,7 @@ class _HostdGroup(CliGroup):
 )
 @click.pass_context
 def cli(ctx: click.Context, /, **params: Any) -> None:
-    """Run jobs on this machine, and operate its cluster."""
+    """Run jobs on this host, and operate its cluster."""
     ctx.obj = DaemonTarget(**params)
 
 

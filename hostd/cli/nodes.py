@@ -1,4 +1,4 @@
-"""`hostd nodes`: list the nodes with their resources and conditions, and report how many more may fail."""
+"""`hostd nodes`: list the nodes with their resources and conditions, and report the cluster's fault tolerance."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def list_nodes(target: DaemonTarget, as_json: bool) -> None:
     print()
     if store := cluster.store:
         leader = store.controller_leader
-        print(f"The leading controller is on node {leader}." if leader else "No controller is the leader.")
+        print(f"The controller leader is on node {leader}." if leader else "No controller is the leader.")
     print(fault_tolerance(cluster))
     if any(row.conditions for row in rows):
         print("`hostd doctor` explains the conditions.")

@@ -281,7 +281,7 @@ def _job_spec(options: _JobOptions, resources: Resources, image: HostImage, user
 
     volume_bytes = options.volume_size_mib * MIB
     volumes = tuple(msgspec.structs.replace(volume, size_bytes=volume_bytes) for volume in options.volumes)
-    rows, columns = terminal.size() if options.tty else (24, 80)
+    rows, columns = terminal.window_size() if options.tty else (24, 80)
     env = ({"HOME": user.home} if user.home else {}) | image.config.env | dict(options.env)
     if options.tty and "TERM" in os.environ:
         env.setdefault("TERM", os.environ["TERM"])

@@ -75,7 +75,7 @@ def _node_summary(node: NodeStats, job_count: int, cpu_percent: float) -> list[s
         f"{job_count} jobs   cpu {cpu_percent:.0f} % of {node.cpus * 100} %"
         f"   memory {format_bytes(used_bytes)} of {format_bytes(node.memory_bytes)}"
         f"   disk free {format_bytes(node.disk_free_bytes)} of {format_bytes(node.disk_bytes)}",
-        f"{daemons}   networks ready {node.networks_ready} of {node.networks_target}"
+        f"{daemons}   netns pool {node.netns_pool_size} of {node.netns_pool_target_size}"
         + (f"   stalled since boot: {stalls}" if stalls else ""),
     ]
 
@@ -108,8 +108,8 @@ def show_stats(target: DaemonTarget, job_ids: Sequence[str], follow: bool, inter
             print(msgspec.json.encode(_select_jobs(stats, job_ids)).decode(), flush=True)
         return
     for previous, current in pairwise(_samples(target, interval_s)):
-        cpu = cpu_percentages(previous, current)
-        print_table(_HEADER, [_job_row(job, cpu[job.id]) for job in _select_jobs(current, job_ids).jobs])
+        cpu_percent = cpu_percentages(previous, current)
+        print_table(_HEADER, [_job_row(job, cpu_percent[job.id]) for job in _select_jobs(current, job_ids).jobs])
         if not follow:
             break
         print(flush=True)
@@ -117,10 +117,10 @@ def show_stats(target: DaemonTarget, job_ids: Sequence[str], follow: bool, inter
 
 def render_top(previous: Stats, current: Stats, width: int, height: int) -> list[str]:
     """Return the lines of a screen of the given size: a summary of the node, then the busiest jobs."""
-    cpu = cpu_percentages(previous, current)
-    lines = [*_node_summary(current.node, len(current.jobs), cpu[""]), ""]
-    jobs = sorted(current.jobs, key=lambda job: (-cpu[job.id], -job.usage.memory_bytes, job.id))
-    table = [_HEADER, *(_job_row(job, cpu[job.id]) for job in jobs[: max(0, height - len(lines) - 1)])]
+    cpu_percent = cpu_percentages(previous, current)
+    lines = [*_node_summary(current.node, len(current.jobs), cpu_percent[""]), ""]
+    jobs = sorted(current.jobs, key=lambda job: (-cpu_percent[job.id], -job.usage.memory_bytes, job.id))
+    table = [_HEADER, *(_job_row(job, cpu_percent[job.id]) for job in jobs[: max(0, height - len(lines) - 1)])]
     column_widths = [max(len(row[column]) for row in table) for column in range(len(_HEADER))]
     for job_id, *values in table:
         cells = [job_id.ljust(column_widths[0]), *map(str.rjust, values, column_widths[1:])]

@@ -45,7 +45,7 @@ _SYSTEMD_DROP_IN = Path("/run/systemd/system/hostd.service.d/update.conf")
 _IMPORT_CHECK = (
     "import hostd.daemon, hostd.cli.node, hostd.cli.main, hostd.cli.switch, hostd.cli.update, discovery.daemon"
 )
-Check = Callable[[], Awaitable[object]]
+NodeCheck = Callable[[], Awaitable[object]]
 
 
 def _log(text: str) -> None:
@@ -59,8 +59,8 @@ def _log_tail(text: str) -> str:
     return "".join(f"\n    {line}" for line in lines)
 
 
-async def _run_command(failure: str, *command: str | Path, timeout_s: float) -> str:
-    """Run a command and return its output. Raises `Internal`, with `failure` and the end of the output."""
+async def _run_command(failure_message: str, *command: str | Path, timeout_s: float) -> str:
+    """Run a command and return its output. Raises `Internal`, with `failure_message` and the end of the output."""
     with tempfile.TemporaryFile() as output:  # a daemon that the command starts would keep a pipe open
         process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output)
         try:
@@ -74,12 +74,12 @@ async def _run_command(failure: str, *command: str | Path, timeout_s: float) -> 
         text = output.read().decode(errors="replace")
     _log(text)
     if reason:
-        raise Internal(f"{failure} ({reason}){_log_tail(text)}")
+        raise Internal(f"{failure_message} ({reason}){_log_tail(text)}")
     return text
 
 
-async def retry_check(failure: str, check: Check, timeout_s: float) -> None:
-    """Repeat a check until it passes. Raises `Internal`, with `failure` and the last error."""
+async def retry_check(failure_message: str, check: NodeCheck, timeout_s: float) -> None:
+    """Repeat a check until it passes. Raises `Internal`, with `failure_message` and the last error."""
     reason = "no response"
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
@@ -90,10 +90,10 @@ async def retry_check(failure: str, check: Check, timeout_s: float) -> None:
                 except (ServiceError, OSError) as error:
                     reason = str(error)
                 await asyncio.sleep(_POLL_INTERVAL_S)
-    raise Internal(f"{failure} after {timeout_s:g} s: {reason}")
+    raise Internal(f"{failure_message} after {timeout_s:g} s: {reason}")
 
 
-async def _succeeds(check: Check) -> bool:
+async def _succeeds(check: NodeCheck) -> bool:
     try:
         await check()
     except (ServiceError, OSError):
@@ -120,8 +120,8 @@ def _file_size_bytes(path: Path) -> int:
     return path.stat().st_size if path.exists() else 0
 
 
-def _log_since(path: Path, offset: int) -> str:
-    return _log_tail(path.read_bytes()[offset:].decode(errors="replace")) if path.exists() else ""
+def _log_since(path: Path, log_offset_bytes: int) -> str:
+    return _log_tail(path.read_bytes()[log_offset_bytes:].decode(errors="replace")) if path.exists() else ""
 
 
 class VersionSwitch:
@@ -133,7 +133,7 @@ class VersionSwitch:
         self._target_version, self._boot_version = self._attempt.version_id, self_update.boot_version()
         self._has_systemd = not os.environ.get("HOSTD_NO_SYSTEMD") and Path("/run/systemd/system").is_dir()
         self._was_store_healthy = False
-        self._checks: dict[str, Check] = {}
+        self._checks: dict[str, NodeCheck] = {}
 
     def _report(self, step: str) -> None:
         self._attempt = msgspec.structs.replace(self._attempt, steps=(*self._attempt.steps, step))
@@ -142,7 +142,7 @@ class VersionSwitch:
 
     async def run(self) -> None:
         """Run the update and publish its outcome."""
-        outcome: updates.Outcome
+        outcome: updates.UpdateOutcome
         try:
             await self._install()
             async with self._cluster_lock():
@@ -178,8 +178,8 @@ class VersionSwitch:
         reasons = []
         for node_id in sorted(read_nodes(self._config).keys() - {self._config.host_id}):
             try:
-                async with HttpClient(updates.node_address(self._config, node_id), timeout_s=60) as node:
-                    path.write_bytes(await node.request("GET", f"/programs/{self._target_version}"))
+                async with HttpClient(updates.node_address(self._config, node_id), timeout_s=60) as node_client:
+                    path.write_bytes(await node_client.request("GET", f"/programs/{self._target_version}"))
                 return
             except ServiceError as error:
                 reasons.append(f"{node_id}: {error.message}")
@@ -197,34 +197,34 @@ class VersionSwitch:
             return
         lease = await self._store.lease_grant(_LOCK_TTL_S)
         try:
-            async with background_task(self._renew(lease)):
-                await retry_check("cannot take the update lock", lambda: self._lock(lease), LOCK_TIMEOUT_S)
+            async with background_task(self._renew_lease(lease)):
+                await retry_check("cannot take the update lock", lambda: self._acquire_lock(lease), LOCK_TIMEOUT_S)
                 async with background_task(updates.keep_registered(self._store, self._config.host_id)):
                     yield
         finally:
             await _succeeds(lambda: self._store.lease_revoke(lease))
 
-    async def _renew(self, lease: int) -> None:
+    async def _renew_lease(self, lease: int) -> None:
         while True:
             await asyncio.sleep(_LOCK_TTL_S / 9)
             await _succeeds(lambda: self._store.lease_keep_alive(lease))
 
-    async def _lock(self, lease: int) -> None:
-        owner, current_lock = self._config.host_id.encode(), await self._store.get(updates.LOCK)
+    async def _acquire_lock(self, lease: int) -> None:
+        owner, current_lock = self._config.host_id.encode(), await self._store.get(updates.UPDATE_LOCK_KEY)
         if current_lock and current_lock.value != owner:  # a lock in this node's name is stale and can be replaced
             raise Conflict(f"node {current_lock.value.decode()} is being updated")
         await self._store.replace(
-            updates.LOCK, owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
+            updates.UPDATE_LOCK_KEY, owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
         )
 
-    async def _try_version(self) -> tuple[updates.Outcome, str]:
-        # A check that already fails, on a full disk for example, cannot be blamed on the new version.
-        for failure, check in (
+    async def _try_version(self) -> tuple[updates.UpdateOutcome, str]:
+        # A check that already fails, on a full disk for example, cannot be attributed to the new version.
+        for failure_message, check in (
             ("hostd is unreachable by TCP", self._check_api),
             ("jobs do not start", self._check_job),
         ):
             if await _succeeds(check):
-                self._checks[failure] = check
+                self._checks[failure_message] = check
         self_update.store_trial_file(self._config).unlink(missing_ok=True)
         try:
             if await self._running_version() != self._target_version:
@@ -256,8 +256,8 @@ class VersionSwitch:
         self._report("checking the node")
         initial_pids = self._pids()
         stable_at_s = clock.monotonic_s() + MIN_UPTIME_S
-        for failure, check in self._checks.items():
-            await retry_check(failure, check, CHECK_TIMEOUT_S)
+        for failure_message, check in self._checks.items():
+            await retry_check(failure_message, check, CHECK_TIMEOUT_S)
         await asyncio.sleep(max(0.0, stable_at_s - clock.monotonic_s()))
         for (name, pid), current_pid in zip(initial_pids.items(), self._pids().values(), strict=True):
             if current_pid != pid:
@@ -302,7 +302,7 @@ class VersionSwitch:
         old_lease = 0
         with contextlib.suppress(ServiceError):
             old_lease = await updates.host_lease(self._store, self._config.host_id) if self._was_store_healthy else 0
-        offset = _file_size_bytes(self._config.daemon_log)
+        log_offset_bytes = _file_size_bytes(self._config.daemon_log)
 
         async def check() -> None:
             if (running_version := (await self._status()).version_id) != version_id:
@@ -321,7 +321,7 @@ class VersionSwitch:
                 journal = ("journalctl", "--unit=hostd", "--lines=30", "--output=cat", "_TRANSPORT=stdout")
                 tail = _log_tail(await _run_command("cannot read the journal", *journal, timeout_s=10))
             else:
-                tail = _log_since(self._config.daemon_log, offset)
+                tail = _log_since(self._config.daemon_log, log_offset_bytes)
             raise Internal(error.message.partition("\n")[0] + tail if tail else error.message) from error
 
     async def _start_hostd(self, version_id: str) -> None:
@@ -344,7 +344,7 @@ class VersionSwitch:
             )
 
     def _set_systemd_version(self, version_id: str | None) -> None:
-        """Override the version that the unit starts until the next boot; `None` removes the override."""
+        """Override the version that the unit starts until the next boot. `None` removes the override."""
         if self._has_systemd and version_id is None:
             _SYSTEMD_DROP_IN.unlink(missing_ok=True)
         elif self._has_systemd and version_id is not None:
@@ -369,11 +369,11 @@ class VersionSwitch:
             await hostd.request("GET", "/update")
 
     async def _check_job(self) -> None:
-        hostd = self_update.directory(await self._running_version() or self._boot_version) / "bin/hostd"
+        hostd_path = self_update.directory(await self._running_version() or self._boot_version) / "bin/hostd"
         name = f"update-check-{secrets.token_hex(4)}"
         try:
             await _run_command(
-                "a test job failed", hostd, "run", "--name", name, "--", "/bin/true", timeout_s=CHECK_TIMEOUT_S
+                "a test job failed", hostd_path, "run", "--name", name, "--", "/bin/true", timeout_s=CHECK_TIMEOUT_S
             )
         finally:
             async with HttpClient(f"unix://{self._config.api_socket}", timeout_s=CHECK_TIMEOUT_S) as api:
@@ -389,12 +389,12 @@ class VersionSwitch:
         path = discovery_process.log_path(self._config)
         if pid := discovery_process.find_pid(self._config):
             await asyncio.to_thread(background.terminate, pid, _STOP_GRACE_S)
-        offset, deadline_s = _file_size_bytes(path), clock.monotonic_s() + timeout_s
+        log_offset_bytes, deadline_s = _file_size_bytes(path), clock.monotonic_s() + timeout_s
         first_pid, reason = 0, "hostd has not started it"
         while clock.monotonic_s() < deadline_s:
             pid = discovery_process.find_pid(self._config)
             if first_pid and pid != first_pid:
-                raise Internal(f"the store exited after it started{_log_since(path, offset)}")
+                raise Internal(f"the store exited after it started{_log_since(path, log_offset_bytes)}")
             if self_update.version_of_process(pid) == version_id:
                 first_pid = pid
                 try:
@@ -402,7 +402,7 @@ class VersionSwitch:
                 except ServiceError as error:
                     reason = error.message
             await asyncio.sleep(_POLL_INTERVAL_S / 4)
-        raise Internal(f"the store is not healthy after {timeout_s:g} s: {reason}{_log_since(path, offset)}")
+        raise Internal(f"the store is not healthy after {timeout_s:g} s: {reason}{_log_since(path, log_offset_bytes)}")
 
     async def _check_store(self) -> None:
         async with HttpClient(f"unix://{self._config.discovery_socket}", timeout_s=updates.PROBE_TIMEOUT_S) as store:
@@ -425,7 +425,7 @@ def main(**settings: str | None) -> None:
     os.environ.setdefault("HOME", "/root")
     for name in ("PROVISION_HAS_LOCK", "JOIN_URL"):  # inherited from the command that started hostd
         os.environ.pop(name, None)
-    os.environ["HOSTD_PREFIX"] = str(self_update.PREFIX)
+    os.environ["HOSTD_PREFIX"] = str(self_update.INSTALL_PREFIX)
     asyncio.run(_main(load(settings)))
 
 

@@ -41,12 +41,12 @@ class DaemonTarget:
         """Raise `Invalid` if another host is selected."""
         if self.is_remote:
             raise Invalid(
-                f"this command works only on the local machine, not through {self.url}",
+                f"this command works only on the local host, not through {self.url}",
                 hint="run it on that host, without --host and HOSTD_HOST",
             )
 
     def local_config(self, settings: Mapping[str, str | None] | None = None) -> Config:
-        """Load this machine's configuration. `settings` are the values of a command's setting options.
+        """Load this host's configuration. `settings` are the values of a command's setting options.
 
         Raises `Invalid` if a setting is invalid or another host is selected.
         """

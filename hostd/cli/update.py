@@ -54,34 +54,37 @@ class ClusterUpdate:
         if unknown_ids := set(node_ids) - {self._local_id, *self._peer_ids}:
             raise NotFound(f"node {sorted(unknown_ids)[0][:80]!r} not found", hint="`hostd nodes` lists the nodes")
         await self._wait_for_store()
-        target, old_version = (await self._get_status(self._local_id)).running_version, await self._cluster_version()
+        target_version, old_version = (
+            (await self._get_status(self._local_id)).running_version,
+            await self._cluster_version(),
+        )
         try:
             for node_id in (self._local_id, *(peer for peer in self._peer_ids if peer in (node_ids or self._peer_ids))):
-                await self._update_node(node_id, target)
-            if target != old_version:
-                await self._finish(target)
+                await self._update_node(node_id, target_version)
+            if target_version != old_version:
+                await self._finish_rollout(target_version)
         except ServiceError as error:
-            raise await self._roll_back(error, target, old_version) from error
+            raise await self._roll_back(error, target_version, old_version) from error
 
-    async def update_local_node(self, target: str) -> None:
+    async def update_local_node(self, target_version: str) -> None:
         """Switch this node to an installed version, even if hostd or the store is down. Raises `ServiceError`."""
         config, attempt = self._config, None
         if (
-            self_update.version_of_process(background.daemon_pid(config)) != target
-            or self_update.boot_version() != target
+            self_update.version_of_process(background.daemon_pid(config)) != target_version
+            or self_update.boot_version() != target_version
         ):
-            request = UpdateRequest(id=secrets.token_hex(8), version_id=target)
+            request = UpdateRequest(id=secrets.token_hex(8), version_id=target_version)
             await updates.start(config, request)
-            attempt = await self._follow(
+            attempt = await self._follow_update(
                 self._local_id, request, lambda: asyncio.to_thread(updates.last_attempt, config)
             )
         await self._wait_for_store()
-        await self._set_pending(self._local_id, target if attempt and attempt.outcome == "postponed" else "")
+        await self._set_pending(self._local_id, target_version if attempt and attempt.outcome == "postponed" else "")
         old_version = await self._cluster_version()
         try:
-            await self._finish(target, is_rerun=target == old_version)
+            await self._finish_rollout(target_version, is_rerun=target_version == old_version)
         except ServiceError as error:
-            raise await self._roll_back(error, target, old_version) from error
+            raise await self._roll_back(error, target_version, old_version) from error
 
     async def _wait_for_store(self) -> None:
         if condition := retirement(self._config):
@@ -93,14 +96,14 @@ class ClusterUpdate:
             raise Unavailable(error.message, hint=hint) from error
 
     async def _cluster_version(self) -> str:
-        item = await self._store.get(updates.CLUSTER_VERSION)
+        item = await self._store.get(updates.CLUSTER_VERSION_KEY)
         return item.value.decode() if item else self_update.boot_version()
 
     async def _get_status(self, node_id: str) -> UpdateStatus:
-        async with HttpClient(self._address(node_id), timeout_s=10) as node:
-            return await node.request("GET", "/update", into=UpdateStatus)
+        async with HttpClient(self._api_address(node_id), timeout_s=10) as client:
+            return await client.request("GET", "/update", into=UpdateStatus)
 
-    def _address(self, node_id: str) -> str:
+    def _api_address(self, node_id: str) -> str:
         is_local = node_id == self._local_id
         return f"unix://{self._config.api_socket}" if is_local else updates.node_address(self._config, node_id)
 
@@ -110,43 +113,45 @@ class ClusterUpdate:
         except Unavailable:
             return None
 
-    async def _set_pending(self, node_id: str, target: str) -> None:
-        """Record the version that a node must switch to later. An empty `target` clears the record."""
-        key = updates.PENDING + self._uuids[node_id]  # a new machine may reuse the name of a removed node
+    async def _set_pending(self, node_id: str, target_version: str) -> None:
+        """Record the version that a node must switch to later. An empty version clears the record."""
+        key = updates.PENDING_UPDATES_PREFIX + self._uuids[node_id]  # node names can be reused
         await switch.retry_check(
             "cannot write to the store",
-            lambda: self._store.put(key, target.encode()) if target else self._store.delete(key),
+            lambda: self._store.put(key, target_version.encode()) if target_version else self._store.delete(key),
             STORE_TIMEOUT_S,
         )
 
-    async def _update_node(self, node_id: str, target: str) -> None:
+    async def _update_node(self, node_id: str, target_version: str) -> None:
         """Switch one node, or record that it must do so later. Raises `ServiceError` if its update fails."""
         status = await self._try_get_status(node_id)
         if status is None:
-            await self._set_pending(node_id, target)
-            _print_progress(f"{node_id} is down and was skipped; it switches to version {target} when it returns")
+            await self._set_pending(node_id, target_version)
+            _print_progress(
+                f"{node_id} is down and was skipped; it switches to version {target_version} when it returns"
+            )
             return
         await self._set_pending(node_id, "")
-        if status.running_version == status.boot_version == target and status.last_attempt.outcome != "running":
-            _print_progress(f"{node_id} already runs version {target}")
+        if status.running_version == status.boot_version == target_version and status.last_attempt.outcome != "running":
+            _print_progress(f"{node_id} already runs version {target_version}")
             return
-        request = UpdateRequest(id=secrets.token_hex(8), version_id=target)
+        request = UpdateRequest(id=secrets.token_hex(8), version_id=target_version)
 
         async def start() -> None:
-            async with HttpClient(self._address(node_id), timeout_s=10) as node:
-                await node.request("POST", "/update", body=request)
+            async with HttpClient(self._api_address(node_id), timeout_s=10) as client:
+                await client.request("POST", "/update", body=request)
 
         async def poll() -> UpdateAttempt:
             return (await self._get_status(node_id)).last_attempt
 
-        # The node may be busy with a pending update. The request's ID makes it safe to repeat.
+        # The node may be busy with a pending update. The request's ID makes it safe to retry.
         await switch.retry_check(f"the update of {node_id} has not started", start, _UNREACHABLE_TIMEOUT_S)
         async with switch.background_task(updates.keep_registered(self._store, node_id)) as renewal_task:
-            attempt = await self._follow(node_id, request, poll, on_unreachable=renewal_task.cancel)
+            attempt = await self._follow_update(node_id, request, poll, on_unreachable=renewal_task.cancel)
         if attempt.outcome == "postponed":
-            await self._set_pending(node_id, target)
+            await self._set_pending(node_id, target_version)
 
-    async def _follow(
+    async def _follow_update(
         self,
         node_id: str,
         request: UpdateRequest,
@@ -154,7 +159,7 @@ class ClusterUpdate:
         on_unreachable: Callable[[], object] = lambda: None,
     ) -> UpdateAttempt:
         """Print the steps of an update until it ends. Raises `Internal` if it fails."""
-        printed_steps, last_response_s, failure = (
+        printed_step_count, last_response_s, failure_prefix = (
             0,
             clock.monotonic_s(),
             f"the update of {node_id} to version {request.version_id} failed",
@@ -168,14 +173,16 @@ class ClusterUpdate:
                 if unreachable_s > _LEASE_GRACE_S:
                     on_unreachable()
                 if unreachable_s > _UNREACHABLE_TIMEOUT_S:
-                    raise Internal(f"{failure}: no status for {_UNREACHABLE_TIMEOUT_S:g} s: {error.message}") from error
+                    raise Internal(
+                        f"{failure_prefix}: no status for {_UNREACHABLE_TIMEOUT_S:g} s: {error.message}"
+                    ) from error
                 continue
             last_response_s = clock.monotonic_s()
             if attempt.id != request.id:
-                raise Internal(f"{failure}: the node rebooted during the update")
-            for step in attempt.steps[printed_steps:]:
+                raise Internal(f"{failure_prefix}: the node rebooted during the update")
+            for step in attempt.steps[printed_step_count:]:
                 _print_progress(f"{node_id}: {step}")
-            printed_steps = len(attempt.steps)
+            printed_step_count = len(attempt.steps)
             if attempt.outcome in ("updated", "postponed"):
                 _print_progress(
                     f"{node_id} is updated" + (", except for its store" if attempt.outcome == "postponed" else "")
@@ -183,18 +190,18 @@ class ClusterUpdate:
                 return attempt
             if attempt.outcome != "running":
                 hint = f"the full log is {updates.log_path(self._config)} on {node_id}"
-                raise Internal(f"{failure}: {attempt.error}", hint=hint)
+                raise Internal(f"{failure_prefix}: {attempt.error}", hint=hint)
 
-    async def _finish(self, target: str, *, is_rerun: bool = False) -> None:
+    async def _finish_rollout(self, target_version: str, *, is_rerun: bool = False) -> None:
         """Deploy the platform's apps, once every reachable node runs the target version."""
         if is_rerun:
-            await self._deploy_platform(target)
+            await self._deploy_platform(target_version)
             return
         statuses = dict(
             zip(self._peer_ids, await asyncio.gather(*map(self._try_get_status, self._peer_ids)), strict=True)
         )
         if outdated_ids := [
-            node_id for node_id, status in statuses.items() if status and status.running_version != target
+            node_id for node_id, status in statuses.items() if status and status.running_version != target_version
         ]:
             _print_progress(
                 f"Not updated yet: {', '.join(outdated_ids)} and the platform's apps. Run `hostd update` on this node."
@@ -202,14 +209,14 @@ class ClusterUpdate:
             return
         for node_id, status in statuses.items():
             if status is None:
-                await self._set_pending(node_id, target)
-        await self._deploy_platform(target)
+                await self._set_pending(node_id, target_version)
+        await self._deploy_platform(target_version)
         await switch.retry_check(
             "cannot write to the store",
-            lambda: self._store.put(updates.CLUSTER_VERSION, target.encode()),
+            lambda: self._store.put(updates.CLUSTER_VERSION_KEY, target_version.encode()),
             STORE_TIMEOUT_S,
         )
-        _print_progress(f"The cluster runs version {target}.")
+        _print_progress(f"The cluster runs version {target_version}.")
 
     async def _deploy_platform(self, version_id: str) -> None:
         self._platform_changed = True
@@ -220,9 +227,9 @@ class ClusterUpdate:
                 f"failed to deploy the platform's apps for version {version_id}", hint="the reason is printed above"
             )
 
-    async def _roll_back(self, error: ServiceError, target: str, old_version: str) -> ServiceError:
+    async def _roll_back(self, error: ServiceError, target_version: str, old_version: str) -> ServiceError:
         """Return every node to the last fully deployed version, and return the error to report."""
-        if target == old_version:
+        if target_version == old_version:
             # A node that was catching up failed. The rest of the cluster already runs this version.
             return error
         _print_progress(f"{error.message.splitlines()[0]}\nRolling the cluster back to version {old_version}.")
@@ -239,7 +246,7 @@ class ClusterUpdate:
                 problems.append(rollback_error.message)
         result = f"The cluster was rolled back to version {old_version}."
         if problems:
-            result = f"The rollback to version {old_version} is incomplete; run `hostd doctor`: {'; '.join(problems)}"
+            result = f"The rollback to version {old_version} is incomplete: {'; '.join(problems)}. Run `hostd doctor`."
         return Internal(f"{error.message}\n{result}", hint=error.hint)
 
 

@@ -19,9 +19,9 @@ from hostd.jobs.jobs import JobManager
 from hostd.types import Condition, Job, JobSpec
 
 CANARY_INTERVAL_S = 3.0
-FAILURES_MIN = 2
+START_FAILURES_MIN = 2
 _CANARY_TIMEOUT_S = 30.0
-_LABELS = {"hostd": "canary"}
+_CANARY_LABELS = {"hostd": "canary"}
 
 
 def _may_be_node_fault(job: Job) -> bool:
@@ -35,12 +35,12 @@ def _may_be_node_fault(job: Job) -> bool:
 class Canary:
     """Watches the job starts of one node."""
 
-    def __init__(self, node: str, jobs: JobManager, images: ImageService, conditions: Conditions) -> None:
-        self._node = node
+    def __init__(self, node_id: str, jobs: JobManager, images: ImageService, conditions: Conditions) -> None:
+        self._node_id = node_id
         self._jobs = jobs
         self._images = images
         self._conditions = conditions
-        self._failures = 0
+        self._failure_count = 0
         self._is_node_suspect = asyncio.Event()
 
     async def run(self) -> None:
@@ -51,7 +51,7 @@ class Canary:
                 await self._is_node_suspect.wait()
                 await asyncio.sleep(CANARY_INTERVAL_S)
                 if self._is_node_suspect.is_set():
-                    await self._check()
+                    await self._update_condition()
 
     async def _count_failures(self) -> None:
         while True:
@@ -60,26 +60,26 @@ class Canary:
                     if event.kind == "started":
                         self._reset_failures()
                     elif event.kind == "ended" and event.job and _may_be_node_fault(event.job):
-                        self._failures += 1
-                        if self._failures >= FAILURES_MIN:
+                        self._failure_count += 1
+                        if self._failure_count >= START_FAILURES_MIN:
                             self._is_node_suspect.set()
 
     def _reset_failures(self) -> None:
-        self._failures = 0
+        self._failure_count = 0
         if not self._conditions.has("starts"):  # only the canary clears the condition
             self._is_node_suspect.clear()
 
-    async def _check(self) -> None:
+    async def _update_condition(self) -> None:
         try:
             reason = await self._start_canary()
         except HostFull as error:
             reason = error.message
-        # The result is inconclusive: there is no base image yet, or the host is shutting down or slow.
+        # The result is inconclusive if there is no base image yet, or if the host is shutting down or slow.
         except (ServiceError, TimeoutError):
             return
         if reason:
-            message = f"Node {self._node} cannot start jobs: {reason}."
-            hint = f"Check `hostd status` and hostd's log on {self._node}. It accepts jobs once a test job starts."
+            message = f"Node {self._node_id} cannot start jobs: {reason}."
+            hint = f"Check `hostd status` and hostd's log on {self._node_id}. It accepts jobs once a test job starts."
             self._conditions.set("starts", Condition("starts", message, hint, blocks_placement=True))
         else:
             self._conditions.set("starts", None)
@@ -89,7 +89,9 @@ class Canary:
         """Run the canary and return why it failed to start, or an empty string."""
         layers = (await self._images.get("base")).layers
         job_id = f"canary-{secrets.token_hex(4)}"
-        await self._jobs.start(JobSpec(id=job_id, layers=layers, args=("/bin/true",), has_log=False, labels=_LABELS))
+        await self._jobs.start(
+            JobSpec(id=job_id, layers=layers, args=("/bin/true",), has_log=False, labels=_CANARY_LABELS)
+        )
         try:
             async with asyncio.timeout(_CANARY_TIMEOUT_S):
                 job = await self._jobs.wait(job_id)

@@ -27,7 +27,7 @@ from discovery.wire import clock
 from hostd.config import Config
 from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
 from hostd.runtime.storage.manager import FilesStep
-from hostd.types import ENDED, DiskUse, RemovedObject
+from hostd.types import TERMINAL_JOB_STATUSES, DiskUse, RemovedObject
 from rootfs.errors import StoreBusy
 from rootfs.types import PLATFORM_IMAGES, StoredImage
 
@@ -54,10 +54,12 @@ class DiskCollector:
     # Disk usage
 
     async def df(self) -> list[DiskUse]:
-        """Return disk usage by category. `reclaimable_bytes` is what `gc` would free now."""
+        """Return disk usage by category. `reclaimable_bytes` is the space that `gc` would free now."""
         reclaimable_bytes: dict[str, int] = {}
-        for removed in await self.gc(is_dry_run=True):
-            reclaimable_bytes[removed.kind] = reclaimable_bytes.get(removed.kind, 0) + removed.size_bytes
+        for removed_object in await self.gc(is_dry_run=True):
+            reclaimable_bytes[removed_object.kind] = (
+                reclaimable_bytes.get(removed_object.kind, 0) + removed_object.size_bytes
+            )
         state_dir, volumes = self._config.state_dir, self._files.volumes
         rows = []
         for kind, directory, count in (
@@ -84,12 +86,12 @@ class DiskCollector:
     async def _volumes_by_kind(self) -> list[DiskUse]:
         """Measure volumes, separating app data from slugs, git repositories and build caches."""
         store = self._files.volumes
-        sizes: dict[str, list[int]] = {"volumes": [], "slugs and git": [], "build caches": []}
+        sizes_bytes: dict[str, list[int]] = {"volumes": [], "slugs and git": [], "build caches": []}
         for name in store.names():
             kind = "build caches" if name.partition("+")[0].endswith(".build-cache") else "volumes"
             size_bytes = await asyncio.to_thread(tree_bytes, store.path / name)
-            sizes["slugs and git" if name in _PUSH_VOLUMES else kind].append(size_bytes)
-        return [DiskUse(kind=kind, count=len(values), size_bytes=sum(values)) for kind, values in sizes.items()]
+            sizes_bytes["slugs and git" if name in _PUSH_VOLUMES else kind].append(size_bytes)
+        return [DiskUse(kind=kind, count=len(values), size_bytes=sum(values)) for kind, values in sizes_bytes.items()]
 
     async def df_volumes(self) -> list[DiskUse]:
         """Return the disk usage of each volume and snapshot. A snapshot may share blocks with its volume."""
@@ -106,34 +108,38 @@ class DiskCollector:
     # Collection
 
     async def gc(self, *, is_dry_run: bool = False, has_disk_pressure: bool = False) -> list[RemovedObject]:
-        """Remove garbage and return what was removed, or with `is_dry_run` what would be removed.
+        """Remove garbage and return the removed objects. `is_dry_run` returns them without removing them.
 
         `has_disk_pressure` applies the rules for a disk above the high watermark.
         """
         async with self._lock:
-            removed = await self._gc_ended(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
-            removed += await self._gc_layers(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
-            removed += await self._gc_blobs(is_dry_run=is_dry_run)
+            removed_objects = await self._gc_ended_jobs(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
+            removed_objects += await self._gc_layers(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
+            removed_objects += await self._gc_blobs(is_dry_run=is_dry_run)
             if has_disk_pressure:
-                removed += await self._gc_images(is_dry_run=is_dry_run)
-        return removed
+                removed_objects += await self._gc_images(is_dry_run=is_dry_run)
+        return removed_objects
 
-    async def _gc_ended(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
+    async def _gc_ended_jobs(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
         keep_count, keep_s = (
             (0, PRESSURE_KEEP_S) if has_disk_pressure else (self._config.ended_keep_count, self._config.ended_keep_s)
         )
         expired_ids = expired_job_ids(self._jobs.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
-        removed = [
+        removed_objects = [
             RemovedObject(kind="logs", name=job_id, size_bytes=tree_bytes(self._jobs.logs.directory(job_id)))
             for job_id in expired_ids
         ]
         if not is_dry_run and expired_ids:
             await self._jobs.remove_expired(keep_count=keep_count, keep_s=keep_s)
-        return removed
+        return removed_objects
 
     def _needed_layers(self) -> set[str]:
         """Return the layer digests of all jobs that are active or due for a restart."""
-        records = [record for record in self._jobs.records if record.job.status not in ENDED or needs_restart(record)]
+        records = [
+            record
+            for record in self._jobs.records
+            if record.job.status not in TERMINAL_JOB_STATUSES or needs_restart(record)
+        ]
         return {layer.digest for record in records for layer in record.job.spec.layers} | self._files.layers_in_use()
 
     async def _gc_layers(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
@@ -144,18 +150,25 @@ class DiskCollector:
         expired_digests = [
             digest for digest in sorted(unneeded_digests) if clock.now_s() - layers.last_used_s(digest) >= keep_s
         ]
-        sizes = {digest: await asyncio.to_thread(tree_bytes, layers.path_of(digest)) for digest in expired_digests}
+        sizes_bytes = {
+            digest: await asyncio.to_thread(tree_bytes, layers.path_of(digest)) for digest in expired_digests
+        }
         if not is_dry_run:  # Measuring took time, so check again which layers are in use.
-            keep_digests = {digest for digest in layers.digests() if digest not in sizes} | self._needed_layers()
-            sizes = {digest: size for digest, size in sizes.items() if digest not in keep_digests}
-            await layers.collect(keep_digests)
-        return [RemovedObject(kind="layers", name=digest, size_bytes=size) for digest, size in sizes.items()]
+            keep_digests = {digest for digest in layers.digests() if digest not in sizes_bytes} | self._needed_layers()
+            sizes_bytes = {
+                digest: size_bytes for digest, size_bytes in sizes_bytes.items() if digest not in keep_digests
+            }
+            await layers.remove_unused(keep_digests)
+        return [
+            RemovedObject(kind="layers", name=digest, size_bytes=size_bytes)
+            for digest, size_bytes in sizes_bytes.items()
+        ]
 
     async def _gc_blobs(self, *, is_dry_run: bool) -> list[RemovedObject]:
         store = self._files.images
         try:
             freed_bytes = await asyncio.to_thread(
-                store.collect, self._needed_layers(), unused_for_s=BLOB_KEEP_S, is_dry_run=is_dry_run
+                store.remove_unused_blobs, self._needed_layers(), unused_for_s=BLOB_KEEP_S, is_dry_run=is_dry_run
             )
         except StoreBusy:  # An image is being imported. The next collection tries again.
             return []
@@ -163,15 +176,15 @@ class DiskCollector:
 
     async def _gc_images(self, *, is_dry_run: bool) -> list[RemovedObject]:
         """Remove unused images, least recently used first, until usage is below the low watermark."""
-        removed: list[RemovedObject] = []
-        bytes_to_free = excess_bytes(self._config.state_dir, self._config.gc_disk_low_percent)
+        removed_objects: list[RemovedObject] = []
+        required_bytes = excess_bytes(self._config.state_dir, self._config.gc_disk_low_percent)
         for image in self._unused_images(await asyncio.to_thread(self._files.images.images)):
-            if sum(item.size_bytes for item in removed) >= bytes_to_free:
+            if sum(item.size_bytes for item in removed_objects) >= required_bytes:
                 break
             if image.layers[-1].digest in self._needed_layers():  # A job has started using it in the meantime.
                 continue
-            removed.append(await self._remove_image(image, is_dry_run=is_dry_run))
-        return removed
+            removed_objects.append(await self._remove_image(image, is_dry_run=is_dry_run))
+        return removed_objects
 
     def _unused_images(self, images: Iterable[StoredImage]) -> list[StoredImage]:
         needed_digests = self._needed_layers()
@@ -186,9 +199,9 @@ class DiskCollector:
         store, layers = self._files.images, self._files.layers
         shared_digests = {
             layer.digest
-            for other in await asyncio.to_thread(store.images)
-            if other.name != image.name
-            for layer in other.layers
+            for other_image in await asyncio.to_thread(store.images)
+            if other_image.name != image.name
+            for layer in other_image.layers
         }
         exclusive_layers = [layer for layer in image.layers if layer.digest not in shared_digests]
         size_bytes = sum(layer.size_bytes for layer in exclusive_layers)
@@ -200,7 +213,7 @@ class DiskCollector:
             await asyncio.to_thread(store.remove_image, image.name)
             needed_digests = self._needed_layers()
             unneeded_digests = {layer.digest for layer in exclusive_layers} - needed_digests
-            await layers.collect({*layers.digests()} - unneeded_digests)
+            await layers.remove_unused({*layers.digests()} - unneeded_digests)
             for digest in unneeded_digests:
                 await asyncio.to_thread(store.remove_blob, digest)
         return RemovedObject(kind="images", name=image.name, size_bytes=size_bytes)
@@ -213,17 +226,17 @@ class DiskCollector:
             await asyncio.sleep(GC_INTERVAL_S)
             try:
                 await self.run_once()
-            except OSError as error:  # A full disk can make even a removal fail.
+            except OSError as error:  # A full disk can cause even a removal to fail.
                 log.warning("garbage collection failed: %s", error)
 
     async def run_once(self) -> list[RemovedObject]:
         """Run one collection, under disk pressure if usage is above the high watermark."""
         has_disk_pressure = excess_bytes(self._config.state_dir, self._config.gc_disk_high_percent) > 0
-        removed = await self.gc(has_disk_pressure=has_disk_pressure)
-        if removed:
-            freed_bytes = sum(item.size_bytes for item in removed)
-            log.info("garbage collection removed %d objects (%d MiB)", len(removed), freed_bytes >> 20)
-        return removed
+        removed_objects = await self.gc(has_disk_pressure=has_disk_pressure)
+        if removed_objects:
+            freed_bytes = sum(item.size_bytes for item in removed_objects)
+            log.info("garbage collection removed %d objects (%d MiB)", len(removed_objects), freed_bytes >> 20)
+        return removed_objects
 
 
 def excess_bytes(path: Path, percent: int) -> int:

@@ -98,7 +98,7 @@ class ImageService:
         """Remove the blobs and layers that no image or job needs. Raises `Conflict` if the image store is busy."""
         digests = {layer.digest for record in self._records for layer in record.job.spec.layers}
         try:
-            freed_bytes = await asyncio.to_thread(self._files.images.collect, digests)
+            freed_bytes = await asyncio.to_thread(self._files.images.remove_unused_blobs, digests)
         except StoreBusy as error:
             raise Conflict(str(error), hint=error.hint) from error
-        return PruneResult(freed_bytes=freed_bytes, layers=await self._files.collect(digests))
+        return PruneResult(freed_bytes=freed_bytes, layer_count=await self._files.remove_unused_layers(digests))

@@ -49,8 +49,8 @@ _NODE_METRICS: list[tuple[str, str, Callable[[NodeStats], float]]] = [
     ("memory_available_bytes", "Memory available without swapping.", lambda node: node.memory_available_bytes),
     ("disk_bytes", "Size of the state directory's file system.", lambda node: node.disk_bytes),
     ("disk_free_bytes", "Free space on the state directory's file system.", lambda node: node.disk_free_bytes),
-    ("network_pool", "Network namespaces that are ready for a job.", lambda node: node.networks_ready),
-    ("network_pool_target", "Configured size of the network namespace pool.", lambda node: node.networks_target),
+    ("network_pool", "Network namespaces that are ready for a job.", lambda node: node.netns_pool_size),
+    ("network_pool_target", "Configured size of the network namespace pool.", lambda node: node.netns_pool_target_size),
 ]
 
 
@@ -65,7 +65,9 @@ class JobCounters:
             buckets=_LAUNCH_BUCKETS_S,
             registry=self.registry,
         )
-        self.ended = Counter("hostd_jobs_ended_total", "Ended jobs, by reason.", ["reason"], registry=self.registry)
+        self.ended_jobs = Counter(
+            "hostd_jobs_ended_total", "Ended jobs, by reason.", ["reason"], registry=self.registry
+        )
         self.restarts = Counter("hostd_restarts_total", "Jobs started by a restart policy.", registry=self.registry)
 
     async def follow(self, records: JobRecords) -> None:
@@ -74,16 +76,16 @@ class JobCounters:
             with contextlib.suppress(Unavailable):  # The watch fell behind. Dropped events are not counted.
                 async for event in records.watch({}):
                     if event.job is not None:
-                        self._count(event, event.job, records)
+                        self._count_event(event, event.job, records)
 
-    def _count(self, event: JobEvent, job: Job, records: JobRecords) -> None:
+    def _count_event(self, event: JobEvent, job: Job, records: JobRecords) -> None:
         if event.kind == "created":
             if job.spec.id in records and records.get(job.spec.id).first_job_id != job.spec.id:
                 self.restarts.inc()
         elif event.kind == "started":
             self.launch_seconds.observe(max(0.0, event.timestamp - job.created_at))
         elif event.kind == "ended":
-            self.ended.labels(job.end_reason or "unknown").inc()
+            self.ended_jobs.labels(job.end_reason or "unknown").inc()
 
 
 def render(stats: Stats, counters: JobCounters) -> bytes:
@@ -105,40 +107,42 @@ class _HostCollector:
         yield from _job_metrics(self.stats.jobs)
 
 
-def _family(name: str, documentation: str, *labels: str) -> CounterMetricFamily | GaugeMetricFamily:
+def _metric_family(name: str, documentation: str, *labels: str) -> CounterMetricFamily | GaugeMetricFamily:
     family_type = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
     return family_type(f"hostd_{name}", documentation, labels=labels)
 
 
 def _node_metrics(node: NodeStats) -> Iterator[Metric]:
     for name, documentation, get_value in _NODE_METRICS:
-        family = _family(f"node_{name}", documentation)
+        family = _metric_family(f"node_{name}", documentation)
         family.add_metric([], get_value(node))
         yield family
 
-    memory = _family("process_resident_memory_bytes", "Resident memory of hostd and the spawner.", "process")
+    memory = _metric_family("process_resident_memory_bytes", "Resident memory of hostd and the spawner.", "process")
     memory.add_metric(["hostd"], node.hostd_memory_bytes)
     memory.add_metric(["spawner"], node.spawner_memory_bytes)
     yield memory
 
-    cpu = _family("process_cpu_seconds_total", "CPU time of hostd and the spawner.", "process")
+    cpu = _metric_family("process_cpu_seconds_total", "CPU time of hostd and the spawner.", "process")
     cpu.add_metric(["hostd"], node.hostd_cpu_s)
     cpu.add_metric(["spawner"], node.spawner_cpu_s)
     yield cpu
 
-    pressure = _family("node_pressure_waiting_seconds_total", "Pressure stall time (PSI).", "resource", "kind")
+    pressure = _metric_family("node_pressure_waiting_seconds_total", "Pressure stall time (PSI).", "resource", "kind")
     _add_pressure(pressure, node.pressure)
     yield pressure
 
 
 def _job_metrics(jobs: Sequence[JobStats]) -> Iterator[Metric]:
     for name, documentation, get_value in _JOB_METRICS:
-        family = _family(f"job_{name}", documentation, "job_id")
+        family = _metric_family(f"job_{name}", documentation, "job_id")
         for job in jobs:
             family.add_metric([job.id], get_value(job))
         yield family
 
-    pressure = _family("job_pressure_waiting_seconds_total", "Pressure stall time (PSI).", "job_id", "resource", "kind")
+    pressure = _metric_family(
+        "job_pressure_waiting_seconds_total", "Pressure stall time (PSI).", "job_id", "resource", "kind"
+    )
     for job in jobs:
         _add_pressure(pressure, job.pressure, job.id)
     yield pressure

@@ -19,9 +19,9 @@ from hostd.client import HostClient
 from hostd.jobs.context import HostContext
 from hostd.node import self_update
 from hostd.types import (
-    CONTROLLER_LEADER,
+    CONTROLLER_LEADER_KEY,
     PLATFORM_SERVICES,
-    PROBLEMS,
+    PROBLEMS_PREFIX,
     ClusterReport,
     Condition,
     Node,
@@ -65,13 +65,17 @@ async def node_report(context: HostContext) -> NodeReport:
 async def _store_view(address: str) -> StoreView:
     """Read the store. Raises `Unavailable` if this node cannot reach a quorum."""
     async with Store(address) as store, Services(address) as services, HttpClient(address) as client:
-        leader = await store.get(CONTROLLER_LEADER)  # linearizable, so the following reads are current
+        leader = await store.get(CONTROLLER_LEADER_KEY)  # linearizable, so the following reads are current
         status = await client.request("GET", "/status", into=StoreStatus)
         if not status.is_connected:  # An agent serves reads from its cache.
             raise ServiceError(f"the external store at {status.upstream_address} is not responding")
         instances = {name: await services.instances(name) for name in ("hostd", *PLATFORM_SERVICES)}
-        problems = [entry for item in (await store.range(PROBLEMS)).items for entry in _decode(item.key, item.value)]
-    leader_job = leader.value.decode() if leader else None
+        problems = [
+            entry
+            for item in (await store.range(PROBLEMS_PREFIX)).items
+            for entry in _decode_conditions(item.key, item.value)
+        ]
+    leader_job_id = leader.value.decode() if leader else None
     return StoreView(
         is_external=status.role == "agent",
         members=tuple(status.members),
@@ -83,7 +87,7 @@ async def _store_view(address: str) -> StoreView:
             (
                 entry.meta.get("host_id", "")
                 for entry in instances["controller"]
-                if entry.meta.get("job_id") == leader_job
+                if entry.meta.get("job_id") == leader_job_id
             ),
             "",
         ),
@@ -91,7 +95,7 @@ async def _store_view(address: str) -> StoreView:
     )
 
 
-def _decode(key: str, value: bytes) -> list[Condition]:
+def _decode_conditions(key: str, value: bytes) -> list[Condition]:
     try:
         return msgspec.json.decode(value, type=list[Condition])
     except ValueError as error:

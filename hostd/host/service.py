@@ -66,7 +66,7 @@ class HostService:
             self.shutdown_requested.set_result(stop_jobs)
 
     async def stats(self, *, include_pressure: bool) -> Stats:
-        """Measure the resource usage of the machine and of each active job."""
+        """Measure the resource usage of the host and of each active job."""
         return await usage.collect_stats(self._context, self._jobs.limit_events, include_pressure=include_pressure)
 
     async def metrics(self) -> bytes:
@@ -119,7 +119,7 @@ class HostService:
     def _features(self) -> dict[str, str]:
         context, discovery = self._context, self._context.discovery
         features = {
-            "cgroup controllers missing": ", ".join(context.cgroups.missing) or "none",
+            "cgroup controllers missing": ", ".join(context.cgroups.missing_controllers) or "none",
             "temp disks": str(context.files.disks),
             "spawner": f"pid {context.spawner.pid}",
         }

@@ -1,4 +1,4 @@
-"""Measure the resource usage of the machine and its jobs from the kernel's files.
+"""Measure the resource usage of the host and its jobs from the kernel's files.
 
 Measuring 500 jobs takes about 30 ms of CPU, so it yields to the event loop between batches. No history is kept, and
 clients compute rates from two samples. Values that the kernel does not provide are 0.
@@ -20,14 +20,14 @@ from hostd.runtime.cgroup.tree import LimitEvents, read_file, read_pressure, sta
 from hostd.types import JobStats, NodeStats, Stats
 
 _JOBS_PER_BATCH = 25
-_TICK_S = 1 / os.sysconf("SC_CLK_TCK")
+_CLOCK_TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 async def collect_stats(
     context: HostContext, limit_events: Callable[[str], LimitEvents], *, include_pressure: bool
 ) -> Stats:
-    """Measure the machine and its active jobs. `include_pressure` adds per-job PSI, which costs about 50 % more."""
+    """Measure the host and its active jobs. `include_pressure` adds per-job PSI, which costs about 50 % more."""
     links = link_bytes(read_all("/proc/self/net/dev"))
     jobs = []
     for count, record in enumerate(context.records.active(), 1):
@@ -48,8 +48,8 @@ def _job_stats(
     include_pressure: bool,
 ) -> JobStats:
     spec = record.job.spec
-    name = record.network.netns_name if record.network is not None else None
-    sent_bytes, received_bytes = links.get(name or "", (0, 0))  # The host's end receives what the job sends.
+    netns_name = record.network.netns_name if record.network is not None else None
+    sent_bytes, received_bytes = links.get(netns_name or "", (0, 0))  # The host's end receives what the job sends.
     log, disk = context.logs.get_open(spec.id), context.files.usage(spec.id)
     usage = context.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millicores > 0)
     return JobStats(
@@ -64,7 +64,7 @@ def _job_stats(
         network_received_bytes=received_bytes,
         network_sent_bytes=sent_bytes,
         log_bytes=0 if log is None else log.position,
-        log_dropped_bytes=0 if log is None else log.bytes_dropped,
+        log_dropped_bytes=0 if log is None else log.dropped_bytes,
         temp_disk_bytes=0 if disk is None else disk.used_bytes,
         temp_disk_limit_bytes=0 if disk is None else spec.resources.temp_disk_bytes,
         pressure=context.cgroups.pressure(spec.id) if include_pressure else {},
@@ -83,8 +83,8 @@ def _node_stats(context: HostContext) -> NodeStats:
         memory_available_bytes=stat_value(memory, "MemAvailable") * 1024,
         disk_bytes=disk.f_blocks * disk.f_frsize,
         disk_free_bytes=disk.f_bavail * disk.f_frsize,
-        networks_ready=context.network.pool_size,
-        networks_target=context.config.netns_pool,
+        netns_pool_size=context.network.pool_size,
+        netns_pool_target_size=context.config.netns_pool,
         hostd_memory_bytes=hostd_memory_bytes,
         hostd_cpu_s=hostd_cpu_s,
         spawner_memory_bytes=spawner_memory_bytes,
@@ -115,7 +115,7 @@ def busy_s(text: str) -> float:
     """Parse /proc/stat into the total user, nice, system, irq, softirq and steal time. User includes guest time."""
     fields = text.partition("\n")[0].split()[1:]
     times = [int(field) for field in fields]
-    return (sum(times[:3]) + sum(times[5:8])) * _TICK_S
+    return (sum(times[:3]) + sum(times[5:8])) * _CLOCK_TICK_S
 
 
 def process_usage(pid: int) -> tuple[int, float]:
@@ -123,4 +123,4 @@ def process_usage(pid: int) -> tuple[int, float]:
     fields = read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
     if len(fields) < 22:
         return 0, 0.0
-    return int(fields[21]) * _PAGE_BYTES, (int(fields[11]) + int(fields[12])) * _TICK_S
+    return int(fields[21]) * _PAGE_BYTES, (int(fields[11]) + int(fields[12])) * _CLOCK_TICK_S

@@ -21,7 +21,7 @@ from hostd.errors import VolumeInUse
 from hostd.node import tarstream
 from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.storage.manager import FilesStep
-from hostd.runtime.storage.volumes import DATA, EXPORT_PREFIX, digest
+from hostd.runtime.storage.volumes import DATA_DIR, EXPORT_PREFIX, digest
 from hostd.types import Volume, VolumeSnapshot, parse_volume_name
 from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
@@ -75,20 +75,20 @@ class VolumeService:
         return await self._snapshot(name, snapshot, may_freeze=may_freeze)
 
     async def _snapshot(self, name: str, snapshot: str, *, may_freeze: bool) -> VolumeSnapshot:
-        users = self.store.users(name)
-        if users and not may_freeze:
+        job_ids = self.store.users(name)
+        if job_ids and not may_freeze:
             raise VolumeInUse(
-                f"volume {name} is in use by {', '.join(users)}",
+                f"volume {name} is in use by {', '.join(job_ids)}",
                 hint="stop these jobs, or pass --freeze to pause them during the copy",
             )
         try:
-            for job_id in users:
+            for job_id in job_ids:
                 await self._cgroups.freeze(job_id)
             new_snapshot = await _run_to_completion(self.store.snapshot, name, snapshot)
         finally:
-            for job_id in users:
+            for job_id in job_ids:
                 self._cgroups.thaw(job_id)
-        return msgspec.structs.replace(new_snapshot, frozen_job_ids=users)
+        return msgspec.structs.replace(new_snapshot, frozen_job_ids=job_ids)
 
     async def send(self, request: RequestContext, name: str) -> Response:
         """Respond with a tar archive that has the volume's contents under `data`.
@@ -100,11 +100,15 @@ class VolumeService:
             # stopped for 15 minutes.
             limit_retransmission(request.transport.get_extra_info("socket"), MOVE_STALL_TIMEOUT_S)
             with self.store.lock_unused(name) as path:
-                return await tarstream.send(request, path.parent, name, *_TAR_OPTIONS, f"--transform=s,^[^/]*,{DATA},S")
+                return await tarstream.send(
+                    request, path.parent, name, *_TAR_OPTIONS, f"--transform=s,^[^/]*,{DATA_DIR},S"
+                )
         snapshot_name = f"{EXPORT_PREFIX}{secrets.token_hex(4)}"
         try:
             await self._snapshot(name, snapshot_name, may_freeze=True)
-            return await tarstream.send(request, self.store.path_of(name, snapshot_name).parent, DATA, *_TAR_OPTIONS)
+            return await tarstream.send(
+                request, self.store.path_of(name, snapshot_name).parent, DATA_DIR, *_TAR_OPTIONS
+            )
         finally:
             with contextlib.suppress(NotFound):  # The snapshot was never created.
                 await _run_to_completion(self.store.remove_snapshot, name, snapshot_name)
@@ -114,12 +118,12 @@ class VolumeService:
 
         Raises `Invalid` if the archive is malformed or truncated, or `VolumeInUse`.
         """
-        staging = self.store.stage()
+        staging_dir = self.store.stage()
         try:
-            await _extract(name, iter_body(request), staging)
-            await _run_to_completion(self.store.put, name, staging)
+            await _extract(name, iter_body(request), staging_dir)
+            await _run_to_completion(self.store.put, name, staging_dir)
         finally:
-            await _run_to_completion(remove_tree, staging)
+            await _run_to_completion(remove_tree, staging_dir)
 
     async def digest(self, name: str) -> str:
         """Return the digest of an unused volume. Raises `NotFound` or `VolumeInUse`."""
@@ -135,22 +139,22 @@ class VolumeService:
             # The call that created the volume may have been killed before it synced the directory.
             await _run_to_completion(sync_dir, self.store.path)
             return
-        staging = self.store.stage()
+        staging_dir = self.store.stage()
         try:
-            expected = await source.volume_digest(source_name)
+            expected_digest = await source.volume_digest(source_name)
             async with source.export_volume(source_name, require_unused=True) as content:
-                await _extract(name, content, staging)
-            if await _run_to_completion(digest, staging / DATA) != expected:
+                await _extract(name, content, staging_dir)
+            if await _run_to_completion(digest, staging_dir / DATA_DIR) != expected_digest:
                 raise Internal(f"the copy of volume {source_name} differs from the original", hint="try again")
-            await _run_to_completion(self.store.put, name, staging)
+            await _run_to_completion(self.store.put, name, staging_dir)
         finally:
-            await _run_to_completion(remove_tree, staging)
+            await _run_to_completion(remove_tree, staging_dir)
 
 
-async def _extract(name: str, content: AsyncIterator[bytes], staging: Path) -> None:
+async def _extract(name: str, content: AsyncIterator[bytes], staging_dir: Path) -> None:
     """Unpack a volume's tar into `staging`. Raises `Invalid`."""
     tar = await asyncio.create_subprocess_exec(
-        "tar", "-C", str(staging), *_TAR_OPTIONS, "-xpf", "-", DATA,
+        "tar", "-C", str(staging_dir), *_TAR_OPTIONS, "-xpf", "-", DATA_DIR,
         stdin=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     assert tar.stdin is not None

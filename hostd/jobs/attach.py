@@ -21,7 +21,7 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.http import server
 from hostd.errors import JobNotRunning
-from hostd.jobs.execs import Exec, ExecManager
+from hostd.jobs.execs import ExecManager, ExecProcess
 from hostd.jobs.jobs import JobManager
 from hostd.jobs.lifecycle import JobRun
 from hostd.logs.pump import OutputSubscriber
@@ -29,7 +29,7 @@ from hostd.logs.reader import raw_chunks
 from hostd.types import ExecSpec, Job
 
 _PAYLOAD_MAX_BYTES = frames.FRAME_MAX_BYTES - 2
-_UNKNOWN_STATUS = 255
+_UNKNOWN_EXIT_STATUS = 255
 _EXEC_SPEC_TIMEOUT_S = 10.0
 
 
@@ -39,7 +39,7 @@ async def _send(websocket: WebSocket, stream: int, data: bytes) -> None:
         await websocket.send_bytes(frames.encode(frames.Data(stream, data[start : start + _PAYLOAD_MAX_BYTES])))
 
 
-async def _replay(jobs: JobManager, job_id: str, end_position: int, websocket: WebSocket) -> None:
+async def _replay_log(jobs: JobManager, job_id: str, end_position: int, websocket: WebSocket) -> None:
     for stream, data in raw_chunks(jobs.logs.directory(job_id), end_position):
         if stream and data:
             await _send(websocket, stream, data)
@@ -49,7 +49,7 @@ async def _send_job_end(job: Job, websocket: WebSocket) -> None:
     if job.error is not None:
         frame: frames.Frame = frames.Error(job.error)
     else:
-        frame = frames.Exit(_UNKNOWN_STATUS if job.exit_status is None else job.exit_status)
+        frame = frames.Exit(_UNKNOWN_EXIT_STATUS if job.exit_status is None else job.exit_status)
     await websocket.send_bytes(frames.encode(frame))
 
 
@@ -82,7 +82,9 @@ async def _forward_output(subscriber: OutputSubscriber, websocket: WebSocket) ->
         await _send(websocket, stream, data)
 
 
-async def _forward_input(target: JobRun | Exec, signal: Callable[[int], Awaitable[None]], websocket: WebSocket) -> None:
+async def _forward_input(
+    target: JobRun | ExecProcess, signal: Callable[[int], Awaitable[None]], websocket: WebSocket
+) -> None:
     async for frame in server.iter_frames(websocket):
         match frame:
             case frames.Data(frames.STDIN, payload) if target.input is not None:
@@ -100,7 +102,7 @@ async def _forward_input(target: JobRun | Exec, signal: Callable[[int], Awaitabl
                 raise Invalid(f"a client cannot send {type(frame).__name__} frames")
 
 
-async def _serve(jobs: JobManager, run: JobRun, websocket: WebSocket, *, replay_log: bool) -> None:
+async def _serve_client(jobs: JobManager, run: JobRun, websocket: WebSocket, *, replay_log: bool) -> None:
     """Serve a client of an active job until the job ends or the client disconnects."""
     job_id = run.spec.id
 
@@ -117,7 +119,7 @@ async def _serve(jobs: JobManager, run: JobRun, websocket: WebSocket, *, replay_
         if run.output is not None:
             with run.output.subscribe() as subscriber:
                 if replay_log and run.spec.has_log:
-                    await _replay(jobs, job_id, jobs.logs.position(job_id), websocket)
+                    await _replay_log(jobs, job_id, jobs.logs.position(job_id), websocket)
                 run.release()
                 await _forward_output(subscriber, websocket)
         await run.ended.wait()
@@ -132,13 +134,13 @@ async def attach_client(jobs: JobManager, request: server.RequestContext) -> Res
     run = jobs.run_of(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
     async with server.open_websocket(request) as websocket:
         if run is not None:
-            await _serve(jobs, run, websocket, replay_log=replay_log)
+            await _serve_client(jobs, run, websocket, replay_log=replay_log)
         else:
             job = jobs.records.get(job_id).job
             if replay_log and job.spec.has_log:
-                await _replay(jobs, job_id, 2**62, websocket)
+                await _replay_log(jobs, job_id, 2**62, websocket)
             await _send_job_end(job, websocket)
-    return server.SENT
+    return server.RESPONSE_SENT
 
 
 async def exec_client(execs: ExecManager, request: server.RequestContext) -> Response:
@@ -147,12 +149,12 @@ async def exec_client(execs: ExecManager, request: server.RequestContext) -> Res
     execs.require_running(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
     async with server.open_websocket(request) as websocket:
         spec = await _receive_exec_spec(websocket)
-        run = await execs.start(job_id, spec)
+        process = await execs.start(job_id, spec)
         try:
-            await _run_duplex(_forward_input(run, run.signal, websocket), _send_exec_output(run, websocket))
+            await _run_duplex(_forward_input(process, process.signal, websocket), _send_exec_output(process, websocket))
         finally:
-            run.terminate()
-    return server.SENT
+            process.terminate()
+    return server.RESPONSE_SENT
 
 
 async def _receive_exec_spec(websocket: WebSocket) -> ExecSpec:
@@ -169,8 +171,8 @@ async def _receive_exec_spec(websocket: WebSocket) -> ExecSpec:
         raise Invalid(f"invalid ExecSpec: {error}", hint="see /openapi.json for the fields") from error
 
 
-async def _send_exec_output(run: Exec, websocket: WebSocket) -> None:
-    await _forward_output(run.subscriber, websocket)
-    await run.ended.wait()
-    status = _UNKNOWN_STATUS if run.status is None else run.status
+async def _send_exec_output(process: ExecProcess, websocket: WebSocket) -> None:
+    await _forward_output(process.subscriber, websocket)
+    await process.ended.wait()
+    status = _UNKNOWN_EXIT_STATUS if process.status is None else process.status
     await websocket.send_bytes(frames.encode(frames.Exit(status)))

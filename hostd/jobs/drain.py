@@ -18,12 +18,12 @@ from discovery.wire import clock
 MIN_DRAIN_S = 0.3
 """Time for discovery watchers to see the deregistration. Until then the router may still open connections."""
 _POLL_INTERVAL_S = 0.05
-_ESTABLISHED, _LISTEN = "01", "0A"
+_TCP_ESTABLISHED, _TCP_LISTEN = "01", "0A"
 
 
 def count_connections(pid: int, ports: Collection[int]) -> int:
     """Count established TCP connections to `ports` in the network namespace of `pid`, or 0 if it has exited."""
-    return sum(state == _ESTABLISHED and port in ports for state, _, port, _ in _sockets(pid))
+    return sum(state == _TCP_ESTABLISHED and port in ports for state, _, port, _ in _sockets(pid))
 
 
 def is_listening(pids: Iterable[int], port: int) -> bool:
@@ -31,7 +31,7 @@ def is_listening(pids: Iterable[int], port: int) -> bool:
     links: set[str] | None = None
     for pid in pids:
         if links is None:
-            inodes = [inode for state, _, number, inode in _sockets(pid) if state == _LISTEN and number == port]
+            inodes = [inode for state, _, number, inode in _sockets(pid) if state == _TCP_LISTEN and number == port]
             links = {f"socket:[{inode}]" for inode in inodes}
         with contextlib.suppress(OSError):
             if any(str(fd.readlink()) in links for fd in Path(f"/proc/{pid}/fd").iterdir()):
@@ -43,9 +43,9 @@ def listen_addresses(pid: int) -> list[str]:
     """Return the TCP listening addresses in the network namespace of `pid`, each as `ADDRESS:PORT`."""
     addresses = set()
     for state, hex_ip, port, _ in _sockets(pid):
-        if state == _LISTEN:  # The address consists of 32-bit words in host byte order.
-            packed = b"".join(struct.pack("=I", int(hex_ip[i : i + 8], 16)) for i in range(0, len(hex_ip), 8))
-            address = str(ip_address(packed))
+        if state == _TCP_LISTEN:  # The address consists of 32-bit words in host byte order.
+            packed_ip = b"".join(struct.pack("=I", int(hex_ip[i : i + 8], 16)) for i in range(0, len(hex_ip), 8))
+            address = str(ip_address(packed_ip))
             addresses.add(f"{f'[{address}]' if ':' in address else address}:{port}")
     return sorted(addresses)
 
@@ -68,8 +68,8 @@ async def drain(pid: int, ports: Collection[int], timeout_s: float) -> int:
     started_s = clock.monotonic_s()
     min_wait_s = min(MIN_DRAIN_S, timeout_s)
     while True:
-        remaining = count_connections(pid, ports)
+        open_count = count_connections(pid, ports)
         waited_s = clock.monotonic_s() - started_s
-        if (remaining == 0 and waited_s >= min_wait_s) or waited_s >= timeout_s:
-            return remaining
+        if (open_count == 0 and waited_s >= min_wait_s) or waited_s >= timeout_s:
+            return open_count
         await asyncio.sleep(_POLL_INTERVAL_S)

@@ -20,9 +20,9 @@ from discovery.wire.errors import ServiceError
 from hostd import admission
 from hostd.errors import JobNotFound, JobNotRunning
 from hostd.jobs.context import HostContext
-from hostd.logs.pump import Input, Output, OutputSubscriber
+from hostd.logs.pump import InputPump, OutputPump, OutputSubscriber
 from hostd.runtime.spawner.client import Spawner
-from hostd.runtime.spawner.messages import ExecRequest, Exited, Listing, Spawned
+from hostd.runtime.spawner.messages import ExecRequest, ProcessExit, SpawnedProcess, SpawnerListing
 from hostd.types import ExecSpec, Job
 
 log = logging.getLogger(__name__)
@@ -32,11 +32,11 @@ OUTPUT_EOF_TIMEOUT_S = 1.0
 """How long to keep reading after the process has exited, if another process holds its output open."""
 
 
-class Exec:
+class ExecProcess:
     """One exec process. `output`, `input` and `subscriber` are set by `open`."""
 
-    output: Output
-    input: Input
+    output: OutputPump
+    input: InputPump
     subscriber: OutputSubscriber
     """Receives the process's output from the first byte."""
 
@@ -46,16 +46,16 @@ class Exec:
         self.pid = 0
         self.ended = asyncio.Event()
         self.status: int | None = None
-        self.exited: asyncio.Future[Exited] = asyncio.get_running_loop().create_future()
+        self.exited: asyncio.Future[ProcessExit] = asyncio.get_running_loop().create_future()
         self.terminate_requested = asyncio.Event()
         self._spawner = spawner
         self._is_graceful = True
         self._stack = contextlib.ExitStack()
 
-    def open(self, fds: Spawned) -> None:
+    def open(self, fds: SpawnedProcess) -> None:
         """Start reading the process's output into `subscriber`."""
         self.pid = fds.pid
-        self.output, self.input = Output(fds, None), Input(fds)
+        self.output, self.input = OutputPump(fds, None), InputPump(fds)
         self.subscriber = self._stack.enter_context(self.output.subscribe())
 
     async def signal(self, number: int) -> None:
@@ -81,7 +81,7 @@ class Exec:
         self.detach()
 
     async def supervise(self) -> None:
-        """Wait for the process to exit and release its resources. Carries out `terminate` in the meantime."""
+        """Wait for the process to exit and release its resources. Handles `terminate` requests in the meantime."""
         async with asyncio.TaskGroup() as group:
             terminate_task = group.create_task(self._terminate_on_request())
             await asyncio.wait({self.exited})
@@ -118,9 +118,9 @@ class ExecManager:
         self._context = context
         self._spawner = context.spawner
         self._group = group
-        self._running: dict[str, Exec] = {}
+        self._processes: dict[str, ExecProcess] = {}
 
-    async def open(self, listing: Listing) -> None:
+    async def open(self, listing: SpawnerListing) -> None:
         """Kill the exec processes left by the previous hostd."""
         for child in listing.children:
             if not admission.is_exec(child.id):
@@ -132,10 +132,10 @@ class ExecManager:
                     await self._spawner.kill(child.id)
                 await self._spawner.ack(child.id)
 
-    def on_exit(self, exited: Exited) -> None:
+    def on_exit(self, exited: ProcessExit) -> None:
         """Handle the exit of a process. Ignores processes that are not exec processes."""
-        if (run := self._running.get(exited.id)) and not run.exited.done():
-            run.exited.set_result(exited)
+        if (process := self._processes.get(exited.id)) and not process.exited.done():
+            process.exited.set_result(exited)
 
     def require_running(self, job_id: str) -> Job:
         """Return the job if commands can be executed in it. Raises `JobNotFound` or `JobNotRunning`."""
@@ -144,8 +144,8 @@ class ExecManager:
             raise JobNotRunning(f"job {job_id} is {job.status}", hint="exec needs a running job")
         return job
 
-    async def start(self, job_id: str, spec: ExecSpec) -> Exec:
-        """Execute a command in a job. It runs until it exits or the caller calls `Exec.terminate`.
+    async def start(self, job_id: str, spec: ExecSpec) -> ExecProcess:
+        """Execute a command in a job. It runs until it exits or the caller calls `ExecProcess.terminate`.
 
         Raises:
             JobNotFound: The job does not exist.
@@ -161,28 +161,30 @@ class ExecManager:
         admission.check_exec(spec)
         process_id = admission.exec_id(job_id, secrets.token_hex(4))
         request = self._context.launcher.exec_request(process_id, job.spec, job.ports, spec)
-        run = self._running[request.id] = Exec(request, self._spawner)
-        started: asyncio.Future[Exec] = asyncio.get_running_loop().create_future()
+        process = self._processes[request.id] = ExecProcess(request, self._spawner)
+        start_result: asyncio.Future[ExecProcess] = asyncio.get_running_loop().create_future()
         # Start in a separate task, so that cancelling the caller cannot leave an untracked process.
-        self._group.create_task(self._run(run, request, started))
+        self._group.create_task(self._run_process(process, request, start_result))
         try:
-            return await asyncio.shield(started)
+            return await asyncio.shield(start_result)
         except asyncio.CancelledError:
-            run.terminate_requested.set()
-            started.add_done_callback(lambda done: done.cancelled() or done.exception())  # Mark as retrieved.
+            process.terminate_requested.set()
+            start_result.add_done_callback(lambda done: done.cancelled() or done.exception())  # Mark as retrieved.
             raise
 
-    async def _run(self, run: Exec, request: ExecRequest, started: asyncio.Future[Exec]) -> None:
+    async def _run_process(
+        self, process: ExecProcess, request: ExecRequest, start_result: asyncio.Future[ExecProcess]
+    ) -> None:
         try:
             try:
-                run.open(await self._spawner.exec(request))
+                process.open(await self._spawner.exec(request))
             except ServiceError as error:
-                started.set_exception(self._start_error(run.job_id, error))
+                start_result.set_exception(self._start_error(process.job_id, error))
                 return
-            started.set_result(run)
-            await run.supervise()
+            start_result.set_result(process)
+            await process.supervise()
         finally:
-            del self._running[run.id]
+            del self._processes[process.id]
 
     def _start_error(self, job_id: str, error: ServiceError) -> ServiceError:
         try:

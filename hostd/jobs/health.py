@@ -26,7 +26,7 @@ import msgspec
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.jobs.execs import Exec, ExecManager
+from hostd.jobs.execs import ExecManager, ExecProcess
 from hostd.node.registry import Registry
 from hostd.types import ExecSpec, HealthCheck
 
@@ -35,18 +35,18 @@ log = logging.getLogger(__name__)
 MIN_PROBE_DELAY_S = 0.005
 _REFUSED_BACKOFF_FRACTION = 0.05
 """The delay after a refused connection, as a fraction of the time waited so far."""
-_FIRST_REPORT_S = 8.0
+_FIRST_REPORT_DELAY_S = 8.0
 """The delay before a failing port is reported in the job's log. A deployment may fail before `start_timeout_s`."""
 _KILL_TIMEOUT_S = 5.0
 _READ_BYTES = 65536
 _OUTPUT_TAIL_BYTES = 500
 _RETRY_DELAY_S = 0.05
-_REFUSED = "the connection was refused"
-_NO_RESPONSE = "the connection was closed without a response"
-_STATUS_500 = "the job responds with status 500"
+_REASON_REFUSED = "the connection was refused"
+_REASON_NO_RESPONSE = "the connection was closed without a response"
+_REASON_STATUS_500 = "the job responds with status 500"
 _STATUS_500_GRACE_S = 5.0
 """How long a new job may respond with status 500 while other instances of its service are healthy."""
-_PEERS_MAX = 3
+_PROBED_PEERS_MAX = 3
 
 
 async def probe(host: str, port: int, check: HealthCheck) -> str:
@@ -63,7 +63,7 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
     except TimeoutError:
         return f"no response in {timeout_s:g} s"
     except ConnectionRefusedError:
-        return _REFUSED
+        return _REASON_REFUSED
     except OSError as error:
         return str(error) or type(error).__name__
 
@@ -87,21 +87,21 @@ async def _probe_http(host: str, port: int, check: HealthCheck) -> str:
         host, port, ssl=_unverified_tls_context() if check.kind == "https" else None
     )
     try:
-        name = check.host or ("localhost" if check.kind == "http-any" else f"{host}:{port}")
-        request = f"GET {check.path} HTTP/1.1\r\nHost: {name}\r\nUser-Agent: hostd\r\nConnection: close\r\n\r\n"
+        host_header = check.host or ("localhost" if check.kind == "http-any" else f"{host}:{port}")
+        request = f"GET {check.path} HTTP/1.1\r\nHost: {host_header}\r\nUser-Agent: hostd\r\nConnection: close\r\n\r\n"
         writer.write(request.encode())
         if check.kind in ("http", "https"):
             status_line = (await reader.readline()).split(maxsplit=2)
             if len(status_line) < 2 or not status_line[0].startswith(b"HTTP/") or not status_line[1].isdigit():
-                return "the response is not HTTP" if status_line else _NO_RESPONSE
+                return "the response is not HTTP" if status_line else _REASON_NO_RESPONSE
             status = int(status_line[1])
             is_healthy = status == check.status if check.status else status < 400
             return "" if is_healthy else f"GET {check.path} returned {status}"
         response = await reader.read(_READ_BYTES)
         if not response:
-            return _NO_RESPONSE
+            return _REASON_NO_RESPONSE
         if re.match(rb"HTTP/1\.[01] 500\b", response):
-            return _STATUS_500
+            return _REASON_STATUS_500
         with contextlib.suppress(TimeoutError, OSError):
             async with asyncio.timeout(check.timeout_s):
                 while await reader.read(_READ_BYTES):
@@ -120,7 +120,7 @@ class ExecProbe:
     def __init__(self, execs: ExecManager, job_id: str) -> None:
         self._execs = execs
         self._job_id = job_id
-        self._last_exec: Exec | None = None
+        self._last_exec: ExecProcess | None = None
 
     async def __call__(self, check: HealthCheck) -> str:
         """Probe once. Return the reason for the failure, or an empty string if the job is healthy."""
@@ -146,12 +146,12 @@ class ExecProbe:
             "" if status == 0 else f"exit status {'unknown' if status is None else status}" + (output and f": {output}")
         )
 
-    async def _last_output_line(self, run: Exec) -> str:
+    async def _last_output_line(self, process: ExecProcess) -> str:
         """Wait for the process to exit and return its last non-empty line of output."""
         tail = b""
-        async for _, data in run.subscriber:
+        async for _, data in process.subscriber:
             tail = (tail + data)[-_OUTPUT_TAIL_BYTES:]
-        await run.ended.wait()
+        await process.ended.wait()
         lines = tail.decode("utf-8", "replace").split("\n")
         return next((line.strip() for line in reversed(lines) if line.strip()), "")
 
@@ -193,16 +193,16 @@ class HealthChecker:
 
     async def _has_healthy_peer(self) -> bool:
         instances = await self.registry.instances(self.instance.service)
-        peers = [peer for peer in instances if peer.id != self.instance.id][:_PEERS_MAX]
+        peers = [peer for peer in instances if peer.id != self.instance.id][:_PROBED_PEERS_MAX]
         return "" in [await probe(peer.host, peer.port, self.check) for peer in peers]
 
     async def _wait_until_up(self, *, has_been_up: bool = True) -> None:
         started_s = clock.monotonic_s()
-        next_report_s, has_reported_timeout, status_500_since_s = _FIRST_REPORT_S, False, 0.0
+        next_report_s, has_reported_timeout, status_500_since_s = _FIRST_REPORT_DELAY_S, False, 0.0
         while problem := await self._probe(self.check):
             now_s = clock.monotonic_s()
             waited_s = now_s - started_s
-            if problem == _STATUS_500:
+            if problem == _REASON_STATUS_500:
                 if not await self._has_healthy_peer():
                     break
                 status_500_since_s = status_500_since_s or now_s
@@ -221,17 +221,19 @@ class HealthChecker:
             if 0 < self.check.down_timeout_s < waited_s:
                 self.on_timeout("down-timeout")
             # A refused connection costs the job nothing. Requests and commands do, and they fill its log.
-            delay_s = waited_s * _REFUSED_BACKOFF_FRACTION if problem == _REFUSED else _RETRY_DELAY_S + waited_s / 3
+            delay_s = (
+                waited_s * _REFUSED_BACKOFF_FRACTION if problem == _REASON_REFUSED else _RETRY_DELAY_S + waited_s / 3
+            )
             await asyncio.sleep(max(MIN_PROBE_DELAY_S, min(delay_s, self.check.interval_s)))
         await self.registry.register(self.instance)
         self.on_change(True, "")
 
     async def _wait_until_down(self) -> None:
         check = msgspec.structs.replace(self.check, kind="tcp") if self.check.kind == "http-any" else self.check
-        failures = 0
-        while failures < self.check.failures_until_down:
+        failure_count = 0
+        while failure_count < self.check.failures_until_down:
             await asyncio.sleep(self.check.interval_s)
             problem = await self._probe(check)
-            failures = failures + 1 if problem else 0
+            failure_count = failure_count + 1 if problem else 0
         await self.registry.deregister(self.instance.service, self.instance.id)
         self.on_change(False, problem)

@@ -4,8 +4,8 @@
 successor. A job and its successors form a restart chain.
 
 When hostd starts, `JobManager.open` reconciles the records with the spawner's children and the kernel's state. It
-adopts running jobs, including those of a spawner that died, records the end of dead ones, and removes everything else.
-Jobs that went down with the host are restarted in their original order.
+adopts running jobs, including those of a spawner that died. It records the end of dead jobs and removes orphaned
+processes and resources. Jobs that went down with the host are restarted in their original order.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from hostd.jobs.records import has_labels, job_lost_error
 from hostd.jobs.store import JobRecord
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.network.manager import NetworkState
-from hostd.runtime.spawner.messages import AdoptionInfo, Child, Exited, Listing
-from hostd.types import ENDED, Job, JobSpec
+from hostd.runtime.spawner.messages import AdoptionInfo, ProcessEntry, ProcessExit, SpawnerListing
+from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec
 
 log = logging.getLogger(__name__)
 
-RESTART_FIRST_S, RESTART_MAX_S, RESTART_RESET_S = 0.1, 5.0, 60.0
+RESTART_DELAY_MIN_S, RESTART_DELAY_MAX_S, RESTART_RESET_S = 0.1, 5.0, 60.0
 SWEEP_INTERVAL_S = 60.0
 LIMIT_POLL_INTERVAL_S = 5
 """The limit events of each job are polled once per interval."""
@@ -50,7 +50,7 @@ _LOST_OUTPUT_MESSAGE = "the job ended during recovery; its output from while hos
 
 def restart_delay_s(restarts: int) -> float:
     """Return how long to wait before a job's next restart."""
-    return float(min(RESTART_FIRST_S * 2 ** min(restarts, 16), RESTART_MAX_S))
+    return float(min(RESTART_DELAY_MIN_S * 2 ** min(restarts, 16), RESTART_DELAY_MAX_S))
 
 
 def restarts_after(record: JobRecord) -> int:
@@ -61,7 +61,7 @@ def restarts_after(record: JobRecord) -> int:
 
 def needs_restart(record: JobRecord) -> bool:
     """Return whether the job has ended and still needs a successor."""
-    if record.job.status not in ENDED or record.is_stop_requested or record.successor_id:
+    if record.job.status not in TERMINAL_JOB_STATUSES or record.is_stop_requested or record.successor_id:
         return False
     has_failed = record.job.status != "done" or record.job.end_reason == "stopped"  # "stopped": by a host shutdown
     return record.job.spec.restart == "always" or (record.job.spec.restart == "on-failure" and has_failed)
@@ -79,7 +79,9 @@ def successor_id(record: JobRecord, token: str) -> str:
 
 def expired_job_ids(records: Iterable[JobRecord], *, now_s: float, keep_count: int, keep_s: float) -> list[str]:
     """Return the IDs of ended jobs that are neither among the newest `keep_count` nor younger than `keep_s`."""
-    ended_records = [record for record in records if record.job.status in ENDED and not needs_restart(record)]
+    ended_records = [
+        record for record in records if record.job.status in TERMINAL_JOB_STATUSES and not needs_restart(record)
+    ]
     ended_records.sort(key=lambda record: record.job.ended_at, reverse=True)
     return [record.job.spec.id for record in ended_records[keep_count:] if now_s - record.job.ended_at > keep_s]
 
@@ -114,18 +116,18 @@ class JobManager:
                 continue
             if job_id in child_ids or allocation is None or (handle := self._context.launcher.find(job_id)) is None:
                 continue
-            names = ("stdout", "stderr", "stdin") if record.job.spec.has_stdin else ("stdout", "stderr")
-            fds = await self._context.launcher.adopt(job_id, handle, *allocation, names)
+            stream_names = ("stdout", "stderr", "stdin") if record.job.spec.has_stdin else ("stdout", "stderr")
+            fds = await self._context.launcher.adopt(job_id, handle, *allocation, stream_names)
             if fds.stdout_fd < 0 and record.job.spec.has_log and not record.job.spec.has_tty:
                 self.logs.write_message(job_id, _LOST_OUTPUT_MESSAGE)
             fds.close()
 
     def allocations(self, child_ids: Collection[str]) -> dict[str, tuple[NetworkState, int]]:
         """Return the network state and UID base of each active job in `child_ids`."""
-        by_job = {record.job.spec.id: self._allocation_of(record) for record in self.records.active()}
+        allocations_by_job = {record.job.spec.id: self._allocation_of(record) for record in self.records.active()}
         return {
             job_id: allocation
-            for job_id, allocation in by_job.items()
+            for job_id, allocation in allocations_by_job.items()
             if allocation is not None and job_id in child_ids
         }
 
@@ -136,23 +138,23 @@ class JobManager:
         launch_record = self._context.launcher.read_record(record.job.spec.id)
         return None if launch_record is None else (launch_record.network, launch_record.uid_base)
 
-    async def open(self, listing: Listing, leftovers: Iterable[str], *, is_new_boot: bool = False) -> None:
-        """Adopt running jobs, record the end of dead ones, clean up `leftovers` and schedule restarts."""
+    async def open(self, listing: SpawnerListing, leftover_ids: Iterable[str], *, is_new_boot: bool = False) -> None:
+        """Adopt running jobs, record the end of dead ones, clean up `leftover_ids` and schedule restarts."""
         children = {child.id: child for child in listing.children if admission.is_job_id(child.id)}
-        to_resume: list[JobRecord] = []
+        records_to_resume: list[JobRecord] = []
         for record in self.records.active():
             if await self._recover_job(record, children.pop(record.job.spec.id, None), is_new_boot=is_new_boot):
-                to_resume.append(record)
+                records_to_resume.append(record)
         for child in children.values():
             await self._remove_unknown_child(child)
-        for job_id in set(leftovers) - set(self._runs):
+        for job_id in set(leftover_ids) - set(self._runs):
             await undo(self._context.launcher, job_id)
         for record in self.records:
             if needs_restart(record) and record.job.end_reason in ("stopped", "lost"):
-                to_resume.append(record)
+                records_to_resume.append(record)
             elif needs_restart(record):
                 self._group.create_task(self._restart(record))
-        self._group.create_task(self._resume_in_order(sorted(to_resume, key=resume_order)))
+        self._group.create_task(self._resume_in_order(sorted(records_to_resume, key=resume_order)))
         self._is_open = True
 
     async def _resume_in_order(self, records: list[JobRecord]) -> None:
@@ -168,7 +170,7 @@ class JobManager:
                     async with asyncio.timeout(_RESUME_WAIT_S):
                         await run.launched_or_ended.wait()
 
-    async def _recover_job(self, record: JobRecord, child: Child | None, *, is_new_boot: bool) -> bool:
+    async def _recover_job(self, record: JobRecord, child: ProcessEntry | None, *, is_new_boot: bool) -> bool:
         """Recover one active job. Return True if it has a new `JobRun` that the caller must still start."""
         job, allocation = record.job, self._allocation_of(record)
         launch_record = self._context.launcher.read_record(job.spec.id)
@@ -195,7 +197,7 @@ class JobManager:
 
     async def _report_lost(self, job: Job, *, is_new_boot: bool) -> None:
         """Record the end of a job whose exit was not observed. A job that was stopping counts as stopped."""
-        cause = "the machine went down" if is_new_boot else "the job ended while hostd and the spawner were down"
+        cause = "the host went down" if is_new_boot else "the job ended while hostd and the spawner were down"
         self.logs.write_message(job.spec.id, f"{cause}; the exit status is unknown")
         is_stopped = job.status == "stopping"
         reason = "stopped" if is_stopped else "lost" if is_new_boot else "unknown"
@@ -210,7 +212,7 @@ class JobManager:
             error=None if is_stopped else job_lost_error(cause),
         )
 
-    async def _remove_unknown_child(self, child: Child) -> None:
+    async def _remove_unknown_child(self, child: ProcessEntry) -> None:
         log.info("removing process %s, which belongs to no job", child.id)
         with contextlib.suppress(JobNotFound):
             if child.state != "exited":
@@ -220,11 +222,11 @@ class JobManager:
             await undo(self._context.launcher, child.id)
 
     def adoption_info(self, job_id: str) -> AdoptionInfo | None:
-        """Return what a new spawner needs to adopt a process, or `None` if it must not be adopted."""
+        """Return a process's adoption data for a new spawner, or `None` if it must not be adopted."""
         run = self._runs.get(job_id)
         return AdoptionInfo() if run is None else run.adoption_info()
 
-    def on_exit(self, exited: Exited) -> None:
+    def on_exit(self, exited: ProcessExit) -> None:
         """Forward the exit of a process to its job."""
         if run := self._runs.get(exited.id):
             run.on_exit(exited)
@@ -303,7 +305,7 @@ class JobManager:
         return [record.job for record in records if has_labels(record.job, labels)]
 
     async def start(self, spec: JobSpec) -> Job:
-        """Record a job and schedule its launch. Repeating the call with the same spec returns the same job.
+        """Record a job and schedule its launch. A retry with the same spec returns the same job.
 
         Raises:
             Invalid: The spec is invalid.
@@ -361,7 +363,7 @@ class JobManager:
     async def remove(self, job_id: str) -> None:
         """Remove an ended job and its log. Raises `Conflict` if the job is still active."""
         job = self.records.get(job_id).job
-        if job.status not in ENDED:
+        if job.status not in TERMINAL_JOB_STATUSES:
             raise Conflict(f"job {job_id} is {job.status}", hint="stop it first")
         if run := self._runs.get(job_id):
             await run.closed.wait()
@@ -383,9 +385,9 @@ class JobManager:
 
     async def watch_limits(self) -> None:
         """Poll each job's limit events until cancelled. The jobs are spread evenly over the poll interval."""
-        for tick in itertools.count():
+        for elapsed_s in itertools.count():
             await asyncio.sleep(1)
-            for run in list(self._runs.values())[tick % LIMIT_POLL_INTERVAL_S :: LIMIT_POLL_INTERVAL_S]:
+            for run in list(self._runs.values())[elapsed_s % LIMIT_POLL_INTERVAL_S :: LIMIT_POLL_INTERVAL_S]:
                 run.poll_limits()
 
     def limit_events(self, job_id: str) -> LimitEvents:
@@ -417,7 +419,9 @@ class JobManager:
                 slots.release()
 
         async with asyncio.TaskGroup() as group:
-            newest_first = sorted(self._runs.values(), key=lambda run: -self.records.get(run.spec.id).creation_index)
-            for run in newest_first:
+            runs_newest_first = sorted(
+                self._runs.values(), key=lambda run: -self.records.get(run.spec.id).creation_index
+            )
+            for run in runs_newest_first:
                 await slots.acquire()
                 group.create_task(stop(run))

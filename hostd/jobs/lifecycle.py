@@ -22,11 +22,11 @@ from hostd.jobs import drain
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
 from hostd.jobs.health import ExecProbe, HealthChecker
-from hostd.logs.pump import Input, Output
+from hostd.logs.pump import InputPump, OutputPump
 from hostd.runtime.cgroup.tree import LimitEvents
-from hostd.runtime.launch import Launched, Launcher
+from hostd.runtime.launch import LaunchedJob, Launcher
 from hostd.runtime.network.manager import NetworkState
-from hostd.runtime.spawner.messages import AdoptionInfo, Exited, Spawned
+from hostd.runtime.spawner.messages import AdoptionInfo, ProcessExit, SpawnedProcess
 from hostd.types import MIB, Job, JobSpec, Port
 
 log = logging.getLogger(__name__)
@@ -43,15 +43,15 @@ class JobRun:
 
     def __init__(self, context: HostContext, execs: ExecManager, spec: JobSpec) -> None:
         self.spec = spec
-        self.output: Output | None = None
-        self.input: Input | None = None
+        self.output: OutputPump | None = None
+        self.input: InputPump | None = None
         self.launched_or_ended = asyncio.Event()
         self.ended = asyncio.Event()
         self.closed = asyncio.Event()
         self.stopping_or_ended = asyncio.Event()
         self._context = context
         self._execs = execs
-        self._fds: Spawned | None = None
+        self._fds: SpawnedProcess | None = None
         self._network: NetworkState | None = None
         self._uid_base = 0
         self._starts_paused = False
@@ -60,12 +60,12 @@ class JobRun:
         self._stop_requested = asyncio.Event()
         self._is_restart_prevented = False
         self._started_at = 0.0
-        self._drain_s = spec.drain_timeout_s
+        self._drain_timeout_s = spec.drain_timeout_s
         self._is_released = False
         self._needs_relaunch = asyncio.Event()
         self._kill_reason = ""
         self._monitor_tasks = asyncio.TaskGroup()
-        self._exited: asyncio.Future[Exited] = asyncio.get_running_loop().create_future()
+        self._exited: asyncio.Future[ProcessExit] = asyncio.get_running_loop().create_future()
         self._error: ErrorBody | None = None
         self._pending_save: asyncio.Future[None] | None = None
         self.limit_events = LimitEvents()
@@ -81,7 +81,7 @@ class JobRun:
 
     # Commands and events
 
-    def adopt(self, fds: Spawned, network: NetworkState, uid_base: int, *, is_waiting: bool) -> None:
+    def adopt(self, fds: SpawnedProcess, network: NetworkState, uid_base: int, *, is_waiting: bool) -> None:
         """Take over a process that the spawner kept while hostd was down."""
         self._network, self._uid_base = network, uid_base
         self.limit_events = self._context.cgroups.limit_events(self.spec.id)
@@ -90,13 +90,13 @@ class JobRun:
             for index, port in self._service_ports():
                 self._context.registry.register_nowait(self.instance(index, port))
 
-    def on_exit(self, exited: Exited) -> None:
+    def on_exit(self, exited: ProcessExit) -> None:
         """Handle the exit of the job's process."""
         if not self._exited.done():
             self._exited.set_result(exited)
 
     def adoption_info(self) -> AdoptionInfo | None:
-        """Return what a new spawner needs to adopt the job's process.
+        """Return the adoption data of the job's process for a new spawner.
 
         Returns `None` if the process was still waiting for its release, because it then died with the old spawner. Its
         command has not run, so the job is launched again.
@@ -123,7 +123,7 @@ class JobRun:
         """
         self._is_restart_prevented = self._is_restart_prevented or prevent_restart
         if drain_s is not None:
-            self._drain_s = min(self._drain_s, drain_s)
+            self._drain_timeout_s = min(self._drain_timeout_s, drain_s)
         self._stop_requested.set()
 
     def close_pipes(self) -> None:
@@ -154,7 +154,7 @@ class JobRun:
             self.closed.set()
 
     async def _discard_launch(self) -> None:
-        log.warning("job %s was waiting when the spawner died: launching it again", self.spec.id)
+        log.warning("job %s was waiting when the spawner died; launching it again", self.spec.id)
         self.close_pipes()
         await undo(self._context.launcher, self.spec.id)
         self._fds = self._network = self.output = self.input = None
@@ -176,7 +176,7 @@ class JobRun:
             await self._context.records.change(self.spec.id, None, record=self._record_fields(), **self._job_fields())
         return True
 
-    async def _launch_unless_stopped(self) -> Launched | ServiceError | None:
+    async def _launch_unless_stopped(self) -> LaunchedJob | ServiceError | None:
         """Run the launch steps, or return `None` if a stop was requested first.
 
         A slow launch, such as a stalled layer download, is cancelled `_LAUNCH_GRACE_S` after a stop request.
@@ -195,7 +195,7 @@ class JobRun:
                 launch_task.cancel()
         return None if launch_task.cancelled() else launch_task.result()
 
-    async def _try_launch(self) -> Launched | ServiceError:
+    async def _try_launch(self) -> LaunchedJob | ServiceError:
         try:
             if self.spec.is_singleton:
                 await self._context.registry.fence()
@@ -233,8 +233,8 @@ class JobRun:
     def _open_pipes(self) -> None:
         assert self._fds is not None
         job_log = self._context.logs.open(self.spec.id) if self.spec.has_log else None
-        self.output = Output(self._fds, job_log)
-        self.input = Input(self._fds)
+        self.output = OutputPump(self._fds, job_log)
+        self.input = InputPump(self._fds)
         self.launched_or_ended.set()
 
     async def close_stdin(self) -> None:
@@ -244,14 +244,14 @@ class JobRun:
     async def _wait_for_release(self) -> None:
         if not self._starts_paused:
             return
-        waits = [
+        awaitables = [
             self._has_client.wait(),
             self._stop_requested.wait(),
             self._needs_relaunch.wait(),
             self._wait_for_exit(),
         ]
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(wait) for wait in waits]
+            tasks = [group.create_task(awaitable) for awaitable in awaitables]
             await asyncio.wait(tasks, timeout=self.spec.attach_timeout_s, return_when=asyncio.FIRST_COMPLETED)
             for task in tasks:
                 task.cancel()
@@ -266,8 +266,8 @@ class JobRun:
                 return
         elif self._is_adopted and self._job.status not in ("pending", "starting"):
             return  # The previous hostd recorded the start.
-        for name in self._context.cgroups.unenforced(self.spec.resources):
-            self._log(f"not enforced on this machine: {name}")
+        for name in self._context.cgroups.unenforced_limits(self.spec.resources):
+            self._log(f"not enforced on this host: {name}")
         self._pending_save = self._context.records.change_nowait(  # The job may end before this is saved.
             self.spec.id,
             "started",
@@ -318,8 +318,8 @@ class JobRun:
     async def _wait_for_exit_or_save_error(self) -> None:
         """Wait for the process to exit. Raises if saving the `running` state fails in the meantime."""
         if self._pending_save is not None:
-            waits: set[asyncio.Future[Any]] = {self._exited, self._pending_save}
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            futures: set[asyncio.Future[Any]] = {self._exited, self._pending_save}
+            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
             if self._pending_save.done():
                 self._pending_save.result()
         if not self._exited.done():
@@ -329,13 +329,13 @@ class JobRun:
 
     def instance(self, index: int, port: Port) -> Instance:
         """Return the discovery instance for the port at `index` in the job's spec."""
-        number = self._job.ports[index]
+        port_number = self._job.ports[index]
         return Instance(
-            id=f"{self._context.config.host_id}-{number}"
+            id=f"{self._context.config.host_id}-{port_number}"
             + (f"-{crc32(self.spec.id.encode()):08x}" if port.is_shared else ""),
             service=port.service,
             host=self._context.config.host_ip,
-            port=number,
+            port=port_number,
             protocol=port.protocol,
             meta={**self.spec.labels, "job_id": self.spec.id, "host_id": self._context.config.host_id},
         )
@@ -409,9 +409,9 @@ class JobRun:
         ]
         port_numbers = [self._target_port(index) for index in up_indexes]
         if was_running and port_numbers:
-            remaining = await drain.drain(job.pid, port_numbers, self._drain_s)
-            if remaining:
-                self._log(f"{remaining} connections were still open after {self._drain_s:g} s")
+            open_count = await drain.drain(job.pid, port_numbers, self._drain_timeout_s)
+            if open_count:
+                self._log(f"{open_count} connections were still open after {self._drain_timeout_s:g} s")
         if was_running:
             with contextlib.suppress(JobNotFound):
                 await self._context.spawner.signal(self.spec.id, self.spec.stop_signal)
@@ -437,7 +437,7 @@ class JobRun:
         for index, port in self._service_ports():
             await self._context.registry.deregister(port.service, self.instance(index, port).id)
 
-    async def _finish(self, exited: Exited) -> None:
+    async def _finish(self, exited: ProcessExit) -> None:
         await self._deregister()
         assert self.output is not None
         self.output.finish()
@@ -458,7 +458,7 @@ class JobRun:
             status = "crashed"
         await self._end(status, exited, reason)
 
-    def _end_reason(self, exited: Exited) -> str:
+    def _end_reason(self, exited: ProcessExit) -> str:
         """Return the job's end reason. A SIGKILL is `oom` only if the kernel also counted an OOM kill."""
         if self._error is not None:
             return "start-failed"
@@ -474,7 +474,7 @@ class JobRun:
             return "disk-full"
         return "signaled" if exited.status > 128 else "exited"
 
-    def _log_end(self, exited: Exited, reason: str) -> None:
+    def _log_end(self, exited: ProcessExit, reason: str) -> None:
         if reason == "oom":
             self._log("the job was killed because it ran out of memory")
         elif exited.status is None:
@@ -489,26 +489,25 @@ class JobRun:
         The kernel enforces the limits. The job itself only sees that a fork or a write failed.
         """
         events = self._context.cgroups.limit_events(self.spec.id)
-        kills = events.oom_kills - self.limit_events.oom_kills
-        if kills > 0:
-            limit = f"for exceeding the memory limit of {self.spec.resources.memory_bytes // 2**20} MiB"
-            reason = "because the host ran out of memory" if events.is_host_oom else limit
-            self._log(f"{kills} {'process was' if kills == 1 else 'processes were'} killed {reason}")
+        oom_kill_count = events.oom_kills - self.limit_events.oom_kills
+        if oom_kill_count > 0:
+            limit_text = f"for exceeding the memory limit of {self.spec.resources.memory_bytes // 2**20} MiB"
+            reason = "because the host ran out of memory" if events.is_host_oom else limit_text
+            self._log(f"{oom_kill_count} {'process was' if oom_kill_count == 1 else 'processes were'} killed {reason}")
             if events.is_host_oom:
                 self._context.checks.record_host_oom_kill()
         if events.forks_refused > self.limit_events.forks_refused:
-            limit = f"pids limit of {self.spec.resources.pids_max} reached"
-            self._log(
-                f"{limit}: {events.forks_refused - self.limit_events.forks_refused} new processes or threads refused"
-            )
+            limit_text = f"pids limit of {self.spec.resources.pids_max} reached"
+            refused_count = events.forks_refused - self.limit_events.forks_refused
+            self._log(f"{limit_text}: {refused_count} new processes or threads refused")
         self.limit_events = events
         disk = self._context.files.usage(self.spec.id)
         was_full, self._is_disk_full = self._is_disk_full, disk is not None and disk.is_full
         if self._is_disk_full and not was_full:
-            size = f"{self.spec.resources.temp_disk_bytes // MIB} MiB"
-            self._log(f"the temp disk of {size} is full: writes outside volumes fail (resources.temp_disk_bytes)")
+            size_text = f"{self.spec.resources.temp_disk_bytes // MIB} MiB"
+            self._log(f"the temp disk of {size_text} is full: writes outside volumes fail (resources.temp_disk_bytes)")
 
-    async def _end(self, status: str, exited: Exited | None, reason: str) -> None:
+    async def _end(self, status: str, exited: ProcessExit | None, reason: str) -> None:
         """Release the job's resources, record its end and acknowledge the exit to the spawner."""
         # `undo` removes the launch record. If the start were not saved first, a crash here would run the job twice.
         if self._pending_save is not None:

@@ -16,7 +16,7 @@ from discovery.wire import clock
 from discovery.wire.errors import ErrorBody, Unavailable
 from hostd.errors import JobNotFound
 from hostd.jobs.store import JobRecord, JobStore
-from hostd.types import ENDED, EventKind, Job, JobEvent, redact_secrets
+from hostd.types import TERMINAL_JOB_STATUSES, EventKind, Job, JobEvent, redact_secrets
 
 _SUBSCRIBER_EVENTS_MAX = 10_000
 _SEQUENCE_KEY = "event_sequence"
@@ -58,7 +58,7 @@ class JobRecords:
 
     def active(self) -> list[JobRecord]:
         """Return the records of jobs that have not ended."""
-        return [record for record in self._records.values() if record.job.status not in ENDED]
+        return [record for record in self._records.values() if record.job.status not in TERMINAL_JOB_STATUSES]
 
     async def add(self, job: Job, *, predecessor: JobRecord | None = None, restarts: int = 0) -> JobRecord:
         """Record a new job, optionally as the successor of `predecessor`. Secret contents are stored separately.
@@ -113,15 +113,17 @@ class JobRecords:
         The returned future completes when the change is saved and published. The caller must check its result and must
         not cancel it.
         """
-        old = self.get(job_id)
-        new = msgspec.structs.replace(old, job=msgspec.structs.replace(old.job, **job), **(record or {}))
-        self._records[job_id] = new
-        return self._save([new], kind, new.job, may_defer=True)
+        old_record = self.get(job_id)
+        new_record = msgspec.structs.replace(
+            old_record, job=msgspec.structs.replace(old_record.job, **job), **(record or {})
+        )
+        self._records[job_id] = new_record
+        return self._save([new_record], kind, new_record.job, may_defer=True)
 
     def change_in_memory(self, job_id: str, **job: Any) -> None:
         """Update a job in memory only. The change does not survive a restart."""
-        old = self.get(job_id)
-        self._records[job_id] = msgspec.structs.replace(old, job=msgspec.structs.replace(old.job, **job))
+        old_record = self.get(job_id)
+        self._records[job_id] = msgspec.structs.replace(old_record, job=msgspec.structs.replace(old_record.job, **job))
 
     async def remove(self, job_ids: Iterable[str]) -> None:
         """Remove the records of jobs. Unknown IDs are ignored."""
@@ -130,7 +132,7 @@ class JobRecords:
             return
         events = [self._event("removed", record.job) for record in records]
         removed_ids = [record.job.spec.id for record in records]
-        pending_save = self._store.save(metadata=self._metadata(), removed=removed_ids, may_defer=True)
+        pending_save = self._store.save(metadata=self._metadata(), removed_ids=removed_ids, may_defer=True)
         await asyncio.shield(self._publish_when_saved(pending_save, events))
 
     def _save(

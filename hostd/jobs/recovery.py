@@ -13,15 +13,15 @@ from hostd.errors import SpawnerUnavailable
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
 from hostd.jobs.jobs import JobManager
-from hostd.runtime.spawner.messages import Listing
+from hostd.runtime.spawner.messages import SpawnerListing
 
 log = logging.getLogger(__name__)
 
 _RESTART_DELAYS_S = (0.0, 0.1, 0.5, 2.0)
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 
 
-class Recovery:
+class JobRecovery:
     """Reconciles state at startup, then dispatches process exits and replaces the spawner if it dies."""
 
     def __init__(self, context: HostContext, jobs: JobManager, execs: ExecManager) -> None:
@@ -32,7 +32,7 @@ class Recovery:
     async def open(self) -> None:
         """Reconcile the kernel's state, the records and the spawner, and resume the jobs."""
         context = self._context
-        for job_id in context.cgroups.list():
+        for job_id in context.cgroups.list_job_ids():
             context.cgroups.thaw(job_id)  # hostd may have been killed while it copied a volume
         await self._jobs.adopt_orphans({child.id for child in (await context.spawner.listing()).children})
         listing = await context.spawner.listing()
@@ -44,30 +44,33 @@ class Recovery:
         if context.discovery is not None:
             context.discovery.adopt(listing)
         await self._execs.open(listing)
-        boot_id = _BOOT_ID.read_text().strip()
+        boot_id = _BOOT_ID_FILE.read_text().strip()
         old_boot_id = await context.store.get_metadata("boot_id", boot_id)
         await self._jobs.open(listing, self.leftovers(), is_new_boot=boot_id != old_boot_id)
         await context.store.save(metadata={"boot_id": boot_id}, may_defer=True)
 
-    def _reserve_resources(self, listing: Listing) -> None:
+    def _reserve_resources(self, listing: SpawnerListing) -> None:
         """Reserve the UID ranges, disks and volumes of existing jobs."""
-        records, uids = self._context.records, self._context.launcher.users
+        records, uid_allocator = self._context.records, self._context.launcher.uid_allocator
         for child in listing.children:
             if is_exec(child.id):
                 continue
             if not child.job_id:
-                uids.reserve(child.id, child.uid_base)
+                uid_allocator.reserve(child.id, child.uid_base)
             if child.id in records and child.state != "exited":
                 launch_record = self._context.launcher.read_record(child.id)
                 device = "" if launch_record is None else launch_record.device
                 self._context.files.adopt(records.get(child.id).job.spec, child.pid, device)
         for record in records.active():
-            uids.reserve(record.job.spec.id, record.uid_base)
+            uid_allocator.reserve(record.job.spec.id, record.uid_base)
 
     def leftovers(self) -> Iterable[str]:
         """Return the IDs that own a cgroup or files but have no active job."""
         active_ids = {record.job.spec.id for record in self._context.records.active()}
-        return [*(set(self._context.cgroups.list()) - active_ids), *self._context.files.orphans(active_ids)]
+        return [
+            *(set(self._context.cgroups.list_job_ids()) - active_ids),
+            *self._context.files.orphaned_job_ids(active_ids),
+        ]
 
     async def run(self) -> None:
         """Dispatch process exits until cancelled. Raises `SpawnerUnavailable` if no spawner can be started."""

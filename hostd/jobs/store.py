@@ -3,8 +3,8 @@
 The database uses WAL mode with `synchronous=FULL`, so a completed `save` survives power loss. All disk access happens
 on one thread, in call order. Saves that arrive during a write are batched into the next transaction.
 
-A save that describes something that has already happened can be deferred. If the disk is full, it is kept in memory and
-retried until it succeeds.
+A save that records a past state change can be deferred. If the disk is full, it is kept in memory and retried until it
+succeeds.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class JobRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass
-class _Rows:
+class _RowBatch:
     """Rows to write: jobs by ID, where `None` deletes the job, and metadata by name."""
 
     jobs: dict[str, tuple[int, bytes] | None] = field(default_factory=dict)
@@ -82,15 +82,15 @@ class _Rows:
     def __bool__(self) -> bool:
         return bool(self.jobs or self.metadata)
 
-    def __or__(self, later: _Rows) -> _Rows:
-        return _Rows(self.jobs | later.jobs, self.metadata | later.metadata)
+    def __or__(self, later_rows: _RowBatch) -> _RowBatch:
+        return _RowBatch(self.jobs | later_rows.jobs, self.metadata | later_rows.metadata)
 
 
 @dataclass
-class _Save:
+class _PendingSave:
     """A call to `save` that has not been written yet."""
 
-    rows: _Rows
+    rows: _RowBatch
     may_defer: bool
     done: asyncio.Future[None]
 
@@ -102,14 +102,14 @@ class JobStore:
         self.path = path
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hostd-store")
         self._database: sqlite3.Connection | None = None
-        self._deferred: _Rows = _Rows()
-        self._queue: deque[_Save] = deque()
-        self._timer: asyncio.TimerHandle | None = None
+        self._deferred_rows: _RowBatch = _RowBatch()
+        self._queue: deque[_PendingSave] = deque()
+        self._retry_timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
         """Open or create the file. A corrupt file is set aside and replaced by an empty one. Raises `Unavailable`."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        await self._call(self._connect)
+        await self._call_in_thread(self._connect)
 
     def _connect(self) -> None:
         try:
@@ -132,20 +132,20 @@ class JobStore:
 
     async def close(self) -> None:
         """Finish pending writes and close the file."""
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
 
         def close() -> None:
             if self._database is not None:
                 with contextlib.suppress(sqlite3.Error):
-                    self._write(_Rows())
+                    self._write(_RowBatch())
                 self._database.close()
                 self._database = None
 
         await asyncio.get_running_loop().run_in_executor(self._thread, close)
         self._thread.shutdown()
 
-    def _call(self, operation: Callable[[], T]) -> asyncio.Future[T]:
+    def _call_in_thread(self, operation: Callable[[], T]) -> asyncio.Future[T]:
         def translate_errors() -> T:
             try:
                 return operation()
@@ -171,20 +171,20 @@ class JobStore:
         self,
         records: Iterable[JobRecord] = (),
         metadata: dict[str, str] | None = None,
-        removed: Iterable[str] = (),
+        removed_ids: Iterable[str] = (),
         *,
         may_defer: bool = False,
     ) -> asyncio.Future[None]:
-        """Write records and metadata and delete the jobs in `removed`, in one transaction.
+        """Write records and metadata and delete the jobs in `removed_ids`, in one transaction.
 
         The returned future completes when the write is durable. Cancelling it does not cancel the write. It raises
         `HostFull` or `Unavailable` if the write fails. With `may_defer`, an operational error such as a full disk is
-        logged instead: the future completes, and the write is retried until it succeeds.
+        logged instead, and the future completes. The write is then retried until it succeeds.
         """
-        jobs: dict[str, tuple[int, bytes] | None] = dict.fromkeys(removed)
+        jobs: dict[str, tuple[int, bytes] | None] = dict.fromkeys(removed_ids)
         jobs |= {record.job.spec.id: (record.creation_index, msgspec.msgpack.encode(record)) for record in records}
         loop = asyncio.get_running_loop()
-        pending_save = _Save(_Rows(jobs, dict(metadata or {})), may_defer, loop.create_future())
+        pending_save = _PendingSave(_RowBatch(jobs, dict(metadata or {})), may_defer, loop.create_future())
         self._queue.append(pending_save)
         self._thread.submit(self._write_queued, loop)
         return pending_save.done
@@ -194,9 +194,9 @@ class JobStore:
         saves = [self._queue.popleft() for _ in range(len(self._queue))]
         if not saves:  # An earlier batch included this save.
             return
-        results: list[tuple[_Save, BaseException | None]]
+        results: list[tuple[_PendingSave, BaseException | None]]
         try:
-            batch = _Rows()
+            batch = _RowBatch()
             for save in saves:
                 batch |= save.rows
             self._write(batch)
@@ -204,9 +204,9 @@ class JobStore:
         except Exception:  # noqa: BLE001 - the retry reports errors per save
             results = [(save, self._write_alone(save, loop)) for save in saves]
         with contextlib.suppress(RuntimeError):  # The event loop is closed, so there are no waiters.
-            loop.call_soon_threadsafe(_complete, results)
+            loop.call_soon_threadsafe(_complete_saves, results)
 
-    def _write_alone(self, save: _Save, loop: asyncio.AbstractEventLoop) -> BaseException | None:
+    def _write_alone(self, save: _PendingSave, loop: asyncio.AbstractEventLoop) -> BaseException | None:
         """Write one save. Return its error, or `None` if it succeeded or was deferred."""
         try:
             self._write(save.rows)
@@ -215,17 +215,17 @@ class JobStore:
                 service_error = self._service_error(error)
                 service_error.__cause__ = error
                 return service_error
-            if not self._deferred:
-                log.error("%s: %s; will retry, running jobs are not affected", self.path, error)
-            self._deferred |= save.rows
+            if not self._deferred_rows:
+                log.error("%s: %s. The write will be retried. Running jobs are not affected", self.path, error)
+            self._deferred_rows |= save.rows
             loop.call_soon_threadsafe(self._schedule_retry)
         except Exception as error:  # noqa: BLE001 - raised to the caller of `save`
             return error
         return None
 
-    def _write(self, rows: _Rows) -> None:
+    def _write(self, rows: _RowBatch) -> None:
         """Write `rows` and all deferred rows in one transaction."""
-        all_rows = self._deferred | rows
+        all_rows = self._deferred_rows | rows
         if not all_rows:
             return
         upserts = [(job_id, *row) for job_id, row in all_rows.jobs.items() if row is not None]
@@ -241,22 +241,22 @@ class JobStore:
             if database.in_transaction:
                 database.execute("ROLLBACK")
             raise
-        if self._deferred:
+        if self._deferred_rows:
             log.info("%s is writable again", self.path)
-            self._deferred = _Rows()
+            self._deferred_rows = _RowBatch()
 
     def _schedule_retry(self) -> None:
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._retry)
+        if self._retry_timer is None:
+            self._retry_timer = asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._retry)
 
     def _retry(self) -> None:
-        self._timer = None
+        self._retry_timer = None
         if self._database is not None:
             self.save(may_defer=True)
 
     async def records(self) -> list[JobRecord]:
         """Return all records in creation order. Records that cannot be decoded are logged and skipped."""
-        rows = await self._call(
+        rows = await self._call_in_thread(
             lambda: self._connection().execute("SELECT id, record FROM jobs ORDER BY creation_index").fetchall()
         )
         records = []
@@ -269,13 +269,13 @@ class JobStore:
 
     async def get_metadata(self, name: str, default: str = "") -> str:
         """Return a metadata value, or `default` if it is not set."""
-        row = await self._call(
+        row = await self._call_in_thread(
             lambda: self._connection().execute("SELECT value FROM metadata WHERE name = ?", (name,)).fetchone()
         )
         return default if row is None else str(row[0])
 
 
-class _CheckFailed(sqlite3.DatabaseError):
+class _IntegrityCheckFailed(sqlite3.DatabaseError):
     """`PRAGMA quick_check` found corruption."""
 
     sqlite_errorcode = sqlite3.SQLITE_CORRUPT
@@ -298,7 +298,7 @@ def _open_checked(path: Path) -> sqlite3.Connection:
         database.execute("PRAGMA synchronous=FULL")
         [(result,)] = database.execute("PRAGMA quick_check(1)").fetchall()
         if result != "ok":
-            raise _CheckFailed(" ".join(result.split()))
+            raise _IntegrityCheckFailed(" ".join(result.split()))
         database.executescript(_SCHEMA)
         on_error.pop_all()
     return database
@@ -313,7 +313,7 @@ def _set_aside(path: Path) -> Path:
     return path.replace(damaged_path)
 
 
-def _complete(results: list[tuple[_Save, BaseException | None]]) -> None:
+def _complete_saves(results: list[tuple[_PendingSave, BaseException | None]]) -> None:
     """Complete the futures of the saves, in call order."""
     for save, error in results:
         if save.done.done():  # The caller cancelled it.

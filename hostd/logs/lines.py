@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from hostd.logs.segments import CARRIED, DROPPED, MIDLINE, NEWLINE, OUTPUT, SKIPPED
+from hostd.logs.segments import KIND_DROPPED, KIND_LINE_PREFIX, KIND_MIDLINE, KIND_NEWLINE, KIND_OUTPUT, KIND_SKIPPED
 
 LINE_MAX_BYTES = 1024 * 1024
 """Longer lines are split into parts of this size."""
@@ -30,7 +30,7 @@ class LogFragment(NamedTuple):
     data: bytes
 
 
-class Block(NamedTuple):
+class LineBlock(NamedTuple):
     """Complete lines with the same stream and timestamp, or one part of an overlong line, without a newline."""
 
     stream: int
@@ -40,7 +40,7 @@ class Block(NamedTuple):
 
 
 class LineAssembler:
-    """Turns a sequence of fragments into blocks of lines, buffering each stream's unfinished line."""
+    """Converts a sequence of fragments to blocks of lines, buffering each stream's unfinished line."""
 
     def __init__(self) -> None:
         self._partial_lines: dict[int, list[bytes]] = {}
@@ -48,37 +48,37 @@ class LineAssembler:
         # Per stream, the number of bytes skipped in a line whose start was dropped.
         self._skipped_bytes: dict[int, int] = {}
 
-    def feed(self, fragment: LogFragment) -> Iterator[Block]:
+    def feed(self, fragment: LogFragment) -> Iterator[LineBlock]:
         """Yield the lines that `fragment` completes. Fragments must be fed in order."""
-        if fragment.kind in (OUTPUT, NEWLINE):
+        if fragment.kind in (KIND_OUTPUT, KIND_NEWLINE):
             data = self._skip_partial_line(fragment.stream, fragment.data) if self._skipped_bytes else fragment.data
             if data:
                 yield from self._complete_lines(fragment, data)
-        elif fragment.kind == CARRIED:
+        elif fragment.kind == KIND_LINE_PREFIX:
             self._buffer(fragment.stream, fragment.data)
-        elif fragment.kind in (MIDLINE, SKIPPED):
+        elif fragment.kind in (KIND_MIDLINE, KIND_SKIPPED):
             self._skipped_bytes[fragment.stream] = fragment.end - fragment.start
-        elif fragment.kind == DROPPED:
+        elif fragment.kind == KIND_DROPPED:
             self._partial_lines.clear()
             self._skipped_bytes.clear()
             text = b"hostd: %d bytes dropped by rotation (a job's log keeps its newest part)\n"
-            yield Block(0, fragment.timestamp, fragment.end, text % (fragment.end - fragment.start))
+            yield LineBlock(0, fragment.timestamp, fragment.end, text % (fragment.end - fragment.start))
 
     def _skip_partial_line(self, stream: int, data: bytes) -> bytes:
         skipped_bytes = self._skipped_bytes.get(stream)
         if skipped_bytes is None:
             return data
-        newline = data.find(b"\n")
-        if 0 <= newline <= LINE_MAX_BYTES - skipped_bytes:
+        newline_index = data.find(b"\n")
+        if 0 <= newline_index <= LINE_MAX_BYTES - skipped_bytes:
             del self._skipped_bytes[stream]
-            return data[newline + 1 :]
+            return data[newline_index + 1 :]
         if skipped_bytes + len(data) > LINE_MAX_BYTES:
             del self._skipped_bytes[stream]
             return data[LINE_MAX_BYTES - skipped_bytes :]
         self._skipped_bytes[stream] = skipped_bytes + len(data)
         return b""
 
-    def _complete_lines(self, fragment: LogFragment, data: bytes) -> Iterator[Block]:
+    def _complete_lines(self, fragment: LogFragment, data: bytes) -> Iterator[LineBlock]:
         """Yield the complete lines in `data`, and buffer the rest."""
         stream, time_s, end = fragment.stream, fragment.timestamp, fragment.end
         if stream in self._partial_lines:
@@ -88,11 +88,11 @@ class LineAssembler:
             data = b"".join([*self._partial_lines.pop(stream), data])
         while (data.find(b"\n", 0, LINE_MAX_BYTES + 1)) < 0 and len(data) > LINE_MAX_BYTES:
             # Only the next byte shows that no newline follows, so the block's position includes that byte.
-            yield Block(stream, time_s, end - len(data) + LINE_MAX_BYTES + 1, data[:LINE_MAX_BYTES])
+            yield LineBlock(stream, time_s, end - len(data) + LINE_MAX_BYTES + 1, data[:LINE_MAX_BYTES])
             data = data[LINE_MAX_BYTES:]
         complete_bytes = data.rfind(b"\n") + 1
         if complete_bytes:
-            yield Block(stream, time_s, end - len(data) + complete_bytes, data[:complete_bytes])
+            yield LineBlock(stream, time_s, end - len(data) + complete_bytes, data[:complete_bytes])
         if complete_bytes < len(data):
             self._buffer(stream, data[complete_bytes:])
 

@@ -114,10 +114,10 @@ class LogManager:
         """Yield the non-empty results of `read`, waiting for new output between them, until the log ends."""
         while True:
             job_log = self._open_logs.get(job_id)
-            changed = None if job_log is None else job_log.changed
+            change_event = None if job_log is None else job_log.changed
             while batch := read():
                 yield batch
                 await asyncio.sleep(0)  # A job that writes faster than hostd reads must not starve the event loop.
-            if job_log is None or changed is None or job_log.is_ended:
+            if job_log is None or change_event is None or job_log.is_ended:
                 return
-            await changed.wait()
+            await change_event.wait()

@@ -1,8 +1,8 @@
 """Move bytes between a job's pipes or terminal, its log and attached clients.
 
-`Output` passes the job's output to its log and to subscribers. A slow subscriber applies backpressure to the job
+`OutputPump` passes the job's output to its log and to subscribers. A slow subscriber applies backpressure to the job
 instead of losing bytes. At most 1 MiB is read from a pipe per event loop iteration, so that one job cannot starve the
-others. `Input` writes to the job's stdin. Both classes own their file descriptors.
+others. `InputPump` writes to the job's stdin. Both classes own their file descriptors.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from discovery.wire.attach.frames import STDERR, STDOUT
 from discovery.wire.errors import Conflict
 from hostd.errors import JobNotRunning
 from hostd.logs.writer import JobLog
-from hostd.runtime.spawner.messages import Spawned
+from hostd.runtime.spawner.messages import SpawnedProcess
 
 _READ_BYTES = 256 * 1024
 _SUBSCRIBER_MAX_BYTES = 4 * 1024 * 1024
@@ -32,7 +32,7 @@ _TTY_END_OF_FILE = b"\x04"
 class OutputSubscriber:
     """The queue of output for one attached client. Iterating yields (stream, data)."""
 
-    def __init__(self, output: Output) -> None:
+    def __init__(self, output: OutputPump) -> None:
         self._output = output
         self._queue: asyncio.Queue[tuple[int, bytes] | None] = asyncio.Queue()
         self.queued_bytes = 0
@@ -53,10 +53,10 @@ class OutputSubscriber:
             yield item
 
 
-class Output:
+class OutputPump:
     """Reads a job's stdout and stderr (or terminal) until they end."""
 
-    def __init__(self, fds: Spawned, job_log: JobLog | None) -> None:
+    def __init__(self, fds: SpawnedProcess, job_log: JobLog | None) -> None:
         self._log = job_log
         self._subscribers: set[OutputSubscriber] = set()
         self._is_paused = False
@@ -66,16 +66,16 @@ class Output:
         self.finished = asyncio.Event()
         for fd, stream in ((fds.stdout_fd, STDOUT), (fds.stderr_fd, STDERR), (fds.pty_fd, STDOUT)):
             if fd >= 0:
-                # `Input` owns the terminal's descriptor, so use a duplicate.
+                # `InputPump` owns the terminal's descriptor, so use a duplicate.
                 owned_fd = os.dup(fd) if fd == fds.pty_fd else fd
                 os.set_blocking(owned_fd, False)
                 with contextlib.suppress(OSError):  # Fails for a terminal, or over the pipe buffer quota.
                     fcntl.fcntl(owned_fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
                 self._streams_by_fd[owned_fd] = stream
         self._loop = asyncio.get_running_loop()
-        self._watch()
+        self._add_readers()
 
-    def _watch(self) -> None:
+    def _add_readers(self) -> None:
         for fd in self._streams_by_fd:
             self._loop.add_reader(fd, self._read, fd)
         if not self._streams_by_fd:
@@ -84,14 +84,14 @@ class Output:
     def _read(self, fd: int) -> None:
         stream = self._streams_by_fd[fd]
         try:
-            count, data = self._consume(stream, fd)
+            read_bytes, data = self._consume(stream, fd)
         except BlockingIOError:
             return
         except OSError as error:
             if error.errno != errno.EIO:  # EIO means that the last process closed the terminal.
                 raise
-            count, data = 0, b""
-        if not count:
+            read_bytes, data = 0, b""
+        if not read_bytes:
             self._end(fd, stream)
             return
         if self._subscribers:
@@ -136,7 +136,7 @@ class Output:
                 self._loop.add_reader(fd, self._read, fd)
 
     def fds(self) -> dict[str, int]:
-        """Return the open pipes, keyed by the spawner's stream names. `Input.fds` reports the terminal."""
+        """Return the open pipes, keyed by the spawner's stream names. `InputPump.fds` reports the terminal."""
         names = {STDOUT: "stdout", STDERR: "stderr"}
         return {} if self._has_tty else {names[stream]: fd for fd, stream in self._streams_by_fd.items()}
 
@@ -169,10 +169,10 @@ class Output:
         self.finished.set()
 
 
-class Input:
+class InputPump:
     """Writes to a job's stdin, which is a pipe or a terminal."""
 
-    def __init__(self, fds: Spawned) -> None:
+    def __init__(self, fds: SpawnedProcess) -> None:
         self._has_tty = fds.pty_fd >= 0
         self._fd = fds.pty_fd if self._has_tty else fds.stdin_fd
         self._lock = asyncio.Lock()
@@ -193,12 +193,12 @@ class Input:
         Raises `JobNotRunning` if the job has no stdin or `end` has closed it.
         """
         async with self._lock:
-            rest = memoryview(data)
-            while rest:
+            unwritten_data = memoryview(data)
+            while unwritten_data:
                 if self._fd < 0:
                     raise JobNotRunning("the job has no open stdin", hint="start it with `hostd run -i`")
                 try:
-                    rest = rest[os.write(self._fd, rest) :]
+                    unwritten_data = unwritten_data[os.write(self._fd, unwritten_data) :]
                 except BlockingIOError:
                     await self._wait_writable()
                 except OSError as error:
@@ -208,16 +208,16 @@ class Input:
 
     async def _wait_writable(self) -> None:
         loop = asyncio.get_running_loop()
-        ready: asyncio.Future[None] = loop.create_future()
+        writable_future: asyncio.Future[None] = loop.create_future()
         fd = self._fd
 
         def wake() -> None:
-            if not ready.done():
-                ready.set_result(None)
+            if not writable_future.done():
+                writable_future.set_result(None)
 
         loop.add_writer(fd, wake)
         try:
-            await ready
+            await writable_future
         finally:
             loop.remove_writer(fd)
 

@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from discovery.wire import clock
-from hostd.logs.lines import LINE_MAX_BYTES, Block, LineAssembler, LogFragment
+from hostd.logs.lines import LINE_MAX_BYTES, LineAssembler, LineBlock, LogFragment
 from hostd.logs.segments import (
-    CARRIED,
-    DROPPED,
-    MIDLINE,
-    OUTPUT,
+    KIND_DROPPED,
+    KIND_LINE_PREFIX,
+    KIND_MIDLINE,
+    KIND_OUTPUT,
+    KIND_SKIPPED,
     READ_BYTES,
-    SKIPPED,
     DataChunk,
     IndexRecord,
     Segment,
@@ -36,15 +36,15 @@ _END_OF_LOG = 2**62
 
 
 class FileRange(NamedTuple):
-    """An unread fragment of `size_bytes` at `offset` in `file`. The file stays open until the cursor advances."""
+    """An unread fragment of `size_bytes` at `offset_bytes` in `file`, which is open until the cursor advances."""
 
     fragment: LogFragment
     file: FileIO
-    offset: int
+    offset_bytes: int
     size_bytes: int
 
 
-class Cursor:
+class LogCursor:
     """Iterates over a log's fragments, across segments."""
 
     def __init__(self, directory: Path, position: int = 0) -> None:
@@ -53,7 +53,7 @@ class Cursor:
         self._segment: Segment | None = None
         self._record_number = 0  # an index record at or before `position`
         self._last_segment_start = -1  # the first position of the most recently opened segment
-        self._resume_segment = -1  # the first position of the segment to reopen
+        self._resume_segment_start = -1  # the first position of the segment to reopen
 
     def close(self) -> None:
         """Close the open segment, if any."""
@@ -77,7 +77,7 @@ class Cursor:
             return None
         self.position, self._record_number = end, number
         fragment = LogFragment(record.stream, record.kind, record.timestamp_us / 1e6, begin, end, b"")
-        return FileRange(fragment, segment.data_file(), begin - segment.first, end - begin)
+        return FileRange(fragment, segment.data_file(), begin - segment.first_position, end - begin)
 
     def read(self, until: int = _END_OF_LOG, max_bytes: int = READ_BYTES) -> list[LogFragment]:
         """Return fragments with up to `max_bytes` bytes, or none at the end of the log or at position `until`.
@@ -95,7 +95,7 @@ class Cursor:
             elif self._should_open_next_segment(self._segment):
                 self.close()
             else:
-                self._resume_segment = self._segment.first
+                self._resume_segment_start = self._segment.first_position
                 self.close()
                 break
         return fragments
@@ -113,20 +113,27 @@ class Cursor:
             self._record_number = number
 
     def _should_open_next_segment(self, segment: Segment) -> bool:
-        has_more = any(first > segment.first for first in segments(self._directory))
-        return has_more and not segment.first <= self.position < segment.end
+        has_more = any(first_position > segment.first_position for first_position in segments(self._directory))
+        return has_more and not segment.first_position <= self.position < segment.end
 
     def _open_next_segment(self, fragments: list[LogFragment]) -> bool:
-        if self._resume_segment >= 0:
-            resume_segment, self._resume_segment = self._resume_segment, -1
+        if self._resume_segment_start >= 0:
+            resume_segment_start, self._resume_segment_start = self._resume_segment_start, -1
             with contextlib.suppress(FileNotFoundError):  # dropped while it was closed
-                self._segment = Segment.open(self._directory, resume_segment)
+                self._segment = Segment.open(self._directory, resume_segment_start)
                 return True
         while True:
-            later_starts = [first for first in segments(self._directory) if first > self._last_segment_start]
+            later_starts = [
+                first_position
+                for first_position in segments(self._directory)
+                if first_position > self._last_segment_start
+            ]
             if not later_starts:
                 return False
-            segment_start = max((first for first in later_starts if first <= self.position), default=later_starts[0])
+            segment_start = max(
+                (first_position for first_position in later_starts if first_position <= self.position),
+                default=later_starts[0],
+            )
             try:
                 self._segment = Segment.open(self._directory, segment_start)
             except FileNotFoundError:  # dropped between listing and opening
@@ -134,10 +141,10 @@ class Cursor:
             break
         self._last_segment_start = segment_start
         if segment_start > self.position:
-            now = clock.now_s()
-            fragments.append(LogFragment(0, DROPPED, now, self.position, segment_start, b""))
+            now_s = clock.now_s()
+            fragments.append(LogFragment(0, KIND_DROPPED, now_s, self.position, segment_start, b""))
             fragments += [
-                LogFragment(stream, MIDLINE, now, segment_start, segment_start, b"")
+                LogFragment(stream, KIND_MIDLINE, now_s, segment_start, segment_start, b"")
                 for stream in sorted(self._segment.midline_streams())
             ]
             self.position = segment_start
@@ -152,7 +159,7 @@ class LogReader:
         self.directory = directory
         self.job_id = job_id
         self.labels = dict(labels)
-        self._cursor = Cursor(directory, since)
+        self._cursor = LogCursor(directory, since)
         self._since = since
         self._assembler: LineAssembler | None = None
 
@@ -160,9 +167,9 @@ class LogReader:
         """Close the open segment, if any."""
         self._cursor.close()
 
-    def blocks(self) -> list[Block]:
+    def blocks(self) -> list[LineBlock]:
         """Return the next lines as blocks, or an empty list at the current end of the log."""
-        blocks: list[Block] = []
+        blocks: list[LineBlock] = []
         if self._assembler is None:
             self._assembler = LineAssembler()
             for fragment in unfinished_lines(self.directory, self._since):
@@ -181,7 +188,7 @@ class LogReader:
         while lines := self.read():
             yield from lines
 
-    def _lines(self, block: Block) -> Iterator[LogLine]:
+    def _lines(self, block: LineBlock) -> Iterator[LogLine]:
         stream, time_s, end, data = block
         job_id, labels, position = self.job_id, self.labels, end - len(data)
         texts = data.split(b"\n")
@@ -200,27 +207,32 @@ class LogReader:
 
 
 def unfinished_lines(directory: Path, position: int) -> Iterator[LogFragment]:
-    """Yield a `CARRIED` or `SKIPPED` fragment for each stream that is in the middle of a line at `position`."""
+    """Yield a `KIND_LINE_PREFIX` or `KIND_SKIPPED` fragment for each stream with an unfinished line at `position`."""
     for stream in (0, 1, 2):
         texts, has_start = _unfinished_line(directory, position, stream)
         size_bytes = sum(map(len, texts))
         if not has_start and size_bytes <= LINE_MAX_BYTES:
-            yield LogFragment(stream, SKIPPED, 0.0, position - size_bytes, position, b"")
+            yield LogFragment(stream, KIND_SKIPPED, 0.0, position - size_bytes, position, b"")
             continue
         size_bytes -= 0 if has_start else LINE_MAX_BYTES
         if size_bytes:
             text = b"".join(texts)
             yield LogFragment(
-                stream, CARRIED, 0.0, position, position, text[len(text) - ((size_bytes - 1) % LINE_MAX_BYTES + 1) :]
+                stream,
+                KIND_LINE_PREFIX,
+                0.0,
+                position,
+                position,
+                text[len(text) - ((size_bytes - 1) % LINE_MAX_BYTES + 1) :],
             )
 
 
 def _segments_before(directory: Path, position: int) -> Iterator[Segment]:
     """Yield the segments that start before `position`, newest first. Each is closed when the next is requested."""
-    for first in reversed(segments(directory)):
-        if first < position:
+    for first_position in reversed(segments(directory)):
+        if first_position < position:
             try:
-                segment = Segment.open(directory, first)
+                segment = Segment.open(directory, first_position)
             except FileNotFoundError:  # It was dropped, and so were all older ones.
                 return
             with contextlib.closing(segment):
@@ -236,9 +248,9 @@ def _unfinished_line(directory: Path, position: int, stream: int) -> tuple[list[
             if chunk.record.stream != stream:
                 continue
             for block in _blocks_reversed(segment, chunk):
-                newline = block.rfind(b"\n")
-                texts.append(block[newline + 1 :])
-                if newline >= 0:
+                newline_index = block.rfind(b"\n")
+                texts.append(block[newline_index + 1 :])
+                if newline_index >= 0:
                     return texts[::-1], True
         has_start = stream not in segment.midline_streams()
         if has_start:
@@ -262,7 +274,9 @@ def start_of_tail(directory: Path, lines: int, stream: int | None = None) -> int
     newlines_needed = lines + 1
     for segment in _segments_before(directory, _END_OF_LOG):
         end = segment.end
-        whole_segment = DataChunk(segment.first, end, IndexRecord(0, segment.first, 0, OUTPUT, 0))
+        whole_segment = DataChunk(
+            segment.first_position, end, IndexRecord(0, segment.first_position, 0, KIND_OUTPUT, 0)
+        )
         for chunk in [whole_segment] if stream is None else segment.chunks_reversed(end):
             if stream is not None and chunk.record.stream != stream:
                 continue
@@ -277,18 +291,18 @@ def start_of_tail(directory: Path, lines: int, stream: int | None = None) -> int
 
 
 def _newline_from_end(block: bytes, count: int) -> int:
-    offset = len(block)
+    offset_bytes = len(block)
     for _ in range(count):
-        offset = block.rfind(b"\n", 0, offset)
-    return offset
+        offset_bytes = block.rfind(b"\n", 0, offset_bytes)
+    return offset_bytes
 
 
 def start_at_time(directory: Path, start_time_s: float) -> int:
     """Return the position of the first byte logged at or after a Unix time, or else the end of the log."""
     start_time_us, end = int(start_time_s * 1_000_000), 0
-    for first in segments(directory):
+    for first_position in segments(directory):
         try:
-            segment = Segment.open(directory, first)
+            segment = Segment.open(directory, first_position)
         except FileNotFoundError:
             continue
         with contextlib.closing(segment):
@@ -301,8 +315,8 @@ def start_at_time(directory: Path, start_time_s: float) -> int:
 
 def raw_chunks(directory: Path, until: int) -> Iterator[tuple[int, bytes]]:
     """Yield the unmodified output as (stream, bytes), up to but not including position `until`."""
-    with contextlib.closing(Cursor(directory)) as cursor:
+    with contextlib.closing(LogCursor(directory)) as cursor:
         while fragments := cursor.read(until):
             for fragment in fragments:
-                if fragment.kind == OUTPUT:
+                if fragment.kind == KIND_OUTPUT:
                     yield fragment.stream, fragment.data

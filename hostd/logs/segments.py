@@ -22,19 +22,19 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-OUTPUT, NEWLINE, MIDLINE, CLOSED, DROPPED, CARRIED, SKIPPED = range(7)
+KIND_OUTPUT, KIND_NEWLINE, KIND_MIDLINE, KIND_CLOSED, KIND_DROPPED, KIND_LINE_PREFIX, KIND_SKIPPED = range(7)
 """The kinds of index records and fragments.
 
 Stored on disk:
-    OUTPUT: Bytes written by the job, or by hostd on stream 0.
-    NEWLINE: A newline that hostd added to terminate an unfinished line.
-    MIDLINE: The stream's current line started in an earlier segment.
-    CLOSED: The writer closed the log cleanly.
+    KIND_OUTPUT: Bytes written by the job, or by hostd on stream 0.
+    KIND_NEWLINE: A newline that hostd added to terminate an unfinished line.
+    KIND_MIDLINE: The stream's current line started in an earlier segment.
+    KIND_CLOSED: The writer closed the log cleanly.
 
 Produced by readers:
-    DROPPED: Rotation removed the bytes from `start` to `end`.
-    CARRIED: The earlier part of a line in which the reader starts.
-    SKIPPED: The reader starts `end - start` bytes into the remainder of a line whose start was dropped.
+    KIND_DROPPED: Rotation removed the bytes from `start` to `end`.
+    KIND_LINE_PREFIX: The earlier part of a line in which the reader starts.
+    KIND_SKIPPED: The reader starts `end - start` bytes into the rest of a line whose start was dropped.
 """
 
 RECORD_BYTES = 24
@@ -42,7 +42,7 @@ READ_BYTES = 256 * 1024
 _RECORD_BODY = struct.Struct("<QQBBH")
 _RECORD = struct.Struct("<QQBBHI")
 _RECORDS_PER_READ, _RECORDS_FIRST_READ = 1024, 64
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 
 
 class IndexRecord(NamedTuple):
@@ -71,21 +71,21 @@ class DataChunk(NamedTuple):
 @functools.cache
 def boot_hash() -> int:
     """Return a 16-bit hash of the kernel's boot ID, used to detect reboots."""
-    return crc32(_BOOT_ID.read_bytes()) & 0xFFFF
+    return crc32(_BOOT_ID_FILE.read_bytes()) & 0xFFFF
 
 
 def _decode_records(block: bytes) -> Iterator[tuple[int, IndexRecord]]:
     """Yield (number within the block, record) for a block of an index, skipping torn records."""
     complete_records = block[: len(block) // RECORD_BYTES * RECORD_BYTES]
-    for offset, (*fields, checksum) in enumerate(_RECORD.iter_unpack(complete_records)):
-        start = offset * RECORD_BYTES
+    for record_index, (*fields, checksum) in enumerate(_RECORD.iter_unpack(complete_records)):
+        start = record_index * RECORD_BYTES
         if crc32(block[start : start + _RECORD_BODY.size]) == checksum:
-            yield offset, IndexRecord(*fields)
+            yield record_index, IndexRecord(*fields)
 
 
-def path_of(directory: Path, first: int, kind: str) -> Path:
+def segment_path(directory: Path, first_position: int, kind: str) -> Path:
     """Return the path of a segment's file. `kind` is `data` or `index`."""
-    return directory / f"{first:020d}.{kind}"
+    return directory / f"{first_position:020d}.{kind}"
 
 
 def segments(directory: Path) -> list[int]:
@@ -97,29 +97,33 @@ def segments(directory: Path) -> list[int]:
     return sorted(int(name[:-5]) for name in names if name.endswith(".data") and name[:-5].isdigit())
 
 
-def drop(directory: Path, first: int) -> None:
+def drop_segment(directory: Path, first_position: int) -> None:
     """Remove a segment. It is truncated first, which frees its space even while a reader has it open."""
-    data = path_of(directory, first, "data")
+    data_path = segment_path(directory, first_position, "data")
     with contextlib.suppress(FileNotFoundError):
-        os.truncate(data, 0)
-    for path in (data, path_of(directory, first, "index")):
+        os.truncate(data_path, 0)
+    for path in (data_path, segment_path(directory, first_position, "index")):
         path.unlink(missing_ok=True)
 
 
 class Segment:
     """One segment, open for reading."""
 
-    def __init__(self, first: int, data_fd: int, index_fd: int) -> None:
-        self.first = first
+    def __init__(self, first_position: int, data_fd: int, index_fd: int) -> None:
+        self.first_position = first_position
         self._data_fd = data_fd
         self._index_fd = index_fd
 
     @classmethod
-    def open(cls, directory: Path, first: int) -> Segment:
-        """Open the segment that starts at position `first`. Raises `FileNotFoundError` if it was dropped."""
-        data_fd = os.open(path_of(directory, first, "data"), os.O_RDONLY | os.O_CLOEXEC)
+    def open(cls, directory: Path, first_position: int) -> Segment:
+        """Open the segment that starts at `first_position`. Raises `FileNotFoundError` if it was dropped."""
+        data_fd = os.open(segment_path(directory, first_position, "data"), os.O_RDONLY | os.O_CLOEXEC)
         try:
-            return cls(first, data_fd, os.open(path_of(directory, first, "index"), os.O_RDONLY | os.O_CLOEXEC))
+            return cls(
+                first_position,
+                data_fd,
+                os.open(segment_path(directory, first_position, "index"), os.O_RDONLY | os.O_CLOEXEC),
+            )
         except OSError:
             os.close(data_fd)
             raise
@@ -132,7 +136,7 @@ class Segment:
     @property
     def end(self) -> int:
         """The position after the last byte. Read this before the index, because records are written first."""
-        return self.first + os.fstat(self._data_fd).st_size
+        return self.first_position + os.fstat(self._data_fd).st_size
 
     @property
     def record_count(self) -> int:
@@ -150,7 +154,7 @@ class Segment:
 
     def read(self, start: int, end: int) -> bytes:
         """Return the bytes from position `start` to `end`, or fewer if the segment has been dropped."""
-        return os.pread(self._data_fd, end - start, start - self.first)
+        return os.pread(self._data_fd, end - start, start - self.first_position)
 
     def find(self, position: int, *, timestamp_us: int | None = None) -> int:
         """Return the number of the last record at or before `position`, or before `timestamp_us`. Defaults to 0."""
@@ -168,27 +172,27 @@ class Segment:
 
     def midline_streams(self) -> set[int]:
         """Return the streams whose first bytes in this segment continue a line from an earlier one."""
-        return {record.stream for record in self.read_records(0, 3) if record.kind == MIDLINE}
+        return {record.stream for record in self.read_records(0, 3) if record.kind == KIND_MIDLINE}
 
     def chunks(self, start: int, stop: int, number: int = 0) -> Iterator[tuple[int, DataChunk]]:
         """Yield (record number, chunk) between two positions. Record `number` must not be after `start`."""
-        previous: tuple[int, IndexRecord] | None = None
+        previous_record: tuple[int, IndexRecord] | None = None
         count = _RECORDS_FIRST_READ
         while block := os.pread(self._index_fd, count * RECORD_BYTES, number * RECORD_BYTES):
             records_read = len(block) // RECORD_BYTES
-            for offset, record in _decode_records(block):
-                if previous is not None:
-                    begin, end = max(previous[1].position, start), min(record.position, stop)
+            for record_index, record in _decode_records(block):
+                if previous_record is not None:
+                    begin, end = max(previous_record[1].position, start), min(record.position, stop)
                     if end > begin:
-                        yield previous[0], DataChunk(begin, end, previous[1])
+                        yield previous_record[0], DataChunk(begin, end, previous_record[1])
                 if record.position >= stop:
                     return
-                previous = number + offset, record
+                previous_record = number + record_index, record
             if records_read < count:
                 break
             number, count = number + records_read, _RECORDS_PER_READ
-        if previous is not None and stop > (begin := max(previous[1].position, start)):
-            yield previous[0], DataChunk(begin, stop, previous[1])
+        if previous_record is not None and stop > (begin := max(previous_record[1].position, start)):
+            yield previous_record[0], DataChunk(begin, stop, previous_record[1])
 
     def chunks_reversed(self, stop: int) -> Iterator[DataChunk]:
         """Yield the chunks before position `stop`, newest first."""

@@ -20,17 +20,17 @@ from pathlib import Path
 
 from discovery.wire import clock
 from hostd.logs.segments import (
-    CLOSED,
-    MIDLINE,
-    NEWLINE,
-    OUTPUT,
+    KIND_CLOSED,
+    KIND_MIDLINE,
+    KIND_NEWLINE,
+    KIND_OUTPUT,
     READ_BYTES,
     RECORD_BYTES,
     IndexRecord,
     Segment,
     boot_hash,
-    drop,
-    path_of,
+    drop_segment,
+    segment_path,
     segments,
 )
 
@@ -47,7 +47,7 @@ _FLOOD_THRESHOLD_S = 10.0
 """A segment that fills this quickly indicates a flood. It is reported once per `_FLOOD_REPORT_INTERVAL_S`."""
 _FLOOD_REPORT_INTERVAL_S = 60.0
 _OPEN_FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-_NO_RECORD = IndexRecord(0, -1, -1, CLOSED, 0)
+_NO_RECORD = IndexRecord(0, -1, -1, KIND_CLOSED, 0)
 
 
 class JobLog:
@@ -57,7 +57,7 @@ class JobLog:
         self.directory = directory
         self.segment_bytes = segment_bytes
         self.is_ended = False
-        self._changed: asyncio.Event | None = None
+        self._change_event: asyncio.Event | None = None
         self._data_fd = self._index_fd = -1
         self._segment_start = self._position = 0
         self._record_count = 0
@@ -88,10 +88,12 @@ class JobLog:
         if self._data_fd < 0 and not self._lost_bytes and _is_at_eof(fd):  # Create no files for a silent job.
             return 0, b""
         try:
-            free_bytes = self._prepare_write(stream, OUTPUT, clock.now_s())
-            offset = self._position - self._segment_start
+            free_bytes = self._prepare_write(stream, KIND_OUTPUT, clock.now_s())
+            offset_bytes = self._position - self._segment_start
             flags = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
-            count = os.splice(fd, self._data_fd, min(free_bytes, CHUNK_BYTES), offset_dst=offset, flags=flags)
+            written_bytes = os.splice(
+                fd, self._data_fd, min(free_bytes, CHUNK_BYTES), offset_dst=offset_bytes, flags=flags
+            )
         except BlockingIOError:
             raise
         except OSError as error:
@@ -101,34 +103,34 @@ class JobLog:
             discarded_data = os.read(fd, READ_BYTES)
             self._count_lost(len(discarded_data), error)
             return len(discarded_data), discarded_data
-        if count:
-            self._advance(stream, count)
-        return count, os.pread(self._data_fd, count, offset) if return_data else b""
+        if written_bytes:
+            self._advance(stream, written_bytes)
+        return written_bytes, os.pread(self._data_fd, written_bytes, offset_bytes) if return_data else b""
 
     def _copy(self, stream: int, fd: int) -> tuple[int, bytes]:
         data = os.read(fd, READ_BYTES)
         self.append(stream, data)
         return len(data), data
 
-    def append(self, stream: int, data: bytes, timestamp: float | None = None, *, kind: int = OUTPUT) -> None:
+    def append(self, stream: int, data: bytes, timestamp: float | None = None, *, kind: int = KIND_OUTPUT) -> None:
         """Append bytes from memory. They may start and end in the middle of a line."""
-        before = self._position
+        start_position = self._position
         try:
             if not self.is_ended:
                 self._write(stream, kind, data, clock.now_s() if timestamp is None else timestamp)
         except OSError as error:
-            self._count_lost(len(data) - max(self._position - before, 0), error)
+            self._count_lost(len(data) - max(self._position - start_position, 0), error)
 
     def _write(self, stream: int, kind: int, data: bytes, now_s: float) -> None:
-        rest = memoryview(data)
-        while rest:
-            chunk = rest[: self._prepare_write(stream, kind, now_s)]
-            count = os.pwrite(self._data_fd, chunk, self._position - self._segment_start)
-            if count < len(chunk):
+        unwritten_data = memoryview(data)
+        while unwritten_data:
+            chunk = unwritten_data[: self._prepare_write(stream, kind, now_s)]
+            written_bytes = os.pwrite(self._data_fd, chunk, self._position - self._segment_start)
+            if written_bytes < len(chunk):
                 os.ftruncate(self._data_fd, self._position - self._segment_start)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            self._advance(stream, count)
-            rest = rest[count:]
+            self._advance(stream, written_bytes)
+            unwritten_data = unwritten_data[written_bytes:]
 
     def write_message(self, text: str) -> None:
         """Append a message from hostd as one line on stream 0."""
@@ -138,7 +140,7 @@ class JobLog:
         """Terminate the stream's unfinished line, if any."""
         with contextlib.suppress(OSError):
             if self._is_midline(stream):
-                self.append(stream, b"\n", kind=NEWLINE)
+                self.append(stream, b"\n", kind=KIND_NEWLINE)
 
     def end(self) -> None:
         """Terminate all unfinished lines and close the log."""
@@ -152,7 +154,7 @@ class JobLog:
         if not self.is_ended:
             if self._data_fd >= 0:
                 with contextlib.suppress(OSError):
-                    self._write_record(0, CLOSED, clock.now_s())
+                    self._write_record(0, KIND_CLOSED, clock.now_s())
             self._close_files()
             self.is_ended = True
             self._notify()
@@ -162,11 +164,11 @@ class JobLog:
     @property
     def changed(self) -> asyncio.Event:
         """An event that is set by the next write or on close. Get it before reading, and wait for it afterwards."""
-        if self._changed is None:
-            self._changed = asyncio.Event()
+        if self._change_event is None:
+            self._change_event = asyncio.Event()
             if self.is_ended:
-                self._changed.set()
-        return self._changed
+                self._change_event.set()
+        return self._change_event
 
     @property
     def position(self) -> int:
@@ -174,15 +176,15 @@ class JobLog:
         return self._position
 
     @property
-    def bytes_dropped(self) -> int:
+    def dropped_bytes(self) -> int:
         """The number of bytes that rotation has dropped."""
         starts = segments(self.directory)
         return starts[0] if starts else 0
 
     def _notify(self) -> None:
-        if self._changed is not None:
-            self._changed.set()
-            self._changed = None if not self.is_ended else self._changed
+        if self._change_event is not None:
+            self._change_event.set()
+            self._change_event = None if not self.is_ended else self._change_event
 
     # Steps of a write
 
@@ -194,11 +196,11 @@ class JobLog:
             self._report_lost()
         if self._used_bytes + RECORD_BYTES >= self.segment_bytes and self._position > self._segment_start:
             self._rotate(now_s)
-        last, timestamp_us = self._last_record, int(now_s * 1_000_000)
+        last_record, timestamp_us = self._last_record, int(now_s * 1_000_000)
         extends_last_record = (
-            last.stream == stream
-            and last.kind == kind == OUTPUT
-            and 0 <= timestamp_us - last.timestamp_us < _CHUNK_MERGE_WINDOW_US
+            last_record.stream == stream
+            and last_record.kind == kind == KIND_OUTPUT
+            and 0 <= timestamp_us - last_record.timestamp_us < _CHUNK_MERGE_WINDOW_US
         )
         if not extends_last_record:
             self._write_record(stream, kind, now_s)
@@ -210,15 +212,15 @@ class JobLog:
 
     def _write_record(self, stream: int, kind: int, now_s: float) -> None:
         record = IndexRecord(int(now_s * 1_000_000), self._position, stream, kind, boot_hash())
-        is_last_record_empty = self._last_record.position == self._position and self._last_record.kind == OUTPUT
+        is_last_record_empty = self._last_record.position == self._position and self._last_record.kind == KIND_OUTPUT
         number = self._record_count - 1 if is_last_record_empty else self._record_count
         if os.pwrite(self._index_fd, record.pack(), number * RECORD_BYTES) != RECORD_BYTES:
             self._last_record = _NO_RECORD  # it may be torn
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         self._record_count, self._last_record = number + 1, record
 
-    def _advance(self, stream: int, count: int) -> None:
-        self._position += count
+    def _advance(self, stream: int, written_bytes: int) -> None:
+        self._position += written_bytes
         self._stream_ends[stream] = self._position
         self._notify()
 
@@ -243,9 +245,9 @@ class JobLog:
         try:
             for stream in _STREAMS:
                 if self._is_midline(stream):
-                    self._write(stream, NEWLINE, b"\n", now_s)
+                    self._write(stream, KIND_NEWLINE, b"\n", now_s)
             message = f"hostd: {lost_bytes} bytes of output were lost here: {self._lost_reason}\n"
-            self._write(0, OUTPUT, message.encode(), now_s)
+            self._write(0, KIND_OUTPUT, message.encode(), now_s)
         except OSError:
             self._lost_bytes = lost_bytes
             raise
@@ -253,30 +255,30 @@ class JobLog:
     # Segments
 
     def _rotate(self, now_s: float) -> None:
-        midline = {stream for stream in _STREAMS if self._is_midline(stream)}
-        first, elapsed_s = self._position, now_s - self._segment_created_at
+        midline_streams = {stream for stream in _STREAMS if self._is_midline(stream)}
+        first_position, elapsed_s = self._position, now_s - self._segment_created_at
         self._close_files()
-        self._create(first, now_s)
-        self._midline_streams = midline
-        for stream in sorted(midline):
-            self._write_record(stream, MIDLINE, now_s)
+        self._create(first_position, now_s)
+        self._midline_streams = midline_streams
+        for stream in sorted(midline_streams):
+            self._write_record(stream, KIND_MIDLINE, now_s)
         expired_starts = segments(self.directory)[:-SEGMENTS_MAX]
         for segment_start in expired_starts:
-            drop(self.directory, segment_start)
+            drop_segment(self.directory, segment_start)
         # Do not interrupt an unfinished message from hostd on stream 0.
-        is_flood_report_due = now_s - self._flood_reported_at >= _FLOOD_REPORT_INTERVAL_S and 0 not in midline
+        is_flood_report_due = now_s - self._flood_reported_at >= _FLOOD_REPORT_INTERVAL_S and 0 not in midline_streams
         if expired_starts and elapsed_s < _FLOOD_THRESHOLD_S and is_flood_report_due:
             self._flood_reported_at = now_s
             mb_per_s = self.segment_bytes / max(elapsed_s, 0.001) / 1e6
             log.warning("%s is flooding its log: %.1f MB/s", self.directory.name, mb_per_s)
             self.write_message(
-                f"the job is flooding its log ({mb_per_s:.1f} MB/s): {self.bytes_dropped} bytes dropped by rotation"
+                f"the job is flooding its log ({mb_per_s:.1f} MB/s): {self.dropped_bytes} bytes dropped by rotation"
             )
 
-    def _create(self, first: int, now_s: float) -> None:
-        self._index_fd = os.open(path_of(self.directory, first, "index"), _OPEN_FLAGS, 0o600)
-        self._data_fd = os.open(path_of(self.directory, first, "data"), _OPEN_FLAGS, 0o600)
-        self._segment_start = self._position = first
+    def _create(self, first_position: int, now_s: float) -> None:
+        self._index_fd = os.open(segment_path(self.directory, first_position, "index"), _OPEN_FLAGS, 0o600)
+        self._data_fd = os.open(segment_path(self.directory, first_position, "data"), _OPEN_FLAGS, 0o600)
+        self._segment_start = self._position = first_position
         self._record_count, self._last_record, self._stream_ends, self._midline_streams = 0, _NO_RECORD, {}, set()
         self._segment_created_at = now_s
 
@@ -289,9 +291,9 @@ class JobLog:
     def _open(self) -> None:
         self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         starts = segments(self.directory)
-        if len(starts) > 1 and not path_of(self.directory, starts[-1], "data").stat().st_size:
+        if len(starts) > 1 and not segment_path(self.directory, starts[-1], "data").stat().st_size:
             # hostd was killed during a rotation. The previous segment will rotate again.
-            drop(self.directory, starts.pop())
+            drop_segment(self.directory, starts.pop())
         try:
             self._create(starts[-1] if starts else 0, clock.now_s())
             self._recover()
@@ -303,19 +305,21 @@ class JobLog:
         """Truncate the remains of a power loss: torn records, records without data, and data without a record."""
         segment = Segment(self._segment_start, self._data_fd, self._index_fd)
         end, number = segment.end, segment.record_count
-        last: IndexRecord | None = None
-        while number and last is None:
+        last_record: IndexRecord | None = None
+        while number and last_record is None:
             number -= 1
-            last = next(
+            last_record = next(
                 (record for record in segment.read_records(number) if self._segment_start <= record.position <= end),
                 None,
             )
-        self._record_count = 0 if last is None else number + 1
+        self._record_count = 0 if last_record is None else number + 1
         os.ftruncate(self._index_fd, self._record_count * RECORD_BYTES)
-        valid_end = self._segment_start if last is None else end
-        was_interrupted_by_reboot = last is not None and last.kind != CLOSED and last.boot != boot_hash()
-        if last is not None and was_interrupted_by_reboot:
-            valid_end = self._end_without_zeros(segment, last.position, end)
+        valid_end = self._segment_start if last_record is None else end
+        was_interrupted_by_reboot = (
+            last_record is not None and last_record.kind != KIND_CLOSED and last_record.boot != boot_hash()
+        )
+        if last_record is not None and was_interrupted_by_reboot:
+            valid_end = self._end_without_zeros(segment, last_record.position, end)
         if valid_end < end:
             os.ftruncate(self._data_fd, valid_end - self._segment_start)
         self._position = valid_end
@@ -326,7 +330,7 @@ class JobLog:
                 break
         self.end_stream(0)
         if was_interrupted_by_reboot:
-            self.write_message("the machine was restarted before this log was closed: the last output may be missing")
+            self.write_message("the host was restarted before this log was closed: the last output may be missing")
 
     @staticmethod
     def _end_without_zeros(segment: Segment, start: int, end: int) -> int:

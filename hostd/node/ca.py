@@ -2,10 +2,12 @@
 
 Every node has these files in `state_dir/tls`:
 
-    ca.pem      the trusted CA certificates: one, or several while `hostd rotate` replaces the CA
-    ca.key      the key of one of them, the signing CA; the first node creates it, and a joining node receives it
+    ca.pem      the trusted CA certificates (more than one only while `hostd rotate` replaces the CA)
+    ca.key      the key of the signing CA, which is one of the trusted CAs
     server.pem  the certificate and key that the node presents to clients
     member.pem  the certificate and key that the node presents to other nodes
+
+The first node creates the CA key. Other nodes receive it when they join.
 
 The CA and the certificates of nodes and jobs are valid at any date, so a wrong clock cannot cause an invalid one to be
 issued or a valid one to be rejected. Expiry would protect nothing, because each of them is stored on a node that also
@@ -47,8 +49,8 @@ from discovery.wire.tls.certificates import CLIENT_AUTH, SERVER_AUTH, CertifiedK
 from rootfs.files import write_durably
 
 CLIENT_DAYS, CLIENT_DAYS_MAX = 365, 3650
-_MEMBER_ID = re.compile(r"[A-Za-z0-9\[][A-Za-z0-9:._@\[\]-]{0,62}")
-_CLIENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9 ._@-]{0,62}")
+_MEMBER_ID_PATTERN = re.compile(r"[A-Za-z0-9\[][A-Za-z0-9:._@\[\]-]{0,62}")
+_CLIENT_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9 ._@-]{0,62}")
 
 
 def authority_file(directory: Path) -> Path:
@@ -82,12 +84,12 @@ def _locked(directory: Path) -> Iterator[None]:
 
 
 class Authority:
-    """A CA with its key. `trusted` is the PEM of all CA certificates that the node trusts, this one included."""
+    """A CA with its key. `trusted_pem` has all CA certificates that the node trusts, this one included."""
 
-    def __init__(self, signer: CertifiedKey, trusted: bytes = b"") -> None:
+    def __init__(self, signer: CertifiedKey, trusted_pem: bytes = b"") -> None:
         self.signer = signer
         self.certificate = signer.certificate
-        self.trusted = trusted or signer.certificate_pem
+        self.trusted_pem = trusted_pem or signer.certificate_pem
 
     @classmethod
     def ensure(cls, directory: Path, *, replace: bool = False) -> Authority:
@@ -118,12 +120,12 @@ class Authority:
             raise Invalid(f"cannot load the certificate authority in {directory}: {error}", hint=hint) from error
 
     @classmethod
-    def parse(cls, trusted: bytes, key_pem: bytes) -> Authority:
-        """Return the CA in `trusted` (PEM) that matches the key. Raises `ValueError` for bad PEM or no match."""
+    def parse(cls, trusted_pem: bytes, key_pem: bytes) -> Authority:
+        """Return the CA in `trusted_pem` that matches the key. Raises `ValueError` for bad PEM or no match."""
         key = load_pem_private_key(key_pem, None)
-        for certificate in x509.load_pem_x509_certificates(trusted):
+        for certificate in x509.load_pem_x509_certificates(trusted_pem):
             if isinstance(key, ec.EllipticCurvePrivateKey) and key.public_key() == certificate.public_key():
-                return cls(CertifiedKey(certificate, key), trusted)
+                return cls(CertifiedKey(certificate, key), trusted_pem)
         raise ValueError("the CA key matches no certificate in ca.pem")
 
     @classmethod
@@ -156,19 +158,19 @@ class Authority:
         Raises:
             Invalid: the name, the role, the prefixes or the number of days is not allowed.
         """
-        if role not in ("", *tls_identity.ROLES) or (is_read_only and role not in ("", tls_identity.READ_ONLY)):
+        if role not in ("", *tls_identity.ROLES) or (is_read_only and role not in ("", tls_identity.ROLE_READ_ONLY)):
             raise Invalid(
                 f"cannot issue a certificate with role {role[:40]!r}", hint="use " + ", ".join(tls_identity.ROLES)
             )
-        if bool(prefixes) != (role == tls_identity.JOB) or not all(prefixes):
+        if bool(prefixes) != (role == tls_identity.ROLE_JOB) or not all(prefixes):
             raise Invalid("the role `job` requires non-empty key prefixes, and no other role accepts any")
-        if not _CLIENT_NAME.fullmatch(name):
+        if not _CLIENT_NAME_PATTERN.fullmatch(name):
             raise Invalid(f"invalid client name {name[:80]!r}", hint="use 1 to 63 letters, digits, spaces and ._@-")
         if not 0 < days <= CLIENT_DAYS_MAX:
             raise Invalid(f"invalid validity period of {days:g} days", hint=f"use up to {CLIENT_DAYS_MAX} days")
-        subject = subject_name(name, tls_identity.READ_ONLY if is_read_only else role)
+        subject = subject_name(name, tls_identity.ROLE_READ_ONLY if is_read_only else role)
         alt_names = [x509.UniformResourceIdentifier(tls_identity.prefix_uri(prefix)) for prefix in prefixes]
-        return self._issue(subject, [CLIENT_AUTH], alt_names, days, not_before) + self.trusted
+        return self._issue(subject, [CLIENT_AUTH], alt_names, days, not_before) + self.trusted_pem
 
     def issue_job(self, host_id: str, job_id: str, serial: int, prefixes: Sequence[str]) -> bytes:
         """Issue a job's certificate, and return a PEM bundle like that of `issue_client`.
@@ -179,7 +181,8 @@ class Authority:
         uris = [*map(tls_identity.prefix_uri, prefixes), tls_identity.grant_uri(host_id, job_id)]
         alt_names = [x509.UniformResourceIdentifier(uri) for uri in uris]
         return (
-            self._issue(subject_name(job_id, tls_identity.JOB), [CLIENT_AUTH], alt_names, serial=serial) + self.trusted
+            self._issue(subject_name(job_id, tls_identity.ROLE_JOB), [CLIENT_AUTH], alt_names, serial=serial)
+            + self.trusted_pem
         )
 
     def issue_member(
@@ -189,17 +192,17 @@ class Authority:
 
         `names` holds the node's name under `NODE_DOMAIN`. Raises `Invalid` for a malformed ID.
         """
-        if not _MEMBER_ID.fullmatch(id):
+        if not _MEMBER_ID_PATTERN.fullmatch(id):
             raise Invalid(f"invalid member ID {id[:80]!r}", hint="use 1 to 63 letters, digits and :._@[]-")
         alt_names = [x509.DNSName(name) for name in names]
         return self._issue(
-            subject_name(id, tls_identity.MEMBER), [SERVER_AUTH, CLIENT_AUTH], alt_names, days, not_before
+            subject_name(id, tls_identity.OU_RAFT_MEMBER), [SERVER_AUTH, CLIENT_AUTH], alt_names, days, not_before
         )
 
     def issue_service(self, service: str) -> bytes:
         """Issue the server certificate of a platform service, and return it with its key as PEM."""
         name = service_tls.server_name(service)
-        return self._issue(subject_name(name, tls_identity.SERVICE), [SERVER_AUTH], [x509.DNSName(name)])
+        return self._issue(subject_name(name, tls_identity.OU_PLATFORM_SERVICE), [SERVER_AUTH], [x509.DNSName(name)])
 
     def _issue(
         self,
@@ -227,19 +230,21 @@ def ensure_node(directory: Path, host_id: str, names: Sequence[str]) -> bool:
     Authority.ensure(directory)
     with _locked(directory):
         authority = Authority.open(directory)  # under the lock, because a rotation may be replacing it
-        server, member = server_file(directory), member_file(directory)
-        is_server_old = not _is_certificate_current(server, authority, names=names)
-        if is_server_old:
-            write_durably(server, authority.issue_server(names), mode=0o600)
+        server_path, member_path = server_file(directory), member_file(directory)
+        is_server_stale = not _is_certificate_current(server_path, authority, names=names)
+        if is_server_stale:
+            write_durably(server_path, authority.issue_server(names), mode=0o600)
         node_names = [name for name in names if name.endswith(tls_identity.NODE_DOMAIN)]
-        if is_member_old := not _is_certificate_current(member, authority, names=node_names, common_name=host_id):
-            write_durably(member, authority.issue_member(host_id, names=node_names), mode=0o600)
+        if is_member_stale := not _is_certificate_current(
+            member_path, authority, names=node_names, common_name=host_id
+        ):
+            write_durably(member_path, authority.issue_member(host_id, names=node_names), mode=0o600)
         _ensure_services(directory, authority)
-    return is_server_old or is_member_old
+    return is_server_stale or is_member_stale
 
 
 def _ensure_services(directory: Path, authority: Authority) -> None:
-    """Bring each platform service's directory up to date. Jobs mount these, so only the files are ever replaced."""
+    """Update each platform service's directory. Jobs mount these, so only the files are ever replaced."""
     bundle = authority_file(directory).read_bytes()
     for service in service_tls.PLATFORM_SERVICES:
         service_dir = directory / service_tls.SERVICES_DIR / service
@@ -278,18 +283,18 @@ def _is_certificate_current(
 
 def generate(directory: Path) -> dict[str, str]:
     """Return the fields of a `hostd.types.NewAuthority`. Nothing is written."""
-    new_ca, probe = Authority.create().signer, Authority.open(directory).issue_member("rotation-probe")
+    new_ca, probe_pem = Authority.create().signer, Authority.open(directory).issue_member("rotation-probe")
     return {
         "certificate": new_ca.certificate_pem.decode(),
         "key": new_ca.key_pem.decode(),
-        "probe_certificate": probe.decode(),
+        "probe_certificate": probe_pem.decode(),
     }
 
 
 def rotate(directory: Path, step: str, certificate: bytes, key: bytes = b"") -> None:
     """Run the step `trust`, `switch` or `drop` for a new CA (PEM). Call `ensure_node` afterwards.
 
-    Each step replaces one file atomically and can be repeated. Only `switch` needs the key.
+    Each step replaces one file atomically and is safe to retry. Only `switch` needs the key.
 
     Raises:
         Conflict: the previous step has not run for this CA.
@@ -299,10 +304,10 @@ def rotate(directory: Path, step: str, certificate: bytes, key: bytes = b"") -> 
     certificate = new_certificate.public_bytes(Encoding.PEM)
     with _locked(directory):
         authority = Authority.open(directory)
-        is_trusted = new_certificate in x509.load_pem_x509_certificates(authority.trusted)
+        is_trusted = new_certificate in x509.load_pem_x509_certificates(authority.trusted_pem)
         if step == "trust":
             if not is_trusted:
-                write_durably(authority_file(directory), authority.trusted + certificate, mode=0o600)
+                write_durably(authority_file(directory), authority.trusted_pem + certificate, mode=0o600)
         elif step == "switch" and is_trusted:
             Authority.parse(certificate, key)
             write_durably(directory / "ca.key", key, mode=0o600)
@@ -320,14 +325,14 @@ def expiry(path: Path) -> datetime:
 def main(arguments: Sequence[str]) -> int:
     """Run one of these commands, and return an exit status.
 
-    node DIR HOST NAME...              ensure the node's certificates; print a line if any was issued
+    node DIR HOST NAME...              ensure the node's certificates, and print a line if any was issued
     job DIR HOST JOB SERIAL PREFIX...  print a job's bundle
     generate DIR                       print a new CA as JSON
     rotate DIR STEP HOST NAME...       run a rotation step for the CA that is read from standard input
     """
-    command, directory, *rest = arguments
+    command, directory, *command_args = arguments
     if command == "job":
-        host_id, job_id, serial, *prefixes = rest
+        host_id, job_id, serial, *prefixes = command_args
         bundle = Authority.ensure(Path(directory)).issue_job(host_id, job_id, int(serial), prefixes)
         sys.stdout.write(bundle.decode())
     elif command == "generate":
@@ -335,13 +340,15 @@ def main(arguments: Sequence[str]) -> int:
     elif command == "rotate":
         new_authority = json.load(sys.stdin)  # not on the command line, where `ps` would show the key
         try:
-            rotate(Path(directory), rest[0], new_authority["certificate"].encode(), new_authority["key"].encode())
+            rotate(
+                Path(directory), command_args[0], new_authority["certificate"].encode(), new_authority["key"].encode()
+            )
         except Conflict as error:
             sys.stderr.write(error.message)
             return error.exit_code
-        ensure_node(Path(directory), rest[1], rest[2:])
-    elif ensure_node(Path(directory), rest[0], rest[1:]):
-        sys.stdout.write("certificates for " + ", ".join(rest) + "\n")
+        ensure_node(Path(directory), command_args[1], command_args[2:])
+    elif ensure_node(Path(directory), command_args[0], command_args[1:]):
+        sys.stdout.write("certificates for " + ", ".join(command_args) + "\n")
     return 0
 
 

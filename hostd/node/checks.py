@@ -13,13 +13,13 @@ from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.conditions import Conditions
 from hostd.config import Config
-from hostd.runtime.cgroup.tree import CgroupStep, Memory, read_file, stat_value
+from hostd.runtime.cgroup.tree import CgroupStep, MemoryCapacity, read_file, stat_value
 from hostd.types import MIB, Condition
 
-RESOURCE_INTERVAL_S = 2.0
+RESOURCE_CHECK_INTERVAL_S = 2.0
 OOM_HOLD_S = 15.0
 """How long an OOM kill counts as pressure. The kill itself frees memory, so the usage alone would flap."""
-STORE_INTERVAL_S = 3.0
+STORE_CHECK_INTERVAL_S = 3.0
 STORE_GRACE_S = 5.0
 """How long the store may fail before that is reported. An election or a restart of the store takes less."""
 _STORE_TIMEOUT_S = 2.0
@@ -31,7 +31,7 @@ _INODES_RESERVE = 10_000
 _HYSTERESIS_PERCENT = 2
 
 
-def disk_condition(config: Config, disk: os.statvfs_result, previous: Condition | None) -> Condition | None:
+def disk_condition(config: Config, disk: os.statvfs_result, previous_condition: Condition | None) -> Condition | None:
     """Return the condition of the state directory's file system, given the previous condition.
 
     Usage above `gc_disk_high_percent` is a warning. Placement is blocked when less than 5 % and less than 2 GiB (or
@@ -42,8 +42,8 @@ def disk_condition(config: Config, disk: os.statvfs_result, previous: Condition 
     if disk.f_flag & os.ST_RDONLY:
         return Condition("disk", f"{subject} is read-only.", f"Check `dmesg` there for I/O errors. {drain_hint}", True)
     hint = f"Run `hostd df` and `hostd gc` on {node}, or enlarge the disk. {drain_hint}"
-    slack_percent = _HYSTERESIS_PERCENT if previous else 0
-    reserve_factor = 1.25 if previous and previous.blocks_placement else 1.0
+    hysteresis_percent = _HYSTERESIS_PERCENT if previous_condition else 0
+    reserve_factor = 1.25 if previous_condition and previous_condition.blocks_placement else 1.0
     free_bytes = disk.f_bavail * disk.f_frsize
     size_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + free_bytes  # as df(1) counts
     conditions = []
@@ -55,7 +55,7 @@ def disk_condition(config: Config, disk: os.statvfs_result, previous: Condition 
             continue
         used_percent = 100 * (size - free) / size
         is_critical = free < min(reserve, size / 20) * reserve_factor
-        if is_critical or used_percent > high_percent - slack_percent:
+        if is_critical or used_percent > high_percent - hysteresis_percent:
             conditions.append(
                 Condition("disk", f"{subject} is {used_percent:.0f} % full: {text} free.", hint, is_critical)
             )
@@ -63,7 +63,12 @@ def disk_condition(config: Config, disk: os.statvfs_result, previous: Condition 
 
 
 def memory_condition(
-    node: str, memory: Memory, stalled_percent: float, *, had_oom_kill: bool, previous: Condition | None
+    node: str,
+    memory: MemoryCapacity,
+    stalled_percent: float,
+    *,
+    had_oom_kill: bool,
+    previous_condition: Condition | None,
 ) -> Condition | None:
     """Return the condition of the memory available to jobs. `stalled_percent` is the memory PSI `full avg10`.
 
@@ -71,12 +76,12 @@ def memory_condition(
     Otherwise one app could take a node out of service.
     """
     available_percent = 100 * memory.available_bytes / max(1, memory.size_bytes)
-    low_percent = 5 + (_HYSTERESIS_PERCENT if previous else 0)
+    low_percent = 5 + (_HYSTERESIS_PERCENT if previous_condition else 0)
     if had_oom_kill:
         reason = "the kernel killed jobs that were within their own limits"
     elif available_percent < low_percent and memory.available_bytes < 1024 * MIB:
         reason = f"{memory.available_bytes // MIB} of {memory.size_bytes // MIB} MiB are available"
-    elif available_percent < 3 * low_percent and stalled_percent > (5 if previous else 10):
+    elif available_percent < 3 * low_percent and stalled_percent > (5 if previous_condition else 10):
         reason = f"all processes waited for memory {stalled_percent:.0f} % of the time"
     else:
         return None
@@ -92,18 +97,20 @@ class NodeChecks:
         self._cgroups = cgroups
         self._conditions = conditions
         self._oom_kill_at_s = -math.inf
-        self._was_memory_short = False
+        self._was_memory_low = False
 
     def record_host_oom_kill(self) -> None:
         """Record that a job lost a process although it was within its own memory limit."""
         self._oom_kill_at_s = clock.monotonic_s()
 
-    def memory(self) -> Memory:
-        """Return the memory of the machine, or of a cgroup above all jobs if less is available there."""
+    def memory(self) -> MemoryCapacity:
+        """Return the memory of the host, or of a cgroup above all jobs if less is available there."""
         text = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
-        machine = Memory(stat_value(text, "MemTotal") * 1024, stat_value(text, "MemAvailable") * 1024)
-        limits = [memory for memory in self._cgroups.shared_memory_limits() if memory.size_bytes < machine.size_bytes]
-        return min([machine, *limits], key=lambda memory: memory.available_bytes)
+        host_memory = MemoryCapacity(stat_value(text, "MemTotal") * 1024, stat_value(text, "MemAvailable") * 1024)
+        limits = [
+            memory for memory in self._cgroups.shared_memory_limits() if memory.size_bytes < host_memory.size_bytes
+        ]
+        return min([host_memory, *limits], key=lambda memory: memory.available_bytes)
 
     async def watch_resources(self) -> None:
         """Check disk and memory until cancelled."""
@@ -111,7 +118,7 @@ class NodeChecks:
             disk = os.statvfs(self._config.state_dir)
             self._conditions.set("disk", disk_condition(self._config, disk, self._conditions.get("disk")))
             self._check_memory()
-            await asyncio.sleep(RESOURCE_INTERVAL_S)
+            await asyncio.sleep(RESOURCE_CHECK_INTERVAL_S)
 
     def _check_memory(self) -> None:
         match = re.search(r"^full avg10=([\d.]+)", read_file("/proc/pressure/memory"), re.MULTILINE)
@@ -120,11 +127,11 @@ class NodeChecks:
             self.memory(),
             float(match[1]) if match else 0.0,
             had_oom_kill=clock.monotonic_s() - self._oom_kill_at_s < OOM_HOLD_S,
-            previous=self._conditions.get("memory"),
+            previous_condition=self._conditions.get("memory"),
         )
-        if (condition is not None) == self._was_memory_short:  # two samples in a row must agree
+        if (condition is not None) == self._was_memory_low:  # two samples in a row must agree
             self._conditions.set("memory", condition)
-        self._was_memory_short = condition is not None
+        self._was_memory_low = condition is not None
 
     async def watch_store(self, registry_error: Callable[[], str]) -> None:
         """Check access to the store until cancelled. `registry_error` returns the last lease renewal error, if any."""
@@ -142,7 +149,7 @@ class NodeChecks:
                     self._conditions.set("store", Condition("store", message, hint, blocks_placement=True))
                 else:
                     failing_since_s = min(failing_since_s, clock.monotonic_s())
-                await asyncio.sleep(STORE_INTERVAL_S / 3 if error else STORE_INTERVAL_S)
+                await asyncio.sleep(STORE_CHECK_INTERVAL_S / 3 if error else STORE_CHECK_INTERVAL_S)
 
     async def _probe_store(self, store: Store) -> str:
         """Return the error from accessing the store, or an empty string on success."""

@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 async def remove_leftovers(config: Config) -> None:
-    """Remove everything that belongs to this node except its data. The daemon must not be running."""
+    """Remove this node's processes, kernel objects and runtime files. The daemon must not be running."""
     try:
         spawner = await Spawner.open(config.run_dir, may_start=False)
     except ServiceError:
@@ -39,6 +39,6 @@ async def remove_leftovers(config: Config) -> None:
 
 def _kill_orphans(config: Config) -> None:
     """Kill the processes that a dead spawner left running outside the jobs' cgroups."""
-    adoption.kill_stragglers(config.run_dir)
+    adoption.kill_pre_exec_processes(config.run_dir)
     while process := adoption.find_command(command_prefix(config), any_executable=True):
         adoption.kill(process)

@@ -63,9 +63,9 @@ def locked(config: Config) -> Iterator[None]:
     with (config.state_dir / "hostd.lock").open("a+") as file:
         if not try_lock(file):
             file.seek(0)
-            owner = file.read().strip() or "unknown"
+            owner_pid = file.read().strip() or "unknown"
             raise AlreadyExists(
-                f"hostd is already running for {config.state_dir} (pid {owner})", hint="see `hostd status`"
+                f"hostd is already running for {config.state_dir} (pid {owner_pid})", hint="see `hostd status`"
             )
         file.truncate(0)
         with contextlib.suppress(OSError):  # on a full disk, the lock still works without the pid

@@ -22,24 +22,24 @@ from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid
 from hostd.runtime.spawner import adoption
 from hostd.runtime.spawner.client import Spawner
-from hostd.runtime.spawner.messages import AdoptionInfo, Exited, Listing, SpawnRequest
+from hostd.runtime.spawner.messages import AdoptionInfo, ProcessExit, SpawnerListing, SpawnRequest
 
 log = logging.getLogger(__name__)
 
-NAME = "discovery"
+PROCESS_ID = "discovery"
 _BACKOFF_MIN_S, _BACKOFF_MAX_S, _BACKOFF_RESET_S = 0.2, 5.0, 60.0
 _STOP_TIMEOUT_S = 10.0
 
 
 def command_prefix(config: Config) -> tuple[str, ...]:
     """Return the start of the daemon's command line, which identifies it regardless of its other settings."""
-    id = self_update.store_version(config)
-    python = str(self_update.directory(id) / "bin/python3") if id else sys.executable
+    version_id = self_update.store_version(config)
+    python = str(self_update.directory(version_id) / "bin/python3") if version_id else sys.executable
     return (python, "-I", "-m", "discovery.daemon", f"--state-dir={config.discovery_state_dir}")
 
 
 def find_pid(config: Config) -> int:
-    """Return the pid of this node's discovery daemon, whichever version it runs; 0 if there is none."""
+    """Return the pid of this node's discovery daemon, whichever version it runs, or 0 if there is none."""
     process = adoption.find_command(command_prefix(config), any_executable=True)
     if process is None:
         return 0
@@ -62,14 +62,14 @@ def command(config: Config) -> tuple[str, ...]:
 
 
 def _member_flags(config: Config) -> tuple[str, ...]:
-    """Return the flags that make the daemon a Raft member, or a proxy for the configured external store."""
+    """Return the flags that configure the daemon as a Raft member, or as a proxy for the external store."""
     if not config.store:
         return (f"--tls-ca={config.tls_dir / 'ca.pem'}", f"--tls-cert={config.member_pem}")
     return (f"--members={config.store}", f"--tls-ca={config.store_ca}", f"--tls-cert={config.store_cert}")
 
 
 def _api_flags(config: Config) -> tuple[str, ...]:
-    """Return the flags that make the daemon serve its API over TCP."""
+    """Return the flags that enable the daemon's API over TCP."""
     if not config.discovery_api:
         return ()
     host, _, port = config.discovery_api.rpartition(":")
@@ -84,7 +84,9 @@ def _api_flags(config: Config) -> tuple[str, ...]:
 def _initial_members(config: Config) -> str:
     """Return the last known addresses of the other members. A member with an empty log contacts them."""
     port = config.raft_address.rpartition(":")[2]
-    return ",".join(f"{id}={node.address}:{port}" for id, node in read_nodes(config).items() if id != config.host_id)
+    return ",".join(
+        f"{node_id}={node.address}:{port}" for node_id, node in read_nodes(config).items() if node_id != config.host_id
+    )
 
 
 def log_path(config: Config) -> Path:
@@ -102,10 +104,10 @@ class DiscoveryProcess:
         self._should_run = True
         self.pid = 0
 
-    def adopt(self, listing: Listing) -> None:
+    def adopt(self, listing: SpawnerListing) -> None:
         """Adopt the daemon if the spawner lists it as running."""
         for child in listing.children:
-            if child.id == NAME and child.state == "running":
+            if child.id == PROCESS_ID and child.state == "running":
                 self.pid = child.pid
 
     def has_current_settings(self) -> bool:
@@ -118,12 +120,12 @@ class DiscoveryProcess:
             return True  # During an update the old store keeps running, and it may not accept the new version's flags.
         return adoption.has_command(self.pid, command(self._config))
 
-    def on_exit(self, exited: Exited) -> None:
+    def on_exit(self, exited: ProcessExit) -> None:
         """Handle the exit of one of the spawner's children."""
-        if exited.id == NAME and self._should_run:
+        if exited.id == PROCESS_ID and self._should_run:
             status = "unknown" if exited.status is None else exited.status
             log.warning("discovery exited with status %s, see %s", status, log_path(self._config))
-        if exited.id == NAME:
+        if exited.id == PROCESS_ID:
             self._exited.set()
 
     async def run(self) -> None:
@@ -136,7 +138,7 @@ class DiscoveryProcess:
                     await self._start()
                 elif not self.has_current_settings():
                     log.info("discovery runs with outdated settings; restarting it")
-                    await self._spawner.signal(NAME, signal.SIGTERM)
+                    await self._spawner.signal(PROCESS_ID, signal.SIGTERM)
                 await self._exited.wait()
             except ServiceError as error:
                 log.error("cannot start discovery: %s", error.message)
@@ -147,15 +149,15 @@ class DiscoveryProcess:
                 await asyncio.sleep(backoff_s)
 
     async def _start(self) -> None:
-        await self._spawner.ack(NAME)
+        await self._spawner.ack(PROCESS_ID)
         self._exited.clear()
         if process := adoption.find_command(command_prefix(self._config), any_executable=True):  # an orphan
             self.pid = process.pid
-            return await self._spawner.adopt(process, NAME, AdoptionInfo())
+            return await self._spawner.adopt(process, PROCESS_ID, AdoptionInfo())
         self._config.discovery_state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         spawned = await self._spawner.spawn(
             SpawnRequest(
-                id=NAME,
+                id=PROCESS_ID,
                 args=command(self._config),
                 env={"PATH": os.environ.get("PATH", os.defpath), "LANG": "C.UTF-8", **MALLOC_ENV}
                 | {"DISCOVERY_INITIAL_MEMBERS": _initial_members(self._config)},  # these change, so they are not flags
@@ -171,12 +173,12 @@ class DiscoveryProcess:
         if not self.pid:
             return
         try:
-            await self._spawner.signal(NAME, signal.SIGTERM)
+            await self._spawner.signal(PROCESS_ID, signal.SIGTERM)
             async with asyncio.timeout(_STOP_TIMEOUT_S):
                 await self._exited.wait()
         except TimeoutError:
             log.warning("discovery did not exit within %g s; killing it", _STOP_TIMEOUT_S)
-            await self._spawner.kill(NAME)
+            await self._spawner.kill(PROCESS_ID)
         except JobNotFound:
             return
-        await self._spawner.ack(NAME)
+        await self._spawner.ack(PROCESS_ID)

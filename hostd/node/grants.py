@@ -30,7 +30,7 @@ READY_TIMEOUT_S = 20.0
 _REQUEST_TIMEOUT_S = 2.0
 _RETRY_DELAY_S = 0.25
 _SWEEP_INTERVAL_S, _SWEEP_RETRY_DELAY_S = 60.0, 1.0
-_PEM = re.compile(rb"-----BEGIN [A-Z ]+-----.*?-----END [A-Z ]+-----\n", re.DOTALL)
+_PEM_BLOCK_PATTERN = re.compile(rb"-----BEGIN [A-Z ]+-----.*?-----END [A-Z ]+-----\n", re.DOTALL)
 
 
 class StoreGrants:
@@ -66,7 +66,7 @@ class StoreGrants:
         deadline_s = clock.monotonic_s() + READY_TIMEOUT_S
         while True:
             try:
-                await self._store.put(self._key(spec.id), f"{serial:X}".encode())
+                await self._store.put(self._grant_key(spec.id), f"{serial:X}".encode())
                 await self._check_listener()
                 break
             except Unavailable:
@@ -80,7 +80,7 @@ class StoreGrants:
         if job_id not in self._granted_ids:
             return  # if the first sweep has not run yet, it will revoke the grant
         try:
-            await self._store.delete(self._key(job_id))
+            await self._store.delete(self._grant_key(job_id))
             self._granted_ids.discard(job_id)
         except ServiceError as error:
             log.info("cannot revoke the grant of job %s, will retry: %s", job_id, error.message)
@@ -105,7 +105,7 @@ class StoreGrants:
 
     async def _sweep(self, active_jobs: Callable[[], Collection[str]]) -> None:
         self._sweep_needed.clear()
-        prefix = self._key("")
+        prefix = self._grant_key("")
         keys = [item.key for item in (await self._store.range(prefix)).items]
         for job_id in (key.removeprefix(prefix) for key in keys):
             if job_id in active_jobs() and job_id not in self._pending_revocations:
@@ -116,7 +116,7 @@ class StoreGrants:
             self._granted_ids.discard(job_id)
             self._pending_revocations.discard(job_id)
 
-    def _key(self, job_id: str) -> str:
+    def _grant_key(self, job_id: str) -> str:
         return f"{tls_identity.GRANTS_PREFIX}{self._host_id}/{job_id}"
 
     async def _check_listener(self) -> None:
@@ -130,7 +130,7 @@ class StoreGrants:
 
 def secret_files(bundle: bytes, uid: int, gid: int) -> tuple[SecretFile, ...]:
     """Split a PEM bundle into certificate, key and CA files owned by the job's user. Raises `Internal`."""
-    parts = _PEM.findall(bundle)
+    parts = _PEM_BLOCK_PATTERN.findall(bundle)
     if len(parts) < 3:
         raise Internal(f"the job's certificate bundle has {len(parts)} PEM blocks, expected at least 3")
     named_parts = zip(("STORE_CERT", "STORE_KEY", "STORE_CA"), (*parts[:2], b"".join(parts[2:])), strict=True)

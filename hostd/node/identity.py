@@ -1,7 +1,7 @@
 """The identity of this node on disk: its random ID, its own key, and whether it has been retired from its cluster.
 
-The name and the address of a node can be reused by another machine. The ID cannot: it is created once, and a machine
-that is rebuilt, or that joins again after it was removed, gets a new one.
+The name and the address of a node can be reused by another node. The ID is created once and never reused. A node that
+is rebuilt, or that joins again after it was removed, gets a new ID.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rootfs.files import sync_dir, write_durably
 _RETIREMENT_REASONS = {
     "removed": "was removed from its cluster",
     "superseded": "belongs to an old generation of its cluster, from before a forced recovery or a restore",
-    "replaced": "was replaced by another machine with the same name",
+    "replaced": "was replaced by another node with the same name",
     "left": "has left its cluster",
 }
 
@@ -75,7 +75,7 @@ async def ensure_key(config: Config) -> str:
     """Return the PEM certificate of this node's own key, creating the pair on first use. Raises `Unavailable`.
 
     Every node holds the key of the cluster's CA, and a removed node keeps it. A certificate from the CA therefore
-    cannot identify a peer at an unknown address. This key never leaves its machine. Other nodes pin its self-signed
+    cannot identify a peer at an unknown address. This key never leaves its node. Other nodes pin its self-signed
     certificate, so neither a wrong clock nor a CA rotation keeps a node from finding its cluster.
     """
     if not config.node_pem.exists():

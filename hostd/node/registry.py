@@ -38,7 +38,7 @@ class Registry:
     """The registry interface. This base class serves hosts without discovery, where registration does nothing."""
 
     last_error = ""
-    """The error from the latest attempt to renew the lease or to register an instance; empty if it succeeded."""
+    """The error from the latest attempt to renew the lease or to register an instance. Empty after a success."""
 
     def register_nowait(self, instance: Instance) -> None:
         """Request the registration of an instance without waiting for it."""
@@ -50,7 +50,7 @@ class Registry:
         """Deregister an instance. After `timeout_s`, return and keep retrying in the background."""
 
     async def instances(self, service: str) -> Sequence[Instance]:
-        """Return the instances of a service on all hosts; empty if discovery is unreachable."""
+        """Return the instances of a service on all hosts, or none if discovery is unreachable."""
         return ()
 
     async def fence(self) -> None:
@@ -68,7 +68,7 @@ class DiscoveryRegistry(Registry):
         save_lease: Callable[[int], Awaitable[None]],
         kill_after: Callable[[float], Awaitable[None]] | None = None,
     ) -> None:
-        """Create a registry. `kill_after(seconds)` sets or resets the timer that kills all singletons."""
+        """Create a registry. `kill_after(delay_s)` sets or resets the timer that kills all singletons."""
         self._store = Store(address, timeout_s=_REQUEST_TIMEOUT_S)
         self._services = Services(address, timeout_s=_REQUEST_TIMEOUT_S)
         self._save_lease = save_lease
@@ -76,10 +76,10 @@ class DiscoveryRegistry(Registry):
         self._lease = 0
         self._kill_after = kill_after
         self._fence_at_s = 0.0
-        self._desired: dict[tuple[str, str], Instance] = {}
-        self._to_deregister: dict[tuple[str, str], None] = {}
-        self._registered: set[tuple[str, str]] = set()
-        self._changed = asyncio.Event()
+        self._desired_instances: dict[tuple[str, str], Instance] = {}
+        self._pending_deregistrations: dict[tuple[str, str], None] = {}
+        self._registered_keys: set[tuple[str, str]] = set()
+        self._change_event = asyncio.Event()
         self._progress_event = asyncio.Event()
         self._is_leaving = False
 
@@ -91,36 +91,36 @@ class DiscoveryRegistry(Registry):
     def register_nowait(self, instance: Instance) -> None:
         """Request the registration of an instance without waiting for it."""
         key = (instance.service, instance.id)
-        self._desired[key] = instance
-        self._to_deregister.pop(key, None)
-        self._registered.discard(key)
-        self._changed.set()
+        self._desired_instances[key] = instance
+        self._pending_deregistrations.pop(key, None)
+        self._registered_keys.discard(key)
+        self._change_event.set()
 
     async def register(self, instance: Instance) -> None:
         """Register an instance, and return once it can be looked up."""
         key = (instance.service, instance.id)
-        if self._desired.get(key) != instance:
+        if self._desired_instances.get(key) != instance:
             self.register_nowait(instance)
-        while key in self._desired and key not in self._registered:
+        while key in self._desired_instances and key not in self._registered_keys:
             await self._progress_event.wait()
 
     async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
         """Deregister an instance. After `timeout_s`, return and keep retrying in the background."""
         key = (service, instance_id)
-        if self._desired.pop(key, None) is None:
+        if self._desired_instances.pop(key, None) is None:
             return
-        self._registered.discard(key)
-        self._to_deregister[key] = None
-        self._changed.set()
+        self._registered_keys.discard(key)
+        self._pending_deregistrations[key] = None
+        self._change_event.set()
         try:
             async with asyncio.timeout(timeout_s):
-                while key in self._to_deregister:
+                while key in self._pending_deregistrations:
                     await self._progress_event.wait()
         except TimeoutError:
             log.warning("cannot deregister %s %s within %g s; still retrying", service, instance_id, timeout_s)
 
     async def instances(self, service: str) -> Sequence[Instance]:
-        """Return the instances of a service on all hosts; empty if discovery is unreachable."""
+        """Return the instances of a service on all hosts, or none if discovery is unreachable."""
         try:
             return await self._services.instances(service)
         except ServiceError:
@@ -135,8 +135,8 @@ class DiscoveryRegistry(Registry):
             raise Unavailable("this host cannot reach the cluster, so another host may be running this singleton job")
 
     def _notify_waiters(self) -> None:
-        progress, self._progress_event = self._progress_event, asyncio.Event()
-        progress.set()
+        progress_event, self._progress_event = self._progress_event, asyncio.Event()
+        progress_event.set()
 
     async def run(self) -> None:
         """Renew the lease and reconcile the registrations until cancelled, or until `leave` is called."""
@@ -160,10 +160,10 @@ class DiscoveryRegistry(Registry):
             self._notify_waiters()
             try:
                 async with asyncio.timeout(_RETRY_DELAY_S if failing_since_s else _RENEW_INTERVAL_S):
-                    await self._changed.wait()
+                    await self._change_event.wait()
             except TimeoutError:
                 continue
-            self._changed.clear()
+            self._change_event.clear()
             if failing_since_s:
                 await asyncio.sleep(_RETRY_DELAY_S)
 
@@ -179,34 +179,34 @@ class DiscoveryRegistry(Registry):
                 self._fence_at_s = started_at_s
                 with contextlib.suppress(Unavailable):
                     await self.fence()
-                self._registered.clear()
+                self._registered_keys.clear()
                 self._lease = 0
         lease = await self._store.lease_grant(LEASE_TTL_S)
         await self._save_lease(lease)
         self._lease, self._fence_at_s = lease, started_at_s + FENCE_AFTER_S
 
     async def _reconcile(self) -> None:
-        for service, instance_id in list(self._to_deregister):
+        for service, instance_id in list(self._pending_deregistrations):
             await self._services.deregister(service, instance_id)
-            self._to_deregister.pop((service, instance_id), None)
+            self._pending_deregistrations.pop((service, instance_id), None)
             self._notify_waiters()
-        for key, instance in list(self._desired.items()):
-            if key in self._registered or self._desired.get(key) is not instance:
+        for key, instance in list(self._desired_instances.items()):
+            if key in self._registered_keys or self._desired_instances.get(key) is not instance:
                 continue
             try:
                 await self._services.register(instance, lease=self._lease)
             except LeaseNotFound:
                 self._lease = 0
-                self._registered.clear()
-                self._changed.set()
+                self._registered_keys.clear()
+                self._change_event.set()
                 return
             except Invalid as error:  # a retry cannot succeed, and must not block the other instances
                 log.error("discovery rejected instance %s %s: %s", instance.service, instance.id, error.message)
-                self._desired.pop(key, None)
+                self._desired_instances.pop(key, None)
                 self._notify_waiters()
                 continue
-            if self._desired.get(key) is instance:
-                self._registered.add(key)
+            if self._desired_instances.get(key) is instance:
+                self._registered_keys.add(key)
             self._notify_waiters()
         if self._old_lease:
             with contextlib.suppress(LeaseNotFound):
@@ -215,7 +215,7 @@ class DiscoveryRegistry(Registry):
 
     async def leave(self) -> None:
         """Revoke the lease, which removes all of this host's instances from discovery."""
-        self._desired.clear()
+        self._desired_instances.clear()
         self._is_leaving = True
         if self._lease:
             try:

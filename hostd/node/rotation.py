@@ -4,7 +4,7 @@ Every node must finish a step before any node begins the next:
 
     trust    add the new CA to `ca.pem`
     switch   replace `ca.key`, and reissue the node's certificates
-    drop     remove every other CA from `ca.pem`; listeners close the connections authenticated by those CAs
+    drop     remove every other CA from `ca.pem`, so that listeners close the connections authenticated by those CAs
     verify   check that each listener presents a new certificate and refuses an old one
 
 Invariant: every node trusts the signing CA of every node. `trust` only adds to `ca.pem`, so a rotation to yet another
@@ -26,7 +26,7 @@ import msgspec
 from discovery.client import Store
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from hostd.config import ANY_ADDRESS, Config
-from hostd.node.cluster.join import TOKENS
+from hostd.node.cluster.join import JOIN_TOKENS_PREFIX
 from hostd.node.tls_listener import certificate_names, run_ca, split_address
 from hostd.types import NewAuthority
 
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 _PROBE_TIMEOUT_S = 10.0
 _CLI_TIMEOUT_S = 120.0
-_PING = b"GET /ping HTTP/1.1\r\nHost: probe\r\n\r\n"
+_PING_REQUEST = b"GET /ping HTTP/1.1\r\nHost: probe\r\n\r\n"
 
 
 async def generate(config: Config) -> NewAuthority:
@@ -63,7 +63,7 @@ async def run_step(config: Config, step: str, authority: NewAuthority) -> None:
 
 async def _revoke_tokens(config: Config) -> None:
     async with Store(f"unix://{config.discovery_socket}") as store:
-        for item in (await store.range(TOKENS)).items:
+        for item in (await store.range(JOIN_TOKENS_PREFIX)).items:
             await store.delete(item.key)
 
 
@@ -78,14 +78,14 @@ async def _verify(config: Config, authority: NewAuthority) -> None:
         file.flush()
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     has_raft = config.has_discovery and not config.store
-    for name, listen, request in (
-        ("hostd's API", config.resolve_listen_address(config.api_listen), _PING),
-        ("the store's API", config.discovery_api, _PING),
+    for name, listen_address, request in (
+        ("hostd's API", config.resolve_listen_address(config.api_listen), _PING_REQUEST),
+        ("the store's API", config.discovery_api, _PING_REQUEST),
         # On the Raft port, the server sends the first message.
         ("the Raft port", config.resolve_listen_address(config.raft_address) if has_raft else "", b""),
     ):
-        if listen:
-            host, port = split_address(listen)
+        if listen_address:
+            host, port = split_address(listen_address)
             await check_refused(name, config.host_ip if host == ANY_ADDRESS else host, port, context, request)
 
 

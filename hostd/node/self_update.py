@@ -3,9 +3,9 @@
 A version is one build of the platform. Its ID is a hash of its source, so several versions can share a release
 number (`VERSION`). `vagrant/provision.sh` installs it:
 
-    PREFIX/programs/ID          a virtual environment with the platform's packages, and `source` for other nodes
-    PREFIX/libraries/HASH       the pinned libraries, shared by all versions with the same lock file
-    PREFIX/venv                 a symlink to the boot version: the one that the node starts after a reboot
+    INSTALL_PREFIX/programs/ID          a virtual environment with the platform's packages, and `source` for other nodes
+    INSTALL_PREFIX/libraries/HASH       the pinned libraries, shared by all versions with the same lock file
+    INSTALL_PREFIX/venv                 a symlink to the boot version, which the node starts after a reboot
 
 An installed version is never modified, so the old one still works while the new one is being checked.
 """
@@ -27,8 +27,8 @@ from hostd.config import Config
 from hostd.node import tarstream
 
 _VERSION_DIR = Path(sys.prefix).resolve()
-PREFIX = _VERSION_DIR.parent.parent
-SOURCE = _VERSION_DIR / "source"
+INSTALL_PREFIX = _VERSION_DIR.parent.parent
+SOURCE_DIR = _VERSION_DIR / "source"
 _SPAWNER_MODULES = (
     "child",
     "children",
@@ -49,29 +49,31 @@ SPAWNER_FILES = (
 
 
 def current_version() -> str:
-    """Return the ID of the running version; empty if hostd runs from a checkout."""
+    """Return the ID of the running version, or an empty string if hostd runs from a checkout."""
     return _VERSION_DIR.name if (_VERSION_DIR / ".program").exists() else ""
 
 
-def directory(id: str) -> Path:
+def directory(version_id: str) -> Path:
     """Return a version's directory, which need not exist. Raises `Invalid` for a malformed ID."""
-    if not re.fullmatch(r"[0-9a-f]{12}", id):
-        raise Invalid(f"{id[:40]!r} is not a version ID", hint="`hostd status` shows the ID of the running version")
-    return PREFIX / "programs" / id
+    if not re.fullmatch(r"[0-9a-f]{12}", version_id):
+        raise Invalid(
+            f"{version_id[:40]!r} is not a version ID", hint="`hostd status` shows the ID of the running version"
+        )
+    return INSTALL_PREFIX / "programs" / version_id
 
 
-def is_installed(id: str) -> bool:
+def is_installed(version_id: str) -> bool:
     """Return whether a version is completely installed."""
-    return (directory(id) / ".program").exists()
+    return (directory(version_id) / ".program").exists()
 
 
 def boot_version() -> str:
-    """Return the ID of the version that starts after a reboot; empty if hostd runs from a checkout."""
-    return (PREFIX / "venv").readlink().name if current_version() else ""
+    """Return the ID of the version that starts after a reboot, or an empty string if hostd runs from a checkout."""
+    return (INSTALL_PREFIX / "venv").readlink().name if current_version() else ""
 
 
 def version_of_process(pid: int) -> str:
-    """Return the ID of the version whose interpreter a process runs; empty if there is none."""
+    """Return the ID of the version whose interpreter a process runs, or an empty string if there is none."""
     try:
         executable = Path(f"/proc/{pid}/cmdline").read_bytes().partition(b"\0")[0].decode(errors="replace")
     except OSError:
@@ -108,7 +110,7 @@ def is_spawner_outdated(pid: int) -> bool:
         return False
     spawner_source = directory(spawner_version) / "source"
     try:
-        return any((spawner_source / name).read_bytes() != (SOURCE / name).read_bytes() for name in SPAWNER_FILES)
+        return any((spawner_source / name).read_bytes() != (SOURCE_DIR / name).read_bytes() for name in SPAWNER_FILES)
     except FileNotFoundError:
         return True
 
@@ -121,13 +123,13 @@ def full_version() -> str:
 
 def platform_tag() -> str:
     """Return the Python version, architecture and prefix. Libraries can be copied only if these match."""
-    return f"{sys.version_info.major}.{sys.version_info.minor}-{platform.machine()}-{PREFIX}"
+    return f"{sys.version_info.major}.{sys.version_info.minor}-{platform.machine()}-{INSTALL_PREFIX}"
 
 
 def require_installed() -> None:
     """Raise `Unavailable` unless the running version was installed with its source."""
-    if not SOURCE.is_dir():
-        raise Unavailable(f"hostd's source is not installed in {SOURCE}", hint="install it with `make up`")
+    if not SOURCE_DIR.is_dir():
+        raise Unavailable(f"hostd's source is not installed in {SOURCE_DIR}", hint="install it with `make up`")
 
 
 async def send(request: RequestContext) -> Response:
@@ -136,10 +138,10 @@ async def send(request: RequestContext) -> Response:
     Raises `Unavailable` (hostd runs from a checkout), `Invalid` or `NotFound`.
     """
     require_installed()
-    id = request.path.get("id", current_version())
-    if not is_installed(id):
-        raise NotFound(f"version {id} is not installed on this node")
-    return await tarstream.send(request, directory(id), "source", "--exclude=__pycache__", "--zstd")
+    version_id = request.path.get("id", current_version())
+    if not is_installed(version_id):
+        raise NotFound(f"version {version_id} is not installed on this node")
+    return await tarstream.send(request, directory(version_id), "source", "--exclude=__pycache__", "--zstd")
 
 
 async def send_libraries(request: RequestContext) -> Response:

@@ -36,7 +36,7 @@ def check(state_dir: Path) -> int | None:
     Raises:
         Conflict: the format number is missing, damaged or newer than `CURRENT_FORMAT`.
     """
-    # Test for state first. In the other order, a concurrent first start would look like state without a number.
+    # Test for state first. In the other order, a concurrent first start would be mistaken for unversioned state.
     has_state = any((state_dir / name).exists() for name in _STATE_ENTRIES)
     path = state_dir / _FORMAT_FILE
     try:
@@ -54,32 +54,32 @@ def check(state_dir: Path) -> int | None:
             f"{path} is damaged: it does not contain a format number",
             hint=f"if this version of hostd was the last to run on this node, run `echo {CURRENT_FORMAT} > {path}`",
         )
-    if (number := int(text)) > CURRENT_FORMAT:
+    if (format_number := int(text)) > CURRENT_FORMAT:
         raise Conflict(
-            f"{state_dir} has state format {number}, but this version of hostd supports only formats "
+            f"{state_dir} has state format {format_number}, but this version of hostd supports only formats "
             f"up to {CURRENT_FORMAT}",
             hint="install the version that last ran on this node, or a newer one",
         )
-    return number
+    return format_number
 
 
 def initialize(state_dir: Path) -> None:
     """Check a state directory, and create it with the current format number if it is new. Raises `Conflict`."""
     if check(state_dir) is None:
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _write(state_dir, CURRENT_FORMAT)
+        _write_format(state_dir, CURRENT_FORMAT)
 
 
 def migrate(state_dir: Path) -> None:
     """Convert a state directory to the current format. The caller must hold the node's lock. Raises `Conflict`."""
-    for number in range(check(state_dir) or CURRENT_FORMAT, CURRENT_FORMAT):
-        log.info("migrating %s from format %d to %d", state_dir, number, number + 1)
-        MIGRATIONS[number](state_dir)
-        _write(state_dir, number + 1)
+    for format_number in range(check(state_dir) or CURRENT_FORMAT, CURRENT_FORMAT):
+        log.info("migrating %s from format %d to %d", state_dir, format_number, format_number + 1)
+        MIGRATIONS[format_number](state_dir)
+        _write_format(state_dir, format_number + 1)
 
 
-def _write(state_dir: Path, number: int) -> None:
-    write_durably(state_dir / _FORMAT_FILE, f"{number}\n".encode())
+def _write_format(state_dir: Path, format_number: int) -> None:
+    write_durably(state_dir / _FORMAT_FILE, f"{format_number}\n".encode())
 
 
 def main() -> int:

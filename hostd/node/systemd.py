@@ -11,7 +11,7 @@ import logging
 import os
 import socket
 
-READY, STOPPING = "READY=1", "STOPPING=1"
+STATE_READY, STATE_STOPPING = "READY=1", "STOPPING=1"
 _log = logging.getLogger(__name__)
 
 
@@ -23,7 +23,7 @@ class SystemdNotifier:
         self._address = "\0" + address[1:] if address.startswith("@") else address
 
     def notify(self, state: str) -> None:
-        """Send a state such as `READY`. Failures are logged."""
+        """Send a state such as `STATE_READY`. Failures are logged."""
         if not self._address:
             return
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:

@@ -30,16 +30,16 @@ RENEWAL_INTERVAL_S = 6 * 3600.0
 _CA_TIMEOUT_S = 60.0
 
 
-def split_address(listen: str) -> tuple[str, int]:
+def split_address(listen_address: str) -> tuple[str, int]:
     """Split ADDRESS:PORT into host and port. An empty string gives port 0."""
-    host, _, port = listen.rpartition(":")
+    host, _, port = listen_address.rpartition(":")
     return host.strip("[]"), int(port or 0)
 
 
 def certificate_names(config: Config) -> list[str]:
     """Return the alternative names for the node's certificate: its addresses, its host name and its ID."""
-    listens = (config.resolve_listen_address(config.api_listen), config.discovery_api)
-    hosts = [split_address(listen)[0] for listen in listens if listen]
+    listen_addresses = (config.resolve_listen_address(config.api_listen), config.discovery_api)
+    hosts = [split_address(listen_address)[0] for listen_address in listen_addresses if listen_address]
     listen_hosts = [host for host in hosts if host not in (ANY_ADDRESS, "::")]
     gateways = [config.gateway] if config.discovery_api else []
     names = [socket.gethostname(), identity.node_uuid(config) + tls_identity.NODE_DOMAIN]
@@ -57,16 +57,25 @@ def authorize_with(is_node: Callable[[asyncio.Transport], bool]) -> Authorize:
                 or it belongs to a removed node.
         """
         certificate = tls_identity.peer_certificate(transport_of(request)) or {}
-        name, units = tls_identity.common_name(certificate), tls_identity.units_of(certificate)
+        name, organizational_units = (
+            tls_identity.common_name(certificate),
+            tls_identity.organizational_units_of(certificate),
+        )
         is_read = request.scope.get("method") in ("GET", "HEAD")  # a WebSocket has no method
-        if units == (tls_identity.MEMBER,) and not is_node(transport_of(request)):
+        if organizational_units == (tls_identity.OU_RAFT_MEMBER,) and not is_node(transport_of(request)):
             raise Forbidden(f"{name or '?'} is not a node of this cluster", hint="`hostd nodes` lists the nodes")
-        if units not in ((), (tls_identity.CONTROLLER,), (tls_identity.READ_ONLY,), (tls_identity.MEMBER,)):
+        if organizational_units not in (
+            (),
+            (tls_identity.ROLE_CONTROLLER,),
+            (tls_identity.ROLE_READ_ONLY,),
+            (tls_identity.OU_RAFT_MEMBER,),
+        ):
             raise Forbidden(
-                f"the certificate of {name or '?'} is for discovery only (role {', '.join(units)[:40]!r})",
+                f"the certificate of {name or '?'} is for discovery only "
+                f"(role {', '.join(organizational_units)[:40]!r})",
                 hint="run `hostd tls client NAME` on the host to create one for hostd",
             )
-        if units == (tls_identity.READ_ONLY,) and not is_read:
+        if organizational_units == (tls_identity.ROLE_READ_ONLY,) and not is_read:
             raise Forbidden(
                 f"the certificate of {name or '?'} is read-only",
                 hint="run `hostd tls client NAME` on the host to create one with full access",
@@ -137,13 +146,13 @@ def is_rotating(config: Config) -> bool:
 
 async def load_server_context(config: Config) -> ReloadingContext:
     """Return the API's TLS context, issuing the certificates first if necessary. Raises `Unavailable`."""
-    authority = config.tls_dir / "ca.pem"
-    services = (config.tls_dir / SERVICES_DIR / name / CERTIFICATE_FILE for name in PLATFORM_SERVICES)
-    if all(path.exists() for path in (config.member_pem, *services)):
+    ca_file = config.tls_dir / "ca.pem"
+    service_files = (config.tls_dir / SERVICES_DIR / name / CERTIFICATE_FILE for name in PLATFORM_SERVICES)
+    if all(path.exists() for path in (config.member_pem, *service_files)):
         with contextlib.suppress(OSError):  # a file may have been truncated by a power failure
-            return reloading_server_context(authority, server_pem(config))
+            return reloading_server_context(ca_file, server_pem(config))
     await ensure_certificate(config)
-    return reloading_server_context(authority, server_pem(config))
+    return reloading_server_context(ca_file, server_pem(config))
 
 
 @contextlib.asynccontextmanager
@@ -172,8 +181,8 @@ async def listen(
                 ) from error
             log.info("serving the API with mutual TLS on %s port %d", host, bound_port)
         async with asyncio.TaskGroup() as group:
-            renewal = group.create_task(maintain_certificates(config))
+            renewal_task = group.create_task(maintain_certificates(config))
             try:
                 yield bound_port
             finally:
-                renewal.cancel()
+                renewal_task.cancel()

@@ -23,26 +23,26 @@ from discovery.wire.http.client import HttpClient
 from hostd.config import Config
 from hostd.node import self_update
 from hostd.node.identity import node_uuid
-from hostd.types import UPDATES, Strict
+from hostd.types import UPDATES_PREFIX, StrictStruct
 from rootfs.files import try_lock, write_durably
 
 log = logging.getLogger(__name__)
 
-CLUSTER_VERSION = UPDATES + "version"
+CLUSTER_VERSION_KEY = UPDATES_PREFIX + "version"
 """The ID of the last version whose rollout completed. A failed rollout returns to it."""
-PENDING = UPDATES + "pending/"
+PENDING_UPDATES_PREFIX = UPDATES_PREFIX + "pending/"
 """Key prefix. For each node UUID, it holds the ID of the version that the node must switch to as soon as it can."""
-LOCK = UPDATES + "lock"
+UPDATE_LOCK_KEY = UPDATES_PREFIX + "lock"
 """The name of the node that is restarting, under a lease."""
-_INSTANCES = "/discoverd/instances/hostd/"
+_HOST_INSTANCES_PREFIX = "/discoverd/instances/hostd/"
 PROBE_TIMEOUT_S = 3.0
 _POLL_INTERVAL_S, _RETRY_DELAY_S = 3.0, 60.0
 
-Outcome = Literal["running", "updated", "postponed", "rolled-back", "failed"]
+UpdateOutcome = Literal["running", "updated", "postponed", "rolled-back", "failed"]
 
 
-class UpdateRequest(Strict, frozen=True, kw_only=True):
-    """A request to switch a node to a version. Repeating a request with the same `id` has no effect."""
+class UpdateRequest(StrictStruct, frozen=True, kw_only=True):
+    """A request to switch a node to a version. It is safe to retry with the same `id`."""
 
     id: str
     version_id: str
@@ -58,7 +58,7 @@ class UpdateAttempt(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str = ""
     version_id: str = ""
-    outcome: Outcome = "failed"
+    outcome: UpdateOutcome = "failed"
     steps: tuple[str, ...] = ()
     error: str = ""
 
@@ -86,9 +86,9 @@ def save_attempt(config: Config, attempt: UpdateAttempt) -> None:
 
 
 def last_attempt(config: Config) -> UpdateAttempt:
-    """Return the last update since boot; an empty `UpdateAttempt` if there was none."""
+    """Return the last update since boot, or an empty `UpdateAttempt` if there was none."""
     try:
-        # Test the lock first. In the other order, an update that ends in between would look killed.
+        # Test the lock first. In the other order, an update that ends in between would be reported as killed.
         with _lock_file(config).open("a") as lock:
             is_updater_running = not try_lock(lock)
         attempt = msgspec.json.decode((config.run_dir / "update.json").read_bytes(), type=UpdateAttempt)
@@ -145,12 +145,12 @@ async def check_store(config: Config) -> None:
     Raises `ServiceError`.
     """
     async with open_store(config) as store:
-        await store.get(CLUSTER_VERSION)
+        await store.get(CLUSTER_VERSION_KEY)
 
 
 async def host_lease(store: Store, node_id: str) -> int:
-    """Return the lease under which a node and its jobs are registered; 0 if there is none. Raises `ServiceError`."""
-    instance = await store.get(_INSTANCES + node_id)
+    """Return the lease under which a node and its jobs are registered, or 0. Raises `ServiceError`."""
+    instance = await store.get(_HOST_INSTANCES_PREFIX + node_id)
     return instance.lease if instance else 0
 
 
@@ -163,16 +163,16 @@ async def keep_registered(store: Store, node_id: str) -> None:
         await asyncio.sleep(1)
 
 
-def is_needed_for_quorum(node_id: str, voters: set[str], healthy: set[str]) -> bool:
+def is_needed_for_quorum(node_id: str, voters: set[str], healthy_ids: set[str]) -> bool:
     """Return whether the other healthy voters are too few for a quorum.
 
-    A sole voter is exempt: postponing would not help, so writes wait for its restart.
+    A sole voter is exempt, because postponing would not help. Writes wait for its restart.
     """
-    return len(voters) > 1 and node_id in voters and len(healthy & voters - {node_id}) <= len(voters) // 2
+    return len(voters) > 1 and node_id in voters and len(healthy_ids & voters - {node_id}) <= len(voters) // 2
 
 
 async def quorum_blockers(config: Config) -> list[str]:
-    """Return the voters that must recover before this node's store may restart; empty if it may restart now."""
+    """Return the voters that must recover before this node's store may restart, if there are any."""
     try:
         await check_store(config)
         async with HttpClient(f"unix://{config.discovery_socket}", timeout_s=PROBE_TIMEOUT_S) as client:
@@ -180,30 +180,30 @@ async def quorum_blockers(config: Config) -> list[str]:
     except ServiceError:
         return []  # this member is not part of a quorum, and the update may fix that
     voters = {member.id for member in store_status.members if member.is_voter}
-    healthy = {config.host_id}
+    healthy_ids = {config.host_id}
 
     async def probe(node_id: str) -> None:
         with contextlib.suppress(ServiceError):
-            async with HttpClient(node_address(config, node_id), timeout_s=2 * PROBE_TIMEOUT_S) as node:
-                await node.request("GET", "/update/store")
-            healthy.add(node_id)
+            async with HttpClient(node_address(config, node_id), timeout_s=2 * PROBE_TIMEOUT_S) as node_client:
+                await node_client.request("GET", "/update/store")
+            healthy_ids.add(node_id)
 
-    await asyncio.gather(*map(probe, voters - healthy))
-    return sorted(voters - healthy) if is_needed_for_quorum(config.host_id, voters, healthy) else []
+    await asyncio.gather(*map(probe, voters - healthy_ids))
+    return sorted(voters - healthy_ids) if is_needed_for_quorum(config.host_id, voters, healthy_ids) else []
 
 
 async def catch_up(config: Config) -> None:
-    """Apply each update that is recorded for this node under `PENDING`, until cancelled."""
+    """Apply each update that is recorded for this node under `PENDING_UPDATES_PREFIX`, until cancelled."""
     if not self_update.current_version():
         return
-    key = PENDING + node_uuid(config)
+    key = PENDING_UPDATES_PREFIX + node_uuid(config)
     async with open_store(config) as store:
         async for event in store.watch(key):
             while event.is_current or (event.key == key and event.value):
                 try:
-                    if event.is_current and await store.get(CLUSTER_VERSION) is None:  # the cluster's first start
+                    if event.is_current and await store.get(CLUSTER_VERSION_KEY) is None:  # the cluster's first start
                         with contextlib.suppress(TransactionFailed):
-                            await store.create(CLUSTER_VERSION, self_update.boot_version().encode())
+                            await store.create(CLUSTER_VERSION_KEY, self_update.boot_version().encode())
                     if not await _advance_pending_update(config, store, key):
                         break
                 except (ServiceError, OSError) as error:
@@ -213,25 +213,27 @@ async def catch_up(config: Config) -> None:
 
 async def _advance_pending_update(config: Config, store: Store, key: str) -> bool:
     """Take the next step of the pending update, and return whether one is still pending."""
-    pending = await store.get(key)
-    if pending is None:
+    pending_item = await store.get(key)
+    if pending_item is None:
         return False
-    target, current = pending.value.decode(), await status(config)
-    prefix = f"pending-{pending.mod_revision}-"
-    is_same_request = current.last_attempt.id.startswith(prefix)
-    if current.last_attempt.outcome == "running":
+    target_version, update_status = pending_item.value.decode(), await status(config)
+    request_id_prefix = f"pending-{pending_item.mod_revision}-"
+    is_same_request = update_status.last_attempt.id.startswith(request_id_prefix)
+    if update_status.last_attempt.outcome == "running":
         return True
-    if current.running_version == current.boot_version == target or (
-        is_same_request and current.last_attempt.outcome == "rolled-back"
+    if update_status.running_version == update_status.boot_version == target_version or (
+        is_same_request and update_status.last_attempt.outcome == "rolled-back"
     ):
         # A version that failed its checks is not tried again. The `version` condition reports the difference.
-        await store.remove(key, mod_revision=pending.mod_revision)
+        await store.remove(key, mod_revision=pending_item.mod_revision)
         return False
-    if is_same_request and current.last_attempt.outcome == "failed":
-        log.warning("the update to version %s failed and will be retried: %s", target, current.last_attempt.error)
+    if is_same_request and update_status.last_attempt.outcome == "failed":
+        log.warning(
+            "the update to version %s failed and will be retried: %s", target_version, update_status.last_attempt.error
+        )
         await asyncio.sleep(_RETRY_DELAY_S)
-        if await store.get(key) != pending:
+        if await store.get(key) != pending_item:
             return True
-    if current.running_version != target or not await quorum_blockers(config):
-        await start(config, UpdateRequest(id=prefix + secrets.token_hex(4), version_id=target))
+    if update_status.running_version != target_version or not await quorum_blockers(config):
+        await start(config, UpdateRequest(id=request_id_prefix + secrets.token_hex(4), version_id=target_version))
     return True

@@ -26,10 +26,10 @@ from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS
 from hostd.runtime.spawner import adoption
 from hostd.runtime.spawner.adoption import PidHandle
-from hostd.runtime.spawner.children import make_pipe
+from hostd.runtime.spawner.children import create_output_pipe
 from hostd.runtime.spawner.client import ProcessStep
 from hostd.runtime.spawner.connection import close_fds
-from hostd.runtime.spawner.messages import JOB_NAMESPACES, AdoptionInfo, ExecRequest, Spawned, SpawnRequest
+from hostd.runtime.spawner.messages import JOB_NAMESPACES, AdoptionInfo, ExecRequest, SpawnedProcess, SpawnRequest
 from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import ExecSpec, JobSpec, SecretFile
 
@@ -53,13 +53,13 @@ class GrantIssuer(Protocol):
     async def undo(self, job_id: str) -> None: ...
 
 
-class NoStore:
+class NullGrantIssuer:
     """The `GrantIssuer` of a host that offers jobs no access to the store."""
 
     url = ""
 
     async def apply(self, spec: JobSpec) -> tuple[SecretFile, ...]:
-        """Raise `InvalidSpec` if the spec asks for store access."""
+        """Raise `InvalidSpec` if the spec requests store access."""
         if spec.store_prefixes:
             raise InvalidSpec(
                 "store_prefixes: this host does not offer jobs access to the store",
@@ -85,14 +85,14 @@ class LaunchRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Launched:
-    """A running job, or one that is paused before execve because its spec asks for a terminal or stdin.
+class LaunchedJob:
+    """A running job, or one that is paused before execve because its spec requests a terminal or stdin.
 
     The caller must close `fds`. After a restart of hostd, pass `network` to `NetworkStep.reconcile` and `uid_base` to
     `UidAllocator.reserve`.
     """
 
-    fds: Spawned
+    fds: SpawnedProcess
     network: NetworkState
     is_waiting: bool
     uid_base: int = 0
@@ -100,30 +100,30 @@ class Launched:
 
 @dataclass(frozen=True, kw_only=True)
 class Launcher:
-    """The launch steps of this host. `proxy_env` is passed to jobs that ask for the host's proxy variables."""
+    """The launch steps of this host. `proxy_env` is passed to jobs that request the host's proxy variables."""
 
     cgroups: CgroupStep
     network: NetworkStep
     files: FilesStep
     process: ProcessStep
     seccomp: SeccompCache
-    users: UidAllocator = field(default_factory=UidAllocator)
-    grants: GrantIssuer = field(default_factory=NoStore)
+    uid_allocator: UidAllocator = field(default_factory=UidAllocator)
+    grants: GrantIssuer = field(default_factory=NullGrantIssuer)
     nameserver: str = ""
     proxy_env: Mapping[str, str] = field(default_factory=dict)
 
-    async def launch(self, spec: JobSpec) -> Launched:
+    async def launch(self, spec: JobSpec) -> LaunchedJob:
         """Run all steps, undoing them on failure. Raises `LaunchFailed` or another `ServiceError`."""
         user_of(spec)  # Reject an invalid user before the first step.
         capabilities, policy_capabilities = _resolve_capabilities(spec)
         seccomp_path = str(self.seccomp.path_for(policy_capabilities))
-        async with contextlib.AsyncExitStack() as undo:
-            undo.push_async_callback(_undo_step, "cgroup", spec.id, self.cgroups.undo)
+        async with contextlib.AsyncExitStack() as undo_stack:
+            undo_stack.push_async_callback(_undo_step, "cgroup", spec.id, self.cgroups.undo)
             with _step("cgroup"):
                 cgroup = await self.cgroups.apply(spec.id, spec.resources)
-            undo.callback(self.users.release, spec.id)
-            uid_base = 0 if spec.user_namespace == "host" else self.users.allocate(spec.id)
-            undo.push_async_callback(_undo_step, "network", spec.id, self.network.undo)
+            undo_stack.callback(self.uid_allocator.release, spec.id)
+            uid_base = 0 if spec.user_namespace == "host" else self.uid_allocator.allocate(spec.id)
+            undo_stack.push_async_callback(_undo_step, "network", spec.id, self.network.undo)
             with _step("network"):
                 network = await self.network.apply(
                     spec.id,
@@ -134,10 +134,10 @@ class Launcher:
                     has_network_capabilities=not NETWORK_CAPABILITIES.isdisjoint(policy_capabilities),
                     uid_base=uid_base,
                 )
-            undo.push_async_callback(_undo_step, "grants", spec.id, self.grants.undo)
+            undo_stack.push_async_callback(_undo_step, "grants", spec.id, self.grants.undo)
             with _step("grants"):
                 grant_files = await self.grants.apply(spec)
-            undo.push_async_callback(_undo_step, "files", spec.id, self.files.undo)
+            undo_stack.push_async_callback(_undo_step, "files", spec.id, self.files.undo)
             with _step("files"):
                 hostname = spec.hostname or spec.id
                 files = await self.files.apply(
@@ -146,11 +146,11 @@ class Launcher:
                     nameserver=self.nameserver,
                     ip=network.ip,
                     uid_base=uid_base,
-                    cgroups=cgroup.view,
+                    cgroups=cgroup.visible_dirs,
                 )
                 for device in filter(None, (files.device, *files.volume_devices)):
                     self.cgroups.limit_disk(spec.id, spec.resources, device)
-            undo.push_async_callback(_undo_step, "process", spec.id, self.process.discard)
+            undo_stack.push_async_callback(_undo_step, "process", spec.id, self.process.discard)
             with _step("process"):
                 env = environment(spec, network.host_ports, self.proxy_env, self.grants.url)
                 request = spawn_request(spec, cgroup, network, files, capabilities, seccomp_path, env, uid_base)
@@ -159,10 +159,10 @@ class Launcher:
                     request, record_path=self.files.write_record(spec.id, _RECORD_ENCODER.encode(record))
                 )
                 fds = await self._spawn(request)
-            undo.pop_all()
-        return Launched(fds=fds, network=network, is_waiting=request.starts_paused, uid_base=uid_base)
+            undo_stack.pop_all()
+        return LaunchedJob(fds=fds, network=network, is_waiting=request.starts_paused, uid_base=uid_base)
 
-    async def _spawn(self, request: SpawnRequest) -> Spawned:
+    async def _spawn(self, request: SpawnRequest) -> SpawnedProcess:
         """Spawn the job's process, and adopt it if the spawner dies after starting it.
 
         Raises:
@@ -173,7 +173,7 @@ class Launcher:
         pipes: dict[str, int] = {}
         try:
             for name in ("stdout", "stderr"):
-                pipes[name] = make_pipe()
+                pipes[name] = create_output_pipe()
             return await self.process.apply(request, list(pipes.values()))
         except JobNotFound as error:  # The job's network namespace was lost with a killed spawner.
             raise SpawnerUnavailable(error.message) from error
@@ -193,11 +193,11 @@ class Launcher:
         return adoption.find_job(self.cgroups.pids(job_id))
 
     async def adopt(
-        self, job_id: str, handle: PidHandle, network: NetworkState, uid_base: int, names: Sequence[str]
-    ) -> Spawned:
+        self, job_id: str, handle: PidHandle, network: NetworkState, uid_base: int, stream_names: Sequence[str]
+    ) -> SpawnedProcess:
         """Register a job that an earlier spawner started, and return its streams. Takes ownership of `handle`."""
         _LOG.info("job %s is still running: adopting process %d", job_id, handle.pid)
-        streams = adoption.open_streams(handle.pid, names)
+        streams = adoption.open_streams(handle.pid, stream_names)
         try:
             info = AdoptionInfo(network.netns_name or "", uid_base, 0, streams)
             return await self.process.adopt(job_id, handle, info)
@@ -256,7 +256,7 @@ class Launcher:
             )
         ]
         if failures[:2] == [None, None]:  # Otherwise a process may still be running with these UIDs.
-            self.users.release(job_id)
+            self.uid_allocator.release(job_id)
         for failure in failures:
             if failure is not None:
                 raise failure
@@ -284,8 +284,8 @@ def _step(name: str) -> Iterator[None]:
             error.message, hint=error.hint, step=name, substep=error.detail.get("step", ""), **detail
         ) from error
     except (OSError, Internal) as error:
-        number = getattr(error, "errno", None) or 0
-        raise LaunchFailed(f"{name}: {error}", step=name, errno=number) from error
+        error_number = getattr(error, "errno", None) or 0
+        raise LaunchFailed(f"{name}: {error}", step=name, errno=error_number) from error
 
 
 async def _undo_step(step: str, job_id: str, undo: Callable[[str], Awaitable[None]]) -> Exception | None:
@@ -326,7 +326,7 @@ def proxy_variables(host_env: Mapping[str, str], *, include_credentials: bool) -
 def environment(
     spec: JobSpec, port_numbers: Sequence[int], proxy_env: Mapping[str, str], store_url: str = ""
 ) -> dict[str, str]:
-    """Return the job's environment. Later sources win: defaults, proxy and store, the spec, then the ports."""
+    """Return the job's environment. In increasing precedence: defaults, proxy and store, spec, ports."""
     env = {"PATH": DEFAULT_PATH, "HOME": "/root" if user_of(spec)[0] == 0 else "/"}
     env["HOSTNAME"] = spec.hostname or spec.id
     if spec.has_tty:

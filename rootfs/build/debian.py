@@ -12,10 +12,11 @@ import collections
 import os
 import shutil
 import subprocess
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from rootfs.errors import ImageBuildFailed, OutOfSpace
+from rootfs.types import ReportProgress
 
 # Run in new PID and mount namespaces, so that killing the build also removes its processes and mounts.
 _ISOLATION_COMMAND = ("setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -58,8 +59,6 @@ chroot "$root" apt-get install -qq "$@"
 rm "$root/usr/sbin/policy-rc.d"
 """
 
-Progress = Callable[[str], None]
-
 
 class DebianInstaller:
     """Installs packages of one Debian release from the given sources.list lines."""
@@ -70,7 +69,7 @@ class DebianInstaller:
         self._apt_options = (*_APT_OPTIONS, *apt_options)
 
     def build_tree(
-        self, packages: Sequence[str], lower_trees: Sequence[Path], scratch: Path, progress: Progress
+        self, packages: Sequence[str], lower_trees: Sequence[Path], scratch: Path, progress: ReportProgress
     ) -> Path:
         """Install `packages` on top of `lower_trees` (bottom first) and return the new tree, inside `scratch`.
 
@@ -81,8 +80,8 @@ class DebianInstaller:
         root, tree, work_dir, empty_dir = (scratch / name for name in ("root", "tree", "work", "empty"))
         for directory in (root, tree, work_dir, empty_dir):
             directory.mkdir()
-        lower = ":".join(map(str, reversed(lower_trees))) or str(empty_dir)
-        overlay = [str(root), lower, str(tree), str(work_dir)]
+        lower_dirs = ":".join(map(str, reversed(lower_trees))) or str(empty_dir)
+        overlay_arguments = [str(root), lower_dirs, str(tree), str(work_dir)]
         settings = "".join(f"{line};\n" for line in self._apt_options)
         if lower_trees:
             script, arguments = _OVERLAY_SCRIPT + _INSTALL_SCRIPT, list(packages)
@@ -93,24 +92,24 @@ class DebianInstaller:
             arguments += [
                 *(f"--aptopt={line}" for line in self._apt_options),
                 self.suite,
-                overlay[0],
+                overlay_arguments[0],
                 *self._source_lines,
             ]
         environment = {name: value for name, value in os.environ.items() if name != "TMPDIR"}
         environment |= {"LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
         environment |= {"APT_SETTINGS": settings, "DPKG_SETTINGS": _DPKG_SETTINGS}
         output_tail = _run_with_progress(
-            [*_ISOLATION_COMMAND, "sh", "-c", script, "sh", *overlay, *arguments], environment, progress
+            [*_ISOLATION_COMMAND, "sh", "-c", script, "sh", *overlay_arguments, *arguments], environment, progress
         )
         if output_tail:
             text = "\n  ".join(["failed to install Debian packages:", *output_tail])
             if any("No space left" in line for line in output_tail):
                 raise OutOfSpace(text, hint="free some disk space, then try again")
-            raise ImageBuildFailed(text, hint="check that `apt-get update` works on this machine")
+            raise ImageBuildFailed(text, hint="check that `apt-get update` works on this host")
         return tree
 
 
-def _run_with_progress(command: list[str], environment: dict[str, str], progress: Progress) -> list[str]:
+def _run_with_progress(command: list[str], environment: dict[str, str], progress: ReportProgress) -> list[str]:
     """Run a command and report its steps as progress. Return its last lines of output if it failed, else []."""
     output_tail: collections.deque[str] = collections.deque(["(no output)"], maxlen=15)
     with subprocess.Popen(

@@ -1,8 +1,8 @@
-"""Build the platform's images with mmdebstrap and this machine's Debian sources. Requires root on Debian.
+"""Build the platform's images with mmdebstrap and this host's Debian sources. Requires root on Debian.
 
 Each layer is cached by its inputs in a directory that nodes and tests share, so only the first build takes minutes.
-The same inputs give the same digest. A layer enters the cache atomically. Builds may run concurrently: when two need
-the same layer, one builds it and the other waits.
+The same inputs give the same digest. A layer enters the cache atomically. Builds may run concurrently. If two need
+the same layer, the second waits for the first to build it.
 """
 
 from __future__ import annotations
@@ -27,15 +27,14 @@ from rootfs.errors import ImageBuildFailed, OutOfSpace
 from rootfs.files import sync_dir, try_lock
 from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore, digest_file
-from rootfs.types import DEBIAN_SUITE, StoredImage, StoredLayer, digest_hex
+from rootfs.types import DEBIAN_SUITE, ReportProgress, StoredImage, StoredLayer, digest_hex
 
 CACHE_DIR = Path("/var/cache/hostd/images")
 _FREE_MIN_BYTES = 4 * 1024**3
 _CACHED_LAYERS_PER_KIND = 8
-_APPS_IMAGE = "stack"
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_STACK_IMAGE = "stack"
+_BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _BUILD_THREADS = 3  # Debian packages, Python code and downloads
-Progress = Callable[[str], None]
 
 
 def build_images(
@@ -43,7 +42,7 @@ def build_images(
     cache_dir: Path = CACHE_DIR,
     repo_or_site_packages: Path | None = None,
     names: Iterable[str] | None = None,
-    progress: Progress = print,
+    progress: ReportProgress = print,
     *,
     suite: str = DEBIAN_SUITE,
     ignore_cache: bool = False,
@@ -51,7 +50,7 @@ def build_images(
     """Build the named images (all if `None`) into the store at `store_dir` and return them.
 
     `repo_or_site_packages` is the directory that holds the platform's Python packages, by default the running ones.
-    `suite` is the Debian release to build on, which may differ from this machine's. `ignore_cache` rebuilds cached
+    `suite` is the Debian release to build on, which may differ from this host's. `ignore_cache` rebuilds cached
     layers to pick up the newest Debian packages.
 
     Raises:
@@ -64,23 +63,23 @@ def build_images(
     code_root = repo_or_site_packages or Path(__file__).resolve().parents[2]
     store = ImageStore(store_dir)
     with _BuildCache.open(cache_dir, progress) as cache, store.prevent_gc():
-        return _Build(cache, code_root, progress, suite=suite, ignore_cache=ignore_cache).run(store, names)
+        return _ImageBuild(cache, code_root, progress, suite=suite, ignore_cache=ignore_cache).run(store, names)
 
 
 class _BuildCache:
     """Built layers by cache key: `<key>.tar.zst` and its metadata `<key>.json`, which is written last."""
 
-    def __init__(self, path: Path, scratch: Path, progress: Progress) -> None:
+    def __init__(self, path: Path, scratch: Path, progress: ReportProgress) -> None:
         self.path = path
         self.scratch = scratch
         self.used_keys: set[str] = set()
         self._progress = progress
         # Trees are not synced to disk, so they are valid for one boot only.
-        self._trees = path / "trees" / _BOOT_ID.read_text().strip()
+        self._trees_dir = path / "trees" / _BOOT_ID_FILE.read_text().strip()
 
     @classmethod
     @contextmanager
-    def open(cls, path: Path, progress: Progress) -> Iterator[_BuildCache]:
+    def open(cls, path: Path, progress: ReportProgress) -> Iterator[_BuildCache]:
         path.mkdir(parents=True, exist_ok=True)
         with (path / ".lock").open("w") as lock_file:
             if try_lock(lock_file):  # No other build is running.
@@ -124,7 +123,7 @@ class _BuildCache:
     def tree(self, key: str, layer: StoredLayer) -> Path:
         """Return the directory with a layer's files, unpacking the layer if necessary."""
         with self.lock(f"tree-{key}"):
-            tree = self._trees / digest_hex(layer.digest)
+            tree = self._trees_dir / digest_hex(layer.digest)
             if not tree.exists():
                 staging_dir = Path(tempfile.mkdtemp(dir=self.scratch))
                 unpack(self.file(key), staging_dir, digest=layer.digest)
@@ -134,13 +133,13 @@ class _BuildCache:
     def add_tree(self, layer: StoredLayer, tree: Path) -> None:
         """Move a layer's tree into the cache, so that other layers can be built on it."""
         tree.chmod(0o755)
-        self._trees.mkdir(parents=True, exist_ok=True)
-        tree.rename(self._trees / digest_hex(layer.digest))
+        self._trees_dir.mkdir(parents=True, exist_ok=True)
+        tree.rename(self._trees_dir / digest_hex(layer.digest))
 
     def prune(self) -> None:
         """Remove unused trees and all but the newest layers of each kind. Every code change adds a layer."""
         layers = [self.get(key) for key in self.used_keys]
-        used_trees = {self._trees / digest_hex(layer.digest) for layer in layers if layer}
+        used_trees = {self._trees_dir / digest_hex(layer.digest) for layer in layers if layer}
         for tree in self.path.glob("trees/*/*"):
             if tree not in used_trees:
                 shutil.rmtree(tree)
@@ -157,11 +156,11 @@ class _BuildCache:
 
     def put(self, key: str, build: Callable[[Path], StoredLayer]) -> StoredLayer:
         """Call `build` to write a layer file, and add that file to the cache."""
-        temporary = self.scratch / f"{key}.tar.zst"
-        layer = build(temporary)
-        with temporary.open("rb") as file:
+        temporary_file = self.scratch / f"{key}.tar.zst"
+        layer = build(temporary_file)
+        with temporary_file.open("rb") as file:
             os.fsync(file.fileno())
-        temporary.replace(self.file(key))
+        temporary_file.replace(self.file(key))
         metadata_file = self.scratch / f"{key}.json"
         metadata_file.write_bytes(msgspec.json.encode(layer))
         metadata_file.replace(self.path / metadata_file.name)
@@ -175,15 +174,15 @@ def _preserve_previous_stack(store: ImageStore, layers: list[StoredLayer]) -> No
     Existing releases refer to its layers. Without an image that refers to them, they would be garbage collected.
     """
     for image in store.images():
-        if image.name == _APPS_IMAGE and image.layers != tuple(layers):
+        if image.name == _STACK_IMAGE and image.layers != tuple(layers):
             store.set_image(f"{image.name}-{digest_hex(image.digest)[:12]}", image.layers, image.config)
 
 
-class _Build:
+class _ImageBuild:
     """One run of `build_images`. Builds independent layers in parallel."""
 
     def __init__(
-        self, cache: _BuildCache, code_root: Path, progress: Progress, *, suite: str, ignore_cache: bool
+        self, cache: _BuildCache, code_root: Path, progress: ReportProgress, *, suite: str, ignore_cache: bool
     ) -> None:
         self._cache = cache
         self._code_root = code_root
@@ -193,7 +192,7 @@ class _Build:
         self._debian = DebianInstaller(
             suite, [source.line() for source in sources.for_suite(suite)], sources.apt_options()
         )
-        self._keys: dict[str, str] = {}
+        self._keys_by_digest: dict[str, str] = {}
         self._finished_labels: list[str] = []
         self._layer_count = 0
 
@@ -226,14 +225,14 @@ class _Build:
         ]
         layers = [futures[ancestor.name, kind].result() for ancestor, kind in parts if (ancestor.name, kind) in futures]
         for layer in layers:
-            key = self._keys[layer.digest]
+            key = self._keys_by_digest[layer.digest]
             source = self._cache.file(key)
             if not store.has_blob(layer.digest):
                 if digest_file(source) != layer.digest:
                     self._cache.evict(key)
                     raise ImageBuildFailed(f"cached layer {source} is corrupt and was evicted", hint="build again")
                 store.add_blob(source, layer.digest, layer.size_bytes)
-        if name == _APPS_IMAGE:
+        if name == _STACK_IMAGE:
             _preserve_previous_stack(store, layers)
         image = store.set_image(name, layers, recipes.image_config(self._recipes, name))
         size_mib = sum(layer.size_bytes for layer in layers) / 2**20
@@ -250,7 +249,7 @@ class _Build:
             duration_format = "" if layer else " in {:.1f} s"
             layer = layer or self._cache.put(key, build)
         self._cache.used_keys.add(key)
-        self._keys[layer.digest] = key
+        self._keys_by_digest[layer.digest] = key
         self._finished_labels.append(label)
         self._report(f"{label}: {layer.size_bytes / 2**20:.1f} MiB" + duration_format.format(monotonic() - started_s))
         return layer
@@ -259,9 +258,9 @@ class _Build:
 
     def _package_layer(self, recipe: Recipe, lower_layers: list[Future[StoredLayer]]) -> StoredLayer:
         layers = [future.result() for future in lower_layers]
-        packages = recipes.packages_key(self._recipes, recipe.name, self._debian.suite, os.uname().machine)
+        packages_key = recipes.packages_key(self._recipes, recipe.name, self._debian.suite, os.uname().machine)
         # A layer is only valid on the exact layer that it was built on, so that digest is part of the key.
-        key = "-".join([recipe.name, packages, *(digest_hex(layer.digest)[:12] for layer in layers[-1:])])
+        key = "-".join([recipe.name, packages_key, *(digest_hex(layer.digest)[:12] for layer in layers[-1:])])
 
         def build(target: Path) -> StoredLayer:
             free_bytes = shutil.disk_usage(self._cache.scratch).free
@@ -269,7 +268,7 @@ class _Build:
                 message = f"{self._cache.path} has only {free_bytes / 2**30:.1f} GiB free"
                 raise OutOfSpace(message, hint="building needs about 4 GiB; free some disk space")
             scratch = Path(tempfile.mkdtemp(dir=self._cache.scratch, prefix=f"{recipe.name}-"))
-            trees = [self._cache.tree(self._keys[layer.digest], layer) for layer in layers]
+            trees = [self._cache.tree(self._keys_by_digest[layer.digest], layer) for layer in layers]
             self._report(f"{recipe.name}: Debian {self._debian.suite}, {len(recipe.packages)} packages requested")
             tree = self._debian.build_tree(
                 recipe.packages, trees, scratch, lambda text: self._report(f"{recipe.name}: {text}")
@@ -310,7 +309,7 @@ class _Build:
 
         def build(target: Path) -> StoredLayer:
             self._report(f"deps: compiling {len(versions)} Python distributions")
-            tree = self._cache.tree(self._keys[base_layer.digest], base_layer)
+            tree = self._cache.tree(self._keys_by_digest[base_layer.digest], base_layer)
             files = python_layers.deps_files(python_layers.for_python_in(tree, distributions, self._cache.scratch))
             return layer_tar.from_files(python_layers.with_bytecode(files, tree), target)
 
@@ -321,7 +320,7 @@ class _Build:
         key = f"code-{recipes.cache_key('code', base_layer.digest, python_layers.hash_files(files))}"
 
         def build(target: Path) -> StoredLayer:
-            tree = self._cache.tree(self._keys[base_layer.digest], base_layer)
+            tree = self._cache.tree(self._keys_by_digest[base_layer.digest], base_layer)
             return layer_tar.from_files(python_layers.with_bytecode(files, tree), target)
 
         return self._layer("code", key, build, can_be_outdated=False)

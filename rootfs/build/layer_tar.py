@@ -1,7 +1,7 @@
 """Write zstd-compressed layer tars from a directory tree or a list of files.
 
-The output is reproducible: owners are numeric, and times are whole seconds (zero in `from_files`). Devices, logs,
-caches and machine-specific files are excluded.
+For reproducible output, owners are numeric and times are whole seconds (zero in `from_files`). Devices, logs,
+caches and host-specific files are excluded.
 
 Source: OCI image-spec `layer.md` (whiteouts), tar(5).
 """
@@ -27,7 +27,7 @@ _EXCLUDED_PATHS = re.compile(
     r"|etc/(resolv\.conf|hostname|apt/apt\.conf\.d/99mmdebstrap|machine-id|\.pwd\.lock)"
     r"|var/log/.+\.log|var/cache/(apt/.+|ldconfig/.+|debconf/.+-old)|var/lib/(dpkg/.+-old|apt/lists/.+)"
 )
-_DOCUMENTATION = re.compile(r"usr/share/((man|locale|info)/|doc/[^/]+/(?!copyright$))")
+_DOCUMENTATION_PATHS = re.compile(r"usr/share/((man|locale|info)/|doc/[^/]+/(?!copyright$))")
 _OPAQUE_XATTR = "trusted.overlay.opaque"
 
 
@@ -35,16 +35,16 @@ class LayerWriter:
     """Writes members to a compressed tar and computes the layer's digests."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._compressed = BlobWriter(file)
+        self._compressed_writer = BlobWriter(file)
         compressor: Any = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, threads=2)
-        self._compressor = compressor.stream_writer(self._compressed, closefd=False)
-        self._uncompressed = BlobWriter(self._compressor)
-        tar_output: Any = self._uncompressed
+        self._compressor = compressor.stream_writer(self._compressed_writer, closefd=False)
+        self._uncompressed_writer = BlobWriter(self._compressor)
+        tar_output: Any = self._uncompressed_writer
         # Stream mode ("w|") would copy its whole buffer on every write.
         self._tar = tarfile.TarFile(fileobj=tar_output, mode="w", format=tarfile.PAX_FORMAT, copybufsize=2**18)
 
     def add(self, member: tarfile.TarInfo, content: IO[bytes] | None = None) -> None:
-        """Add a member without the metadata that differs between machines."""
+        """Add a member without the metadata that differs between hosts."""
         member.uname = member.gname = ""
         member.mtime = int(member.mtime)
         member.pax_headers = {}
@@ -57,24 +57,24 @@ class LayerWriter:
             return
         if member.ischr():
             if (member.devmajor, member.devminor) == (0, 0):
-                self.add(_info(name.removesuffix(path.name) + f".wh.{path.name}", tarfile.REGTYPE, 0o600))
+                self.add(_tar_info(name.removesuffix(path.name) + f".wh.{path.name}", tarfile.REGTYPE, 0o600))
         elif member.isreg():
             with path.open("rb") as content:
                 self.add(member, content)
         else:
             self.add(member)
         if member.isdir() and _OPAQUE_XATTR in os.listxattr(path):
-            self.add(_info(f"{name}/.wh..wh..opq", tarfile.REGTYPE, 0o600))
+            self.add(_tar_info(f"{name}/.wh..wh..opq", tarfile.REGTYPE, 0o600))
 
     def finish(self) -> StoredLayer:
         """Close the tar and return its description."""
         self._tar.close()
         self._compressor.close()
         return StoredLayer(
-            digest=self._compressed.digest,
-            size_bytes=self._compressed.size_bytes,
+            digest=self._compressed_writer.digest,
+            size_bytes=self._compressed_writer.size_bytes,
             media_type=MEDIA_TAR_ZSTD,
-            diff_id=self._uncompressed.digest,
+            diff_id=self._uncompressed_writer.digest,
         )
 
 
@@ -84,7 +84,8 @@ def from_tree(tree: Path, target: Path) -> StoredLayer:
         writer = LayerWriter(file)
         for path in (tree, *_walk(tree)):
             name = str(path.relative_to(tree))
-            is_documentation = _DOCUMENTATION.match(name) and not path.is_dir()  # Some packages expect the directories.
+            # Some packages expect the documentation directories to exist.
+            is_documentation = _DOCUMENTATION_PATHS.match(name) and not path.is_dir()
             if not (is_documentation or _EXCLUDED_PATHS.fullmatch(name)):
                 writer.add_path(path, name)
         return writer.finish()
@@ -97,14 +98,14 @@ def from_files(files: Iterable[tuple[str, bytes | str, int]], target: Path) -> S
     with target.open("wb") as file:
         writer = LayerWriter(file)
         for name in directories:
-            writer.add(_info(name, tarfile.DIRTYPE, 0o755))
+            writer.add(_tar_info(name, tarfile.DIRTYPE, 0o755))
         for name, content, mode in sorted_files:
             if isinstance(content, str):
-                member = _info(name, tarfile.SYMTYPE, 0o777)
+                member = _tar_info(name, tarfile.SYMTYPE, 0o777)
                 member.linkname = content
                 writer.add(member)
             else:
-                member = _info(name, tarfile.REGTYPE, mode)
+                member = _tar_info(name, tarfile.REGTYPE, mode)
                 member.size = len(content)
                 writer.add(member, io.BytesIO(content))
         return writer.finish()
@@ -117,7 +118,7 @@ def _walk(directory: Path) -> Iterator[Path]:
             yield from _walk(path)
 
 
-def _info(name: str, kind: bytes, mode: int) -> tarfile.TarInfo:
+def _tar_info(name: str, kind: bytes, mode: int) -> tarfile.TarInfo:
     member = tarfile.TarInfo(name or ".")
     member.type, member.mode = kind, mode
     return member

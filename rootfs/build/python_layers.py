@@ -59,7 +59,7 @@ def code_files(root: Path) -> list[LayerFile]:
     for name in JOB_CODE_PATHS:
         if not (root / name).exists():
             raise ImageBuildFailed(f"{root} has no {name}", hint="pass the repository or a site-packages directory")
-        files += [(f"{_CODE_ROOT}/{path.relative_to(root)}", *_read(path)) for path in _walk(root / name)]
+        files += [(f"{_CODE_ROOT}/{path.relative_to(root)}", *_content_and_mode(path)) for path in _walk(root / name)]
     return files
 
 
@@ -72,7 +72,7 @@ def _walk(path: Path) -> Iterator[Path]:
         yield path
 
 
-def _read(path: Path) -> tuple[bytes, int]:
+def _content_and_mode(path: Path) -> tuple[bytes, int]:
     return path.read_bytes(), 0o755 if path.stat().st_mode & 0o111 else 0o644
 
 
@@ -83,7 +83,7 @@ def deps() -> list[metadata.Distribution]:
         ImageBuildFailed: A distribution is not installed.
     """
     distributions = []
-    for name in _pins():
+    for name in _pinned_requirements():
         try:
             distributions.append(metadata.distribution(name))
         except metadata.PackageNotFoundError as error:
@@ -92,7 +92,7 @@ def deps() -> list[metadata.Distribution]:
     return distributions
 
 
-def _pins() -> dict[str, str]:
+def _pinned_requirements() -> dict[str, str]:
     """Return each distribution's entry in the lock file (version and hashes), by canonical name."""
     matches = re.finditer(r"^([A-Za-z0-9][A-Za-z0-9._-]*)==(?:.*\\\n)+.*", LOCK_FILE.read_text(), re.MULTILINE)
     return {_canonical_name(match[1]): match[0] for match in matches}
@@ -115,7 +115,7 @@ def for_python_in(
     version = (tree / "usr/bin/python3").readlink().name.removeprefix("python")
     if version == PYTHON_VERSION:
         return list(distributions)
-    pins = _pins()
+    pins = _pinned_requirements()
     binary_names = [
         _canonical_name(dist.name) for dist in distributions if any(file.suffix == ".so" for file in dist.files or [])
     ]
@@ -142,7 +142,7 @@ def deps_files(distributions: Iterable[metadata.Distribution]) -> list[LayerFile
         existing_paths = {name: path for name, path in paths.items() if path.is_file()}
         if not any(name.endswith((".py", ".so")) for name in existing_paths):
             raise ImageBuildFailed(f"{distribution.name} is installed without its files", hint="reinstall it with pip")
-        files += [(f"{_DEPS_ROOT}/{name}", *_read(path)) for name, path in existing_paths.items()]
+        files += [(f"{_DEPS_ROOT}/{name}", *_content_and_mode(path)) for name, path in existing_paths.items()]
     return files
 
 
@@ -184,9 +184,9 @@ def hash_files(files: Iterable[LayerFile]) -> str:
     return digest.hexdigest()
 
 
-def wheel_files(wheel: Wheel, downloads: Path) -> list[LayerFile]:
+def wheel_files(wheel: Wheel, scratch: Path) -> list[LayerFile]:
     """Download a wheel with pip and return the files that the recipe selects. Raises `ImageBuildFailed`."""
-    directory = Path(tempfile.mkdtemp(dir=downloads))
+    directory = Path(tempfile.mkdtemp(dir=scratch))
     requirements_file = directory / "requirements.txt"
     requirements_file.write_text(" ".join([wheel.requirement, *(f"--hash=sha256:{sha256}" for sha256 in wheel.sha256)]))
     _pip(["download", f"--dest={directory}"], requirements_file, wheel.requirement)
@@ -194,7 +194,7 @@ def wheel_files(wheel: Wheel, downloads: Path) -> list[LayerFile]:
     files: list[LayerFile] = []
     with zipfile.ZipFile(wheels[0]) as archive:
         for source, target in wheel.files.items():
-            matches = list(_in_wheel(archive, source, target))
+            matches = list(_selected_wheel_files(archive, source, target))
             if not matches:
                 raise ImageBuildFailed(f"{wheels[0].name} has no {source}")
             files += matches
@@ -211,7 +211,7 @@ def _pip(command: list[str], requirements_file: Path, label: str) -> None:
         raise ImageBuildFailed(text, hint="check that the package index is reachable and has the pinned file")
 
 
-def _in_wheel(archive: zipfile.ZipFile, source: str, target: str) -> Iterator[LayerFile]:
+def _selected_wheel_files(archive: zipfile.ZipFile, source: str, target: str) -> Iterator[LayerFile]:
     for info in archive.infolist():
         is_selected = info.filename == source or (source.endswith("/") and info.filename.startswith(source))
         if is_selected and not info.is_dir():

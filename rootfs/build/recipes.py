@@ -55,22 +55,22 @@ def load(directory: Path = RECIPES_DIR) -> dict[str, Recipe]:
     Raises:
         ImageBuildFailed: A recipe is malformed, or its parent is missing or forms a cycle.
     """
-    by_name = {path.stem: _read(path) for path in sorted(directory.glob("*.toml"))}
+    recipes_by_name = {path.stem: _read_recipe(path) for path in sorted(directory.glob("*.toml"))}
     ordered_recipes: dict[str, Recipe] = {}
 
     def visit(name: str, path: tuple[str, ...]) -> None:
-        if name in path or name not in by_name:
+        if name in path or name not in recipes_by_name:
             raise ImageBuildFailed(f"recipe {path[-1]} extends {name!r}, which is missing or forms a cycle")
-        if by_name[name].extends:
-            visit(by_name[name].extends, (*path, name))
-        ordered_recipes[name] = by_name[name]
+        if recipes_by_name[name].extends:
+            visit(recipes_by_name[name].extends, (*path, name))
+        ordered_recipes[name] = recipes_by_name[name]
 
-    for name in by_name:
+    for name in recipes_by_name:
         visit(name, ())
     return ordered_recipes
 
 
-def _read(path: Path) -> Recipe:
+def _read_recipe(path: Path) -> Recipe:
     try:
         return msgspec.convert({**tomllib.loads(path.read_text()), "name": path.stem}, Recipe)
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
@@ -105,10 +105,10 @@ def image_config(recipes: Mapping[str, Recipe], name: str) -> StoredImageConfig:
     return StoredImageConfig(env=env)
 
 
-def packages_key(recipes: Mapping[str, Recipe], name: str, suite: str, machine: str) -> str:
+def packages_key(recipes: Mapping[str, Recipe], name: str, suite: str, architecture: str) -> str:
     """Return the cache key of an image's package layer. Debian's package updates do not change the key."""
     packages = [recipe.packages for recipe in lineage(recipes, name)]
-    return cache_key("packages", suite, machine, msgspec.json.encode(packages).decode())
+    return cache_key("packages", suite, architecture, msgspec.json.encode(packages).decode())
 
 
 def cache_key(*parts: str) -> str:

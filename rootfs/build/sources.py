@@ -1,7 +1,7 @@
-"""Read this machine's apt configuration, so that images are built from the same Debian archive.
+"""Read this host's apt configuration, so that images are built from the same Debian archive.
 
 Only `main` of Debian's own suites is used: the release, its updates and its security updates. An image may use a
-different release than the machine, from the same archives. Third-party sources are recognized by their suite, their
+different release than the host, from the same archives. Third-party sources are recognized by their suite, their
 signing key and, if apt has downloaded it, the archive's origin. apt's proxy and CA settings are passed on.
 
 Source: sources.list(5), apt.conf(5), os-release(5).
@@ -17,8 +17,10 @@ from pathlib import Path
 
 from rootfs.errors import ImageBuildFailed
 
-_ONE_LINE = re.compile(r"deb\s+(?:\[(?P<options>[^\]]*)\]\s+)?(?P<uri>\S+)\s+(?P<suite>\S+)\s+(?P<components>.+)")
-_NETWORK_OPTIONS = re.compile(r"Acquire::(https?::.*|Retries|ForceIPv[46]) ", re.IGNORECASE)
+_ONE_LINE_PATTERN = re.compile(
+    r"deb\s+(?:\[(?P<options>[^\]]*)\]\s+)?(?P<uri>\S+)\s+(?P<suite>\S+)\s+(?P<components>.+)"
+)
+_NETWORK_OPTION_PATTERN = re.compile(r"Acquire::(https?::.*|Retries|ForceIPv[46]) ", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -37,7 +39,7 @@ class AptSource:
 
 
 def codename(os_release: Path = Path("/etc/os-release")) -> str:
-    """Return the machine's Debian release, such as `bookworm`. Raises `ImageBuildFailed`."""
+    """Return the host's Debian release, such as `bookworm`. Raises `ImageBuildFailed`."""
     fields = dict(line.split("=", 1) for line in os_release.read_text().splitlines() if "=" in line)
     if fields.get("ID", "").strip('"') != "debian" or "VERSION_CODENAME" not in fields:
         raise ImageBuildFailed("building images requires Debian", hint="run this on Debian 12 or newer")
@@ -47,7 +49,7 @@ def codename(os_release: Path = Path("/etc/os-release")) -> str:
 def debian_sources(
     suite: str, apt: Path = Path("/etc/apt"), lists: Path = Path("/var/lib/apt/lists")
 ) -> list[AptSource]:
-    """Return this machine's official Debian sources, in configuration order. Raises `ImageBuildFailed`."""
+    """Return this host's official Debian sources, in configuration order. Raises `ImageBuildFailed`."""
     suites = (suite, f"{suite}-updates", f"{suite}-security", f"{suite}/updates")
     official_sources: list[AptSource] = []
     for source in _read_all_sources(apt):
@@ -63,10 +65,10 @@ def debian_sources(
 
 
 def for_suite(suite: str) -> list[AptSource]:
-    """Return this machine's Debian sources, rewritten for the release `suite`.
+    """Return this host's Debian sources, rewritten for the release `suite`.
 
     Raises:
-        ImageBuildFailed: The machine does not run Debian, or apt has no source for the machine's release.
+        ImageBuildFailed: The host does not run Debian, or apt has no source for the host's release.
     """
     host_suite = codename()
     return [replace(source, suite=source.suite.replace(host_suite, suite)) for source in debian_sources(host_suite)]
@@ -94,7 +96,7 @@ def _read_all_sources(apt: Path) -> Iterator[AptSource]:
 
 def _read_one_line(text: str) -> Iterator[AptSource]:
     for line in text.splitlines():
-        match = _ONE_LINE.fullmatch(line.split("#")[0].strip())
+        match = _ONE_LINE_PATTERN.fullmatch(line.split("#")[0].strip())
         if match:
             options = dict(part.split("=", 1) for part in (match["options"] or "").split() if "=" in part)
             yield AptSource(
@@ -132,4 +134,4 @@ def apt_options() -> list[str]:
         text=True,
         check=True,
     )
-    return [line.rstrip(";") for line in result.stdout.splitlines() if _NETWORK_OPTIONS.match(line)]
+    return [line.rstrip(";") for line in result.stdout.splitlines() if _NETWORK_OPTION_PATTERN.match(line)]

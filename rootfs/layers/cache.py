@@ -27,9 +27,9 @@ from rootfs.layers.stream import UnpackLimits
 from rootfs.layers.unpack import unpack
 from rootfs.types import digest_hex
 
-_SYNCED = "synced"
+_SYNCED_MARKER = "synced"
 _TOUCH_INTERVAL_S = 3600.0
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _log = logging.getLogger(__name__)
 
 GetBlob = Callable[[], Awaitable[Path]]
@@ -41,7 +41,7 @@ class LayerCache:
     def __init__(self, path: Path, *, limits: UnpackLimits | None = None, boot_id: str = "") -> None:
         self.path = path
         self._limits = limits or UnpackLimits()
-        self._boot_id = boot_id or _BOOT_ID.read_text().strip()
+        self._boot_id = boot_id or _BOOT_ID_FILE.read_text().strip()
         self._ready_names: set[str] = set()
         self._locks: dict[str, asyncio.Lock] = {}
         self._threads = ThreadPoolExecutor(max_workers=3, thread_name_prefix="layers")
@@ -59,7 +59,7 @@ class LayerCache:
                 remove_tree(entry)
 
     def _is_marker_valid(self, marker: Path) -> bool:
-        return marker.with_suffix("").is_dir() and marker.read_text() in (_SYNCED, self._boot_id)
+        return marker.with_suffix("").is_dir() and marker.read_text() in (_SYNCED_MARKER, self._boot_id)
 
     def path_of(self, digest: str) -> Path:
         """Return a layer's directory, which may not exist."""
@@ -110,29 +110,29 @@ class LayerCache:
     def _unpack(self, blob: Path, digest: str, limits: UnpackLimits | None) -> None:
         if not blob.is_file():
             raise BlobMissing(f"blob {digest} not found at {blob}")
-        staging = Path(tempfile.mkdtemp(dir=self.path, prefix="new-"))
+        staging_dir = Path(tempfile.mkdtemp(dir=self.path, prefix="new-"))
         try:
-            staging.chmod(0o755)
-            unpack(blob, staging, digest=digest, limits=limits or self._limits)
-            self._publish(staging, digest_hex(digest))
+            staging_dir.chmod(0o755)
+            unpack(blob, staging_dir, digest=digest, limits=limits or self._limits)
+            self._publish(staging_dir, digest_hex(digest))
         except BaseException:
-            remove_tree(staging, _log_removal)
+            remove_tree(staging_dir, _log_removal_failure)
             raise
 
-    def _publish(self, staging: Path, name: str) -> None:
+    def _publish(self, staging_dir: Path, name: str) -> None:
         try:
-            staging.rename(self.path / name)
+            staging_dir.rename(self.path / name)
         except OSError as error:
             if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
                 raise
-            remove_tree(staging)  # A cancelled caller has already published the same content.
+            remove_tree(staging_dir)  # A cancelled caller has already published the same content.
         self._write_marker(name, self._boot_id)
 
     def _write_marker(self, name: str, content: str) -> None:
         marker = self.path / f"{name}.ready"
-        temporary = marker.with_suffix(".writing")
-        temporary.write_text(content)
-        temporary.replace(marker)
+        temporary_file = marker.with_suffix(".writing")
+        temporary_file.write_text(content)
+        temporary_file.replace(marker)
 
     def sync(self) -> None:
         """Sync all layers to disk and update their markers. Blocks."""
@@ -148,7 +148,7 @@ class LayerCache:
             subprocess.run(["sync", "-f", str(self.path)], stdin=subprocess.DEVNULL, check=True)
             for name in unsynced_names:
                 if name in self._ready_names:
-                    self._write_marker(name, _SYNCED)
+                    self._write_marker(name, _SYNCED_MARKER)
         except (OSError, subprocess.CalledProcessError) as error:
             _log.warning("failed to sync layers to disk, will retry after the next unpack: %s", error)
 
@@ -158,7 +158,7 @@ class LayerCache:
         except FileNotFoundError:
             return ""
 
-    async def collect(self, keep: Iterable[str]) -> int:
+    async def remove_unused(self, keep: Iterable[str]) -> int:
         """Remove every layer whose digest is not in `keep`, and return how many were removed.
 
         `keep` must include the layers of all running jobs, or those jobs lose their files.
@@ -200,5 +200,5 @@ def _is_opaque(layer: Path) -> bool:
     return "trusted.overlay.opaque" in os.listxattr(layer)
 
 
-def _log_removal(path: str, error: OSError) -> None:
+def _log_removal_failure(path: str, error: OSError) -> None:
     _log.warning("failed to remove %s, will retry at the next start: %s", path, error)

@@ -1,6 +1,6 @@
 """Look up an image's files in its unpacked layers, without mounting them.
 
-The result is what overlayfs would show: upper layers win, and whiteouts and opaque directories hide lower entries.
+Lookups follow the rules of overlayfs. Upper files, whiteouts and opaque directories hide lower entries.
 Symlinks are resolved inside the image. Each path component is opened with `O_NOFOLLOW` relative to its open parent,
 so no path can escape. All functions block.
 
@@ -21,8 +21,8 @@ from typing import NamedTuple
 from rootfs.errors import NameInvalid
 
 _FILE_MAX_BYTES = 1024 * 1024
-_LINKS_MAX = 40
-_PARTS_MAX = 256
+_SYMLINKS_MAX = 40
+_PATH_COMPONENTS_MAX = 256
 _LOOKUP_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 _NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL)
 
@@ -48,31 +48,31 @@ def read(layers: Sequence[Path], path: str) -> bytes:
 def find(layers: Sequence[Path], path: str) -> ResolvedPath:
     """Resolve a path in the image. Raises `NameInvalid` for a symlink loop or a file larger than 1 MiB."""
     with ExitStack() as stack:
-        return _Walk(layers, stack).find(path)
+        return _PathResolver(layers, stack).find(path)
 
 
-class _Walk:
+class _PathResolver:
     """One lookup. A directory is a list of descriptors, one for each layer that contributes to it, top first."""
 
     def __init__(self, layers: Sequence[Path], stack: ExitStack) -> None:
         self._stack = stack
-        self._layers = {}
-        self._root = []
+        self._layer_by_fd = {}
+        self._root_fds = []
         for layer in reversed(layers):
-            self._root.append(self._track(os.open(layer, _LOOKUP_FLAGS | os.O_DIRECTORY)))
-            self._layers[self._root[-1]] = layer
+            self._root_fds.append(self._close_on_exit(os.open(layer, _LOOKUP_FLAGS | os.O_DIRECTORY)))
+            self._layer_by_fd[self._root_fds[-1]] = layer
 
-    def _track(self, fd: int) -> int:
+    def _close_on_exit(self, fd: int) -> int:
         self._stack.callback(os.close, fd)
         return fd
 
     def find(self, path: str) -> ResolvedPath:
-        pending, stack, names = _parts(path), [self._root], [""]
-        links = steps = 0
-        while pending:
-            steps += 1
-            name = pending.pop(0)
-            if steps > _PARTS_MAX * 4:
+        pending_names, stack, names = _path_components(path), [self._root_fds], [""]
+        symlink_count = step_count = 0
+        while pending_names:
+            step_count += 1
+            name = pending_names.pop(0)
+            if step_count > _PATH_COMPONENTS_MAX * 4:
                 raise NameInvalid(f"{path} has too many path components")
             if name == "..":
                 stack, names = stack[:-1] or stack, names[:-1] or names
@@ -83,18 +83,20 @@ class _Walk:
                 names.append(name)
                 continue
             parent, mode = entry
-            if stat.S_ISLNK(mode) and (links := links + 1) <= _LINKS_MAX:
+            if stat.S_ISLNK(mode) and (symlink_count := symlink_count + 1) <= _SYMLINKS_MAX:
                 target = os.readlink(name, dir_fd=parent)
                 if target.startswith("/"):
-                    stack, names = [self._root], [""]
-                pending = _parts(target) + pending
+                    stack, names = [self._root_fds], [""]
+                pending_names = _path_components(target) + pending_names
             elif stat.S_ISLNK(mode):
                 raise NameInvalid(f"{path} has too many levels of symbolic links")
             else:
-                resolved = posixpath.normpath("/".join((*names, name, *pending))).lstrip("/")
-                if not stat.S_ISREG(mode) or pending:
-                    return ResolvedPath(resolved, 0 if pending else stat.S_IFMT(mode))
-                return ResolvedPath(resolved, stat.S_IFREG, self._content(parent, name, path), self._layers[parent])
+                resolved = posixpath.normpath("/".join((*names, name, *pending_names))).lstrip("/")
+                if not stat.S_ISREG(mode) or pending_names:
+                    return ResolvedPath(resolved, 0 if pending_names else stat.S_IFMT(mode))
+                return ResolvedPath(
+                    resolved, stat.S_IFREG, self._content(parent, name, path), self._layer_by_fd[parent]
+                )
         return ResolvedPath("/".join(names).lstrip("/"), stat.S_IFDIR)
 
     def _lookup(self, directory: list[int], name: str) -> list[int] | tuple[int, int]:
@@ -102,12 +104,12 @@ class _Walk:
         parts: list[int] = []
         for parent in directory:
             try:
-                fd = self._track(os.open(name, _LOOKUP_FLAGS, dir_fd=parent))
+                fd = self._close_on_exit(os.open(name, _LOOKUP_FLAGS, dir_fd=parent))
             except OSError as error:
                 if error.errno in _NOT_FOUND_ERRNOS:
                     continue
                 raise
-            self._layers[fd] = self._layers[parent]
+            self._layer_by_fd[fd] = self._layer_by_fd[parent]
             status = os.fstat(fd)
             if not stat.S_ISDIR(status.st_mode):
                 is_whiteout = stat.S_ISCHR(status.st_mode) and status.st_rdev == 0
@@ -126,9 +128,9 @@ class _Walk:
         return content
 
 
-def _parts(path: str) -> list[str]:
+def _path_components(path: str) -> list[str]:
     parts = [part for part in path.split("/") if part not in ("", ".")]
-    if len(parts) > _PARTS_MAX:
+    if len(parts) > _PATH_COMPONENTS_MAX:
         raise NameInvalid("a path in the image has too many components")
     return parts
 

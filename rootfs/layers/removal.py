@@ -26,7 +26,7 @@ def remove_tree(path: Path, on_error: OnError | None = None) -> None:
     """
     if path.name not in ("", ".."):  # rm refuses `/`, `.` and `..`
         with contextlib.suppress(OSError):  # rm removes the rest and reports any failure.
-            _remove_small(str(path), None, _IN_PROCESS_ENTRIES_MAX)
+            _remove_small_tree(str(path), None, _IN_PROCESS_ENTRIES_MAX)
             return
     for line in commands.run("rm", "-rf", "--", path).stderr.splitlines():
         failed_entry, _, reason = line.rpartition(": ")
@@ -36,7 +36,7 @@ def remove_tree(path: Path, on_error: OnError | None = None) -> None:
         on_error(failed_entry, error)
 
 
-def _remove_small(name: str, parent_fd: int | None, entry_budget: int) -> int:
+def _remove_small_tree(name: str, parent_fd: int | None, entry_budget: int) -> int:
     """Remove a tree of at most `entry_budget` entries and return the remaining budget. Raises `OSError`."""
     if not entry_budget:
         raise OSError(errno.E2BIG, "not a small tree")
@@ -48,7 +48,7 @@ def _remove_small(name: str, parent_fd: int | None, entry_budget: int) -> int:
         try:
             with os.scandir(fd) as entries:
                 for entry in entries:
-                    entry_budget = _remove_small(entry.name, fd, entry_budget)
+                    entry_budget = _remove_small_tree(entry.name, fd, entry_budget)
         finally:
             os.close(fd)
         os.rmdir(name, dir_fd=parent_fd)

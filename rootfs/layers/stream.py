@@ -1,8 +1,8 @@
 """Read an untrusted layer blob as a tar stream, one member at a time.
 
-Plain tar, gzip and zstd are detected by their magic bytes. Both the compressed and the uncompressed stream are hashed,
-and a stream that exceeds the limits raises `LayerInvalid`. So do sparse members (the OCI spec advises against them,
-and some send tarfile into an infinite loop), negative sizes and oversized extended headers.
+Plain tar, gzip and zstd are detected by their magic bytes. Both the compressed and the uncompressed stream are hashed.
+A stream that exceeds the limits raises `LayerInvalid`. So do negative sizes, oversized extended headers and sparse
+members. The OCI spec advises against sparse members, and some send tarfile into an infinite loop.
 
 Source: OCI image-spec `layer.md`; tar(5); CPython's Lib/tarfile.py.
 """
@@ -149,23 +149,27 @@ def open_layer(blob: Path, limits: UnpackLimits, *, digest: str = "", diff_id: s
     """
     label = digest or blob.name
     with blob.open("rb") as file:
-        compressed = _HashingReader(file)
+        compressed_reader = _HashingReader(file)
         try:
-            uncompressed = _HashingReader(_decompress(compressed, file), limits.unpacked_max_bytes(blob.stat().st_size))
-            buffered: Any = io.BufferedReader(uncompressed, _CHUNK_BYTES)
+            uncompressed_reader = _HashingReader(
+                _decompress(compressed_reader, file), limits.unpacked_max_bytes(blob.stat().st_size)
+            )
+            buffered_reader: Any = io.BufferedReader(uncompressed_reader, _CHUNK_BYTES)
             with tarfile.open(
-                fileobj=buffered, mode="r|", tarinfo=BoundedTarInfo, bufsize=_TAR_BUFFER_BYTES, encoding="utf-8"
+                fileobj=buffered_reader, mode="r|", tarinfo=BoundedTarInfo, bufsize=_TAR_BUFFER_BYTES, encoding="utf-8"
             ) as tar:
                 yield tar
             if diff_id:
-                uncompressed.drain()
-            compressed.drain()
+                uncompressed_reader.drain()
+            compressed_reader.drain()
         except READ_ERRORS as error:
             raise LayerInvalid(f"layer {label} cannot be read: {error}") from error
-    if digest and compressed.digest != digest:
-        raise BlobMismatch(f"layer {digest} has the wrong digest {compressed.digest}")
-    if diff_id and uncompressed.digest != diff_id:
-        raise BlobMismatch(f"layer {label} unpacks to {uncompressed.digest}, but the image config lists {diff_id}")
+    if digest and compressed_reader.digest != digest:
+        raise BlobMismatch(f"layer {digest} has the wrong digest {compressed_reader.digest}")
+    if diff_id and uncompressed_reader.digest != diff_id:
+        raise BlobMismatch(
+            f"layer {label} unpacks to {uncompressed_reader.digest}, but the image config lists {diff_id}"
+        )
 
 
 def members(tar: tarfile.TarFile, entries_max: int) -> Iterator[tarfile.TarInfo]:

@@ -1,6 +1,6 @@
 """Unpack an untrusted layer tar into an empty directory, or validate it without writing.
 
-OCI whiteouts are converted for overlayfs: `.wh.x` becomes a 0/0 character device named `x`, and `.wh..wh..opq` becomes
+OCI whiteouts are converted for overlayfs. `.wh.x` becomes a 0/0 character device named `x`. `.wh..wh..opq` becomes
 the xattr `trusted.overlay.opaque`. A later member replaces an earlier one. Only the xattrs `user.*` (except
 `user.overlay.*`) and `security.capability` are kept. Device nodes are skipped, because no job can open them.
 
@@ -31,7 +31,7 @@ from rootfs.layers.stream import UnpackLimits, members, open_layer
 _CHUNK_BYTES = 1024 * 1024
 _BLOCK_BYTES, _SPACE_CHECK_INTERVAL_BYTES = 4096, 1024 * 1024
 _RESERVE_DIVISOR, _RESERVE_MAX_BYTES = 20, 2 * 1024**3
-_WHITEOUT, _OPAQUE, _WHITEOUT_META = ".wh.", ".wh..wh..opq", ".wh..wh."
+_WHITEOUT_PREFIX, _OPAQUE_MARKER, _WHITEOUT_META_PREFIX = ".wh.", ".wh..wh..opq", ".wh..wh."
 _XATTR_PREFIX = "SCHILY.xattr."
 _FOLLOWED_PARTS_MAX = 1_000_000
 # The path limit leaves space for the target directory's own path.
@@ -53,7 +53,7 @@ def unpack(
         BlobMismatch: The layer does not match `digest` or `diff_id`.
         OutOfSpace: Unpacking would leave too little free space.
     """
-    return _extract(blob, _DiskSink(target_dir), digest, diff_id, limits or UnpackLimits()).bytes_written
+    return _extract(blob, _DiskSink(target_dir), digest, diff_id, limits or UnpackLimits()).written_bytes
 
 
 def validate_layer(
@@ -61,14 +61,14 @@ def validate_layer(
 ) -> tuple[int, int]:
     """Run the checks of `unpack` without writing. Return the total file size in bytes and the number of entries."""
     extractor = _extract(blob, _NullSink(), digest, diff_id, limits or UnpackLimits())
-    return extractor.bytes_written, extractor.entries
+    return extractor.written_bytes, extractor.entry_count
 
 
-def _extract(blob: Path, disk: _DiskSink | _NullSink, digest: str, diff_id: str, limits: UnpackLimits) -> _Extractor:
+def _extract(blob: Path, sink: _DiskSink | _NullSink, digest: str, diff_id: str, limits: UnpackLimits) -> _Extractor:
     try:
-        disk.check_space()
+        sink.check_space()
         with open_layer(blob, limits, digest=digest, diff_id=diff_id) as tar:
-            extractor = _Extractor(disk, tar, limits.unpacked_max_bytes(blob.stat().st_size))
+            extractor = _Extractor(sink, tar, limits.unpacked_max_bytes(blob.stat().st_size))
             for member in members(tar, limits.entries_max):
                 extractor.write(member)
             extractor.finish()
@@ -103,30 +103,30 @@ class _DirNode(dict[str, Any]):
 class _Extractor:
     """Translates tar members into file system operations and tracks the resulting tree."""
 
-    def __init__(self, disk: _DiskSink | _NullSink, tar: tarfile.TarFile, max_bytes: int) -> None:
-        self._disk = disk
+    def __init__(self, sink: _DiskSink | _NullSink, tar: tarfile.TarFile, max_bytes: int) -> None:
+        self._sink = sink
         self._tar = tar
         self._max_bytes = max_bytes
         self._root = _DirNode("")
         self._followed_parts = 0
-        self.entries = 0
-        self.bytes_written = 0
+        self.entry_count = 0
+        self.written_bytes = 0
 
     def write(self, member: tarfile.TarInfo) -> None:
-        self.entries += 1
+        self.entry_count += 1
         name = _normalize(member.name)
         parent, _, base = name.rpartition("/")
-        if any(part.startswith(_WHITEOUT_META) for part in parent.split("/")):
+        if any(part.startswith(_WHITEOUT_META_PREFIX) for part in parent.split("/")):
             return  # aufs bookkeeping
-        if base.startswith(_WHITEOUT):
-            self._whiteout(parent, base)
+        if base.startswith(_WHITEOUT_PREFIX):
+            self._write_whiteout(parent, base)
         elif not name and not member.isdir():
             raise LayerInvalid("the layer's root is not a directory")
         elif member.isdir():
             directory = self._ensure_dir(self._resolve_dir(parent), base) if name else self._root
             attributes = _Attributes(directory.path, member)
             directory.mtime, directory.is_implied = attributes.mtime, False
-            self._disk.set_attributes(directory.path, attributes)
+            self._sink.set_attributes(directory.path, attributes)
         else:
             self._write_non_directory(self._resolve_dir(parent), base, member)
 
@@ -135,14 +135,14 @@ class _Extractor:
         directories = [self._root]
         for directory in directories:
             if directory.mtime is not None:
-                self._disk.set_time(directory.path, directory.mtime)
+                self._sink.set_mtime(directory.path, directory.mtime)
             directories += [entry for entry in directory.values() if isinstance(entry, _DirNode)]
 
     def _resolve_dir(self, path: str, *, create: bool = True) -> _DirNode:
         """Resolve `path` to a directory, following symlinks. With `create`, create missing directories."""
-        ancestors, pending = [self._root], path.split("/")[::-1]
-        while pending:
-            name = pending.pop()
+        ancestors, pending_names = [self._root], path.split("/")[::-1]
+        while pending_names:
+            name = pending_names.pop()
             entry = ancestors[-1].get(name)
             if isinstance(entry, _DirNode):
                 entry.is_implied = False
@@ -154,8 +154,8 @@ class _Extractor:
             elif isinstance(entry, str):
                 if entry.startswith("/"):
                     ancestors = [self._root]
-                pending += entry.split("/")[::-1]
-                self._followed_parts += len(pending)
+                pending_names += entry.split("/")[::-1]
+                self._followed_parts += len(pending_names)
                 if self._followed_parts > _FOLLOWED_PARTS_MAX:
                     raise LayerInvalid(f"{path[:100]!r} has too many levels of symbolic links")
             elif entry in (None, stat.S_IFCHR) and create:
@@ -171,9 +171,9 @@ class _Extractor:
             return entry
         directory = _DirNode(_join(parent, name))
         self._remove(parent, name)
-        self._disk.make_dir(directory.path)
+        self._sink.create_dir(directory.path)
         if entry == stat.S_IFCHR:  # The whiteout must keep hiding the lower layers' entries.
-            self._disk.make_opaque(directory.path)
+            self._sink.mark_opaque(directory.path)
         parent[name] = directory
         return directory
 
@@ -187,31 +187,31 @@ class _Extractor:
                 entries += [(f"{path}/{child_name}", child) for child_name, child in entry.items()]
         for path, entry in reversed(entries):
             if isinstance(entry, _DirNode):
-                self._disk.remove_dir(path)
+                self._sink.remove_dir(path)
             elif entry != _SKIPPED_DEVICE:
-                self._disk.remove(path)
+                self._sink.remove(path)
 
-    def _whiteout(self, path: str, base: str) -> None:
+    def _write_whiteout(self, path: str, base: str) -> None:
         directory = self._root
         for name in path.split("/") if path else ():
             entry = directory.get(name)
             if entry is not None and not isinstance(entry, _DirNode):
                 return  # A non-directory already hides the lower layers' entries.
             directory = self._ensure_dir(directory, name)
-        if base == _OPAQUE:
-            self._disk.make_opaque(directory.path)
+        if base == _OPAQUE_MARKER:
+            self._sink.mark_opaque(directory.path)
             return
-        if base.startswith(_WHITEOUT_META):
+        if base.startswith(_WHITEOUT_META_PREFIX):
             return  # aufs bookkeeping
-        hidden_name = base.removeprefix(_WHITEOUT)
+        hidden_name = base.removeprefix(_WHITEOUT_PREFIX)
         if hidden_name in ("", ".", ".."):
             raise LayerInvalid(f"invalid whiteout {base!r}")
         entry = directory.get(hidden_name)
         if isinstance(entry, _DirNode) and not entry.is_implied:
-            self._disk.make_opaque(entry.path)
+            self._sink.mark_opaque(entry.path)
         elif entry is None or isinstance(entry, _DirNode):
             self._remove(directory, hidden_name)
-            self._disk.make_whiteout(_join(directory, hidden_name))
+            self._sink.create_whiteout(_join(directory, hidden_name))
             directory[hidden_name] = stat.S_IFCHR
 
     def _write_non_directory(self, directory: _DirNode, name: str, member: tarfile.TarInfo) -> None:
@@ -221,24 +221,24 @@ class _Extractor:
         if member.islnk():
             target, directory[name] = self._hard_link_target(member)
             if directory[name] != _SKIPPED_DEVICE:
-                self._disk.link(target, path)
+                self._sink.link(target, path)
             return
         if member.issym():
             directory[name] = _link_target(member)
-            self._disk.make_symlink(path, directory[name])
+            self._sink.create_symlink(path, directory[name])
         elif member.isreg():
             self._write_file(path, member)
             directory[name] = stat.S_IFREG
         elif member.isfifo():
-            self._disk.make_fifo(path)
+            self._sink.create_fifo(path)
             directory[name] = stat.S_IFIFO
         elif member.isdev():
             directory[name] = _SKIPPED_DEVICE
             return
         else:
             raise LayerInvalid(f"{path!r} has unknown type {member.type!r}")
-        self._disk.set_attributes(path, attributes, is_symlink=member.issym())
-        self._disk.set_time(path, attributes.mtime)
+        self._sink.set_attributes(path, attributes, is_symlink=member.issym())
+        self._sink.set_mtime(path, attributes.mtime)
 
     def _hard_link_target(self, member: tarfile.TarInfo) -> tuple[str, Any]:
         """Return the path of a hard link's target and its entry in the tree."""
@@ -250,12 +250,12 @@ class _Extractor:
         return _join(directory, name), entry
 
     def _write_file(self, name: str, member: tarfile.TarInfo) -> None:
-        self.bytes_written += member.size
-        if self.bytes_written > self._max_bytes:
+        self.written_bytes += member.size
+        if self.written_bytes > self._max_bytes:
             raise LayerInvalid(f"the layer unpacks to more than {self._max_bytes} bytes")
         source = self._tar.extractfile(member)
         assert source is not None
-        self._disk.make_file(name, source, member.size)
+        self._sink.create_file(name, source, member.size)
 
 
 class _Attributes:
@@ -298,7 +298,7 @@ class _DiskSink:
         ):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def _account(self, size_bytes: int = 0) -> None:
+    def _account_space(self, size_bytes: int = 0) -> None:
         """Recheck the free space every `_SPACE_CHECK_INTERVAL_BYTES`. Each entry takes at least one block."""
         self._unchecked_bytes += _BLOCK_BYTES + size_bytes
         if self._unchecked_bytes >= _SPACE_CHECK_INTERVAL_BYTES:
@@ -308,24 +308,24 @@ class _DiskSink:
     def _path(self, name: str) -> str:
         return f"{self._root}/{name}" if name else self._root
 
-    def make_dir(self, name: str) -> None:
-        self._account()
+    def create_dir(self, name: str) -> None:
+        self._account_space()
         os.mkdir(self._path(name))  # noqa: PTH102 — Path objects are too slow for this hot path
         os.chmod(self._path(name), 0o755)  # noqa: PTH101, S103 — override the umask
 
-    def make_opaque(self, name: str) -> None:
+    def mark_opaque(self, name: str) -> None:
         os.setxattr(self._path(name), "trusted.overlay.opaque", b"y")
 
-    def make_whiteout(self, name: str) -> None:
-        self._account()
+    def create_whiteout(self, name: str) -> None:
+        self._account_space()
         os.mknod(self._path(name), stat.S_IFCHR | 0o600, os.makedev(0, 0))
 
-    def make_symlink(self, name: str, target: str) -> None:
-        self._account()
+    def create_symlink(self, name: str, target: str) -> None:
+        self._account_space()
         os.symlink(target, self._path(name))  # noqa: PTH211
 
-    def make_fifo(self, name: str) -> None:
-        self._account()
+    def create_fifo(self, name: str) -> None:
+        self._account_space()
         os.mkfifo(self._path(name))
 
     def link(self, target: str, name: str) -> None:
@@ -337,8 +337,8 @@ class _DiskSink:
     def remove_dir(self, name: str) -> None:
         os.rmdir(self._path(name))  # noqa: PTH106
 
-    def make_file(self, name: str, source: IO[bytes], size_bytes: int) -> None:
-        self._account(size_bytes)
+    def create_file(self, name: str, source: IO[bytes], size_bytes: int) -> None:
+        self._account_space(size_bytes)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         fd = os.open(self._path(name), flags, 0o600)
         try:
@@ -362,26 +362,26 @@ class _DiskSink:
                 # ext4 also returns ENOSPC for too many attributes on one file. A full disk fails the next write.
                 raise LayerInvalid(f"cannot set attribute {key!r} on {name!r}: {error.strerror}") from error
 
-    def set_time(self, name: str, mtime: int) -> None:
+    def set_mtime(self, name: str, mtime: int) -> None:
         os.utime(self._path(name), (mtime, mtime), follow_symlinks=False)
 
 
 class _NullSink:
-    """Stands in for `_DiskSink`: writes nothing, but reads every file's content."""
+    """A replacement for `_DiskSink` that reads every file's content and writes nothing."""
 
     def check_space(self) -> None: ...
-    def make_dir(self, name: str) -> None: ...
-    def make_opaque(self, name: str) -> None: ...
-    def make_whiteout(self, name: str) -> None: ...
-    def make_symlink(self, name: str, target: str) -> None: ...
-    def make_fifo(self, name: str) -> None: ...
+    def create_dir(self, name: str) -> None: ...
+    def mark_opaque(self, name: str) -> None: ...
+    def create_whiteout(self, name: str) -> None: ...
+    def create_symlink(self, name: str, target: str) -> None: ...
+    def create_fifo(self, name: str) -> None: ...
     def link(self, target: str, name: str) -> None: ...
     def remove(self, name: str) -> None: ...
     def remove_dir(self, name: str) -> None: ...
-    def set_time(self, name: str, mtime: int) -> None: ...
+    def set_mtime(self, name: str, mtime: int) -> None: ...
     def set_attributes(self, name: str, attributes: _Attributes, *, is_symlink: bool = False) -> None: ...
 
-    def make_file(self, name: str, source: IO[bytes], size_bytes: int) -> None:
+    def create_file(self, name: str, source: IO[bytes], size_bytes: int) -> None:
         for _ in _chunks(name, source, size_bytes):
             pass
 

@@ -44,7 +44,7 @@ def open_source(path: Path, scratch: Path) -> Iterator[ImageSource]:
     if path.is_dir():
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            yield _Directory(fd)
+            yield _DirectorySource(fd)
         finally:
             os.close(fd)
         return
@@ -52,8 +52,8 @@ def open_source(path: Path, scratch: Path) -> Iterator[ImageSource]:
         with path.open("rb") as file:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 raise ImageInvalid(f"{path} is neither a file nor a directory")
-            with _decompressed(file, scratch) as tar_file:
-                yield _Archive(tar_file)
+            with _open_decompressed(file, scratch) as tar_file:
+                yield _ArchiveSource(tar_file)
     except READ_ERRORS as error:
         hint = "expected a tar archive, optionally compressed with gzip or zstd"
         raise ImageInvalid(f"{path} cannot be read: {error}", hint=hint) from error
@@ -62,7 +62,7 @@ def open_source(path: Path, scratch: Path) -> Iterator[ImageSource]:
 
 
 @contextmanager
-def _decompressed(file: Any, scratch: Path) -> Iterator[Any]:
+def _open_decompressed(file: Any, scratch: Path) -> Iterator[Any]:
     stream = decompress(file)
     if stream is file:
         yield file
@@ -79,7 +79,7 @@ def _decompressed(file: Any, scratch: Path) -> Iterator[Any]:
         yield temp_file
 
 
-class _Directory:
+class _DirectorySource:
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
@@ -104,7 +104,7 @@ class _Directory:
         return file
 
 
-class _Archive:
+class _ArchiveSource:
     """An uncompressed tar. Members are indexed once and read in place."""
 
     def __init__(self, file: Any) -> None:
@@ -154,5 +154,5 @@ class _Archive:
         return file
 
 
-ImageSource = _Directory | _Archive
+ImageSource = _DirectorySource | _ArchiveSource
 """An archive or directory whose files can be opened by name."""

@@ -19,10 +19,10 @@ import msgspec
 from rootfs.errors import ImageInvalid, NameInvalid
 from rootfs.types import MEDIA_CONFIG, MEDIA_INDEX, MEDIA_MANIFEST, StoredImageConfig, StoredLayer, digest_hex
 
-_DOCKER = "application/vnd.docker.distribution.manifest."
-MANIFEST_TYPES = (MEDIA_MANIFEST, _DOCKER + "v2+json")
-INDEX_TYPES = (MEDIA_INDEX, _DOCKER + "list.v2+json")
-_SCHEMA1_TYPES = (_DOCKER + "v1+json", _DOCKER + "v1+prettyjws")
+_DOCKER_MEDIA_PREFIX = "application/vnd.docker.distribution.manifest."
+MANIFEST_TYPES = (MEDIA_MANIFEST, _DOCKER_MEDIA_PREFIX + "v2+json")
+INDEX_TYPES = (MEDIA_INDEX, _DOCKER_MEDIA_PREFIX + "list.v2+json")
+_SCHEMA1_TYPES = (_DOCKER_MEDIA_PREFIX + "v1+json", _DOCKER_MEDIA_PREFIX + "v1+prettyjws")
 
 DOCUMENT_MAX_BYTES = 4 * 1024 * 1024
 LAYERS_MAX = 127
@@ -31,7 +31,7 @@ _STRINGS_MAX = 4096
 _TEXT_MAX_BYTES = 128 * 1024
 _LAYER_MAX_BYTES = 16 * 1024**3
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
-"""This machine's architecture, under its OCI name."""
+"""This host's architecture, under its OCI name."""
 
 T = TypeVar("T")
 
@@ -72,7 +72,7 @@ class _RootFs(_Document, frozen=True, kw_only=True):
     diff_ids: tuple[str, ...] = ()
 
 
-class _Runtime(_Document, frozen=True, kw_only=True, rename="pascal"):
+class _RuntimeConfig(_Document, frozen=True, kw_only=True, rename="pascal"):
     entrypoint: tuple[str, ...] | str | None = None
     cmd: tuple[str, ...] | str | None = None
     env: tuple[str, ...] | None = None
@@ -90,7 +90,7 @@ class ConfigDocument(_Document, frozen=True, kw_only=True):
     architecture: str = ""
     os: str = ""
     rootfs: _RootFs = _RootFs()
-    config: _Runtime | None = None
+    config: _RuntimeConfig | None = None
 
 
 class DockerSaveEntry(_Document, frozen=True, kw_only=True, rename="pascal"):
@@ -160,7 +160,7 @@ def check_descriptor(descriptor: Descriptor, max_bytes: int, label: str) -> None
 
 
 def select_platform(index: ImageIndex) -> Descriptor:
-    """Return the entry for this machine. Raises `ImageInvalid`."""
+    """Return the entry for this host. Raises `ImageInvalid`."""
     candidates = [
         entry
         for entry in index.manifests
@@ -239,13 +239,13 @@ def image_layers(manifest: ImageManifest, config: ConfigDocument) -> tuple[Store
 
 def process_config(config: ConfigDocument) -> StoredImageConfig:
     """Return the image's process defaults. Raises `ImageInvalid`."""
-    runtime = config.config or _Runtime()
+    runtime = config.config or _RuntimeConfig()
     env = {}
     for text in runtime.env or ():
         name, _, value = text.partition("=")
         if name:
             env[name] = value
-    image = StoredImageConfig(
+    defaults = StoredImageConfig(
         entrypoint=_to_argv(runtime.entrypoint),
         cmd=_to_argv(runtime.cmd),
         env=env,
@@ -256,8 +256,15 @@ def process_config(config: ConfigDocument) -> StoredImageConfig:
         stop_signal=runtime.stop_signal or "",
         labels=runtime.labels or {},
     )
-    strings = [*image.entrypoint, *image.cmd, *image.volumes, *image.exposed_ports, image.working_dir, image.user]
-    strings += [text for pair in (*image.env.items(), *image.labels.items()) for text in pair]
+    strings = [
+        *defaults.entrypoint,
+        *defaults.cmd,
+        *defaults.volumes,
+        *defaults.exposed_ports,
+        defaults.working_dir,
+        defaults.user,
+    ]
+    strings += [text for pair in (*defaults.env.items(), *defaults.labels.items()) for text in pair]
     if (
         len(strings) > _STRINGS_MAX
         or sum(map(len, strings)) > _TEXT_MAX_BYTES * 8
@@ -266,7 +273,7 @@ def process_config(config: ConfigDocument) -> StoredImageConfig:
         raise ImageInvalid("the config has too many strings, or they are too long")
     if any("\0" in text for text in strings):
         raise ImageInvalid("the config contains a NUL byte")
-    return image
+    return defaults
 
 
 def _to_argv(command: tuple[str, ...] | str | None) -> tuple[str, ...]:

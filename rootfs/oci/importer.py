@@ -2,7 +2,7 @@
 
 The supported formats are OCI archives, OCI layout directories and `docker save` archives. Every blob's size and digest
 are verified. Every layer is validated by a dry-run unpack and compared with its diff_id. The image is named last, so
-a partial image is never visible. Complete layers of a rejected image remain until `ImageStore.collect`. All functions
+a partial image is never visible. Complete layers of a rejected image remain until garbage collection. All functions
 block.
 
 Source: OCI image-spec `image-layout.md`; Docker's `image/tarexport`.
@@ -30,6 +30,7 @@ from rootfs.types import (
     MEDIA_TAR,
     MEDIA_TAR_GZIP,
     MEDIA_TAR_ZSTD,
+    ReportProgress,
     StoredImage,
     StoredLayer,
     digest_hex,
@@ -38,8 +39,7 @@ from rootfs.types import (
 
 _NAME_ANNOTATIONS = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 _INDEX_DEPTH_MAX = 4
-_HEX = re.compile("[0-9a-f]{64}")
-Progress = Callable[[str], None]
+_SHA256_HEX_PATTERN = re.compile("[0-9a-f]{64}")
 FetchBlob = Callable[[Descriptor, Callable[[Path], None]], None]
 """Stores a blob. The callback receives the blob's file first, and may raise to reject it."""
 ForEach = Callable[[Callable[[Descriptor], None], list[Descriptor]], None]
@@ -61,9 +61,9 @@ def import_images(
     name: str = "",
     may_replace: bool = False,
     limits: ImageLimits | None = None,
-    progress: Progress = lambda text: None,
+    progress: ReportProgress = lambda text: None,
 ) -> tuple[StoredImage, ...]:
-    """Import every image in an archive or directory. From an index, only this machine's platform is imported.
+    """Import every image in an archive or directory. From an index, only this host's platform is imported.
 
     `name` overrides the name in the archive, which must then hold a single image. Raises `ImageExists`, `NameInvalid`
     and the errors of `BlobImporter.import_blobs`.
@@ -77,7 +77,7 @@ def import_images(
             raise ImageInvalid(f"{path} has no image")
         if name and len(entries) != 1:
             raise ImageInvalid(f"{path} has {len(entries)} images, but --name requires exactly one")
-        names = [_validate_name(name or local_name(entry.name) or _stem(path)) for entry in entries]
+        names = [_validate_name(name or local_name(entry.name) or _name_from_path(path)) for entry in entries]
         if len(set(names)) != len(names):
             names_text = ", ".join(names)[:200]
             raise NameInvalid(f"{path} has several images with the same name", hint=f"the names are: {names_text}")
@@ -97,7 +97,7 @@ def _validate_name(text: str) -> str:
 
 
 def run_sequentially(action: Callable[[Descriptor], None], descriptors: list[Descriptor]) -> None:
-    """Call `action` for each descriptor in turn."""
+    """Call `action` for each descriptor in order."""
     for descriptor in descriptors:
         action(descriptor)
 
@@ -106,7 +106,7 @@ class BlobImporter:
     """Verifies the blobs of images and adds them to a store."""
 
     def __init__(
-        self, store: ImageStore, *, limits: ImageLimits | None = None, progress: Progress = lambda text: None
+        self, store: ImageStore, *, limits: ImageLimits | None = None, progress: ReportProgress = lambda text: None
     ) -> None:
         self._store = store
         self._limits = limits or ImageLimits()
@@ -163,7 +163,7 @@ class BlobImporter:
 
 
 def resolve_manifest(content: bytes, read: Callable[[Descriptor], bytes], declared_type: str = "") -> bytes:
-    """Follow indexes from `content` to the manifest for this machine. Raises `ImageInvalid`."""
+    """Follow indexes from `content` to the manifest for this host. Raises `ImageInvalid`."""
     for _ in range(_INDEX_DEPTH_MAX):
         kind = documents.detect_media_type(content, declared_type)
         if kind in documents.MANIFEST_TYPES:
@@ -252,7 +252,7 @@ def _read_docker_save_image(source: ImageSource, entry: DockerSaveEntry, tag: st
     config = archive.read(source, entry.config)
     stem = posixpath.basename(entry.config).removesuffix(".json")
     digest = documents.digest_bytes(config)
-    if _HEX.fullmatch(stem) and digest != f"sha256:{stem}":
+    if _SHA256_HEX_PATTERN.fullmatch(stem) and digest != f"sha256:{stem}":
         raise BlobMismatch(f"config {entry.config[:200]} has digest {digest}")
     if len(entry.layers or ()) > documents.LAYERS_MAX:
         raise ImageInvalid(f"the image has {len(entry.layers or ())} layers, more than {documents.LAYERS_MAX}")
@@ -273,7 +273,7 @@ def _describe_layer(source: ImageSource, name: str) -> StoredLayer:
             sha256.update(chunk)
             size_bytes += len(chunk)
     stem = posixpath.basename(name)
-    if _HEX.fullmatch(stem) and stem != sha256.hexdigest():
+    if _SHA256_HEX_PATTERN.fullmatch(stem) and stem != sha256.hexdigest():
         raise BlobMismatch(f"layer {name[:200]} has digest sha256:{sha256.hexdigest()}")
     return StoredLayer(digest=f"sha256:{sha256.hexdigest()}", size_bytes=size_bytes, media_type=media_type)
 
@@ -282,7 +282,7 @@ def _blob_name(digest: str) -> str:
     return f"blobs/sha256/{digest_hex(digest)}"
 
 
-def _stem(path: Path) -> str:
+def _name_from_path(path: Path) -> str:
     name = path.absolute().name.lower()
     for suffix in (".gz", ".tgz", ".zst", ".tar", ".oci"):
         name = name.removesuffix(suffix)

@@ -14,9 +14,11 @@ from dataclasses import dataclass
 from rootfs.errors import NameInvalid
 from rootfs.types import digest_hex
 
-_HOST = re.compile(r"(?:[a-zA-Z0-9](?:[a-zA-Z0-9.-]{0,252}[a-zA-Z0-9])?|\[[0-9a-fA-F:.]{2,45}\])(?::[0-9]{1,5})?")
-_NAME = re.compile(r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*)*")
-_TAG = re.compile(r"\w[\w.-]{0,127}", re.ASCII)
+_REGISTRY_PATTERN = re.compile(
+    r"(?:[a-zA-Z0-9](?:[a-zA-Z0-9.-]{0,252}[a-zA-Z0-9])?|\[[0-9a-fA-F:.]{2,45}\])(?::[0-9]{1,5})?"
+)
+_NAME_PATTERN = re.compile(r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*)*")
+_TAG_PATTERN = re.compile(r"\w[\w.-]{0,127}", re.ASCII)
 _NAME_MAX_BYTES = 255
 
 
@@ -57,13 +59,13 @@ def parse(text: str, default_registry: str = "") -> Reference:
             hint="use REGISTRY/NAME:TAG, or set default_registry in hostd.toml",
         )
     name, colon, tag = path.partition(":")
-    if not _HOST.fullmatch(registry):
+    if not _REGISTRY_PATTERN.fullmatch(registry):
         raise NameInvalid(f"invalid registry {registry[:100]!r}", hint="use HOST or HOST:PORT")
-    if not _NAME.fullmatch(name) or len(name) > _NAME_MAX_BYTES:
+    if not _NAME_PATTERN.fullmatch(name) or len(name) > _NAME_MAX_BYTES:
         raise NameInvalid(
             f"invalid image name {name[:100]!r}", hint="use lowercase letters and digits, separated by / . _ or -"
         )
-    if colon and not _TAG.fullmatch(tag):
+    if colon and not _TAG_PATTERN.fullmatch(tag):
         raise NameInvalid(f"invalid tag {tag[:100]!r}", hint="use letters, digits, dots, dashes and underscores")
     return Reference(
         registry=registry,

@@ -33,10 +33,10 @@ from rootfs.errors import AccessDenied, BlobMismatch, BlobMissing, FetchFailed, 
 from rootfs.oci import documents
 from rootfs.oci.credentials import RegistryCredentials, parse_challenge
 from rootfs.oci.documents import DOCUMENT_MAX_BYTES, INDEX_TYPES, MANIFEST_TYPES, Descriptor
-from rootfs.oci.importer import BlobImporter, Progress, resolve_manifest, verify_content
+from rootfs.oci.importer import BlobImporter, resolve_manifest, verify_content
 from rootfs.oci.reference import Reference, is_loopback, local_name
 from rootfs.oci.store import ImageStore
-from rootfs.types import StoredImage, parse_image_name
+from rootfs.types import ReportProgress, StoredImage, parse_image_name
 
 T = TypeVar("T")
 _DOWNLOAD_THREADS = 4
@@ -70,7 +70,7 @@ def pull(
     is_insecure: bool = False,
     may_replace: bool = False,
     retry_policy: RetryPolicy | None = None,
-    progress: Progress = lambda text: None,
+    progress: ReportProgress = lambda text: None,
 ) -> StoredImage:
     """Pull an image and store it as `name`, by default the reference's `local_name`.
 
@@ -129,7 +129,7 @@ class _RegistryClient:
         self._is_insecure = is_insecure
         self._retry_policy = retry_policy
         self._authorization = ""
-        self._stop = threading.Event()
+        self._cancel_event = threading.Event()
         self._is_loopback = is_loopback(reference.registry)
         self.base_url = f"{'http' if is_insecure else 'https'}://{reference.registry}"
         # Never use a proxy for loopback addresses.
@@ -158,9 +158,9 @@ class _RegistryClient:
                     )
                 content = self._read_all(response, DOCUMENT_MAX_BYTES)
                 declared_digest = response.headers.get("Docker-Content-Digest", "")
-            expected = tag_or_digest if tag_or_digest.startswith("sha256:") else declared_digest
-            if expected.startswith("sha256:"):
-                verify_content(content, Descriptor(digest=expected, size=len(content)))
+            expected_digest = tag_or_digest if tag_or_digest.startswith("sha256:") else declared_digest
+            if expected_digest.startswith("sha256:"):
+                verify_content(content, Descriptor(digest=expected_digest, size=len(content)))
             return content, response.headers.get_content_type()
 
         return self._with_retries(attempt)
@@ -175,21 +175,21 @@ class _RegistryClient:
             if errors:
                 raise errors[0]
         finally:
-            self._stop.set()  # Abort the remaining downloads.
+            self._cancel_event.set()  # Abort the remaining downloads.
             pool.shutdown(cancel_futures=True)
-            self._stop.clear()
+            self._cancel_event.clear()
 
     def fetch(self, blob: Descriptor, inspect: Callable[[Path], None]) -> None:
         """Download a blob into the store, resuming a partial download."""
         with _open_partial(self._store, blob) as (file, path):
             while True:
-                offset = os.fstat(file.fileno()).st_size
+                offset_bytes = os.fstat(file.fileno()).st_size
                 try:
                     self._download(file, blob)
                     return self._store.commit_file(path, blob.digest, blob.size, inspect=inspect)
                 except BlobMismatch:
                     file.truncate(0)  # The partial download may have been corrupt.
-                    if not offset:
+                    if not offset_bytes:
                         path.unlink(missing_ok=True)
                         raise
 
@@ -219,8 +219,8 @@ class _RegistryClient:
 
         self._with_retries(attempt, made_progress=lambda: received_bytes >= _RETRY_RESET_BYTES)
 
-    def _download_from(self, url: str, file: Any, blob: Descriptor, offset: int) -> None:
-        with self._request(url, {"Range": f"bytes={offset}-"} if offset else {}) as response:
+    def _download_from(self, url: str, file: Any, blob: Descriptor, offset_bytes: int) -> None:
+        with self._request(url, {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}) as response:
             if response.status == _RANGE_NOT_SATISFIABLE:
                 file.truncate(0)
                 raise _RetryableError("the server rejected the range request")
@@ -228,18 +228,18 @@ class _RegistryClient:
                 raise BlobMissing(f"{self._reference.registry} has no blob {blob.digest} (HTTP {response.status})")
             if response.status == 200:
                 file.truncate(0)
-                offset = 0
-            elif not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
+                offset_bytes = 0
+            elif not response.headers.get("Content-Range", "").startswith(f"bytes {offset_bytes}-"):
                 file.truncate(0)
                 raise _RetryableError("the server sent the wrong range")
-            file.seek(offset)
+            file.seek(offset_bytes)
             for chunk in self._chunks(response):
-                offset += len(chunk)
-                if offset > blob.size:
+                offset_bytes += len(chunk)
+                if offset_bytes > blob.size:
                     raise BlobMismatch(f"blob {blob.digest} is longer than the expected {blob.size} bytes")
                 file.write(chunk)
-            if offset < blob.size:
-                raise _RetryableError(f"download interrupted after {offset} of {blob.size} bytes")
+            if offset_bytes < blob.size:
+                raise _RetryableError(f"download interrupted after {offset_bytes} of {blob.size} bytes")
 
     @contextmanager
     def _request(self, url: str, headers: dict[str, str]) -> Iterator[Any]:
@@ -337,7 +337,7 @@ class _RegistryClient:
     def _chunks(self, response: Any) -> Iterator[bytes]:
         """Yield the response body in chunks. Raises `_RetryableError` if the server is too slow."""
         window_s, started_s, received_bytes = self._retry_policy.stall_timeout_s, time.monotonic(), 0
-        while not self._stop.is_set():
+        while not self._cancel_event.is_set():
             try:
                 chunk = response.read1(_CHUNK_BYTES)
             except (OSError, http.client.HTTPException, ValueError) as error:
@@ -371,9 +371,9 @@ class _RegistryClient:
                 return action()
             except _RetryableError as error:
                 attempts_left = self._retry_policy.attempts if made_progress() else attempts_left - 1
-                if attempts_left <= 0 or self._stop.is_set():
+                if attempts_left <= 0 or self._cancel_event.is_set():
                     raise FetchFailed(f"{self.base_url}: {error}", hint="try again to resume the download") from error
-                self._stop.wait(min(max(delay_s, error.delay_s), self._retry_policy.delay_max_s))
+                self._cancel_event.wait(min(max(delay_s, error.delay_s), self._retry_policy.delay_max_s))
                 delay_s *= 2
 
 

@@ -35,8 +35,8 @@ from rootfs.types import (
     parse_image_name,
 )
 
-_REF_NAME = "org.opencontainers.image.ref.name"
-_REFERENCE = "io.hostd.reference"
+_NAME_ANNOTATION = "org.opencontainers.image.ref.name"
+_REFERENCE_ANNOTATION = "io.hostd.reference"
 CHUNK_BYTES = 1024 * 1024
 
 
@@ -60,7 +60,7 @@ class ImageStore:
         return self.blobs / digest_hex(digest)
 
     def has_blob(self, digest: str) -> bool:
-        """Return whether the blob exists, and mark it as recently used so that `collect` keeps it."""
+        """Return whether the blob exists, and mark it as recently used so that garbage collection keeps it."""
         try:
             os.utime(self.blob(digest))
         except FileNotFoundError:
@@ -140,7 +140,7 @@ class ImageStore:
 
     @contextmanager
     def prevent_gc(self) -> Iterator[None]:
-        """Prevent `collect` from running while the blobs of a still unnamed image are being added."""
+        """Prevent garbage collection while the blobs of a still unnamed image are being added."""
         self.create()
         with (self.path / ".busy").open("a") as file:
             fcntl.flock(file, fcntl.LOCK_SH)
@@ -161,16 +161,16 @@ class ImageStore:
     def images(self) -> tuple[StoredImage, ...]:
         images = []
         for entry in self._index():
-            if name := entry.get("annotations", {}).get(_REF_NAME):
+            if name := entry.get("annotations", {}).get(_NAME_ANNOTATION):
                 images.append(self._read_image(name, entry))
         return tuple(sorted(images, key=lambda image: image.name))
 
     def image(self, name: str) -> StoredImage:
         """Return an image by its name or by the reference that it was pulled from. Raises `ImageMissing`."""
-        for key in (_REF_NAME, _REFERENCE):
+        for key in (_NAME_ANNOTATION, _REFERENCE_ANNOTATION):
             for entry in self._index():
                 if name and entry.get("annotations", {}).get(key) == name:
-                    return self._read_image(entry["annotations"][_REF_NAME], entry)
+                    return self._read_image(entry["annotations"][_NAME_ANNOTATION], entry)
         raise ImageMissing(f"no image {name!r} on this host", hint="list the images with `hostd image list`")
 
     def set_image(self, name: str, layers: Iterable[StoredLayer], config: StoredImageConfig) -> StoredImage:
@@ -195,8 +195,8 @@ class ImageStore:
         """
         if parse_image_name(name) in PLATFORM_IMAGES:
             raise NameInvalid(f"{name!r} is reserved for a platform image", hint="choose another name with --name")
-        parsed = documents.parse_manifest(manifest)
-        for blob in (parsed.config, *parsed.layers):
+        parsed_manifest = documents.parse_manifest(manifest)
+        for blob in (parsed_manifest.config, *parsed_manifest.layers):
             if not self.has_blob(blob.digest):
                 raise BlobMissing(f"blob {blob.digest} of image {name} is not in {self.path}")
         self._register(name, manifest, reference, may_replace)
@@ -205,18 +205,18 @@ class ImageStore:
     def _register(self, name: str, manifest: bytes, reference: str, may_replace: bool) -> str:
         """Store a manifest, add it to the index as `name` and return its digest."""
         digest, media_type = self.add_blob(manifest), documents.detect_media_type(manifest)
-        annotations = {_REF_NAME: name} | ({_REFERENCE: reference} if reference else {})
+        annotations = {_NAME_ANNOTATION: name} | ({_REFERENCE_ANNOTATION: reference} if reference else {})
         entry = {"mediaType": media_type, "digest": digest, "size": len(manifest), "annotations": annotations}
-        with self._locked():
+        with self._index_lock():
             other_entries = []
             for existing in self._index():
                 existing_annotations = existing.get("annotations", {})
-                if existing_annotations.get(_REF_NAME) != name:
+                if existing_annotations.get(_NAME_ANNOTATION) != name:
                     other_entries.append(existing)
                 elif not (
                     may_replace
                     or existing["digest"] == digest
-                    or (reference and existing_annotations.get(_REFERENCE) == reference)
+                    or (reference and existing_annotations.get(_REFERENCE_ANNOTATION) == reference)
                 ):
                     raise ImageExists(
                         f"the name {name!r} already refers to another image",
@@ -226,15 +226,17 @@ class ImageStore:
         return digest
 
     def remove_image(self, name: str) -> None:
-        """Remove an image from the index. Its blobs remain until `collect`. Raises `ImageMissing`."""
-        with self._locked():
+        """Remove an image from the index. Its blobs remain until garbage collection. Raises `ImageMissing`."""
+        with self._index_lock():
             index = self._index()
-            remaining_entries = [entry for entry in index if entry.get("annotations", {}).get(_REF_NAME) != name]
+            remaining_entries = [entry for entry in index if entry.get("annotations", {}).get(_NAME_ANNOTATION) != name]
             if len(remaining_entries) == len(index):
                 raise ImageMissing(f"no image {name!r} on this host", hint="list the images with `hostd image list`")
             self._write_index(remaining_entries)
 
-    def collect(self, keep: Iterable[str] = (), *, unused_for_s: float = 0.0, is_dry_run: bool = False) -> int:
+    def remove_unused_blobs(
+        self, keep: Iterable[str] = (), *, unused_for_s: float = 0.0, is_dry_run: bool = False
+    ) -> int:
         """Remove unreferenced blobs and partial downloads, and return the number of bytes freed.
 
         Blobs in `keep`, and files written or used within `unused_for_s`, are kept. `is_dry_run` removes nothing.
@@ -245,14 +247,14 @@ class ImageStore:
         cutoff_s = time.time() - unused_for_s  # noqa: TID251 — compared with file timestamps
         needed_names = {digest_hex(digest) for digest in keep}
         freed_bytes = 0
-        with self._locked(), self._gc_lock():
+        with self._index_lock(), self._gc_lock():
             for entry in self._index():
                 manifest = documents.decode(self.read_blob(entry["digest"]), documents.ImageManifest, "the manifest")
                 needed_names.add(digest_hex(entry["digest"]))
                 needed_names.update(digest_hex(blob.digest) for blob in (manifest.config, *manifest.layers))
-            partial = self.path / "partial"
-            for path in [*self.blobs.iterdir(), *(partial.iterdir() if partial.is_dir() else ())]:
-                if path.parent != partial and path.name in needed_names:
+            partial_dir = self.path / "partial"
+            for path in [*self.blobs.iterdir(), *(partial_dir.iterdir() if partial_dir.is_dir() else ())]:
+                if path.parent != partial_dir and path.name in needed_names:
                     continue
                 if _is_being_written(path) or path.stat().st_ctime > cutoff_s:
                     continue
@@ -292,11 +294,11 @@ class ImageStore:
             digest=entry["digest"],
             layers=documents.image_layers(manifest, config),
             config=documents.process_config(config),
-            reference=entry.get("annotations", {}).get(_REFERENCE, ""),
+            reference=entry.get("annotations", {}).get(_REFERENCE_ANNOTATION, ""),
         )
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
+    def _index_lock(self) -> Iterator[None]:
         self.create()
         with (self.path / ".lock").open("w") as file:
             fcntl.flock(file, fcntl.LOCK_EX)

@@ -31,7 +31,7 @@ PROXY_HEADERS = "|".join(
 Underscores match too, because CGI and WSGI do not distinguish them from dashes.
 """
 
-SAFE_REQUEST_ID = "{ req.hdr(x-request-id) -m reg ^[A-Za-z0-9_-]{20,200}$ }"
+SAFE_REQUEST_ID_ACL = "{ req.hdr(x-request-id) -m reg ^[A-Za-z0-9_-]{20,200}$ }"
 """An ACL that accepts a client's own request ID if it is safe to log."""
 
 MAX_CONNS_PER_IP_UNDER_LOAD = 64
@@ -110,7 +110,7 @@ class HaproxySettings:
         return self.directory / "503.http"
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     return '"' + text.replace("\\", "\\\\") + '"'
 
 
@@ -120,7 +120,7 @@ def render_map(table: RoutingTable) -> str:
 
 
 def _global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
-    user = [f"    user {settings.user}", f"    group {settings.user}"] if settings.user else []
+    user_lines = [f"    user {settings.user}", f"    group {settings.user}"] if settings.user else []
     return [
         "global",
         "    log stdout format raw local0 warning",
@@ -141,7 +141,7 @@ def _global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) -
         # The session cache is allocated at startup. The default of 20000 entries takes 4.8 MiB (measured).
         "    tune.ssl.cachesize 2000",
         "    httpclient.ssl.verify none",  # HAProxy's HTTP client is unused, and would otherwise load all public CAs.
-        *user,
+        *user_lines,
         "",
         "defaults",
         "    log global",
@@ -180,7 +180,7 @@ def _global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) -
     ]
 
 
-def _sources() -> list[str]:
+def _source_tables() -> list[str]:
     """Render the stick tables that count each address's connections across all ports."""
     table = "    stick-table type ipv6 size 100k expire 1m store conn_cur"
     return ["backend sources", table, "", "backend h2-sources", table, ""]
@@ -198,9 +198,9 @@ def _connection_limit_rules(settings: HaproxySettings, busy_threshold: int) -> l
 
 def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
     lookup = f"map_beg({settings.map_file})"
-    missing = "!{ var(txn.backend) -m found }"
-    remote_max = settings.connections_max - RESERVED_LOCAL_CONNS
-    source_max = settings.source_connections_max
+    has_no_backend = "!{ var(txn.backend) -m found }"
+    remote_connections_max = settings.connections_max - RESERVED_LOCAL_CONNS
+    source_limit = settings.source_connections_max
     tls = f"ssl crt-list {settings.crt_list} alpn h2,http/1.1"
     lines = [
         "frontend http",
@@ -209,11 +209,11 @@ def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mappi
         "    tcp-request connection set-var(sess.local_addr) dst",
         "    tcp-request connection set-var-fmt(sess.client) %[src]",  # Format the address once per connection.
         "    acl is_local src,strcmp(sess.local_addr) eq 0",
-        f"    tcp-request connection reject if {{ fe_conn gt {remote_max} }} !is_local",
+        f"    tcp-request connection reject if {{ fe_conn gt {remote_connections_max} }} !is_local",
         *_connection_limit_rules(settings, settings.connections_max * 3 // 4),
         # One HTTP/2 connection can carry a hundred concurrent requests, each with its own backend connection.
         f"    http-request track-sc1 {CLIENT_KEY} table h2-sources if {{ fc_http_major 2 }}",
-        f"    http-request deny deny_status 429 if {{ fc_http_major 2 }} {{ sc1_conn_cur gt {source_max} }}",
+        f"    http-request deny deny_status 429 if {{ fc_http_major 2 }} {{ sc1_conn_cur gt {source_limit} }}",
         f"    http-request del-header '^({PROXY_HEADERS})' -m reg",
         "    http-request add-header Connection upgrade if { req.hdr(upgrade) -m found }",
         "    http-request add-header X-Forwarded-For %[var(sess.client)]",
@@ -221,7 +221,7 @@ def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mappi
         "    http-request add-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]",
         "    http-request add-header X-Forwarded-Port %[dst_port]",
         "    http-request add-header X-Request-Start t=%[date(0,ms)]",
-        "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_REQUEST_ID,
+        "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_REQUEST_ID_ACL,
         # Fast path: most requests match as sent. Otherwise strip the port from the host and lowercase it.
         f"    http-request set-var(txn.backend) base,concat(/),{lookup}",
         "    http-request allow if { var(txn.backend) -m found }",
@@ -233,8 +233,8 @@ def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mappi
         for labels in range(1, WILDCARD_LABELS_MAX + 1):
             wildcard_key = r"var(txn.host),regsub('^([^.]+\.){" + str(labels) + "}','*.'),concat(,txn.path)"
             lines += [
-                f"    http-request set-var(txn.wild) {_quoted(wildcard_key)} if {missing}",
-                f"    http-request set-var(txn.backend) var(txn.wild),{lookup} if {missing}",
+                f"    http-request set-var(txn.wild) {_quote(wildcard_key)} if {has_no_backend}",
+                f"    http-request set-var(txn.backend) var(txn.wild),{lookup} if {has_no_backend}",
             ]
     return [
         *lines,
@@ -274,11 +274,11 @@ def server_options(server: BackendServer, settings: HaproxySettings) -> str:
 
 
 def _signed_source(token: str) -> str:
-    """Return the log format of the client's address signed with `token`; the token itself is never sent."""
+    """Return the log format of the client's address signed with `token`. The token itself is never sent."""
     return f"%[src,hmac(sha256,{base64.b64encode(token.encode()).decode()}),hex]"
 
 
-def _cluster_ca(settings: HaproxySettings) -> list[str]:
+def _cluster_ca_backend(settings: HaproxySettings) -> list[str]:
     """Load the CA bundle at startup, because a server added at run time can use only files that are already loaded."""
     server = f"    server unused 127.0.0.1:1 disabled ssl verify required ca-file {settings.ca_file}"
     return ["backend cluster-ca", server, ""]
@@ -302,7 +302,7 @@ def _backend(backend: Backend, settings: HaproxySettings) -> list[str]:
 
 def render(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[int, int]) -> str:
     """Render the configuration file. `descriptors` maps each port to its listening socket."""
-    lines = _global_section(settings, descriptors) + _sources() + _frontend(table, settings, descriptors)
+    lines = _global_section(settings, descriptors) + _source_tables() + _frontend(table, settings, descriptors)
     lines += _unknown_host_backend(settings)
     for rule in table.tcp:
         lines += [
@@ -318,5 +318,5 @@ def render(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[
     for backend in (*table.backends, *(Backend(name, "", "http", False, ()) for name in SPARE_BACKENDS)):
         lines += _backend(backend, settings)
     if table.ca_pem:
-        lines += _cluster_ca(settings)
+        lines += _cluster_ca_backend(settings)
     return "\n".join(lines)

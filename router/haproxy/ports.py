@@ -18,17 +18,17 @@ class ListeningSockets:
         self._address = address
         self._sockets: dict[int, socket.socket] = {}
 
-    def open(self, port: int, owner: int = -1) -> None:
+    def open(self, port: int, owner_uid: int = -1) -> None:
         """Bind a port unless it is already bound. HAProxy calls listen(2) on it when it is ready.
 
-        `SO_REUSEPORT` lets one router replace another without a gap. The kernel only allows sockets of the same `owner`
-        (a uid, or -1 for the current user) to share a port. Raises `OSError` if the port is in use.
+        `SO_REUSEPORT` lets one router replace another without a gap. The kernel only allows sockets with the same
+        `owner_uid` (-1 for the current user) to share a port. Raises `OSError` if the port is in use.
         """
         if port in self._sockets:
             return
         sock = socket.socket(socket.AF_INET6 if ":" in self._address else socket.AF_INET)
         try:
-            os.fchown(sock.fileno(), owner, -1)
+            os.fchown(sock.fileno(), owner_uid, -1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             sock.bind((self._address, port))

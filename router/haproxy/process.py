@@ -157,13 +157,13 @@ class Haproxy:
             except OSError as error:
                 hint = "free the port; the router keeps retrying"
                 raise Unavailable(f"cannot bind port {port}: {error.strerror}", hint=hint) from error
-        owner = pwd.getpwnam(settings.user).pw_uid if settings.user else -1
+        owner_uid = pwd.getpwnam(settings.user).pw_uid if settings.user else -1
         self.port_errors = {
             port: "reserved for HTTP routes" for port in http_ports if any(rule.port == port for rule in table.tcp)
         }
         for rule in table.tcp:
             try:
-                self._sockets.open(rule.port, owner)
+                self._sockets.open(rule.port, owner_uid)
             except OSError as error:
                 self.port_errors[rule.port] = error.strerror or str(error)
         return replace(table, tcp=tuple(rule for rule in table.tcp if rule.port not in self.port_errors))
@@ -193,7 +193,7 @@ class Haproxy:
         with contextlib.suppress(ProcessLookupError):
             process.send_signal(signal.SIGUSR1)
 
-    async def _wait_listeners_closed(self, old: Process) -> None:
+    async def _wait_listeners_closed(self, old_process: Process) -> None:
         """Wait until an old process has closed the listening sockets, because it routes by the old table.
 
         If HAProxy runs as another user, its descriptors are not visible in /proc. It may then accept connections for a
@@ -202,10 +202,10 @@ class Haproxy:
         listener_fd = self._sockets.descriptors()[self.settings.http_port]
         deadline_s = monotonic_s() + START_TIMEOUT_S
         with contextlib.suppress(OSError):
-            while os.path.samestat(Path(f"/proc/{old.pid}/fd/{listener_fd}").stat(), os.fstat(listener_fd)):
+            while os.path.samestat(Path(f"/proc/{old_process.pid}/fd/{listener_fd}").stat(), os.fstat(listener_fd)):
                 if monotonic_s() > deadline_s:
-                    log.warning("old HAProxy process %d did not stop listening, killing it", old.pid)
-                    await _kill(old)
+                    log.warning("old HAProxy process %d did not stop listening, killing it", old_process.pid)
+                    await _kill(old_process)
                     return
                 await asyncio.sleep(0.002)
 
@@ -223,15 +223,15 @@ class Haproxy:
 
     def _write_config_files(self, table: RoutingTable) -> None:
         settings = self.settings
-        certs.write_all(settings.directory, settings.crt_list, table.certificates)
+        certs.write_certificates(settings.directory, settings.crt_list, table.certificates)
         write_private(settings.ca_file, table.ca_pem)
         write_private(settings.map_file, config.render_map(table))
         write_private(settings.unavailable_file, config.UNAVAILABLE_RESPONSE)
         write_private(settings.config_file, config.render(table, settings, self._sockets.descriptors()))
 
     async def _start(self) -> None:
-        old = self._process if self.is_alive else None
-        if old is None:
+        old_process = self._process if self.is_alive else None
+        if old_process is None:
             self.settings.socket.unlink(missing_ok=True)
         stderr_file = self.settings.directory / "haproxy.err"
         with stderr_file.open("wb") as stderr:
@@ -251,10 +251,10 @@ class Haproxy:
             await _kill(process)
             raise
         self._process = process
-        if old is not None:
-            self._old_processes.append(old)
-            self._soft_stop(old)
-            await self._wait_listeners_closed(old)
+        if old_process is not None:
+            self._old_processes.append(old_process)
+            self._soft_stop(old_process)
+            await self._wait_listeners_closed(old_process)
 
     async def _wait_serving(self, process: Process, stderr_file: Path) -> None:
         deadline_s = monotonic_s() + START_TIMEOUT_S

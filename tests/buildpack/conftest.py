@@ -21,8 +21,8 @@ from controller.types import SshKey
 from discovery.wire.http.server import listen_tcp
 from tests.buildpack.fakes import FakeController
 from tests.buildpack.machine import TIMEOUT_S as TIMEOUT_S
-from tests.buildpack.machine import image_server, machine  # noqa: F401 — fixtures
-from tests.controller.blobstore.stores import Stores
+from tests.buildpack.machine import image_chroot, image_server  # noqa: F401 — fixtures
+from tests.controller.blobstore.stores import BlobStoreCluster
 from tests.discovery.conftest import running_daemon as discovery_running
 
 BLOBSTORE_KEY = "blobstore-key"
@@ -99,21 +99,21 @@ class Git:
 
 
 @dataclass
-class Server:
+class GitTestServer:
     """A running git-receive."""
 
     port: int
     controller: FakeController
-    data: Path
-    blobs: Path
-    scratch: Path
+    data_dir: Path
+    blobs_dir: Path
+    scratch_dir: Path
     blobstore_port: int
 
     def url(self, app: str, user: str = "git") -> str:
         return f"ssh://{user}@127.0.0.1:{self.port}/{app}.git"
 
     def key(self, name: str = "key", *, is_registered: bool = True) -> Path:
-        path = self.scratch / name
+        path = self.scratch_dir / name
         if not path.exists():
             key = asyncssh.generate_private_key("ssh-ed25519")
             path.write_bytes(key.export_private_key())
@@ -134,10 +134,10 @@ class Server:
         self.controller.keys[key.sha256] = msgspec.structs.replace(key, apps=app_ids)
 
     def git(self, name: str = "work", key: str = "key") -> Git:
-        return Git(self.scratch / "home" / name, self.key(key))
+        return Git(self.scratch_dir / "home" / name, self.key(key))
 
     def temporary_blobs(self) -> list[str]:
-        return sorted(path.name for name in ("temp", "incoming") for path in (self.blobs / name).iterdir())
+        return sorted(path.name for name in ("temp", "incoming") for path in (self.blobs_dir / name).iterdir())
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ class Cluster:
     store_url: str
     host_key: str
 
-    def settings(self, blobstore_url: str, data: Path) -> daemon.ReceiveSettings:
+    def settings(self, blobstore_url: str, data_dir: Path) -> daemon.ReceiveSettings:
         return daemon.ReceiveSettings(
             idle_timeout_s=math.inf,
             host_keys=self.host_key,
@@ -170,7 +170,7 @@ class Cluster:
             blobstore_url=blobstore_url,
             blobstore_key=BLOBSTORE_KEY,
             store_url=self.store_url,
-            data_dir=data,
+            data_dir=data_dir,
             reserve_bytes=1024,
             builds_max=3,
             router_token=ROUTER_TOKEN,
@@ -180,13 +180,13 @@ class Cluster:
 
 @pytest.fixture
 async def cluster(tmp_path: Path, host_key: str) -> AsyncIterator[Cluster]:
-    controller, socket = FakeController(tmp_path / "jobs"), tmp_path / "d.sock"
+    controller, socket_path = FakeController(tmp_path / "jobs"), tmp_path / "d.sock"
     async with (
         asyncio.TaskGroup() as controller.tasks,
-        discovery_running(tmp_path / "store", socket),
+        discovery_running(tmp_path / "store", socket_path),
         listen_tcp(controller.application(), "127.0.0.1", 0) as port,
     ):
-        yield Cluster(controller, port, f"unix://{socket}", host_key)
+        yield Cluster(controller, port, f"unix://{socket_path}", host_key)
         for id in controller.jobs:
             controller.kill(id)
 
@@ -197,17 +197,19 @@ def _frequent_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def server(tmp_path: Path, cluster: Cluster) -> AsyncIterator[Server]:
+async def server(tmp_path: Path, cluster: Cluster) -> AsyncIterator[GitTestServer]:
     env = {"BLOBSTORE_KEY": BLOBSTORE_KEY, "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "1"}
     async with blobstore.running(env, "127.0.0.1") as blobstore_port:
         settings = cluster.settings(f"http://127.0.0.1:{blobstore_port}", tmp_path / "repos")
         async with daemon.running(settings, activator.listen("127.0.0.1", 0)) as port:
-            yield Server(port, cluster.controller, settings.data_dir, tmp_path / "blobs", tmp_path, blobstore_port)
+            yield GitTestServer(
+                port, cluster.controller, settings.data_dir, tmp_path / "blobs", tmp_path, blobstore_port
+            )
 
 
 @pytest.fixture
-async def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stores]:
-    stores = Stores(tmp_path)
+async def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[BlobStoreCluster]:
+    stores = BlobStoreCluster(tmp_path)
     monkeypatch.setattr(blobstore_client, "resolve", stores.resolve)
     yield stores
     await stores.close()

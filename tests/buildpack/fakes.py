@@ -36,8 +36,8 @@ from discovery.wire.http.server import Application, Endpoint, RequestContext, ap
 from hostd.types import LogLine
 from tests.support.waiting import async_wait_until
 
-REPOSITORY = Path(__file__).parent.parent.parent
-SLOW_BUILD = [sys.executable, "-c", "import time; print('working', flush=True); time.sleep(99)"]
+PROJECT_ROOT = Path(__file__).parent.parent.parent
+SLOW_BUILD_COMMAND = [sys.executable, "-c", "import time; print('working', flush=True); time.sleep(99)"]
 
 
 @dataclass
@@ -56,8 +56,8 @@ class FakeJob:
 class FakeController:
     """In-memory controller state. Tests inspect its attributes, and set them to inject failures."""
 
-    def __init__(self, scratch: Path) -> None:
-        self.scratch = scratch
+    def __init__(self, scratch_dir: Path) -> None:
+        self.scratch_dir = scratch_dir
         self.apps: dict[str, App] = {}
         self.keys: dict[str, SshKey] = {}
         self.artifacts: dict[str, Artifact] = {}
@@ -132,7 +132,7 @@ class FakeController:
 
     async def _new_release(self, call: RequestContext) -> Release:
         new: NewRelease = call.body
-        validation.release(new, self.apps[call.path["app"]], 0.0)
+        validation.validate_release(new, self.apps[call.path["app"]], 0.0)
         number = len(self.releases) + 1
         release = Release(
             id=f"release-{number}",
@@ -191,14 +191,16 @@ class FakeController:
         id = f"job-{len(self.jobs)}"
         job = AppJob(id=id, app_id=call.path["app"], release_id="", type="", host_id="h", state="up", args=new.args)
         fake = self.jobs[id] = FakeJob(new, job)
-        directories = {name: self.scratch / id / name for name in ("build", "work")} | {"cache": self.scratch / "cache"}
+        directories = {name: self.scratch_dir / id / name for name in ("build", "work")} | {
+            "cache": self.scratch_dir / "cache"
+        }
         for directory in directories.values():
             directory.mkdir(parents=True, exist_ok=True)
         fake.process = await asyncio.create_subprocess_exec(
             *self.command(new),
             env={
                 "PATH": os.environ["PATH"],
-                "PYTHONPATH": str(REPOSITORY),
+                "PYTHONPATH": str(PROJECT_ROOT),
                 "PYTHONDONTWRITEBYTECODE": "1",
                 "BUILD_DIR": str(directories["build"]),
                 "CACHE_DIR": str(directories["cache"]),

@@ -19,11 +19,11 @@ from controller.types import NewJob
 from rootfs.build.images import build_images
 from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore
-from tests.buildpack.fakes import REPOSITORY
-from tests.support.web import Session
+from tests.buildpack.fakes import PROJECT_ROOT
+from tests.support.web import HttpSession
 
 if TYPE_CHECKING:
-    from tests.buildpack.conftest import Server
+    from tests.buildpack.conftest import GitTestServer
 
 TIMEOUT_S = 400.0
 IMAGE_CACHE = Path(os.environ.get("HOSTD_IMAGE_CACHE", "/var/cache/hostd/images"))
@@ -54,21 +54,21 @@ exec chroot . "$@"
 
 
 @dataclass(frozen=True)
-class Machine:
+class ImageChroot:
     """Unpacked image layers, top first, and a scratch directory for jobs."""
 
     layers: tuple[Path, ...]
-    scratch: Path
+    scratch_dir: Path
 
     def command(self, arguments: list[str], environment: Mapping[str, str], slug: Path | None = None) -> list[str]:
         lower = ":".join(map(str, (*([slug] if slug else []), *self.layers)))
-        (self.scratch / "root").mkdir(exist_ok=True)
-        (self.scratch / "cache").mkdir(exist_ok=True)
+        (self.scratch_dir / "root").mkdir(exist_ok=True)
+        (self.scratch_dir / "cache").mkdir(exist_ok=True)
         script_args = [
             lower,
-            str(self.scratch / "root"),
-            str(self.scratch / "cache"),
-            str(REPOSITORY),
+            str(self.scratch_dir / "root"),
+            str(self.scratch_dir / "cache"),
+            str(PROJECT_ROOT),
             *packaging.__path__,
         ]
         job_command = ["env", "-i", *(f"{name}={value}" for name, value in environment.items()), *arguments]
@@ -89,13 +89,13 @@ class Machine:
 
 
 @pytest.fixture(scope="session")
-def machine(tmp_path_factory: pytest.TempPathFactory) -> Machine:
+def image_chroot(tmp_path_factory: pytest.TempPathFactory) -> ImageChroot:
     if os.getuid() != 0:
         pytest.skip("needs root: it creates mounts")
     if not list(IMAGE_CACHE.glob("stack-*.tar.zst")):
         pytest.skip("needs the images: hostd image build")
-    directory = tmp_path_factory.mktemp("machine")
-    build_images(directory / "store", IMAGE_CACHE, REPOSITORY, names=["stack"], progress=lambda text: None)
+    directory = tmp_path_factory.mktemp("image_chroot")
+    build_images(directory / "store", IMAGE_CACHE, PROJECT_ROOT, names=["stack"], progress=lambda text: None)
     store = ImageStore(directory / "store")
     layers: list[Path] = []
     for number, layer in enumerate(store.image("stack").layers):
@@ -103,22 +103,22 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Machine:
         destination.mkdir()
         unpack(store.blob(layer.digest), destination, digest=layer.digest)
         layers.insert(0, destination)
-    return Machine(tuple(layers), directory)
+    return ImageChroot(tuple(layers), directory)
 
 
 @pytest.fixture
-def image_server(server: Server, machine: Machine) -> Server:
+def image_server(server: GitTestServer, image_chroot: ImageChroot) -> GitTestServer:
     """A git-receive whose builds run in the real images."""
     environment = {**BUILD_ENV, "LANG": "C.UTF-8"}
 
     def command(new: NewJob) -> list[str]:
-        return machine.command(list(new.args), {**environment, **new.env})
+        return image_chroot.command(list(new.args), {**environment, **new.env})
 
     server.controller.command = command
     return server
 
 
-async def push(server: Server, files: Mapping[str, str], name: str = "example") -> tuple[int, str]:
+async def push(server: GitTestServer, files: Mapping[str, str], name: str = "example") -> tuple[int, str]:
     server.controller.add_app(name)
     git = server.git(name)
     await git.commit(dict(files))
@@ -127,16 +127,16 @@ async def push(server: Server, files: Mapping[str, str], name: str = "example") 
 
 
 def example_files(name: str) -> dict[str, str]:
-    directory = REPOSITORY / "examples" / name
+    directory = PROJECT_ROOT / "examples" / name
     excluded_dirs = {"node_modules", "__pycache__"}
     paths = [path for path in directory.rglob("*") if path.is_file() and not excluded_dirs & set(path.parts)]
     return {str(path.relative_to(directory)): path.read_text() for path in paths}
 
 
-def unpack_slug(server: Server, destination: Path) -> Path:
+def unpack_slug(server: GitTestServer, destination: Path) -> Path:
     layer = server.controller.artifacts[server.controller.releases[-1].artifact_ids[1]].layers[0]
     destination.mkdir()
-    unpack(server.blobs / "sha256" / layer.digest[7:9] / layer.digest[7:], destination, digest=layer.digest)
+    unpack(server.blobs_dir / "sha256" / layer.digest[7:9] / layer.digest[7:], destination, digest=layer.digest)
     return destination
 
 
@@ -148,10 +148,12 @@ def _free_port() -> int:
         return port
 
 
-async def request_paths(machine: Machine, slug: Path, paths: list[str], **headers: str) -> dict[str, tuple[int, str]]:
+async def request_paths(
+    image_chroot: ImageChroot, slug: Path, paths: list[str], **headers: str
+) -> dict[str, tuple[int, str]]:
     """Start a slug's web process, request each path, and kill the process. Return status and body by path."""
     port = _free_port()
-    command = machine.command(
+    command = image_chroot.command(
         ["/bin/sh", "/app/.hostd/start", "web"], {"PATH": "/usr/local/bin:/usr/bin:/bin", "PORT": str(port)}, slug
     )
     process = await asyncio.create_subprocess_exec(
@@ -165,9 +167,9 @@ async def request_paths(machine: Machine, slug: Path, paths: list[str], **header
                 try:
                     for path in paths:
                         url = f"http://127.0.0.1:{port}{path}"
-                        async with Session().get(url, headers=headers) as response:
+                        async with HttpSession().get(url, headers=headers) as response:
                             url = urljoin(url, response.headers.get("location", ""))  # follow one redirect
-                        async with Session().get(url, headers=headers) as response:
+                        async with HttpSession().get(url, headers=headers) as response:
                             text = (await response.text()).replace(str(port), "PORT")
                             responses[path] = (response.status, text)
                     return responses
@@ -179,8 +181,8 @@ async def request_paths(machine: Machine, slug: Path, paths: list[str], **header
             await process.communicate()
 
 
-async def run_in_slug(machine: Machine, slug: Path, *arguments: str) -> tuple[int | None, str]:
-    command = machine.command(
+async def run_in_slug(image_chroot: ImageChroot, slug: Path, *arguments: str) -> tuple[int | None, str]:
+    command = image_chroot.command(
         ["/bin/sh", "/app/.hostd/start", "--", *arguments], {"PATH": "/usr/local/bin:/usr/bin:/bin"}, slug
     )
     process = await asyncio.create_subprocess_exec(

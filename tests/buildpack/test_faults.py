@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from controller.types import BUILD_COMMAND
-from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, Server
-from tests.buildpack.fakes import REPOSITORY, SLOW_BUILD, wait_for_build_output
+from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, GitTestServer
+from tests.buildpack.fakes import PROJECT_ROOT, SLOW_BUILD_COMMAND, wait_for_build_output
 from tests.support.waiting import async_wait_until
 
 
@@ -31,22 +31,27 @@ def _free_port() -> int:
 class Daemons:
     """Starts daemons against one fake controller, and stops them when the test ends."""
 
-    def __init__(self, scratch: Path, cluster: Cluster) -> None:
-        self.scratch = scratch
+    def __init__(self, scratch_dir: Path, cluster: Cluster) -> None:
+        self.scratch_dir = scratch_dir
         self._cluster = cluster
         self._stack = AsyncExitStack()
-        self.server = Server(
-            _free_port(), cluster.controller, scratch / "repos", scratch / "blobs", scratch, blobstore_port=_free_port()
+        self.server = GitTestServer(
+            _free_port(),
+            cluster.controller,
+            scratch_dir / "repos",
+            scratch_dir / "blobs",
+            scratch_dir,
+            blobstore_port=_free_port(),
         )
 
     async def start(self, name: str, *, disk_kib: int = 0, **extra_env: str) -> asyncio.subprocess.Process:
         """Start `receive` or `blobstore`. With `disk_kib`, its data is on a tmpfs in a private mount namespace."""
         server = self.server
-        port, data = {
-            "receive": (server.port, server.data),
-            "blobstore": (server.blobstore_port, server.blobs),
+        port, data_dir = {
+            "receive": (server.port, server.data_dir),
+            "blobstore": (server.blobstore_port, server.blobs_dir),
         }[name]
-        data.mkdir(exist_ok=True)
+        data_dir.mkdir(exist_ok=True)
         command = [
             sys.executable,
             "-m",
@@ -54,11 +59,11 @@ class Daemons:
         ]
         if disk_kib:
             mount = f'mount -t tmpfs -o size={disk_kib}k t "$0" && exec "$@"'
-            command = ["unshare", "-m", "sh", "-c", mount, str(data), *command]
+            command = ["unshare", "-m", "sh", "-c", mount, str(data_dir), *command]
         environment = {
             "PATH": os.environ["PATH"],
-            "PYTHONPATH": str(REPOSITORY),
-            "TMPDIR": str(self.scratch),  # a killed daemon leaves its temporary files
+            "PYTHONPATH": str(PROJECT_ROOT),
+            "TMPDIR": str(self.scratch_dir),  # a killed daemon leaves its temporary files
             "PORT": str(port),
             "SSH_PRIVATE_KEYS": self._cluster.host_key,
             "CONTROLLER_URL": f"http://127.0.0.1:{self._cluster.controller_port}",
@@ -66,9 +71,9 @@ class Daemons:
             "CONTROLLER_KEY": "key",
             "BLOBSTORE_URL": f"http://127.0.0.1:{server.blobstore_port}",
             "BLOBSTORE_KEY": BLOBSTORE_KEY,
-            "BLOBSTORE_DATA": str(server.blobs),
+            "BLOBSTORE_DATA": str(server.blobs_dir),
             "BLOBSTORE_RESERVE_MIB": "0",
-            "GIT_DATA": str(server.data),
+            "GIT_DATA": str(server.data_dir),
             "GIT_RESERVE_MIB": "0",
             "BUILD_ARTIFACT": "build",
             "STACK_ARTIFACT": "stack",
@@ -113,14 +118,14 @@ async def daemons(tmp_path: Path, cluster: Cluster) -> AsyncIterator[Daemons]:
     await daemons.close()
 
 
-def _noise(size_bytes: int) -> str:
+def _random_text(size_bytes: int) -> str:
     return random.Random(1).randbytes(size_bytes // 2).hex()
 
 
 async def test_git_receive_recovers_after_kill_during_build(daemons: Daemons) -> None:
     server = daemons.server
     server.controller.add_app("example")
-    server.controller.command = lambda new: SLOW_BUILD
+    server.controller.command = lambda new: SLOW_BUILD_COMMAND
     await daemons.start("blobstore")
     receive = await daemons.start("receive")
     git = server.git()
@@ -135,7 +140,9 @@ async def test_git_receive_recovers_after_kill_during_build(daemons: Daemons) ->
     server.controller.command = lambda new: [sys.executable, *new.args[1:]]
     await daemons.start("receive")
     # The daemon binds its port before it cleans up, but accepts no connection until afterwards.
-    await async_wait_until("the quarantine is removed", lambda: not list(server.data.glob("*.git/objects/*incoming*")))
+    await async_wait_until(
+        "the quarantine is removed", lambda: not list(server.data_dir.glob("*.git/objects/*incoming*"))
+    )
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
     assert server.controller.stopped_jobs == ["job-0"]
@@ -144,7 +151,7 @@ async def test_git_receive_recovers_after_kill_during_build(daemons: Daemons) ->
 async def test_daemons_exit_promptly_on_sigterm(daemons: Daemons) -> None:
     server = daemons.server
     server.controller.add_app("example")
-    server.controller.command = lambda new: SLOW_BUILD
+    server.controller.command = lambda new: SLOW_BUILD_COMMAND
     store = await daemons.start("blobstore")
     receive = await daemons.start("receive")
     git = server.git()
@@ -166,7 +173,7 @@ async def test_full_blob_store_is_reported_and_next_push_succeeds(daemons: Daemo
     await daemons.start("blobstore", disk_kib=2048)
     await daemons.start("receive")
     git = server.git()
-    await git.commit({"index.html": "x", "noise": _noise(6_000_000)})
+    await git.commit({"index.html": "x", "noise": _random_text(6_000_000)})
     result = await git("push", server.url("example"), "master")
     assert result.status != 0
     assert "the blob store's disk is full" in result.text
@@ -184,7 +191,7 @@ async def test_full_git_server_disk_is_reported(daemons: Daemons) -> None:
     await daemons.start("blobstore")
     receive = await daemons.start("receive", disk_kib=2048)
     git = server.git()
-    await git.commit({"index.html": "x", "noise": _noise(8_000_000)})
+    await git.commit({"index.html": "x", "noise": _random_text(8_000_000)})
     result = await git("push", server.url("example"), "master")
     assert result.status != 0
     assert "No space left on device" in result.text

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from controller.types import NewJob, Release
-from tests.buildpack.conftest import Server
+from tests.buildpack.conftest import GitTestServer
 from tests.buildpack.machine import (
     BUILD_ENV,
     CA_BUNDLE,
     TIMEOUT_S,
-    Machine,
+    ImageChroot,
     example_files,
     push,
     request_paths,
@@ -26,7 +26,9 @@ from tests.buildpack.machine import (
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
-async def test_express_example_builds_and_serves(image_server: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_express_example_builds_and_serves(
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
+) -> None:
     status, text = await push(image_server, example_files("nodejs"))
     assert status == 0, text
     for line in (
@@ -39,37 +41,39 @@ async def test_express_example_builds_and_serves(image_server: Server, machine: 
     ):
         assert line in text
     slug = unpack_slug(image_server, tmp_path / "slug")
-    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
-    assert await run_in_slug(machine, slug, "node", "-e", "process.exit(42)") == (42, "")
+    assert await request_paths(image_chroot, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
+    assert await run_in_slug(image_chroot, slug, "node", "-e", "process.exit(42)") == (42, "")
 
 
-async def test_flask_example_builds_and_serves(image_server: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_flask_example_builds_and_serves(
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
+) -> None:
     status, text = await push(image_server, example_files("flask"))
     assert status == 0, text
     assert "-----> Python app detected" in text
     assert "-----> Installing requirements from requirements.txt" in text
     slug = unpack_slug(image_server, tmp_path / "slug")
-    responses = await request_paths(machine, slug, ["/"])
+    responses = await request_paths(image_chroot, slug, ["/"])
     assert responses["/"][0] == 200
     assert "Hello from Flynn on port PORT" in responses["/"][1]
     script = "import os, sys, flask; print(*map(os.getenv, sys.argv[1:])); sys.exit(42)"
     names = ("WEB_CONCURRENCY", "FORWARDED_ALLOW_IPS")
-    assert await run_in_slug(machine, slug, "python", "-c", script, *names) == (42, "2 *\n")
+    assert await run_in_slug(image_chroot, slug, "python", "-c", script, *names) == (42, "2 *\n")
 
 
 @pytest.mark.parametrize("language", ["ruby", "go", "rust", "php"])
 async def test_debian_language_example_builds_and_serves(
-    image_server: Server, machine: Machine, tmp_path: Path, language: str
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path, language: str
 ) -> None:
     status, text = await push(image_server, example_files(language))
     assert status == 0, text
     assert "-----> Installing Debian packages:" in text
     slug = unpack_slug(image_server, tmp_path / "slug")
-    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
+    assert await request_paths(image_chroot, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
 
 
 async def test_java_example_builds_offline_with_debian_maven(
-    image_server: Server, machine: Machine, tmp_path: Path
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
 ) -> None:
     """Debian packages Maven's core plugins in a local repository, so the build needs no Maven Central."""
     plugins = [f"libmaven-{name}-plugin-java" for name in ("clean", "compiler", "jar", "resources")]
@@ -82,19 +86,23 @@ async def test_java_example_builds_offline_with_debian_maven(
     assert status == 0, text
     assert "Maven and Java 21" in text
     slug = unpack_slug(image_server, tmp_path / "slug")
-    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
+    assert await request_paths(image_chroot, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
 
 
-async def test_php_detects_https_from_forwarded_header(image_server: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_php_detects_https_from_forwarded_header(
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
+) -> None:
     status, text = await push(image_server, {"index.php": "<?php echo $_SERVER['HTTPS'] ?? 'plain';"})
     assert status == 0, text
     slug = unpack_slug(image_server, tmp_path / "slug")
     for protocol, expected in (("http", "plain"), ("https", "on")):
-        responses = await request_paths(machine, slug, ["/"], **{"X-Forwarded-Proto": protocol})
+        responses = await request_paths(image_chroot, slug, ["/"], **{"X-Forwarded-Proto": protocol})
         assert responses == {"/": (200, expected)}
 
 
-async def test_static_example_hides_internal_files(image_server: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_static_example_hides_internal_files(
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
+) -> None:
     status, text = await push(
         image_server, example_files("static") | {"Procfile": "", "404.html": "not found", "sub/index.html": "s"}
     )
@@ -102,7 +110,7 @@ async def test_static_example_hides_internal_files(image_server: Server, machine
     assert "Default types for Static -> web" in text
     slug = unpack_slug(image_server, tmp_path / "slug")
     paths = ["/", "/style.css", "/.hostd/start", "/Procfile", "/nosuch", "/sub"]
-    responses = await request_paths(machine, slug, paths)
+    responses = await request_paths(image_chroot, slug, paths)
     assert "Hello from Flynn" in responses["/"][1]
     assert "font-family" in responses["/style.css"][1]
     assert [responses[path][0] for path in paths] == [200, 200, 404, 404, 404, 200]
@@ -110,7 +118,7 @@ async def test_static_example_hides_internal_files(image_server: Server, machine
 
 
 async def test_other_node_version_is_downloaded_then_cached(
-    image_server: Server, machine: Machine, tmp_path: Path
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
 ) -> None:
     app = {
         "package.json": json.dumps({"engines": {"node": "20.x"}, "scripts": {"start": "node s.js"}}),
@@ -124,7 +132,7 @@ async def test_other_node_version_is_downloaded_then_cached(
     assert "Default types for Node.js -> web" in text
     status, text = await push(image_server, app | {"changed": ""})
     assert "from the build cache" in text
-    responses = await request_paths(machine, unpack_slug(image_server, tmp_path / "slug"), ["/"])
+    responses = await request_paths(image_chroot, unpack_slug(image_server, tmp_path / "slug"), ["/"])
     assert responses["/"][1].startswith("v20.")
 
 
@@ -152,7 +160,7 @@ async def test_other_node_version_is_downloaded_then_cached(
     ],
 )
 async def test_build_error_reports_reason_and_hint(
-    image_server: Server, files: dict[str, str], messages: list[str]
+    image_server: GitTestServer, files: dict[str, str], messages: list[str]
 ) -> None:
     status, text = await push(image_server, files)
     assert status != 0
@@ -161,7 +169,7 @@ async def test_build_error_reports_reason_and_hint(
     assert image_server.controller.releases == []
 
 
-async def test_stack_python_is_used_regardless_of_host_python(image_server: Server) -> None:
+async def test_stack_python_is_used_regardless_of_host_python(image_server: GitTestServer) -> None:
     files = {"requirements.txt": "", ".python-version": "3.13", "Procfile": "web: true"}
     status, text = await push(image_server, files)
     assert status == 0, text
@@ -202,7 +210,7 @@ iniconfig = "*"
     ids=lambda text: text if text.isalpha() else "",
 )
 async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
-    machine: Machine, tool: str, project: str, text: str, lock: str
+    image_chroot: ImageChroot, tool: str, project: str, text: str, lock: str
 ) -> None:
     script = f"""
         mkdir -p /app && cd /app && cat > {project} && {lock} >&2 || exit 9
@@ -213,7 +221,7 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
     environment = {**BUILD_ENV, "UV_CACHE_DIR": "/cache/uv"}
     bundle = dict.fromkeys(("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "PIP_CERT"), CA_BUNDLE)
     process = await asyncio.create_subprocess_exec(
-        *machine.command(["sh", "-c", script], environment | bundle | {"HOME": "/tmp"}),
+        *image_chroot.command(["sh", "-c", script], environment | bundle | {"HOME": "/tmp"}),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -226,7 +234,7 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
 
 
 async def test_unpackaged_python_app_starts_without_procfile(
-    image_server: Server, machine: Machine, tmp_path: Path
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
 ) -> None:
     files = {
         "pyproject.toml": '[project]\nname = "x"\nversion = "1"\ndependencies = ["gunicorn"]\n',
@@ -239,10 +247,14 @@ async def test_unpackaged_python_app_starts_without_procfile(
     status, text = await push(image_server, files)
     assert status == 0, text
     assert "Default types for Python -> web" in text
-    assert await request_paths(machine, unpack_slug(image_server, tmp_path / "slug"), ["/"]) == {"/": (200, "hello")}
+    assert await request_paths(image_chroot, unpack_slug(image_server, tmp_path / "slug"), ["/"]) == {
+        "/": (200, "hello")
+    }
 
 
-async def test_custom_buildpack_runs_with_heroku_api(image_server: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_custom_buildpack_runs_with_heroku_api(
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
+) -> None:
     pack = {
         "pack/bin/detect": "#!/bin/sh\necho Custom\n",
         "pack/bin/compile": '#!/bin/bash\nset -e\necho "-----> compile $# $(cat "$3/GREETING")"\n'
@@ -267,34 +279,34 @@ async def test_custom_buildpack_runs_with_heroku_api(image_server: Server, machi
     assert "Procfile declares types -> web" in result.text
     assert "Default types for Custom -> worker" in result.text
     assert set(image_server.controller.releases[-1].processes) == {"web", "worker"}
-    assert await run_in_slug(machine, unpack_slug(image_server, tmp_path / "slug"), "sh", "-c", "echo $X") == (
+    assert await run_in_slug(image_chroot, unpack_slug(image_server, tmp_path / "slug"), "sh", "-c", "echo $X") == (
         0,
         "hello\n",
     )
 
 
-async def test_stack_has_tools_that_buildpacks_need(machine: Machine) -> None:
+async def test_stack_has_tools_that_buildpacks_need(image_chroot: ImageChroot) -> None:
     tools = "autoconf automake bzip2 curl envsubst file gcc git gpg jq lsb_release make patch rsync unzip wget xz zip"
-    command = machine.command(["sh", "-c", f"which {tools} | wc -l"], {"PATH": "/usr/local/bin:/usr/bin:/bin"})
+    command = image_chroot.command(["sh", "-c", f"which {tools} | wc -l"], {"PATH": "/usr/local/bin:/usr/bin:/bin"})
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     assert int((await process.communicate())[0]) == len(tools.split())
 
 
-async def test_app_cannot_shadow_builder_modules(image_server: Server) -> None:
-    trap = "raise SystemExit('trapped')"
+async def test_app_cannot_shadow_builder_modules(image_server: GitTestServer) -> None:
+    shadowing_module = "raise SystemExit('trapped')"
     modules = ("json.py", "buildpack/__init__.py", "packaging/__init__.py", "tarfile.py", "platform.py")
-    files = {"index.html": "x", **dict.fromkeys(modules, trap)}
+    files = {"index.html": "x", **dict.fromkeys(modules, shadowing_module)}
     status, text = await push(image_server, files)
     assert status == 0, text
     assert "trapped" not in text
 
 
-async def test_full_builder_disk_is_reported(image_server: Server, machine: Machine) -> None:
+async def test_full_builder_disk_is_reported(image_server: GitTestServer, image_chroot: ImageChroot) -> None:
     def command(new: NewJob) -> list[str]:
         build_command = shlex.join(list(new.args))
         build_on_small_disk = f"mount -t tmpfs -o size=64k t /app && exec {build_command}"
         environment = {**BUILD_ENV, **new.env}
-        return machine.command(["sh", "-c", f"mkdir -p /app && {build_on_small_disk}"], environment)
+        return image_chroot.command(["sh", "-c", f"mkdir -p /app && {build_on_small_disk}"], environment)
 
     image_server.controller.command = command
     status, text = await push(image_server, {"index.html": "x" * 200_000})

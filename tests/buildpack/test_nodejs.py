@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from controller.types import Release
-from tests.buildpack.conftest import Server
-from tests.buildpack.machine import Machine, push, request_paths, run_in_slug, unpack_slug
+from tests.buildpack.conftest import GitTestServer
+from tests.buildpack.machine import ImageChroot, push, request_paths, run_in_slug, unpack_slug
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
@@ -52,7 +52,13 @@ def _app(manager: str, lock: str, **package: object) -> dict[str, str]:
     ],
 )
 async def test_package_manager_is_available_at_build_and_run_time(
-    image_server: Server, machine: Machine, tmp_path: Path, manager: str, lock: str, manager_field: str, yarnrc: str
+    image_server: GitTestServer,
+    image_chroot: ImageChroot,
+    tmp_path: Path,
+    manager: str,
+    lock: str,
+    manager_field: str,
+    yarnrc: str,
 ) -> None:
     app = _app(manager, lock, **({"packageManager": manager_field} if manager_field else {})) | (
         {".yarnrc.yml": yarnrc} if yarnrc else {}
@@ -64,12 +70,12 @@ async def test_package_manager_is_available_at_build_and_run_time(
         in text
     )
     slug = unpack_slug(image_server, tmp_path / "slug")
-    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}
-    assert (await run_in_slug(machine, slug, "node", "-e", "require('semver')"))[0] == 1
+    assert await request_paths(image_chroot, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}
+    assert (await run_in_slug(image_chroot, slug, "node", "-e", "require('semver')"))[0] == 1
 
 
 @pytest.mark.parametrize(("manager", "lock"), [("npm", "npm"), ("yarn", "yarn4")])
-async def test_outdated_lock_file_fails_push(image_server: Server, manager: str, lock: str) -> None:
+async def test_outdated_lock_file_fails_push(image_server: GitTestServer, manager: str, lock: str) -> None:
     app = _app(manager, lock, dependencies={"ms": "2.1.2"})
     status, text = await push(image_server, app)
     assert status != 0
@@ -77,7 +83,7 @@ async def test_outdated_lock_file_fails_push(image_server: Server, manager: str,
 
 
 async def test_heroku_scripts_run_in_order_and_second_push_uses_cache(
-    image_server: Server, machine: Machine, tmp_path: Path
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
 ) -> None:
     has_packages = "test -d node_modules/semver && test -d node_modules/ms"
     scripts = {
@@ -96,11 +102,11 @@ async def test_heroku_scripts_run_in_order_and_second_push_uses_cache(
         slug = unpack_slug(image_server, tmp_path / f"slug{number}")
         assert (slug / "app" / "built").read_text().split() == ["prebuilt", "installed", "postbuilt", "clean"]
         assert (slug / "app" / "cached" / "builds").read_text() == "\n" * (number + 1)
-    assert (await request_paths(machine, slug, ["/"]))["/"][0] == 200
+    assert (await request_paths(image_chroot, slug, ["/"]))["/"][0] == 200
 
 
 async def test_built_pages_are_served_as_single_page_app(
-    image_server: Server, machine: Machine, tmp_path: Path
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
 ) -> None:
     app = {
         "package.json": json.dumps(
@@ -114,31 +120,31 @@ async def test_built_pages_are_served_as_single_page_app(
     assert "-----> Serving dist/ with nginx" in text
     slug = unpack_slug(image_server, tmp_path / "slug")
     assert not (slug / "app" / "node_modules").exists()
-    responses = await request_paths(machine, slug, ["/", "/some/page", "/assets/nosuch.js", "/main.js"])
+    responses = await request_paths(image_chroot, slug, ["/", "/some/page", "/assets/nosuch.js", "/main.js"])
     assert [status for status, _ in responses.values()] == [200, 200, 404, 404]
     assert responses["/"] == responses["/some/page"]
     assert "<title>App</title>" in responses["/"][1]
 
 
 async def test_custom_404_page_disables_single_page_fallback(
-    image_server: Server, machine: Machine, tmp_path: Path
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
 ) -> None:
     build_script = (
         "mkdir -p out/shop/browser && cd out/shop/browser && echo home > index.html && echo missing > 404.html"
     )
     app = {
         "package.json": json.dumps({"scripts": {"start": "ng serve", "build": build_script}}),
-        "public/index.html": "draft",
+        "public/index.html": "unbuilt",
     }
     status, text = await push(image_server, app)
     assert status == 0, text
     assert "-----> Serving out/shop/browser/ with nginx" in text
-    responses = await request_paths(machine, unpack_slug(image_server, tmp_path / "slug"), ["/", "/nosuch"])
+    responses = await request_paths(image_chroot, unpack_slug(image_server, tmp_path / "slug"), ["/", "/nosuch"])
     assert responses == {"/": (200, "home\n"), "/nosuch": (404, "missing\n")}
 
 
 async def test_workspace_member_can_use_its_workspace_dependencies(
-    image_server: Server, machine: Machine, tmp_path: Path
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
 ) -> None:
     scripts = {"build": "semver 1.2.3 > built", "start": "node server.js"}
     api = {"name": "api", "version": "1.0.0", "dependencies": {"shared": "1.0.0"}, "scripts": scripts}
@@ -159,4 +165,4 @@ async def test_workspace_member_can_use_its_workspace_dependencies(
     status, text = await push(image_server, app)
     assert status == 0, text
     slug = unpack_slug(image_server, tmp_path / "slug")
-    assert await request_paths(machine, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}
+    assert await request_paths(image_chroot, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}

@@ -13,28 +13,28 @@ import msgspec
 import pytest
 
 from controller.types import Release
-from tests.buildpack.conftest import TIMEOUT_S, Git, Server
-from tests.buildpack.receive.test_daemon import SITE
+from tests.buildpack.conftest import TIMEOUT_S, Git, GitTestServer
+from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
 from tests.support.waiting import async_wait_until
 
 FILE_CONTENT = random.Random(1).randbytes(3000).hex()
 LFS_FILTER = "git-lfs filter-process"
 
 
-async def _slug_file(server: Server, name: str) -> str:
+async def _slug_file(server: GitTestServer, name: str) -> str:
     """Return the text of a file in the latest slug."""
     layer = server.controller.artifacts[server.controller.releases[-1].artifact_ids[1]].layers[0]
-    blob = server.blobs / "sha256" / layer.digest[7:9] / layer.digest[7:]
+    blob = server.blobs_dir / "sha256" / layer.digest[7:9] / layer.digest[7:]
     tar = await asyncio.create_subprocess_exec(
         "tar", "--zstd", "-xOf", str(blob), f"app/{name}", stdout=asyncio.subprocess.PIPE
     )
     return (await tar.communicate())[0].decode()
 
 
-async def test_annotated_tag_is_refused_but_its_commit_is_accepted(server: Server) -> None:
+async def test_annotated_tag_is_refused_but_its_commit_is_accepted(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     await git("tag", "-a", "v2", "-m", "two")
     result = await git("push", server.url("example"), "v2:refs/heads/main")
     assert result.status != 0
@@ -45,11 +45,11 @@ async def test_annotated_tag_is_refused_but_its_commit_is_accepted(server: Serve
     assert result.status == 0, result.text
 
 
-async def test_shallow_push_is_refused_unless_server_has_history(server: Server) -> None:
+async def test_shallow_push_is_refused_unless_server_has_history(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
     for number in range(3):
-        await git.commit(SITE | {"number": str(number)})
+        await git.commit(STATIC_SITE_FILES | {"number": str(number)})
     shallow = server.git("shallow")
     assert (await shallow("clone", "--quiet", "--depth", "1", git.directory.as_uri(), ".")).status == 0
     await git("push", server.url("example"), "master~1:refs/heads/master")  # having only the parent does not help
@@ -68,7 +68,7 @@ async def test_shallow_push_is_refused_unless_server_has_history(server: Server)
 
 
 @pytest.fixture
-async def library_repository(server: Server) -> AsyncIterator[tuple[Git, str]]:
+async def library_repository(server: GitTestServer) -> AsyncIterator[tuple[Git, str]]:
     """A repository, and its public git:// URL."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
@@ -94,11 +94,13 @@ async def library_repository(server: Server) -> AsyncIterator[tuple[Git, str]]:
     await daemon.communicate()
 
 
-async def test_submodules_are_fetched_at_their_commits(server: Server, library_repository: tuple[Git, str]) -> None:
+async def test_submodules_are_fetched_at_their_commits(
+    server: GitTestServer, library_repository: tuple[Git, str]
+) -> None:
     library_git, url = library_repository
     app = server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("submodule", "add", "--quiet", url, "brand")
     assert result.status == 0, result.text
     await git.commit({})
@@ -126,7 +128,7 @@ async def test_submodules_are_fetched_at_their_commits(server: Server, library_r
 
 
 @pytest.fixture
-async def lfs_repository(server: Server) -> Git:
+async def lfs_repository(server: GitTestServer) -> Git:
     """A repository with a file in Git LFS."""
     if shutil.which("git-lfs") is None:
         pytest.skip("needs Git LFS: apt-get install git-lfs")
@@ -135,12 +137,12 @@ async def lfs_repository(server: Server) -> Git:
     await git.commit({})
     assert (await git("lfs", "install", "--local")).status == 0
     assert (await git("lfs", "track", "*.bin")).status == 0
-    await git.commit(SITE | {"brand.bin": FILE_CONTENT})
+    await git.commit(STATIC_SITE_FILES | {"brand.bin": FILE_CONTENT})
     assert "oid sha256:" in (await git("show", "master:brand.bin")).text
     return git
 
 
-async def _check_clone(server: Server, name: str, content: str) -> None:
+async def _check_clone(server: GitTestServer, name: str, content: str) -> None:
     clone = server.git("clone")
     clone.environment |= {
         "GIT_CONFIG_COUNT": "1",
@@ -153,11 +155,11 @@ async def _check_clone(server: Server, name: str, content: str) -> None:
 
 
 @pytest.mark.usefixtures("_frequent_cleanup")
-async def test_lfs_files_are_deployed_and_cloned(server: Server, lfs_repository: Git) -> None:
+async def test_lfs_files_are_deployed_and_cloned(server: GitTestServer, lfs_repository: Git) -> None:
     result = await lfs_repository("push", server.url("example"), "master")
     assert result.status == 0, result.text
     assert await _slug_file(server, "brand.bin") == FILE_CONTENT
-    for blob in (server.blobs / "sha256").glob("*/*"):
+    for blob in (server.blobs_dir / "sha256").glob("*/*"):
         os.utime(blob, (0, 0))  # old enough to be cleaned up
     await asyncio.sleep(0.5)  # several cleanups run, and must not delete the blobs
     await lfs_repository.commit({"index.html": "newer"})
@@ -167,7 +169,7 @@ async def test_lfs_files_are_deployed_and_cloned(server: Server, lfs_repository:
     await _check_clone(server, "brand.bin", FILE_CONTENT)
 
 
-async def test_lfs_files_outside_app_directory_are_cloned(server: Server, lfs_repository: Git) -> None:
+async def test_lfs_files_outside_app_directory_are_cloned(server: GitTestServer, lfs_repository: Git) -> None:
     app = server.controller.add_app("example")
     environment = {"APP_BASE": "site"}
     server.controller.current_releases[app.id] = Release(
@@ -181,7 +183,7 @@ async def test_lfs_files_outside_app_directory_are_cloned(server: Server, lfs_re
 
 
 async def test_pointer_to_another_apps_lfs_object_does_not_expose_its_content(
-    server: Server, lfs_repository: Git
+    server: GitTestServer, lfs_repository: Git
 ) -> None:
     assert (await lfs_repository("push", server.url("example"), "master")).status == 0
     server.controller.add_app("thief")
@@ -190,7 +192,7 @@ async def test_pointer_to_another_apps_lfs_object_does_not_expose_its_content(
     assert "Git LFS objects are missing for brand.bin" in result.text
 
 
-async def test_lfs_pointers_are_never_deployed(server: Server, lfs_repository: Git) -> None:
+async def test_lfs_pointers_are_never_deployed(server: GitTestServer, lfs_repository: Git) -> None:
     await lfs_repository.commit({".slugignore": "*.bin"})
     result = await lfs_repository("push", "--no-verify", server.url("example"), "master")
     assert result.status == 0, result.text

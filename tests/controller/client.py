@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from discovery.wire.attach.websocket import WebSocket
 
 
-class ControllerClient(client.ControllerClient):
+class FullControllerClient(client.ControllerClient):
     async def _send(self, method: str, path: str) -> None:
         async with self._connection() as http:
             await http.request(method, path)
@@ -103,7 +103,7 @@ class ControllerClient(client.ControllerClient):
         async with self._connection() as http, http.websocket(f"/apps/{app}/jobs/{job}/attach", query) as websocket:
             yield websocket
 
-    async def waiting(self, app: str) -> dict[str, str]:
+    async def wait_reasons(self, app: str) -> dict[str, str]:
         return await self._request("GET", f"/apps/{app}/waiting", dict[str, str])
 
     def log(self, app: str, *, is_following: bool = False, **query: object) -> AsyncIterator[LogLine]:

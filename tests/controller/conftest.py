@@ -21,7 +21,7 @@ from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease
 from discovery.client import Services, Store
 from discovery.wire.http.client import HttpClient
 from hostd.types import LayerRef
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.waiting import async_wait_until
 
@@ -56,8 +56,8 @@ class DiscoveryDaemon:
 
     async def start(self) -> None:
         (self.directory / "discovery").mkdir(exist_ok=True)
-        socket = self.directory / "discovery" / "discovery.sock"
-        options = ["--state-dir", f"{self.directory}/state", "--socket", str(socket)]
+        socket_path = self.directory / "discovery" / "discovery.sock"
+        options = ["--state-dir", f"{self.directory}/state", "--socket", str(socket_path)]
         self.process = subprocess.Popen(  # noqa: ASYNC220 — does not block
             [sys.executable, "-m", "discovery.daemon", *options], stderr=subprocess.DEVNULL
         )
@@ -98,7 +98,7 @@ async def host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
 
 
 @asynccontextmanager
-async def running_controller(discovery: DiscoveryDaemon, holder: str = "test") -> AsyncIterator[Controller]:
+async def running_controller(discovery: DiscoveryDaemon, controller_id: str = "test") -> AsyncIterator[Controller]:
     """Run a controller until the block ends."""
     settings = ControllerSettings(
         keys=(KEY,),
@@ -108,7 +108,7 @@ async def running_controller(discovery: DiscoveryDaemon, holder: str = "test") -
         domain=DOMAIN,
         git_address="127.0.0.1:2222",
         bind_address="127.0.0.1",
-        controller_id=holder,
+        controller_id=controller_id,
     )
     async with FencedStore(discovery.address) as store, Services(discovery.address) as services:
         controller = Controller(settings, store, services)
@@ -123,18 +123,18 @@ async def running_controller(discovery: DiscoveryDaemon, holder: str = "test") -
 
 @pytest.fixture
 async def controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[Controller]:
-    async with running_controller(discovery) as instance:
-        yield instance
+    async with running_controller(discovery) as controller:
+        yield controller
 
 
 @pytest.fixture
-async def client(controller: Controller) -> AsyncIterator[ControllerClient]:
-    async with ControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as client:
+async def client(controller: Controller) -> AsyncIterator[FullControllerClient]:
+    async with FullControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as client:
         yield client
 
 
 async def new_release(
-    client: ControllerClient,
+    client: FullControllerClient,
     app: App,
     *args: str,
     processes: dict[str, ProcessType] | None = None,
@@ -153,7 +153,7 @@ async def new_release(
     )
 
 
-async def running_app(client: ControllerClient, host: FakeHost, count: int = 2, name: str = "example") -> App:
+async def running_app(client: FullControllerClient, host: FakeHost, count: int = 2, name: str = "example") -> App:
     """Create and deploy an app, and wait until its web jobs are up."""
     app = await client.create_app(NewApp(name=name))
     release = await new_release(client, app)

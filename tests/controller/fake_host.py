@@ -34,7 +34,7 @@ from discovery.wire import clock
 from discovery.wire.attach import frames
 from discovery.wire.errors import ErrorBody, NotFound, ServiceError, Unavailable
 from discovery.wire.http.server import (
-    SENT,
+    RESPONSE_SENT,
     Endpoint,
     RequestContext,
     application,
@@ -49,7 +49,7 @@ from hostd.fencing import Fence
 from hostd.node.ca import ensure_node
 from hostd.types import (
     API_VERSION,
-    ENDED,
+    TERMINAL_JOB_STATUSES,
     Condition,
     HostImage,
     HostStatus,
@@ -132,7 +132,7 @@ class FakeHost:
     ) -> None:
         """End a job. By default this simulates an unexpected `kill -9`."""
         job = self.jobs[job_id]
-        if job.status not in ENDED:
+        if job.status not in TERMINAL_JOB_STATUSES:
             ended_job = msgspec.structs.replace(
                 job,
                 is_up=False,
@@ -152,7 +152,7 @@ class FakeHost:
             error = ErrorBody(code="launch_failed", message="no layer", detail={"step": "files"})
             self.emit("ended", msgspec.structs.replace(job, status="failed", error=error, ended_at=clock.now_s()))
             return
-        if job.spec.id not in self.jobs or self.jobs[spec.id].status in ("stopping", *ENDED):
+        if job.spec.id not in self.jobs or self.jobs[spec.id].status in ("stopping", *TERMINAL_JOB_STATUSES):
             return
         job = msgspec.structs.replace(job, status="running", started_at=clock.now_s(), pid=4242)
         self.emit("started", job)
@@ -268,11 +268,13 @@ class FakeHost:
 
     async def list_jobs(self, request: RequestContext) -> list[Job]:
         return [
-            job for job in self._matching_jobs(request) if not request.query_flag("active") or job.status not in ENDED
+            job
+            for job in self._matching_jobs(request)
+            if not request.query_flag("active") or job.status not in TERMINAL_JOB_STATUSES
         ]
 
     async def active_jobs(self, _: RequestContext) -> list[Job]:
-        return [job for job in self.jobs.values() if job.status not in ENDED]
+        return [job for job in self.jobs.values() if job.status not in TERMINAL_JOB_STATUSES]
 
     async def get_job(self, request: RequestContext) -> Job:
         return self._job(request)
@@ -291,7 +293,7 @@ class FakeHost:
             raise InvalidSpec("the job spec is invalid")
         fixed_ports = {port.number for port in spec.ports if port.number}
         shared_ports = {port.number for port in spec.ports if port.is_shared}
-        active_jobs = [job for job in self.jobs.values() if job.status not in ENDED]
+        active_jobs = [job for job in self.jobs.values() if job.status not in TERMINAL_JOB_STATUSES]
         used_ports = {n for job in active_jobs for n in job.ports} - shared_ports
         if fixed_ports & used_ports:
             raise PortTaken(f"port {min(fixed_ports & used_ports)} is taken")
@@ -323,7 +325,7 @@ class FakeHost:
     async def stop(self, request: RequestContext) -> Job:
         job = self._job(request)
         self.stops.append(job.spec.id)
-        if job.status in ENDED:
+        if job.status in TERMINAL_JOB_STATUSES:
             return job
         await self._deregister(job)
         stopping_job = msgspec.structs.replace(job, status="stopping", is_up=False)
@@ -350,7 +352,7 @@ class FakeHost:
                     break
             self.end(job.spec.id, status="crashed", exit_status=42)
             await websocket.send_bytes(frames.encode(frames.Exit(42)))
-        return SENT
+        return RESPONSE_SENT
 
     async def job_log(self, request: RequestContext) -> Response:
         lines = self.lines.get(self._job(request).spec.id, [])
@@ -441,7 +443,10 @@ class FakeHost:
     async def remove_volume(self, request: RequestContext) -> None:
         name = request.path["name"]
         if self.has_stuck_volumes or any(
-            volume.name == name for job in self.jobs.values() if job.status not in ENDED for volume in job.spec.volumes
+            volume.name == name
+            for job in self.jobs.values()
+            if job.status not in TERMINAL_JOB_STATUSES
+            for volume in job.spec.volumes
         ):
             raise VolumeInUse(f"volume {name} is in use")
         if name not in self.volumes:

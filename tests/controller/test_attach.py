@@ -14,7 +14,7 @@ from controller.types import NewApp, NewJob
 from discovery.wire.attach import frames
 from discovery.wire.http import protocol
 from discovery.wire.http.server import iter_frames
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost
 
@@ -31,7 +31,7 @@ def fast_pings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(("launch_s", "client_pause_s"), [(DELAY_S, 0), (0, DELAY_S)], ids=["launch", "client"])
 async def test_attach_survives_a_delay_longer_than_the_ping_interval(
-    client: ControllerClient, host: FakeHost, launch_s: float, client_pause_s: float
+    client: FullControllerClient, host: FakeHost, launch_s: float, client_pause_s: float
 ) -> None:
     host.attach_delay_s = launch_s
     app = await client.create_app(NewApp(name="example"))
@@ -41,15 +41,15 @@ async def test_attach_survives_a_delay_longer_than_the_ping_interval(
         await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"hello")))
         await asyncio.sleep(client_pause_s)
         await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"")))
-        received = [frame async for frame in iter_frames(websocket)]
-    assert received == [frames.Data(frames.STDOUT, b"HELLO"), frames.Exit(42)]
+        received_frames = [frame async for frame in iter_frames(websocket)]
+    assert received_frames == [frames.Data(frames.STDOUT, b"HELLO"), frames.Exit(42)]
 
 
 async def test_exit_status_is_relayed_after_the_host_stops_accepting_input() -> None:
-    pending_frames, received = [b"output", b"exit"], []
+    pending_frames, received_frames = [b"output", b"exit"], []
     input_refused = asyncio.Event()
 
-    class ClosedHost:
+    class ClosedHostWebSocket:
         async def receive(self) -> Any:
             if pending_frames:
                 return {"type": "websocket.receive", "bytes": pending_frames.pop(0)}
@@ -59,7 +59,7 @@ async def test_exit_status_is_relayed_after_the_host_stops_accepting_input() -> 
             input_refused.set()
             raise ConnectionResetError
 
-    class SlowClient:
+    class SlowClientWebSocket:
         async def receive(self) -> Any:
             await asyncio.sleep(0)
             return {"type": "websocket.receive", "bytes": b"input"}
@@ -67,7 +67,7 @@ async def test_exit_status_is_relayed_after_the_host_stops_accepting_input() -> 
         async def send_bytes(self, data: bytes) -> None:
             await input_refused.wait()
             await asyncio.sleep(0.01)
-            received.append(data)
+            received_frames.append(data)
 
-    assert await jobs._relay(SlowClient(), ClosedHost()) is None
-    assert received == [b"output", b"exit"]
+    assert await jobs._relay(SlowClientWebSocket(), ClosedHostWebSocket()) is None
+    assert received_frames == [b"output", b"exit"]

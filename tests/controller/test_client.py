@@ -16,7 +16,7 @@ from controller.blobstore.client import BlobClient
 from controller.errors import AppNotFound
 from controller.types import NewApp
 from discovery.wire.errors import Invalid, Unavailable
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.support.web import serving
 
 KEY = "0123456789abcdef"
@@ -60,7 +60,7 @@ async def instances(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeInstan
 
 async def test_controller_key_is_sent_only_to_registered_instances(instances: FakeInstances) -> None:
     old, new = await instances.serve(), await instances.serve()
-    async with ControllerClient("http://controller.discoverd", KEY) as controller_client:
+    async with FullControllerClient("http://controller.discoverd", KEY) as controller_client:
         instances.addresses = [old]
         await controller_client.apps()
         instances.addresses = [old, new]
@@ -90,13 +90,13 @@ async def test_instance_on_a_failed_node_is_skipped(instances: FakeInstances) ->
     with socket.create_server(("127.0.0.1", 0), backlog=0) as unresponsive_socket:
         instances.addresses = [("127.0.0.1", unresponsive_socket.getsockname()[1]), await instances.serve()]
         for _ in range(5):  # The client picks an instance at random.
-            async with ControllerClient("http://controller.discoverd", KEY) as controller_client:
+            async with FullControllerClient("http://controller.discoverd", KEY) as controller_client:
                 assert await controller_client.apps() == []
         store = BlobClient("http://blobstore.discoverd", KEY)
         assert await store.pick_instance() == f"http://127.0.0.1:{instances.addresses[1][1]}"
 
 
-async def test_app_id_cannot_select_another_endpoint(client: ControllerClient) -> None:
+async def test_app_id_cannot_select_another_endpoint(client: FullControllerClient) -> None:
     await client.create_app(NewApp(name="example"))
     with pytest.raises(AppNotFound):
         await client.stop_job("example?", "job")  # Without quoting, this would be DELETE /apps/example

@@ -16,7 +16,7 @@ from discovery.client import Store
 from hostd.client import NodeRecords
 from hostd.types import Condition, LogLine, Node
 from router.errors import InvalidRoute
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DiscoveryDaemon, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_many_hosts import deploy_app
@@ -25,13 +25,13 @@ from tests.support.waiting import async_wait_until
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
-    monkeypatch.setattr(problems, "INTERVAL_S", 0.05)
+    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
+    monkeypatch.setattr(problems, "PUBLISH_INTERVAL_S", 0.05)
     monkeypatch.setattr(problems, "WAITING_GRACE_S", 0.5)
 
 
 async def test_failing_and_waiting_apps_are_published_as_conditions(
-    client: ControllerClient, host: FakeHost, raw_store: Store
+    client: FullControllerClient, host: FakeHost, raw_store: Store
 ) -> None:
     async def wait_for_conditions(expected: set[tuple[str, str]]) -> None:
         async with asyncio.timeout(20):
@@ -50,7 +50,7 @@ async def test_failing_and_waiting_apps_are_published_as_conditions(
 
 
 async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_returns(
-    client: ControllerClient, controller: Controller, host: FakeHost, discovery: DiscoveryDaemon, raw_store: Store
+    client: FullControllerClient, controller: Controller, host: FakeHost, discovery: DiscoveryDaemon, raw_store: Store
 ) -> None:
     for id in ("one", "two"):
         await NodeRecords(raw_store).add(Node(id=id, address="127.0.0.1"))
@@ -79,10 +79,10 @@ async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_ret
 
 
 def test_log_lines_are_ordered_by_skew_corrected_time() -> None:
-    def lines(job_id: str, *times: float) -> list[LogLine]:
+    def lines(job_id: str, *times_s: float) -> list[LogLine]:
         return [
             LogLine(job_id=job_id, sequence=n, timestamp=time_s, stream=1, text=f"{job_id}{n}")
-            for n, time_s in enumerate(times)
+            for n, time_s in enumerate(times_s)
         ]
 
     sources = [(1000.0, lines("a", 900, 990)), (1000.0, lines("b", 910, 99_000)), (5000.0, lines("c", 4950))]
@@ -90,7 +90,7 @@ def test_log_lines_are_ordered_by_skew_corrected_time() -> None:
 
 
 @pytest.mark.parametrize("port", [1113, 1114, 1115, 4001, 55000])
-async def test_tcp_route_cannot_use_a_platform_port(client: ControllerClient, host: FakeHost, port: int) -> None:
+async def test_tcp_route_cannot_use_a_platform_port(client: FullControllerClient, host: FakeHost, port: int) -> None:
     await running_app(client, host, 1)
     with pytest.raises(InvalidRoute):
         await client.add_route("example", NewRoute(kind="tcp", port=port))

@@ -15,9 +15,9 @@ from discovery.types import (
     InstanceEvent,
     KeyValue,
     LeaderChoice,
-    Operation,
     Service,
     ServiceMeta,
+    WriteOperation,
 )
 from discovery.wire.errors import NotFound
 
@@ -38,7 +38,7 @@ class TransactionReads:
     results: list[list[KeyValue]]
 
 
-def _encode_operation(operation: Operation | Get) -> dict[str, Any]:
+def _encode_operation(operation: WriteOperation | Get) -> dict[str, Any]:
     if isinstance(operation, Get):
         return {
             "request_range": _prefix_range(operation.key) if operation.is_prefix else {"key": operation.key.encode()}
@@ -49,9 +49,14 @@ def _encode_operation(operation: Operation | Get) -> dict[str, Any]:
     return encoded
 
 
-class Store(client.Store):
+class ExtendedStore(client.Store):
+    """A store client that also supports reads in transactions and deletion by prefix."""
+
     async def transact(
-        self, compares: Sequence[Compare], then: Sequence[Operation | Get], otherwise: Sequence[Operation | Get] = ()
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[WriteOperation | Get],
+        otherwise: Sequence[WriteOperation | Get] = (),
     ) -> TransactionReads:
         """Run `then` if all `compares` hold, and `otherwise` if not. Return the keys that they read or deleted."""
         body = {
@@ -70,7 +75,9 @@ class Store(client.Store):
         return (await self._write("/v3/kv/deleterange", _prefix_range(prefix))).deleted
 
 
-class Services(client.Services):
+class ExtendedServices(client.Services):
+    """A registry client that also manages services, their leaders and their metadata."""
+
     async def all(self) -> list[Service]:
         """List the services by name."""
         return await self._http.request("GET", "/services", into=list[Service])

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from discovery.client import Store
 from discovery.wire.errors import ServiceError
-from tests.discovery.raft.test_cluster import DaemonCluster
+from tests.discovery.raft.test_cluster import DaemonProcessCluster
 
 _RETRY_DELAY_S = 0.01
 _REQUEST_TIMEOUT_S = 2.0
@@ -32,7 +32,7 @@ async def _write_with_retries(address: str, key: str) -> None:
         await asyncio.sleep(_RETRY_DELAY_S)
 
 
-async def _run_once(cluster: DaemonCluster, number: int) -> float:
+async def _measure_failover_s(cluster: DaemonProcessCluster, number: int) -> float:
     await cluster.put("before", b"x")
     leader = cluster.leader()
     cluster.processes[leader].kill()
@@ -56,7 +56,7 @@ async def _run_once(cluster: DaemonCluster, number: int) -> float:
 async def measure_failovers(runs: int, limit_s: float) -> list[float]:
     """Return the sorted durations of up to `runs` failovers, in seconds."""
     with tempfile.TemporaryDirectory() as directory:
-        cluster = DaemonCluster(Path(directory))
+        cluster = DaemonProcessCluster(Path(directory))
         end_s = time.monotonic() + limit_s
         try:
             cluster.start()
@@ -64,7 +64,7 @@ async def measure_failovers(runs: int, limit_s: float) -> list[float]:
             await cluster.wait_all_voting()
             durations_s: list[float] = []
             while len(durations_s) < runs and time.monotonic() < end_s:
-                durations_s.append(await _run_once(cluster, len(durations_s)))
+                durations_s.append(await _measure_failover_s(cluster, len(durations_s)))
             return sorted(durations_s)
         finally:
             for process in cluster.processes.values():

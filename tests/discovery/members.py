@@ -13,7 +13,7 @@ from typing import TypeVar
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from discovery.raft.member import Member
-from discovery.raft.membership.config import RaftConfig, Timing
+from discovery.raft.membership.config import RaftConfig, RaftTimeouts
 from discovery.raft.storage.disk import DISK, DiskIO
 from discovery.raft.transport.messages import Message
 from discovery.wire.tls.identity import NODE_DOMAIN
@@ -21,7 +21,7 @@ from hostd.node.ca import Authority
 from tests.support.waiting import async_wait_until
 
 TIMEOUT_S = 30.0
-TIMING = Timing(heartbeat_s=0.05, election_s=0.4)
+FAST_RAFT_TIMEOUTS = RaftTimeouts(heartbeat_interval_s=0.05, election_timeout_s=0.4)
 
 
 def free_ports(count: int) -> list[int]:
@@ -49,7 +49,7 @@ class Members:
     directory: Path
     tasks: asyncio.TaskGroup
     addresses: dict[str, str]
-    timing: Timing = TIMING
+    timeouts: RaftTimeouts = FAST_RAFT_TIMEOUTS
     authority: Authority = field(default_factory=Authority.create)
     live: dict[str, Member] = field(default_factory=dict)
     member_tasks: dict[str, asyncio.Task[None]] = field(default_factory=dict)
@@ -65,7 +65,7 @@ class Members:
 
     def start(self, id: str, *, disk: DiskIO = DISK) -> Member:
         """Start a member at its current address in `addresses`."""
-        member = Member(self.directory / id, id, cluster=self.cluster(id), disk=disk, timing=self.timing)
+        member = Member(self.directory / id, id, cluster=self.cluster(id), disk=disk, timeouts=self.timeouts)
         self.live[id] = member
         self.member_tasks[id] = self.tasks.create_task(self._run(id, member))
         return member
@@ -104,7 +104,7 @@ class Members:
         return leader
 
     async def wait_for_step_down(self, member: Member) -> None:
-        """Wait until a member knows that it is no longer the leader, which may be after its successor is elected."""
+        """Wait until a member has stepped down, which may be after its successor is elected."""
         await async_wait_until(f"{member.member_id} steps down", lambda: not member.is_leader, TIMEOUT_S)
 
     async def wait_for_voters(self, expected: str | int) -> Member:
@@ -136,21 +136,21 @@ M = TypeVar("M", bound=Members)
 
 
 def members(
-    directory: Path, count: int = 3, *, timing: Timing = TIMING
+    directory: Path, count: int = 3, *, timeouts: RaftTimeouts = FAST_RAFT_TIMEOUTS
 ) -> contextlib.AbstractAsyncContextManager[Members]:
     """Start members a, b, c, … and wait until all are voters."""
-    return start_members(Members, directory, count, timing)
+    return start_members(Members, directory, count, timeouts)
 
 
 @contextlib.asynccontextmanager
 async def start_members(
-    members_class: type[M], directory: Path, count: int, timing: Timing = TIMING
+    members_class: type[M], directory: Path, count: int, timeouts: RaftTimeouts = FAST_RAFT_TIMEOUTS
 ) -> AsyncIterator[M]:
     """Start members using the given `Members` class, wait until all are voters, and stop them on exit."""
     ids = "abcdefg"[:count]
     addresses = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(count), strict=True)}
     async with asyncio.TaskGroup() as tasks:
-        cluster = members_class(directory, tasks, addresses, timing)
+        cluster = members_class(directory, tasks, addresses, timeouts)
         try:
             for id in ids:
                 cluster.start(id)

@@ -42,7 +42,7 @@ FULL_SIZE = StoreSize(100_000, 1_000, 10_000, 1_000)
 
 
 @dataclass(frozen=True)
-class Measurements:
+class ScaleMeasurements:
     """The results for one size. They describe the member unless the field name mentions the agent."""
 
     size: StoreSize
@@ -62,7 +62,7 @@ class Measurements:
 
 
 @contextmanager
-def daemon(directory: Path) -> Iterator[DaemonProcess]:
+def running_daemon_process(directory: Path) -> Iterator[DaemonProcess]:
     process = DaemonProcess(directory)
     process.start()
     try:
@@ -92,20 +92,20 @@ def disk_bytes(process: DaemonProcess) -> int:
     return sum(path.stat().st_size for path in (process.directory / "state").iterdir())
 
 
-async def run_concurrently(count: int, jobs: Iterable[object]) -> None:
-    """Await all jobs, at most `count` at a time."""
-    remaining = iter(jobs)
+async def run_concurrently(count: int, requests: Iterable[object]) -> None:
+    """Await all requests, at most `count` at a time."""
+    remaining_requests = iter(requests)
 
     async def worker() -> None:
-        for job in remaining:
-            await job  # type: ignore[misc]
+        for request in remaining_requests:
+            await request  # type: ignore[misc]
 
     async with asyncio.TaskGroup() as tasks:
         for _ in range(count):
             tasks.create_task(worker())
 
 
-async def fill(address: str, size: StoreSize) -> list[int]:
+async def fill_store(address: str, size: StoreSize) -> list[int]:
     """Write keys and register instances, and return the hosts' leases."""
     async with Store(address) as store, Services(address) as services:
         keys = range(size.keys)
@@ -129,7 +129,7 @@ def _instance(number: int, size: StoreSize) -> Instance:
     )
 
 
-async def renew(store: Store, lease: int, delay_s: float, deadline_s: float, latencies_s: list[float]) -> None:
+async def renew_lease(store: Store, lease: int, delay_s: float, deadline_s: float, latencies_s: list[float]) -> None:
     await asyncio.sleep(delay_s)
     while time.monotonic() < deadline_s:
         start_s = time.monotonic()
@@ -154,7 +154,7 @@ async def measure_idle(
         async with asyncio.TaskGroup() as tasks:
             for number, lease in enumerate(leases):
                 delay_s = RENEW_INTERVAL_S * number / len(leases)
-                tasks.create_task(renew(store, lease, delay_s, start_s + duration_s, latencies_s))
+                tasks.create_task(renew_lease(store, lease, delay_s, start_s + duration_s, latencies_s))
         elapsed_s = time.monotonic() - start_s
         entries, size_bytes = status(process).applied_index - entries, disk_bytes(process) - size_bytes
         return entries / elapsed_s, size_bytes / elapsed_s, (cpu_s(process) - cpu_time_s) / elapsed_s, latencies_s
@@ -180,13 +180,13 @@ async def measure_agent(process: DaemonProcess) -> tuple[float, float]:
     return sync_s, sorted(latencies_s)[len(latencies_s) // 2]
 
 
-async def measure_store(size: StoreSize, directory: Path, idle_s: float) -> Measurements:
-    with daemon(directory) as process:
+async def measure_store(size: StoreSize, directory: Path, idle_s: float) -> ScaleMeasurements:
+    with running_daemon_process(directory) as process:
         start_s = time.monotonic()
-        leases = await fill(process.address, size)
+        leases = await fill_store(process.address, size)
         fill_s = time.monotonic() - start_s
         entries_per_s, bytes_per_s, cpu_fraction, latencies_s = await measure_idle(process, leases, idle_s)
-        rss, disk = rss_mib(process), disk_bytes(process) / 2**20
+        memory_mib, disk_mib = rss_mib(process), disk_bytes(process) / 2**20
         sync_s, agent_lag_s = await measure_agent(process)
         before = status(process)
         process.kill()
@@ -197,7 +197,7 @@ async def measure_store(size: StoreSize, directory: Path, idle_s: float) -> Meas
         assert (after.keys, after.instances, after.leases) == (before.keys, before.instances, before.leases)
         assert (after.services, after.instances) == (size.services, size.instances)
     latencies_s.sort()
-    return Measurements(
+    return ScaleMeasurements(
         size=size,
         fill_s=fill_s,
         idle_writes_per_s=entries_per_s,
@@ -206,8 +206,8 @@ async def measure_store(size: StoreSize, directory: Path, idle_s: float) -> Meas
         renewal_p50_ms=latencies_s[len(latencies_s) // 2] * 1000,
         renewal_p99_ms=latencies_s[len(latencies_s) * 99 // 100] * 1000,
         idle_cpu_percent=cpu_fraction * 100,
-        rss_mib=rss,
-        disk_mib=disk,
+        rss_mib=memory_mib,
+        disk_mib=disk_mib,
         restart_s=restart_s,
         restart_cpu_s=restart_cpu_s,
         agent_sync_s=sync_s,
@@ -215,7 +215,7 @@ async def measure_store(size: StoreSize, directory: Path, idle_s: float) -> Meas
     )
 
 
-def format_measurements(measurements: Measurements) -> str:
+def format_measurements(measurements: ScaleMeasurements) -> str:
     lines = [str(measurements.size)]
     for name, value in vars(measurements).items():
         if name != "size":

@@ -14,11 +14,11 @@ from discovery.errors import Compacted, LeaseNotFound, TransactionFailed
 from discovery.store.operations import Compact, DeleteRequest, PutRequest
 from discovery.types import Delete, Instance, Put, WatchEvent
 from discovery.wire.errors import Invalid, Unavailable
-from tests.discovery.client import Get, Services, Store
+from tests.discovery.client import ExtendedServices, ExtendedStore, Get
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
 
 
-async def collect(events: AsyncIterator[WatchEvent], received: list[WatchEvent], wakeup: asyncio.Event) -> None:
+async def collect_events(events: AsyncIterator[WatchEvent], received: list[WatchEvent], wakeup: asyncio.Event) -> None:
     async for event in events:
         received.append(event)
         wakeup.set()
@@ -32,7 +32,7 @@ async def wait_for_key(received: list[WatchEvent], wakeup: asyncio.Event, key: s
 
 
 async def test_stored_keys_can_be_read_listed_and_deleted(address: str) -> None:
-    async with Store(address) as store:
+    async with ExtendedStore(address) as store:
         assert await store.get("a") is None
         revision = await store.put("a", b"\x00")
         item = await store.get("a")
@@ -50,7 +50,7 @@ async def test_stored_keys_can_be_read_listed_and_deleted(address: str) -> None:
 
 
 async def test_conditional_writes_fail_on_an_existing_key_or_a_stale_revision(address: str) -> None:
-    async with Store(address) as store:
+    async with ExtendedStore(address) as store:
         first = await store.create("a", b"1")
         with pytest.raises(TransactionFailed):
             await store.create("a", b"2")
@@ -64,7 +64,7 @@ async def test_conditional_writes_fail_on_an_existing_key_or_a_stale_revision(ad
 
 
 async def test_transaction_returns_the_keys_it_read(address: str) -> None:
-    async with Store(address) as store:
+    async with ExtendedStore(address) as store:
         await store.put("a/1", b"1")
         result = await store.transact(
             [client.compare_exists("a/1"), client.compare_value("a/1", b"1")],
@@ -77,14 +77,14 @@ async def test_transaction_returns_the_keys_it_read(address: str) -> None:
 
 
 async def test_only_one_concurrent_create_succeeds(address: str) -> None:
-    async with Store(address) as store:
+    async with ExtendedStore(address) as store:
         attempts = await asyncio.gather(*(store.create("a", b"%d" % n) for n in range(50)), return_exceptions=True)
         assert sum(isinstance(attempt, int) for attempt in attempts) == 1
         assert sum(isinstance(attempt, TransactionFailed) for attempt in attempts) == 49
 
 
 async def test_contended_counter_loses_no_increments(address: str) -> None:
-    async def increment(store: Store) -> None:
+    async def increment(store: ExtendedStore) -> None:
         while True:
             item = await store.get("n")
             assert item is not None
@@ -94,7 +94,7 @@ async def test_contended_counter_loses_no_increments(address: str) -> None:
             except TransactionFailed:
                 continue
 
-    async with Store(address) as store:
+    async with ExtendedStore(address) as store:
         await store.create("n", b"0")
         await asyncio.gather(*(increment(store) for _ in range(20)))
         item = await store.get("n")
@@ -103,7 +103,7 @@ async def test_contended_counter_loses_no_increments(address: str) -> None:
 
 
 async def test_revoked_lease_deletes_its_keys_and_cannot_be_used(address: str) -> None:
-    async with Store(address) as store:
+    async with ExtendedStore(address) as store:
         lease = await store.lease_grant(30)
         assert await store.lease_keep_alive(lease) == 30
         await store.put("a", b"1", lease=lease)
@@ -115,7 +115,7 @@ async def test_revoked_lease_deletes_its_keys_and_cannot_be_used(address: str) -
 
 
 async def test_oversized_value_error_names_the_key(address: str) -> None:
-    async with Store(address) as store:
+    async with ExtendedStore(address) as store:
         await store.put("a", bytes(client.VALUE_MAX_BYTES))
         with pytest.raises(Invalid, match="the value of b"):
             await store.put("b", bytes(client.VALUE_MAX_BYTES + 1))
@@ -124,9 +124,9 @@ async def test_oversized_value_error_names_the_key(address: str) -> None:
 async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> None:
     events: list[WatchEvent] = []
     wakeup = asyncio.Event()
-    async with Store(address) as store, asyncio.TaskGroup() as tasks:
+    async with ExtendedStore(address) as store, asyncio.TaskGroup() as tasks:
         await store.put("w/a", b"1")
-        watch_task = tasks.create_task(collect(store.watch("w/"), events, wakeup))
+        watch_task = tasks.create_task(collect_events(store.watch("w/"), events, wakeup))
         async with asyncio.timeout(TIMEOUT_S):
             while not any(event.is_current for event in events):
                 wakeup.clear()
@@ -149,7 +149,7 @@ async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> 
 
 
 async def test_watch_from_a_revision_has_no_snapshot(address: str, daemon: Daemon) -> None:
-    async with Store(address) as store:
+    async with ExtendedStore(address) as store:
         for number in range(4):
             await store.put("a", b"%d" % number)
         values = []
@@ -168,8 +168,8 @@ async def test_watch_from_a_revision_has_no_snapshot(address: str, daemon: Daemo
 async def test_watch_survives_a_daemon_restart_without_a_gap(tmp_path: Path, is_compacted: bool) -> None:
     """If the missed history was compacted, the watch yields the difference instead."""
     socket, events, wakeup = tmp_path / "d.sock", list[WatchEvent](), asyncio.Event()
-    async with Store(f"unix://{socket}") as store, asyncio.TaskGroup() as tasks:
-        watch_task = tasks.create_task(collect(store.watch("w/"), events, wakeup))
+    async with ExtendedStore(f"unix://{socket}") as store, asyncio.TaskGroup() as tasks:
+        watch_task = tasks.create_task(collect_events(store.watch("w/"), events, wakeup))
         async with running_daemon(tmp_path / "state", socket):
             for key in ("w/deleted", "w/unchanged", "w/changed"):
                 await store.put(key, b"1")
@@ -198,7 +198,7 @@ async def test_watch_survives_a_daemon_restart_without_a_gap(tmp_path: Path, is_
 async def test_service_watch_survives_a_daemon_restart(tmp_path: Path) -> None:
     socket, events = tmp_path / "d.sock", asyncio.Queue[tuple[str, str]]()
 
-    async def follow(services: Services) -> None:
+    async def follow(services: ExtendedServices) -> None:
         async for event in services.watch("web"):
             events.put_nowait((event.kind, event.instance.id if event.instance else ""))
 
@@ -206,7 +206,7 @@ async def test_service_watch_survives_a_daemon_restart(tmp_path: Path) -> None:
         return Instance(id=id, service="web", host="10.0.0.1", port=port)
 
     address = f"unix://{socket}"
-    async with Services(address) as services, asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
+    async with ExtendedServices(address) as services, asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
         watch_task = tasks.create_task(follow(services))
         async with running_daemon(tmp_path / "state", socket):
             for id in ("a", "b"):
@@ -223,12 +223,12 @@ async def test_service_watch_survives_a_daemon_restart(tmp_path: Path) -> None:
 
 async def test_reads_are_retried_but_writes_are_not(tmp_path: Path) -> None:
     socket = tmp_path / "d.sock"
-    async with Store(f"unix://{socket}", timeout_s=TIMEOUT_S) as store:
+    async with ExtendedStore(f"unix://{socket}", timeout_s=TIMEOUT_S) as store:
         with pytest.raises(Unavailable):
             await store.put("a", b"1")
         read_task = asyncio.ensure_future(store.get("a"))
         async with running_daemon(tmp_path / "state", socket):
             assert await read_task is None
-    async with Store(f"unix://{socket}", timeout_s=0.3) as store:
+    async with ExtendedStore(f"unix://{socket}", timeout_s=0.3) as store:
         with pytest.raises(Unavailable):
             await store.get("a")

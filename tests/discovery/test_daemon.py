@@ -19,7 +19,7 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from tests.discovery.conftest import TIMEOUT_S, DaemonProcess
 
 
-class Writers:
+class ConcurrentWriters:
     """Clients that write unique values until the first error, and record the acknowledged ones."""
 
     def __init__(self, address: str, target_key_count: int) -> None:
@@ -54,7 +54,7 @@ async def test_sigkill_under_load_keeps_acknowledged_writes(process: DaemonProce
     rng = random.Random(seed)
     process.start()
     for round in range(5):
-        writers = Writers(process.address, rng.randrange(50, 300))
+        writers = ConcurrentWriters(process.address, rng.randrange(50, 300))
         async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
             tasks.create_task(writers.run(8, round))
             await writers.target_reached.wait()
@@ -89,7 +89,7 @@ async def test_sigkill_during_compaction_keeps_acknowledged_writes(process: Daem
         async with asyncio.timeout(60), Store(process.address) as store, asyncio.TaskGroup() as tasks:
             for writer in range(3):
                 tasks.create_task(write(store, writer))
-            while not list((process.directory / "state").glob("snapshot-*.draft")):
+            while not list((process.directory / "state").glob("snapshot-*.tmp")):
                 await asyncio.sleep(0.001)
             process.kill()
         process.start()

@@ -1,4 +1,4 @@
-"""A small run of `tests.discovery.scale`: lease renewals are not written to the log, and SIGKILL loses no data."""
+"""A small run of `tests.discovery.scale`, which checks that an idle store writes nothing and survives SIGKILL."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ import msgspec
 from tests.e2e.test_walkthrough import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app, set_up_user
-from vagrant.lab.sandbox import ROOT, Sandbox, make_sandbox, sh
+from vagrant.lab.sandbox import ROOT, Sandbox, open_sandbox, sh
 
 APPS_DIR = ROOT / "tests" / "apps"
 RESULTS_PAGE = ROOT / "docs/reference/tested-apps.md"
@@ -41,26 +41,26 @@ push downloads and builds everything. The second push adds an empty commit. The 
 class SampleSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An entry of apps.toml."""
 
-    about: str
-    contains: str = ""
-    """Text that the page at `path` must contain. `curl` holds extra options for the request."""
+    description: str
+    expected_text: str = ""
+    """Text that the page at `path` must contain. `curl_options` are extra options for the request."""
     path: str = "/"
-    curl: tuple[str, ...] = ()
-    excludes: str = ""
+    curl_options: tuple[str, ...] = ()
+    forbidden_text: str = ""
     """Text that the page must not contain."""
-    log: str = ""
+    expected_log_text: str = ""
     """Text that the log must contain, for an app without a page."""
-    base: str = ""
+    base_sample: str = ""
     """Another sample whose files are copied first."""
-    lock: str = ""
+    lock_command: str = ""
     """A command that generates a lock file that would name a registry host. It can use the platform's `uv`."""
     before_push: tuple[str, ...] = ()
     """`flynn` commands to run before the first push."""
     after_push: tuple[str, ...] = ()
     """`flynn` commands to run after the first push."""
-    broken: tuple[str, str, str] | None = None
-    """A file, a line to prepend that makes it fail to load, and the error that `git push` must show."""
-    quick: bool = False
+    broken_change: tuple[str, str, str] | None = None
+    """A file, a line to prepend that breaks its loading, and the error that `git push` must show."""
+    runs_in_make_test: bool = False
     """Whether `make test` also deploys this app."""
 
 
@@ -71,22 +71,22 @@ def read_apps() -> dict[str, SampleSpec]:
 class SampleApp:
     """A sample app in the sandbox."""
 
-    def __init__(self, sandbox: Sandbox, name: str, app: SampleSpec) -> None:
-        self.sandbox, self.name, self.app = sandbox, name, app
-        self.host = f"{name}.flynn.test"
+    def __init__(self, sandbox: Sandbox, name: str, spec: SampleSpec) -> None:
+        self.sandbox, self.name, self.spec = sandbox, name, spec
+        self.domain = f"{name}.flynn.test"
         self.directory = sandbox.directory / name
 
     def create(self) -> None:
         source = self.sandbox.directory / f"{self.name}-source"
         source.mkdir()
-        for name in filter(None, (self.app.base, self.name)):
+        for name in filter(None, (self.spec.base_sample, self.name)):
             directory = APPS_DIR / name if (APPS_DIR / name).is_dir() else ROOT / "examples" / name
             sh("cp", "-r", f"{directory}/.", str(source))
-        if self.app.lock:
-            (uv,) = {path.parent for path in self.sandbox.state.glob("layers/*/usr/local/bin/uv")}
-            self.sandbox.run("bash", "-c", f"PATH=$PATH:{uv}; {self.app.lock}", cwd=source)
+        if self.spec.lock_command:
+            (uv_dir,) = {path.parent for path in self.sandbox.state_dir.glob("layers/*/usr/local/bin/uv")}
+            self.sandbox.run("bash", "-c", f"PATH=$PATH:{uv_dir}; {self.spec.lock_command}", cwd=source)
         new_app(self.sandbox, self.name, source, "main")
-        for command in self.app.before_push:
+        for command in self.spec.before_push:
             self.flynn(command)
 
     def flynn(self, command: str) -> str:
@@ -98,24 +98,26 @@ class SampleApp:
         return result.text if result.status else ""
 
     def serves(self) -> bool:
-        if self.app.log and self.app.log not in self.flynn("log"):
+        if self.spec.expected_log_text and self.spec.expected_log_text not in self.flynn("log"):
             return False
-        url = f"http://{self.sandbox.host_ip}{self.app.path}"
-        options = ("-sSN", "-m", "3", "--http1.1", "-H", f"Host: {self.host}", *self.app.curl)
+        url = f"http://{self.sandbox.host_ip}{self.spec.path}"
+        options = ("-sSN", "-m", "3", "--http1.1", "-H", f"Host: {self.domain}", *self.spec.curl_options)
         printable_only = """curl "$@" | tr -cd '[:print:]\\n'"""  # WebSocket frames contain binary data
         page = (
-            self.sandbox.try_run("bash", "-c", printable_only, "curl", *options, url).out if self.app.contains else ""
+            self.sandbox.try_run("bash", "-c", printable_only, "curl", *options, url).out
+            if self.spec.expected_text
+            else ""
         )
-        return self.app.contains in page and not (self.app.excludes and self.app.excludes in page)
+        return self.spec.expected_text in page and not (self.spec.forbidden_text and self.spec.forbidden_text in page)
 
     def time_first_push(self) -> float:
         """Push the app and return the seconds until it serves."""
         started_s = time.monotonic()
         error = self.push()
         assert not error, error
-        for command in self.app.after_push:
+        for command in self.spec.after_push:
             self.flynn(command)
-        wait_until(f"{self.name} shows {self.app.contains or self.app.log!r}", self.serves, 60)
+        wait_until(f"{self.name} shows {self.spec.expected_text or self.spec.expected_log_text!r}", self.serves, 60)
         return time.monotonic() - started_s
 
     def time_second_push(self) -> float:
@@ -130,11 +132,11 @@ class SampleApp:
 
     def push_broken_versions(self, rounds: int) -> int:
         """Push a broken version `rounds` times, assert that no request fails, and return the number of requests."""
-        assert self.app.broken is not None
-        name, line, reason = self.app.broken
+        assert self.spec.broken_change is not None
+        name, line, reason = self.spec.broken_change
         original_source = (self.directory / name).read_text()
         self.flynn("deployment timeout 30")  # uvicorn keeps restarting workers that fail to load
-        with HttpLoad(self.sandbox, self.host) as client:
+        with HttpLoad(self.sandbox, self.domain) as client:
             for number in range(rounds):
                 (self.directory / name).write_text(f"{line}\n{original_source}")
                 commit(self.sandbox, self.directory, f"Break it, {number}")
@@ -165,11 +167,11 @@ def sample_app(sandbox: Sandbox, name: str) -> Iterator[SampleApp]:
 
 def record_times(name: str, first_duration: str, second_duration: str) -> None:
     """Add or replace an app's row in docs/reference/tested-apps.md, keeping the order of apps.toml."""
-    before = RESULTS_PAGE.read_text() if RESULTS_PAGE.exists() else ""
-    rows = {row.split("|")[1].strip(): row for row in before.splitlines() if row.startswith("| ")}
+    old_text = RESULTS_PAGE.read_text() if RESULTS_PAGE.exists() else ""
+    rows = {row.split("|")[1].strip(): row for row in old_text.splitlines() if row.startswith("| ")}
     apps = read_apps()
     today = datetime.datetime.now(datetime.UTC).date()
-    rows[name] = f"| {name} | {apps[name].about} | {first_duration} | {second_duration} | {today} |"
+    rows[name] = f"| {name} | {apps[name].description} | {first_duration} | {second_duration} | {today} |"
     RESULTS_PAGE.write_text(_RESULTS_HEADER + "".join(f"{rows[app]}\n" for app in apps if app in rows))
 
 
@@ -178,11 +180,11 @@ def main() -> None:
     parser.add_argument("name", nargs="*", help="deploy only these apps")
     parser.add_argument("--broken", type=int, default=0, metavar="ROUNDS")
     arguments = parser.parse_args()
-    names = arguments.name or [name for name, app in read_apps().items() if app.broken or not arguments.broken]
-    with make_sandbox() as sandbox:
+    names = arguments.name or [name for name, app in read_apps().items() if app.broken_change or not arguments.broken]
+    with open_sandbox() as sandbox:
         set_up_user(sandbox)
-        up = sandbox.make("up")
-        assert up.status == 0, up.text
+        up_result = sandbox.make("up")
+        assert up_result.status == 0, up_result.text
         sandbox.run("flynn", "key-add")
         sys.exit(run_samples(sandbox, names, arguments.broken))
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from vagrant.lab.apps import set_up_user
-from vagrant.lab.sandbox import Sandbox, host_state, make_sandbox, network_state
+from vagrant.lab.sandbox import Sandbox, host_state, network_state, open_sandbox
 
 
 @dataclass(frozen=True)
@@ -29,13 +29,13 @@ class Installation:
 def fair_cpu_for_builds() -> Iterator[None]:
     """Keep other test workers from starving the builds in this worker's sandboxes.
 
-    A build gets only idle CPU time. On cgroup v1 it yields to every process on the machine, and a parallel test run
+    A build gets only idle CPU time. On cgroup v1 it yields to every process on the host, and a parallel test run
     leaves no idle time. Lab machines have their own cgroup root, so the tests in tests/lab keep the real priority.
     """
-    done = threading.Event()
+    stop_event = threading.Event()
 
     def clear_idle_flags() -> None:
-        while not done.wait(0.5):
+        while not stop_event.wait(0.5):
             for cgroup in Path("/sys/fs/cgroup/cpu").glob(f"hostd-e2e-{os.getpid()}[!0-9]*"):
                 with suppress(OSError):  # the job has ended
                     (cgroup / "cpu.idle").write_text("0")
@@ -43,7 +43,7 @@ def fair_cpu_for_builds() -> Iterator[None]:
     thread = threading.Thread(target=clear_idle_flags)
     thread.start()
     yield
-    done.set()
+    stop_event.set()
     thread.join()
 
 
@@ -51,12 +51,12 @@ def fair_cpu_for_builds() -> Iterator[None]:
 def installation() -> Iterator[Installation]:
     if os.getuid() != 0:
         pytest.skip("needs root to create namespaces, cgroups and firewall rules")
-    with make_sandbox() as sandbox:
+    with open_sandbox() as sandbox:
         set_up_user(sandbox)
         network_before, host_before = network_state(sandbox.name), host_state([sandbox.directory.name, sandbox.name])
-        up = sandbox.make("up")
-        assert up.status == 0, up.text
-        yield Installation(sandbox, network_before, host_before, up.text)
+        up_result = sandbox.make("up")
+        assert up_result.status == 0, up_result.text
+        yield Installation(sandbox, network_before, host_before, up_result.text)
 
 
 @pytest.fixture(scope="package")

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rootfs.build import sources
-from vagrant.lab.sandbox import ROOT, Sandbox, cgroups, make_sandbox, sh
+from vagrant.lab.sandbox import ROOT, Sandbox, cgroups, open_sandbox, sh
 
 SUITE = "trixie"
 PACKAGES = ("ca-certificates", "curl", "git", "make", "openssh-client")
@@ -69,17 +69,22 @@ def rootfs_archive() -> Path:
 @contextlib.contextmanager
 def make_debian13() -> Iterator[Sandbox]:
     """Create a sandbox with a Debian 13 root, and remove it on exit. Run commands in it with `debian13_command`."""
-    with make_sandbox("-13") as sandbox:
-        files = sandbox.directory / "files"
-        for directory in (files, sandbox.directory / "upper", sandbox.directory / "work", sandbox.directory / "venv"):
+    with open_sandbox("-13") as sandbox:
+        rootfs_dir = sandbox.directory / "files"
+        for directory in (
+            rootfs_dir,
+            sandbox.directory / "upper",
+            sandbox.directory / "work",
+            sandbox.directory / "venv",
+        ):
             directory.mkdir()
-        sh("tar", "-C", str(files), "-xpf", str(rootfs_archive()), timeout_s=300)
+        sh("tar", "-C", str(rootfs_dir), "-xpf", str(rootfs_archive()), timeout_s=300)
         for name in HOST_CONFIG_FILES:
             if Path(name).exists():
-                (files / name[1:]).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(name, files / name[1:])
+                (rootfs_dir / name[1:]).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(name, rootfs_dir / name[1:])
         for mount_point in (CACHE_DIR, ROOT):
-            (files / str(mount_point)[1:]).mkdir(parents=True)
+            (rootfs_dir / str(mount_point)[1:]).mkdir(parents=True)
         inherited_environment = {
             name: value for name, value in sandbox.environment.items() if not name.startswith(("HOSTD_", "GIT_"))
         }
@@ -105,5 +110,5 @@ def debian13_command(sandbox: Sandbox, *command: str) -> tuple[str, ...]:
 
 
 if __name__ == "__main__":
-    with make_debian13() as machine:
-        sys.exit(machine.start(*debian13_command(machine, *(sys.argv[1:] or ["bash"]))).wait())
+    with make_debian13() as debian_sandbox:
+        sys.exit(debian_sandbox.start(*debian13_command(debian_sandbox, *(sys.argv[1:] or ["bash"]))).wait())

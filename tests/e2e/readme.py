@@ -6,13 +6,13 @@ import html
 import re
 import shlex
 
-from vagrant.lab.sandbox import ROOT, make_sandbox
+from vagrant.lab.sandbox import ROOT, open_sandbox
 
 README_PATH = ROOT / "README.md"
 PICTURE_PATH = ROOT / "docs" / "walk.svg"
 TIMEOUT_S = 1500.0
 COLUMNS, LINE_PX, MARGIN_PX = 92, 17, 18
-STYLE = """\
+SVG_STYLE = """\
 text { font: 12px ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace; fill: #59636e; white-space: pre }
 rect { fill: #f6f8fa; stroke: #d1d9e0 } .typed { fill: #1f2328; font-weight: 600 } .good { fill: #1a7f37 }
 @media (prefers-color-scheme: dark) {
@@ -27,14 +27,14 @@ def command_blocks(page: str) -> list[list[str]]:
     return [[re.sub(r"\s+# .*", "", line) for line in block.splitlines()] for block in sh_blocks]
 
 
-def script(page: str) -> str:
+def shell_script(page: str) -> str:
     """Return a script that prints and runs each command, and stops at the first failure."""
     commands = [command for block in command_blocks(page) for command in block]
     commands.remove("make test")  # it would run this script recursively
     return "\n".join(f"echo {shlex.quote('$ ' + command)}\n{{ {command}\n}} || exit 1" for command in commands)
 
 
-def picture(lines: list[str]) -> str:
+def render_svg(lines: list[str]) -> str:
     """Return an SVG image of a terminal that shows these lines."""
     width, height = round(COLUMNS * 7.25) + 2 * MARGIN_PX, len(lines) * LINE_PX + 2 * MARGIN_PX
     elements = []
@@ -44,7 +44,7 @@ def picture(lines: list[str]) -> str:
         elements.append(f'<text class="{kind}" {position}>{html.escape(line, quote=False)}</text>')
     head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}">'
     frame = f'<rect x=".5" y=".5" width="{width - 1}" height="{height - 1}" rx="8"/>'
-    return "\n".join([head, f"<style>\n{STYLE}</style>", frame, *elements, "</svg>", ""])
+    return "\n".join([head, f"<style>\n{SVG_STYLE}</style>", frame, *elements, "</svg>", ""])
 
 
 def commands_in_picture() -> list[str]:
@@ -56,16 +56,16 @@ def main() -> None:
     from vagrant.lab.apps import set_up_user
 
     page = README_PATH.read_text()
-    with make_sandbox("-readme") as sandbox:
+    with open_sandbox("-readme") as sandbox:
         set_up_user(sandbox)
         (sandbox.home / ".curlrc").write_text("silent\nshow-error\n")
-        output = sandbox.run("bash", "-c", f"exec 2>&1\n{script(page)}", cwd=ROOT, timeout_s=TIMEOUT_S).out
+        output = sandbox.run("bash", "-c", f"exec 2>&1\n{shell_script(page)}", cwd=ROOT, timeout_s=TIMEOUT_S).out
     _, _, first_push, next_block, *_ = command_blocks(page)
     start, end = (output.index(f"$ {block[0]}\n") for block in (first_push, next_block))
     transcript = re.sub(r"^Warning: Permanently added .*\n|^remote: | +$", "", output[start:end], flags=re.MULTILINE)
     # Abbreviate an installer's long list of packages.
     transcript = re.sub(r"(?:^ {7}.*\n){3,}", "       ...\n", transcript, flags=re.MULTILINE)
-    PICTURE_PATH.write_text(picture(transcript.splitlines()))
+    PICTURE_PATH.write_text(render_svg(transcript.splitlines()))
 
 
 if __name__ == "__main__":

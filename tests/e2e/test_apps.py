@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
 
 @pytest.mark.usefixtures("registered_key")
-@pytest.mark.parametrize("name", [name for name, app in read_apps().items() if app.quick])
+@pytest.mark.parametrize("name", [name for name, app in read_apps().items() if app.runs_in_make_test])
 def test_sample_app_serves_after_first_push(sandbox: Sandbox, name: str) -> None:
     with sample_app(sandbox, name) as app:
         assert not app.push()

@@ -60,7 +60,7 @@ ENTRYPOINT ["/server"]
 
 
 def test_dockerfile_app_runs_with_its_image_configuration(sandbox: Sandbox) -> None:
-    directory = sandbox.directory / "docked"
+    directory = sandbox.directory / "dockerized"
     directory.mkdir()
     (directory / "root.tar").write_bytes(base_rootfs())
     (directory / "Dockerfile").write_text(DOCKERFILE)
@@ -69,13 +69,13 @@ def test_dockerfile_app_runs_with_its_image_configuration(sandbox: Sandbox) -> N
     )
     sandbox.run("git", "init", "-q", "-b", "main", cwd=directory)
     commit(sandbox, directory, "Hello")
-    sandbox.run("flynn", "create", "docked", cwd=directory)
+    sandbox.run("flynn", "create", "dockerized", cwd=directory)
     sandbox.run("flynn", "env", "set", "NAME=Flynn", "TOKEN=sesame", cwd=directory)
 
     first_push = sandbox.run("git", "push", "flynn", "main", cwd=directory)
     assert "-----> Dockerfile app detected" in first_push.text
     assert "=====> Application deployed" in first_push.text
-    page = sandbox.curl("docked.flynn.test").out
+    page = sandbox.curl("dockerized.flynn.test").out
     assert page == "user 1001: Hello Flynn, other, sesame unset\n"
 
     (directory / "Procfile").write_text('release: echo "migrated as $(id -u)"\n')
@@ -87,5 +87,5 @@ def test_dockerfile_app_runs_with_its_image_configuration(sandbox: Sandbox) -> N
     assert "Using cache" in second_push.text
     assert "migrated as 1001" in second_push.text
     assert sandbox.run("flynn", "run", "id", "-un", cwd=directory).out == "app\n"
-    assert sandbox.curl("docked.flynn.test").out == page
+    assert sandbox.curl("dockerized.flynn.test").out == page
     sandbox.run("flynn", "delete", "-y", cwd=directory)

@@ -23,7 +23,7 @@ import pytest
 from tests.e2e.test_walkthrough import HttpLoad, kill_main_process, pids_named
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
-from vagrant.lab.sandbox import ROOT, ProcessResult, Sandbox, cgroups, make_sandbox, sh
+from vagrant.lab.sandbox import ROOT, ProcessResult, Sandbox, cgroups, open_sandbox, sh
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 DOMAIN = "faulty.flynn.test"
@@ -37,19 +37,19 @@ class VersionedApp:
     def __init__(self, sandbox: Sandbox) -> None:
         self.sandbox = sandbox
         self.directory = sandbox.directory / "faulty"
-        self.key = sandbox.directory / "faulty_key"
+        self.key_file = sandbox.directory / "faulty_key"
         self.version = 0
         config = (
             (sandbox.home / ".ssh" / "config")
             .read_text()
-            .replace(str(sandbox.home / ".ssh" / "id_ed25519"), str(self.key))
+            .replace(str(sandbox.home / ".ssh" / "id_ed25519"), str(self.key_file))
         )
         (sandbox.directory / "faulty_ssh").write_text(config)
         self.environment = {"GIT_SSH_COMMAND": f"ssh -F {sandbox.directory}/faulty_ssh"}
 
     def create(self) -> None:
-        sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "faulty@lab", "-f", str(self.key))
-        self.sandbox.run("flynn", "key-add", f"{self.key}.pub")
+        sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "faulty@lab", "-f", str(self.key_file))
+        self.sandbox.run("flynn", "key-add", f"{self.key_file}.pub")
         self.directory.mkdir()
         self.sandbox.run("git", "init", "-q", "-b", "main", cwd=self.directory)
         self.sandbox.run("flynn", "create", "faulty", cwd=self.directory)
@@ -59,10 +59,10 @@ class VersionedApp:
 
     def remove(self) -> None:
         self.sandbox.run("flynn", "delete", "-y", cwd=self.directory)
-        fingerprint = sh("ssh-keygen", "-l", "-E", "md5", "-f", f"{self.key}.pub").split()[1].removeprefix("MD5:")
+        fingerprint = sh("ssh-keygen", "-l", "-E", "md5", "-f", f"{self.key_file}.pub").split()[1].removeprefix("MD5:")
         self.sandbox.run("flynn", "key", "remove", fingerprint)
         shutil.rmtree(self.directory)
-        for path in (self.key, self.key.with_suffix(".pub")):
+        for path in (self.key_file, self.key_file.with_suffix(".pub")):
             path.unlink()
 
     def commit_new_version(self) -> str:
@@ -131,12 +131,12 @@ def run_with_trigger(
     return ProcessResult(status, text, "")
 
 
-def jobs(sandbox: Sandbox) -> list[dict[str, object]]:
+def list_jobs(sandbox: Sandbox) -> list[dict[str, object]]:
     all_jobs: list[dict[str, object]] = json.loads(sandbox.run("hostd", "ps", "--json").out)
     return all_jobs
 
 
-def label(job: dict[str, object], name: str) -> str:
+def job_label(job: dict[str, object], name: str) -> str:
     return str(job["spec"]["labels"].get(name, ""))  # type: ignore[index]
 
 
@@ -144,8 +144,8 @@ def up_jobs(sandbox: Sandbox, app: str) -> dict[str, int]:
     """Return the PID of each of an app's jobs that is up, by job ID."""
     return {
         str(job["spec"]["id"]): int(str(job["pid"]))  # type: ignore[index]
-        for job in jobs(sandbox)
-        if label(job, "app_name") == app and job["status"] == "running" and job["is_up"]
+        for job in list_jobs(sandbox)
+        if job_label(job, "app_name") == app and job["status"] == "running" and job["is_up"]
     }
 
 
@@ -177,17 +177,19 @@ def restart_hostd(sandbox: Sandbox) -> None:
 
 def find_leftovers(sandbox: Sandbox) -> list[str]:
     """Describe the jobs and resources that should not exist once the node has settled."""
-    all_jobs = jobs(sandbox)
+    all_jobs = list_jobs(sandbox)
     job_ids = {str(job["spec"]["id"]) for job in all_jobs}  # type: ignore[index]
     leftovers = [f"{job['spec']['id']} is {job['status']}" for job in all_jobs if job["status"] != "running"]  # type: ignore[index]
-    for app, count in Counter(label(job, "app_name") for job in all_jobs).items():
+    for app, count in Counter(job_label(job, "app_name") for job in all_jobs).items():
         expected = SYSTEM_JOB_COUNTS.get(app, 2 if app == "faulty" else count)
         if count != expected:
             leftovers.append(f"{app} has {count} jobs, not {expected}")
     leftovers += [
         f"cgroup {name}" for name in {path.name for path in cgroups() if path.parent.name == sandbox.name} - job_ids
     ]
-    leftovers += [f"directory {path.name}" for path in (sandbox.state / "jobs").iterdir() if path.name not in job_ids]
+    leftovers += [
+        f"directory {path.name}" for path in (sandbox.state_dir / "jobs").iterdir() if path.name not in job_ids
+    ]
     nsenter_command = ("nsenter", f"--net=/run/netns/{sandbox.name}", "--")
     ruleset = sh(*nsenter_command, "nft", "list", "ruleset")
     leftovers += [f"rule of {name}" for name in set(re.findall(r'comment "([^"]+)"', ruleset)) - job_ids]
@@ -195,7 +197,7 @@ def find_leftovers(sandbox: Sandbox) -> list[str]:
     networked_job_count = sum(not job["spec"]["has_host_network"] for job in all_jobs)  # type: ignore[index]
     if not networked_job_count <= link_count <= networked_job_count + 4:
         leftovers.append(f"{link_count} links for {networked_job_count} jobs")
-    mounts = re.findall(rf"{re.escape(str(sandbox.state))}/jobs/([^/ ]+)", Path("/proc/mounts").read_text())
+    mounts = re.findall(rf"{re.escape(str(sandbox.state_dir))}/jobs/([^/ ]+)", Path("/proc/mounts").read_text())
     leftovers += [f"mount of {name}" for name in set(mounts) - job_ids]
     return leftovers
 
@@ -226,13 +228,13 @@ def faulty_app(sandbox: Sandbox) -> Iterator[VersionedApp]:
 
 
 def test_hostd_killed_under_load_loses_no_request_or_job(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
-    before = {str(job["spec"]["id"]): job["pid"] for job in jobs(sandbox)}  # type: ignore[index]
+    before = {str(job["spec"]["id"]): job["pid"] for job in list_jobs(sandbox)}  # type: ignore[index]
     with HttpLoad(sandbox, DOMAIN) as client:
         for _ in range(2):
             restart_hostd(sandbox)
         kill_one_job(sandbox, "faulty")  # adopted jobs must still be supervised
         wait_until("both jobs are up", lambda: len(up_jobs(sandbox, "faulty")) == 2, 10)
-    after = {str(job["spec"]["id"]): job["pid"] for job in jobs(sandbox)}  # type: ignore[index]
+    after = {str(job["spec"]["id"]): job["pid"] for job in list_jobs(sandbox)}  # type: ignore[index]
     assert len(before.items() - after.items()) == 1
     # Only requests in flight to the killed job may fail.
     assert sum(count for code, count in client.codes.items() if code != "200") <= 8, client.codes
@@ -240,7 +242,7 @@ def test_hostd_killed_under_load_loses_no_request_or_job(sandbox: Sandbox, fault
 
 
 def kill_one_job(sandbox: Sandbox, app: str) -> None:
-    kill_main_process(next(job for job in jobs(sandbox) if label(job, "app_name") == app))
+    kill_main_process(next(job for job in list_jobs(sandbox) if job_label(job, "app_name") == app))
 
 
 @pytest.mark.parametrize(
@@ -276,7 +278,7 @@ def test_scaling_completes_when_hostd_is_killed(sandbox: Sandbox, faulty_app: Ve
 
 
 def jobs_of(sandbox: Sandbox, app: str) -> list[dict[str, object]]:
-    return [job for job in jobs(sandbox) if label(job, "app_name") == app]
+    return [job for job in list_jobs(sandbox) if job_label(job, "app_name") == app]
 
 
 # discovery
@@ -385,27 +387,27 @@ def small_disk(sandbox: Sandbox, size_bytes: int) -> Iterator[None]:
     os.truncate(image, size_bytes)
     sh("mkfs.ext4", "-q", "-m", "0", str(image))
     sh("mount", "-o", "loop", str(image), str(mount_point))
-    sh("cp", "-a", f"{sandbox.state}/.", str(mount_point))
-    sh("mount", "--move", str(mount_point), str(sandbox.state))
+    sh("cp", "-a", f"{sandbox.state_dir}/.", str(mount_point))
+    sh("mount", "--move", str(mount_point), str(sandbox.state_dir))
     try:
         sandbox.run("hostd", "up")
         yield
     finally:
         sandbox.run("hostd", "down")
-        sh("umount", str(sandbox.state))
+        sh("umount", str(sandbox.state_dir))
         image.unlink()
         mount_point.rmdir()
         sandbox.run("hostd", "up")
 
 
-def fill_disk(directory: Path, leave_bytes: int = 0) -> Path:
-    """Fill the directory's file system except for `leave_bytes`, and return the path of the filler file."""
+def fill_disk(directory: Path, free_bytes: int = 0) -> Path:
+    """Fill the directory's file system except for `free_bytes`, and return the path of the filler file."""
     ballast = directory / "ballast"
     with ballast.open("wb", buffering=0) as file:
-        if (ballast_bytes := shutil.disk_usage(directory).free - leave_bytes - 2**20) > 0:
+        if (ballast_bytes := shutil.disk_usage(directory).free - free_bytes - 2**20) > 0:
             os.posix_fallocate(file.fileno(), 0, ballast_bytes)
             file.seek(ballast_bytes)
-        while shutil.disk_usage(directory).free > leave_bytes:
+        while shutil.disk_usage(directory).free > free_bytes:
             try:
                 file.write(b"x" * 4096)
             except OSError:  # the remaining blocks are reserved
@@ -417,11 +419,13 @@ def test_full_disk_is_reported_and_running_apps_keep_serving(sandbox: Sandbox, f
     before = faulty_app.page()
     with small_disk(sandbox, 2 * 1024**3):
         check_recovered(sandbox, faulty_app, before)
-        _push_to_a_full_disk(sandbox, faulty_app, lambda: (fill_disk(sandbox.state), faulty_app.push())[1])
+        _push_to_a_full_disk(sandbox, faulty_app, lambda: (fill_disk(sandbox.state_dir), faulty_app.push())[1])
         _push_to_a_full_disk(
-            sandbox, faulty_app, lambda: faulty_app.push_until("-----> Building", lambda _: fill_disk(sandbox.state))
+            sandbox,
+            faulty_app,
+            lambda: faulty_app.push_until("-----> Building", lambda _: fill_disk(sandbox.state_dir)),
         )
-        ballast = fill_disk(sandbox.state)
+        ballast = fill_disk(sandbox.state_dir)
         restart_hostd(sandbox)
         kill_one_job(sandbox, "faulty")
         wait_until("one job is down", lambda: len(up_jobs(sandbox, "faulty")) == 1, 10)
@@ -442,19 +446,19 @@ def _push_to_a_full_disk(sandbox: Sandbox, faulty_app: VersionedApp, push: Calla
     assert re.search(r"disk.* full|[Nn]o space left|not enough disk space", result.text), result.text
     assert "Traceback" not in result.text
     assert (set(client.codes), client.bodies) == ({"200"}, {page}), client.codes
-    (sandbox.state / "ballast").unlink()
+    (sandbox.state_dir / "ballast").unlink()
     faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)
 
 
 def _build_on_a_full_disk(sandbox: Sandbox) -> None:
     """Build images into an empty store, first with the shared cache and then without it."""
-    store, cache = sandbox.state / "other", sandbox.state / "cache"
+    store, cache = sandbox.state_dir / "other", sandbox.state_dir / "cache"
     for environment in (
         {"HOSTD_STATE_DIR": str(store)},
         {"HOSTD_STATE_DIR": str(store), "HOSTD_CACHE_DIR": str(cache)},
     ):
-        ballast = fill_disk(sandbox.state, 8 * 2**20)
+        ballast = fill_disk(sandbox.state_dir, 8 * 2**20)
         result = sandbox.try_run("hostd", "image", "build", environment=environment)
         assert result.status != 0
         assert re.search(r"disk|space|GiB free", result.err), result.text
@@ -533,9 +537,9 @@ def test_node_recovers_from_hostd_down_during_a_push(sandbox: Sandbox, faulty_ap
 
 
 def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
-    with make_sandbox("-b") as other_sandbox:
+    with open_sandbox("-b") as other_sandbox:
         other_sandbox.environment["HOSTD_PREFIX"] = sandbox.environment["HOSTD_PREFIX"]
-        for line, number in (
+        for line, signal_number in (
             ("base: sha256:", signal.SIGKILL),
             ("system sha256:", signal.SIGINT),
             ("run-app controller", signal.SIGKILL),
@@ -546,11 +550,11 @@ def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
             interrupted_run = run_with_trigger(
                 other_sandbox,
                 line,
-                lambda process, number=number: os.killpg(process.pid, number),  # type: ignore[misc]
-                *make_up(),
+                lambda process, signal_number=signal_number: os.killpg(process.pid, signal_number),  # type: ignore[misc]
+                *make_up_command(),
             )
             assert interrupted_run.status != 0, interrupted_run.text
-        result = other_sandbox.try_run(*make_up())
+        result = other_sandbox.try_run(*make_up_command())
         assert result.status == 0, result.text
         for app, count in SYSTEM_JOB_COUNTS.items():
             assert len(up_jobs(other_sandbox, app)) == len(jobs_of(other_sandbox, app)) == count, app
@@ -558,7 +562,7 @@ def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
         check_no_leftovers(other_sandbox)
 
 
-def make_up(tree: Path = ROOT) -> tuple[str, ...]:
+def make_up_command(tree: Path = ROOT) -> tuple[str, ...]:
     return ("make", "-C", str(tree), "--no-print-directory", "up", "VERBOSE=1")
 
 
@@ -572,16 +576,16 @@ def test_up_with_new_version_replaces_system_jobs_without_affecting_apps(
         sh("cp", "-r", str(ROOT / name), str(tree))
     for path in (tree / "controller" / "daemon.py", tree / "router" / "daemon.py"):
         path.write_text(path.read_text() + "\n# a new version\n")
-    before = jobs(sandbox)
+    before = list_jobs(sandbox)
     with HttpLoad(sandbox, DOMAIN) as client:
-        result = sandbox.try_run(*make_up(tree))
+        result = sandbox.try_run(*make_up_command(tree))
     assert result.status == 0, result.text
     assert "restarting hostd" in result.text
     system_job_ids, app_job_ids = job_ids(before, SYSTEM_JOB_COUNTS), job_ids(before, ("faulty",))
     wait_until(
-        "all system jobs are replaced", lambda: not job_ids(jobs(sandbox), SYSTEM_JOB_COUNTS) & system_job_ids, 40
+        "all system jobs are replaced", lambda: not job_ids(list_jobs(sandbox), SYSTEM_JOB_COUNTS) & system_job_ids, 40
     )
-    assert job_ids(jobs(sandbox), ("faulty",)) == app_job_ids
+    assert job_ids(list_jobs(sandbox), ("faulty",)) == app_job_ids
     assert set(client.codes) == {"200"}, client.codes
     reinstall = sandbox.make("up")  # reinstall the version under test
     assert reinstall.status == 0, reinstall.text
@@ -590,4 +594,4 @@ def test_up_with_new_version_replaces_system_jobs_without_affecting_apps(
 
 
 def job_ids(all_jobs: Iterable[dict[str, object]], apps: Collection[str]) -> set[str]:
-    return {str(job["spec"]["id"]) for job in all_jobs if label(job, "app_name") in apps}  # type: ignore[index]
+    return {str(job["spec"]["id"]) for job in all_jobs if job_label(job, "app_name") in apps}  # type: ignore[index]

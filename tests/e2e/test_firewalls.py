@@ -36,10 +36,10 @@ def network_problems(sandbox: Sandbox) -> list[str]:
     return list(json.loads(sandbox.run("hostd", "status", "--json").out)["network_problems"])
 
 
-@pytest.mark.parametrize("rules", ["DOCKER", "UFW", "TAILSCALE"], indirect=True)
+@pytest.mark.parametrize("rules", ["DOCKER_RULES", "UFW_RULES", "TAILSCALE_RULES"], indirect=True)
 def test_push_and_curl_work_from_outside(sandbox: Sandbox, app: VersionedApp, rules: str) -> None:
     problems = network_problems(sandbox)
-    if rules == "UFW":  # with ufw, the operator must open the ports
+    if rules == "UFW_RULES":  # with ufw, the operator must open the ports
         assert [text.partition("to allow it, run: ")[2] for text in problems] == ["ufw allow 80,443,2222/tcp"]
         allow_rule = "-p tcp -m multiport --dports 80,443,2222 -j ACCEPT"  # the rule that this ufw command adds
         sandbox.run("iptables-nft", "-A", "ufw-user-input", *allow_rule.split())
@@ -49,8 +49,10 @@ def test_push_and_curl_work_from_outside(sandbox: Sandbox, app: VersionedApp, ru
     environment = sandbox.environment | {
         "GIT_SSH_COMMAND": f"ssh -F {sandbox.directory}/faulty_ssh -o HostName={sandbox.host_ip}"
     }
-    push = ["git", "push", "flynn", "main"]  # runs outside the sandbox's network namespace
-    result = subprocess.run(push, cwd=app.directory, env=environment, capture_output=True, text=True, timeout=240)
+    push_command = ["git", "push", "flynn", "main"]  # runs outside the sandbox's network namespace
+    result = subprocess.run(
+        push_command, cwd=app.directory, env=environment, capture_output=True, text=True, timeout=240
+    )
     assert result.returncode == 0, result.stdout + result.stderr
-    curl = ("curl", "-sS", "-m", "10", "-H", f"Host: {DOMAIN}", f"http://{sandbox.host_ip}/")
-    wait_until("the new page is served", lambda: sh(*curl) == page)
+    curl_command = ("curl", "-sS", "-m", "10", "-H", f"Host: {DOMAIN}", f"http://{sandbox.host_ip}/")
+    wait_until("the new page is served", lambda: sh(*curl_command) == page)

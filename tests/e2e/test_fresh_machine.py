@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.debian13 import debian13_command, make_debian13
-from tests.e2e.readme import README_PATH, script
+from tests.e2e.readme import README_PATH, shell_script
 from vagrant.lab.sandbox import ROOT, cgroups, network_state
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
@@ -25,11 +25,11 @@ export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-ne
 
 @pytest.mark.parametrize("target", ["up", "test"])
 def test_unsupported_system_is_named_in_the_first_line(tmp_path: Path, target: str) -> None:
-    release = tmp_path / "os-release"
-    release.write_text('PRETTY_NAME="Ubuntu 24.04.3 LTS"\nID=ubuntu\nVERSION_ID="24.04"\n')
-    make_on_fake_release = 'mount --bind "$1" /etc/os-release && exec make -C "$2" --no-print-directory "$3"'
+    os_release_file = tmp_path / "os-release"
+    os_release_file.write_text('PRETTY_NAME="Ubuntu 24.04.3 LTS"\nID=ubuntu\nVERSION_ID="24.04"\n')
+    make_on_fake_os = 'mount --bind "$1" /etc/os-release && exec make -C "$2" --no-print-directory "$3"'
     result = subprocess.run(
-        ["unshare", "--mount", "sh", "-c", make_on_fake_release, "sh", release, ROOT, target],
+        ["unshare", "--mount", "sh", "-c", make_on_fake_os, "sh", os_release_file, ROOT, target],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -68,9 +68,9 @@ def test_progress_has_one_line_per_step_and_a_bar_on_a_terminal(tmp_path: Path) 
     piped_output = subprocess.run(["bash", "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert re.fullmatch(r"First +\d+ s  done\nSecond +\d+ s  FAILED\n", piped_output)
     assert log.read_text() == steps + "\n"
-    terminal = ["script", "-qec", f"bash -c {shlex.quote(script)}", "/dev/null"]
+    terminal_command = ["script", "-qec", f"bash -c {shlex.quote(script)}", "/dev/null"]
     screen = subprocess.run(
-        terminal, cwd=ROOT, capture_output=True, text=True, check=True, stdin=subprocess.DEVNULL
+        terminal_command, cwd=ROOT, capture_output=True, text=True, check=True, stdin=subprocess.DEVNULL
     ).stdout
     assert f"[{'#' * 5:<20}] 1/4" in screen
 
@@ -80,7 +80,7 @@ def test_readme_commands_work_on_debian_13() -> None:
     with make_debian13() as sandbox:
         before = network_state(sandbox.name)
         result = sandbox.run(
-            *debian13_command(sandbox, "bash", "-c", USER_SETUP + script(README_PATH.read_text())), timeout_s=2300
+            *debian13_command(sandbox, "bash", "-c", USER_SETUP + shell_script(README_PATH.read_text())), timeout_s=2300
         )
         assert "Hello from Flynn on port" in result.out
         assert network_state(sandbox.name) == before
@@ -90,14 +90,14 @@ def test_readme_commands_work_on_debian_13() -> None:
 def test_purge_empties_a_state_directory_that_is_a_mount_point(tmp_path: Path) -> None:
     directories = {f"HOSTD_{name}": str(tmp_path / name) for name in ("PREFIX", "STATE_DIR", "RUN_DIR", "CACHE_DIR")}
     environment = {"PATH": os.environ["PATH"], "HOSTD_NO_SYSTEMD": "1", "HOSTD_UP_LOG": str(tmp_path / "up.log")}
-    mount = 'mkdir "$HOSTD_STATE_DIR" && cd "$HOSTD_STATE_DIR" && mount -t tmpfs tmpfs "$PWD" && cd "$PWD"'
+    mount_script = 'mkdir "$HOSTD_STATE_DIR" && cd "$HOSTD_STATE_DIR" && mount -t tmpfs tmpfs "$PWD" && cd "$PWD"'
     result = subprocess.run(
         [
             "unshare",
             "--mount",
             "sh",
             "-c",
-            f'{mount} && mkdir volumes && "$0" purge >&2 && ls -A',
+            f'{mount_script} && mkdir volumes && "$0" purge >&2 && ls -A',
             ROOT / "vagrant/provision.sh",
         ],
         env=environment | directories | {"HOSTD_BIN_DIR": str(tmp_path / "bin")},

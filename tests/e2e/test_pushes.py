@@ -13,7 +13,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.e2e.apps import sample_app
-from tests.e2e.test_faults import DOMAIN, VersionedApp, jobs, label
+from tests.e2e.test_faults import DOMAIN, VersionedApp, job_label, list_jobs
 from tests.e2e.test_walkthrough import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
@@ -36,10 +36,15 @@ def test_idle_connections_to_git_port_do_not_block_pushes(sandbox: Sandbox, othe
             connections.enter_context(socket.create_connection((sandbox.host_ip, 2222), timeout=10))
         other_app.check_push_deploys()
     assert client.codes["200"] >= 0.99 * sum(client.codes.values()), client.codes
-    (receive_job_id,) = [str(job["spec"]["id"]) for job in jobs(sandbox) if label(job, "app_name") == "gitreceive"]  # type: ignore[index]
-    key = sh("ssh-keygen", "-l", "-f", f"{other_app.key}.pub").split()[1]
+    (receive_job_id,) = [
+        str(job["spec"]["id"])  # type: ignore[index]
+        for job in list_jobs(sandbox)
+        if job_label(job, "app_name") == "gitreceive"
+    ]
+    fingerprint = sh("ssh-keygen", "-l", "-f", f"{other_app.key_file}.pub").split()[1]
     assert (
-        f"push to faulty by {key} faulty@lab from {sandbox.host_ip}" in sandbox.run("hostd", "log", receive_job_id).text
+        f"push to faulty by {fingerprint} faulty@lab from {sandbox.host_ip}"
+        in sandbox.run("hostd", "log", receive_job_id).text
     )
 
 
@@ -86,7 +91,9 @@ def test_slow_builds_of_one_key_do_not_block_other_keys(sandbox: Sandbox, other_
         os.killpg(push.pid, signal.SIGINT)  # like Ctrl-C, signal both git and ssh
         push.communicate()
     wait_until(
-        "all builds have stopped", lambda: not [job for job in jobs(sandbox) if label(job, "purpose") == "build"], 10
+        "all builds have stopped",
+        lambda: not [job for job in list_jobs(sandbox) if job_label(job, "purpose") == "build"],
+        10,
     )
     for number in range(len(pushes)):
         sandbox.run("flynn", "-a", f"slow{number}", "delete", "-y")
@@ -113,7 +120,7 @@ def test_jobs_reach_tcp_routes_but_not_host_programs_on_routed_ports(sandbox: Sa
     def can_connect(port: int, *prefix: str) -> bool:
         return sandbox.try_run(*prefix, "curl", "-sf", "-m", "5", f"http://{sandbox.host_ip}:{port}/").status == 0
 
-    job = ("flynn", "-a", "static", "run", "--")
+    run_in_job = ("flynn", "-a", "static", "run", "--")
     with (
         sample_app(sandbox, "static") as app,
         sandbox.start("python3", "-m", "http.server", "3401", cwd=app.directory) as host_server,
@@ -123,8 +130,8 @@ def test_jobs_reach_tcp_routes_but_not_host_programs_on_routed_ports(sandbox: Sa
             wait_until("the host's program listens", lambda: can_connect(3401))
             sandbox.try_run("flynn", "route", "add", "tcp", "-p", "3401", cwd=app.directory)
             app.flynn("route add tcp -p 3402")
-            wait_until("a job reaches the route", lambda: can_connect(3402, *job))
-            assert not can_connect(3401, *job)
+            wait_until("a job reaches the route", lambda: can_connect(3402, *run_in_job))
+            assert not can_connect(3401, *run_in_job)
         finally:
             host_server.kill()
     wait_until("the route's port is closed again", lambda: "3402" not in sandbox.run("nft", "list", "ruleset").out)
@@ -140,8 +147,10 @@ done
 def test_platform_jobs_cannot_change_their_code(sandbox: Sandbox) -> None:
     paths = ("/opt/hostd/code/buildpack/receive/hook.py", "/opt/hostd/deps/marker", "/usr/bin/git", "/marker")
     for name in ("controller", "router", "gitreceive", "blobstore"):
-        id = next(str(job["spec"]["id"]) for job in jobs(sandbox) if label(job, "app_name") == name)  # type: ignore[index]
-        lines = sandbox.run("hostd", "exec", id, "sh", "-c", WRITE_PROBE, "sh", *paths, "/tmp/marker").out.splitlines()
+        job_id = next(str(job["spec"]["id"]) for job in list_jobs(sandbox) if job_label(job, "app_name") == name)  # type: ignore[index]
+        lines = sandbox.run(
+            "hostd", "exec", job_id, "sh", "-c", WRITE_PROBE, "sh", *paths, "/tmp/marker"
+        ).out.splitlines()
         assert lines == [*(f"read-only {path}" for path in paths), "writable /tmp/marker"], name
 
 

@@ -25,12 +25,12 @@ def test_branch_has_a_review_app_until_it_is_deleted(sandbox: Sandbox) -> None:
 
         (app.directory / "index.html").write_text("A better title")
         commit(sandbox, app.directory, "Better")
-        push = ("git", "push", "flynn", "HEAD:refs/heads/fix/title")
-        assert "flynn review enable" in sandbox.try_run(*push, cwd=app.directory).text
+        push_command = ("git", "push", "flynn", "HEAD:refs/heads/fix/title")
+        assert "flynn review enable" in sandbox.try_run(*push_command, cwd=app.directory).text
         warning = sandbox.run("flynn", "review", "enable", "--from", "static", cwd=app.directory).text
         assert "can now read all variables of static" in warning
         app.flynn("review enable")
-        assert f"http://{REVIEW_APP}.flynn.test" in sandbox.run(*push, cwd=app.directory).text
+        assert f"http://{REVIEW_APP}.flynn.test" in sandbox.run(*push_command, cwd=app.directory).text
         wait_until("the branch is served", lambda: sandbox.curl(f"{REVIEW_APP}.flynn.test").out == "A better title")
         assert all(app.serves() for _ in range(4))
         assert REVIEW_APP in app.flynn("review")
@@ -44,7 +44,7 @@ def test_branch_has_a_review_app_until_it_is_deleted(sandbox: Sandbox) -> None:
 
         (app.directory / "Procfile").write_text("web: false")
         commit(sandbox, app.directory, "Worse")
-        assert "git push flynn :refs/heads/fix/title" in sandbox.try_run(*push, cwd=app.directory).text
+        assert "git push flynn :refs/heads/fix/title" in sandbox.try_run(*push_command, cwd=app.directory).text
         assert REVIEW_APP in app.flynn("apps")
         sandbox.run("git", "push", "flynn", ":refs/heads/fix/title", cwd=app.directory)
         assert REVIEW_APP not in app.flynn("apps")

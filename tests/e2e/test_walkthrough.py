@@ -28,7 +28,7 @@ from vagrant.lab.apps import commit, new_app
 from vagrant.lab.sandbox import ROOT, Sandbox, host_state, network_state
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
-EXAMPLES = ROOT / "examples"
+EXAMPLES_DIR = ROOT / "examples"
 
 
 def cluster_key(sandbox: Sandbox) -> str:
@@ -74,7 +74,7 @@ def test_repeated_up_keeps_system_jobs(sandbox: Sandbox) -> None:
 
 def test_pushed_app_can_be_scaled_routed_and_reached(sandbox: Sandbox) -> None:
     assert re.fullmatch(r"Key SHA256:[A-Za-z0-9+/]{43} added\n", sandbox.run("flynn", "key-add").out)
-    directory = new_app(sandbox, "example", EXAMPLES / "nodejs", "master")
+    directory = new_app(sandbox, "example", EXAMPLES_DIR / "nodejs", "master")
     push_output = sandbox.run("git", "push", "flynn", "master", cwd=directory).text
     for line in (
         "-----> Building example...",
@@ -104,7 +104,7 @@ def test_pushed_app_can_be_scaled_routed_and_reached(sandbox: Sandbox) -> None:
 
 def test_flask_app_and_static_site_deploy_from_main(sandbox: Sandbox) -> None:
     for name, text in (("flask", "Hello from Flynn"), ("static", "<html")):
-        directory = new_app(sandbox, name, EXAMPLES / name, "main")
+        directory = new_app(sandbox, name, EXAMPLES_DIR / name, "main")
         push_output = sandbox.run("git", "push", "flynn", "main", cwd=directory).text
         assert "=====> Application deployed" in push_output
         wait_until(f"{name} serves", lambda name=name: sandbox.http_status(f"{name}.flynn.test") == 200)  # type: ignore[misc]
@@ -122,13 +122,13 @@ with sqlite3.connect(os.environ["DATA_DIR"] + "/" + os.environ["FILE"]) as datab
 """,
     "app.py": """
 import http.server, os, sqlite3
-class Page(http.server.BaseHTTPRequestHandler):
+class PushCountHandler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         database = sqlite3.connect(os.environ["DATA_DIR"] + "/" + os.environ["FILE"])
         self.send_response(200)
         self.end_headers()
         self.wfile.write(b"pushed %d times" % database.execute("select count(*) from pushes").fetchone())
-http.server.ThreadingHTTPServer(("", int(os.environ["PORT"])), Page).serve_forever()
+http.server.ThreadingHTTPServer(("", int(os.environ["PORT"])), PushCountHandler).serve_forever()
 """,
 }
 
@@ -153,19 +153,19 @@ def test_app_with_database_is_configured_before_first_release(sandbox: Sandbox, 
 class HttpLoad:
     """Requests a page about 100 times per second while the context is open, and counts the responses."""
 
-    def __init__(self, sandbox: Sandbox, host: str) -> None:
+    def __init__(self, sandbox: Sandbox, domain: str) -> None:
         self.codes: dict[str, int] = {}
         self.bodies: set[str] = set()
         self._stop = threading.Event()
         self._lock = threading.Lock()
-        self._sandbox, self._host = sandbox, host
+        self._sandbox, self._domain = sandbox, domain
         self._threads = [threading.Thread(target=self._run) for _ in range(4)]
 
     def _run(self) -> None:
         script = (
             "import http.client, sys, time\n"
             "while True:\n"
-            "    begin = time.monotonic()\n"
+            "    started_s = time.monotonic()\n"
             "    try:\n"
             "        c = http.client.HTTPConnection(sys.argv[1], 80, timeout=20)\n"
             "        c.request('GET', '/', headers={'Host': sys.argv[2]})\n"
@@ -173,10 +173,10 @@ class HttpLoad:
             "        print(r.status, body, flush=True); c.close()\n"
             "    except Exception as error:\n"
             "        print('error', repr(error), flush=True)\n"
-            "    time.sleep(max(0, 0.04 - (time.monotonic() - begin)))\n"
+            "    time.sleep(max(0, 0.04 - (time.monotonic() - started_s)))\n"
         )
         process = self._sandbox.start(
-            "/usr/bin/python3", "-c", script, self._sandbox.host_ip, self._host, stdout=subprocess.PIPE
+            "/usr/bin/python3", "-c", script, self._sandbox.host_ip, self._domain, stdout=subprocess.PIPE
         )
         with process:
             assert process.stdout is not None
@@ -221,8 +221,8 @@ def test_second_push_deploys_without_failed_requests(sandbox: Sandbox) -> None:
 def test_crashing_release_is_reported_and_old_release_keeps_serving(sandbox: Sandbox) -> None:
     directory = sandbox.directory / "example"
     source = next(path for path in directory.glob("*.js"))
-    original = source.read_text()
-    source.write_text("console.error('the database is on fire'); process.exit(3);\n" + original)
+    original_text = source.read_text()
+    source.write_text("console.error('the database is on fire'); process.exit(3);\n" + original_text)
     commit(sandbox, directory, "Break it")
     with HttpLoad(sandbox, "www.example.test") as client:
         push_result = sandbox.try_run("git", "push", "flynn", "master", cwd=directory)
@@ -230,7 +230,7 @@ def test_crashing_release_is_reported_and_old_release_keeps_serving(sandbox: San
     assert re.search(r"crash|exit(ed)? (with )?(status )?3", push_result.text), push_result.text
     assert set(client.codes) == {"200"}, client.codes
     assert "Hullo" in sandbox.curl("www.example.test").out
-    source.write_text(original)
+    source.write_text(original_text)
     commit(sandbox, directory, "Fix it")
 
 
@@ -343,8 +343,8 @@ def test_run_bash_is_a_usable_terminal(sandbox: Sandbox) -> None:
         assert b"30 100" in screen
         fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 120, 0, 0))
         process.send_signal(signal.SIGWINCH)
-        wait_resized = "for i in $(seq 100); do [ \"$(stty size)\" = '40 120' ] && break; sleep 0.1; done; stty size\n"
-        type_and_expect(wait_resized, "\r40 120")
+        resize_script = "for i in $(seq 100); do [ \"$(stty size)\" = '40 120' ] && break; sleep 0.1; done; stty size\n"
+        type_and_expect(resize_script, "\r40 120")
         # Wait until the command is the foreground job. An earlier Ctrl-C would go to bash instead.
         type_and_expect("sh -c 'echo started$((1+1)); exec sleep 100'\n", "started2")
         type_and_expect("\x03", "^C")
@@ -443,24 +443,24 @@ def test_app_can_be_configured_rolled_back_and_deleted(sandbox: Sandbox) -> None
     sandbox.run("flynn", "release", "rollback", "-y", cwd=directory)
     assert "COLOUR" not in sandbox.run("flynn", "env", cwd=directory).out
     wait_until("the app serves", lambda: sandbox.http_status("flask.flynn.test") == 200)
-    job = re.search(r"^(\S+)\s+web", sandbox.run("flynn", "ps", cwd=directory).out, re.MULTILINE)
-    assert job is not None
-    sandbox.run("flynn", "kill", job[1], cwd=directory)
+    job_match = re.search(r"^(\S+)\s+web", sandbox.run("flynn", "ps", cwd=directory).out, re.MULTILINE)
+    assert job_match is not None
+    sandbox.run("flynn", "kill", job_match[1], cwd=directory)
     wait_until("the app serves again", lambda: sandbox.http_status("flask.flynn.test") == 200)
 
 
 def test_down_cleans_up_and_up_restarts_the_app(installation: Installation) -> None:
     sandbox = installation.sandbox
-    down = sandbox.make("down")
-    assert down.status == 0, down.text
+    down_result = sandbox.make("down")
+    assert down_result.status == 0, down_result.text
     after = network_state(sandbox.name)
     for name, before in installation.network_before.items():
         assert after[name] == before, name
     host_after = host_state([sandbox.directory.name, sandbox.name])
     for name, before in installation.host_before.items():
         assert host_after[name] == before, name
-    up = sandbox.make("up")
-    assert up.status == 0, up.text
+    up_result = sandbox.make("up")
+    assert up_result.status == 0, up_result.text
     wait_until("the app serves without a push", lambda: sandbox.http_status("www.example.test") == 200, 60)
     assert "Hullo" in sandbox.curl("www.example.test").out
     wait_until("three jobs are up", lambda: len(jobs_of(sandbox, "example")) == 3, 30)
@@ -472,8 +472,8 @@ def test_up_recovers_after_hostd_and_spawner_are_killed(installation: Installati
     pids = [int((sandbox.run_dir / name).read_text()) for name in ("hostd.pid", "spawner.pid")]
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    up = sandbox.make("up")
-    assert up.status == 0, up.text
+    up_result = sandbox.make("up")
+    assert up_result.status == 0, up_result.text
     wait_until("the app serves", lambda: sandbox.http_status("www.example.test") == 200, 60)
 
 
@@ -494,4 +494,4 @@ def test_up_reports_that_port_80_is_in_use(installation: Installation) -> None:
         server.wait()
     assert sandbox.make("down").status == 0
     assert network_state(sandbox.name)["nft"] == installation.network_before["nft"]
-    assert shutil.which("hostd", path=str(sandbox.bin))
+    assert shutil.which("hostd", path=str(sandbox.bin_dir))

@@ -11,12 +11,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.fuzz.harness import HERE, Session, Target, replay, search, search_by_coverage
+from tests.fuzz.harness import FUZZ_DIR, FuzzSession, FuzzTarget, replay, search, search_by_coverage
 
 TARGETS = {
     "layers": "images:LayerTars",
-    "archives": "images:Archives",
-    "documents": "images:Documents",
+    "archives": "images:ImageArchives",
+    "documents": "images:OciDocuments",
     "specs": "host_api:JobSpecs",
     "frames": "host_api:AttachFrames",
     "spawner": "spawner:SpawnerMessages",
@@ -25,7 +25,7 @@ TARGETS = {
     "services": "store:ServiceDocuments",
     "stored": "store:StoredBytes",
     "peers": "protocols:PeerMessages",
-    "streams": "protocols:Streams",
+    "streams": "protocols:JsonStreams",
 }
 INSTRUMENTED_PACKAGES = {
     "layers": ("rootfs", "tarfile"),
@@ -44,21 +44,21 @@ INSTRUMENTED_PACKAGES = {
 _SANDBOXED_ENV_VAR = "HOSTD_FUZZ_SANDBOXED"
 
 
-def load_target(name: str) -> Target:
-    module, _, kind = TARGETS[name].partition(":")
-    target: Target = getattr(importlib.import_module(f"tests.fuzz.{module}"), kind)()
+def load_target(name: str) -> FuzzTarget:
+    module, _, class_name = TARGETS[name].partition(":")
+    target: FuzzTarget = getattr(importlib.import_module(f"tests.fuzz.{module}"), class_name)()
     return target
 
 
-def enter_sandbox(findings: Path) -> None:
+def enter_sandbox(findings_dir: Path) -> None:
     """Re-execute in new namespaces with a read-only root filesystem, because the target runs as root."""
     if os.environ.get(_SANDBOXED_ENV_VAR):
         return
-    findings.mkdir(parents=True, exist_ok=True)
+    findings_dir.mkdir(parents=True, exist_ok=True)
     script = f"""
         set -e
         mount --make-rprivate /
-        mount --bind {shlex.quote(str(findings))} {shlex.quote(str(findings))}
+        mount --bind {shlex.quote(str(findings_dir))} {shlex.quote(str(findings_dir))}
         ip link set lo up
         mount -t tmpfs tmpfs /run
         mount -t tmpfs tmpfs /dev/shm
@@ -78,7 +78,7 @@ def main() -> int:
     parser.add_argument("target", choices=sorted(TARGETS))
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--findings", type=Path, default=HERE / "findings")
+    parser.add_argument("--findings", type=Path, default=FUZZ_DIR / "findings")
     parser.add_argument("--replay", action="store_true", help="run only the seeds and the saved corpus")
     parser.add_argument("--input", type=Path, help="run only this input file")
     parser.add_argument("--no-coverage", action="store_true", help="do not use atheris even if it is installed")
@@ -101,7 +101,7 @@ def main() -> int:
         if args.replay:
             print(f"{args.target}: {replay(args.target, target)} inputs, no findings")
             return 0
-        session = Session(args.target, target, args.findings)
+        session = FuzzSession(args.target, target, args.findings)
         if has_coverage:
             search_by_coverage(session, args.seconds, args.seed, Path(tempfile.mkdtemp(prefix="fuzz-corpus-")))
         search(session, args.seconds, args.seed)

@@ -20,11 +20,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Protocol
 
-HERE = Path(__file__).parent
-CORPUS = HERE / "corpus"
+FUZZ_DIR = Path(__file__).parent
+CORPUS_DIR = FUZZ_DIR / "corpus"
 
 
-class Target(Protocol):
+class FuzzTarget(Protocol):
     """A parser to fuzz."""
 
     def open(self) -> None: ...
@@ -34,14 +34,14 @@ class Target(Protocol):
     def run(self, data: bytes) -> str: ...
 
 
-class Violation(AssertionError):
+class InvariantViolation(AssertionError):
     """An invariant was violated."""
 
 
-class Session:
+class FuzzSession:
     """Runs inputs, counts their outcomes and saves findings."""
 
-    def __init__(self, name: str, target: Target, directory: Path) -> None:
+    def __init__(self, name: str, target: FuzzTarget, directory: Path) -> None:
         self.target = target
         self.directory = directory / name
         self.input_count = 0
@@ -89,16 +89,16 @@ class Session:
         )
 
 
-def replay(name: str, target: Target) -> int:
+def replay(name: str, target: FuzzTarget) -> int:
     """Run every seed and every input in the saved corpus, and return their number."""
     count = 0
-    for data in (*target.seeds(), *(path.read_bytes() for path in sorted((CORPUS / name).glob("*")))):
+    for data in (*target.seeds(), *(path.read_bytes() for path in sorted((CORPUS_DIR / name).glob("*")))):
         target.run(data)
         count += 1
     return count
 
 
-def search(session: Session, duration_s: float, seed: int) -> None:
+def search(session: FuzzSession, duration_s: float, seed: int) -> None:
     """Mutate known inputs, and keep each one that produces a new outcome."""
     rng = random.Random(seed)
     inputs = list(session.target.seeds())
@@ -116,22 +116,22 @@ def search(session: Session, duration_s: float, seed: int) -> None:
             print(session.report(), flush=True)
 
 
-def search_by_coverage(session: Session, duration_s: float, seed: int, corpus: Path) -> None:
+def search_by_coverage(session: FuzzSession, duration_s: float, seed: int, corpus_dir: Path) -> None:
     """Fuzz with libFuzzer through atheris. This never returns, because libFuzzer exits the process."""
     import atheris
 
-    corpus.mkdir(parents=True, exist_ok=True)
+    corpus_dir.mkdir(parents=True, exist_ok=True)
     session.directory.parent.mkdir(parents=True, exist_ok=True)
     for data in session.target.seeds():
-        (corpus / hashlib.sha256(data).hexdigest()[:16]).write_bytes(data)
+        (corpus_dir / hashlib.sha256(data).hexdigest()[:16]).write_bytes(data)
 
-    def mutate(data: bytes, size_max: int, mutation_seed: int) -> bytes:
+    def mutate(data: bytes, size_max_bytes: int, mutation_seed: int) -> bytes:
         rng = random.Random(mutation_seed)
         if rng.random() < 0.25:
-            return bytes(atheris.Mutate(data, size_max))
+            return bytes(atheris.Mutate(data, size_max_bytes))
         for _ in range(rng.choice((1, 1, 2, 4))):
             data = session.target.mutate(data, rng)
-        return data[:size_max]
+        return data[:size_max_bytes]
 
     last_report_s = [time.monotonic()]
 
@@ -155,5 +155,5 @@ def search_by_coverage(session: Session, duration_s: float, seed: int, corpus: P
         "-verbosity=0",
     ]
     flags += [f"-artifact_prefix={session.directory}-"]
-    atheris.Setup([sys.argv[0], *flags, str(corpus)], run_one, custom_mutator=mutate)
+    atheris.Setup([sys.argv[0], *flags, str(corpus_dir)], run_one, custom_mutator=mutate)
     atheris.Fuzz()

@@ -19,10 +19,10 @@ from hostd.runtime.storage.manager import FilesState
 from hostd.types import BindMount, HealthCheck, Job, JobSpec, LayerRef, Port, Resources, VolumeMount
 from rootfs import mounts
 from tests.fuzz import mutation
-from tests.fuzz.harness import Violation
+from tests.fuzz.harness import InvariantViolation
 
 
-def spec(**overrides: object) -> JobSpec:
+def sample_spec(**overrides: object) -> JobSpec:
     fields: dict[str, object] = {
         "id": "job-1",
         "layers": (LayerRef(digest="sha256:" + "a" * 64, size_bytes=10, url="http://blobs.discoverd/x"),),
@@ -43,16 +43,19 @@ class JobSpecs:
     """Decode, admit and translate a job spec. The result must be a spawn request or a typed error."""
 
     def open(self) -> None:
-        self._kernel = mounts.probe()
+        self._kernel = mounts.probe_kernel_paths()
 
     def close(self) -> None: ...
 
     def seeds(self) -> Iterable[bytes]:
-        for job_spec in (spec(), spec(has_tty=True, user="1000:1000", has_host_network=True, working_dir="/srv")):
+        for job_spec in (
+            sample_spec(),
+            sample_spec(has_tty=True, user="1000:1000", has_host_network=True, working_dir="/srv"),
+        ):
             document = msgspec.to_builtins(job_spec)
-            yield mutation.dump(document)
+            yield mutation.dump_json(document)
             document["resources"] |= {"memory_bytes": 2**30}
-            yield mutation.dump(document)
+            yield mutation.dump_json(document)
 
     def mutate(self, data: bytes, rng: random.Random) -> bytes:
         return mutation.mutate_bytes(data, rng) if rng.random() < 0.05 else mutation.mutate_json_text(data, rng)
@@ -79,12 +82,12 @@ class JobSpecs:
         request = launch.spawn_request(job_spec, CgroupState(procs=()), state, files, capabilities, "", env, 0)
         encoded_request = json.dumps(msgspec.to_builtins(request)).encode()
         if any("\0" in text for text in (*request.args, *request.env, *request.env.values(), request.working_dir)):
-            raise Violation("a NUL byte passed admission")
+            raise InvariantViolation("a NUL byte passed admission")
         if len(encoded_request) > 16 * 2**20:
-            raise Violation(f"the spawn request is too large: {len(encoded_request)} bytes")
+            raise InvariantViolation(f"the spawn request is too large: {len(encoded_request)} bytes")
         encoded_job = msgspec.json.encode(Job(spec=job_spec, host_id="h", status="pending"))
         if msgspec.json.decode(encoded_job, type=Job).spec != job_spec:
-            raise Violation("the stored spec differs from the submitted one")
+            raise InvariantViolation("the stored spec differs from the submitted one")
         return "ok"
 
 
@@ -113,5 +116,5 @@ class AttachFrames:
         except Invalid as error:
             return f"Invalid:{data[0] if data else ''}:{error.message[:30]}"
         if frames.decode(frames.encode(frame)) != frame:
-            raise Violation(f"{frame} does not round-trip")
+            raise InvariantViolation(f"{frame} does not round-trip")
         return type(frame).__name__

@@ -24,7 +24,7 @@ from rootfs.oci.importer import ImageLimits, import_images
 from rootfs.oci.store import ImageStore
 from rootfs.types import digest_hex
 from tests.fuzz import mutation
-from tests.fuzz.harness import Violation
+from tests.fuzz.harness import InvariantViolation
 from tests.rootfs import ociimages
 from tests.rootfs.tars import compress, device, directory, file, link, tar_of
 
@@ -33,12 +33,12 @@ SCRATCH_DIR = Path("/dev/shm") if Path("/dev/shm").is_dir() else Path(tempfile.g
 
 
 def check_no_devices(path: Path) -> None:
-    """Raise `Violation` if a layer contains a device other than a whiteout."""
+    """Raise `InvariantViolation` if a layer contains a device other than a whiteout."""
     for parent, dirs, names in os.walk(path):
         for name in (*dirs, *names):
             status = os.lstat(os.path.join(parent, name))
             if stat.S_ISBLK(status.st_mode) or (stat.S_ISCHR(status.st_mode) and status.st_rdev):
-                raise Violation(f"device {parent}/{name}")
+                raise InvariantViolation(f"device {parent}/{name}")
 
 
 class LayerTars:
@@ -56,19 +56,19 @@ class LayerTars:
         shutil.rmtree(self._scratch)
 
     def seeds(self) -> Iterable[bytes]:
-        capability, _ = file("c", b"x")
-        capability.pax_headers = {"SCHILY.xattr.user.note": "hi", "path": "a/long"}
-        plain = tar_of(
+        xattr_member, _ = file("c", b"x")
+        xattr_member.pax_headers = {"SCHILY.xattr.user.note": "hi", "path": "a/long"}
+        plain_tar = tar_of(
             *(
                 directory("a"),
                 file("a/b", b"hello" * 200, mode=0o4755, uid=7),
                 link("l", "/etc/passwd"),
                 link("a/s", ".."),
             ),
-            *(link("h", "a/b", is_hard=True), file("a/.wh.gone"), file("a/.wh..wh..opq"), (capability, b"x")),
+            *(link("h", "a/b", is_hard=True), file("a/.wh.gone"), file("a/.wh..wh..opq"), (xattr_member, b"x")),
         )
         for compression in ("plain", "gzip", "zstd"):
-            yield compress(plain, compression)
+            yield compress(plain_tar, compression)
         yield tar_of(
             *(directory("u/l"), link("l", "/u/l"), file("l/f", b"f"), link("h", "l/f", is_hard=True), device("u/d")),
             *(
@@ -117,21 +117,23 @@ class LayerTars:
         actual = sorted(path.name for path in layers.path.iterdir())
         expected = [digest_hex(digest), f"{digest_hex(digest)}.ready"] if unpack_outcome == "ok" else []
         if actual != expected:
-            raise Violation(f"the outcome is {unpack_outcome}, but the directory contains {actual}")
+            raise InvariantViolation(f"the outcome is {unpack_outcome}, but the directory contains {actual}")
         is_filesystem_error = "cannot be stored" in unpack_outcome or "cannot set attribute" in unpack_outcome
         if (validation_outcome == "ok") != (unpack_outcome == "ok") and not is_filesystem_error:
-            raise Violation(f"validation returned {validation_outcome}, but unpacking returned {unpack_outcome}")
+            raise InvariantViolation(
+                f"validation returned {validation_outcome}, but unpacking returned {unpack_outcome}"
+            )
         check_no_devices(layers.path)
         if sorted(os.listdir(self._work_dir)) != ["blob", "canary", "layers"] or os.listdir(self._scratch) != ["a"]:
-            raise Violation(f"files outside the layer directory: {list(self._scratch.rglob('*'))[:20]}")
+            raise InvariantViolation(f"files outside the layer directory: {list(self._scratch.rglob('*'))[:20]}")
         if (self._work_dir / "canary").read_bytes() != b"canary":
-            raise Violation("the canary has changed")
+            raise InvariantViolation("the canary has changed")
         shutil.rmtree(layers.path)
         return unpack_outcome
 
 
-class Archives:
-    """Import an image. Errors must be typed, blobs must be intact, and every imported layer must be valid."""
+class ImageArchives:
+    """Import an image. Errors must be typed. Every stored blob and imported layer must be valid."""
 
     def open(self) -> None:
         self._scratch = Path(tempfile.mkdtemp(prefix="fuzz-images-", dir=SCRATCH_DIR))
@@ -145,9 +147,13 @@ class Archives:
         yield ociimages.archive(ociimages.image("gzip"), "gzip")
         yield ociimages.archive(ociimages.docker_save())
         files: ociimages.Files = {}
-        native = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.ARCHITECTURE}}
-        other = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.OTHER_ARCHITECTURE}}
-        yield ociimages.archive(ociimages.layout(native, other, files=files), "zstd")
+        native_manifest = ociimages.manifest(files) | {
+            "platform": {"os": "linux", "architecture": ociimages.ARCHITECTURE}
+        }
+        foreign_manifest = ociimages.manifest(files) | {
+            "platform": {"os": "linux", "architecture": ociimages.OTHER_ARCHITECTURE}
+        }
+        yield ociimages.archive(ociimages.layout(native_manifest, foreign_manifest, files=files), "zstd")
         docker_files = ociimages.docker_save()
         docker_files["blobs/l"] = docker_files.pop("1/layer.tar")
         yield ociimages.tar_with_links(docker_files, {"1/layer.tar": "../blobs/l"})
@@ -164,7 +170,7 @@ class Archives:
         else:
             files[name] = mutation.mutate_tar(files[name], rng)
         if rng.random() < 0.85:
-            files = relink(files)
+            files = update_digests(files)
         return ociimages.archive(files, rng.choice(("plain", "plain", "gzip", "zstd")))
 
     def run(self, data: bytes) -> str:
@@ -181,18 +187,18 @@ class Archives:
                 for layer in image.layers:
                     validate_layer(store.blob(layer.digest), digest=layer.digest, diff_id=layer.diff_id, limits=LIMITS)
             if len(store.images()) < len({image.name for image in images}):
-                raise Violation("an image has no name")
+                raise InvariantViolation("an image has no name")
             for blob in store.blobs.iterdir() if store.blobs.is_dir() else ():
                 if blob.name != hashlib.sha256(blob.read_bytes()).hexdigest():
-                    raise Violation(f"blob {blob.name} does not match its digest")
+                    raise InvariantViolation(f"blob {blob.name} does not match its digest")
             if sorted(os.listdir(self._scratch)) not in (["canary", "image.tar", "images"], ["canary", "image.tar"]):
-                raise Violation(f"files outside the image store: {os.listdir(self._scratch)}")
+                raise InvariantViolation(f"files outside the image store: {os.listdir(self._scratch)}")
         finally:
             shutil.rmtree(store.path, ignore_errors=True)
         return outcome
 
 
-def relink(files: ociimages.Files) -> ociimages.Files:
+def update_digests(files: ociimages.Files) -> ociimages.Files:
     """Update file names and descriptors to match mutated blobs, from the layers up."""
     for _ in range(4):
         stale_names = [
@@ -204,21 +210,21 @@ def relink(files: ociimages.Files) -> ociimages.Files:
             break
         for name in stale_names:
             content = files.pop(name)
-            old, new = name[13:], hashlib.sha256(content).hexdigest()
-            files[f"blobs/sha256/{new}"] = content
-            pattern = re.compile(rb'(sha256:)%s("\s*,\s*"size":\s*)\d+' % re.escape(os.fsencode(old)))
+            old_hex, new_hex = name[13:], hashlib.sha256(content).hexdigest()
+            files[f"blobs/sha256/{new_hex}"] = content
+            pattern = re.compile(rb'(sha256:)%s("\s*,\s*"size":\s*)\d+' % re.escape(os.fsencode(old_hex)))
             for other_name, text in list(files.items()):
                 if text[:1] == b"{":
-                    text = pattern.sub(rb"\g<1>%s\g<2>%d" % (new.encode(), len(content)), text)
-                    files[other_name] = text.replace(os.fsencode(old), new.encode())
+                    text = pattern.sub(rb"\g<1>%s\g<2>%d" % (new_hex.encode(), len(content)), text)
+                    files[other_name] = text.replace(os.fsencode(old_hex), new_hex.encode())
     return files
 
 
 def _files_of(data: bytes) -> ociimages.Files:
-    _, plain = mutation._decompress(data)
+    _, plain_tar = mutation._decompress(data)
     files: ociimages.Files = {}
     try:
-        with tarfile.open(fileobj=io.BytesIO(plain)) as tar:
+        with tarfile.open(fileobj=io.BytesIO(plain_tar)) as tar:
             for member in tar:
                 if member.isreg() and 0 <= member.size < 1 << 20 and (content := tar.extractfile(member)):
                     files[member.name] = content.read()
@@ -227,7 +233,7 @@ def _files_of(data: bytes) -> ociimages.Files:
     return files
 
 
-class Documents:
+class OciDocuments:
     """Parse manifests, indexes, configs and references. Each parser must return a value or raise a typed error."""
 
     def open(self) -> None: ...

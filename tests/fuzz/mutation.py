@@ -9,35 +9,51 @@ from typing import Any
 
 import zstandard
 
-NUMBERS = (0, 1, -1, 2**31 - 1, 2**31, 2**32, 2**53, 2**63 - 1, 2**63, -(2**63), 10**30, 0.5, 1e308, 65536, 16 * 2**30)
-TEXTS = (
+EDGE_CASE_NUMBERS = (
+    0,
+    1,
+    -1,
+    2**31 - 1,
+    2**31,
+    2**32,
+    2**53,
+    2**63 - 1,
+    2**63,
+    -(2**63),
+    10**30,
+    0.5,
+    1e308,
+    65536,
+    16 * 2**30,
+)
+EDGE_CASE_STRINGS = (
     "", "/", "..", "../../etc/passwd", "/etc/passwd", "\0", "a\0b", "x" * 300, "x" * 5000, "é" * 100, "\ud800", "💥",
     "sha256:" + "0" * 64, "sha512:" + "0" * 128, ".wh.x", ".wh..wh..opq", "%s%n", "-1", "65536:65536", " ", "\n",
 )  # fmt: skip
-VALUES: tuple[Any, ...] = (None, True, False, [], {}, [[]], *NUMBERS, *TEXTS)
+EDGE_CASE_VALUES: tuple[Any, ...] = (None, True, False, [], {}, [[]], *EDGE_CASE_NUMBERS, *EDGE_CASE_STRINGS)
 
 
 def mutate_bytes(data: bytes, rng: random.Random) -> bytes:
-    out = bytearray(data)
-    position = rng.randrange(len(out) + 1)
+    buffer = bytearray(data)
+    position = rng.randrange(len(buffer) + 1)
     kind = rng.randrange(7)
-    if kind == 0 and out:
-        out[position % len(out)] ^= 1 << rng.randrange(8)
-    elif kind == 1 and out:
-        out[position % len(out)] = rng.choice((0, 1, 0x7F, 0x80, 0xFF, rng.randrange(256)))
+    if kind == 0 and buffer:
+        buffer[position % len(buffer)] ^= 1 << rng.randrange(8)
+    elif kind == 1 and buffer:
+        buffer[position % len(buffer)] = rng.choice((0, 1, 0x7F, 0x80, 0xFF, rng.randrange(256)))
     elif kind == 2:
-        out[position:position] = rng.randbytes(rng.randrange(1, 9))
+        buffer[position:position] = rng.randbytes(rng.randrange(1, 9))
     elif kind == 3:
-        del out[position : position + rng.choice((1, 2, 8, 64, 512))]
+        del buffer[position : position + rng.choice((1, 2, 8, 64, 512))]
     elif kind == 4:
-        del out[position:]
+        del buffer[position:]
     elif kind == 5:
         length = rng.choice((1, 8, 64, 512, 1024))
-        start = rng.randrange(len(out) + 1)
-        out[position:position] = out[start : start + length]
+        start = rng.randrange(len(buffer) + 1)
+        buffer[position:position] = buffer[start : start + length]
     else:
-        out[position : position + 4] = rng.choice((b"\0\0\0\0", b"\xff\xff\xff\xff", b"\x7f\xff\xff\xff", b"0000"))
-    return bytes(out)
+        buffer[position : position + 4] = rng.choice((b"\0\0\0\0", b"\xff\xff\xff\xff", b"\x7f\xff\xff\xff", b"0000"))
+    return bytes(buffer)
 
 
 def mutate_json(value: Any, rng: random.Random) -> Any:
@@ -49,7 +65,7 @@ def mutate_json(value: Any, rng: random.Random) -> Any:
         if kind == 0:
             del copy[key]
         elif kind == 1:
-            copy[rng.choice(TEXTS)] = copy[key]
+            copy[rng.choice(EDGE_CASE_STRINGS)] = copy[key]
         elif kind == 2:
             copy[key] = copy[rng.choice(list(value))]
         else:
@@ -73,24 +89,24 @@ def mutate_json(value: Any, rng: random.Random) -> Any:
     if isinstance(value, int) and rng.random() < 0.4:
         return value + rng.choice((-1, 1, 1000, -1000))
     if rng.random() < 0.03:
-        deep: Any = value
+        nested_value: Any = value
         for _ in range(rng.choice((5, 500, 5000))):
-            deep = [deep]
-        return deep
+            nested_value = [nested_value]
+        return nested_value
     if rng.random() < 0.6:  # A value of another type rarely gets past the decoder.
-        same_type = [candidate for candidate in VALUES if type(candidate) is type(value)]
-        return rng.choice(same_type or VALUES)
-    return rng.choice(VALUES)
+        same_type_values = [candidate for candidate in EDGE_CASE_VALUES if type(candidate) is type(value)]
+        return rng.choice(same_type_values or EDGE_CASE_VALUES)
+    return rng.choice(EDGE_CASE_VALUES)
 
 
 def mutate_json_text(data: bytes, rng: random.Random) -> bytes:
     try:
-        return dump(mutate_json(json.loads(data), rng))
+        return dump_json(mutate_json(json.loads(data), rng))
     except (ValueError, RecursionError):
         return mutate_bytes(data, rng)
 
 
-def dump(value: Any) -> bytes:
+def dump_json(value: Any) -> bytes:
     return json.dumps(value).encode("utf-8", "surrogatepass")
 
 
@@ -128,13 +144,13 @@ def mutate_tar(data: bytes, rng: random.Random) -> bytes:
     """Mutate a tar archive, decompressing and recompressing it if needed."""
     if rng.random() < 0.15:
         return mutate_bytes(data, rng)
-    compression, plain = _decompress(data)
-    plain = _mutate_plain_tar(plain, rng)
+    compression, plain_tar = _decompress(data)
+    plain_tar = _mutate_plain_tar(plain_tar, rng)
     if rng.random() < 0.1:
         compression = rng.choice(("plain", "gzip", "zstd"))
     if compression == "gzip":
-        return gzip.compress(plain, 1, mtime=0)
-    return zstandard.ZstdCompressor().compress(plain) if compression == "zstd" else plain
+        return gzip.compress(plain_tar, 1, mtime=0)
+    return zstandard.ZstdCompressor().compress(plain_tar) if compression == "zstd" else plain_tar
 
 
 def _decompress(data: bytes) -> tuple[str, bytes]:
@@ -160,8 +176,8 @@ def _mutate_plain_tar(data: bytes, rng: random.Random) -> bytes:
     elif kind == 4:
         blocks[position:position] = _pax_member(rng)
     elif kind == 5:
-        other = rng.choice(headers)
-        blocks[position:position] = blocks[other : other + rng.choice((1, 2, 3))]
+        source_position = rng.choice(headers)
+        blocks[position:position] = blocks[source_position : source_position + rng.choice((1, 2, 3))]
     elif kind == 6:
         del blocks[position : position + rng.choice((1, 2))]
     else:
@@ -180,9 +196,9 @@ def _mutate_header(block: bytes, rng: random.Random) -> bytes:
         value = bytes((rng.choice(_TAR_TYPE_FLAGS),))
     else:
         value = rng.choice(_TAR_NUMERIC_FIELDS) if rng.random() < 0.7 else rng.randbytes(end - start)
-    out = bytearray(block)
-    out[start:end] = value[: end - start].ljust(end - start, b"\0")
-    return with_checksum(out)
+    buffer = bytearray(block)
+    buffer[start:end] = value[: end - start].ljust(end - start, b"\0")
+    return with_checksum(buffer)
 
 
 def with_checksum(block: bytearray) -> bytes:

@@ -24,7 +24,7 @@ from discovery.store import codec
 from discovery.store.codec import CodecError
 from discovery.store.operations import PutRequest, RequestRefused, StoreCommand
 from tests.fuzz import mutation
-from tests.fuzz.harness import Violation
+from tests.fuzz.harness import InvariantViolation
 
 
 class PeerMessages:
@@ -57,17 +57,17 @@ class PeerMessages:
             return "unreadable"
         encoded = messages.encode(message)[messages.LENGTH_PREFIX.size :]
         if messages.decode(encoded) != message:
-            raise Violation("the message does not round-trip")
+            raise InvariantViolation("the message does not round-trip")
         if isinstance(message, RpcRequest) and isinstance(message.call, Propose):
             try:
                 codec.decode_command(message.call.command)
             except CodecError:
                 return "RpcRequest Propose with an invalid command"
-        inner = getattr(message, "call", None) or getattr(message, "result", None)
-        return f"{type(message).__name__} {type(inner).__name__ if inner is not None else ''}"
+        message_body = getattr(message, "call", None) or getattr(message, "result", None)
+        return f"{type(message).__name__} {type(message_body).__name__ if message_body is not None else ''}"
 
 
-class Streams:
+class JsonStreams:
     """Split a JSON stream. The result must be lossless and independent of chunking, unless the input is refused."""
 
     def open(self) -> None: ...
@@ -88,12 +88,12 @@ class Streams:
         cuts = sorted(rng.randrange(len(data) + 1) for _ in range(5))
         parts = [data[a:b] for a, b in zip([0, *cuts], [*cuts, len(data)], strict=True)]
         if self._split(parts) != (objects, rest, is_refused):
-            raise Violation("the result depends on the chunk boundaries")
+            raise InvariantViolation("the result depends on the chunk boundaries")
         if not is_refused and b"".join(data.split()) != b"".join(b"".join([*objects, rest]).split()):
-            raise Violation("input bytes were lost")
+            raise InvariantViolation("input bytes were lost")
         for message in objects:
             if not (message.startswith(b"{") and message.endswith(b"}")):
-                raise Violation(f"not a JSON object: {message[:50]!r}")
+                raise InvariantViolation(f"not a JSON object: {message[:50]!r}")
         return f"{min(len(objects), 4)} objects{', refused' if is_refused else ''}{', rest' if rest else ''}"
 
     @staticmethod

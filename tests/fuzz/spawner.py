@@ -26,16 +26,16 @@ from typing import Any
 
 import msgspec
 
-from hostd.runtime.spawner.connect import NO_RSEQ, SCRIPT
+from hostd.runtime.spawner.connect import DAEMON_SCRIPT, NO_RSEQ
 from hostd.runtime.spawner.messages import ExecRequest, SpawnRequest
 from tests.fuzz import mutation
-from tests.fuzz.harness import Violation
+from tests.fuzz.harness import InvariantViolation
 
 _TIMEOUT_S = 20.0
-_LENGTH = struct.Struct(">I")
+_LENGTH_PREFIX = struct.Struct(">I")
 
 
-def _spawn(number: int, **overrides: Any) -> dict[str, Any]:
+def _spawn_message(number: int, **overrides: Any) -> dict[str, Any]:
     fields: dict[str, Any] = {"id": "p", "args": ("/bin/true",), "env": {"PATH": "/usr/bin:/bin"}, **overrides}
     return {"n": number, "op": "spawn", "request": msgspec.to_builtins(SpawnRequest(**fields))}
 
@@ -43,24 +43,24 @@ def _spawn(number: int, **overrides: Any) -> dict[str, Any]:
 class SpawnerMessages:
     def open(self) -> None:
         self._dir = Path(tempfile.mkdtemp(prefix="fuzz-spawner-", dir="/run"))
-        self.restarts = 0
+        self.restart_count = 0
         self._needs_restart = False
         self._start()
 
     def _start(self) -> None:
-        command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(self._dir)]
+        command = [sys.executable, "-SIE", str(DAEMON_SCRIPT), "--run-dir", str(self._dir)]
         env = {"PATH": os.defpath, "GLIBC_TUNABLES": NO_RSEQ}  # the same environment as under hostd
         subprocess.run(command, check=True, stdin=subprocess.DEVNULL, timeout=_TIMEOUT_S, env=env)
         self.pid = int((self._dir / "spawner.pid").read_text())
         self._request([{"n": 0, "op": "hello", "protocol": 1}])
         # The first spawn starts the zygote, which stays running. Include it in the baseline.
-        self._request([_spawn(1), {"n": 2, "op": "kill", "id": "p"}, {"n": 3, "op": "ack", "id": "p"}])
+        self._request([_spawn_message(1), {"n": 2, "op": "kill", "id": "p"}, {"n": 3, "op": "ack", "id": "p"}])
         _reap()
-        self._baseline_processes = len(_processes()) - 1
-        self._baseline_fds = self._count_fds()
+        self._baseline_process_count = len(_sandbox_pids()) - 1
+        self._baseline_fd_count = self._count_fds()
 
     def close(self) -> None:
-        with contextlib.suppress(OSError, Violation):
+        with contextlib.suppress(OSError, InvariantViolation):
             self._request([{"n": 1, "op": "quit", "kill_all": True}])
 
     def seeds(self) -> Iterable[bytes]:
@@ -69,24 +69,24 @@ class SpawnerMessages:
         for messages in (
             [{"n": 1, "op": "hello", "protocol": 1}, {"n": 2, "op": "list"}, {"n": 3, "op": "watch"}],
             [{"n": 1, "op": "create_netns", "name": "a"}, {"n": 3, "op": "drop_netns", "name": "a"}],
-            [_spawn(1), {"n": 2, "op": "kill", "id": "p"}, {"n": 3, "op": "ack", "id": "p"}],
-            [_spawn(1, args=("/bin/sleep", "60")), {"n": 2, "op": "signal", "id": "p", "number": 15}],
-            [_spawn(1, has_stdin=True, starts_paused=True), {"n": 2, "op": "start", "id": "p"}, {"n": 3, "op": "close_stdin", "id": "p"}, {"n": 4, "op": "take", "id": "p"}],
-            [_spawn(1, has_tty=True, args=("/bin/sleep", "60")), {"n": 2, "op": "kill", "id": "p"}],
-            [{"n": 1, "op": "create_netns", "name": "a"}, _spawn(2, netns="a", **isolation)],
-            [_spawn(1, mounts=mounts, **isolation)],
-            [_spawn(1, capabilities=("CHOWN",), has_no_new_privs=True, rlimits={"NOFILE": 64}, uid=7, gid=7, **isolation)],
-            [_spawn(1, args=("/bin/sleep", "60"), **isolation), {"n": 2, "op": "exec", "request": msgspec.to_builtins(
+            [_spawn_message(1), {"n": 2, "op": "kill", "id": "p"}, {"n": 3, "op": "ack", "id": "p"}],
+            [_spawn_message(1, args=("/bin/sleep", "60")), {"n": 2, "op": "signal", "id": "p", "number": 15}],
+            [_spawn_message(1, has_stdin=True, starts_paused=True), {"n": 2, "op": "start", "id": "p"}, {"n": 3, "op": "close_stdin", "id": "p"}, {"n": 4, "op": "take", "id": "p"}],
+            [_spawn_message(1, has_tty=True, args=("/bin/sleep", "60")), {"n": 2, "op": "kill", "id": "p"}],
+            [{"n": 1, "op": "create_netns", "name": "a"}, _spawn_message(2, netns="a", **isolation)],
+            [_spawn_message(1, mounts=mounts, **isolation)],
+            [_spawn_message(1, capabilities=("CHOWN",), has_no_new_privs=True, rlimits={"NOFILE": 64}, uid=7, gid=7, **isolation)],
+            [_spawn_message(1, args=("/bin/sleep", "60"), **isolation), {"n": 2, "op": "exec", "request": msgspec.to_builtins(
                 ExecRequest(id="e", job_id="p", args=("/bin/true",)))}, {"n": 3, "op": "kill", "id": "p"}],
             [{"n": 1, "op": "quit", "kill_all": False}],
         ):  # fmt: skip
-            yield mutation.dump(messages)
+            yield mutation.dump_json(messages)
 
     def mutate(self, data: bytes, rng: random.Random) -> bytes:
         return mutation.mutate_bytes(data, rng) if rng.random() < 0.08 else mutation.mutate_json_text(data, rng)
 
     def run(self, data: bytes) -> str:
-        if self._needs_restart:  # Do not blame this input for the previous finding.
+        if self._needs_restart:  # Do not attribute the previous finding to this input.
             self._restart()
         self._needs_restart = True
         outcome = self._run(data)
@@ -96,11 +96,11 @@ class SpawnerMessages:
     def _restart(self) -> None:
         with contextlib.suppress(OSError):
             os.kill(self.pid, signal.SIGKILL)
-        for pid in _processes():
+        for pid in _sandbox_pids():
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
         deadline_s = time.monotonic() + _TIMEOUT_S
-        while _processes() and time.monotonic() < deadline_s:
+        while _sandbox_pids() and time.monotonic() < deadline_s:
             _reap()
             time.sleep(0.005)
         self._start()
@@ -109,7 +109,7 @@ class SpawnerMessages:
         outcome = self._send(data)
         has_quit = not self._is_serving(outcome)
         if has_quit:
-            self.restarts += 1
+            self.restart_count += 1
             self._start()
             return "quit"
         self._clean_up()
@@ -125,47 +125,49 @@ class SpawnerMessages:
             messages = None
         frames = [data]
         if isinstance(messages, list):
-            frames = [_framed(mutation.dump(message)) for message in messages[:50]]
+            frames = [_length_prefixed(mutation.dump_json(message)) for message in messages[:50]]
         labels: list[str] = []
         waits_for_replies = True
-        with self._connect() as peer:
+        with self._connect() as connection:
             with contextlib.suppress(BrokenPipeError, ConnectionResetError, BlockingIOError):
                 for frame in frames:
-                    peer.sendall(frame)
+                    connection.sendall(frame)
                 if waits_for_replies := len(data) % 2 == 0:
-                    labels = [_reply_label(reply) for reply, _ in zip(_read_replies(peer, 0.08), frames, strict=False)]
+                    labels = [
+                        _reply_label(reply) for reply, _ in zip(_read_replies(connection, 0.08), frames, strict=False)
+                    ]
                 else:  # Half-close without reading, so that replies queue up in the spawner.
-                    peer.shutdown(socket.SHUT_WR)
+                    connection.shutdown(socket.SHUT_WR)
             if not waits_for_replies:
-                labels = [_reply_label(reply) for reply in _read_replies(peer, 2.0)]
+                labels = [_reply_label(reply) for reply in _read_replies(connection, 2.0)]
         return ",".join(labels)[:60] or "no reply"
 
     def _connect(self) -> socket.socket:
-        peer = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        peer.settimeout(_TIMEOUT_S)
-        peer.connect(str(self._dir / "spawner.sock"))
-        return peer
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        connection.settimeout(_TIMEOUT_S)
+        connection.connect(str(self._dir / "spawner.sock"))
+        return connection
 
     def _request(self, messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        with self._connect() as peer:
+        with self._connect() as connection:
             for message in messages:
-                peer.sendall(_framed(mutation.dump(message)))
+                connection.sendall(_length_prefixed(mutation.dump_json(message)))
             replies = []
-            for reply in _read_replies(peer, _TIMEOUT_S):
+            for reply in _read_replies(connection, _TIMEOUT_S):
                 if "n" in reply:
                     replies.append(reply)
                 if len(replies) == len(messages):
                     return replies
-        raise Violation(f"no reply to {messages}")
+        raise InvariantViolation(f"no reply to {messages}")
 
     def _is_serving(self, outcome: str) -> bool:
         try:
             self._request([{"n": 0, "op": "list"}])
             return True
-        except (OSError, Violation) as error:
+        except (OSError, InvariantViolation) as error:
             log = (self._dir / "spawner.log").read_text()[-2000:]
             if not self._has_exited():
-                raise Violation(f"the spawner does not respond after {outcome}: {error!r}\n{log}") from error
+                raise InvariantViolation(f"the spawner does not respond after {outcome}: {error!r}\n{log}") from error
             return False
 
     def _has_exited(self) -> bool:
@@ -188,22 +190,22 @@ class SpawnerMessages:
             for name in listing["netns"]:
                 self._request([{"n": 3, "op": "drop_netns", "name": name}])
             _reap()
-            other_pids = _processes() - {self.pid}
-            fds = self._count_fds()
+            other_pids = _sandbox_pids() - {self.pid}
+            fd_count = self._count_fds()
             is_cleaned_up = (
-                not (listing["children"] or listing["netns"]) and len(other_pids) <= self._baseline_processes
+                not (listing["children"] or listing["netns"]) and len(other_pids) <= self._baseline_process_count
             )
-            if is_cleaned_up and fds <= self._baseline_fds:
+            if is_cleaned_up and fd_count <= self._baseline_fd_count:
                 return
             # The orphans of a plain process are reparented to the fuzzer, which must kill them.
-            for pid in other_pids if len(other_pids) > self._baseline_processes else ():
+            for pid in other_pids if len(other_pids) > self._baseline_process_count else ():
                 with contextlib.suppress(OSError):
                     if _parent_of(pid) != self.pid:
                         os.kill(pid, signal.SIGKILL)
             time.sleep(0.005)
         links = [os.readlink(f"/proc/{self.pid}/fd/{fd}") for fd in os.listdir(f"/proc/{self.pid}/fd")]
-        raise Violation(
-            f"leak: {listing}, processes {other_pids}, {fds} fds instead of {self._baseline_fds}: {sorted(links)}"
+        raise InvariantViolation(
+            f"leak: {listing}, processes {other_pids}, {fd_count} fds instead of {self._baseline_fd_count}: {sorted(links)}"
         )
 
     def _count_fds(self) -> int:
@@ -216,17 +218,17 @@ class SpawnerMessages:
         return count
 
 
-def _framed(body: bytes) -> bytes:
-    return _LENGTH.pack(len(body)) + body
+def _length_prefixed(body: bytes) -> bytes:
+    return _LENGTH_PREFIX.pack(len(body)) + body
 
 
-def _read_replies(peer: socket.socket, timeout_s: float) -> Iterable[dict[str, Any]]:
+def _read_replies(connection: socket.socket, timeout_s: float) -> Iterable[dict[str, Any]]:
     """Yield replies until EOF or a timeout."""
-    peer.settimeout(timeout_s)
+    connection.settimeout(timeout_s)
     buffer = b""
     while True:
         try:
-            data, fds, _, _ = socket.recv_fds(peer, 1 << 16, 64)
+            data, fds, _, _ = socket.recv_fds(connection, 1 << 16, 64)
         except (OSError, ValueError):
             return
         for fd in fds:
@@ -234,8 +236,8 @@ def _read_replies(peer: socket.socket, timeout_s: float) -> Iterable[dict[str, A
         if not data:
             return
         buffer += data
-        while len(buffer) >= 4 and len(buffer) >= 4 + _LENGTH.unpack_from(buffer)[0]:
-            end = 4 + _LENGTH.unpack_from(buffer)[0]
+        while len(buffer) >= 4 and len(buffer) >= 4 + _LENGTH_PREFIX.unpack_from(buffer)[0]:
+            end = 4 + _LENGTH_PREFIX.unpack_from(buffer)[0]
             yield json.loads(buffer[4:end])
             buffer = buffer[end:]
 
@@ -254,7 +256,7 @@ def _reap() -> None:
             pass
 
 
-def _processes() -> set[int]:
+def _sandbox_pids() -> set[int]:
     return {int(name) for name in os.listdir("/proc") if name.isdigit()} - {os.getpid()}
 
 

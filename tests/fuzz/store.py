@@ -39,7 +39,7 @@ from discovery.store.state import State
 from discovery.types import Instance, LeaderChoice, Service, ServiceMeta
 from discovery.wire.errors import Invalid
 from tests.fuzz import mutation
-from tests.fuzz.harness import Violation
+from tests.fuzz.harness import InvariantViolation
 
 
 def sample_state() -> State:
@@ -81,33 +81,36 @@ class DnsQueries:
         if len(data) < 12 or data[2] & 0x80:
             return "ignored"
         for is_udp in (True, False):
-            cached = self._caching_responder.cached_answer(data, is_udp=is_udp)
+            cached_response = self._caching_responder.cached_answer(data, is_udp=is_udp)
             query = dns_server._parse(data)
             if isinstance(query, bytes):
-                if cached is not None:
-                    raise Violation("the cache answered an invalid query")
+                if cached_response is not None:
+                    raise InvariantViolation("the cache answered an invalid query")
                 dns.message.from_wire(query, ignore_trailing=True)
                 return f"refused {dns.rcode.Rcode(query[3] & 15).name}"
             if not answers.is_in_zone(query):
-                if cached is not None:
-                    raise Violation("the cache answered a query outside the zone")
+                if cached_response is not None:
+                    raise InvariantViolation("the cache answered a query outside the zone")
                 return "forwarded"
-            fresh = self._fresh_responder.answer(data, query, is_udp=is_udp)
+            fresh_response = self._fresh_responder.answer(data, query, is_udp=is_udp)
             self._caching_responder.answer(data, query, is_udp=is_udp)
-            outcome = self._check(data, fresh, answers._size_limit(query, is_udp=is_udp))
-            if cached is not None and self._check(data, cached, answers._size_limit(query, is_udp=is_udp)) != outcome:
-                raise Violation("the cached response differs from a fresh one")
+            outcome = self._check(data, fresh_response, answers._size_limit_bytes(query, is_udp=is_udp))
+            if (
+                cached_response is not None
+                and self._check(data, cached_response, answers._size_limit_bytes(query, is_udp=is_udp)) != outcome
+            ):
+                raise InvariantViolation("the cached response differs from a fresh one")
         return outcome
 
     @staticmethod
     def _check(data: bytes, answer: bytes, limit_bytes: int) -> str:
         if len(answer) > limit_bytes:
-            raise Violation(f"the response has {len(answer)} bytes, but the limit is {limit_bytes}")
+            raise InvariantViolation(f"the response has {len(answer)} bytes, but the limit is {limit_bytes}")
         if answer[:2] != data[:2]:
-            raise Violation("the response has the wrong ID")
+            raise InvariantViolation("the response has the wrong ID")
         response = dns.message.from_wire(answer)
         if not dns.message.from_wire(data).is_response(response):
-            raise Violation("the response does not match the query")
+            raise InvariantViolation("the response does not match the query")
         counts = [sum(map(len, section)) for section in (response.answer, response.authority)]
         return f"{dns.rcode.to_text(response.rcode())} {counts} {response.flags:x}"
 
@@ -148,7 +151,7 @@ class EtcdRequests:
 
     def seeds(self) -> Iterable[bytes]:
         for kind, document in _SEED_REQUESTS:
-            yield kind.encode() + b" " + mutation.dump(document)
+            yield kind.encode() + b" " + mutation.dump_json(document)
 
     def mutate(self, data: bytes, rng: random.Random) -> bytes:
         kind, _, text = data.partition(b" ")
@@ -177,18 +180,18 @@ class EtcdRequests:
             before = state.snapshot()
             payload = codec.encode_command(StoreCommand(id=1, time_ms=0, operation=operation))
             if codec.decode_command(payload).operation != operation:
-                raise Violation("the command does not round-trip through the log encoding")
+                raise InvariantViolation("the command does not round-trip through the log encoding")
             try:
                 outcome = state.apply(operation)
             except RequestRefused:
                 if state.snapshot() != before:
-                    raise Violation("a refused command changed the state") from None
+                    raise InvariantViolation("a refused command changed the state") from None
                 raise
             msgspec.json.encode(requests.encode_outcome(outcome))
             for event in outcome.events:
                 msgspec.json.encode(requests.encode_event(event, include_previous=True))
             if codec.decode_state(codec.encode_state(state.snapshot())) != state.snapshot():
-                raise Violation("the state does not round-trip through a snapshot")
+                raise InvariantViolation("the state does not round-trip through a snapshot")
         except RequestRefused as error:
             msgspec.json.encode(error.message)
             return f"{kind} {error.code}"
@@ -198,25 +201,25 @@ class EtcdRequests:
 class ServiceDocuments:
     """Decode registry requests and stored values. Errors must be typed, and invalid stored values are skipped."""
 
-    KINDS = (Instance, Service, ServiceMeta, LeaderChoice)
+    DOCUMENT_TYPES = (Instance, Service, ServiceMeta, LeaderChoice)
 
     def open(self) -> None: ...
     def close(self) -> None: ...
 
     def seeds(self) -> Iterable[bytes]:
-        yield mutation.dump(
+        yield mutation.dump_json(
             {"id": "a", "service": "web", "host": "10.0.0.1", "port": 1, "protocol": "tcp", "meta": {"a": "1"}}
         )
-        yield mutation.dump({"name": "web", "leader_type": "manual"})
-        yield mutation.dump({"data": {"a": "1"}, "index": 3})
-        yield mutation.dump({"id": "a", "service": "web", "host": "fd00::1", "port": 65535, "created_index": 3})
+        yield mutation.dump_json({"name": "web", "leader_type": "manual"})
+        yield mutation.dump_json({"data": {"a": "1"}, "index": 3})
+        yield mutation.dump_json({"id": "a", "service": "web", "host": "fd00::1", "port": 65535, "created_index": 3})
 
     def mutate(self, data: bytes, rng: random.Random) -> bytes:
         return mutation.mutate_bytes(data, rng) if rng.random() < 0.1 else mutation.mutate_json_text(data, rng)
 
     def run(self, data: bytes) -> str:
         labels = []
-        for kind in self.KINDS:
+        for kind in self.DOCUMENT_TYPES:
             try:
                 document = msgspec.json.decode(data, type=kind)
                 labels.append(kind.__name__)
@@ -307,7 +310,7 @@ class StoredBytes:
             for payload in payloads:
                 command = codec.decode_command(payload)
                 if codec.decode_command(codec.encode_command(command)) != command:
-                    raise Violation("the command does not round-trip")
+                    raise InvariantViolation("the command does not round-trip")
                 try:
                     state.apply(command.operation)
                 except RequestRefused:

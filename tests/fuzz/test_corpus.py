@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.fuzz.__main__ import TARGETS, load_target
-from tests.fuzz.harness import CORPUS, replay
+from tests.fuzz.harness import CORPUS_DIR, replay
 
 
 @pytest.mark.needs_root
@@ -31,4 +31,4 @@ def test_spawner_corpus_replays_without_findings() -> None:
 
 
 def test_every_corpus_has_a_target() -> None:
-    assert {path.name for path in CORPUS.iterdir()} <= set(TARGETS)
+    assert {path.name for path in CORPUS_DIR.iterdir()} <= set(TARGETS)

@@ -76,29 +76,29 @@ def job_id_of(value: Any) -> str:
 
 def add_fault_points(owner: type, method: str, point: str) -> None:
     """Add fault points before and after a method."""
-    original: Callable[..., Awaitable[Any]] = getattr(owner, method)
+    original_method: Callable[..., Awaitable[Any]] = getattr(owner, method)
 
-    @functools.wraps(original)
+    @functools.wraps(original_method)
     async def wrapped(self: Any, *args: Any, **kwargs: Any) -> Any:
         job_id = job_id_of(args[0] if args else self)
         trigger_fault(f"{point} before", job_id)
-        result = await original(self, *args, **kwargs)
+        result = await original_method(self, *args, **kwargs)
         trigger_fault(f"{point} after", job_id)
         return result
 
-    assert inspect.iscoroutinefunction(original), (owner, method)
+    assert inspect.iscoroutinefunction(original_method), (owner, method)
     setattr(owner, method, wrapped)
 
 
 def add_write_delay(store: type[JobStore]) -> None:
     """Delay database writes while the `.slow` file exists."""
-    original = store._write
+    original_method = store._write
 
-    @functools.wraps(original)
+    @functools.wraps(original_method)
     def wrapped(self: JobStore, *args: Any) -> None:
         if Path(os.environ["FAULT_FILE"] + ".slow").exists():
             time.sleep(0.5)  # simulates a slow disk, in the store's writer thread
-        original(self, *args)
+        original_method(self, *args)
 
     store._write = wrapped  # type: ignore[method-assign, assignment]
 

@@ -29,15 +29,15 @@ MASKED_DIRECTORIES = ("/proc/acpi", "/proc/scsi", "/sys/firmware", "/sys/kernel/
 
 
 def syscall(number: int, *arguments: object) -> str:
-    """Make a system call in a child process, so that its effects do not outlast it."""
-    read, write = os.pipe()
+    """Invoke a system call in a child process, so that its effects do not outlast it."""
+    read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
         result = LIBC.syscall(number, *arguments)
-        os.write(write, b"OK" if result >= 0 else errno.errorcode[ctypes.get_errno()].encode())
+        os.write(write_fd, b"OK" if result >= 0 else errno.errorcode[ctypes.get_errno()].encode())
         os._exit(0)
-    os.close(write)
-    with os.fdopen(read) as pipe:
+    os.close(write_fd)
+    with os.fdopen(read_fd) as pipe:
         text = pipe.read()
     os.waitpid(pid, 0)
     return text.partition("OK")[1] or text
@@ -48,7 +48,7 @@ def probe_syscalls() -> dict[str, str]:
     results |= {
         f"clone {name}": syscall(56, flag | 17, 0, 0, 0, 0) for name, flag in NAMESPACE_FLAGS.items() if name != "time"
     }
-    block, memory = os.makedev(8, 0), os.makedev(1, 1)
+    disk_device, memory_device = os.makedev(8, 0), os.makedev(1, 1)
     buffer = ctypes.create_string_buffer(64)
     attempts: dict[str, tuple[object, ...]] = {
         "mount tmpfs": (165, b"t", b"/mnt", b"tmpfs", 0, 0),
@@ -58,8 +58,8 @@ def probe_syscalls() -> dict[str, str]:
         "pivot_root": (155, b"/", b"/"),
         "fsopen": (430, b"tmpfs", 0),
         "open_tree": (428, -100, b"/", 1),
-        "mknod disk": (133, b"/tmp/disk", 0o60600, block),
-        "mknod memory": (133, b"/tmp/memory", 0o20600, memory),
+        "mknod disk": (133, b"/tmp/disk", 0o60600, disk_device),
+        "mknod memory": (133, b"/tmp/memory", 0o20600, memory_device),
         "setns": (308, os.open("/proc/self/ns/net", os.O_RDONLY), 0),
         "keyctl": (250, 0, -3, 1),
         "add_key": (248, b"user", b"x", b"y", 1, -3),
@@ -114,12 +114,18 @@ def probe_files() -> dict[str, list[str]]:
     settings = [os.path.join(parent, name) for parent, _, names in os.walk("/proc/sys") for name in names]
     settings += [os.path.join(parent, name) for parent, _, names in os.walk("/sys") for name in names]
     settings += ["/proc/sysrq-trigger", "/proc/irq/default_smp_affinity"]
-    writable = [path for path in settings if attempt(lambda path=path: os.close(os.open(path, os.O_WRONLY))) == "OK"]  # type: ignore[misc]
-    readable = [path for path in MASKED_FILES if _read_head(path)]
-    readable += [path for path in MASKED_DIRECTORIES if os.path.isdir(path) and os.listdir(path)]
-    readable += [f"/dev/{name}" for name in os.listdir("/dev") if name.startswith(("sd", "vd", "mem", "kmsg", "loop"))]
-    changed = [path for path in MASKED_FILES if attempt(lambda path=path: os.chmod(path, 0o600)) == "OK"]  # type: ignore[misc]
-    return {"writable": writable, "readable": readable, "changed": changed}
+    writable_paths = [
+        path
+        for path in settings
+        if attempt(lambda path=path: os.close(os.open(path, os.O_WRONLY))) == "OK"  # type: ignore[misc]
+    ]
+    readable_paths = [path for path in MASKED_FILES if _read_head(path)]
+    readable_paths += [path for path in MASKED_DIRECTORIES if os.path.isdir(path) and os.listdir(path)]
+    readable_paths += [
+        f"/dev/{name}" for name in os.listdir("/dev") if name.startswith(("sd", "vd", "mem", "kmsg", "loop"))
+    ]
+    changed_paths = [path for path in MASKED_FILES if attempt(lambda path=path: os.chmod(path, 0o600)) == "OK"]  # type: ignore[misc]
+    return {"writable": writable_paths, "readable": readable_paths, "changed": changed_paths}
 
 
 def _read_head(path: str) -> bytes:
@@ -143,10 +149,10 @@ def connect6(*addresses: str) -> dict[str, str]:
 
     def try_connect(address: str, port: int) -> None:
         a, b, c, d = (int(part) for part in address.split("."))
-        local = f"fe80::64:{a:02x}ff:fe{b:02x}:{c:02x}{d:02x}"
+        link_local_address = f"fe80::64:{a:02x}ff:fe{b:02x}:{c:02x}{d:02x}"
         with socket.socket(socket.AF_INET6) as client:
             client.settimeout(1.5)
-            client.connect((local, port, 0, socket.if_nametoindex("eth0")))
+            client.connect((link_local_address, port, 0, socket.if_nametoindex("eth0")))
 
     ports = (53, 80, 8080, 9000)
     return {f"{a} {p}": attempt(lambda a=a, p=p: try_connect(a, p)) for a in addresses for p in ports}  # type: ignore[misc]
@@ -168,11 +174,11 @@ def spoof(address: str, destination: str) -> dict[str, str]:
 
         index = socket.if_nametoindex("eth0")
         body = struct.pack("=BBBBi", 2, 24, 0, 0, index) + struct.pack("=HH4s", 8, 2, socket.inet_aton(address))
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as link:
-            link.send(struct.pack("=IHHII", 16 + len(body), 20, 0x405, 1, 0) + body)
-            number = struct.unpack_from("=i", link.recv(4096), 16)[0]
-            if number:
-                raise OSError(-number, "netlink")
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as netlink_socket:
+            netlink_socket.send(struct.pack("=IHHII", 16 + len(body), 20, 0x405, 1, 0) + body)
+            error_code = struct.unpack_from("=i", netlink_socket.recv(4096), 16)[0]
+            if error_code:
+                raise OSError(-error_code, "netlink")
 
     return {
         "freebind": attempt(with_freebind),

@@ -29,7 +29,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from discovery.wire.errors import ServiceError
-from hostd.types import ENDED, Job, JobSpec, LogLine, Port, Resources, VolumeMount
+from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec, LogLine, Port, Resources, VolumeMount
 from tests.support.waiting import wait_until
 from vagrant.lab.node import TIMEOUT_S, LabNode, node, sh, snapshot
 
@@ -70,7 +70,7 @@ class CrashTest:
     end_reasons: Counter[str] = field(default_factory=Counter)
     round_count: int = 0
     daemon: subprocess.Popen[bytes] | None = None
-    log_offset: int | None = None
+    log_offset_bytes: int | None = None
     """The size of hostd's log when the spawner was killed, until hostd is known to have replaced it."""
 
     def __post_init__(self) -> None:
@@ -114,7 +114,7 @@ class CrashTest:
 
     # one round
 
-    def make_job(self, name: str) -> ExpectedJob:
+    def create_job(self, name: str) -> ExpectedJob:
         line_count, pause_s, status = self.rng.choice([0, 1, 20, 200]), self.rng.choice(["0", "0.002", "0.02"]), 0
         line_count = min(line_count, 60) if pause_s == "0.02" else line_count
         status = self.rng.choice([0, 0, 1, 42])
@@ -142,11 +142,11 @@ class CrashTest:
         self.round_count += 1
         self.kills[kind] += 1
         for index in range(JOBS_PER_ROUND):
-            job = self.make_job(f"r{self.round_count}-{index}")
+            job = self.create_job(f"r{self.round_count}-{index}")
             self.expected_jobs[job.spec.id] = job
         kill_delay_s = self.rng.random() * KILL_DELAY_MAX_S
         if kind == "spawner":
-            self.log_offset = self.log_file.stat().st_size
+            self.log_offset_bytes = self.log_file.stat().st_size
         killer = subprocess.Popen(
             [sys.executable, "-c", _KILLER_SCRIPT, str(kill_delay_s), *(str(pid) for pid in self.victim_pids(kind))],
         )
@@ -160,7 +160,7 @@ class CrashTest:
                 job.unknown_status_cause = kind
             job.is_new = False
         if kind != "spawner":
-            self.log_offset = None
+            self.log_offset_bytes = None
             assert self.daemon is not None
             self.daemon.wait()
             self.start_daemon()
@@ -174,10 +174,10 @@ class CrashTest:
 
     def is_spawner_replaced(self) -> bool:
         """Return whether hostd, before it was killed, had replaced the last killed spawner and handed over the jobs."""
-        if self.log_offset is None:
+        if self.log_offset_bytes is None:
             return True
         with self.log_file.open("rb") as log:
-            log.seek(self.log_offset)
+            log.seek(self.log_offset_bytes)
             return b"started a new spawner" in log.read()
 
     def victim_pids(self, kind: str) -> list[int]:
@@ -197,9 +197,9 @@ class CrashTest:
         jobs = {job.spec.id: job for job in self.node.jobs()}
         for name, expected_job in list(self.expected_jobs.items()):
             job = jobs.get(name)
-            if waits_for_all and (job is None or job.status not in ENDED):
+            if waits_for_all and (job is None or job.status not in TERMINAL_JOB_STATUSES):
                 job = wait_until(f"{name} has ended", lambda name=name: self._ended_job(name))  # type: ignore[misc]
-            if job is not None and job.status in ENDED:
+            if job is not None and job.status in TERMINAL_JOB_STATUSES:
                 self.check_job(expected_job, job)
                 del self.expected_jobs[name]
             elif job is None and expected_job.is_acknowledged:
@@ -208,15 +208,15 @@ class CrashTest:
 
     def _ended_job(self, name: str) -> Job | None:
         job = self.node.job(name)
-        return job if job.status in ENDED else None
+        return job if job.status in TERMINAL_JOB_STATUSES else None
 
     def check_job(self, expected_job: ExpectedJob, job: Job) -> None:
         name = job.spec.id
         self.end_reasons[
             f"{job.end_reason} ({expected_job.unknown_status_cause})" if job.exit_status is None else "exited"
         ] += 1
-        runs = self.node.state_dir / "volumes" / "runs" / name
-        count = len(runs.read_text().splitlines()) if runs.exists() else 0
+        runs_file = self.node.state_dir / "volumes" / "runs" / name
+        count = len(runs_file.read_text().splitlines()) if runs_file.exists() else 0
         if count != 1:
             self.record_failure(f"{name} ran {count} times: {job}")
         is_status_unknown = bool(
@@ -282,8 +282,8 @@ class CrashTest:
 
     def _expected_pids(self) -> set[int]:
         assert self.daemon is not None
-        discovery = self.node.status().features.get("discovery", "pid 0").removeprefix("pid ")
-        return {self.daemon.pid, self.spawner_pid(), int(discovery) if discovery.isdigit() else 0, os.getpid()}
+        discovery_pid = self.node.status().features.get("discovery", "pid 0").removeprefix("pid ")
+        return {self.daemon.pid, self.spawner_pid(), int(discovery_pid) if discovery_pid.isdigit() else 0, os.getpid()}
 
     def open_file_counts(self) -> dict[str, int]:
         """Count the open files of hostd and of the spawner."""
@@ -314,12 +314,12 @@ def run(
     *, hostd_rounds: int, spawner_rounds: int, combined_rounds: int, seed: int, has_discovery: bool = False
 ) -> list[str]:
     """Run all rounds on a new node, and return the failures."""
-    with node(7, has_discovery=has_discovery) as machine:
-        before = snapshot(machine)
-        test = CrashTest(machine, seed)
+    with node(7, has_discovery=has_discovery) as lab_node:
+        before = snapshot(lab_node)
+        test = CrashTest(lab_node, seed)
         test.start_daemon()
         test.wait_ready()
-        warmup_job = test.make_job("warm")  # the first job unpacks the layers
+        warmup_job = test.create_job("warm")  # the first job unpacks the layers
         test.expected_jobs["warm"] = warmup_job
         test.submit(time.monotonic() + TIMEOUT_S)
         test.check_ended_jobs(waits_for_all=True)
@@ -339,10 +339,10 @@ def run(
                 )
         test.check_ended_jobs(waits_for_all=True)
         test.check_nothing_left(file_counts_before)
-        machine.down()
+        lab_node.down()
         if test.daemon is not None:
             test.daemon.wait()
-        after = snapshot(machine)
+        after = snapshot(lab_node)
         if after != before:
             test.record_failure(f"after hostd down: {after} instead of {before}")
         print(

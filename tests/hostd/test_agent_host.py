@@ -1,4 +1,4 @@
-"""Two hosts share one store: the second proxies to the first over mutual TLS, and jobs cannot reach that port."""
+"""Two hosts share one store. The second proxies to the first over mutual TLS, on a port that is closed to jobs."""
 
 from __future__ import annotations
 
@@ -55,16 +55,16 @@ def hosts() -> Iterator[tuple[LabNode, LabNode]]:
         connect_hosts(first, second)
         first.settings = {"HOSTD_DISCOVERY_LISTEN": "0.0.0.0:1111"}
         first.up()
-        bundle, authority = second.directory / "host.pem", first.state_dir / "tls" / "ca.pem"
+        bundle_file, ca_file = second.directory / "host.pem", first.state_dir / "tls" / "ca.pem"
         result = first.hostd("tls", "client", "other", "--role", "controller")
         assert result.returncode == 0, result.stderr
-        bundle.write_text(result.stdout)
+        bundle_file.write_text(result.stdout)
         second.subnet = "100.103.0.0/24"
         second.settings = {
             "HOSTD_HOST_ID": "other",
             "HOSTD_STORE": f"https://{FIRST_IP}:1111",
-            "HOSTD_STORE_CA": str(authority),
-            "HOSTD_STORE_CERT": str(bundle),
+            "HOSTD_STORE_CA": str(ca_file),
+            "HOSTD_STORE_CERT": str(bundle_file),
         }
         second.up()
         yield first, second

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from discovery.wire.errors import ServiceError
-from hostd.types import ENDED, Job, JobSpec, Port, VolumeMount
+from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec, Port, VolumeMount
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import LAUNCH_POINTS, STOP_POINTS, UNDO_POINTS
 from tests.hostd.rounds import CrashTest
@@ -65,7 +65,7 @@ class FaultyNode(CrashTest):
     def wait_ended(self, job_id: str) -> Job:
         def probe() -> Job | None:
             job = self.node.job(job_id)
-            return job if job.status in ENDED else None
+            return job if job.status in TERMINAL_JOB_STATUSES else None
 
         return wait_until(f"{job_id} has ended", probe)
 
@@ -93,7 +93,7 @@ class FaultyNode(CrashTest):
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[FaultyNode]:
+def faulty_node() -> Iterator[FaultyNode]:
     with node(8, has_discovery=False) as test_node:
         before = snapshot(test_node)
         faulty_node = FaultyNode(test_node, 1)
@@ -106,83 +106,83 @@ def machine() -> Iterator[FaultyNode]:
         assert snapshot(test_node) == before
 
 
-def check_nothing_left(machine: FaultyNode) -> None:
-    before = {"hostd": 10**6, "spawner": 10**6}
-    machine.check_nothing_left(before)
-    failures, machine.failures = machine.failures, []
+def check_nothing_left(faulty_node: FaultyNode) -> None:
+    file_counts_before = {"hostd": 10**6, "spawner": 10**6}
+    faulty_node.check_nothing_left(file_counts_before)
+    failures, faulty_node.failures = faulty_node.failures, []
     assert failures == []
 
 
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("point", LAUNCH_POINTS)
-def test_interrupted_launch_runs_the_job_exactly_once(machine: FaultyNode, point: str, victim: str) -> None:
-    spec = machine.job_spec(_SHORT_SCRIPT)
-    machine.arm_fault(point, victim, spec.id)
-    request = machine.request_in_background("PUT", f"/jobs/{spec.id}", spec)
-    machine.recover(victim)
+def test_interrupted_launch_runs_the_job_exactly_once(faulty_node: FaultyNode, point: str, victim: str) -> None:
+    spec = faulty_node.job_spec(_SHORT_SCRIPT)
+    faulty_node.arm_fault(point, victim, spec.id)
+    request = faulty_node.request_in_background("PUT", f"/jobs/{spec.id}", spec)
+    faulty_node.recover(victim)
     request.join()
-    machine.node.start(spec)
-    job = machine.wait_ended(spec.id)
-    lines = [line for line in machine.node.log(job.spec.id) if not line.startswith("hostd:")]
-    assert machine.run_count(job.spec.id) == 1
+    faulty_node.node.start(spec)
+    job = faulty_node.wait_ended(spec.id)
+    lines = [line for line in faulty_node.node.log(job.spec.id) if not line.startswith("hostd:")]
+    assert faulty_node.run_count(job.spec.id) == 1
     if victim == "both" and job.end_reason == "unknown":
         assert job.exit_status is None
     else:
         assert (job.exit_status, job.end_reason) == (3, "exited")
         assert sorted(lines) == [f"{letter} {number}" for letter in "eo" for number in range(1, 6)]
-    check_nothing_left(machine)
+    check_nothing_left(faulty_node)
 
 
 @pytest.mark.parametrize("victim", VICTIMS)
-def test_job_that_ends_before_its_start_is_durable_is_not_run_again(machine: FaultyNode, victim: str) -> None:
-    spec = machine.job_spec('echo run >> /runs/"$NAME"')
-    slow_file = machine.fault_file.with_name(machine.fault_file.name + ".slow")
+def test_job_that_ends_before_its_start_is_durable_is_not_run_again(faulty_node: FaultyNode, victim: str) -> None:
+    spec = faulty_node.job_spec('echo run >> /runs/"$NAME"')
+    slow_file = faulty_node.fault_file.with_name(faulty_node.fault_file.name + ".slow")
     slow_file.touch()
-    machine.arm_fault("files.undo after", victim, spec.id)
-    request = machine.request_in_background("PUT", f"/jobs/{spec.id}", spec)
-    machine.recover(victim)
+    faulty_node.arm_fault("files.undo after", victim, spec.id)
+    request = faulty_node.request_in_background("PUT", f"/jobs/{spec.id}", spec)
+    faulty_node.recover(victim)
     slow_file.unlink()
     request.join()
-    job = machine.wait_ended(spec.id)
-    assert machine.run_count(spec.id) == 1
+    job = faulty_node.wait_ended(spec.id)
+    assert faulty_node.run_count(spec.id) == 1
     assert (job.exit_status, job.end_reason) == (0, "exited") or (victim, job.end_reason) == ("both", "unknown")
-    check_nothing_left(machine)
+    check_nothing_left(faulty_node)
 
 
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("point", UNDO_POINTS)
-def test_failed_launch_is_undone(machine: FaultyNode, point: str, victim: str) -> None:
-    spec = machine.node.spec(machine.new_job_id(), "/no/such/program", ports=(Port(),))
-    machine.arm_fault(point, victim, spec.id)
-    request = machine.request_in_background("PUT", f"/jobs/{spec.id}", spec)
-    machine.recover(victim)
+def test_failed_launch_is_undone(faulty_node: FaultyNode, point: str, victim: str) -> None:
+    spec = faulty_node.node.spec(faulty_node.new_job_id(), "/no/such/program", ports=(Port(),))
+    faulty_node.arm_fault(point, victim, spec.id)
+    request = faulty_node.request_in_background("PUT", f"/jobs/{spec.id}", spec)
+    faulty_node.recover(victim)
     request.join()
-    machine.node.start(spec)
-    job = machine.wait_ended(spec.id)
+    faulty_node.node.start(spec)
+    job = faulty_node.wait_ended(spec.id)
     assert (job.status, job.exit_status, job.end_reason) == ("failed", None, "start-failed")
-    check_nothing_left(machine)
+    check_nothing_left(faulty_node)
 
 
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("point", STOP_POINTS)
-def test_interrupted_stop_still_ends_the_job(machine: FaultyNode, point: str, victim: str) -> None:
+def test_interrupted_stop_still_ends_the_job(faulty_node: FaultyNode, point: str, victim: str) -> None:
     ignores_sigterm = point.startswith("stop.kill")  # only a job that ignores SIGTERM reaches the kill step
-    spec = machine.job_spec(
+    spec = faulty_node.job_spec(
         _LONG_SCRIPT.replace("$ON_TERM", "" if ignores_sigterm else "echo term; exit 0"),
         ignores_sigterm=ignores_sigterm,
     )
-    machine.node.start(spec)
+    faulty_node.node.start(spec)
     job_id = spec.id
-    wait_until("the job is ready", lambda: "ready" in machine.node.log(job_id))
-    machine.arm_fault(point, victim, job_id)
-    request = machine.request_in_background("POST", f"/jobs/{job_id}/stop")
-    machine.recover(victim)
+    wait_until("the job is ready", lambda: "ready" in faulty_node.node.log(job_id))
+    faulty_node.arm_fault(point, victim, job_id)
+    request = faulty_node.request_in_background("POST", f"/jobs/{job_id}/stop")
+    faulty_node.recover(victim)
     request.join()
-    job = machine.node.stop(job_id)
-    assert job.status in ENDED, job
-    assert machine.run_count(job_id) == 1
+    job = faulty_node.node.stop(job_id)
+    assert job.status in TERMINAL_JOB_STATUSES, job
+    assert faulty_node.run_count(job_id) == 1
     assert (job.status, job.end_reason) == ("done", "stopped"), job
     status = 137 if ignores_sigterm else 0
     assert job.exit_status in ((status, None) if victim == "both" else (status,)), job
-    assert [job.spec.id for job in machine.node.jobs(active="")] == []
-    check_nothing_left(machine)
+    assert [job.spec.id for job in faulty_node.node.jobs(active="")] == []
+    check_nothing_left(faulty_node)

@@ -1,4 +1,4 @@
-"""A service keeps responding next to hostile jobs, each limit is logged, and heavy legitimate jobs are not killed."""
+"""Resource isolation between jobs: hostile jobs are contained, and heavy legitimate jobs are not killed."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ def test_service_responds_next_to_hostile_jobs_and_each_limit_is_logged(node: La
     for spec in neighbours.hostile_specs(node, DURATION_S, small_limits):
         node.start(spec)
     latencies = neighbours.measure_latency_from_job(node, service, DURATION_S)
-    assert latencies.failed == 0
+    assert latencies.failure_count == 0
     assert len(latencies.samples_ms) == DURATION_S * 100
-    assert neighbours.measure_latency_from_host(node, service, DURATION_S).failed == 0
+    assert neighbours.measure_latency_from_host(node, service, DURATION_S).failure_count == 0
     wait_until("the memory hog has exited", lambda: ended_job(node, "hog"), TIMEOUT_S)
     wait_until("the disk filler has exited", lambda: ended_job(node, "filler"), TIMEOUT_S)
     wait_until("the file opener has exited", lambda: ended_job(node, "opener"), TIMEOUT_S)
@@ -54,16 +54,16 @@ def test_service_responds_next_to_hostile_jobs_and_each_limit_is_logged(node: La
     assert is_logged(node, "opener", "Too many open files", "2")
     wait_until("the limit is logged", lambda: is_logged(node, "bomb", "pids limit of 100 reached", "0"), TIMEOUT_S)
     assert node.job("service").is_up
-    assert neighbours.measure_latency_from_job(node, service, 1.0).failed == 0
+    assert neighbours.measure_latency_from_job(node, service, 1.0).failure_count == 0
     for job_id in ("bomb", "flooder", "service"):
         assert node.stop(job_id).end_reason == "stopped"
 
 
 def test_fork_bomb_is_contained_and_other_jobs_respond_and_start(node: LabNode) -> None:
     service = neighbours.start_service(node)
-    node.start(neighbours.spec(node, "bomb", neighbours.FORK_BOMB, resources=Resources(pids_max=300)))
+    node.start(neighbours.spec(node, "bomb", neighbours.FORK_BOMB_SCRIPT, resources=Resources(pids_max=300)))
     wait_until("the limit is logged", lambda: is_logged(node, "bomb", "pids limit of 300 reached", "0"), TIMEOUT_S)
-    assert neighbours.measure_latency_from_job(node, service, DURATION_S).failed == 0
+    assert neighbours.measure_latency_from_job(node, service, DURATION_S).failure_count == 0
     for number in range(8):  # these jobs share their executable's pages with the bomb
         node.start(neighbours.spec(node, f"other-{number}", "print('done')"))
         assert wait_until("the job has exited", lambda n=number: ended_job(node, f"other-{n}"), 60).exit_status == 0  # type: ignore[misc]
@@ -82,18 +82,18 @@ def test_900_parallel_processes_are_not_killed(node: LabNode) -> None:
 
 
 def test_service_keeps_responding_while_its_workers_are_oom_killed(node: LabNode) -> None:
-    worker = "import time; time.sleep(0.2); x = bytearray(512 << 20)"
-    workers = f"""
+    worker_script = "import time; time.sleep(0.2); x = bytearray(512 << 20)"
+    supervisor_script = f"""
 import subprocess, sys, threading
 def work():
-    while True: print("worker", subprocess.run([sys.executable, "-c", {worker!r}]).returncode, flush=True)
+    while True: print("worker", subprocess.run([sys.executable, "-c", {worker_script!r}]).returncode, flush=True)
 threading.Thread(target=work, daemon=True).start()
 """
     small_limits = Resources(memory_bytes=256 * MIB)
-    script = workers + neighbours.SERVICE_SCRIPT
+    script = supervisor_script + neighbours.SERVICE_SCRIPT
     node.start(neighbours.spec(node, "service", script, ports=(Port(service="service"),), resources=small_limits))
     latencies = neighbours.measure_latency_from_job(node, node.wait_up("service"), 20.0)
-    assert latencies.failed == 0
+    assert latencies.failure_count == 0
     assert max(latencies.samples_ms) < 5000 * TIMEOUT_MULTIPLIER  # a job that was frozen for seconds would exceed this
     assert node.log("service").count("worker -9") >= 5
     assert node.hostd("exec", "service", "--", "echo", "here").stdout == "here\n"

@@ -33,19 +33,19 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[LabNode]:
+def module_node() -> Iterator[LabNode]:
     with up_node() as node:
         yield node
 
 
 @pytest.fixture
-def node(machine: LabNode) -> Iterator[LabNode]:
+def node(module_node: LabNode) -> Iterator[LabNode]:
     """Yield the module's node, and stop its jobs after the test."""
-    yield machine
-    for job in machine.jobs(active=""):
-        machine.stop(job.spec.id)
-    assert machine.jobs(active="") == []
-    wait_until("the files of ended jobs are deleted", lambda: not list((machine.state_dir / "jobs").iterdir()))
+    yield module_node
+    for job in module_node.jobs(active=""):
+        module_node.stop(job.spec.id)
+    assert module_node.jobs(active="") == []
+    wait_until("the files of ended jobs are deleted", lambda: not list((module_node.state_dir / "jobs").iterdir()))
 
 
 @pytest.fixture
@@ -124,9 +124,9 @@ def test_job_can_be_stopped_during_a_stalled_layer_download(node: LabNode) -> No
     )
     try:
         layer = LayerRef(digest="sha256:" + "1" * 64, size_bytes=1000, url=f"http://{node.host_ip}:8099/never")
-        node.start(msgspec.structs.replace(node.spec("unlayered", "/bin/true"), layers=(layer,)))
-        wait_until("the job is starting", lambda: node.job("unlayered").status == "starting")
-        assert node.stop("unlayered").status == "done"
+        node.start(msgspec.structs.replace(node.spec("stalled", "/bin/true"), layers=(layer,)))
+        wait_until("the job is starting", lambda: node.job("stalled").status == "starting")
+        assert node.stop("stalled").status == "done"
     finally:
         listener.kill()
         listener.wait()
@@ -134,16 +134,16 @@ def test_job_can_be_stopped_during_a_stalled_layer_download(node: LabNode) -> No
 
 def test_missing_layer_fails_the_job(node: LabNode) -> None:
     layer = LayerRef(digest="sha256:" + "2" * 64, size_bytes=1000)
-    node.start(msgspec.structs.replace(node.spec("nowhere", "/bin/true"), layers=(layer,)))
-    job = node.wait_ended("nowhere")
+    node.start(msgspec.structs.replace(node.spec("missing-layer", "/bin/true"), layers=(layer,)))
+    job = node.wait_ended("missing-layer")
     assert (job.status, job.error and job.error.code) == ("failed", "image_not_found")
 
 
 def test_memory_limit_kills_the_job_and_logs_the_reason(node: LabNode) -> None:
-    node.start(node.spec("hungry", "/bin/sh", "-c", "x=a; while :; do x=$x$x; done"))
-    job = node.wait_ended("hungry")
+    node.start(node.spec("memory-hog", "/bin/sh", "-c", "x=a; while :; do x=$x$x; done"))
+    job = node.wait_ended("memory-hog")
     assert job.status == "crashed"
-    assert any("memory limit of 256 MiB" in line for line in node.log("hungry"))
+    assert any("memory limit of 256 MiB" in line for line in node.log("memory-hog"))
 
 
 def test_killed_job_is_detected(node: LabNode) -> None:
@@ -160,12 +160,14 @@ def running_job(node: LabNode, job_id: str) -> Job | None:
 
 def test_stop_sends_sigterm_and_kills_after_the_grace_period(node: LabNode) -> None:
     graceful_script = "trap 'echo bye; exit 0' TERM; echo ready; while :; do sleep 0.1; done"
-    node.start(node.spec("polite", "/bin/sh", "-c", graceful_script))
+    node.start(node.spec("graceful", "/bin/sh", "-c", graceful_script))
     ignoring_script = "trap '' TERM; echo ready; while :; do sleep 0.1; done"
-    node.start(node.spec("stubborn", "/bin/sh", "-c", ignoring_script, stop_grace_s=0.5))
-    wait_until("both jobs are ready", lambda: node.log("polite") == ["ready"] and node.log("stubborn") == ["ready"])
-    assert (node.stop("polite").status, node.log("polite")[-1]) == ("done", "bye")
-    job = node.stop("stubborn")
+    node.start(node.spec("ignores-term", "/bin/sh", "-c", ignoring_script, stop_grace_s=0.5))
+    wait_until(
+        "both jobs are ready", lambda: node.log("graceful") == ["ready"] and node.log("ignores-term") == ["ready"]
+    )
+    assert (node.stop("graceful").status, node.log("graceful")[-1]) == ("done", "bye")
+    job = node.stop("ignores-term")
     assert (job.status, job.exit_status) == ("done", 137)
 
 
@@ -238,18 +240,18 @@ def test_jobs_find_services_by_name(node: LabNode) -> None:
     node.start(node.web("named", service="hello"))
     port = node.wait_up("named").ports[0]
     script = f"import urllib.request as u; print(u.urlopen('http://hello.discoverd:{port}/').read().decode().strip())"
-    node.start(node.spec("asker", "/usr/bin/python3", "-c", script, image="system"))
-    assert node.wait_ended("asker").exit_status == 0, node.log("asker")
-    assert node.log("asker") == ["named"]
+    node.start(node.spec("resolver", "/usr/bin/python3", "-c", script, image="system"))
+    assert node.wait_ended("resolver").exit_status == 0, node.log("resolver")
+    assert node.log("resolver") == ["named"]
 
 
 def test_stop_waits_for_requests_in_flight(node: LabNode) -> None:
     script = (
         "import http.server, os, time\n"
-        "class H(http.server.BaseHTTPRequestHandler):\n"
+        "class SlowHandler(http.server.BaseHTTPRequestHandler):\n"
         "    def do_GET(self):\n"
         "        time.sleep(1.5); self.send_response(200); self.end_headers(); self.wfile.write(b'whole')\n"
-        "http.server.ThreadingHTTPServer(('', int(os.environ['PORT'])), H).serve_forever()\n"
+        "http.server.ThreadingHTTPServer(('', int(os.environ['PORT'])), SlowHandler).serve_forever()\n"
     )
     node.start(node.spec("slow", "/usr/bin/python3", "-c", script, image="system", ports=(Port(service="slow"),)))
     port = node.wait_up("slow").ports[0]
@@ -269,19 +271,19 @@ def _has_connection(pid: int, port: int) -> bool:
 
 
 async def attach_and_read(
-    client: HostClient, job_id: str, *frames: attach_frames.Frame, has_logs: bool = False
+    client: HostClient, job_id: str, *frames: attach_frames.Frame, replay_log: bool = False
 ) -> tuple[bytes, attach_frames.Frame]:
     """Send `frames`, then read until the connection closes. Return the job's output and the last frame."""
-    output, last = b"", None
-    async with asyncio.timeout(20 * TIMEOUT_MULTIPLIER), client.attach(job_id, replay_log=has_logs) as websocket:
+    output, last_frame = b"", None
+    async with asyncio.timeout(20 * TIMEOUT_MULTIPLIER), client.attach(job_id, replay_log=replay_log) as websocket:
         for frame in frames:
             await websocket.send_bytes(attach_frames.encode(frame))
         async for frame in server.iter_frames(websocket):
             if isinstance(frame, attach_frames.Data):
                 output += frame.payload
-            last = frame
-    assert last is not None
-    return output, last
+            last_frame = frame
+    assert last_frame is not None
+    return output, last_frame
 
 
 async def test_attach_forwards_stdin_and_eof(node: LabNode, client: HostClient) -> None:
@@ -319,31 +321,32 @@ async def test_control_c_interrupts_a_program_with_a_terminal(node: LabNode, cli
 async def test_late_client_gets_the_log_first_and_every_byte_once(node: LabNode, client: HostClient) -> None:
     script = "i=0; while [ $i -lt 2000 ]; do echo line $i; i=$((i+1)); done; sleep 0.3; echo end"
     await client.start(node.spec("printer", "/bin/sh", "-c", script))
-    output, last = await attach_and_read(client, "printer", has_logs=True)
+    output, last_frame = await attach_and_read(client, "printer", replay_log=True)
     assert output.decode().splitlines() == [*(f"line {n}" for n in range(2000)), "end"]
-    assert last == attach_frames.Exit(0)
-    assert await attach_and_read(client, "printer", has_logs=True) == (output, last)  # also after the job has ended
+    assert last_frame == attach_frames.Exit(0)
+    # The output is the same after the job has ended.
+    assert await attach_and_read(client, "printer", replay_log=True) == (output, last_frame)
 
 
 async def test_job_starts_without_a_client_after_the_attach_timeout(node: LabNode, client: HostClient) -> None:
-    await client.start(node.spec("lonely", "/bin/echo", "alone", has_tty=True, attach_timeout_s=0.3))
-    assert (await client.wait("lonely", timeout_s=20 * TIMEOUT_MULTIPLIER)).exit_status == 0
-    assert node.log("lonely") == ["alone"]
+    await client.start(node.spec("unattached", "/bin/echo", "alone", has_tty=True, attach_timeout_s=0.3))
+    assert (await client.wait("unattached", timeout_s=20 * TIMEOUT_MULTIPLIER)).exit_status == 0
+    assert node.log("unattached") == ["alone"]
 
 
 async def test_job_that_waits_for_a_client_can_be_stopped(node: LabNode, client: HostClient) -> None:
-    await client.start(node.spec("unborn", "/bin/echo", "never", has_stdin=True))
-    wait_until("the job is waiting for a client", lambda: node.job("unborn").pid)
-    job = await client.stop("unborn", wait=True)
+    await client.start(node.spec("unstarted", "/bin/echo", "never", has_stdin=True))
+    wait_until("the job is waiting for a client", lambda: node.job("unstarted").pid)
+    job = await client.stop("unstarted", wait=True)
     assert job.status == "done"
-    assert node.log("unborn") == []
+    assert node.log("unstarted") == []
 
 
 async def test_attached_client_receives_the_launch_error(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("never", "nosuchprogram", has_tty=True))
-    _, last = await attach_and_read(client, "never")
-    assert isinstance(last, attach_frames.Error)
-    assert "nosuchprogram" in last.body.message
+    _, last_frame = await attach_and_read(client, "never")
+    assert isinstance(last_frame, attach_frames.Error)
+    assert "nosuchprogram" in last_frame.body.message
 
 
 async def test_attach_to_an_unknown_job_fails(client: HostClient) -> None:
@@ -376,20 +379,20 @@ async def test_event_stream_reports_the_whole_lifecycle(node: LabNode, client: H
 
 
 async def test_merged_log_includes_jobs_that_start_later(node: LabNode, client: HostClient) -> None:
-    labels = {"app": "choir"}
-    await client.start(node.spec("choir-1", "/bin/sh", "-c", "echo first; sleep 600", labels=labels))
-    await client.start(node.spec("soloist", "/bin/echo", "other"))
+    labels = {"app": "merged"}
+    await client.start(node.spec("merged-1", "/bin/sh", "-c", "echo first; sleep 600", labels=labels))
+    await client.start(node.spec("unlabeled", "/bin/echo", "other"))
     lines: list[tuple[str, str]] = []
     async with asyncio.timeout(20 * TIMEOUT_MULTIPLIER):
         async for line in client.logs(labels, follow=True):
             lines.append((line.job_id, line.text))
             if len(lines) == 1:
-                await client.start(node.spec("choir-2", "/bin/echo", "second", labels=labels))
+                await client.start(node.spec("merged-2", "/bin/echo", "second", labels=labels))
             if len(lines) == 2:
                 break
-    assert lines == [("choir-1", "first"), ("choir-2", "second")]
+    assert lines == [("merged-1", "first"), ("merged-2", "second")]
     assert [line.text async for line in client.logs(labels, lines=1)] == ["second"]
-    assert [line.text async for line in client.log("choir-1", lines=5)] == ["first"]
+    assert [line.text async for line in client.log("merged-1", lines=5)] == ["first"]
 
 
 # API errors
@@ -434,7 +437,7 @@ def test_api_serves_its_openapi_document(node: LabNode) -> None:
 def test_jobs_and_their_output_survive_a_killed_hostd(node: LabNode) -> None:
     node.start(node.web("survivor", service="survivor"))
     job = node.wait_up("survivor")
-    counter_script = "i=0; while [ $i -lt 40 ]; do echo tick $i; i=$((i+1)); sleep 0.1; done; exit 5"
+    counter_script = "i=0; while [ $i -lt 40 ]; do echo count $i; i=$((i+1)); sleep 0.1; done; exit 5"
     node.start(node.spec("counter", "/bin/sh", "-c", counter_script))
     node.start(node.spec("brief", "/bin/sh", "-c", "sleep 1; echo offline; exit 6"))
     wait_until("both jobs are running", lambda: running_job(node, "counter") and running_job(node, "brief"))
@@ -449,7 +452,7 @@ def test_jobs_and_their_output_survive_a_killed_hostd(node: LabNode) -> None:
     assert node.wait_ended("brief").exit_status == 6
     assert node.log("brief") == ["offline", "hostd: ended with exit status 6"]
     assert node.wait_ended("counter").exit_status == 5
-    assert node.log("counter")[:40] == [f"tick {n}" for n in range(40)]
+    assert node.log("counter")[:40] == [f"count {n}" for n in range(40)]
     assert node.status().features["discovery"] == old_status.features["discovery"]
 
 
@@ -482,15 +485,15 @@ def test_hostd_can_be_killed_at_any_moment_of_a_launch(node: LabNode, delay_s: f
 
 
 def test_new_daemon_adopts_the_jobs_of_a_stopped_one(node: LabNode) -> None:
-    node.start(node.spec("calm", "/bin/sleep", "600"))
-    pid = wait_until("the job is running", lambda: running_job(node, "calm")).pid
+    node.start(node.spec("adopted", "/bin/sleep", "600"))
+    pid = wait_until("the job is running", lambda: running_job(node, "adopted")).pid
     daemon_pid = node.pid
     os.kill(daemon_pid, signal.SIGTERM)
     wait_until("hostd has exited", lambda: not (node.run_dir / "hostd.pid").exists())
     assert is_alive(pid)
     node.up()
-    assert node.job("calm").pid == pid
-    assert node.stop("calm").status == "done"
+    assert node.job("adopted").pid == pid
+    assert node.stop("adopted").status == "done"
 
 
 def test_job_still_waits_for_its_client_after_a_daemon_restart(node: LabNode) -> None:
@@ -504,16 +507,16 @@ def test_job_still_waits_for_its_client_after_a_daemon_restart(node: LabNode) ->
 
 
 def test_job_with_restart_always_is_restarted_until_stopped(node: LabNode) -> None:
-    node.start(node.spec("phoenix", "/bin/sh", "-c", "exit 1", restart="always"))
+    node.start(node.spec("restarter", "/bin/sh", "-c", "exit 1", restart="always"))
     successors = wait_until(
-        "the job has restarted twice", lambda: [j for j in node.jobs() if j.spec.id.startswith("phoenix")][2:]
+        "the job has restarted twice", lambda: [j for j in node.jobs() if j.spec.id.startswith("restarter")][2:]
     )
-    assert all(job.spec.id.startswith("phoenix-") for job in successors)
+    assert all(job.spec.id.startswith("restarter-") for job in successors)
     for job in node.jobs():
-        if job.spec.id.startswith("phoenix"):
+        if job.spec.id.startswith("restarter"):
             node.stop(job.spec.id)
     wait_until(
-        "no successor is active", lambda: not [j for j in node.jobs(active="") if j.spec.id.startswith("phoenix")]
+        "no successor is active", lambda: not [j for j in node.jobs(active="") if j.spec.id.startswith("restarter")]
     )
 
 
@@ -532,38 +535,40 @@ def test_jobs_outlive_a_killed_spawner(node: LabNode) -> None:
     old_spawner = node.status().features["spawner"]
     discovery = node.status().features["discovery"]
     script = "for i in 1 2 3; do read line; echo got $line; echo err $i >&2; done; exit 9"
-    interactive_job = node.start(node.spec("talker", "/bin/sh", "-c", script, has_stdin=True, attach_timeout_s=0.1))
-    web = node.start(node.web("outliver", service="outliver"))
-    web = node.wait_up("outliver")
-    interactive_job = wait_until("the job is running", lambda: running_job(node, "talker"))
+    interactive_job = node.start(
+        node.spec("interactive", "/bin/sh", "-c", script, has_stdin=True, attach_timeout_s=0.1)
+    )
+    web = node.start(node.web("web-survivor", service="web-survivor"))
+    web = node.wait_up("web-survivor")
+    interactive_job = wait_until("the job is running", lambda: running_job(node, "interactive"))
     os.kill(int(old_spawner.removeprefix("pid ")), signal.SIGKILL)
     wait_until("the spawner has restarted", lambda: node.status().features["spawner"] != old_spawner)
     new_job = node.start(node.spec("fresh", "/bin/sh", "-c", "echo hi"))
     assert node.wait_ended("fresh").exit_status == 0
     assert new_job.spec.id == "fresh"
-    for job, name in ((interactive_job, "talker"), (web, "outliver")):
-        current = node.job(name)
-        assert (current.pid, current.status, current.is_up) == (job.pid, "running", True)
+    for job, name in ((interactive_job, "interactive"), (web, "web-survivor")):
+        current_job = node.job(name)
+        assert (current_job.pid, current_job.status, current_job.is_up) == (job.pid, "running", True)
     assert node.status().features["discovery"] == discovery
-    assert "outliver" in node.curl(f"http://{web.host_ip}:{web.ports[0]}/")
-    result = node.hostd("attach", "talker", stdin="a\nb\nc\n")
-    ended_job = node.wait_ended("talker")
+    assert "web-survivor" in node.curl(f"http://{web.host_ip}:{web.ports[0]}/")
+    result = node.hostd("attach", "interactive", stdin="a\nb\nc\n")
+    ended_job = node.wait_ended("interactive")
     if HAS_EXIT_INFO or ended_job.exit_status is not None:
         assert result.returncode == 9, result.stderr
         assert (ended_job.exit_status, ended_job.end_reason) == (9, "exited")
     else:
         assert ended_job.end_reason == "unknown"
-    assert sorted(node.log("talker"))[:6] == ["err 1", "err 2", "err 3", "got a", "got b", "got c"]
-    node.stop("outliver")
+    assert sorted(node.log("interactive"))[:6] == ["err 1", "err 2", "err 3", "got a", "got b", "got c"]
+    node.stop("web-survivor")
 
 
 def test_jobs_survive_when_hostd_and_the_spawner_are_both_killed(node: LabNode) -> None:
     script = "i=0; while [ ! -e /tmp/stop ]; do i=$((i+1)); echo line $i; sleep 0.05; done; exit 3"
-    node.start(node.spec("tally", "/bin/sh", "-c", script))
+    node.start(node.spec("line-counter", "/bin/sh", "-c", script))
     web = node.start(node.web("both", service="both"))
     web = node.wait_up("both")
-    counter = wait_until("the job is running", lambda: running_job(node, "tally"))
-    wait_until("the job has printed some lines", lambda: len(node.log("tally")) > 3)
+    counter = wait_until("the job is running", lambda: running_job(node, "line-counter"))
+    wait_until("the job has printed some lines", lambda: len(node.log("line-counter")) > 3)
     status = node.status()
     spawner_pid = int(status.features["spawner"].removeprefix("pid "))
     node.kill_daemon()
@@ -573,16 +578,16 @@ def test_jobs_survive_when_hostd_and_the_spawner_are_both_killed(node: LabNode) 
     wait_until(
         "hostd has adopted discovery", lambda: node.status().features["discovery"] == status.features["discovery"]
     )
-    for job, name in ((counter, "tally"), (web, "both")):
-        current = node.job(name)
-        assert (current.pid, current.status) == (job.pid, "running"), current
-    before = len(node.log("tally"))
-    wait_until("the job has printed more lines", lambda: len(node.log("tally")) > before + 3)
+    for job, name in ((counter, "line-counter"), (web, "both")):
+        current_job = node.job(name)
+        assert (current_job.pid, current_job.status) == (job.pid, "running"), current_job
+    line_count = len(node.log("line-counter"))
+    wait_until("the job has printed more lines", lambda: len(node.log("line-counter")) > line_count + 3)
     sh("nsenter", "-t", str(counter.pid), "-U", "-m", "-r", "-S", "0", "-G", "0", "touch", "/tmp/stop")
-    ended_job = node.wait_ended("tally")
+    ended_job = node.wait_ended("line-counter")
     assert ended_job.exit_status in (3, None)
     assert ended_job.end_reason == ("unknown" if ended_job.exit_status is None else "exited")
-    lines = [line for line in node.log("tally") if line.startswith("line ")]
+    lines = [line for line in node.log("line-counter") if line.startswith("line ")]
     assert lines == [f"line {number}" for number in range(1, len(lines) + 1)]
     assert "both" in node.curl(f"http://{web.host_ip}:{web.ports[0]}/")
     node.stop("both")
@@ -633,12 +638,14 @@ def test_down_waits_for_a_daemon_that_is_restarting() -> None:
         wait_until("the old daemon has exited", lambda: daemon_pid_of(supervisor_pid) != killed_pid)
         new_pid = wait_until("a new daemon has started", lambda: daemon_pid_of(supervisor_pid))
         os.kill(new_pid, signal.SIGSTOP)  # before it acquires its lock
-        down = subprocess.Popen(node.netns_command(sys.executable, "-m", "hostd.cli", "down"), env=node.environment())
+        down_process = subprocess.Popen(
+            node.netns_command(sys.executable, "-m", "hostd.cli", "down"), env=node.environment()
+        )
         wait_until("the supervisor has exited", lambda: not is_alive(supervisor_pid))
         with pytest.raises(subprocess.TimeoutExpired):
-            down.wait(1.0)
+            down_process.wait(1.0)
         os.kill(new_pid, signal.SIGCONT)
-        assert down.wait(60 * TIMEOUT_MULTIPLIER) == 0
+        assert down_process.wait(60 * TIMEOUT_MULTIPLIER) == 0
         wait_until("the daemon has exited", lambda: not is_alive(new_pid))
         assert snapshot(node) == before
 
@@ -693,8 +700,10 @@ def test_job_is_killed_and_restarted_after_its_start_timeout(node: LabNode) -> N
 
 def test_unhealthy_job_is_replaced_after_its_down_timeout(node: LabNode) -> None:
     check = HealthCheck(kind="http", interval_s=0.2, timeout_s=0.5, down_timeout_s=1)
-    serve = ("/bin/sh", "-c", "exec python3 -m http.server $PORT")
-    node.start(node.spec("hung", *serve, image="system", ports=(Port(service="hung", check=check),), restart="always"))
+    server_command = ("/bin/sh", "-c", "exec python3 -m http.server $PORT")
+    node.start(
+        node.spec("hung", *server_command, image="system", ports=(Port(service="hung", check=check),), restart="always")
+    )
     init_pid = node.wait_up("hung").pid
     os.kill(int(Path(f"/proc/{init_pid}/task/{init_pid}/children").read_text()), signal.SIGSTOP)
     job = node.wait_ended("hung")
@@ -709,15 +718,15 @@ def test_down_cleans_up_and_up_restarts_jobs_with_restart_always() -> None:
         before = snapshot(node)
         node.up()
         node.up()  # idempotent
-        node.start(node.spec("eternal", "/bin/sleep", "600", restart="always"))
+        node.start(node.spec("persistent", "/bin/sleep", "600", restart="always"))
         node.start(node.spec("once", "/bin/sleep", "600"))
-        wait_until("both jobs are running", lambda: running_job(node, "eternal") and running_job(node, "once"))
+        wait_until("both jobs are running", lambda: running_job(node, "persistent") and running_job(node, "once"))
         node.down()
         assert snapshot(node) == before
         node.down()  # idempotent
         node.up()
         (restarted_job,) = wait_until("the job is restarted", lambda: node.jobs(active=""))
-        assert restarted_job.spec.id.startswith("eternal-")
+        assert restarted_job.spec.id.startswith("persistent-")
         # `hostd down` also cleans up if the daemon is dead.
         wait_until("the job is running", lambda: running_job(node, restarted_job.spec.id))
         node.kill_daemon()

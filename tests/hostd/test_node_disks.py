@@ -127,14 +127,14 @@ def test_jobs_restart_and_hostd_survives_on_a_full_disk() -> None:
     with new_node(8, has_discovery=False) as node, small_state_disk(node):
         node.up()
         pid = node.pid
-        node.start(node.spec("phoenix", "/bin/sleep", "600", restart="always"))
-        wait_until("the job is running", lambda: node.job("phoenix").status == "running")
+        node.start(node.spec("restarter", "/bin/sleep", "600", restart="always"))
+        wait_until("the job is running", lambda: node.job("restarter").status == "running")
         with full_disk(node.state_dir):
-            for size in (100_000, 10_000, 1_000, 10):
-                start_until_refused(node, size)
-            node.client().request("POST", "/jobs/phoenix/signal", body=SignalRequest(number=signal.SIGKILL))
+            for env_bytes in (100_000, 10_000, 1_000, 10):
+                start_until_refused(node, env_bytes)
+            node.client().request("POST", "/jobs/restarter/signal", body=SignalRequest(number=signal.SIGKILL))
             wait_until(
-                "the job has a successor", lambda: [job for job in node.jobs() if job.spec.id.startswith("phoenix-")]
+                "the job has a successor", lambda: [job for job in node.jobs() if job.spec.id.startswith("restarter-")]
             )
         wait_until("the successor runs", lambda: [job for job in node.jobs(active="") if job.status == "running"])
         assert node.pid == pid
@@ -176,13 +176,13 @@ def start_until_refused(node: LabNode, env_bytes: int) -> None:
 @contextlib.contextmanager
 def small_state_disk(node: LabNode) -> Iterator[None]:
     """Move the state directory of a stopped node to a separate file system of 1 GiB."""
-    content = node.directory / "content"
-    node.state_dir.rename(content)
+    saved_state_dir = node.directory / "content"
+    node.state_dir.rename(saved_state_dir)
     node.state_dir.mkdir(mode=0o700)
     sh("mount", "-t", "tmpfs", "-o", "size=1g,mode=700", "none", str(node.state_dir))
     try:
-        sh("cp", "-a", f"{content}/.", str(node.state_dir))
-        shutil.rmtree(content)
+        sh("cp", "-a", f"{saved_state_dir}/.", str(node.state_dir))
+        shutil.rmtree(saved_state_dir)
         yield
     finally:
         node.hostd("down")  # `down` needs the state, which is lost with the mount
@@ -216,7 +216,7 @@ def test_exclusive_volume_stays_exclusive_across_a_daemon_restart(node: LabNode)
 
 
 def test_snapshot_of_a_volume_in_use_is_consistent(node: LabNode) -> None:
-    # The job updates two files in turn. In a copy that is not atomic, they can differ by more than one.
+    # The job updates two files alternately. In a copy that is not atomic, they can differ by more than one.
     script = "i=0; while :; do i=$((i+1)); echo $i > /data/a; echo $i > /data/b; [ $i = 50 ] && touch /data/on; done"
     node.start(node.spec("writer", "/bin/sh", "-c", script, volumes=(VolumeMount(name="pair", path="/data"),)))
     wait_until("the job is writing", lambda: (node.state_dir / "volumes/pair/on").exists())
@@ -225,8 +225,8 @@ def test_snapshot_of_a_volume_in_use_is_consistent(node: LabNode) -> None:
     result = node.hostd("volume", "snapshot", "--freeze", "pair", "one")
     assert result.returncode == 0, result.stderr
     assert "writer frozen" in result.stdout
-    copy = node.state_dir / "snapshots/pair/one/data"
-    first, second = ((copy / name).read_text() for name in ("a", "b"))
+    snapshot_dir = node.state_dir / "snapshots/pair/one/data"
+    first, second = ((snapshot_dir / name).read_text() for name in ("a", "b"))
     if first and second:  # a file may have been frozen between truncation and write
         assert int(first) - int(second) in (0, 1)
     before = (node.state_dir / "volumes/pair/b").read_text()
@@ -234,7 +234,7 @@ def test_snapshot_of_a_volume_in_use_is_consistent(node: LabNode) -> None:
     assert node.hostd("volume", "restore", "pair", "one").returncode == 75
     node.stop("writer")
     assert node.hostd("volume", "restore", "pair", "one").returncode == 0
-    assert (node.state_dir / "volumes/pair/a").read_bytes() == (copy / "a").read_bytes()
+    assert (node.state_dir / "volumes/pair/a").read_bytes() == (snapshot_dir / "a").read_bytes()
     assert "one" in node.hostd("volume", "snapshots", "pair").stdout
     assert node.hostd("volume", "remove-snapshot", "pair", "one").returncode == 0
     assert node.hostd("volume", "rm", "pair").returncode == 0
@@ -270,8 +270,10 @@ def test_full_volume_affects_no_other_job_and_stays_shared_across_a_daemon_resta
 
 def test_up_waits_for_a_dying_daemon_to_release_its_lock(node: LabNode) -> None:
     node.kill_daemon()
-    lock = str(node.state_dir / "hostd.lock")
-    with subprocess.Popen(["flock", lock, "sh", "-c", "echo held; sleep 3"], stdout=subprocess.PIPE) as lock_holder:
+    lock_path = str(node.state_dir / "hostd.lock")
+    with subprocess.Popen(
+        ["flock", lock_path, "sh", "-c", "echo held; sleep 3"], stdout=subprocess.PIPE
+    ) as lock_holder:
         assert lock_holder.stdout is not None
         assert lock_holder.stdout.readline() == b"held\n"
         node.up()

@@ -39,18 +39,18 @@ class FirewalledNode:
     """A node with two jobs, `one` and `two`. The first has the public port 55000."""
 
     def __init__(
-        self, step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+        self, step: NetworkStep, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
     ) -> None:
         self.step, self.spawner, self.external_network = step, spawner, external_network
 
     async def open(self) -> None:
         await self.step.prepare()
         await self.step.reconcile({})
-        one = await self.step.apply("one", (Port(is_public=True),), False)
-        two = await self.step.apply("two", (), False)
+        first_state = await self.step.apply("one", (Port(is_public=True),), False)
+        second_state = await self.step.apply("two", (), False)
         self.first_netns_fd, self.second_netns_fd = (
-            self.spawner.netns_of(one.netns_name),
-            self.spawner.netns_of(two.netns_name),
+            self.spawner.netns_of(first_state.netns_name),
+            self.spawner.netns_of(second_state.netns_name),
         )
 
     def failed_connections(self) -> list[str]:
@@ -63,24 +63,24 @@ class FirewalledNode:
         ):
             attempts: dict[str, Callable[[], socket.socket]] = {
                 "outside": lambda: topology.connect(
-                    topology.MEMBER, 8080, self.second_netns_fd, timeout_s=_CONNECT_TIMEOUT_S
+                    topology.MEMBER_IP, 8080, self.second_netns_fd, timeout_s=_CONNECT_TIMEOUT_S
                 ),
                 "job to job": lambda: topology.connect(
-                    topology.NODE, 55000, self.second_netns_fd, timeout_s=_CONNECT_TIMEOUT_S
+                    topology.NODE_IP, 55000, self.second_netns_fd, timeout_s=_CONNECT_TIMEOUT_S
                 ),
                 "DNS": lambda: topology.connect(gateway, 53, self.second_netns_fd, timeout_s=_CONNECT_TIMEOUT_S),
-                "from the host": lambda: topology.connect(topology.NODE, 55000, timeout_s=_CONNECT_TIMEOUT_S),
+                "from the host": lambda: topology.connect(topology.NODE_IP, 55000, timeout_s=_CONNECT_TIMEOUT_S),
                 "from outside": lambda: self.external_network.connect(
-                    topology.NODE, 55000, topology.NON_MEMBER, timeout_s=_CONNECT_TIMEOUT_S
+                    topology.NODE_IP, 55000, topology.NON_MEMBER_IP, timeout_s=_CONNECT_TIMEOUT_S
                 ),
             }
-            failed = []
+            failed_names = []
             for name, connect in attempts.items():
                 try:
                     connect().close()
                 except OSError:
-                    failed.append(name)
-            return failed
+                    failed_names.append(name)
+            return failed_names
 
 
 @asynccontextmanager
@@ -93,7 +93,7 @@ async def running_node(
     config = topology.config(
         directory, "testfw", bridge="tfw0", subnet=str(chosen_subnet), nat_backend=backend, netns_pool=0
     )
-    spawner = topology.FakeSpawner()
+    spawner = topology.InProcessSpawner()
     node = FirewalledNode(NetworkStep(config, cast(Any, spawner)), spawner, external_network)
     try:
         await node.open()
@@ -112,7 +112,12 @@ async def test_jobs_work_with_iptables_rules_of_other_tools(
     backend: str, variant: firewalls.Variant, external_network: topology.ExternalNetwork, tmp_path: Path
 ) -> None:
     async with running_node(backend, external_network, tmp_path) as node:
-        for rules in (firewalls.DOCKER, firewalls.UFW, firewalls.UFW_REJECT, firewalls.TAILSCALE):
+        for rules in (
+            firewalls.DOCKER_RULES,
+            firewalls.UFW_RULES,
+            firewalls.UFW_REJECT_RULES,
+            firewalls.TAILSCALE_RULES,
+        ):
             firewalls.set_rules(rules, variant)
             await node.step.prepare()  # simulates the periodic repair
             assert node.failed_connections() == [], rules
@@ -126,7 +131,7 @@ async def test_jobs_work_with_iptables_rules_of_other_tools(
 async def test_operator_rules_that_mention_the_bridge_take_precedence(
     external_network: topology.ExternalNetwork, tmp_path: Path
 ) -> None:
-    firewalls.set_rules(firewalls.DOCKER)
+    firewalls.set_rules(firewalls.DOCKER_RULES)
     async with running_node("nft", external_network, tmp_path) as node:
         assert node.failed_connections() == []
         run_shell("iptables-nft -I FORWARD -i tfw0 -p tcp --dport 443 -j ACCEPT")
@@ -134,7 +139,7 @@ async def test_operator_rules_that_mention_the_bridge_take_precedence(
         assert node.failed_connections() == ["outside", "job to job", "from outside"]
 
 
-@pytest.mark.parametrize("rules", ["NFTABLES_CONF", "FIREWALLD"])
+@pytest.mark.parametrize("rules", ["NFTABLES_CONF", "FIREWALLD_RULES"])
 async def test_blocking_nftables_table_is_reported_with_a_fix(
     backend: str, rules: str, external_network: topology.ExternalNetwork, tmp_path: Path
 ) -> None:
@@ -142,7 +147,7 @@ async def test_blocking_nftables_table_is_reported_with_a_fix(
     async with running_node(backend, external_network, tmp_path) as node:
         assert "DNS" in node.failed_connections()
         (problem,) = await node.step.find_problems()
-        if rules == "FIREWALLD":
+        if rules == "FIREWALLD_RULES":
             assert problem.endswith(
                 "firewall-cmd --permanent --zone=trusted --add-interface=tfw0 && firewall-cmd --reload"
             )
@@ -152,15 +157,15 @@ async def test_blocking_nftables_table_is_reported_with_a_fix(
         assert await node.step.find_problems() == ()
 
 
-@pytest.mark.parametrize("rules", ["UFW", "NFTABLES_CONF", "FIREWALLD"])
+@pytest.mark.parametrize("rules", ["UFW_RULES", "NFTABLES_CONF", "FIREWALLD_RULES"])
 async def test_blocked_host_ports_are_reported_with_a_fix(
     rules: str, external_network: topology.ExternalNetwork, tmp_path: Path
 ) -> None:
     firewalls.set_rules(getattr(firewalls, rules))
     fixes = {
-        "UFW": "ufw allow 80,443/tcp",
+        "UFW_RULES": "ufw allow 80,443/tcp",
         "NFTABLES_CONF": "nft 'insert rule inet filter input tcp dport { 443 } accept'",
-        "FIREWALLD": "firewall-cmd --permanent --add-port=80/tcp --add-port=443/tcp && firewall-cmd --reload",
+        "FIREWALLD_RULES": "firewall-cmd --permanent --add-port=80/tcp --add-port=443/tcp && firewall-cmd --reload",
     }
     async with running_node("nft", external_network, tmp_path) as node:
         await node.step.apply("router", (Port(number=80, is_public=True), Port(number=443, is_public=True)), True)

@@ -27,7 +27,7 @@ pytestmark = [
     pytest.mark.needs_root,
     pytest.mark.skipif(bool(MISSING_TOOLS), reason=f"needs {', '.join(MISSING_TOOLS)}"),
 ]
-# some machines do not allow podman's higher defaults
+# some hosts do not allow podman's higher defaults
 ULIMITS = ("--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1000:1000")
 IMAGE_PROGRAMS = ("cat", "env", "id", "ls", "sort", "stat")
 INSPECT_SCRIPT = b"""
@@ -40,7 +40,7 @@ IGNORED_VARIABLES = re.compile(r"(HOSTNAME|container|TERM|[a-zA-Z_]*proxy|[A-Z_]
 
 
 def base_rootfs() -> bytes:
-    """Return a minimal root file system as a tar, with this machine's programs, a user, and the files to inspect."""
+    """Return a minimal root file system as a tar, with this host's programs, a user, and the files to inspect."""
     members = [directory(name) for name in ("bin", "data", "opt", "opt/old", "srv")]
     programs = {"/bin/sh": "bin/sh"} | {str(shutil.which(tool)): f"bin/{tool}" for tool in IMAGE_PROGRAMS}
     for program in list(programs):
@@ -138,7 +138,7 @@ def umoci(factory: ImageFactory) -> str:
     return f"oci:{layout_dir}:one"
 
 
-def skopeo_twice(factory: ImageFactory) -> str:
+def skopeo_overwritten_tag(factory: ImageFactory) -> str:
     old_reference = factory.write_layout(tar_of(file("newest", b"old\n")))
     reference = f"oci:{factory.path}/twice:latest"
     sh("skopeo", "copy", "-q", old_reference, reference)
@@ -158,14 +158,14 @@ def ko(factory: ImageFactory) -> str:
 
 def buildpacks(factory: ImageFactory) -> str:
     """Imitate Cloud Native Buildpacks: a launcher, layers that share directories, and a repeated empty layer."""
-    empty = tar_of()
+    empty_layer = tar_of()
     launcher = tar_of(
         directory("/cnb/lifecycle"), file("/cnb/lifecycle/launcher", b'#!/bin/sh\nexec "$@"\n', mode=0o755)
     )
     app = tar_of(directory("/data", uid=1001), file("/data/procfile", b"web", uid=1001), link("/w", "/data"))
     config = {"Entrypoint": ["/cnb/lifecycle/launcher"], "Cmd": ["sh", "/inspect"], "User": "1001:1002"}
     return factory.write_layout(
-        empty, launcher, empty, app, empty, **config, Env=["CNB_APP_DIR=/data"], WorkingDir="/data"
+        empty_layer, launcher, empty_layer, app, empty_layer, **config, Env=["CNB_APP_DIR=/data"], WorkingDir="/data"
     )
 
 
@@ -194,7 +194,7 @@ BUILDERS: list[Callable[[ImageFactory], str]] = [
     docker_save,
     buildah,
     umoci,
-    skopeo_twice,
+    skopeo_overwritten_tag,
     ko,
     buildpacks,
     debian_tree,
@@ -204,7 +204,7 @@ BUILDERS: list[Callable[[ImageFactory], str]] = [
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[LabNode]:
+def lab_node() -> Iterator[LabNode]:
     with node(8, has_discovery=False) as test_node:
         test_node.up()
         yield test_node
@@ -231,15 +231,17 @@ def comparable_lines(output: str) -> list[str]:
 
 @pytest.mark.parametrize("build", BUILDERS, ids=lambda build: build.__name__)
 def test_image_runs_as_under_podman(
-    machine: LabNode, factory: ImageFactory, build: Callable[[ImageFactory], str]
+    lab_node: LabNode, factory: ImageFactory, build: Callable[[ImageFactory], str]
 ) -> None:
     reference = build(factory)
     image = factory.podman("pull", "-q", reference).splitlines()[-1]
     podman_result = factory.run_podman("run", "--rm", "--network", "host", *ULIMITS, image)
     name = build.__name__.replace("_", "-")
-    result = machine.hostd("image", "import", re.sub(r"^[a-z-]+:|(?<=/twice|/umoci):.*", "", reference), "--name", name)
+    result = lab_node.hostd(
+        "image", "import", re.sub(r"^[a-z-]+:|(?<=/twice|/umoci):.*", "", reference), "--name", name
+    )
     assert result.returncode == 0, result.stderr
-    hostd_result = machine.hostd("run", "--image", name)
+    hostd_result = lab_node.hostd("run", "--image", name)
     assert podman_result.returncode == 7, podman_result
     assert comparable_lines(hostd_result.stdout) == comparable_lines(podman_result.stdout), hostd_result.stderr
     assert hostd_result.returncode == podman_result.returncode, hostd_result.stderr

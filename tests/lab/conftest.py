@@ -14,7 +14,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import host_state, sh
 
-DEPLOY_HELLO = """
+DEPLOY_HELLO_SCRIPT = """
 set -e
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
@@ -29,7 +29,7 @@ flynn create hello
 git push flynn main
 flynn scale web=2
 """
-DEPLOY_PAGE = """
+DEPLOY_PAGE_SCRIPT = """
 set -e
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
 cp -r "$1" page
@@ -67,7 +67,7 @@ def lab() -> Iterator[Lab]:
 def node(lab: Lab) -> Machine:
     """A one-node cluster that runs the app `hello`."""
     machine = lab.add_node()
-    machine.run("bash", "-c", DEPLOY_HELLO)
+    machine.run("bash", "-c", DEPLOY_HELLO_SCRIPT)
     return machine
 
 
@@ -78,21 +78,21 @@ def monitor(lab: Lab, node: Machine) -> Iterator[SingletonMonitor]:
         lab.add_node()
     monitor = SingletonMonitor(f"198.18.{lab.number}.1")
     with monitor.listening():
-        node.run("bash", "-c", DEPLOY_PAGE, "bash", str(Path(__file__).with_name("page")), monitor.address)
+        node.run("bash", "-c", DEPLOY_PAGE_SCRIPT, "bash", str(Path(__file__).with_name("page")), monitor.address)
         yield monitor
 
 
 def job_nodes(machine: Machine) -> tuple[list[str], list[str]]:
-    """Return the nodes of the running `web` jobs and `clock` jobs of `page`, as reported by this machine."""
+    """Return the nodes of the running `web` jobs and `clock` jobs of `page`, as reported by this node."""
     jobs = json.loads(machine.run("flynn", "-a", "page", "ps", "--json", timeout_s=30))
     up_jobs = sorted((job["type"], job["host_id"]) for job in jobs if job["state"] == "up")
     return [node for type, node in up_jobs if type == "web"], [node for type, node in up_jobs if type == "clock"]
 
 
 def has_full_formation(machine: Machine, excluded_nodes: Collection[str] = ()) -> bool:
-    """Return whether `page` has its full formation, with no job on the nodes in `without`."""
-    web, clock = job_nodes(machine)
-    return (len(web), len(clock)) == (3, 1) and not {*web, *clock} & {*excluded_nodes}
+    """Return whether `page` has its full formation, with no job on the nodes in `excluded_nodes`."""
+    web_nodes, clock_nodes = job_nodes(machine)
+    return (len(web_nodes), len(clock_nodes)) == (3, 1) and not {*web_nodes, *clock_nodes} & {*excluded_nodes}
 
 
 def is_serving(machine: Machine) -> bool:

@@ -48,16 +48,16 @@ def http_load(
                 if failure or not keep_alive:
                     connection.close()
 
-    with _threads([lambda address=address: send_requests(address) for address in addresses], stop):  # type: ignore[misc]
+    with _running_threads([lambda address=address: send_requests(address) for address in addresses], stop):  # type: ignore[misc]
         yield results
 
 
 class SingletonMonitor:
-    """Records where and when a singleton ran, from UDP ticks sent over a link that is never cut."""
+    """Records where and when a singleton ran, from UDP heartbeats sent over a link that is never cut."""
 
     def __init__(self, address: str) -> None:
         self.lifetimes: dict[bytes, tuple[str, float, float]] = {}
-        """The node and the times of the first and last tick, for each process."""
+        """The node and the times of the first and last heartbeat, for each process."""
         self._ignored_until_s: dict[str, float] = {}
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind((address, 0))
@@ -71,21 +71,21 @@ class SingletonMonitor:
         def listen() -> None:
             while not stop.is_set():
                 with suppress(TimeoutError):
-                    process, (node, _) = self._socket.recvfrom(16)
-                    now = time.monotonic()
-                    if now >= self._ignored_until_s.get(node, 0):
-                        self.lifetimes[process] = (node, self.lifetimes.get(process, ("", now))[1], now)
+                    process_id, (node, _) = self._socket.recvfrom(16)
+                    now_s = time.monotonic()
+                    if now_s >= self._ignored_until_s.get(node, 0):
+                        self.lifetimes[process_id] = (node, self.lifetimes.get(process_id, ("", now_s))[1], now_s)
 
-        with self._socket, _threads([listen], stop):
+        with self._socket, _running_threads([listen], stop):
             yield
 
     def ignore(self, address: str, duration_s: float) -> None:
-        """Discard the ticks of one node for `duration_s`."""
+        """Discard the heartbeats of one node for `duration_s`."""
         self._ignored_until_s[address] = time.monotonic() + duration_s
 
     def is_silent(self) -> bool:
-        """Return whether no tick has arrived for a second."""
-        return time.monotonic() - max(last for _, _, last in self.lifetimes.values()) > 1
+        """Return whether no heartbeat has arrived for a second."""
+        return time.monotonic() - max(last_s for _, _, last_s in self.lifetimes.values()) > 1
 
     def overlaps(self) -> list[str]:
         """Describe each period in which two processes ran at once."""
@@ -94,7 +94,7 @@ class SingletonMonitor:
 
 
 @contextmanager
-def _threads(targets: Sequence[Callable[[], None]], stop: threading.Event) -> Iterator[None]:
+def _running_threads(targets: Sequence[Callable[[], None]], stop: threading.Event) -> Iterator[None]:
     threads = [threading.Thread(target=target) for target in targets]
     for thread in threads:
         thread.start()

@@ -3,11 +3,13 @@
 Clients request pages and append to a journal on a volume, while an operator sets variables, scales, deploys and pushes.
 Each round injects one of `FAULTS`, at a random moment or in the middle of one of those commands. A round passes if:
 
-- `hostd doctor` on an unaffected node names the fault while it lasts.
-- Within `RECOVERY_TIMEOUT_S` after the fault ends, without operator action, every node is healthy and serves the page,
-  every formation is as requested, and no job resources have leaked.
-- No acknowledged command or journal line is lost, every response came from the requested app, and two singleton
-  processes never ran at once.
+- `hostd doctor` on an unaffected node reports the fault while it lasts.
+- Every node is healthy and serves the page within `RECOVERY_TIMEOUT_S` after the fault ends, without operator action.
+- Every formation is as requested by then.
+- No job resources have leaked.
+- No acknowledged command or journal line is lost.
+- Every response came from the requested app.
+- Two singleton processes never ran at once.
 
 Sometimes a node never returns from a power cut. The other nodes must recover without it, and the journal must wait if
 its volume was on that node. In the next round a fresh machine joins, and the power is cut during the join.
@@ -37,11 +39,11 @@ from typing import Any
 from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from hostd.types import Job
-from tests.discovery.crash.checkers.history import Observation, Operation
+from tests.discovery.crash.checkers.history import ClientOperation, Observation
 from tests.discovery.crash.checkers.linearizable import check
-from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
+from tests.discovery.etcd.cluster import TlsEtcdCluster, etcd_cluster
 from tests.lab.observers import SingletonMonitor
-from tests.lab.test_etcd import set_store
+from tests.lab.test_etcd import configure_etcd_store
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -96,10 +98,10 @@ class ExpectedValue:
         return value == self.acknowledged or value in self.pending
 
 
-class Workload:
+class ClusterWorkload:
     """Client and operator threads that run during the faults, and the history that they record."""
 
-    def __init__(self, lab: Lab, seed: int, etcd: EtcdCluster | None) -> None:
+    def __init__(self, lab: Lab, seed: int, etcd: TlsEtcdCluster | None) -> None:
         self.lab = lab
         self.rng = random.Random(seed)
         self.stop = threading.Event()
@@ -107,8 +109,8 @@ class Workload:
         self.next_command, self.running_command = "", ""
         """The command that the operator must run next, and the one that is running."""
         self.numbers = itertools.count(1)
-        self.key = lab.directory / "key"
-        sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(self.key))
+        self.key_file = lab.directory / "key"
+        sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(self.key_file))
         self.joining_machine: Machine | None = None
         self.join_command = ""
         """The command that joins `joining_machine` to the cluster."""
@@ -121,7 +123,7 @@ class Workload:
         self.has_journal_volume = True
         self.journal: list[str] = []
         self.scale, self.version, self.pushed_version = ExpectedValue("3"), ExpectedValue("0"), ExpectedValue("0")
-        self.env_operations: list[Operation] = []
+        self.env_operations: list[ClientOperation] = []
         self.monitor = SingletonMonitor(f"198.18.{lab.number}.1")
         self.etcd = etcd
 
@@ -209,7 +211,7 @@ class Workload:
 
     def push_command(self, app: str, number: str, node: Machine) -> tuple[str, ...]:
         """Return the command that pushes the page to an app through one node."""
-        return "bash", "-c", PUSH_SCRIPT, "bash", self.key.read_text(), str(APP_DIR), number, node.address, app
+        return "bash", "-c", PUSH_SCRIPT, "bash", self.key_file.read_text(), str(APP_DIR), number, node.address, app
 
     def wait_until_mid_command(self, command: str, rng: random.Random) -> None:
         """Make the operator run this command, and return at a random moment while it runs."""
@@ -277,7 +279,7 @@ class Workload:
         if "is not set" in output:
             succeeded, observed = True, Observation(None)
         self.env_operations.append(
-            Operation(
+            ClientOperation(
                 client=0,
                 kind=kind,
                 key="NOTE",
@@ -297,13 +299,13 @@ class Workload:
         if self.misrouted_responses:
             count, example = len(self.misrouted_responses), self.misrouted_responses[0]
             yield f"{count} responses came from the wrong app, such as: {example}"
-        acknowledged = set(
-            self.journal if self.has_journal_volume else ()
-        )  # copy first, because the writer keeps running
+        # Copy the lines first, because the writer keeps running.
+        acknowledged_lines = set(self.journal if self.has_journal_volume else ())
         written_lines = self.fetch(self.nodes()[0], "journal", "/journal").split()
-        if missing := sorted(acknowledged - set(written_lines)):
-            yield f"the journal lacks {len(missing)} of {len(acknowledged)} lines, such as {missing[:3]}"
-        yield from (f"two instances of the singleton ran {overlap}" for overlap in self.monitor.overlaps())
+        if missing_lines := sorted(acknowledged_lines - set(written_lines)):
+            examples = missing_lines[:3]
+            yield f"the journal lacks {len(missing_lines)} of {len(acknowledged_lines)} lines, such as {examples}"
+        yield from (f"two singleton processes ran {overlap}" for overlap in self.monitor.overlaps())
 
 
 def try_command(machine: Machine, *args: str) -> tuple[bool, str]:
@@ -325,7 +327,7 @@ def serves_an_app(machine: Machine) -> bool:
     return False
 
 
-def findings_of(machine: Machine) -> list[dict[str, str]]:
+def doctor_findings(machine: Machine) -> list[dict[str, str]]:
     result = machine.try_run("hostd", "doctor", "--json", timeout_s=COMMAND_TIMEOUT_S)
     assert result.out, result.text
     assert "force-new-cluster" not in result.out
@@ -333,7 +335,7 @@ def findings_of(machine: Machine) -> list[dict[str, str]]:
     return findings
 
 
-def recovery_problems(workload: Workload) -> Iterator[str]:
+def recovery_problems(workload: ClusterWorkload) -> Iterator[str]:
     """Describe each recovery failure and leaked resource. The slow checks come last."""
     machines = workload.lab.machines()
     up_counts: Counter[str] = Counter()
@@ -363,7 +365,7 @@ def recovery_problems(workload: Workload) -> Iterator[str]:
             f"the page shows {version} and {pushed_version}, expected {workload.version} and {workload.pushed_version}"
         )
     for machine in machines:
-        for finding in findings_of(machine):
+        for finding in doctor_findings(machine):
             is_expected = finding["node"] == workload.lost_node or (
                 finding["app"] == "journal" and not workload.has_journal_volume
             )
@@ -375,7 +377,7 @@ def belongs_to(app: str, job: Job) -> bool:
     return job.spec.labels.get("app_name") == app
 
 
-def choose_victims(workload: Workload, rng: random.Random, target: str) -> list[Machine]:
+def choose_victims(workload: ClusterWorkload, rng: random.Random, target: str) -> list[Machine]:
     """Choose the machines to inject the fault into. At least one of them is a node."""
     machines, nodes = workload.lab.machines(), workload.nodes()
     match target:
@@ -390,7 +392,7 @@ def choose_victims(workload: Workload, rng: random.Random, target: str) -> list[
         case "the store's leader":
             leader = nodes[0].request("discovery/discovery.sock", "/status", StoreStatus).leader_id
             return [node for node in nodes if node.name == leader]
-        case "the controller":
+        case "the controller leader":
             request = {"key": base64.b64encode(b"/controller/leader").decode()}
             response = nodes[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request)
             leader_job = base64.b64decode(response["kvs"][0]["value"]).decode()
@@ -399,7 +401,7 @@ def choose_victims(workload: Workload, rng: random.Random, target: str) -> list[
 
 
 @dataclass(frozen=True)
-class Round:
+class FaultRound:
     """The parameters of a round: the fault, its target, the concurrent command, and whether a node is lost."""
 
     fault: str
@@ -412,26 +414,26 @@ class Round:
         return f"{self.fault} ({self.target}){during}" + ", with one node lost permanently" * self.loses_node
 
 
-def random_round(rng: random.Random, workload: Workload, faults: Sequence[str]) -> Round:
+def random_round(rng: random.Random, workload: ClusterWorkload, faults: Sequence[str]) -> FaultRound:
     """Choose the next round."""
-    target = rng.choice(("one", "the store's leader", "the controller", "two", "all"))
+    target = rng.choice(("one", "the store's leader", "the controller leader", "two", "all"))
     if workload.lost_node:
-        return Round("power", target, "join")
+        return FaultRound("power", target, "join")
     concurrent_command = rng.choice(("", "scale", "deploy", "push"))
     can_lose_node = len(workload.nodes()) > 2 and workload.is_every_blob_replicated()
     fault = rng.choices(faults, [3 if name == "power" else 1 for name in faults])[0]
     if fault == "power" or (fault == "rebuild" and not can_lose_node):
-        return Round("power", target, concurrent_command, can_lose_node and rng.random() < NODE_LOSS_PROBABILITY)
-    return Round(fault, "one" if target in ("two", "all") else target, concurrent_command)
+        return FaultRound("power", target, concurrent_command, can_lose_node and rng.random() < NODE_LOSS_PROBABILITY)
+    return FaultRound(fault, "one" if target in ("two", "all") else target, concurrent_command)
 
 
-def expect_diagnosis(workload: Workload, victims: Sequence[Machine], kinds: Collection[str]) -> None:
+def expect_diagnosis(workload: ClusterWorkload, victims: Sequence[Machine], kinds: Collection[str]) -> None:
     """Wait until doctor, on a node that is not a victim, reports one of these kinds for every victim."""
     observer = next(node for node in workload.nodes() if node not in victims)
     names = {victim.name for victim in victims if victim != workload.joining_machine}
 
     def are_victims_reported() -> bool:
-        findings = findings_of(observer)
+        findings = doctor_findings(observer)
         assert names <= {finding["node"] for finding in findings if finding["kind"] in kinds}, findings
         return True
 
@@ -441,7 +443,9 @@ def expect_diagnosis(workload: Workload, victims: Sequence[Machine], kinds: Coll
 
 
 @contextmanager
-def power_cut(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def power_cut(
+    workload: ClusterWorkload, rng: random.Random, round: FaultRound, victims: list[Machine]
+) -> Iterator[None]:
     journal_nodes = workload.journal_nodes()
     cut_power(victims)
     stopped_machines = rng.sample(victims, len(victims))
@@ -460,7 +464,7 @@ def power_cut(workload: Workload, rng: random.Random, round: Round, victims: lis
 
 
 @contextmanager
-def freeze(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def freeze(workload: ClusterWorkload, rng: random.Random, round: FaultRound, victims: list[Machine]) -> Iterator[None]:
     victims[0].freeze()
     expect_diagnosis(workload, victims, UNREACHABLE_KINDS)
     time.sleep(rng.choice((0, 12)))  # shorter or longer than a lease
@@ -471,7 +475,9 @@ def freeze(workload: Workload, rng: random.Random, round: Round, victims: list[M
 
 
 @contextmanager
-def full_disk(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def full_disk(
+    workload: ClusterWorkload, rng: random.Random, round: FaultRound, victims: list[Machine]
+) -> Iterator[None]:
     victims[0].fill_disk()
     expect_diagnosis(workload, victims, ("disk",))
     yield
@@ -479,7 +485,9 @@ def full_disk(workload: Workload, rng: random.Random, round: Round, victims: lis
 
 
 @contextmanager
-def wrong_clock(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def wrong_clock(
+    workload: ClusterWorkload, rng: random.Random, round: FaultRound, victims: list[Machine]
+) -> Iterator[None]:
     victims[0].set_clock_offset(rng.choice(CLOCK_OFFSETS_S))
     expect_diagnosis(workload, victims, ("clock",))
     yield
@@ -487,7 +495,9 @@ def wrong_clock(workload: Workload, rng: random.Random, round: Round, victims: l
 
 
 @contextmanager
-def store_cut(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def store_cut(
+    workload: ClusterWorkload, rng: random.Random, round: FaultRound, victims: list[Machine]
+) -> Iterator[None]:
     """Cut a node off from the store, so that its router's table is stale while another node reassigns its ports."""
     workload.lab.cut_store(victims[0].name)
     expect_diagnosis(workload, victims, ("store",))
@@ -500,7 +510,7 @@ def store_cut(workload: Workload, rng: random.Random, round: Round, victims: lis
 
 
 @contextmanager
-def rebuild(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def rebuild(workload: ClusterWorkload, rng: random.Random, round: FaultRound, victims: list[Machine]) -> Iterator[None]:
     """Replace a node with an empty machine of the same name, including the operator's steps to join it."""
     journal_nodes = workload.journal_nodes()
     cut_power(victims)
@@ -511,7 +521,9 @@ def rebuild(workload: Workload, rng: random.Random, round: Round, victims: list[
 
 
 @contextmanager
-def new_address(workload: Workload, rng: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+def new_address(
+    workload: ClusterWorkload, rng: random.Random, round: FaultRound, victims: list[Machine]
+) -> Iterator[None]:
     cut_power(victims)
     expect_diagnosis(workload, victims, UNREACHABLE_KINDS)
     yield
@@ -539,12 +551,12 @@ class RecoveryTimes:
 
     def __str__(self) -> str:
         return "; ".join(
-            f"{name}: median {statistics.median(times):.1f} s, worst {max(times):.1f} s"
-            for name, times in (("first good response", self.first_response_s), ("full recovery", self.recovery_s))
+            f"{name}: median {statistics.median(times_s):.1f} s, worst {max(times_s):.1f} s"
+            for name, times_s in (("first good response", self.first_response_s), ("full recovery", self.recovery_s))
         )
 
 
-def recover(workload: Workload, deadline_s: float) -> tuple[list[str], str]:
+def recover(workload: ClusterWorkload, deadline_s: float) -> tuple[list[str], str]:
     """Wait for full recovery. Return the problems that remain at the deadline, and the last problem to clear."""
     problems, last_problem = ["nothing"], ""
     while problems and time.monotonic() < deadline_s:
@@ -558,7 +570,7 @@ def recover(workload: Workload, deadline_s: float) -> tuple[list[str], str]:
     return problems, last_problem
 
 
-def run_round(workload: Workload, rng: random.Random, round: Round, times: RecoveryTimes) -> list[str]:
+def run_round(workload: ClusterWorkload, rng: random.Random, round: FaultRound, times: RecoveryTimes) -> list[str]:
     """Run one round, and return the problems that remain after it."""
     print(round, end=": ", flush=True)
     if round.concurrent_command == "join":
@@ -593,15 +605,15 @@ def run_round(workload: Workload, rng: random.Random, round: Round, times: Recov
         return problems or list(workload.violations())
 
 
-def create_cluster(workload: Workload, node_count: int) -> None:
+def create_cluster(workload: ClusterWorkload, node_count: int) -> None:
     """Create the cluster and deploy the apps."""
     if workload.etcd:
-        set_store(workload.lab.add(), workload.etcd)
+        configure_etcd_store(workload.lab.add(), workload.etcd)
         workload.lab["a"].run("make", "up", cwd=str(ROOT))
     while len(nodes := workload.lab.machines()) < node_count:
         workload.lab.add_node()
     nodes[0].run(
-        "bash", "-c", SETUP_SCRIPT, "bash", workload.key.with_suffix(".pub").read_text(), workload.monitor.address
+        "bash", "-c", SETUP_SCRIPT, "bash", workload.key_file.with_suffix(".pub").read_text(), workload.monitor.address
     )
     for app in ("page", "journal", "other"):
         nodes[0].run(*workload.push_command(app, "0", nodes[0]))
@@ -612,15 +624,15 @@ def create_cluster(workload: Workload, node_count: int) -> None:
 
 def run(
     lab: Lab,
-    rounds: Iterable[Round | None],
+    rounds: Iterable[FaultRound | None],
     *,
     seed: int,
     node_count: int,
-    etcd: EtcdCluster | None = None,
+    etcd: TlsEtcdCluster | None = None,
     faults: Sequence[str] = (*FAULTS,),
 ) -> list[str]:
     """Create a cluster and run the rounds until one fails. `None` is a random round. Return the problems found."""
-    rng, times, workload = random.Random(seed), RecoveryTimes(), Workload(lab, seed, etcd)
+    rng, times, workload = random.Random(seed), RecoveryTimes(), ClusterWorkload(lab, seed, etcd)
     create_cluster(workload, node_count)
     with workload.running():
         with workload.operator_lock:

@@ -31,7 +31,7 @@ web = msgspec.structs.replace(current.processes["web"], volumes=(volume,))
 new = NewRelease(artifact_ids=current.artifact_ids, processes={"web": web})
 deploy(session, session.request("POST", session.app_path("releases"), Release, new))
 """
-INTERRUPTED_RESTORE = """
+INTERRUPTED_RESTORE_SCRIPT = """
 hostd restore "$1" >log 2>&1 &
 renice -n -19 $$ >/dev/null # otherwise a busy machine sends the signal after the restore has finished
 until grep -q "$2" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
@@ -47,10 +47,10 @@ GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=yes' git push flynn main
 
 
 def run_in_app(machine: Machine, script: str) -> str:
-    """Run a script in a job of the app, on the machine that has its volume."""
+    """Run a script in a job of the app, on the node that has its volume."""
     jobs = json.loads(machine.run("hostd", "ps", "--json"))
-    job = next(job["spec"]["id"] for job in jobs if job["spec"]["id"].startswith("hello-web"))
-    return machine.run("hostd", "exec", job, "--", "sh", "-c", script)
+    job_id = next(job["spec"]["id"] for job in jobs if job["spec"]["id"].startswith("hello-web"))
+    return machine.run("hostd", "exec", job_id, "--", "sh", "-c", script)
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +86,7 @@ def test_fresh_node_restores_the_lost_cluster(lab: Lab, saved_files: Path) -> No
     assert (home / ".flynnrc").read_text() != (saved_files / ".flynnrc").read_text()
     # Interrupt the restore first while the platform is down, then while apps are partly restored.
     for trigger in ("run-app controller", "^Restored volume "):
-        new_node.run("bash", "-c", INTERRUPTED_RESTORE, "-", BACKUP_FILE, trigger)
+        new_node.run("bash", "-c", INTERRUPTED_RESTORE_SCRIPT, "-", BACKUP_FILE, trigger)
     new_node.run("hostd", "restore", BACKUP_FILE)
     assert (home / ".flynnrc").read_text() == (saved_files / ".flynnrc").read_text()
     wait_until("the app serves", lambda: is_serving(new_node), 60)
@@ -104,11 +104,13 @@ def test_fresh_node_restores_the_lost_cluster(lab: Lab, saved_files: Path) -> No
 
 def test_plain_directory_volume_can_be_exported_and_imported(lab: Lab) -> None:
     machine = lab.machines()[0] if lab.machines() else lab.add_node()
-    run = ("hostd", "run", "--image", "base")
-    machine.run(*run, "-v", "one:/data", "--", "sh", "-c", "mkdir /data/x; echo hello >/data/x/y; chown 5:6 /data/x/y")
+    run_command = ("hostd", "run", "--image", "base")
+    machine.run(
+        *run_command, "-v", "one:/data", "--", "sh", "-c", "mkdir /data/x; echo hello >/data/x/y; chown 5:6 /data/x/y"
+    )
     url = "http://host/v1/volumes"
     curl = "curl -fsS --unix-socket /run/hostd/api/hostd.sock"
     machine.run("bash", "-c", f"set -o pipefail; {curl} -X POST {url}/one/content | {curl} -T - {url}/two/content")
-    output = machine.run(*run, "-v", "two:/data", "--", "sh", "-c", "cat /data/x/y; stat -c %u:%g /data/x/y")
+    output = machine.run(*run_command, "-v", "two:/data", "--", "sh", "-c", "cat /data/x/y; stat -c %u:%g /data/x/y")
     assert output == "hello\n5:6\n"
     wait_until("no snapshot remains", lambda: json.loads(machine.run("hostd", "volume", "snapshots", "--json")) == [])

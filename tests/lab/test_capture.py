@@ -47,10 +47,13 @@ def packet_capture(lab: Lab, file: Path) -> Iterator[None]:
     assert "\n0 packets dropped by kernel" in summary, summary
 
 
-def encodings(secret: str) -> list[bytes]:
+def encoded_forms(secret: str) -> list[bytes]:
     """Return the plain secret, and the invariant part of its base64 form at each of the three alignments."""
     raw = secret.encode()
-    return [raw, *(base64.b64encode(raw[skip : skip + (len(raw) - skip) // 3 * 3]) for skip in range(3))]
+    return [
+        raw,
+        *(base64.b64encode(raw[skip_bytes : skip_bytes + (len(raw) - skip_bytes) // 3 * 3]) for skip_bytes in range(3)),
+    ]
 
 
 def platform_jobs(machine: Machine) -> list[Job]:
@@ -108,7 +111,7 @@ def test_no_key_or_variable_is_sent_between_nodes_in_cleartext(
     print(f"captured {len(packets)} bytes, searched for {len(keys)} keys")
     planted_secrets = keys | {variable: "the app's variable", source: "the app's source"}
     assert [
-        name for secret, name in planted_secrets.items() if any(form in packets for form in encodings(secret))
+        name for secret, name in planted_secrets.items() if any(form in packets for form in encoded_forms(secret))
     ] == []
     # Slugs and bundles are compressed, which hides the markers. Check for their HTTP request lines instead.
     assert set(re.findall(rb"(?:GET|HEAD|PUT|POST|DELETE) /\S* HTTP/1\.1", packets)) == {b"GET / HTTP/1.1"}

@@ -16,7 +16,7 @@ from vagrant.lab.sandbox import ROOT
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 
-FIRST_PUSH = """
+FIRST_PUSH_SCRIPT = """
 set -e
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 git config --global user.email me@lab.test
@@ -33,7 +33,7 @@ git push flynn main
 
 
 def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, node: Machine) -> None:
-    second, third = lab.add_node(), lab.add_node()
+    second_node, third_node = lab.add_node(), lab.add_node()
     client = lab.add(is_empty=True)
     script = client.root / "usr/local/bin/flynn"
     script.write_text(f'#!/bin/sh\nPYTHONPATH={ROOT} exec {ROOT}/.venv/bin/python -m controller.cli.main "$@"\n')
@@ -45,14 +45,14 @@ def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, node: Machine)
         jobs = json.loads(client.run("flynn", "-a", app, "ps", "--json"))
         return len([job for job in jobs if job["state"] == "up"]) == 3
 
-    wait_until("every node serves", lambda: is_serving(second) and is_serving(third), 240)
+    wait_until("every node serves", lambda: is_serving(second_node) and is_serving(third_node), 240)
     wait_until(
         "the platform is up", lambda: all(map(runs_on_every_node, ("controller", "gitreceive", "blobstore"))), 120
     )
-    client.run("bash", "-c", FIRST_PUSH)
+    client.run("bash", "-c", FIRST_PUSH_SCRIPT)
 
     cut_power([node])
-    wait_until("the store has a leader", lambda: "down" in second.run("hostd", "nodes"), 60)
+    wait_until("the store has a leader", lambda: "down" in second_node.run("hostd", "nodes"), 60)
     started_s = time.monotonic()
     assert "site" in client.run("flynn", "apps")
     print(f"flynn failed over in {time.monotonic() - started_s:.1f} s")

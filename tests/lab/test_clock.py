@@ -15,23 +15,27 @@ READ_CERTIFICATES_COMMAND = ("cat", "/var/lib/hostd/tls/server.pem", "/var/lib/h
 
 def can_reach_api(source: Machine, target: Machine) -> bool:
     """Return whether one node reaches the API of another over mutual TLS."""
-    socket = f"/run/hostd/api/nodes/{target.name}.sock"
-    return source.try_run("curl", "-fsm", "5", "--unix-socket", socket, "http://host/v1/status").status == 0
+    socket_path = f"/run/hostd/api/nodes/{target.name}.sock"
+    return source.try_run("curl", "-fsm", "5", "--unix-socket", socket_path, "http://host/v1/status").status == 0
 
 
 def test_node_100_days_behind_stays_in_the_cluster(lab: Lab) -> None:
-    first, second = lab.add_node(), lab.add_node()
-    wait_until("the platform runs on the new node", lambda: "router" in second.run("hostd", "ps"), 120)
-    wait_until("its layers are unpacked", lambda: not list(second.root.glob("var/lib/hostd/layers/new-*")), 120)
-    before = second.run(*READ_CERTIFICATES_COMMAND)
-    second.set_clock_offset(-100 * 86400)
-    second.run("sync")
-    cut_power([second])
-    second.power_on()
-    wait_until("the nodes reach each other", lambda: can_reach_api(first, second) and can_reach_api(second, first), 60)
+    first_node, second_node = lab.add_node(), lab.add_node()
+    wait_until("the platform runs on the new node", lambda: "router" in second_node.run("hostd", "ps"), 120)
+    wait_until("its layers are unpacked", lambda: not list(second_node.root.glob("var/lib/hostd/layers/new-*")), 120)
+    certificates_before = second_node.run(*READ_CERTIFICATES_COMMAND)
+    second_node.set_clock_offset(-100 * 86400)
+    second_node.run("sync")
+    cut_power([second_node])
+    second_node.power_on()
+    wait_until(
+        "the nodes reach each other",
+        lambda: can_reach_api(first_node, second_node) and can_reach_api(second_node, first_node),
+        60,
+    )
     status_request = ("discovery/discovery.sock", "/status", StoreStatus)
-    wait_until("the store has a leader", lambda: second.request(*status_request).leader_id == first.name, 60)
-    second.run("hostd", "tag", second.name, "clock=wrong")
-    second.set_clock_offset(0)
-    assert can_reach_api(first, second)
-    assert second.run(*READ_CERTIFICATES_COMMAND) == before
+    wait_until("the store has a leader", lambda: second_node.request(*status_request).leader_id == first_node.name, 60)
+    second_node.run("hostd", "tag", second_node.name, "clock=wrong")
+    second_node.set_clock_offset(0)
+    assert can_reach_api(first_node, second_node)
+    assert second_node.run(*READ_CERTIFICATES_COMMAND) == certificates_before

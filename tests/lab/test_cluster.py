@@ -17,7 +17,7 @@ from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ProcessResult
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
-PORT_SCAN = """
+PORT_SCAN_SCRIPT = """
 import json, socket, sys
 open_ports = []
 for port in json.loads(sys.argv[2]):
@@ -48,8 +48,8 @@ def join_command(node: Machine) -> str:
     return str(json.loads(node.run("hostd", "token", "--json"))["line"])
 
 
-def join(machine: Machine, line: str) -> int:
-    return machine.try_run("sh", "-c", line).status
+def join(machine: Machine, command: str) -> int:
+    return machine.try_run("sh", "-c", command).status
 
 
 def node_list(machine: Machine) -> list[NodeStatus]:
@@ -69,15 +69,15 @@ def test_app_runs_on_all_nodes(nodes: Sequence[Machine]) -> None:
 
 
 def test_push_survives_loss_of_the_receiving_node(nodes: Sequence[Machine]) -> None:
-    user, lost_node = nodes[0], nodes[1]
+    client_node, lost_node = nodes[0], nodes[1]
 
     def git(command: str) -> ProcessResult:
         ssh = "GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' EMAIL=me@lab.test"
-        return user.try_run("bash", "-c", f"export {ssh}; {command}", cwd="/root/hello")
+        return client_node.try_run("bash", "-c", f"export {ssh}; {command}", cwd="/root/hello")
 
     def all_nodes_accept_pushes() -> bool:
         names = [member.name for member in nodes]
-        return all(hosts_of_app(user, app) == names for app in ("gitreceive", "blobstore"))
+        return all(hosts_of_app(client_node, app) == names for app in ("gitreceive", "blobstore"))
 
     wait_until("every node accepts pushes", all_nodes_accept_pushes, 180)
     push = git(f"git commit --allow-empty -qm more; git push ssh://git@{lost_node.address}:2222/hello.git main")
@@ -95,13 +95,15 @@ def test_push_survives_loss_of_the_receiving_node(nodes: Sequence[Machine]) -> N
 
 
 def test_token_admits_only_one_machine(lab: Lab, nodes: Sequence[Machine]) -> None:
-    line = join_command(nodes[1])
+    command = join_command(nodes[1])
     first, second = lab.add(is_empty=True), lab.add(is_empty=True)
-    assert join(first, line.replace(line.split("'")[1], f"sha256//{'A' * 43}=")) == 1, "a wrong key pin was accepted"
-    assert join(first, line) == 0
-    assert join(first, line) == 0  # a retry, as after a dropped SSH session
-    # The reason varies: a used token is refused for two minutes, and then it is deleted and the port is closed.
-    assert join(second, line) != 0
+    assert join(first, command.replace(command.split("'")[1], f"sha256//{'A' * 43}=")) == 1, (
+        "a wrong key pin was accepted"
+    )
+    assert join(first, command) == 0
+    assert join(first, command) == 0  # a retry, as after a dropped SSH session
+    # The reason varies. A used token is refused for two minutes. After that, it is deleted and the port is closed.
+    assert join(second, command) != 0
     assert second.name not in [member.id for member in node_list(nodes[0])]
     nodes[0].run("hostd", "remove", first.name)
     assert first.name not in [member.id for member in node_list(nodes[0])]
@@ -111,7 +113,7 @@ def test_token_admits_only_one_machine(lab: Lab, nodes: Sequence[Machine]) -> No
 
 def scan_ports(external_machine: Machine, machine: Machine, ports: Sequence[int]) -> list[int]:
     open_ports: list[int] = json.loads(
-        external_machine.run("python3", "-c", PORT_SCAN, machine.address, json.dumps(ports))
+        external_machine.run("python3", "-c", PORT_SCAN_SCRIPT, machine.address, json.dumps(ports))
     )
     return open_ports
 

@@ -21,7 +21,7 @@ def is_healthy(machine: Machine) -> bool:
     return [node.is_up for node in nodes] == [True, True] and is_serving(machine)
 
 
-def volumes(machine: Machine) -> set[str]:
+def volume_names(machine: Machine) -> set[str]:
     return set(machine.run("ls", f"{STATE_DIR}/volumes").split())
 
 
@@ -34,24 +34,24 @@ def corrupt_and_reboot(machine: Machine, *names: str) -> None:
 
 
 def test_single_node_replaces_its_damaged_database(node: Machine) -> None:
-    before = volumes(node)
+    volumes_before = volume_names(node)
     corrupt_and_reboot(node, "hostd.db")
     wait_until("the damaged database is renamed", lambda: "hostd.db.damaged" in node.run("ls", STATE_DIR), 60)
     node.run("hostd", "up")  # waits for the daemon
     node.run("hostd", "bootstrap", timeout_s=90)
     wait_until("node a serves", partial(is_serving, node), 90)
-    assert volumes(node) >= before
+    assert volume_names(node) >= volumes_before
 
 
 def test_member_recovers_without_an_operator(lab: Lab, node: Machine) -> None:
     b = lab.add_node()
     wait_until("node b has joined", partial(is_healthy, b), 90)
-    before = volumes(b)
+    volumes_before = volume_names(b)
     corrupt_and_reboot(b, "nodes.json", "hostd.db")
     wait_until("node b has recovered", partial(is_healthy, b), 90)
     b.run("cmp", "nodes.json", "nodes.json.backup", cwd=STATE_DIR)
     assert "restored it from" in b.run("cat", f"{STATE_DIR}/hostd.log")
-    assert volumes(b) >= before
+    assert volume_names(b) >= volumes_before
 
 
 def test_roster_from_another_node_replaces_two_damaged_files(lab: Lab, node: Machine) -> None:

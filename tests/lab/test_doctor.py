@@ -17,7 +17,7 @@ from vagrant.lab.machine import Machine, cut_power
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
 
 
-def findings(machine: Machine) -> list[dict[str, Any]]:
+def doctor_findings(machine: Machine) -> list[dict[str, Any]]:
     report: list[dict[str, Any]] = json.loads(machine.try_run("hostd", "doctor", "--json", timeout_s=30).out)
     assert "force-new-cluster" not in str(report)
     return report
@@ -31,7 +31,7 @@ def expect_finding(machine: Machine, node: str, *kinds: str) -> None:
     started_s = time.monotonic()
 
     def is_reported() -> bool:
-        return any(finding["node"] == node and finding["kind"] in kinds for finding in findings(machine))
+        return any(finding["node"] == node and finding["kind"] in kinds for finding in doctor_findings(machine))
 
     try:
         wait_until(f"{machine.name} reports {kinds} of {node}", is_reported, 40)
@@ -42,10 +42,10 @@ def expect_finding(machine: Machine, node: str, *kinds: str) -> None:
 def expect_healthy(lab: Lab) -> None:
     started_s = time.monotonic()
     try:
-        wait_until("no node has a finding", lambda: not any(map(findings, lab.machines())), 120)
+        wait_until("no node has a finding", lambda: not any(map(doctor_findings, lab.machines())), 120)
     except AssertionError:
         for machine in lab.machines():
-            print(findings(machine), machine.run("tail", "-n", "30", "/var/lib/hostd/hostd.log"))
+            print(doctor_findings(machine), machine.run("tail", "-n", "30", "/var/lib/hostd/hostd.log"))
         raise
     print(f"healthy after {time.monotonic() - started_s:.1f} s")
 
@@ -100,7 +100,9 @@ def test_wrong_clock_is_reported(cluster: Lab, offset_s: int) -> None:
         expect_finding(cluster["a"], "c", "clock")
         expect_finding(cluster["c"], "c", "clock")
         assert not [
-            finding for finding in findings(cluster["a"]) if finding["kind"] == "clock" and finding["node"] != "c"
+            finding
+            for finding in doctor_findings(cluster["a"])
+            if finding["kind"] == "clock" and finding["node"] != "c"
         ]
     finally:
         cluster["c"].set_clock_offset(0)

@@ -9,7 +9,7 @@ import pytest
 
 from discovery.types import StoreStatus
 from hostd.types import NodeStatus
-from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
+from tests.discovery.etcd.cluster import TlsEtcdCluster, etcd_cluster
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.conftest import is_serving
 from tests.support.waiting import wait_until
@@ -18,7 +18,7 @@ from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
-USER_SETUP = """
+USER_SETUP_SCRIPT = """
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 printf 'Host *\\n StrictHostKeyChecking accept-new\\n' >~/.ssh/config
 git config --global user.email me@lab.test
@@ -27,7 +27,7 @@ git config --global user.name Me
 
 
 @pytest.fixture(scope="module")
-def etcd(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+def etcd(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsEtcdCluster]:
     with etcd_cluster(tmp_path_factory.mktemp("etcd"), f"198.18.{lab.number}.1") as cluster:
         yield cluster
 
@@ -36,18 +36,18 @@ def write_file(machine: Machine, path: str, text: str) -> None:
     machine.run("sh", "-c", f"mkdir -p $(dirname {path}) && cat >{path}", stdin=text)
 
 
-def set_store(machine: Machine, etcd: EtcdCluster) -> None:
+def configure_etcd_store(machine: Machine, etcd: TlsEtcdCluster) -> None:
     write_file(machine, "/etc/hostd/etcd-ca.pem", etcd.ca.read_text())
     write_file(machine, "/etc/hostd/etcd.pem", etcd.client.read_text())
-    files = 'store_ca = "/etc/hostd/etcd-ca.pem"\nstore_cert = "/etc/hostd/etcd.pem"\n'
-    write_file(machine, "/etc/hostd/hostd.toml", f'store = "{",".join(etcd.urls)}"\n{files}')
+    tls_settings = 'store_ca = "/etc/hostd/etcd-ca.pem"\nstore_cert = "/etc/hostd/etcd.pem"\n'
+    write_file(machine, "/etc/hostd/hostd.toml", f'store = "{",".join(etcd.urls)}"\n{tls_settings}')
 
 
 def run_lines(machine: Machine, lines: Sequence[str], cwd: str) -> str:
     return machine.run("bash", "-ec", "\n".join(lines), cwd=cwd)
 
 
-def page(machine: Machine) -> str:
+def fetch_page(machine: Machine) -> str:
     return machine.try_run("curl", "-s", "-m", "5", "-H", "Host: hello.flynn.test", "http://127.0.0.1").out
 
 
@@ -61,9 +61,9 @@ def up_job_count(machine: Machine) -> int:
     return sum(job["state"] == "up" for job in jobs)
 
 
-def test_snapshot_migrates_cluster_to_etcd_and_back(node: Machine, etcd: EtcdCluster) -> None:
+def test_snapshot_migrates_cluster_to_etcd_and_back(node: Machine, etcd: TlsEtcdCluster) -> None:
     node.run("hostd", "discovery", "snapshot", "save", "to-etcd")
-    set_store(node, etcd)
+    configure_etcd_store(node, etcd)
     node.run("hostd", "discovery", "snapshot", "restore", "to-etcd")
     restart_hostd(node)
     wait_until(
@@ -86,13 +86,13 @@ def test_snapshot_migrates_cluster_to_etcd_and_back(node: Machine, etcd: EtcdClu
     cut_power([node])
 
 
-def test_readme_commands_work_on_etcd(lab: Lab, etcd: EtcdCluster) -> None:
+def test_readme_commands_work_on_etcd(lab: Lab, etcd: TlsEtcdCluster) -> None:
     etcd.http_client(etcd.leader()).request("POST", "/v3/kv/deleterange", body={"key": b"\0", "range_end": b"\0"})
     first_node = lab.add()
-    set_store(first_node, etcd)
+    configure_etcd_store(first_node, etcd)
     first_node.run("make", "up", cwd=str(ROOT))
     _, setup_commands, push_commands, later_commands, *_ = command_blocks(README_PATH.read_text())
-    run_lines(first_node, [USER_SETUP, *setup_commands], str(ROOT))
+    run_lines(first_node, [USER_SETUP_SCRIPT, *setup_commands], str(ROOT))
     assert "Hello from Flynn" in run_lines(first_node, push_commands, "/root/hello")
     etcd.kill(killed_member := etcd.leader())
     assert "Hello from Flynn" in run_lines(first_node, later_commands, "/root/hello")
@@ -107,12 +107,16 @@ def test_readme_commands_work_on_etcd(lab: Lab, etcd: EtcdCluster) -> None:
     ]
     first_node.try_run("flynn", "-a", "hello", "scale", "web=4")  # may time out while the new node fetches the images
     wait_until("four jobs are up", lambda: up_job_count(first_node) == 4, 300)
-    wait_until("both nodes serve", lambda: "Hello" in page(first_node) and "Hello" in page(second_node), 120)
+    wait_until(
+        "both nodes serve", lambda: "Hello" in fetch_page(first_node) and "Hello" in fetch_page(second_node), 120
+    )
     cut_power([first_node, second_node])
     etcd.kill(etcd.leader())
     second_node.power_on()
     first_node.power_on()
-    wait_until("both nodes serve again", lambda: "Hello" in page(first_node) and "Hello" in page(second_node), 120)
+    wait_until(
+        "both nodes serve again", lambda: "Hello" in fetch_page(first_node) and "Hello" in fetch_page(second_node), 120
+    )
     wait_until("doctor finds no problems", lambda: first_node.run("hostd", "doctor") == "No problems found.\n", 120)
     first_node.run("hostd", "remove", second_node.name)
     assert [node.id for node in first_node.request("api/hostd.sock", "/nodes", list[NodeStatus])] == [first_node.name]

@@ -28,7 +28,7 @@ def grow_and_shrink(lab: Lab, node: Machine) -> None:
             member["raft_role"] in ("leader", "voter") for member in json.loads(node.run("hostd", "nodes", "--json"))
         )
 
-    def hosts() -> list[str]:
+    def job_host_ids() -> list[str]:
         return sorted(job["host_id"] for job in json.loads(node.run("flynn", "-a", "hello", "ps", "--json")))
 
     for count in (3, 5):
@@ -38,11 +38,11 @@ def grow_and_shrink(lab: Lab, node: Machine) -> None:
     wait_until("every node runs a router", lambda: len(node.run("flynn", "-a", "router", "ps", "-q").split()) == 5, 90)
     node.run("flynn", "-a", "hello", "scale", "web=5")
     # The first node starts with two jobs. One of them moves only once it is 30 seconds old.
-    wait_until("each node runs one job", lambda: hosts() == ["a", "b", "c", "d", "e"], 90)
+    wait_until("each node runs one job", lambda: job_host_ids() == ["a", "b", "c", "d", "e"], 90)
     for machine in reversed(lab.machines()[1:]):
         node.run("hostd", "drain", machine.name)
-        wait_until(f"{machine.name} is drained", lambda machine=machine: machine.name not in hosts(), 90)  # type: ignore[misc]
+        wait_until(f"{machine.name} is drained", lambda machine=machine: machine.name not in job_host_ids(), 90)  # type: ignore[misc]
         node.run("hostd", "remove", machine.name)
         cut_power([machine])
-    wait_until("all jobs run on the last node", lambda: hosts() == ["a"] * 5, 30)
+    wait_until("all jobs run on the last node", lambda: job_host_ids() == ["a"] * 5, 30)
     assert voter_count() == 1

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
 def test_node_and_apps_restart_after_power_cut(node: Machine) -> None:
     wait_until("the app serves", lambda: is_serving(node))
-    before = node.request("api/hostd.sock", "/status", HostStatus)
+    status_before = node.request("api/hostd.sock", "/status", HostStatus)
     node.run("sh", "-c", "echo 1 >synced; sync synced; echo 2 >lost")
     cut_power([node])
     assert not node.pid
@@ -28,7 +28,7 @@ def test_node_and_apps_restart_after_power_cut(node: Machine) -> None:
     wait_until("the app serves again", lambda: is_serving(node), 60)
 
     def all_jobs_run() -> bool:
-        return node.request("api/hostd.sock", "/status", HostStatus).jobs_running == before.jobs_running
+        return node.request("api/hostd.sock", "/status", HostStatus).jobs_running == status_before.jobs_running
 
     wait_until("all jobs have restarted", all_jobs_run, 60)
 
@@ -37,18 +37,18 @@ def test_cut_link_drops_packets_until_healed(lab: Lab, node: Machine) -> None:
     other_machine = lab.add(is_empty=True)
     assert other_machine.try_run("sh", "-c", "command -v hostd; find /opt/hostd /var/cache/hostd -mindepth 1").out == ""
 
-    def reaches(machine: Machine, address: str) -> bool:
+    def can_reach(machine: Machine, address: str) -> bool:
         return machine.try_run("curl", "-s", "-m", "1", f"http://{address}").status == 0
 
-    wait_until("machines reach each other", lambda: reaches(other_machine, node.address))
+    wait_until("machines reach each other", lambda: can_reach(other_machine, node.address))
     lab.cut(node.name, other_machine.name, is_one_way=True)  # drops the responses
-    assert not reaches(other_machine, node.address)
+    assert not can_reach(other_machine, node.address)
     lab.heal()
-    assert reaches(other_machine, node.address)
+    assert can_reach(other_machine, node.address)
     lab.cut(node.name, other_machine.name)
-    assert not reaches(other_machine, node.address)
+    assert not can_reach(other_machine, node.address)
     lab.heal()
-    assert reaches(other_machine, node.address)
+    assert can_reach(other_machine, node.address)
 
 
 @pytest.mark.scenario
@@ -67,8 +67,8 @@ def test_faults_take_effect_and_can_be_undone(node: Machine) -> None:
 
     def controller_offset_s() -> float:
         jobs = node.request("api/hostd.sock", "/jobs", list[Job])
-        id = next((job.spec.id for job in jobs if job.is_up and job.spec.id.startswith("controller")), "none")
-        return float(node.run("hostd", "exec", id, "--", "date", "+%s")) - clock.now_s()
+        job_id = next((job.spec.id for job in jobs if job.is_up and job.spec.id.startswith("controller")), "none")
+        return float(node.run("hostd", "exec", job_id, "--", "date", "+%s")) - clock.now_s()
 
     node.install_clock()
     for offset_s in (7200, 0):

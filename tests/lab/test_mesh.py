@@ -22,7 +22,7 @@ table ip router {
 }
 """
 """Simulate a home router: rewrite the source port and drop unsolicited inbound packets."""
-LARGE_FILE_SERVER = "head -c 3000000 /dev/zero >/tmp/big; cd /tmp; exec python3 -m http.server $PORT"
+LARGE_FILE_SERVER_SCRIPT = "head -c 3000000 /dev/zero >/tmp/big; cd /tmp; exec python3 -m http.server $PORT"
 
 
 @pytest.fixture(scope="module")
@@ -83,22 +83,31 @@ def test_mesh_adapts_to_a_path_that_drops_large_packets(lab: Lab, nodes: Sequenc
     wait_until("the routes recover", lambda: mtu_route_counts() == [0, 0, 0], 90)
 
 
-def assert_large_download(client: Machine, server: Machine) -> None:
-    id = server.run("hostd", "run", "-d", "-p", "--image", "stack", "--", "sh", "-c", LARGE_FILE_SERVER).strip()
-    port = next(job["ports"][0] for job in json.loads(server.run("hostd", "ps", "--json")) if job["spec"]["id"] == id)
-    download = (
-        f"curl -sS -m 20 --retry 5 --retry-connrefused http://{nodes_by_id(client)['c'].address}:{port}/big | wc -c"
+def assert_large_download(client_node: Machine, server_node: Machine) -> None:
+    job_id = server_node.run(
+        "hostd", "run", "-d", "-p", "--image", "stack", "--", "sh", "-c", LARGE_FILE_SERVER_SCRIPT
+    ).strip()
+    port = next(
+        job["ports"][0] for job in json.loads(server_node.run("hostd", "ps", "--json")) if job["spec"]["id"] == job_id
     )
-    assert client.run("hostd", "run", "--image", "stack", "--", "sh", "-c", download).split() == ["3000000"]
-    server.run("hostd", "stop", id)
+    url = f"http://{nodes_by_id(client_node)['c'].address}:{port}/big"
+    download_command = f"curl -sS -m 20 --retry 5 --retry-connrefused {url} | wc -c"
+    assert client_node.run("hostd", "run", "--image", "stack", "--", "sh", "-c", download_command).split() == [
+        "3000000"
+    ]
+    server_node.run("hostd", "stop", job_id)
 
 
 def test_job_reaches_another_nodes_router_but_not_its_internal_services(nodes: Sequence[Machine]) -> None:
-    _, client, server = nodes
+    _, client_node, server_node = nodes
     probe = "import socket, sys; print(*(socket.socket().connect_ex((sys.argv[1], port)) for port in (80, 2222, 1115)))"
-    command = ("python3", "-c", probe, nodes_by_id(client)[server.name].address)
-    assert client.run(*command).split() == ["0", "0", "0"]
-    assert client.run("hostd", "run", "--image", "stack", "--", *command).split() == ["0", "0", str(errno.ECONNREFUSED)]
+    command = ("python3", "-c", probe, nodes_by_id(client_node)[server_node.name].address)
+    assert client_node.run(*command).split() == ["0", "0", "0"]
+    assert client_node.run("hostd", "run", "--image", "stack", "--", *command).split() == [
+        "0",
+        "0",
+        str(errno.ECONNREFUSED),
+    ]
 
 
 def test_deleted_wireguard_device_is_recreated(nodes: Sequence[Machine]) -> None:

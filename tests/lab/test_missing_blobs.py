@@ -1,4 +1,4 @@
-"""A backup and the cluster's problem list name the blobs that an app needs and no blob store has."""
+"""A backup and the cluster's problem list report an app's missing blobs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
-DELETE_BLOBS = (
+DELETE_BLOBS_COMMAND = (
     "hostd exec $(hostd ps | grep -oE 'blobstore-web-[0-9a-f]+' | head -1) -- sh -c 'rm -r /data/blobs/sha256/*'"
 )
 
@@ -23,9 +23,9 @@ def published_problems(node: Machine) -> str:
     return "".join(base64.b64decode(item["value"]).decode() for item in response.get("kvs", ()))
 
 
-def test_missing_blobs_are_named_with_their_app(node: Machine) -> None:
+def test_missing_blobs_are_reported_with_their_app(node: Machine) -> None:
     node.run("hostd", "backup", "/root/complete.tar.zst")
-    node.run("sh", "-c", DELETE_BLOBS)
+    node.run("sh", "-c", DELETE_BLOBS_COMMAND)
     backup = node.try_run("hostd", "backup", "/root/incomplete.tar.zst")
     assert backup.status == 69, backup.text
     wait_until("the controller reports the blobs", lambda: published_problems(node), 90)

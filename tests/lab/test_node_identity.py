@@ -1,4 +1,4 @@
-"""A node keeps its identity when its address changes, stops its jobs if it is removed or superseded, and can rejoin."""
+"""Tests for a node's identity across address changes, removal, forced recovery and rejoining."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def is_deactivated(machine: Machine, reason: str) -> bool:
     return is_reported and not host_status.jobs_running and ":4001 " not in machine.run("ss", "-Hltn")
 
 
-def token(machine: Machine) -> dict[str, str]:
+def create_join_token(machine: Machine) -> dict[str, str]:
     return dict(json.loads(machine.run("hostd", "token", "--json")))
 
 
@@ -70,7 +70,7 @@ def unverified_tls_context() -> ssl.SSLContext:
 
 
 def test_node_rejoins_after_an_address_change(lab: Lab) -> None:
-    a, before = lab["a"], status(lab["a"])
+    a, status_before = lab["a"], status(lab["a"])
     cut_power([lab["c"]])  # the quorum now needs node a, and node c misses the change
     a.change_address()
     started_s = time.monotonic()
@@ -80,9 +80,11 @@ def test_node_rejoins_after_an_address_change(lab: Lab) -> None:
         wait_until(f"{machine.name} sees all nodes", partial(all_nodes_up, machine, "abc"), 90)
         wait_until(f"{machine.name} serves", partial(is_serving, machine), 90)
     print(f"recovered after {time.monotonic() - started_s:.1f} s")
-    peer_view = lab["c"].request("api/hostd.sock", "/nodes", list[NodeStatus])[0]
-    assert (peer_view.address, peer_view.uuid) == (a.address, before.uuid)
-    assert (status(a).cluster_id, status(a).generation) == (before.cluster_id, before.generation) != ("", "")
+    status_seen_by_c = lab["c"].request("api/hostd.sock", "/nodes", list[NodeStatus])[0]
+    assert (status_seen_by_c.address, status_seen_by_c.uuid) == (a.address, status_before.uuid)
+    assert (
+        (status(a).cluster_id, status(a).generation) == (status_before.cluster_id, status_before.generation) != ("", "")
+    )
     assert a.address in lab["c"].run("curl", "-sf", "--unix-socket", "/run/hostd/api/nodes/a.sock", "http://a/status")
     with pytest.raises(ServiceError):  # a client without a node's key fails in the handshake
         SyncHttpClient(f"https://{a.address}:1115", tls=unverified_tls_context()).request("GET", "/ping")
@@ -101,7 +103,7 @@ def test_removed_node_stops_its_jobs_and_rejoins_with_its_volumes(lab: Lab) -> N
     assert "was removed" in c.run("hostd", "status")
     refusal = c.try_run("hostd", "purge")
     assert (refusal.status, "marker" in refusal.out) == (64, True)
-    c.run("sh", stdin=token(b)["line"])
+    c.run("sh", stdin=create_join_token(b)["line"])
     wait_until("node c has rejoined", partial(all_nodes_up, b, "abc"), 90)
     wait_until("node c serves", partial(is_serving, c), 90)
     c.run("test", "-d", VOLUME_DIR)
@@ -111,7 +113,7 @@ def test_removed_node_stops_its_jobs_and_rejoins_with_its_volumes(lab: Lab) -> N
 def test_token_admits_one_machine_and_is_revoked_on_its_removal(lab: Lab) -> None:
     cut_power([lab["c"]])
     lab["b"].run("hostd", "remove", "c")
-    c, join_token = lab.rebuild("c"), token(lab["b"])
+    c, join_token = lab.rebuild("c"), create_join_token(lab["b"])
     c.run("sh", stdin=join_token["line"])
     wait_until("the rebuilt node is up", partial(all_nodes_up, lab["b"], "abc"), 90)
     roster = msgspec.json.decode(c.run("cat", "/var/lib/hostd/nodes.json"), type=Roster)
@@ -131,26 +133,26 @@ def test_token_admits_one_machine_and_is_revoked_on_its_removal(lab: Lab) -> Non
         client.request("GET", "/join")
     c.power_on()
     wait_until("node c detects its removal at boot", partial(is_deactivated, c, "was removed"), 60)
-    c.run("sh", stdin=token(lab["b"])["line"])
+    c.run("sh", stdin=create_join_token(lab["b"])["line"])
     wait_until("node c has rejoined", partial(all_nodes_up, c, "abc"), 90)
 
 
 def test_old_majority_stops_its_jobs_after_force_new_cluster(lab: Lab) -> None:
     a, b, c = lab.machines()
-    before = status(c)
+    status_before = status(c)
     cut_power([a, b])
     output = c.run("hostd", "discovery", "force-new-cluster", "--accept-data-loss", "--ignore-leader")
     assert "hostd remove" in output
-    assert status(c).cluster_id == before.cluster_id
-    assert status(c).generation != before.generation
+    assert status(c).cluster_id == status_before.cluster_id
+    assert status(c).generation != status_before.generation
     for old_node in (a, b):
         old_node.power_on()
     for old_node in (a, b):
         wait_until(f"{old_node.name} has stopped its jobs", partial(is_deactivated, old_node, "old generation"), 60)
-    assert "hostd remove b" in b.try_run("sh", stdin=token(c)["line"]).text
+    assert "hostd remove b" in b.try_run("sh", stdin=create_join_token(c)["line"]).text
     for name in "ab":
         c.run("hostd", "remove", "--force", name)  # a and b may have the only copies of a blob
-    b.run("sh", stdin=token(c)["line"])
+    b.run("sh", stdin=create_join_token(c)["line"])
     wait_until("node b has rejoined", partial(all_nodes_up, c, "bc"), 90)
     assert status(b).generation == status(c).generation
 

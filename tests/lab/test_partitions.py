@@ -17,13 +17,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
-NODES = "abc"
-DIRECTIONS = list(permutations(NODES, 2))
+NODE_NAMES = "abc"
+LINK_DIRECTIONS = list(permutations(NODE_NAMES, 2))
 PARTITIONS = {
-    **{f"{node} alone": [direction for direction in DIRECTIONS if node in direction] for node in NODES},
-    **{f"{a} and {b} apart": [(a, b), (b, a)] for a, b in combinations(NODES, 2)},
-    **{f"{a} not to {b}": [(a, b)] for a, b in DIRECTIONS},
-    "all apart": DIRECTIONS,
+    **{f"{node} alone": [direction for direction in LINK_DIRECTIONS if node in direction] for node in NODE_NAMES},
+    **{f"{a} and {b} apart": [(a, b), (b, a)] for a, b in combinations(NODE_NAMES, 2)},
+    **{f"{a} not to {b}": [(a, b)] for a, b in LINK_DIRECTIONS},
+    "all apart": LINK_DIRECTIONS,
 }
 """The (sender, receiver) pairs whose packets are dropped. `make partition-test` runs all of them."""
 DEFAULT_PARTITIONS = ("a alone", "b and c apart", "a not to b", "all apart")
@@ -33,9 +33,10 @@ LEASE_EXPIRY_S = 12.0
 @pytest.mark.parametrize("partition", PARTITIONS if os.environ.get("PARTITIONS") == "all" else DEFAULT_PARTITIONS)
 def test_minority_rejects_writes_and_cluster_recovers(lab: Lab, monitor: SingletonMonitor, partition: str) -> None:
     cut_directions, machines = PARTITIONS[partition], lab.machines()
-    linked_pairs = [{a, b} for a, b in combinations(NODES, 2) if not {(a, b), (b, a)} & {*cut_directions}]
-    majority_nodes = set.intersection(*linked_pairs) if linked_pairs else set()  # regardless of which node leads
-    isolated_nodes = {*NODES}.difference(*linked_pairs)
+    linked_pairs = [{a, b} for a, b in combinations(NODE_NAMES, 2) if not {(a, b), (b, a)} & {*cut_directions}]
+    # These nodes are in the majority regardless of which node is the leader.
+    majority_nodes = set.intersection(*linked_pairs) if linked_pairs else set()
+    isolated_nodes = {*NODE_NAMES}.difference(*linked_pairs)
     apps = {machine.name: f"of-{machine.name}-{time.monotonic_ns()}" for machine in machines}
 
     with http_load("page", [machine.address for machine in machines]) as requests:
@@ -70,7 +71,7 @@ def test_minority_rejects_writes_and_cluster_recovers(lab: Lab, monitor: Singlet
     )
 
     successful_nodes = {machine.name for machine, attempt in zip(machines, results, strict=True) if attempt.status == 0}
-    assert majority_nodes <= successful_nodes <= {*NODES} - isolated_nodes, results
+    assert majority_nodes <= successful_nodes <= {*NODE_NAMES} - isolated_nodes, results
     assert all("quorum" in attempt.text for attempt in results if attempt.status), results
     existing_apps = {app["name"] for app in json.loads(lab["a"].run("flynn", "apps", "--json"))}
     assert successful_nodes == {name for name, app in apps.items() if app in existing_apps}

@@ -1,18 +1,18 @@
-"""Short runs of the plug test."""
+"""Short runs of the fault-injection test."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.lab import plug
-from tests.lab.plug import Round
+from tests.lab.plug import FaultRound
 from vagrant.lab.cluster import Lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 ROUNDS = (
-    Round("power", "all", "push"),
-    Round("power", "the store's leader", "deploy", loses_node=True),
-    Round("power", "the controller", "join"),
+    FaultRound("power", "all", "push"),
+    FaultRound("power", "the store's leader", "deploy", loses_node=True),
+    FaultRound("power", "the controller leader", "join"),
 )
 
 
@@ -22,5 +22,5 @@ def test_cluster_recovers_from_power_cuts(lab: Lab) -> None:
 
 @pytest.mark.scenario
 def test_cluster_recovers_from_every_kind_of_fault(lab: Lab) -> None:
-    rounds = [Round(fault, "the controller", "deploy") for fault in plug.FAULTS]
+    rounds = [FaultRound(fault, "the controller leader", "deploy") for fault in plug.FAULTS]
     assert plug.run(lab, rounds, seed=1, node_count=3) == []

@@ -12,12 +12,12 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
-GIT_SETUP = "set -e; export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'\n"
-CREATE_APP = """
+GIT_SETUP_SCRIPT = "set -e; export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'\n"
+CREATE_APP_SCRIPT = """
 git init -q -b main "$1"; cd "$1"; echo "$1" >index.html; git add .; git commit -q -m First
 flynn create "$1"; git push -q flynn main
 """
-CLONE_AND_PUSH = """
+CLONE_AND_PUSH_SCRIPT = """
 git clone -q -b main "$(git -C "$1" remote get-url flynn)" "$1-clone"; cd "$1-clone"; grep -qx "$1" index.html
 echo "$1 again" >index.html; git commit -q -am Second; git push -q origin main
 """
@@ -37,10 +37,10 @@ def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
     wait_until("every node has a blob store", lambda: len(blob_stores(a)) == 3, 180)
     a.run("sh", "-c", "ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519 && flynn key-add")
     for app in APPS:
-        a.run("bash", "-c", GIT_SETUP + CREATE_APP, "bash", app)
+        a.run("bash", "-c", GIT_SETUP_SCRIPT + CREATE_APP_SCRIPT, "bash", app)
         a.run("flynn", "-a", app, "scale", "web=0")
 
-    # Placement depends on free space, so force the worst case: the node that stays has no blobs.
+    # Placement depends on free space, so force the worst case: the remaining node has no blobs.
     (job_id,) = (instance.meta["job_id"] for instance in blob_stores(a) if instance.meta["host_id"] == a.name)
     a.run("hostd", "blobstore", "evacuate", a.name)
     a.run("hostd", "exec", job_id, "--", "sh", "-c", "rm -rf /data/blobs/sha256/*")
@@ -53,7 +53,7 @@ def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
     for app in APPS:
         a.run("flynn", "-a", app, "scale", "web=1")
         wait_until(f"{app} starts", partial(is_serving, a, app, app), 90)
-        a.run("bash", "-c", GIT_SETUP + CLONE_AND_PUSH, "bash", app)
+        a.run("bash", "-c", GIT_SETUP_SCRIPT + CLONE_AND_PUSH_SCRIPT, "bash", app)
         wait_until(f"{app} serves the new commit", partial(is_serving, a, app, f"{app} again"), 90)
 
 

@@ -16,7 +16,7 @@ from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
 BACKUP_FILE = "/root/cluster.tar.zst"
-FLYNN = ("flynn", "-a", "hello")
+FLYNN_COMMAND = ("flynn", "-a", "hello")
 RESTORE_COMMAND = ("hostd", "restore", "--app", "hello", BACKUP_FILE)
 SETUP_SCRIPT = """
 set -e
@@ -39,7 +39,7 @@ echo Again >index.html
 EMAIL=me@lab.test git commit -qam Again
 git push -q flynn main
 """
-RUN_AND_KILL = """
+RUN_AND_KILL_SCRIPT = """
 trigger=$1; shift
 mkfifo progress
 "$@" >progress 2>&1 &
@@ -57,21 +57,24 @@ def app_state(node: Machine) -> object:
     """Return the app state that a restore must reproduce."""
 
     def list_fields(command: str, *fields: str) -> list[list[object]]:
-        return [[item[field] for field in fields] for item in json.loads(node.run(*FLYNN, command, "list", "--json"))]
+        return [
+            [item[field] for field in fields]
+            for item in json.loads(node.run(*FLYNN_COMMAND, command, "list", "--json"))
+        ]
 
     return (
         list_fields("release", "id", "number", "outcome"),
         list_fields("route", "id", "domain", "port"),
         list_fields("cron", "name", "cron_expression"),
-        node.run(*FLYNN, "env"),
-        node.run(*FLYNN, "run", "--", "sh", "-c", "sha256sum -c /data/sum && cat /data/sum && ls /data"),
+        node.run(*FLYNN_COMMAND, "env"),
+        node.run(*FLYNN_COMMAND, "run", "--", "sh", "-c", "sha256sum -c /data/sum && cat /data/sum && ls /data"),
         node.run("git", "-C", "hello", "ls-remote", "flynn"),
     )
 
 
 def unrelated_job_ids(node: Machine) -> set[str]:
     ids = (job["spec"]["id"] for job in json.loads(node.run("hostd", "ps", "--json")))
-    return {id for id in ids if id.startswith(("other-web", "router-"))}
+    return {job_id for job_id in ids if job_id.startswith(("other-web", "router-"))}
 
 
 def volume_copies(machine: Machine) -> list[Path]:
@@ -88,11 +91,11 @@ def saved_state(node: Machine) -> object:
 @pytest.fixture
 def other_jobs_unaffected(node: Machine, saved_state: object) -> Iterator[None]:
     """Check that the other app and the router were not restarted, and that the old key still works."""
-    before = unrelated_job_ids(node)
-    assert len(before) == 2
+    job_ids_before = unrelated_job_ids(node)
+    assert len(job_ids_before) == 2
     yield
-    print(node.try_run(*FLYNN, "ps", "-a").text, node.try_run(*FLYNN, "volume").text)
-    assert unrelated_job_ids(node) == before
+    print(node.try_run(*FLYNN_COMMAND, "ps", "-a").text, node.try_run(*FLYNN_COMMAND, "volume").text)
+    assert unrelated_job_ids(node) == job_ids_before
     assert node.run("curl", "-s", "-H", "Host: other.flynn.test", "http://127.0.0.1") == "Hello\n"
 
 
@@ -105,9 +108,9 @@ def check_restored(node: Machine, saved_state: object) -> None:
 @pytest.mark.usefixtures("other_jobs_unaffected")
 def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, saved_state: object) -> None:
     node.run("bash", "-c", PUSH_SCRIPT)
-    node.run(*FLYNN, "route", "add", "http", "new.hello.test")
-    node.run(*FLYNN, "cron", "remove", "cleanup")
-    node.run(*FLYNN, "run", "--", "touch", "/data/newer")
+    node.run(*FLYNN_COMMAND, "route", "add", "http", "new.hello.test")
+    node.run(*FLYNN_COMMAND, "cron", "remove", "cleanup")
+    node.run(*FLYNN_COMMAND, "run", "--", "touch", "/data/newer")
     refusal = node.try_run(*RESTORE_COMMAND)
     assert (refusal.status, "--overwrite" in refusal.text) == (75, True), refusal.text
     unknown_app_restore = node.try_run("hostd", "restore", "--app", "controller", BACKUP_FILE)
@@ -115,17 +118,17 @@ def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, sa
         unknown_app_restore.text
     )
 
-    node.run("bash", "-c", RUN_AND_KILL, "-", "Copying volume", *RESTORE_COMMAND, "--overwrite")
+    node.run("bash", "-c", RUN_AND_KILL_SCRIPT, "-", "Copying volume", *RESTORE_COMMAND, "--overwrite")
     assert node.run("curl", "-s", "-H", "Host: new.hello.test", "http://127.0.0.1") == "Again\n"
-    node.run(*FLYNN, "run", "--", "ls", "/data/newer")
-    node.run("bash", "-c", RUN_AND_KILL, "-", "is in place", *RESTORE_COMMAND, "--overwrite")
+    node.run(*FLYNN_COMMAND, "run", "--", "ls", "/data/newer")
+    node.run("bash", "-c", RUN_AND_KILL_SCRIPT, "-", "is in place", *RESTORE_COMMAND, "--overwrite")
     assert "Resuming" in node.run(*RESTORE_COMMAND)
     check_restored(node, saved_state)
 
 
 @pytest.mark.usefixtures("other_jobs_unaffected")
 def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Machine, saved_state: object) -> None:
-    node.run(*FLYNN, "delete", "-y", "--with-volumes", cwd="/")
+    node.run(*FLYNN_COMMAND, "delete", "-y", "--with-volumes", cwd="/")
     for route_args, message in ((("http", "www.hello.test"), "www.hello.test"), (("tcp", "-p", "3306"), "port 3306")):
         node.run("flynn", "-a", "other", "route", "add", *route_args)
         refusal = node.try_run(*RESTORE_COMMAND)
@@ -134,25 +137,31 @@ def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Ma
     node.run("flynn", "create", "hello", cwd="/")
     refusal = node.try_run(*RESTORE_COMMAND, "--overwrite")
     assert (refusal.status, "belongs to another app" in refusal.text) == (75, True), refusal.text
-    node.run(*FLYNN, "delete", "-y", cwd="/")
+    node.run(*FLYNN_COMMAND, "delete", "-y", cwd="/")
     node.run(*RESTORE_COMMAND)
     check_restored(node, saved_state)
 
 
 def test_volume_that_was_lost_with_its_node_is_restored(lab: Lab, node: Machine, saved_state: object) -> None:
-    second = lab.add_node()
-    wait_until("the volume moves", lambda: node.try_run(*FLYNN, "volume", "move", "data", second.name).status == 0, 60)
-    cut_power([second])
-    node.run("hostd", "remove", "--force", second.name)
+    second_node = lab.add_node()
     wait_until(
-        "flynn ps suggests the restore command", lambda: "restore --app hello" in node.try_run(*FLYNN, "ps").text, 90
+        "the volume moves",
+        lambda: node.try_run(*FLYNN_COMMAND, "volume", "move", "data", second_node.name).status == 0,
+        60,
+    )
+    cut_power([second_node])
+    node.run("hostd", "remove", "--force", second_node.name)
+    wait_until(
+        "flynn ps suggests the restore command",
+        lambda: "restore --app hello" in node.try_run(*FLYNN_COMMAND, "ps").text,
+        90,
     )
     assert node.try_run("hostd", "backup", "/root/incomplete").status == 69
     partial_restore = node.try_run("hostd", "restore", "--app", "hello", "--overwrite", "/root/incomplete")
     assert (partial_restore.status, "no copy of volume data" in partial_restore.text) == (69, True), (
         partial_restore.text
     )
-    wait_until("the app still waits for its volume", lambda: "restore --app hello" in node.run(*FLYNN, "ps"))
+    wait_until("the app still waits for its volume", lambda: "restore --app hello" in node.run(*FLYNN_COMMAND, "ps"))
     node.run(*RESTORE_COMMAND, "--overwrite")
     check_restored(node, saved_state)
 
@@ -167,12 +176,12 @@ def test_app_is_restored_in_another_cluster(lab: Lab, node: Machine, saved_state
     new_node.run(*RESTORE_COMMAND)
     wait_until("the app serves", lambda: is_serving(new_node), 60)
     assert "other" not in new_node.run("flynn", "apps")
-    new_node.run(*FLYNN, "run", "--", "sha256sum", "-c", "/data/sum")
-    clone = """
+    new_node.run(*FLYNN_COMMAND, "run", "--", "sha256sum", "-c", "/data/sum")
+    clone_script = """
         set -e
         ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
         flynn key-add
         GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' git clone -q ssh://git@127.0.0.1:2222/hello.git
     """
-    new_node.run("bash", "-c", clone)
+    new_node.run("bash", "-c", clone_script)
     assert new_node.run("cat", "hello/index.html") == "Hello\n"

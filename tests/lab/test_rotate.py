@@ -27,7 +27,7 @@ rm -f ~/.ssh/known_hosts
 GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' git push -q flynn main
 test "$(curl -s -H 'Host: hello.flynn.test' http://127.0.0.1/stamp.html)" = "$(cat stamp.html)"
 """
-ROTATE_AND_KILL = """
+ROTATE_AND_KILL_SCRIPT = """
 hostd rotate >log 2>&1 &
 until grep -qF "$1" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
 sleep 0.3
@@ -64,7 +64,7 @@ def platform_jobs(machine: Machine) -> dict[str, Job]:
     return {name: job for name, job in jobs.items() if name in ("controller", "blobstore", "gitreceive", "router")}
 
 
-def keys_of(machine: Machine) -> list[tuple[str, str, str]]:
+def platform_keys(machine: Machine) -> list[tuple[str, str, str]]:
     """Return the cluster key, git-receive's key and the blob store key, each with a service and path that accept it."""
     env = {name: job.spec.env for name, job in platform_jobs(machine).items()}
     return [
@@ -97,7 +97,7 @@ def ports_accepting(machine: Machine, certificate: str) -> list[int]:
 
 def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[Machine]) -> None:
     a, b, c = nodes
-    keys, member_certificate = keys_of(a), c.run("cat", f"{TLS_DIR}/member.pem")
+    keys, member_certificate = platform_keys(a), c.run("cat", f"{TLS_DIR}/member.pem")
     old_ca = Authority.parse(*(a.run("cat", f"{TLS_DIR}/{name}").encode() for name in ("ca.pem", "ca.key")))
     host_key = platform_jobs(a)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"]
     token_url = json.loads(a.run("hostd", "token", "--json"))["url"]
@@ -120,7 +120,7 @@ def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[M
 
     for machine in nodes:
         assert key_statuses(machine, keys) == ["401"] * 3
-        assert key_statuses(machine, keys_of(machine)) == ["200"] * 3
+        assert key_statuses(machine, platform_keys(machine)) == ["200"] * 3
         for certificate in (
             member_certificate,
             old_ca.issue_member(c.name).decode(),
@@ -138,7 +138,7 @@ def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[M
 
 def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> None:
     node = nodes[0]
-    keys = keys_of(node)
+    keys = platform_keys(node)
     node.run("sh", "-ec", 'age-keygen -o id; age-keygen -o other; hostd backup --encrypt-to "$(age-keygen -y id)" all')
     node.run("sh", "-c", "head -c -1 all >cut")
     for identity, file in (("other", "all"), ("id", "cut")):
@@ -147,7 +147,7 @@ def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> Non
     node.run("hostd", "restore", "--remove-apps", "--new-keys", "--identity", "id", "all")
     wait_until("the app serves", lambda: is_serving(node), 60)
     assert key_statuses(node, keys) == ["401"] * 3
-    assert key_statuses(node, keys_of(node)) == ["200"] * 3
+    assert key_statuses(node, platform_keys(node)) == ["200"] * 3
     for machine in nodes:
         assert "hello" in machine.run("flynn", "apps")
     node.run("bash", "-c", PUSH_SCRIPT)
@@ -155,11 +155,11 @@ def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> Non
 
 def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) -> None:
     a, b, c = nodes
-    keys = keys_of(a)
+    keys = platform_keys(a)
     with http_load("hello", [machine.address for machine in nodes]) as requests:
-        a.run("bash", "-c", ROTATE_AND_KILL, "-", "[2/7]")
+        a.run("bash", "-c", ROTATE_AND_KILL_SCRIPT, "-", "[2/7]")
         assert "being replaced" in b.try_run("hostd", "token").text
-        b.run("bash", "-c", ROTATE_AND_KILL, "-", "[5/7]")
+        b.run("bash", "-c", ROTATE_AND_KILL_SCRIPT, "-", "[5/7]")
         c.run("hostd", "rotate")
     assert [request for request in requests if request.failure] == []
     assert key_statuses(a, keys) == ["401"] * 3
@@ -168,8 +168,8 @@ def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) 
 
 def test_node_that_is_down_stops_the_rotation_before_any_change(nodes: list[Machine]) -> None:
     a, _, c = nodes
-    before = a.run("cat", f"{TLS_DIR}/ca.pem")
+    ca_before = a.run("cat", f"{TLS_DIR}/ca.pem")
     cut_power([c])
     refusal = a.try_run("hostd", "rotate")
     assert (refusal.status, f"hostd remove {c.name}" in refusal.text) == (69, True), refusal.text
-    assert a.run("cat", f"{TLS_DIR}/ca.pem") == before
+    assert a.run("cat", f"{TLS_DIR}/ca.pem") == ca_before

@@ -49,8 +49,8 @@ def test_node_loss_fails_only_requests_in_flight(lab: Lab, monitor: SingletonMon
         )
         elapsed_s = time.monotonic() - started_s
     failed_requests = [request for request in [*requests, *keep_alive_requests] if request.failure]
-    total = len(requests) + len(keep_alive_requests)
-    print(f"{lost_node}: replaced after {elapsed_s:.1f} s; {len(failed_requests)} of {total} requests failed")
+    request_count = len(requests) + len(keep_alive_requests)
+    print(f"{lost_node}: replaced after {elapsed_s:.1f} s; {len(failed_requests)} of {request_count} requests failed")
     assert all(request.started_s < cut_at_s for request in failed_requests), failed_requests
     victim.power_on()
     wait_until("the node runs a job again", lambda: job_nodes(other_nodes[0])[0] == ["a", "b", "c"], 90)

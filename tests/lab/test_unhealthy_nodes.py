@@ -1,4 +1,4 @@
-"""Faults on three real nodes: the leading controller's node freezes, fills its disk, and gets a wrong clock."""
+"""Faults on three real nodes: a frozen controller leader, a full disk and a wrong clock."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from hostd.types import CONTROLLER_LEADER, Job
+from hostd.types import CONTROLLER_LEADER_KEY, Job
 from tests.lab.conftest import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
@@ -47,11 +47,12 @@ def blobs_on(machine: Machine) -> set[str]:
 
 
 def leader_node(machines: list[Machine]) -> Machine | None:
-    request = {"key": base64.b64encode(CONTROLLER_LEADER.encode()).decode()}
+    request = {"key": base64.b64encode(CONTROLLER_LEADER_KEY.encode()).decode()}
     entries = machines[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
-    holder = base64.b64decode(entries[0]["value"]).decode() if entries else ""
+    leader_job_id = base64.b64decode(entries[0]["value"]).decode() if entries else ""
     return next(
-        (machine for machine in machines if holder in {job.spec.id for job in jobs_on(machine, "controller")}), None
+        (machine for machine in machines if leader_job_id in {job.spec.id for job in jobs_on(machine, "controller")}),
+        None,
     )
 
 
@@ -68,8 +69,10 @@ def test_thawed_leader_does_not_stop_newer_jobs(lab: Lab) -> None:
     frozen_node.freeze()
     try:
         wait_until("another controller is the leader", lambda: leader_node(other_nodes), 60)
-        deploy = ("flynn", "-a", "hello", "env", "set", "V=2")
-        wait_until("the release is deployed", lambda: other_nodes[0].try_run(*deploy, timeout_s=60).status == 0, 90)
+        deploy_command = ("flynn", "-a", "hello", "env", "set", "V=2")
+        wait_until(
+            "the release is deployed", lambda: other_nodes[0].try_run(*deploy_command, timeout_s=60).status == 0, 90
+        )
         deployed_jobs = web_jobs(other_nodes[0])
     finally:
         frozen_node.thaw()

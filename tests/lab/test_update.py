@@ -30,7 +30,7 @@ FAILURE_TIMEOUT_S = 90
 HOSTD_SOURCE, STORE_SOURCE = "hostd/daemon.py", "discovery/daemon.py"
 FAIL_STATEMENT = "raise RuntimeError('planted failure')"
 FAIL_IF_JOINED = f"if os.uname().nodename != 'a': {FAIL_STATEMENT}"
-CHECKOUT = "/root/checkout"
+CHECKOUT_DIR = "/root/checkout"
 
 
 @pytest.fixture(scope="module")
@@ -67,27 +67,30 @@ def node_list(machine: Machine) -> list[NodeStatus]:
     return request_daemon(machine, "api/hostd.sock", "/nodes", list[NodeStatus])
 
 
-def make_checkout(machine: Machine, path: str, statement: str) -> None:
+def create_patched_checkout(machine: Machine, path: str, statement: str) -> None:
     """Copy the checkout, and add a statement to the start of one daemon's `main`."""
-    copy = f"rm -rf {CHECKOUT}; mkdir {CHECKOUT}; tar -c --exclude='./.*' --exclude=./tests . | tar -x -C {CHECKOUT}"
-    machine.run("sh", "-c", copy, cwd=str(ROOT))
-    file, anchor = machine.root / CHECKOUT[1:] / path, "    wire_logging.configure()\n"
+    copy_command = (
+        f"rm -rf {CHECKOUT_DIR}; mkdir {CHECKOUT_DIR}; "
+        f"tar -c --exclude='./.*' --exclude=./tests . | tar -x -C {CHECKOUT_DIR}"
+    )
+    machine.run("sh", "-c", copy_command, cwd=str(ROOT))
+    file, anchor = machine.root / CHECKOUT_DIR[1:] / path, "    wire_logging.configure()\n"
     assert anchor in file.read_text()
     file.write_text(file.read_text().replace(anchor, f"{anchor}    {statement}\n"))
 
 
 def run_in_checkout(machine: Machine, *command: str) -> ProcessResult:
     started_s = time.monotonic()
-    result = machine.try_run(*command, cwd=CHECKOUT, timeout_s=300)
+    result = machine.try_run(*command, cwd=CHECKOUT_DIR, timeout_s=300)
     print(f"$ {' '.join(command)}  # {time.monotonic() - started_s:.1f} s\n{result.text}")
     return result
 
 
 def versions(machine: Machine) -> tuple[str, str, str]:
-    """Return the version that hostd runs, the one that the store runs, and the one that the node boots."""
+    """Return hostd's running version, the store's running version and the node's boot version."""
     status = request_daemon(machine, "api/hostd.sock", "/update", UpdateStatus)
-    store = machine.run("pgrep", "-af", "discovery[.]daemon").split("/programs/")[1][:12]
-    return status.running_version, store, status.boot_version
+    store_version = machine.run("pgrep", "-af", "discovery[.]daemon").split("/programs/")[1][:12]
+    return status.running_version, store_version, status.boot_version
 
 
 def assert_cluster_runs(cluster: Sequence[Machine], version: str) -> None:
@@ -105,7 +108,7 @@ def app_jobs(machine: Machine) -> dict[str, str]:
 
 @contextmanager
 def assert_app_unaffected(cluster: Sequence[Machine], *, jobs_may_move: bool = False) -> Iterator[None]:
-    before = app_jobs(cluster[0])
+    jobs_before = app_jobs(cluster[0])
     with http_load("hello", [machine.address for machine in cluster]) as requests:
         yield
     print(f"{len(requests)} requests")
@@ -114,23 +117,23 @@ def assert_app_unaffected(cluster: Sequence[Machine], *, jobs_may_move: bool = F
     if jobs_may_move:
         wait_until("the app has one job on each node", lambda: sorted(app_jobs(cluster[0]).values()) == [*"abc"], 120)
     else:
-        assert app_jobs(cluster[0]) == before
+        assert app_jobs(cluster[0]) == jobs_before
 
 
 @pytest.mark.parametrize("path", [HOSTD_SOURCE, STORE_SOURCE])
 @pytest.mark.parametrize("statement", [FAIL_STATEMENT, FAIL_IF_JOINED], ids=["everywhere", "on-joined-nodes"])
 def test_broken_version_is_rolled_back_on_every_node(cluster: Sequence[Machine], path: str, statement: str) -> None:
-    first = cluster[0]
-    old_version = versions(first)[0]
-    make_checkout(first, path, statement)
+    first_node = cluster[0]
+    old_version = versions(first_node)[0]
+    create_patched_checkout(first_node, path, statement)
     with assert_app_unaffected(cluster):
         started_s = time.monotonic()
-        result = run_in_checkout(first, "make", "up")
+        result = run_in_checkout(first_node, "make", "up")
         if statement == FAIL_IF_JOINED:
             assert result.status == 0
-            assert old_version not in versions(first)
+            assert old_version not in versions(first_node)
             started_s = time.monotonic()
-            result = run_in_checkout(first, "hostd", "update")
+            result = run_in_checkout(first_node, "hostd", "update")
         elapsed_s = time.monotonic() - started_s
     assert result.status != 0
     assert "planted failure" in result.err
@@ -141,14 +144,13 @@ def test_broken_version_is_rolled_back_on_every_node(cluster: Sequence[Machine],
 
 @pytest.mark.parametrize("path", [HOSTD_SOURCE, STORE_SOURCE])
 def test_version_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str) -> None:
-    first = cluster[0]
-    old_version = versions(first)[0]
-    make_checkout(first, path, "signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()")
-    with assert_app_unaffected(
-        cluster, jobs_may_move=path == STORE_SOURCE
-    ):  # without its store, the node's lease expires
+    first_node = cluster[0]
+    old_version = versions(first_node)[0]
+    create_patched_checkout(first_node, path, "signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()")
+    # Without its store, the node's lease expires.
+    with assert_app_unaffected(cluster, jobs_may_move=path == STORE_SOURCE):
         started_s = time.monotonic()
-        result = run_in_checkout(first, "make", "up")
+        result = run_in_checkout(first_node, "make", "up")
         elapsed_s = time.monotonic() - started_s
     assert result.status != 0
     assert ("hostd did not start (timed out" if path == HOSTD_SOURCE else "the store is not healthy") in result.err
@@ -157,13 +159,13 @@ def test_version_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str
 
 
 def test_update_replaces_every_component_and_no_request_fails(cluster: Sequence[Machine]) -> None:
-    first = cluster[0]
-    old_version = versions(first)[0]
-    make_checkout(first, STORE_SOURCE, "pass")
+    first_node = cluster[0]
+    old_version = versions(first_node)[0]
+    create_patched_checkout(first_node, STORE_SOURCE, "pass")
     with assert_app_unaffected(cluster):
-        assert run_in_checkout(first, "make", "up").status == 0
-        result = run_in_checkout(first, "hostd", "update")
-    new_version = versions(first)[0]
+        assert run_in_checkout(first_node, "make", "up").status == 0
+        result = run_in_checkout(first_node, "hostd", "update")
+    new_version = versions(first_node)[0]
     assert result.status == 0
     assert f"The cluster runs version {new_version}." in result.out
     assert new_version != old_version
@@ -173,8 +175,8 @@ def test_update_replaces_every_component_and_no_request_fails(cluster: Sequence[
 def test_power_cut_during_an_update_boots_the_old_version(cluster: Sequence[Machine]) -> None:
     machine = cluster[0]
     old_version = versions(machine)[0]
-    make_checkout(machine, STORE_SOURCE, "signal.pause()")
-    command = machine.command("make", "up", cwd=CHECKOUT)
+    create_patched_checkout(machine, STORE_SOURCE, "signal.pause()")
+    command = machine.command("make", "up", cwd=CHECKOUT_DIR)
     with subprocess.Popen(command, env=machine.environment(), stdout=subprocess.DEVNULL):
         wait_until("the new store hangs", lambda: old_version not in versions(machine)[:2], 120)
         cut_power([machine])
@@ -183,18 +185,18 @@ def test_power_cut_during_an_update_boots_the_old_version(cluster: Sequence[Mach
 
 
 def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Sequence[Machine]) -> None:
-    first, second, down_node = cluster
-    old_version = versions(first)[0]
+    first_node, second_node, down_node = cluster
+    old_version = versions(first_node)[0]
     cut_power([down_node])
-    wait_until("node c is down", lambda: not node_list(first)[2].is_up, 60)
-    make_checkout(first, HOSTD_SOURCE, "pass")
-    assert run_in_checkout(first, "make", "up").status == 0
-    result = run_in_checkout(first, "hostd", "update")
+    wait_until("node c is down", lambda: not node_list(first_node)[2].is_up, 60)
+    create_patched_checkout(first_node, HOSTD_SOURCE, "pass")
+    assert run_in_checkout(first_node, "make", "up").status == 0
+    result = run_in_checkout(first_node, "hostd", "update")
     assert result.status == 0
     assert "c is down and was skipped" in result.out
-    new_version = versions(first)[0]
+    new_version = versions(first_node)[0]
     assert new_version != old_version
-    assert versions(first) == versions(second) == (new_version, old_version, old_version), (
+    assert versions(first_node) == versions(second_node) == (new_version, old_version, old_version), (
         "a store restarted while a node was down"
     )
     down_node.power_on()
@@ -204,7 +206,7 @@ def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Seque
 
 
 def test_make_up_reports_a_store_without_quorum(cluster: Sequence[Machine]) -> None:
-    make_checkout(cluster[0], HOSTD_SOURCE, "pass")
+    create_patched_checkout(cluster[0], HOSTD_SOURCE, "pass")
     cut_power(cluster[1:])
     started_s = time.monotonic()
     result = run_in_checkout(cluster[0], "make", "up")

@@ -13,7 +13,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
-FLYNN = ("flynn", "-a", "hello")
+FLYNN_COMMAND = ("flynn", "-a", "hello")
 
 
 def volume_copies(machine: Machine) -> list[Path]:
@@ -21,11 +21,11 @@ def volume_copies(machine: Machine) -> list[Path]:
 
 
 def run_in_app(node: Machine, script: str) -> str:
-    return node.run(*FLYNN, "run", "--", "sh", "-c", script)
+    return node.run(*FLYNN_COMMAND, "run", "--", "sh", "-c", script)
 
 
 def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) -> None:
-    node.run(*FLYNN, "volume", "add", "data:/data", "-s", "64M")
+    node.run(*FLYNN_COMMAND, "volume", "add", "data:/data", "-s", "64M")
     checksum = run_in_app(node, "head -c 8000000 /dev/urandom >/data/file; sha256sum /data/file")
     assert ["hello"] == [
         v["app"] for v in json.loads(node.run("hostd", "volume", "list", "--json")) if ".data" in v["name"]
@@ -33,19 +33,21 @@ def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) ->
     other_node = lab.add_node()
     wait_until(
         "the new node accepts the volume",
-        lambda: node.try_run(*FLYNN, "volume", "move", "data", other_node.name).status == 0,
+        lambda: node.try_run(*FLYNN_COMMAND, "volume", "move", "data", other_node.name).status == 0,
         60,
     )
     assert run_in_app(node, "sha256sum /data/file") == checksum
     wait_until("the original is deleted", lambda: not volume_copies(node), 30)
     wait_until("the app serves", lambda: is_serving(node), 60)
 
-    node.run(*FLYNN, "scale", "web=0")
+    node.run(*FLYNN_COMMAND, "scale", "web=0")
     (path,) = volume_copies(other_node)
     path.rename(path.with_name(".aside"))
-    node.run(*FLYNN, "scale", "-n", "web=1")
+    node.run(*FLYNN_COMMAND, "scale", "-n", "web=1")
     wait_until(
-        "the job waits for its volume", lambda: f"is missing from node {other_node.name}" in node.run(*FLYNN, "ps"), 30
+        "the job waits for its volume",
+        lambda: f"is missing from node {other_node.name}" in node.run(*FLYNN_COMMAND, "ps"),
+        30,
     )
     assert not volume_copies(other_node)
     path.with_name(".aside").rename(path)
@@ -58,7 +60,7 @@ def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) ->
     node.run("hostd", "remove", "--force", other_node.name)
     wait_until(
         "flynn volume reports the removed node",
-        lambda: f"{other_node.name} (removed)" in node.try_run(*FLYNN, "volume").text,
+        lambda: f"{other_node.name} (removed)" in node.try_run(*FLYNN_COMMAND, "volume").text,
         90,
     )
     wait_until(
@@ -66,7 +68,7 @@ def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) ->
         lambda: "volume reset data" in node.try_run("sh", "-c", "hostd backup - >/dev/null").text,
         60,
     )
-    node.run(*FLYNN, "volume", "reset", "data", "-y")
+    node.run(*FLYNN_COMMAND, "volume", "reset", "data", "-y")
     wait_until("the app serves", lambda: is_serving(node), 60)
     assert run_in_app(node, "ls /data") == ""
     node.run("hostd", "backup", "/root/after-reset")

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import subprocess
-from typing import Literal
 
-Variant = Literal["nft", "legacy"]
+from netns.firewalls import Variant as Variant
 
-DOCKER = """*filter
+DOCKER_RULES = """*filter
 :FORWARD DROP [0:0]
 :DOCKER - [0:0]
 :DOCKER-USER - [0:0]
@@ -22,7 +21,7 @@ DOCKER = """*filter
 -A DOCKER-ISOLATION-STAGE-2 -o docker0 -j DROP
 COMMIT
 """
-UFW = """*filter
+UFW_RULES = """*filter
 :INPUT DROP [0:0]
 :FORWARD DROP [0:0]
 :ufw-before-input - [0:0]
@@ -52,9 +51,9 @@ UFW = """*filter
 COMMIT
 """
 """`ufw default deny`, `ufw allow 22/tcp`."""
-UFW_REJECT = UFW.replace("COMMIT", "-A ufw-reject-input -j REJECT\n-A ufw-reject-forward -j REJECT\nCOMMIT")
+UFW_REJECT_RULES = UFW_RULES.replace("COMMIT", "-A ufw-reject-input -j REJECT\n-A ufw-reject-forward -j REJECT\nCOMMIT")
 """`ufw default reject`."""
-TAILSCALE = """*filter
+TAILSCALE_RULES = """*filter
 :ts-input - [0:0]
 :ts-forward - [0:0]
 -I INPUT -j ts-input
@@ -83,7 +82,7 @@ table inet filter {
 }
 """
 """A handwritten `/etc/nftables.conf`."""
-FIREWALLD = """
+FIREWALLD_RULES = """
 table inet firewalld {
     chain filter_INPUT {
         type filter hook input priority filter + 10; policy accept;

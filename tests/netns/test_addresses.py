@@ -16,8 +16,8 @@ SMALL_SUBNET = IPv4Network("10.1.0.0/29")  # .1 is the gateway, and .2 to .6 are
 
 def test_gateway_network_and_broadcast_addresses_are_never_allocated() -> None:
     pool = AddressPool(SMALL_SUBNET)
-    allocated = {pool.allocate() for _ in range(5)}
-    assert allocated == {IPv4Address(f"10.1.0.{n}") for n in range(2, 7)}
+    allocated_addresses = {pool.allocate() for _ in range(5)}
+    assert allocated_addresses == {IPv4Address(f"10.1.0.{n}") for n in range(2, 7)}
     with pytest.raises(PoolExhausted):
         pool.allocate()
     for address in ("10.1.0.0", "10.1.0.1", "10.1.0.7", "10.2.0.2"):
@@ -27,10 +27,10 @@ def test_gateway_network_and_broadcast_addresses_are_never_allocated() -> None:
 
 def test_released_address_is_reused_last() -> None:
     pool = AddressPool(SMALL_SUBNET)
-    first = pool.allocate()
-    pool.release(first)
-    pool.release(first)
-    assert [pool.allocate() for _ in range(5)][-1] == first
+    first_address = pool.allocate()
+    pool.release(first_address)
+    pool.release(first_address)
+    assert [pool.allocate() for _ in range(5)][-1] == first_address
 
 
 def test_address_cannot_be_reserved_twice() -> None:
@@ -43,16 +43,16 @@ def test_address_cannot_be_reserved_twice() -> None:
 @given(st.lists(st.one_of(st.none(), st.integers(2, 6)), max_size=60))
 def test_address_is_never_allocated_twice(operations: list[int | None]) -> None:
     pool = AddressPool(SMALL_SUBNET)
-    allocated: set[IPv4Address] = set()
+    allocated_addresses: set[IPv4Address] = set()
     for operation in operations:
         if operation is not None:
             pool.release(IPv4Address(f"10.1.0.{operation}"))
-            allocated.discard(IPv4Address(f"10.1.0.{operation}"))
-        elif len(allocated) < 5:
+            allocated_addresses.discard(IPv4Address(f"10.1.0.{operation}"))
+        elif len(allocated_addresses) < 5:
             address = pool.allocate()
-            assert address not in allocated
-            allocated.add(address)
-    assert pool._allocated == allocated
+            assert address not in allocated_addresses
+            allocated_addresses.add(address)
+    assert pool._allocated == allocated_addresses
 
 
 def networks(*texts: str) -> list[IPv4Network]:

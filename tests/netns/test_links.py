@@ -47,8 +47,8 @@ async def test_ensure_bridge_is_idempotent_and_corrects_settings() -> None:
         assert link["mtu"] == 1400
         assert "UP" in link["flags"]
         assert [a["local"] for a in link["addr_info"] if a["family"] == "inet"] == ["100.100.0.1"]
-        if (disabled := sysctls.read("ipv6/conf/tbr0/disable_ipv6")) is not None:
-            assert disabled == "1"
+        if (disable_ipv6 := sysctls.read("ipv6/conf/tbr0/disable_ipv6")) is not None:
+            assert disable_ipv6 == "1"
         await links.remove("tbr0")
         await links.remove("tbr0")
         assert not link_index("tbr0")
@@ -113,8 +113,8 @@ async def test_veth_port_is_isolated_and_is_deleted_with_its_namespace() -> None
         )
         assert ip_json("link", "show", "dev", "tbr0")[0]["address"] == mac_address(GATEWAY.ip)
         with namespaces.enter(fds.netns_fd):
-            (inner,) = ip_json("addr", "show", "dev", "eth0")
-            assert (inner["address"], inner["mtu"]) == (mac_address(JOB_IP), 1400)
+            (inner_link,) = ip_json("addr", "show", "dev", "eth0")
+            assert (inner_link["address"], inner_link["mtu"]) == (mac_address(JOB_IP), 1400)
             assert ip_json("route", "show", "default")[0]["gateway"] == "100.100.0.1"
             assert "UP" in ip_json("link", "show", "dev", "lo")[0]["flags"]
         for fd in fds:
@@ -149,13 +149,13 @@ async def test_job_cannot_sniff_or_spoof_frames_of_another_job() -> None:
                     return str(IPv4Address(frame[30:34]))
 
         assert first_sniffed_destination() == str(addresses["a"])
-        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800)) as host:
-            host.bind(("tbr0", 0))
-            host.settimeout(3)
+        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800)) as host_socket:
+            host_socket.bind(("tbr0", 0))
+            host_socket.settimeout(3)
             for source in (addresses["b"], addresses["a"]):  # only the second, genuine frame may arrive
                 macs = bytes.fromhex((mac_address(GATEWAY.ip) + mac_address(source)).replace(":", ""))
                 sniffer.send(macs + b"\x08\0" + empty_datagram(source, GATEWAY.ip))
-            frames = iter(lambda: host.recv(2048), b"")
+            frames = iter(lambda: host_socket.recv(2048), b"")
             assert next(frame for frame in frames if frame[23] == 17)[26:30] == addresses["a"].packed
         # Control: without these protections, the frame is visible.
         run_bridge_command("fdb", "del", mac_address(addresses["b"]), "dev", "tbr0-b", "master")
@@ -190,11 +190,11 @@ async def test_connect_closes_its_file_descriptors_on_success_and_failure() -> N
     fds = namespaces.create()
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        before = set(os.listdir("/proc/self/fd"))
+        fds_before = set(os.listdir("/proc/self/fd"))
         await topology.attach(links, "tbr0-a", "tbr0", fds, JOB_IP)
         with pytest.raises(KernelError):
             await topology.attach(links, "tbr0-a", "tbr0", fds, JOB_IP)
-        assert len(os.listdir("/proc/self/fd")) <= len(before)
+        assert len(os.listdir("/proc/self/fd")) <= len(fds_before)
     for fd in fds:
         namespaces.close(fd)
 
@@ -230,7 +230,7 @@ def test_namespace_helpers_identify_namespaces() -> None:
     current_fd = namespaces.open_current()
     assert namespaces.inode(fds.netns_fd) != namespaces.inode(current_fd)
     with namespaces.enter(fds.netns_fd):
-        inner = namespaces.open_current()
-    assert namespaces.inode(inner) == namespaces.inode(fds.netns_fd)
-    for fd in (*fds, current_fd, inner):
+        inner_fd = namespaces.open_current()
+    assert namespaces.inode(inner_fd) == namespaces.inode(fds.netns_fd)
+    for fd in (*fds, current_fd, inner_fd):
         namespaces.close(fd)

@@ -17,7 +17,7 @@ import pytest
 from netns import nat_legacy, sysctls
 from netns.errors import KernelError, NatUnavailable
 from netns.links import mac_address, open_links
-from netns.nat import METADATA_NETWORKS, AddressPolicy, Backend, Nat, NatConfig, PortMapping
+from netns.nat import METADATA_NETWORKS, AddressPolicy, Nat, NatBackend, NatConfig, PortMapping
 from netns.nat_backends import open_nat
 from tests.netns import namespaces, topology
 from tests.support.waiting import TIMEOUT_MULTIPLIER
@@ -25,11 +25,11 @@ from tests.support.waiting import TIMEOUT_MULTIPLIER
 pytestmark = pytest.mark.needs_root
 
 CONFIG = NatConfig(name="testnat", bridge="tnat0", subnet=IPv4Network("100.100.0.0/24"), flows_max=20)
-GATEWAY = "100.100.0.1"
+GATEWAY_IP = "100.100.0.1"
 
 
 @pytest.fixture(params=["nft", "legacy"])
-def backend(request: pytest.FixtureRequest) -> Backend:
+def backend(request: pytest.FixtureRequest) -> NatBackend:
     if request.param == "legacy" and not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
     return request.param  # type: ignore[no-any-return]
@@ -42,7 +42,7 @@ def external_network() -> Iterator[topology.ExternalNetwork]:
 
 
 @pytest.fixture
-def nat(external_network: topology.ExternalNetwork, backend: Backend) -> Iterator[Nat]:
+def nat(external_network: topology.ExternalNetwork, backend: NatBackend) -> Iterator[Nat]:
     nat = open_nat(CONFIG, backend)
     yield nat
     nat.close()
@@ -62,7 +62,7 @@ def list_rules() -> str:
     return listing
 
 
-class Jobs:
+class BridgedJobs:
     """Two jobs on the bridge, `a` (.2) and `b` (.3), with forwarding enabled."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class Jobs:
 
     async def connect(self) -> None:
         async with open_links() as links:
-            await links.ensure_bridge("tnat0", IPv4Interface(f"{GATEWAY}/24"), 1400)
+            await links.ensure_bridge("tnat0", IPv4Interface(f"{GATEWAY_IP}/24"), 1400)
             for index, (name, fds) in enumerate(self.fds.items(), start=2):
                 address = IPv4Address(f"100.100.0.{index}")
                 await topology.attach(links, f"tnat0-{name}", "tnat0", fds, address)
@@ -88,11 +88,11 @@ class Jobs:
 
 
 @pytest.fixture
-async def jobs(nat: Nat) -> AsyncIterator[Jobs]:
-    jobs = Jobs()
+async def jobs(nat: Nat) -> AsyncIterator[BridgedJobs]:
+    jobs = BridgedJobs()
     await jobs.connect()
     await nat.ensure_base()
-    await nat.set_members([IPv4Address(topology.NODE), IPv4Address(topology.MEMBER)])
+    await nat.set_members([IPv4Address(topology.NODE_IP), IPv4Address(topology.MEMBER_IP)])
     yield jobs
     jobs.close()
 
@@ -105,7 +105,7 @@ async def test_remove_all_leaves_no_rules(nat: Nat) -> None:
     before = list_rules()
     await nat.ensure_base()
     await nat.publish([port_mapping("job-a", 55000, is_public=True)])
-    await nat.set_members([IPv4Address(topology.MEMBER)])
+    await nat.set_members([IPv4Address(topology.MEMBER_IP)])
     assert list_rules() != before
     await nat.remove_all()
     assert list_rules() == before
@@ -122,12 +122,12 @@ async def test_mappings_can_be_read_back_and_survive_ensure_base(nat: Nat) -> No
     await nat.ensure_base()
     await nat.publish(mappings)
     await nat.publish(mappings[:1])
-    await nat.set_members([IPv4Address(topology.MEMBER)])
-    first = list_rules()
+    await nat.set_members([IPv4Address(topology.MEMBER_IP)])
+    rules_before = list_rules()
     await nat.ensure_base()
-    assert list_rules() == first
+    assert list_rules() == rules_before
     assert await nat.mappings() == mappings
-    assert await nat.members() == {IPv4Address(topology.MEMBER)}
+    assert await nat.members() == {IPv4Address(topology.MEMBER_IP)}
 
 
 async def test_unpublish_is_idempotent_and_affects_only_one_job(nat: Nat) -> None:
@@ -139,18 +139,18 @@ async def test_unpublish_is_idempotent_and_affects_only_one_job(nat: Nat) -> Non
     assert await nat.mappings() == (port_mapping("job-b", 55001),)
 
 
-async def test_new_instance_can_unpublish_after_a_crash(nat: Nat, backend: Backend) -> None:
+async def test_reopened_backend_can_unpublish_after_a_crash(nat: Nat, backend: NatBackend) -> None:
     await nat.ensure_base()
     await nat.publish([port_mapping("job-a", 55000)])
-    successor = open_nat(CONFIG, backend)
-    await successor.ensure_base()
-    await successor.unpublish("job-a")
+    reopened_nat = open_nat(CONFIG, backend)
+    await reopened_nat.ensure_base()
+    await reopened_nat.unpublish("job-a")
     assert await nat.mappings() == ()
     await nat.unpublish("job-a")
-    successor.close()
+    reopened_nat.close()
 
 
-async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat, backend: Backend) -> None:
+async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat, backend: NatBackend) -> None:
     await nat.ensure_base()
     if backend == "nft":
         run_command("nft add table ip foreign")
@@ -165,7 +165,7 @@ async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat,
     assert ("table ip foreign" if backend == "nft" else "198.51.100.1") in list_rules()
 
 
-async def test_backend_is_refused_while_the_other_is_active(nat: Nat, backend: Backend) -> None:
+async def test_backend_is_refused_while_the_other_is_active(nat: Nat, backend: NatBackend) -> None:
     if not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
     await nat.ensure_base()
@@ -173,7 +173,7 @@ async def test_backend_is_refused_while_the_other_is_active(nat: Nat, backend: B
         open_nat(CONFIG, "legacy" if backend == "nft" else "nft")
 
 
-async def test_port_cannot_be_mapped_to_two_addresses(nat: Nat, backend: Backend) -> None:
+async def test_port_cannot_be_mapped_to_two_addresses(nat: Nat, backend: NatBackend) -> None:
     if backend == "legacy":
         pytest.skip("legacy rules have no unique keys; the port allocator prevents duplicates")
     await nat.ensure_base()
@@ -184,44 +184,44 @@ async def test_port_cannot_be_mapped_to_two_addresses(nat: Nat, backend: Backend
     assert await nat.mappings() == (port_mapping("job-a", 55000),)
 
 
-async def test_host_and_jobs_reach_a_published_port_on_the_host_address(nat: Nat, jobs: Jobs) -> None:
+async def test_host_and_jobs_reach_a_published_port_on_the_host_address(nat: Nat, jobs: BridgedJobs) -> None:
     await nat.publish([port_mapping("job-a", 55000)])
     with topology.serve(55000, jobs.netns_fd("a")) as listener:
-        topology.connect(topology.NODE, 55000).close()
-        assert topology.accept_peer(listener) == topology.NODE
-        topology.connect(topology.NODE, 55000, jobs.netns_fd("b")).close()
-        assert topology.accept_peer(listener) == GATEWAY
-        topology.connect(topology.NODE, 55000, jobs.netns_fd("a")).close()
-        assert topology.accept_peer(listener) == GATEWAY
+        topology.connect(topology.NODE_IP, 55000).close()
+        assert topology.accept_peer(listener) == topology.NODE_IP
+        topology.connect(topology.NODE_IP, 55000, jobs.netns_fd("b")).close()
+        assert topology.accept_peer(listener) == GATEWAY_IP
+        topology.connect(topology.NODE_IP, 55000, jobs.netns_fd("a")).close()
+        assert topology.accept_peer(listener) == GATEWAY_IP
 
 
 async def test_non_members_reach_only_public_ports(
-    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
+    nat: Nat, jobs: BridgedJobs, external_network: topology.ExternalNetwork
 ) -> None:
     await nat.publish([port_mapping("job-a", 55000), port_mapping("job-a", 55001, is_public=True)])
     with topology.serve(55000, jobs.netns_fd("a")) as internal, topology.serve(55001, jobs.netns_fd("a")) as public:
-        external_network.connect(topology.NODE, 55000, topology.MEMBER).close()
-        assert topology.accept_peer(internal) == topology.MEMBER
-        external_network.connect(topology.NODE, 55001, topology.NON_MEMBER).close()
-        assert topology.accept_peer(public) == topology.NON_MEMBER
+        external_network.connect(topology.NODE_IP, 55000, topology.MEMBER_IP).close()
+        assert topology.accept_peer(internal) == topology.MEMBER_IP
+        external_network.connect(topology.NODE_IP, 55001, topology.NON_MEMBER_IP).close()
+        assert topology.accept_peer(public) == topology.NON_MEMBER_IP
         with pytest.raises(TimeoutError):
-            external_network.connect(topology.NODE, 55000, topology.NON_MEMBER, timeout_s=0.5)
+            external_network.connect(topology.NODE_IP, 55000, topology.NON_MEMBER_IP, timeout_s=0.5)
 
 
 @pytest.mark.parametrize("is_on_host", [False, True])
-async def test_removing_a_member_cuts_its_open_connections(
-    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork, is_on_host: bool
+async def test_removing_a_member_blocks_its_open_connections(
+    nat: Nat, jobs: BridgedJobs, external_network: topology.ExternalNetwork, is_on_host: bool
 ) -> None:
     await nat.publish([PortMapping(job_id="job-a", port=55000) if is_on_host else port_mapping("job-a", 55000)])
     with (
         topology.serve(55000, None if is_on_host else jobs.netns_fd("a")) as listener,
-        external_network.connect(topology.NODE, 55000, topology.MEMBER) as client,
+        external_network.connect(topology.NODE_IP, 55000, topology.MEMBER_IP) as client,
         listener.accept()[0] as server,
     ):
         server.settimeout(3.0)
         client.sendall(b"before")
         assert server.recv(100) == b"before"
-        await nat.set_members([IPv4Address(topology.NODE)])
+        await nat.set_members([IPv4Address(topology.NODE_IP)])
         client.sendall(b"after")
         server.settimeout(0.5)
         with pytest.raises(TimeoutError):
@@ -229,65 +229,65 @@ async def test_removing_a_member_cuts_its_open_connections(
 
 
 async def test_host_network_ports_are_filtered_like_mapped_ports(
-    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
+    nat: Nat, jobs: BridgedJobs, external_network: topology.ExternalNetwork
 ) -> None:
     await nat.publish([PortMapping(job_id="router", port=80, is_public=True), PortMapping(job_id="router", port=1936)])
     with topology.serve(80) as public, topology.serve(1936) as internal:
-        external_network.connect(topology.NODE, 80, topology.NON_MEMBER).close()
-        external_network.connect(topology.NODE, 1936, topology.MEMBER).close()
-        topology.connect(topology.NODE, 80, jobs.netns_fd("a")).close()
-        topology.connect(topology.NODE, 1936).close()
+        external_network.connect(topology.NODE_IP, 80, topology.NON_MEMBER_IP).close()
+        external_network.connect(topology.NODE_IP, 1936, topology.MEMBER_IP).close()
+        topology.connect(topology.NODE_IP, 80, jobs.netns_fd("a")).close()
+        topology.connect(topology.NODE_IP, 1936).close()
         with pytest.raises(TimeoutError):
-            external_network.connect(topology.NODE, 1936, topology.NON_MEMBER, timeout_s=0.5)
-        assert topology.accept_peer(public) == topology.NON_MEMBER
-        assert topology.accept_peer(internal) == topology.MEMBER
+            external_network.connect(topology.NODE_IP, 1936, topology.NON_MEMBER_IP, timeout_s=0.5)
+        assert topology.accept_peer(public) == topology.NON_MEMBER_IP
+        assert topology.accept_peer(internal) == topology.MEMBER_IP
 
 
-async def test_job_cannot_reach_other_jobs_directly_or_unpublished_host_ports(nat: Nat, jobs: Jobs) -> None:
+async def test_job_cannot_reach_other_jobs_directly_or_unpublished_host_ports(nat: Nat, jobs: BridgedJobs) -> None:
     await nat.publish([port_mapping("job-a", 55000)])
     with topology.serve(55000, jobs.netns_fd("a")), topology.serve(8080, jobs.netns_fd("a")), topology.serve(9999):
         for port in (55000, 8080):
             with pytest.raises(OSError):
                 topology.connect("100.100.0.2", port, jobs.netns_fd("b"), timeout_s=0.5)
-        for address in (topology.NODE, GATEWAY):
+        for address in (topology.NODE_IP, GATEWAY_IP):
             with pytest.raises(ConnectionRefusedError):
                 topology.connect(address, 9999, jobs.netns_fd("b"))
 
 
 async def test_outside_hosts_cannot_route_into_the_job_subnet(
-    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
+    nat: Nat, jobs: BridgedJobs, external_network: topology.ExternalNetwork
 ) -> None:
     with namespaces.enter(external_network.netns_fd):
-        topology.ip("route", "add", "100.100.0.0/24", "via", topology.NODE)
+        topology.ip("route", "add", "100.100.0.0/24", "via", topology.NODE_IP)
     with topology.serve(8080, jobs.netns_fd("a")), pytest.raises(TimeoutError):
-        external_network.connect("100.100.0.2", 8080, topology.MEMBER, timeout_s=0.5)
+        external_network.connect("100.100.0.2", 8080, topology.MEMBER_IP, timeout_s=0.5)
 
 
 async def test_job_egress_is_masqueraded_and_gateway_dns_is_reachable(
-    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
+    nat: Nat, jobs: BridgedJobs, external_network: topology.ExternalNetwork
 ) -> None:
     with topology.serve(7000, external_network.netns_fd) as remote:
-        topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a")).close()
-        assert topology.accept_peer(remote) == topology.NODE
-    with topology.serve(53, address=GATEWAY, is_udp=True) as dns:
+        topology.connect(topology.MEMBER_IP, 7000, jobs.netns_fd("a")).close()
+        assert topology.accept_peer(remote) == topology.NODE_IP
+    with topology.serve(53, address=GATEWAY_IP, is_udp=True) as dns:
         with namespaces.enter(jobs.netns_fd("a")):
             client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         with client:
-            client.sendto(b"query", (GATEWAY, 53))
+            client.sendto(b"query", (GATEWAY_IP, 53))
             assert dns.recvfrom(10)[0] == b"query"
 
 
 async def test_metadata_service_requires_permission(
-    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
+    nat: Nat, jobs: BridgedJobs, external_network: topology.ExternalNetwork
 ) -> None:
     networks = [IPv4Network(network) for network in METADATA_NETWORKS]
     addresses = [str(network[-1]) for network in networks]
     with namespaces.enter(external_network.netns_fd):
         for address in addresses:
             topology.ip("addr", "add", f"{address}/32", "dev", "out0")
-    reader = AddressPolicy(address=IPv4Address("100.100.0.2"), reads_metadata=True)
+    metadata_policy = AddressPolicy(address=IPv4Address("100.100.0.2"), reads_metadata=True)
     with topology.serve(80, external_network.netns_fd):
-        for policies in ([reader], []):
+        for policies in ([metadata_policy], []):
             await nat.set_policies(policies)
             await nat.ensure_base()  # must preserve the policies
             for address in addresses:
@@ -300,20 +300,20 @@ async def test_metadata_service_requires_permission(
 
 
 async def test_store_requires_permission(
-    external_network: topology.ExternalNetwork, backend: Backend, jobs: Jobs
+    external_network: topology.ExternalNetwork, backend: NatBackend, jobs: BridgedJobs
 ) -> None:
-    config = replace(CONFIG, store=(IPv4Address(GATEWAY), 1111))
+    config = replace(CONFIG, store=(IPv4Address(GATEWAY_IP), 1111))
     nat = open_nat(config, backend)
-    client = AddressPolicy(address=IPv4Address("100.100.0.2"), reaches_store=True)
+    store_policy = AddressPolicy(address=IPv4Address("100.100.0.2"), reaches_store=True)
     try:
         await nat.ensure_base()
         with topology.serve(1111), topology.serve(1112):
-            for policies in ([client], []):
+            for policies in ([store_policy], []):
                 await nat.set_policies(policies)
                 await nat.ensure_base()  # must preserve the policies
                 for name in "ab":
-                    for address, port in ((GATEWAY, 1111), (topology.NODE, 1111), (GATEWAY, 1112)):
-                        if policies and name == "a" and (address, port) == (GATEWAY, 1111):
+                    for address, port in ((GATEWAY_IP, 1111), (topology.NODE_IP, 1111), (GATEWAY_IP, 1112)):
+                        if policies and name == "a" and (address, port) == (GATEWAY_IP, 1111):
                             topology.connect(address, port, jobs.netns_fd(name)).close()
                         else:
                             with pytest.raises(ConnectionRefusedError):
@@ -323,20 +323,20 @@ async def test_store_requires_permission(
 
 
 async def test_gateway_is_reachable_only_from_jobs_and_the_host(
-    nat: Nat, external_network: topology.ExternalNetwork, jobs: Jobs
+    nat: Nat, external_network: topology.ExternalNetwork, jobs: BridgedJobs
 ) -> None:
     with namespaces.enter(external_network.netns_fd):
-        topology.ip("route", "add", "100.100.0.0/24", "via", topology.NODE)
+        topology.ip("route", "add", "100.100.0.0/24", "via", topology.NODE_IP)
     with topology.serve(53):
-        topology.connect(GATEWAY, 53, jobs.netns_fd("a")).close()
-        topology.connect(GATEWAY, 53).close()
-        external_network.connect(topology.NODE, 53, topology.MEMBER).close()
+        topology.connect(GATEWAY_IP, 53, jobs.netns_fd("a")).close()
+        topology.connect(GATEWAY_IP, 53).close()
+        external_network.connect(topology.NODE_IP, 53, topology.MEMBER_IP).close()
         with pytest.raises(TimeoutError):
-            external_network.connect(GATEWAY, 53, topology.MEMBER, timeout_s=0.5)
+            external_network.connect(GATEWAY_IP, 53, topology.MEMBER_IP, timeout_s=0.5)
 
 
 async def test_jobs_cannot_reach_closed_ports_of_members(
-    external_network: topology.ExternalNetwork, backend: Backend, jobs: Jobs
+    external_network: topology.ExternalNetwork, backend: NatBackend, jobs: BridgedJobs
 ) -> None:
     nat = open_nat(replace(CONFIG, ports_closed_to_jobs=(1111, 1113)), backend)
     try:
@@ -346,17 +346,17 @@ async def test_jobs_cannot_reach_closed_ports_of_members(
             topology.serve(1113, external_network.netns_fd),
             topology.serve(80, external_network.netns_fd),
         ):
-            for members in ([IPv4Address(topology.MEMBER)], []):
+            for members in ([IPv4Address(topology.MEMBER_IP)], []):
                 await nat.set_members(members)
                 await nat.ensure_base()  # must preserve the members
-                topology.connect(topology.MEMBER, 80, jobs.netns_fd("a")).close()
-                topology.connect(topology.MEMBER, 1111).close()  # the host itself is not restricted
+                topology.connect(topology.MEMBER_IP, 80, jobs.netns_fd("a")).close()
+                topology.connect(topology.MEMBER_IP, 1111).close()  # the host itself is not restricted
                 for port in (1111, 1113):
                     if members:
                         with pytest.raises(ConnectionRefusedError):
-                            topology.connect(topology.MEMBER, port, jobs.netns_fd("a"))
+                            topology.connect(topology.MEMBER_IP, port, jobs.netns_fd("a"))
                     else:
-                        topology.connect(topology.MEMBER, port, jobs.netns_fd("a")).close()
+                        topology.connect(topology.MEMBER_IP, port, jobs.netns_fd("a")).close()
     finally:
         nat.close()
 
@@ -367,48 +367,51 @@ def udp_socket(netns_fd: int) -> socket.socket:
 
 
 async def test_jobs_reach_only_the_published_ports_of_another_member(
-    external_network: topology.ExternalNetwork, backend: Backend, jobs: Jobs
+    external_network: topology.ExternalNetwork, backend: NatBackend, jobs: BridgedJobs
 ) -> None:
     with namespaces.enter(external_network.netns_fd):
-        member = open_nat(replace(CONFIG, subnet=IPv4Network("100.100.1.0/24")), backend)
-        await member.ensure_base()
-        await member.set_members([IPv4Address(topology.NODE), IPv4Address(topology.MEMBER)])
-        await member.publish([PortMapping(job_id="router", port=80)])
-        member.close()
-    job = jobs.netns_fd("a")
+        member_nat = open_nat(replace(CONFIG, subnet=IPv4Network("100.100.1.0/24")), backend)
+        await member_nat.ensure_base()
+        await member_nat.set_members([IPv4Address(topology.NODE_IP), IPv4Address(topology.MEMBER_IP)])
+        await member_nat.publish([PortMapping(job_id="router", port=80)])
+        member_nat.close()
+    job_netns_fd = jobs.netns_fd("a")
     with topology.serve(80, external_network.netns_fd), topology.serve(9999, external_network.netns_fd):
-        topology.connect(topology.MEMBER, 80, job).close()
-        topology.connect(topology.MEMBER, 9999).close()  # the host itself
-        for address in (topology.MEMBER, topology.NON_MEMBER):  # the member has both addresses
+        topology.connect(topology.MEMBER_IP, 80, job_netns_fd).close()
+        topology.connect(topology.MEMBER_IP, 9999).close()  # the host itself
+        for address in (topology.MEMBER_IP, topology.NON_MEMBER_IP):  # the member has both addresses
             with pytest.raises(ConnectionRefusedError):
-                topology.connect(address, 9999, job)
-    with topology.serve(9999, external_network.netns_fd, is_udp=True) as listener, udp_socket(job) as client:
+                topology.connect(address, 9999, job_netns_fd)
+    with topology.serve(9999, external_network.netns_fd, is_udp=True) as listener, udp_socket(job_netns_fd) as client:
         client.bind(("", 40000))  # a port that the host could use
-        client.sendto(b"job", (topology.MEMBER, 9999))
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as host:
-            host.sendto(b"host", (topology.MEMBER, 9999))
+        client.sendto(b"job", (topology.MEMBER_IP, 9999))
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as host_socket:
+            host_socket.sendto(b"host", (topology.MEMBER_IP, 9999))
         assert listener.recv(10) == b"host"
 
 
 async def test_jobs_can_send_only_tcp_udp_and_icmp_to_members(
-    external_network: topology.ExternalNetwork, jobs: Jobs
+    external_network: topology.ExternalNetwork, jobs: BridgedJobs
 ) -> None:
-    experimental = 253  # RFC 3692
+    experimental_protocol = 253  # RFC 3692
     echo_request = bytes.fromhex("0800f7ff00000000")
-    for protocol, first_to_arrive in ((experimental, topology.NON_MEMBER), (socket.IPPROTO_ICMP, topology.MEMBER)):
+    for protocol, first_to_arrive in (
+        (experimental_protocol, topology.NON_MEMBER_IP),
+        (socket.IPPROTO_ICMP, topology.MEMBER_IP),
+    ):
         with namespaces.enter(external_network.netns_fd):
             listener = socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol)
         with listener, namespaces.enter(jobs.netns_fd("a")):
             listener.settimeout(3.0)
             with socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol) as sender:
-                sender.sendto(echo_request, (topology.MEMBER, 0))
-                if first_to_arrive == topology.NON_MEMBER:
-                    sender.sendto(echo_request, (topology.NON_MEMBER, 0))
+                sender.sendto(echo_request, (topology.MEMBER_IP, 0))
+                if first_to_arrive == topology.NON_MEMBER_IP:
+                    sender.sendto(echo_request, (topology.NON_MEMBER_IP, 0))
             assert socket.inet_ntoa(listener.recv(100)[16:20]) == first_to_arrive
 
 
 async def test_anti_spoofing_drops_packets_with_another_source_address(
-    nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork
+    nat: Nat, jobs: BridgedJobs, external_network: topology.ExternalNetwork
 ) -> None:
     job_address, forged_address = IPv4Address("100.100.0.2"), "100.100.0.77"
     with namespaces.enter(jobs.netns_fd("a")):
@@ -421,33 +424,37 @@ async def test_anti_spoofing_drops_packets_with_another_source_address(
 
     with (
         topology.serve(7000, external_network.netns_fd, is_udp=True) as remote,
-        topology.serve(53, address=GATEWAY, is_udp=True) as dns,
+        topology.serve(53, address=GATEWAY_IP, is_udp=True) as dns,
     ):
         for has_anti_spoofing in (False, True):
             await nat.set_policies(
                 [AddressPolicy(address=job_address, mac=mac_address(job_address))] if has_anti_spoofing else []
             )
-            for listener, destination, port in ((remote, topology.MEMBER, 7000), (dns, GATEWAY, 53)):
+            for listener, destination, port in ((remote, topology.MEMBER_IP, 7000), (dns, GATEWAY_IP, 53)):
                 for source in (forged_address, str(job_address)):
                     send(source, destination, port)
                 received = [listener.recv(20).decode() for _ in range(1 if has_anti_spoofing else 2)]
                 assert received == ([str(job_address)] if has_anti_spoofing else [forged_address, str(job_address)])
 
 
-async def test_flow_limit_applies_per_job(nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork) -> None:
+async def test_flow_limit_applies_per_job(
+    nat: Nat, jobs: BridgedJobs, external_network: topology.ExternalNetwork
+) -> None:
     connections = []
     with topology.serve(7000, external_network.netns_fd) as remote:
         remote.listen(128)
         for _ in range(CONFIG.flows_max):
-            connections.append(topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a")))
+            connections.append(topology.connect(topology.MEMBER_IP, 7000, jobs.netns_fd("a")))
         with pytest.raises(TimeoutError):
-            topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a"), timeout_s=0.5)
-        topology.connect(topology.MEMBER, 7000, jobs.netns_fd("b")).close()
+            topology.connect(topology.MEMBER_IP, 7000, jobs.netns_fd("a"), timeout_s=0.5)
+        topology.connect(topology.MEMBER_IP, 7000, jobs.netns_fd("b")).close()
         for connection in connections:
             connection.close()
 
 
-async def test_udp_port_can_be_published(nat: Nat, jobs: Jobs, external_network: topology.ExternalNetwork) -> None:
+async def test_udp_port_can_be_published(
+    nat: Nat, jobs: BridgedJobs, external_network: topology.ExternalNetwork
+) -> None:
     await nat.publish(
         [PortMapping(job_id="job-a", port=5353, protocol="udp", address=IPv4Address("100.100.0.2"), is_public=True)]
     )
@@ -455,10 +462,10 @@ async def test_udp_port_can_be_published(nat: Nat, jobs: Jobs, external_network:
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client, topology.serve(5353, jobs.netns_fd("a"), is_udp=True) as listener:
         client.settimeout(3)
-        client.sendto(b"ping", (topology.NODE, 5353))
+        client.sendto(b"ping", (topology.NODE_IP, 5353))
         request, peer = listener.recvfrom(10)
         listener.sendto(request + b"-pong", peer)
-        assert client.recvfrom(20) == (b"ping-pong", (topology.NODE, 5353))
+        assert client.recvfrom(20) == (b"ping-pong", (topology.NODE_IP, 5353))
 
 
 async def test_legacy_backend_loses_no_rules_under_concurrent_changes(
@@ -469,11 +476,11 @@ async def test_legacy_backend_loses_no_rules_under_concurrent_changes(
     nat = open_nat(CONFIG, "legacy")
     await nat.ensure_base()
     script = "for i in $(seq 40); do iptables-legacy -w -t nat -A INPUT -s 198.51.100.$i -j ACCEPT || exit 1; done"
-    other = await asyncio.create_subprocess_exec("sh", "-c", script)
+    iptables_process = await asyncio.create_subprocess_exec("sh", "-c", script)
     mappings = tuple(port_mapping("job-a", 55000 + index) for index in range(40))
     for mapping in mappings:
         await nat.publish([mapping])
-    assert await asyncio.wait_for(other.wait(), 30 * TIMEOUT_MULTIPLIER) == 0
+    assert await asyncio.wait_for(iptables_process.wait(), 30 * TIMEOUT_MULTIPLIER) == 0
     assert await nat.mappings() == mappings
     assert list_rules().count("198.51.100.") == 40
     nat.close()

@@ -145,8 +145,8 @@ def test_capability_names_match_kernel_numbers() -> None:
     assert syscalls.capability_mask(["CHOWN"]) == 1
     assert syscalls.capability_mask(["SYS_ADMIN"]) == 1 << 21
     assert syscalls.capability_mask(["CHECKPOINT_RESTORE"]) == 1 << 40
-    last = int(Path("/proc/sys/kernel/cap_last_cap").read_text())
-    assert len(syscalls.CAPABILITIES) == last + 1
+    last_capability = int(Path("/proc/sys/kernel/cap_last_cap").read_text())
+    assert len(syscalls.CAPABILITIES) == last_capability + 1
     with pytest.raises(KernelError):
         syscalls.capability_mask(["CAP_CHOWN"])
 
@@ -157,12 +157,12 @@ def test_bounding_set_matches_proc_status() -> None:
 
 
 def test_only_the_syscalls_module_imports_ctypes() -> None:
-    tree = Path(syscalls.__file__).parent.parent
+    repository = Path(syscalls.__file__).parent.parent
     packages = ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack")
-    users = [
+    importing_modules = [
         path
         for package in packages
-        for path in (tree / package).rglob("*.py")
+        for path in (repository / package).rglob("*.py")
         if any(line.strip().startswith(("import ctypes", "from ctypes")) for line in path.read_text().splitlines())
     ]
-    assert users == [Path(syscalls.__file__)]
+    assert importing_modules == [Path(syscalls.__file__)]

@@ -19,7 +19,7 @@ from netns import sysctls
 from netns.links import Links
 from tests.netns import namespaces
 
-NODE, MEMBER, NON_MEMBER = "192.0.2.1", "192.0.2.2", "192.0.2.3"
+NODE_IP, MEMBER_IP, NON_MEMBER_IP = "192.0.2.1", "192.0.2.2", "192.0.2.3"
 
 
 def config(directory: Path, name: str, **settings: object) -> Config:
@@ -28,7 +28,7 @@ def config(directory: Path, name: str, **settings: object) -> Config:
         "nat_name": name,
         "bridge": "tnet0",
         "subnet": "100.100.0.0/24",
-        "host_ip": NODE,
+        "host_ip": NODE_IP,
         "discovery_listen": "",
     }
     node_config = load(defaults | settings, file=directory / "none")
@@ -41,7 +41,7 @@ def ip(*arguments: str) -> str:
 
 @dataclass
 class ExternalNetwork:
-    """The network outside the node: one namespace with the addresses `MEMBER` and `NON_MEMBER`."""
+    """The network outside the node: one namespace with the addresses `MEMBER_IP` and `NON_MEMBER_IP`."""
 
     netns_fd: int
 
@@ -52,12 +52,12 @@ class ExternalNetwork:
 
 @contextlib.contextmanager
 def node() -> Iterator[ExternalNetwork]:
-    """Enter a new namespace with lo, an uplink of MTU 1400 at `NODE`, and a default route."""
+    """Enter a new namespace with lo, an uplink of MTU 1400 at `NODE_IP`, and a default route."""
     node_fds, external_fds = namespaces.create(), namespaces.create()
     fds = [*node_fds, *external_fds]
     try:
         with namespaces.enter(node_fds.netns_fd):
-            sysctls.write("ipv4/ip_forward", "0")  # a new namespace inherits the machine's value
+            sysctls.write("ipv4/ip_forward", "0")  # a new namespace inherits the host's value
             ip("link", "set", "lo", "up")
             target = f"/proc/self/fd/{external_fds.netns_fd}"
             subprocess.run(
@@ -65,43 +65,43 @@ def node() -> Iterator[ExternalNetwork]:
                 pass_fds=(external_fds.netns_fd,),
                 check=True,
             )
-            ip("addr", "add", f"{NODE}/24", "dev", "up0")
+            ip("addr", "add", f"{NODE_IP}/24", "dev", "up0")
             ip("link", "set", "up0", "up")
             with namespaces.enter(external_fds.netns_fd):
                 ip("link", "set", "lo", "up")
-                ip("addr", "add", f"{MEMBER}/24", "dev", "out0")
-                ip("addr", "add", f"{NON_MEMBER}/24", "dev", "out0")
+                ip("addr", "add", f"{MEMBER_IP}/24", "dev", "out0")
+                ip("addr", "add", f"{NON_MEMBER_IP}/24", "dev", "out0")
                 ip("link", "set", "out0", "up")
-            ip("route", "add", "default", "via", MEMBER)
+            ip("route", "add", "default", "via", MEMBER_IP)
             yield ExternalNetwork(external_fds.netns_fd)
     finally:
         for fd in fds:
             os.close(fd)
 
 
-class _Listing(NamedTuple):
+class _NetnsListing(NamedTuple):
     netns: tuple[str, ...]
 
 
 @dataclass
-class FakeSpawner:
+class InProcessSpawner:
     """Creates namespaces like the spawner does, but in this process. `netns_of` gives tests access to them."""
 
     netns_fds: dict[str, int] = field(default_factory=dict)
-    creations: int = 0
+    created_count: int = 0
 
     async def create_netns(self, name: str, uid_base: int = 0) -> tuple[int, int]:
         fds = namespaces.create()
         self.netns_fds[name] = os.dup(fds.netns_fd)
-        self.creations += 1
+        self.created_count += 1
         return fds
 
     async def drop_netns(self, name: str) -> None:
         if (fd := self.netns_fds.pop(name, None)) is not None:
             os.close(fd)
 
-    async def listing(self) -> _Listing:
-        return _Listing(tuple(self.netns_fds))
+    async def listing(self) -> _NetnsListing:
+        return _NetnsListing(tuple(self.netns_fds))
 
     def netns_of(self, name: str | None) -> int:
         assert name is not None

@@ -13,7 +13,7 @@ from rootfs.oci.documents import ARCHITECTURE as ARCHITECTURE
 from tests.rootfs.tars import compress, directory, file, tar_of
 
 OTHER_ARCHITECTURE = "arm64" if ARCHITECTURE == "amd64" else "amd64"
-OCI = "application/vnd.oci.image."
+OCI_MEDIA_PREFIX = "application/vnd.oci.image."
 Files = dict[str, bytes]
 
 LAYER_ONE = tar_of(
@@ -50,27 +50,26 @@ def add_blob(files: Files, content: bytes, media_type: str, **overrides: Any) ->
 
 
 def config(*layers: bytes, **overrides: Any) -> dict[str, Any]:
-    document = {
-        "architecture": ARCHITECTURE,
-        "os": "linux",
-        "config": copy.deepcopy(RUNTIME_CONFIG),
-    }  # Callers modify it.
+    # Copy the runtime config, because callers modify it.
+    document = {"architecture": ARCHITECTURE, "os": "linux", "config": copy.deepcopy(RUNTIME_CONFIG)}
     return document | {"rootfs": {"type": "layers", "diff_ids": [sha(layer) for layer in layers]}} | overrides
 
 
 def manifest(
     files: Files, layers: tuple[bytes, ...] = (LAYER_ONE, LAYER_TWO), compression: str = "gzip", **overrides: Any
 ) -> dict[str, Any]:
-    """Add an image's blobs to `files`; return its manifest's descriptor."""
+    """Add an image's blobs to `files` and return its manifest's descriptor."""
     suffix = "" if compression == "plain" else f"+{compression}"
-    descriptors = [add_blob(files, compress(layer, compression), OCI + "layer.v1.tar" + suffix) for layer in layers]
-    document = {"schemaVersion": 2, "mediaType": OCI + "manifest.v1+json", "layers": descriptors}
-    document["config"] = add_blob(files, dump(config(*layers, **overrides)), OCI + "config.v1+json")
-    return add_blob(files, dump(document), OCI + "manifest.v1+json")
+    descriptors = [
+        add_blob(files, compress(layer, compression), OCI_MEDIA_PREFIX + "layer.v1.tar" + suffix) for layer in layers
+    ]
+    document = {"schemaVersion": 2, "mediaType": OCI_MEDIA_PREFIX + "manifest.v1+json", "layers": descriptors}
+    document["config"] = add_blob(files, dump(config(*layers, **overrides)), OCI_MEDIA_PREFIX + "config.v1+json")
+    return add_blob(files, dump(document), OCI_MEDIA_PREFIX + "manifest.v1+json")
 
 
 def layout(*manifests: dict[str, Any], files: Files) -> Files:
-    index = {"schemaVersion": 2, "mediaType": OCI + "index.v1+json", "manifests": list(manifests)}
+    index = {"schemaVersion": 2, "mediaType": OCI_MEDIA_PREFIX + "index.v1+json", "manifests": list(manifests)}
     return {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}', "index.json": dump(index)} | files
 
 

@@ -38,16 +38,18 @@ class RegistryHandler(BaseHTTPRequestHandler):
         if name not in self.server.files:
             return self.reply(404, b"{}")
         content = self.server.files[name]
-        kind = "application/octet-stream"
+        content_type = "application/octet-stream"
         if name.startswith("manifests/"):
-            kind = f"application/vnd.oci.image.{'index' if b'manifests' in content else 'manifest'}.v1+json"
+            content_type = f"application/vnd.oci.image.{'index' if b'manifests' in content else 'manifest'}.v1+json"
         range_start = self.headers.get("Range", "").removeprefix("bytes=").removesuffix("-")
         if range_start:
-            offset = int(range_start)
+            offset_bytes = int(range_start)
             return self.reply(
-                206, content[offset:], **{"Content-Range": f"bytes {offset}-{len(content) - 1}/{len(content)}"}
+                206,
+                content[offset_bytes:],
+                **{"Content-Range": f"bytes {offset_bytes}-{len(content) - 1}/{len(content)}"},
             )
-        return self.reply(200, content, **{"Content-Type": kind})
+        return self.reply(200, content, **{"Content-Type": content_type})
 
     def reply(self, status: int, content: bytes, **headers: str) -> None:
         self.send_response(status)
@@ -65,7 +67,7 @@ class RegistryHandler(BaseHTTPRequestHandler):
 Fault = Callable[[RegistryHandler], bool]
 
 
-class FakeRegistry(ThreadingHTTPServer):
+class FakeImageRegistry(ThreadingHTTPServer):
     """A registry with one repository, `app`."""
 
     daemon_threads = True
@@ -100,8 +102,8 @@ def served_files(files: Files, tag: str = "latest") -> Files:
 
 
 @contextlib.contextmanager
-def fake_registry(files: Files) -> Iterator[FakeRegistry]:
-    with FakeRegistry(served_files(files)) as server:
+def fake_registry(files: Files) -> Iterator[FakeImageRegistry]:
+    with FakeImageRegistry(served_files(files)) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
         thread.start()
         try:
@@ -155,5 +157,7 @@ def push(registry: str, layout: Path, name: str, *options: str) -> None:
         f"--dest-creds={USER}:{PASSWORD}",
     ]
     command += [*options, f"oci:{layout}", f"docker://{registry}/{name}"]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=60, env=dict(os.environ) | {"NO_PROXY": "*"})
-    assert run.returncode == 0, run.stderr
+    result = subprocess.run(
+        command, capture_output=True, text=True, timeout=60, env=dict(os.environ) | {"NO_PROXY": "*"}
+    )
+    assert result.returncode == 0, result.stderr

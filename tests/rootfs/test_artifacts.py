@@ -20,7 +20,7 @@ from tests.support.web import serving
 
 CONTENT = os.urandom(3_000_000)
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()
-Handler = Callable[[Request], Awaitable[Response]]
+BlobHandler = Callable[[Request], Awaitable[Response]]
 
 
 class BlobServer:
@@ -28,7 +28,7 @@ class BlobServer:
 
     def __init__(self) -> None:
         self.requests: list[str] = []
-        self.handler: Handler = self.complete
+        self.handler: BlobHandler = self.send_complete
         self.port = 0
 
     @property
@@ -39,31 +39,31 @@ class BlobServer:
         self.requests.append(request.url.path)
         return await self.handler(request)
 
-    async def complete(self, request: Request) -> Response:
+    async def send_complete(self, request: Request) -> Response:
         return Response(CONTENT)
 
-    async def interrupted(self, request: Request) -> Response:
+    async def send_interrupted(self, request: Request) -> Response:
         async def part() -> AsyncIterator[bytes]:
             yield CONTENT[:100_000]
             request.scope["state"]["transport"].abort()
 
         return StreamingResponse(part(), headers={"Content-Length": str(len(CONTENT))})
 
-    async def resumable(self, request: Request) -> Response:
+    async def send_resumable(self, request: Request) -> Response:
         """Close the connection after every 100 kB, and support range requests."""
-        offset = int(request.headers.get("Range", "bytes=0-")[6:-1])
+        offset_bytes = int(request.headers.get("Range", "bytes=0-")[6:-1])
 
         async def part() -> AsyncIterator[bytes]:
-            yield CONTENT[offset : offset + 100_000]
+            yield CONTENT[offset_bytes : offset_bytes + 100_000]
             request.scope["state"]["transport"].close()
 
-        headers = {"Content-Length": str(len(CONTENT) - offset), "Accept-Ranges": "bytes"}
-        return StreamingResponse(part(), 206 if offset else 200, headers)
+        headers = {"Content-Length": str(len(CONTENT) - offset_bytes), "Accept-Ranges": "bytes"}
+        return StreamingResponse(part(), 206 if offset_bytes else 200, headers)
 
-    async def failing_once(self, request: Request) -> Response:
-        return Response(status_code=503) if len(self.requests) == 1 else await self.complete(request)
+    async def fail_once(self, request: Request) -> Response:
+        return Response(status_code=503) if len(self.requests) == 1 else await self.send_complete(request)
 
-    async def endless(self, request: Request) -> Response:
+    async def send_endless(self, request: Request) -> Response:
         async def parts() -> AsyncIterator[bytes]:
             while True:
                 yield bytes(100_000)
@@ -71,10 +71,10 @@ class BlobServer:
 
         return StreamingResponse(parts())
 
-    async def missing(self, request: Request) -> Response:
+    async def send_not_found(self, request: Request) -> Response:
         return Response(status_code=404)
 
-    async def redirect(self, request: Request) -> Response:
+    async def send_redirect(self, request: Request) -> Response:
         return Response(status_code=302, headers={"Location": "http://127.0.0.1:1/"})
 
 
@@ -95,9 +95,9 @@ def blob_files(store: ImageStore) -> list[Path]:
 
 
 async def test_blob_is_fetched_once(server: BlobServer, store: ImageStore) -> None:
-    artifacts = ArtifactFetcher(store)
+    fetcher = ArtifactFetcher(store)
     for _ in range(2):
-        path = await artifacts.fetch(server.url, DIGEST, len(CONTENT))
+        path = await fetcher.fetch(server.url, DIGEST, len(CONTENT))
         assert path.read_bytes() == CONTENT
     assert len(server.requests) == 1
 
@@ -114,21 +114,21 @@ async def test_service_name_is_resolved_and_dead_address_is_skipped(server: Blob
 async def test_missing_or_corrupt_blob_is_fetched_from_the_next_instance(server: BlobServer, store: ImageStore) -> None:
     empty_server, corrupt_server = BlobServer(), BlobServer()
     empty_server.handler, corrupt_server.handler = (
-        empty_server.missing,
+        empty_server.send_not_found,
         lambda _: asyncio.sleep(0, Response(CONTENT[::-1])),
     )
     async with serving(empty_server.handle) as empty_server.port, serving(corrupt_server.handle) as corrupt_server.port:
 
         async def resolve(_: str) -> list[tuple[str, int]]:
-            return [("127.0.0.1", instance.port) for instance in (empty_server, corrupt_server, server)]
+            return [("127.0.0.1", blob_server.port) for blob_server in (empty_server, corrupt_server, server)]
 
         path = await ArtifactFetcher(store, resolve=resolve).fetch("http://blobstore.discoverd/sha256/x", DIGEST)
     assert path.read_bytes() == CONTENT
-    assert [len(instance.requests) for instance in (empty_server, corrupt_server, server)] == [1, 1, 1]
+    assert [len(blob_server.requests) for blob_server in (empty_server, corrupt_server, server)] == [1, 1, 1]
 
 
 async def test_broken_connection_is_retried_and_then_reported(server: BlobServer, store: ImageStore) -> None:
-    server.handler = server.interrupted
+    server.handler = server.send_interrupted
     with pytest.raises(FetchFailed):
         await ArtifactFetcher(store).fetch(server.url, DIGEST, len(CONTENT))
     assert len(server.requests) == 3
@@ -136,14 +136,14 @@ async def test_broken_connection_is_retried_and_then_reported(server: BlobServer
 
 
 async def test_interrupted_downloads_resume(server: BlobServer, store: ImageStore) -> None:
-    server.handler = server.resumable
+    server.handler = server.send_resumable
     assert (await ArtifactFetcher(store).fetch(server.url, DIGEST, len(CONTENT))).read_bytes() == CONTENT
-    async with HostClient(f"http://127.0.0.1:{server.port}") as host:
-        assert b"".join([part async for part in host.blob(DIGEST)]) == CONTENT
+    async with HostClient(f"http://127.0.0.1:{server.port}") as host_client:
+        assert b"".join([part async for part in host_client.blob(DIGEST)]) == CONTENT
 
 
 async def test_busy_server_is_retried(server: BlobServer, store: ImageStore) -> None:
-    server.handler = server.failing_once
+    server.handler = server.fail_once
     assert (await ArtifactFetcher(store).fetch(server.url, DIGEST)).exists()
 
 
@@ -155,14 +155,14 @@ async def test_wrong_content_is_rejected_without_retry(server: BlobServer, store
 
 
 async def test_endless_response_stops_at_the_expected_size(server: BlobServer, store: ImageStore) -> None:
-    server.handler = server.endless
+    server.handler = server.send_endless
     with pytest.raises(BlobMismatch):
         await ArtifactFetcher(store).fetch(server.url, DIGEST, 1_000_000)
     assert blob_files(store) == []
 
 
 async def test_missing_blob_and_redirects_are_not_retried(server: BlobServer, store: ImageStore) -> None:
-    for handler in (server.missing, server.redirect):
+    for handler in (server.send_not_found, server.send_redirect):
         server.handler = handler
         server.requests.clear()
         with pytest.raises(BlobMissing):

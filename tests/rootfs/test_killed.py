@@ -20,27 +20,28 @@ pytestmark = pytest.mark.needs_root
 # Count the calls that change the disk, and kill the process just before or after the chosen one.
 _KILL_POINTS_SCRIPT = """
 import asyncio, os, pathlib, signal, sys
-remaining, is_before = int(sys.argv[1]) // 2, int(sys.argv[1]) % 2
+remaining_calls, is_before = int(sys.argv[1]) // 2, int(sys.argv[1]) % 2
 def with_kill_point(function):
     def wrapped(*args, **kwargs):
-        global remaining
-        remaining -= 1
-        if remaining < 0 and is_before:
+        global remaining_calls
+        remaining_calls -= 1
+        if remaining_calls < 0 and is_before:
             os.kill(os.getpid(), signal.SIGKILL)
         result = function(*args, **kwargs)
-        if remaining < 0:
+        if remaining_calls < 0:
             os.kill(os.getpid(), signal.SIGKILL)
         return result
     return wrapped
-NAMES = "mkdir chmod chown setxattr mknod symlink mkfifo link unlink open write fsync rename replace utime fchmod rmdir"
-def arm():
-    for name in NAMES.split():
+DISK_CALLS = "mkdir chmod chown setxattr mknod symlink mkfifo link unlink open write fsync rename replace utime"
+DISK_CALLS += " fchmod rmdir"
+def install_kill_points():
+    for name in DISK_CALLS.split():
         setattr(os, name, with_kill_point(getattr(os, name)))
 """
 _IMPORT_SCRIPT = """
 from rootfs.oci.importer import import_images
 from rootfs.oci.store import ImageStore
-arm()
+install_kill_points()
 import_images(ImageStore(pathlib.Path(sys.argv[2])), pathlib.Path(sys.argv[3]))
 print("done")
 """
@@ -48,10 +49,10 @@ _UNPACK_SCRIPT = """
 from rootfs.layers.cache import LayerCache
 layers = LayerCache(pathlib.Path(sys.argv[2]), boot_id="this-boot")
 layers.open()
-async def get():
+async def get_blob():
     return pathlib.Path(sys.argv[3])
-arm()
-asyncio.run(layers.ensure(sys.argv[4], get))
+install_kill_points()
+asyncio.run(layers.ensure(sys.argv[4], get_blob))
 print("done")
 os._exit(0)
 """
@@ -59,14 +60,14 @@ os._exit(0)
 
 def run_until_killed(script: str, point: int, *arguments: str) -> bool:
     """Run a script until the kill point. Return False if it finished before reaching that point."""
-    run = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", _KILL_POINTS_SCRIPT + script, str(point), *arguments],
         capture_output=True,
         text=True,
         timeout=60,
     )
-    assert run.returncode in (0, -signal.SIGKILL), run.stderr
-    return run.returncode != 0
+    assert result.returncode in (0, -signal.SIGKILL), result.stderr
+    return result.returncode != 0
 
 
 def test_killed_import_can_be_retried(tmp_path: Path) -> None:
@@ -84,7 +85,7 @@ def test_killed_import_can_be_retried(tmp_path: Path) -> None:
             assert all(store.has_blob(layer.digest) for layer in stored_image.layers)
         (stored_image,) = import_images(store, path)
         assert [layer.diff_id for layer in stored_image.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
-        store.collect()
+        store.remove_unused_blobs()
         assert not [entry for entry in store.blobs.iterdir() if entry.name.startswith(".")]
     assert kill_count > 10
 
@@ -106,10 +107,10 @@ async def test_killed_unpack_can_be_retried(tmp_path: Path) -> None:
         else:
             assert list(path.iterdir()) == []  # The partial layer was removed.
 
-        async def get() -> Path:
+        async def get_blob() -> Path:
             return blob
 
-        layer_dir = await layers.ensure(digest, get)
+        layer_dir = await layers.ensure(digest, get_blob)
         assert (layer_dir / "z").read_bytes() == b"last"
         assert (layer_dir / "a/b").stat().st_size == 2_500_000
         assert (layer_dir / "a/h").stat().st_ino == (layer_dir / "a/b").stat().st_ino

@@ -6,19 +6,19 @@ import pytest
 
 from rootfs import mounts
 from rootfs.errors import NameInvalid
-from rootfs.mounts import MS_BIND, MS_RDONLY, Bind, KernelPaths, Step, plan
+from rootfs.mounts import MS_BIND, MS_RDONLY, Bind, KernelPaths, PlanStep, plan
 
-KERNEL = KernelPaths(
+KERNEL_PATHS = KernelPaths(
     masked_files=("/proc/kcore",), masked_dirs=("/sys/firmware",), read_only=("/proc/sys",), has_mqueue=True
 )
 
 
-def build_plan(*binds: Bind, lower: tuple[str, ...] = ("/l/base", "/l/top")) -> list[Step]:
+def build_plan(*binds: Bind, lower: tuple[str, ...] = ("/l/base", "/l/top")) -> list[PlanStep]:
     return plan(
         lower=[Path(path) for path in lower],
         upper=Path("/j/upper"),
         work=Path("/j/work"),
-        kernel=KERNEL,
+        kernel=KERNEL_PATHS,
         binds=binds,
     )
 
@@ -106,6 +106,6 @@ def test_plan_has_a_link_to_init() -> None:
 
 
 def test_probe_finds_the_paths_to_protect_on_this_kernel() -> None:
-    kernel = mounts.probe()
+    kernel = mounts.probe_kernel_paths()
     assert "/proc/sys" in kernel.read_only
     assert not set(kernel.masked_files) & set(kernel.masked_dirs)

@@ -2,6 +2,7 @@
 
 import os
 import stat
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -55,7 +56,7 @@ def test_unknown_or_malformed_user_is_rejected(tmp_path: Path, text: str) -> Non
         find_user(unpack_layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP))), text)
 
 
-def test_upper_layers_win_and_whiteouts_hide(tmp_path: Path) -> None:
+def test_upper_layers_and_whiteouts_hide_lower_files(tmp_path: Path) -> None:
     lower_layer = tar_of(
         file("etc/passwd", PASSWD), file("etc/group", GROUP), file("opt/x", b"low"), file("d/f", b"low")
     )
@@ -84,7 +85,9 @@ def test_upper_layers_win_and_whiteouts_hide(tmp_path: Path) -> None:
         ([file("etc/passwd", b"x" * 2_000_000)], None),
     ],
 )
-def test_symlinks_stay_inside(tmp_path: Path, members: list[tuple], content: bytes | None) -> None:  # type: ignore[type-arg]
+def test_symlinks_cannot_escape_the_image(
+    tmp_path: Path, members: list[tuple[tarfile.TarInfo, bytes]], content: bytes | None
+) -> None:
     paths = unpack_layers(tmp_path, tar_of(*members))
     if content is None:
         with pytest.raises(NameInvalid):

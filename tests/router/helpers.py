@@ -22,7 +22,7 @@ from discovery.wire.errors import ServiceError
 from router.haproxy.config import HaproxySettings
 from router.types import Route
 from tests.support.waiting import async_wait_until
-from tests.support.web import Session, serving
+from tests.support.web import HttpSession, serving
 
 needs_haproxy = pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
 RSA_KEY_OPTIONS = ("-newkey", "rsa:2048")
@@ -36,10 +36,10 @@ def free_port() -> int:
 
 
 @asynccontextmanager
-async def backend(name: str, gate: Callable[[], Awaitable[None]] | None = None) -> AsyncIterator[Instance]:
+async def backend(name: str, before_response: Callable[[], Awaitable[None]] | None = None) -> AsyncIterator[Instance]:
     async def handler(request: HTTPConnection) -> Response:
-        if gate is not None:
-            await gate()
+        if before_response is not None:
+            await before_response()
         if request.scope["path"] == "/headers":
             return JSONResponse([list(pair) for pair in request.headers.items()])
         return PlainTextResponse(f"{name} {request.headers.get('X-Forwarded-Proto')}")
@@ -54,11 +54,11 @@ def route(service: str, domain: str, path: str = "/", **fields: object) -> Route
 
 async def get(settings: HaproxySettings, host: str, path: str = "/") -> tuple[int, str]:
     url = f"http://127.0.0.1:{settings.http_port}{path}"
-    async with Session().get(url, headers={"Host": host}) as response:
+    async with HttpSession().get(url, headers={"Host": host}) as response:
         return response.status, await response.text()
 
 
-def make_certificate_and_key(directory: Path, *options: str) -> tuple[str, str]:
+def create_certificate_and_key(directory: Path, *options: str) -> tuple[str, str]:
     files = ["-keyout", str(directory / "key"), "-out", str(directory / "crt")]
     command = ["openssl", "req", "-x509", "-days", "2", "-subj", "/CN=a.test", *files, *options]
     subprocess.run(command, check=True, capture_output=True)

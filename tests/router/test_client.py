@@ -9,7 +9,7 @@ import pytest
 from router.client import route_key, validate_route
 from router.errors import InvalidCertificate, InvalidRoute
 from router.types import Route
-from tests.router.helpers import EC_KEY_OPTIONS, RSA_KEY_OPTIONS, make_certificate_and_key
+from tests.router.helpers import EC_KEY_OPTIONS, RSA_KEY_OPTIONS, create_certificate_and_key
 
 
 def http_route(domain: str, path: str = "/") -> Route:
@@ -48,11 +48,11 @@ def test_certificate_without_key_is_rejected() -> None:
 
 
 def test_unusable_certificate_is_rejected_with_a_reason(tmp_path: Path) -> None:
-    valid_certificate, key = make_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-nodes")
-    other_certificate, other_key = make_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-nodes")
+    valid_certificate, key = create_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-nodes")
+    other_certificate, other_key = create_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-nodes")
     invalid_pairs = {
-        "passphrase": make_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-passout", "pass:secret"),
-        "key too small": make_certificate_and_key(tmp_path, "-newkey", "rsa:1024", "-nodes"),
+        "passphrase": create_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-passout", "pass:secret"),
+        "key too small": create_certificate_and_key(tmp_path, "-newkey", "rsa:1024", "-nodes"),
         "key values mismatch": (valid_certificate, other_key),
         "bad base64": (valid_certificate + other_certificate.replace("M", "!", 3), key),
         "bad end line": (valid_certificate, key[:300]),
@@ -74,7 +74,7 @@ def test_unusable_certificate_is_rejected_with_a_reason(tmp_path: Path) -> None:
     for certificate, private_key in (
         (valid_certificate, key),
         (valid_certificate + other_certificate, key),
-        make_certificate_and_key(tmp_path, *EC_KEY_OPTIONS),
+        create_certificate_and_key(tmp_path, *EC_KEY_OPTIONS),
     ):
         validate_route(
             Route(id="1", kind="http", service="web", domain="a.test", certificate=certificate, private_key=private_key)

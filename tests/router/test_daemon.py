@@ -27,15 +27,15 @@ from router.table import RoutingTable, build_table
 from router.types import Route
 from tests.router.helpers import (
     backend,
+    create_certificate_and_key,
     free_port,
     get,
-    make_certificate_and_key,
     needs_haproxy,
     running_discovery,
     wait_for_status,
 )
 from tests.support.waiting import async_wait_until
-from tests.support.web import Session
+from tests.support.web import HttpSession
 
 pytestmark = needs_haproxy
 
@@ -105,13 +105,13 @@ async def test_unreachable_host_gets_no_requests(short_dir: Path) -> None:
     async with running_discovery(short_dir), Store(address) as store, Services(address) as services:
         await Routes(store).add(Route(id="1", kind="http", service="web", owner="app", domain="a.test"))
         with (
-            socket.create_server(("127.0.0.2", 0), backlog=0) as unreachable,
-            socket.create_connection(unreachable.getsockname()),
+            socket.create_server(("127.0.0.2", 0), backlog=0) as full_listener,
+            socket.create_connection(full_listener.getsockname()),
         ):
             # The first host refuses connections, and the second has a full accept queue.
             for host in ("127.0.0.1", "127.0.0.2"):
                 for service in ("hostd", "web"):
-                    instance = Instance(id=host[-1], service=service, host=host, port=unreachable.getsockname()[1])
+                    instance = Instance(id=host[-1], service=service, host=host, port=full_listener.getsockname()[1])
                     await services.register(instance)
             async with running_router(short_dir, settings) as router:
                 await wait_for_server_hosts(router, [["127.0.0.1"]])
@@ -138,7 +138,7 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
     settings = HaproxySettings(
         directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
     )
-    certificate, key = make_certificate_and_key(short_dir, "-newkey", "rsa:2048", "-passout", "pass:secret")
+    certificate, key = create_certificate_and_key(short_dir, "-newkey", "rsa:2048", "-passout", "pass:secret")
     encrypted_key_route = Route(
         id="locked", kind="http", service="web", domain="b.test", certificate=certificate, private_key=key
     )
@@ -156,11 +156,11 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
             await store.put(ROUTES_PREFIX + store_key, value)
         routes = Routes(store)
         await routes.add(Route(id="good", kind="http", service="web", domain="a.test", created_at=1))
-        with socket.socket() as holder:
-            holder.bind(("127.0.0.1", 0))
-            holder.listen()
+        with socket.socket() as port_holder:
+            port_holder.bind(("127.0.0.1", 0))
+            port_holder.listen()
             conflicting_route = Route(
-                id="in-use", kind="tcp", service="web", port=holder.getsockname()[1], created_at=2
+                id="in-use", kind="tcp", service="web", port=port_holder.getsockname()[1], created_at=2
             )
             await routes.add(conflicting_route)
             async with running_router(short_dir, settings):
@@ -177,9 +177,9 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
                 await async_wait_until("both problems are published", lambda: has_problems("locked", "in-use"))
                 assert "passphrase" in (await problems())["locked"]
                 assert "in use" in (await problems())["in-use"]
-                holder.close()
+                port_holder.close()
                 await async_wait_until("the port problem is cleared", lambda: has_problems("locked"))
-                async with Session().get(f"http://127.0.0.1:{conflicting_route.port}/") as response:
+                async with HttpSession().get(f"http://127.0.0.1:{conflicting_route.port}/") as response:
                     assert response.status == 200
 
 
@@ -201,9 +201,9 @@ async def test_pushes_avoid_unhealthy_nodes_but_app_requests_do_not(short_dir: P
             await services.register(Instance(id=host[-1], service=service, host=host, port=1))
         async with running_router(short_dir, settings) as router:
             for host_instance, expected in zip(await services.instances("hostd"), (hosts[1:], hosts), strict=True):
-                published: asyncio.Queue[Instance] = asyncio.Queue()
+                published_instances: asyncio.Queue[Instance] = asyncio.Queue()
                 conditions.set("mtu", None)
-                publish_task = asyncio.ensure_future(conditions.publish(host_instance, published.put_nowait))
-                await services.register(await published.get())
+                publish_task = asyncio.ensure_future(conditions.publish(host_instance, published_instances.put_nowait))
+                await services.register(await published_instances.get())
                 publish_task.cancel()
                 await wait_for_server_hosts(router, [expected, hosts])

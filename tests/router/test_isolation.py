@@ -22,7 +22,7 @@ from router.table import Certificate, build_table
 from router.types import Route
 from tests.router.helpers import backend, free_port, get, needs_haproxy, route
 from tests.support.waiting import async_wait_until
-from tests.support.web import INSECURE_TLS, Session
+from tests.support.web import INSECURE_TLS, HttpSession
 
 pytestmark = needs_haproxy
 RECOVERY_TIMEOUT_S = 10.0
@@ -43,7 +43,7 @@ class TrafficGenerator:
             try:
                 async with (
                     asyncio.timeout(10),
-                    Session(tls=INSECURE_TLS).get(url, headers={"Host": "a.test"}) as response,
+                    HttpSession(tls=INSECURE_TLS).get(url, headers={"Host": "a.test"}) as response,
                 ):
                     if response.status >= 400:
                         raise OSError(response.status)
@@ -54,8 +54,8 @@ class TrafficGenerator:
 
     async def wait_until_served(self) -> None:
         """Wait for 100 more responses, so that a single failure is 1% of them."""
-        target = self.response_count + 100
-        await async_wait_until("a.test has served 100 more requests", lambda: self.response_count >= target, 20)
+        target_count = self.response_count + 100
+        await async_wait_until("a.test has served 100 more requests", lambda: self.response_count >= target_count, 20)
 
 
 @asynccontextmanager
@@ -79,12 +79,12 @@ def tcp_route(port: int) -> Route:
 @contextmanager
 def listening_on(port: int, *options: int) -> Iterator[socket.socket]:
     """Listen on a port, as another program on the host would."""
-    with socket.socket() as holder:
+    with socket.socket() as port_holder:
         for option in options:
-            holder.setsockopt(socket.SOL_SOCKET, option, 1)
-        holder.bind(("127.0.0.1", port))
-        holder.listen()
-        yield holder
+            port_holder.setsockopt(socket.SOL_SOCKET, option, 1)
+        port_holder.bind(("127.0.0.1", port))
+        port_holder.listen()
+        yield port_holder
 
 
 @pytest.mark.parametrize("options", [(), (socket.SO_REUSEADDR, socket.SO_REUSEPORT)], ids=["alone", "shared"])
@@ -105,7 +105,7 @@ async def test_port_in_use_affects_only_its_own_route(settings: HaproxySettings,
                         assert (await get(settings, f"n{number}.test"))[0] == 200
                 await proxy.apply(build_table([route("web", "a.test"), tcp_route(port)], instances))
                 assert not proxy.port_errors
-                async with Session().get(f"http://127.0.0.1:{port}/") as response:
+                async with HttpSession().get(f"http://127.0.0.1:{port}/") as response:
                     assert response.status == 200
     finally:
         await proxy.stop()
@@ -211,7 +211,7 @@ def h2_request(stream: int, flags: int) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("port", "payload", "addresses"),
+    ("port_setting", "payload", "address_count"),
     [
         ("http_port", b"", 1),
         ("http_port", b"", 6),
@@ -225,7 +225,7 @@ def h2_request(stream: int, flags: int) -> bytes:
 )
 @pytest.mark.usefixtures("stalled_instance")
 async def test_5100_idle_clients_do_not_starve_other_apps(
-    haproxy: Haproxy, settings: HaproxySettings, port: str, payload: bytes, addresses: int
+    haproxy: Haproxy, settings: HaproxySettings, port_setting: str, payload: bytes, address_count: int
 ) -> None:
     async with background_traffic(settings) as traffic:
         with ExitStack() as stack:
@@ -236,9 +236,9 @@ async def test_5100_idle_clients_do_not_starve_other_apps(
                     assert time.monotonic() < deadline_s, f"only {number} clients have connected"
                     sock = stack.enter_context(socket.socket())
                     sock.settimeout(20)
-                    sock.bind((f"127.0.0.{66 + number % addresses}", 0))
+                    sock.bind((f"127.0.0.{66 + number % address_count}", 0))
                     with suppress(ConnectionError):  # HAProxy is expected to reject some connections.
-                        sock.connect(("127.0.0.1", getattr(settings, port)))
+                        sock.connect(("127.0.0.1", getattr(settings, port_setting)))
                         sock.sendall(payload)
 
             await asyncio.to_thread(open_connections)

@@ -14,7 +14,7 @@ from router.daemon import Router
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
-from tests.discovery.wire.tls.test_services import node_tls, serving
+from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
 from tests.router.helpers import backend, get, needs_haproxy, route, running_discovery, wait_for_status
 
 pytestmark = needs_haproxy
@@ -30,26 +30,26 @@ async def test_controller_requests_never_reach_another_job_at_its_address(
     settings: HaproxySettings,
     tmp_path: Path,
 ) -> None:
-    tls_dir, received = node_tls(tmp_path / "tls"), list[str]()
+    tls_dir, received_requests = ensure_tls_dir(tmp_path / "tls"), list[str]()
     ca_pem = (tls_dir / "ca.pem").read_text()
     await haproxy.apply(build_table([ROUTE], {}, ca_pem=ca_pem))
     pid = haproxy.pid
     async with (
         backend("an app") as app,
-        serving(tls_dir, "blobstore", received) as blobstore_port,
+        serving(tls_dir, "blobstore", received_requests) as blobstore_port,
         serving(tls_dir, "controller") as controller_port,
     ):
         for port, status in ((app.port, 503), (blobstore_port, 503), (controller_port, 200)):
             await haproxy.apply(build_table([ROUTE], {"controller": [instance(port)]}, ca_pem=ca_pem))
             assert (await get(settings, "controller.test"))[0] == status
-        assert (received, haproxy.pid) == ([], pid)
+        assert (received_requests, haproxy.pid) == ([], pid)
         # A missing CA must not cause a fallback to cleartext.
         await haproxy.apply(build_table([ROUTE], {"controller": [instance(app.port)]}))
         assert (await get(settings, "controller.test"))[0] == 503
 
 
 async def test_router_reloads_a_replaced_ca(settings: HaproxySettings, tmp_path: Path) -> None:
-    tls_dir = node_tls(tmp_path / "tls")
+    tls_dir = ensure_tls_dir(tmp_path / "tls")
     with tempfile.TemporaryDirectory(prefix="router-") as name:
         address = f"unix://{name}/d.sock"
         async with (
@@ -67,5 +67,5 @@ async def test_router_reloads_a_replaced_ca(settings: HaproxySettings, tmp_path:
                     await wait_for_status(settings, "controller.test", 200)
                     await services.deregister("controller", str(port))
                 Authority.ensure(tls_dir, replace=True)
-                node_tls(tls_dir)
+                ensure_tls_dir(tls_dir)
             router_task.cancel()

@@ -24,12 +24,12 @@ def on_small_disk(directory: Path) -> Iterator[Path]:
 
 
 def fill(directory: Path, *, overwrite: bool = True) -> Path:
-    """Fill the disk with a ballast file and return its path. Without `overwrite`, append to the existing ballast."""
-    ballast = directory / "ballast"
-    with ballast.open("wb" if overwrite else "ab", buffering=0) as file, contextlib.suppress(OSError):
+    """Fill the disk with one file and return its path. Without `overwrite`, append to the existing file."""
+    filler_file = directory / "ballast"
+    with filler_file.open("wb" if overwrite else "ab", buffering=0) as file, contextlib.suppress(OSError):
         while True:
             file.write(b"x" * 4096)
-    return ballast
+    return filler_file
 
 
 @contextlib.contextmanager

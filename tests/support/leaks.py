@@ -1,4 +1,4 @@
-"""Find resources that are left to the garbage collector when a task stops at an unlucky event loop iteration."""
+"""Find resources that leak when a task is cancelled at a particular event loop iteration."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ async def run_iterations(count: int) -> None:
 
 
 async def run_handshake(peer: ssl.SSLSocket, iterations: int) -> None:
-    """Advance a TLS handshake for some loop iterations. The peer then stays silent, and never answers close_notify."""
+    """Advance a TLS handshake for some loop iterations. The peer then sends nothing, not even close_notify."""
     peer.setblocking(False)
     for _ in range(iterations):
         with suppress(ssl.SSLWantReadError):

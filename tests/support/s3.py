@@ -19,7 +19,7 @@ from controller.types import BucketAccess
 from tests.support.waiting import wait_until
 
 BUCKET, REGION = "blobs", "us-east-1"
-TIMEOUT_S = 120.0
+START_TIMEOUT_S = 120.0
 _FULL_ACCESS_POLICY = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "s3:*", "Resource": "*"}]}
 
 
@@ -34,7 +34,7 @@ class S3Server:
         with (directory / "s3.log").open("wb") as log:
             self._process = subprocess.Popen(
                 [program, "--host", address, "--port", str(port)], stdout=log, stderr=log,
-                env={**os.environ, "INITIAL_NO_AUTH_ACTION_COUNT": "4"},  # the four calls in `_prepare`
+                env={**os.environ, "INITIAL_NO_AUTH_ACTION_COUNT": "4"},  # the calls in `_create_user_and_bucket`
             )  # fmt: skip
 
         def is_listening() -> bool:
@@ -44,10 +44,10 @@ class S3Server:
         wait_until(
             "the S3 server is listening or has exited",
             lambda: self._process.poll() is not None or is_listening(),
-            TIMEOUT_S,
+            START_TIMEOUT_S,
         )
         assert self._process.poll() is None, f"the S3 server has exited; see {directory}/s3.log"
-        self.key, self.secret = self._prepare()
+        self.key, self.secret = self._create_user_and_bucket()
 
     def _client(self, service: str, key: str = "-", secret: str = "-") -> Any:
         import boto3
@@ -56,11 +56,11 @@ class S3Server:
             service, endpoint_url=self.url, region_name=REGION, aws_access_key_id=key, aws_secret_access_key=secret
         )
 
-    def _prepare(self) -> tuple[str, str]:
-        users = self._client("iam")
-        users.create_user(UserName="hostd")
-        users.put_user_policy(UserName="hostd", PolicyName="all", PolicyDocument=json.dumps(_FULL_ACCESS_POLICY))
-        access_key = users.create_access_key(UserName="hostd")["AccessKey"]
+    def _create_user_and_bucket(self) -> tuple[str, str]:
+        iam = self._client("iam")
+        iam.create_user(UserName="hostd")
+        iam.put_user_policy(UserName="hostd", PolicyName="all", PolicyDocument=json.dumps(_FULL_ACCESS_POLICY))
+        access_key = iam.create_access_key(UserName="hostd")["AccessKey"]
         self._client("s3").create_bucket(Bucket=BUCKET)
         return access_key["AccessKeyId"], access_key["SecretAccessKey"]
 

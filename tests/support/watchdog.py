@@ -25,19 +25,19 @@ def pytest_configure(config: pytest.Config) -> None:
 class Watchdog:
     def __init__(self, timeout_s: int) -> None:
         self._timeout_s = timeout_s
-        self._running: set[str] = set()
+        self._running_tests: set[str] = set()
         signal.signal(signal.SIGALRM, self._abort)
         signal.alarm(max(timeout_s, COLLECTION_TIMEOUT_S))
 
     def _abort(self, *_: object) -> None:
-        raise KeyboardInterrupt(f"no progress for {self._timeout_s} s in {', '.join(sorted(self._running))}")
+        raise KeyboardInterrupt(f"no progress for {self._timeout_s} s in {', '.join(sorted(self._running_tests))}")
 
     def pytest_runtest_logstart(self, nodeid: str) -> None:
-        self._running.add(nodeid)
+        self._running_tests.add(nodeid)
         signal.alarm(self._timeout_s)
 
     def pytest_runtest_logfinish(self, nodeid: str) -> None:
-        self._running.discard(nodeid)
+        self._running_tests.discard(nodeid)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_sessionfinish(self) -> None:

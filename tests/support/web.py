@@ -23,7 +23,7 @@ INSECURE_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 INSECURE_TLS.check_hostname, INSECURE_TLS.verify_mode = False, ssl.CERT_NONE
 
 
-class Reply:
+class StreamedResponse:
     """An HTTP response whose body can be read incrementally."""
 
     def __init__(self, response: HttpResponse, writer: asyncio.StreamWriter) -> None:
@@ -59,21 +59,21 @@ class Reply:
         self._writer.transport.abort()
 
 
-class Session:
+class HttpSession:
     """Sends requests to one server (`base` or a Unix socket), or to absolute URLs."""
 
     def __init__(self, base: str = "", *, unix: str = "", tls: ssl.SSLContext | None = None, **headers: str) -> None:
         self._base = base or ("http://unix" if unix else "")
-        self._unix = unix
+        self._socket_path = unix
         self._tls = tls
         self._headers = headers
 
-    def get(self, url: str, **options: Any) -> AbstractAsyncContextManager[Reply]:
+    def get(self, url: str, **options: Any) -> AbstractAsyncContextManager[StreamedResponse]:
         return self.request("GET", url, **options)
 
     def post(
         self, url: str, data: bytes | AsyncIterator[bytes] = b"", **options: Any
-    ) -> AbstractAsyncContextManager[Reply]:
+    ) -> AbstractAsyncContextManager[StreamedResponse]:
         return self.request("POST", url, data, **options)
 
     @asynccontextmanager
@@ -84,13 +84,15 @@ class Session:
         data: bytes | AsyncIterator[bytes] = b"",
         headers: Mapping[str, str] = {},
         params: Mapping[str, str] = {},
-    ) -> AsyncIterator[Reply]:
+    ) -> AsyncIterator[StreamedResponse]:
         parts = urlsplit(urljoin(self._base, url))
         target = (parts.path or "/") + ("?" + (parts.query or urlencode(params)) if parts.query or params else "")
-        length = {"Content-Length": str(len(data))} if isinstance(data, bytes) else {"Transfer-Encoding": "chunked"}
-        fields = {"Host": parts.netloc} | length | self._headers | dict(headers)
-        if self._unix:
-            reader, writer = await asyncio.open_unix_connection(self._unix)
+        framing_header = (
+            {"Content-Length": str(len(data))} if isinstance(data, bytes) else {"Transfer-Encoding": "chunked"}
+        )
+        fields = {"Host": parts.netloc} | framing_header | self._headers | dict(headers)
+        if self._socket_path:
+            reader, writer = await asyncio.open_unix_connection(self._socket_path)
         else:
             tls = (self._tls or True) if parts.scheme == "https" else None
             port = parts.port or (443 if tls else 80)
@@ -103,7 +105,7 @@ class Session:
             try:
                 async with asyncio.timeout(TIMEOUT_S):
                     await response.read_head()
-                yield Reply(response, writer)
+                yield StreamedResponse(response, writer)
             finally:
                 send_task.cancel()
         finally:
@@ -121,12 +123,12 @@ async def _send(writer: asyncio.StreamWriter, data: bytes | AsyncIterator[bytes]
     writer.write(b"0\r\n\r\n")
 
 
-Handler = Callable[[Any], Awaitable[Response]]
+CatchAllHandler = Callable[[Any], Awaitable[Response]]
 """Receives a Starlette `Request`, or an `HTTPConnection` for a WebSocket handshake that it must reject."""
 
 
 class _CatchAllApp(server.Application):
-    def __init__(self, handler: Handler) -> None:
+    def __init__(self, handler: CatchAllHandler) -> None:
         super().__init__([])
         self._handler = handler
 
@@ -136,7 +138,7 @@ class _CatchAllApp(server.Application):
 
 
 @asynccontextmanager
-async def serving(handler: Handler, port: int = 0, tls: ssl.SSLContext | None = None) -> AsyncIterator[int]:
+async def serving(handler: CatchAllHandler, port: int = 0, tls: ssl.SSLContext | None = None) -> AsyncIterator[int]:
     """Serve every request with `handler`, and yield the port."""
     context = None if tls is None else (lambda: tls)
     async with server.listen_tcp(_CatchAllApp(handler), "127.0.0.1", port, context=context) as bound_port:

@@ -28,8 +28,8 @@ from pathlib import Path
 from rootfs.build import sources
 
 ROOT = Path(__file__).parents[2]
-CACHE = Path("/var/cache/hostd/vm")
-IMAGES = Path("/var/cache/hostd/images")
+VM_CACHE_DIR = Path("/var/cache/hostd/vm")
+IMAGE_CACHE_DIR = Path("/var/cache/hostd/images")
 EXIT_VM_ERROR = 70
 TIMEOUT_MULTIPLIER_ENV = {"HOSTD_TEST_TIMEOUT_MULTIPLIER": "3"}
 """Extend the tests' deadlines, because every instruction is emulated."""
@@ -40,14 +40,14 @@ KERNEL_TESTS = (
     "tests/rootfs/layers/test_unpack.py",
     "tests/rootfs/layers/test_cache.py",
 )
-"""Tests that depend on the kernel. Only those that need root are run; the others behave the same on any kernel."""
+"""Tests that depend on the kernel. Only those that need root are run. The others behave the same on any kernel."""
 SKIPPED_BY_DEFAULT = {
     "tests/hostd/test_fault_points.py": "starts 99 nodes and takes an hour; pass its path to run it",
     "tests/hostd/test_rounds.py": "35 restarts take half an hour; pass its path to run it",
 }
 """Tests that run only on request, with the reason."""
 SYSTEMD_TESTS = "tests/vm/test_systemd.py"
-PARTS = {
+TEST_PARTS = {
     "isolation": tuple(
         f"tests/hostd/{name}" for name in ("escape", "test_default_job.py", "runtime/security/test_idmap.py")
     ),
@@ -62,11 +62,11 @@ PARTS = {
 QEMU_CLOCK_ARGS = ("-smp", "1", "-icount", "shift=1,sleep=on")
 """Advance the guest clock by 2 ns per instruction, so that load on the host cannot cause timeouts in the guest.
 
-Use one CPU: with this clock, two CPUs would take turns and run at a tenth of the speed.
+Use one CPU. With this clock, QEMU runs two CPUs alternately, at a tenth of the speed.
 """
 QEMU_CPU_MODEL = "max,-erms,-fsrm"
 """Disable the fast string instructions. They are emulated byte by byte, which is slow."""
-PACKAGES = (
+GUEST_PACKAGES = (
     "systemd systemd-sysv dbus udev kmod initramfs-tools linux-image-cloud-amd64 python3 python3-venv "
     "nftables iptables iproute2 tini zstd libseccomp2 golang-github-containers-common ca-certificates e2fsprogs "
     "git openssh-client openssl procps util-linux curl wireguard-tools wireguard-go mmdebstrap strace gcc libc6-dev"
@@ -87,7 +87,7 @@ def cache_key() -> str:
         for path in sorted(ROOT_OVERLAY_DIR.rglob("*"))
         if path.is_file()
     ]
-    text = "\n".join([*PACKAGES, *overlay_files, sources.codename()])
+    text = "\n".join([*GUEST_PACKAGES, *overlay_files, sources.codename()])
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
@@ -97,21 +97,21 @@ def build_root_disk() -> Path:
     Raises:
         VmError: mmdebstrap or mkfs failed. The message includes the end of its output.
     """
-    cache_dir = CACHE / cache_key()
+    cache_dir = VM_CACHE_DIR / cache_key()
     if cache_dir.exists():
         return cache_dir
     print("vm: building the root disk, which takes two minutes", flush=True)
-    with tempfile.TemporaryDirectory(dir=CACHE, prefix="new-") as name:
+    with tempfile.TemporaryDirectory(dir=VM_CACHE_DIR, prefix="new-") as name:
         directory, tree = Path(name), Path(name) / "tree"
         suite = sources.codename()
-        archive = [source.line() for source in sources.debian_sources(suite)]
+        source_lines = [source.line() for source in sources.debian_sources(suite)]
         _run(
             "mmdebstrap", "--variant=minbase", "--mode=root", "--format=directory",
             '--aptopt=Acquire::Languages "none"', '--aptopt=APT::Install-Recommends "false"',
             "--dpkgopt=path-exclude=/usr/share/doc/*", "--dpkgopt=path-exclude=/usr/share/locale/*",
             "--dpkgopt=path-exclude=/usr/share/man/*",
             *(f"--aptopt={line}" for line in sources.apt_options()),
-            f"--include={','.join(PACKAGES)}", suite, str(tree), *archive,
+            f"--include={','.join(GUEST_PACKAGES)}", suite, str(tree), *source_lines,
         )  # fmt: skip
         shutil.copytree(ROOT_OVERLAY_DIR, tree, dirs_exist_ok=True)
         for unit, target in TARGET_BY_UNIT.items():
@@ -130,12 +130,12 @@ def build_root_disk() -> Path:
 @contextlib.contextmanager
 def lock_cache() -> Iterator[None]:
     """Take the lock on the VM cache, and delete outdated disks and the leftovers of killed runs."""
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with (CACHE / ".lock").open("a") as lock:
+    VM_CACHE_DIR.mkdir(parents=True, exist_ok=True)
+    with (VM_CACHE_DIR / ".lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        for old in CACHE.iterdir():
-            if old.is_dir() and old.name != cache_key():
-                shutil.rmtree(old, ignore_errors=True)
+        for entry in VM_CACHE_DIR.iterdir():
+            if entry.is_dir() and entry.name != cache_key():
+                shutil.rmtree(entry, ignore_errors=True)
         yield
 
 
@@ -164,17 +164,17 @@ def create_payload_disk(directory: Path, command: str, cuts_power: bool) -> Path
     # Compile the bytecode on the host. The emulated machine would otherwise spend most of its time compiling.
     _run(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
     ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state")
-    shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=ignore, copy_function=_link)
+    shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=ignore, copy_function=_link_or_copy)
     images = tree / "images"
     images.mkdir()
     for kind in ("base", "system", "deps", "code", "tools"):
-        if newest := sorted(IMAGES.glob(f"{kind}-*.tar.zst"), key=lambda path: path.stat().st_mtime)[-1:]:
-            for path in IMAGES.glob(newest[0].name.removesuffix(".tar.zst") + "*"):
-                _link(str(path), str(images / path.name))
+        if newest := sorted(IMAGE_CACHE_DIR.glob(f"{kind}-*.tar.zst"), key=lambda path: path.stat().st_mtime)[-1:]:
+            for path in IMAGE_CACHE_DIR.glob(newest[0].name.removesuffix(".tar.zst") + "*"):
+                _link_or_copy(str(path), str(images / path.name))
             # A layer's metadata file may have the shorter name.
-            for path in IMAGES.glob(newest[0].name.split(".")[0].rsplit("-", 1)[0] + "*.json"):
+            for path in IMAGE_CACHE_DIR.glob(newest[0].name.split(".")[0].rsplit("-", 1)[0] + "*.json"):
                 if not (images / path.name).exists():
-                    _link(str(path), str(images / path.name))
+                    _link_or_copy(str(path), str(images / path.name))
     values = {"ROOT": str(ROOT), "COMMAND": command, "CUTS_POWER": "1" if cuts_power else "", **TIMEOUT_MULTIPLIER_ENV}
     (tree / "vm.env").write_text("".join(f"export {name}={shlex.quote(value)}\n" for name, value in values.items()))
     disk = directory / "payload.raw"
@@ -182,7 +182,7 @@ def create_payload_disk(directory: Path, command: str, cuts_power: bool) -> Path
     return disk
 
 
-def _link(source: str, target: str) -> str:
+def _link_or_copy(source: str, target: str) -> str:
     try:
         os.link(source, target)
     except OSError:  # another file system
@@ -212,14 +212,14 @@ def boot(directory: Path, root_disk: Path, payload_disk: Path, memory_mib: int, 
         "-device", "virtio-rng-pci",
     ]  # fmt: skip
     status = _run_vm(command)
-    if status == _POWER_CUT:
+    if status == _STATUS_POWER_CUT:
         status = _run_vm(command)
-    if status is None or status == _POWER_CUT:
+    if status is None or status == _STATUS_POWER_CUT:
         raise VmError("the virtual machine stopped without reporting an exit status")
     return status
 
 
-_POWER_CUT = -1
+_STATUS_POWER_CUT = -1
 
 
 def _run_vm(command: list[str]) -> int | None:
@@ -231,7 +231,7 @@ def _run_vm(command: list[str]) -> int | None:
                 line = raw.decode(errors="replace").rstrip()
                 print(line, flush=True)
                 if "vm-tests: cut" in line:
-                    status = _POWER_CUT
+                    status = _STATUS_POWER_CUT
                 elif match := re.search(r"vm-tests: status (\d+)", line):
                     status = int(match[1])
         finally:
@@ -241,10 +241,10 @@ def _run_vm(command: list[str]) -> int | None:
 
 def pytest_args_for_part(part: str) -> list[str]:
     """Return the pytest arguments for a part, or for all tests if `part` is empty."""
-    others = [path for name, paths in PARTS.items() if name not in (part, "systemd") for path in paths]
-    paths = PARTS[part] if part else (*KERNEL_TESTS, SYSTEMD_TESTS)
-    ignored = [*SKIPPED_BY_DEFAULT, *(others if part == "jobs" else ())]
-    return [*(paths or KERNEL_TESTS[:1]), "-m", "needs_root", *(f"--ignore={path}" for path in ignored)]
+    other_paths = [path for name, paths in TEST_PARTS.items() if name not in (part, "systemd") for path in paths]
+    paths = TEST_PARTS[part] if part else (*KERNEL_TESTS, SYSTEMD_TESTS)
+    ignored_paths = [*SKIPPED_BY_DEFAULT, *(other_paths if part == "jobs" else ())]
+    return [*(paths or KERNEL_TESTS[:1]), "-m", "needs_root", *(f"--ignore={path}" for path in ignored_paths)]
 
 
 def main() -> int:
@@ -252,7 +252,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.vm", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--part", default="", choices=["", *PARTS], help="run only this part")
+    parser.add_argument("--part", default="", choices=["", *TEST_PARTS], help="run only this part")
     parser.add_argument("--memory-mib", type=int, default=3072, help="memory of the virtual machine")
     parser.add_argument("--monitor", default="", help="path of a socket for the QEMU monitor")
     parser.add_argument("--shell", default="", help="a shell command to run instead of pytest")
@@ -264,12 +264,12 @@ def main() -> int:
         for path, reason in SKIPPED_BY_DEFAULT.items():
             print(f"vm: skipped: {path} ({reason})")
         print("vm: skipped: tests that do not need root, because they do not depend on the kernel", flush=True)
-    selected = shlex.join(pytest_args or pytest_args_for_part(arguments.part))
-    has_systemd_tests = not arguments.shell and SYSTEMD_TESTS in selected
-    first_boot_command = arguments.shell or pytest_command + selected
+    selected_args = shlex.join(pytest_args or pytest_args_for_part(arguments.part))
+    has_systemd_tests = not arguments.shell and SYSTEMD_TESTS in selected_args
+    first_boot_command = arguments.shell or pytest_command + selected_args
     command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first_boot_command}; else {pytest_command} {SYSTEMD_TESTS}; fi"
     try:
-        with lock_cache(), tempfile.TemporaryDirectory(dir=CACHE, prefix="run-") as name:
+        with lock_cache(), tempfile.TemporaryDirectory(dir=VM_CACHE_DIR, prefix="run-") as name:
             directory = build_root_disk()
             root = Path(name) / "root.qcow2"
             _run("qemu-img", "create", "-q", "-f", "qcow2", "-b", str(directory / "root.raw"), "-F", "raw", str(root))

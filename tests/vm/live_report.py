@@ -25,8 +25,8 @@ class LiveReporter:
             self._terminal.write(f"({report.when} {report.duration:.0f} s) ")
 
     def pytest_sessionfinish(self) -> None:
-        up_s, idle_s = Path("/proc/uptime").read_text().split()
-        self._terminal.write(f"\nuptime {up_s} s, idle {idle_s} s\n")
+        uptime_s, idle_s = Path("/proc/uptime").read_text().split()
+        self._terminal.write(f"\nuptime {uptime_s} s, idle {idle_s} s\n")
 
 
 @pytest.hookimpl(trylast=True)

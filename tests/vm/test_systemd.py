@@ -70,9 +70,8 @@ class SystemdNode(LabNode):
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[SystemdNode]:
-    node = SystemdNode("vm", STATE_DIR, True)
-    yield node
+def node() -> Iterator[SystemdNode]:
+    yield SystemdNode("vm", STATE_DIR, True)
     print(sh("journalctl", "-u", "hostd", "--no-pager", "-n", "80"))
 
 
@@ -80,14 +79,14 @@ def append_script(name: str) -> tuple[str, ...]:
     return ("/bin/sh", "-c", f"echo {name} >> /data/order; sync; exec sleep 1000000")
 
 
-def is_running(machine: SystemdNode, name: str) -> bool:
-    job = machine.job(name)
-    assert job.status in ("pending", "starting", "running"), (job.status, job.error, machine.log(name))
+def is_running(node: SystemdNode, name: str) -> bool:
+    job = node.job(name)
+    assert job.status in ("pending", "starting", "running"), (job.status, job.error, node.log(name))
     return job.status == "running"
 
 
 @first_boot
-def test_unit_starts_hostd_and_waits_for_readiness(machine: SystemdNode) -> None:
+def test_unit_starts_hostd_and_waits_for_readiness(node: SystemdNode) -> None:
     from rootfs.build.images import build_images
 
     STATE_DIR.mkdir(mode=0o700)
@@ -104,25 +103,25 @@ def test_unit_starts_hostd_and_waits_for_readiness(machine: SystemdNode) -> None
         "ExecStartPre=-ip link set out0 up\nExecStartPre=-ip route add default via 192.0.2.2\n"
         f"[Unit]\nRequiresMountsFor={STATE_DIR}\n"
     )
-    machine.systemctl("daemon-reload")
-    machine.systemctl("enable", "--now", "hostd")
-    assert machine.is_serving()  # `systemctl start` waits for readiness
-    status = machine.status()
+    node.systemctl("daemon-reload")
+    node.systemctl("enable", "--now", "hostd")
+    assert node.is_serving()  # `systemctl start` waits for readiness
+    status = node.status()
     assert status.cgroup_version == 2
     assert status.features["cgroup controllers missing"] == "none"
 
 
 @first_boot
-def test_basic_operator_commands_work(machine: SystemdNode) -> None:
+def test_basic_operator_commands_work(node: SystemdNode) -> None:
     def hostd_output(*args: str) -> str:
-        result = machine.hostd(*args)
+        result = node.hostd(*args)
         assert result.returncode == 0, (args, result.stdout, result.stderr)
         return result.stdout
 
     print(hostd_output("up"), hostd_output("status"))
     assert hostd_output("run", "--image", "base", "--", "/bin/echo", "hi") == "hi\n"
-    machine.start(machine.spec("sleeper", "/bin/sleep", "1000000"))
-    wait_until("the job runs", lambda: is_running(machine, "sleeper"))
+    node.start(node.spec("sleeper", "/bin/sleep", "1000000"))
+    wait_until("the job runs", lambda: is_running(node, "sleeper"))
     assert hostd_output("exec", "sleeper", "--", "/usr/bin/id", "-u") == "0\n"
     for args in (("ps",), ("stats",), ("df",), ("log", "sleeper"), ("inspect", "sleeper")):
         print(hostd_output(*args))
@@ -131,78 +130,75 @@ def test_basic_operator_commands_work(machine: SystemdNode) -> None:
 
 
 @first_boot
-def test_systemd_restarts_hostd_without_limit(machine: SystemdNode) -> None:
+def test_systemd_restarts_hostd_without_limit(node: SystemdNode) -> None:
     for _ in range(7):  # by default, systemd stops retrying after five starts in ten seconds
-        pid = wait_until("systemd starts hostd", lambda: machine.main_pid)
+        pid = wait_until("systemd starts hostd", lambda: node.main_pid)
         os.kill(pid, 9)
-        wait_until("hostd has exited", lambda pid=pid: machine.main_pid != pid)  # type: ignore[misc]
-    wait_until("hostd serves requests again", machine.is_serving)
+        wait_until("hostd has exited", lambda pid=pid: node.main_pid != pid)  # type: ignore[misc]
+    wait_until("hostd serves requests again", node.is_serving)
 
 
 @first_boot
-def test_jobs_survive_when_hostd_is_killed(machine: SystemdNode) -> None:
-    volume = (VolumeMount(name="order", path="/data"),)
+def test_jobs_survive_when_hostd_is_killed(node: SystemdNode) -> None:
     for name in ("first", "second", "third"):
         volume = (VolumeMount(name=f"order-{name}", path="/data"),)
-        machine.start(machine.spec(name, *append_script(name), restart="always", volumes=volume))
-        wait_until(f"{name} runs", lambda name=name: is_running(machine, name))  # type: ignore[misc]
-    before = {job.spec.id: job.pid for job in machine.running_jobs()}
-    assert len(before) == 3
-    pid = machine.main_pid
+        node.start(node.spec(name, *append_script(name), restart="always", volumes=volume))
+        wait_until(f"{name} runs", lambda name=name: is_running(node, name))  # type: ignore[misc]
+    pids_before = {job.spec.id: job.pid for job in node.running_jobs()}
+    assert len(pids_before) == 3
+    pid = node.main_pid
     os.kill(pid, 9)
-    wait_until("systemd restarts hostd", lambda: machine.main_pid not in (0, pid))
-    machine.wait_serving()
-    assert {job.spec.id: job.pid for job in machine.running_jobs()} == before
+    wait_until("systemd restarts hostd", lambda: node.main_pid not in (0, pid))
+    node.wait_serving()
+    assert {job.spec.id: job.pid for job in node.running_jobs()} == pids_before
 
 
 @first_boot
-def test_jobs_survive_service_restart_and_stop(machine: SystemdNode) -> None:
-    before = {job.spec.id: job.pid for job in machine.running_jobs()}
-    machine.systemctl("restart", "hostd")
-    machine.wait_serving()
-    assert {job.spec.id: job.pid for job in machine.running_jobs()} == before
-    machine.systemctl("stop", "hostd")
-    assert all(Path(f"/proc/{pid}").exists() for pid in before.values())
-    machine.systemctl("start", "hostd")
-    machine.wait_serving()
-    assert {job.spec.id: job.pid for job in machine.running_jobs()} == before
+def test_jobs_survive_service_restart_and_stop(node: SystemdNode) -> None:
+    pids_before = {job.spec.id: job.pid for job in node.running_jobs()}
+    node.systemctl("restart", "hostd")
+    node.wait_serving()
+    assert {job.spec.id: job.pid for job in node.running_jobs()} == pids_before
+    node.systemctl("stop", "hostd")
+    assert all(Path(f"/proc/{pid}").exists() for pid in pids_before.values())
+    node.systemctl("start", "hostd")
+    node.wait_serving()
+    assert {job.spec.id: job.pid for job in node.running_jobs()} == pids_before
 
 
 @first_boot
-def test_down_stops_all_jobs_and_systemd_does_not_restart_hostd(machine: SystemdNode) -> None:
-    result = machine.hostd("down")
+def test_down_stops_all_jobs_and_systemd_does_not_restart_hostd(node: SystemdNode) -> None:
+    result = node.hostd("down")
     assert result.returncode == 0, result.stdout + result.stderr
-    wait_until(
-        "the service is inactive", lambda: machine.systemctl("show", "-P", "ActiveState", "hostd") == "inactive\n"
-    )
+    wait_until("the service is inactive", lambda: node.systemctl("show", "-P", "ActiveState", "hostd") == "inactive\n")
     assert not [path for path in Path("/sys/fs/cgroup").iterdir() if path.name == "hostd"]
-    machine.systemctl("start", "hostd")
-    machine.wait_serving()
-    wait_until("the jobs with restart=always run", lambda: len(machine.running_jobs()) == 3)
-    machine.start(machine.spec("once", "sleep", "1000000"))
-    wait_until("the job runs", lambda: machine.job("once").status == "running")
+    node.systemctl("start", "hostd")
+    node.wait_serving()
+    wait_until("the jobs with restart=always run", lambda: len(node.running_jobs()) == 3)
+    node.start(node.spec("once", "sleep", "1000000"))
+    wait_until("the job runs", lambda: node.job("once").status == "running")
     # No sync before the power cut: every acknowledged change must already be on disk.
 
 
 @second_boot
-def test_jobs_restart_after_power_cut(machine: SystemdNode) -> None:
-    machine.wait_serving()
-    wait_until("the jobs with restart=always run", lambda: len(machine.running_jobs()) == 3)
-    running = sorted(machine.running_jobs(), key=lambda job: job.started_at)
-    assert [job.spec.id.split("-")[0] for job in running] == ["first", "second", "third"]
+def test_jobs_restart_after_power_cut(node: SystemdNode) -> None:
+    node.wait_serving()
+    wait_until("the jobs with restart=always run", lambda: len(node.running_jobs()) == 3)
+    running_jobs = sorted(node.running_jobs(), key=lambda job: job.started_at)
+    assert [job.spec.id.split("-")[0] for job in running_jobs] == ["first", "second", "third"]
 
 
 @second_boot
-def test_job_without_restart_policy_is_reported_as_lost(machine: SystemdNode) -> None:
-    job = machine.job("once")
+def test_job_without_restart_policy_is_reported_as_lost(node: SystemdNode) -> None:
+    job = node.job("once")
     assert job.status == "crashed"
     assert job.exit_status is None
     assert job.end_reason in ("lost", "unknown")
 
 
 @second_boot
-def test_ended_jobs_leave_no_directories_or_cgroups(machine: SystemdNode) -> None:
-    ids = {job.spec.id for job in machine.running_jobs()}
+def test_ended_jobs_leave_no_directories_or_cgroups(node: SystemdNode) -> None:
+    ids = {job.spec.id for job in node.running_jobs()}
     wait_until(
         "only running jobs have directories", lambda: {path.name for path in (STATE_DIR / "jobs").iterdir()} <= ids
     )

@@ -12,7 +12,7 @@ from hostd.types import HostStatus
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-COMMANDS = """
+COMMANDS_HELP = """
   up N                    start a cluster of N machines
   status                  show the state of each machine, its hostd and its store
   shell A [COMMAND...]    open a shell on machine A, or run one command
@@ -44,17 +44,18 @@ def bring_up(lab: Lab, count: int) -> None:
 
 
 def show_status(lab: Lab) -> None:
-    print_table(("MACHINE", "ADDRESS", "HOSTD", "STORE"), [_row(machine) for machine in lab.machines()])
+    print_table(("MACHINE", "ADDRESS", "HOSTD", "STORE"), [_status_row(machine) for machine in lab.machines()])
 
 
-def _row(machine: Machine) -> tuple[str, str, str, str]:
+def _status_row(machine: Machine) -> tuple[str, str, str, str]:
     states = ["off", "-"]
     if machine.pid:
         states = ["unreachable", "unreachable"]
         try:
             states[0] = f"{machine.request('api/hostd.sock', '/status', HostStatus).jobs_running} jobs"
-            store = machine.request("discovery/discovery.sock", "/status", StoreStatus)
-            states[1] = f"{store.role}, revision {store.revision}, leader {store.leader_id or 'unknown'}"
+            store_status = machine.request("discovery/discovery.sock", "/status", StoreStatus)
+            leader = store_status.leader_id or "unknown"
+            states[1] = f"{store_status.role}, revision {store_status.revision}, leader {leader}"
         except ServiceError:
             pass
     return machine.name, machine.address, states[0], states[1]
@@ -62,7 +63,7 @@ def _row(machine: Machine) -> tuple[str, str, str, str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(
-        prog="python -m vagrant.lab", description=COMMANDS, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="python -m vagrant.lab", description=COMMANDS_HELP, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("command")
     parser.add_argument("operands", nargs=argparse.REMAINDER)

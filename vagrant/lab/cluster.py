@@ -16,7 +16,7 @@ from vagrant.lab.sandbox import ROOT, allocate_uplink, enable_nat, release_uplin
 HIDDEN_DIRS = ("etc/hostd", "opt/hostd", "root", "usr/local/bin", "var/lib/hostd")
 """Host directories whose contents are hidden from the machines."""
 HOST_CACHE_DIR = "var/cache/hostd"
-"""The host's image cache. It is hidden only from machines that simulate a new server."""
+"""The host's image cache. It is hidden only from machines that simulate a fresh OS installation."""
 RAFT_PORT = 4001
 PIP_CONFIG_FILE = "root/.config/pip/pip.conf"
 COPY_INSTALLATION_SCRIPT = """
@@ -87,7 +87,7 @@ class Lab:
         sh("ip", "netns", "exec", self.switch, "nft", command)
 
     def add(self, *, is_empty: bool = False, name: str = "") -> Machine:
-        """Create and boot a machine. An empty one has no installed code and no images, like a new server."""
+        """Create and boot a machine. An empty one has no installed code and no images."""
         name = name or next(name for name in MACHINE_NAMES if not (self.directory / name).exists())
         machine = Machine(name, self.directory / name, self.number, self.switch)
         base_image = Path("/", HOST_CACHE_DIR, "machine.img")
@@ -100,12 +100,12 @@ class Lab:
 
     def add_node(self, *, is_empty: bool = False) -> Machine:
         """Add a node as an operator would: the first with `make up`, the others with the command from `hostd token`."""
-        first, machine = next(iter(self.machines()), None), self.add(is_empty=is_empty)
-        if first is None:
+        first_machine, machine = next(iter(self.machines()), None), self.add(is_empty=is_empty)
+        if first_machine is None:
             assert machine.shell("make", "--no-print-directory", "up") == 0, "make up failed"
             cache_base_image(machine)
         else:
-            join_command = json.loads(first.run("hostd", "token", "--json"))["line"]
+            join_command = json.loads(first_machine.run("hostd", "token", "--json"))["line"]
             assert machine.shell("sh", "-c", join_command) == 0, f"{machine.name} failed to join"
         return machine
 
@@ -144,7 +144,7 @@ class Lab:
 def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, node: Machine | None = None) -> None:
     """Create the machines' base image: opaque directories that hide the host's, and `node`'s installation."""
     with tempfile.TemporaryDirectory(dir=image.parent, prefix="lab-") as directory:
-        draft, tree = Path(directory) / "img", Path(directory) / "base"
+        temporary_image, tree = Path(directory) / "img", Path(directory) / "base"
         for name in hidden_dirs:
             (tree / "files" / name).mkdir(parents=True)
             os.setxattr(tree / "files" / name, "trusted.overlay.opaque", b"y")
@@ -153,8 +153,8 @@ def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, 
         if Path("/", PIP_CONFIG_FILE).exists():
             (tree / "files" / PIP_CONFIG_FILE).parent.mkdir(parents=True)
             shutil.copyfile(Path("/", PIP_CONFIG_FILE), tree / "files" / PIP_CONFIG_FILE)
-        sh("truncate", "-s", "16G", str(draft))
-        sh("mkfs.ext4", "-q", "-O", "^has_journal", "-d", str(tree), str(draft))
+        sh("truncate", "-s", "16G", str(temporary_image))
+        sh("mkfs.ext4", "-q", "-O", "^has_journal", "-d", str(tree), str(temporary_image))
         if node:
             sh(
                 "unshare",
@@ -163,18 +163,19 @@ def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, 
                 "-euc",
                 COPY_INSTALLATION_SCRIPT,
                 "sh",
-                str(draft),
+                str(temporary_image),
                 f"/proc/{node.pid}/root",
                 timeout_s=300,
             )
-        draft.replace(image)
+        temporary_image.replace(image)
 
 
 def cache_base_image(node: Machine) -> None:
     """Cache the node's installed code, images and unpacked layers for new machines, unless the cache is current."""
     image = Path("/", HOST_CACHE_DIR, "machine.img")
-    stack = node.request("api/hostd.sock", "/images/stack", HostImage).digest
-    stamp_file, stamp = image.with_suffix(".txt"), f"{stack}\n{node.run('readlink', '/opt/hostd/venv/libraries')}"
+    stack_digest = node.request("api/hostd.sock", "/images/stack", HostImage).digest
+    stamp_file = image.with_suffix(".txt")
+    stamp = f"{stack_digest}\n{node.run('readlink', '/opt/hostd/venv/libraries')}"
     if not image.exists() or not stamp_file.exists() or stamp_file.read_text() != stamp:
         create_base_image(image, node=node)
         stamp_file.write_text(stamp)

@@ -30,7 +30,7 @@ FILLER_FILE = "/var/lib/hostd/lab-filler"
 MACHINE_NAMES = "abcdefghi"
 EXT4_IOC_SHUTDOWN, SHUTDOWN_WITHOUT_FLUSH = 0x8004587D, struct.pack("I", 2)
 T = TypeVar("T")
-NAMESPACES = ("--mount", "--uts", "--ipc", "--pid")
+NAMESPACE_OPTIONS = ("--mount", "--uts", "--ipc", "--pid")
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,15 @@ class Machine:
             sh("ip", *command.split())
         (self.directory / "boot_id").write_text(f"{uuid.uuid4()}\n")
         (self.directory / "pid").write_text("")
-        launcher = ("setsid", "--fork", "nsenter", f"--net=/run/netns/{self.link}", "unshare", *NAMESPACES, "--fork")
+        launcher = (
+            "setsid",
+            "--fork",
+            "nsenter",
+            f"--net=/run/netns/{self.link}",
+            "unshare",
+            *NAMESPACE_OPTIONS,
+            "--fork",
+        )
         with (self.directory / "console.log").open("ab") as console:
             subprocess.run(
                 [*launcher, "sh", BOOT_SCRIPT, self.directory, self.name, self.link, ROOT],
@@ -147,7 +155,7 @@ class Machine:
         return True
 
     def set_clock_offset(self, offset_s: int) -> None:
-        """Shift the machine's wall clock, calling `install_clock` first. The offset survives a reboot; 0 resets it."""
+        """Shift the machine's wall clock, calling `install_clock` first. The offset survives a reboot. 0 resets it."""
         self.install_clock()
         for root in self._clock_roots():
             with (root / CLOCK_OFFSET_FILE).open("r+b", buffering=0) as file:  # in place: processes have it mapped
@@ -181,7 +189,7 @@ class Machine:
     def command(self, *args: str, cwd: str = "/root") -> list[str]:
         """Return the host command line that runs `args` on the machine. Run it with `environment()`."""
         assert self.pid, f"{self.name} is off"
-        return ["nsenter", f"--target={self.pid}", "--net", *NAMESPACES, f"--wdns={cwd}", "--", *args]
+        return ["nsenter", f"--target={self.pid}", "--net", *NAMESPACE_OPTIONS, f"--wdns={cwd}", "--", *args]
 
     def try_run(self, *args: str, cwd: str = "/root", stdin: str = "", timeout_s: float = 600.0) -> ProcessResult:
         result = subprocess.run(

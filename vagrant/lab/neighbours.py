@@ -29,7 +29,7 @@ async def main():
 asyncio.run(main())
 """
 
-MEMORY_HOG = """
+MEMORY_HOG_SCRIPT = """
 import os, sys, time
 deadline_s = time.monotonic() + float(sys.argv[1])
 while time.monotonic() < deadline_s:  # allocate in child processes first, because the job survives their OOM kills
@@ -41,14 +41,14 @@ blocks = []
 while True: blocks.append(bytearray(os.urandom(4096)) * 1024)
 """
 
-FORK_BOMB = """
+FORK_BOMB_SCRIPT = """
 import os
 while True:
     try: os.fork()
     except OSError: pass
 """
 
-DISK_FILLER = """
+DISK_FILLER_SCRIPT = """
 import os, sys, time
 deadline_s = time.monotonic() + float(sys.argv[1])
 block = os.urandom(1 << 20)
@@ -63,7 +63,7 @@ while True:
         os.close(fd)
 """
 
-FILE_OPENER = """
+FILE_OPENER_SCRIPT = """
 import os, sys, time
 deadline_s = time.monotonic() + float(sys.argv[1])
 while True:
@@ -75,7 +75,7 @@ while True:
     for fd in fds: os.close(fd)
 """
 
-LOG_FLOODER = """
+LOG_FLOODER_SCRIPT = """
 import os
 line = (b"y" * 99 + b"\\n") * 600
 while True: os.write(1, line)
@@ -86,7 +86,7 @@ import json, socket, sys, time
 host, port, duration_s, requests_per_s = sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4])
 connection = socket.create_connection((host, port), timeout=30)
 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-latencies_s, failed = [], 0
+latencies_s, failure_count = [], 0
 start_s = time.monotonic()
 for number in range(int(duration_s * requests_per_s)):
     due_s = start_s + number / requests_per_s
@@ -95,9 +95,9 @@ for number in range(int(duration_s * requests_per_s)):
     connection.sendall(b"GET / HTTP/1.1\\r\\nHost: x\\r\\n\\r\\n")
     response = b""
     while not response.endswith(b"x" * 1024): response += connection.recv(65536) or sys.exit("connection closed")
-    failed += not response.startswith(b"HTTP/1.1 200 ")
+    failure_count += not response.startswith(b"HTTP/1.1 200 ")
     latencies_s.append(time.monotonic() - sent_s)
-print(json.dumps({"samples_ms": [1000 * latency_s for latency_s in latencies_s], "failed": failed}))
+print(json.dumps({"samples_ms": [1000 * latency_s for latency_s in latencies_s], "failure_count": failure_count}))
 """
 """Sends requests at a fixed rate on one connection. A delay counts only toward the slow request, not later ones."""
 
@@ -107,9 +107,9 @@ class Latencies:
     """The latency of each request, and the number of requests that failed."""
 
     samples_ms: tuple[float, ...]
-    failed: int
+    failure_count: int
 
-    def percentile(self, percent: float) -> float:
+    def percentile_ms(self, percent: float) -> float:
         """Return the nearest-rank percentile in milliseconds. `percent` is from 0 to 100."""
         return sorted(self.samples_ms)[max(0, math.ceil(len(self.samples_ms) * percent / 100) - 1)]
 
@@ -137,11 +137,11 @@ def hostile_specs(
     """
     options = {"resources": resources or Resources()}
     return [
-        spec(node, f"{prefix}hog", MEMORY_HOG, str(duration_s), **options),
-        spec(node, f"{prefix}bomb", FORK_BOMB, **options),
-        spec(node, f"{prefix}filler", DISK_FILLER, str(duration_s), **options),
-        spec(node, f"{prefix}opener", FILE_OPENER, str(duration_s), **options),
-        spec(node, f"{prefix}flooder", LOG_FLOODER, **options),
+        spec(node, f"{prefix}hog", MEMORY_HOG_SCRIPT, str(duration_s), **options),
+        spec(node, f"{prefix}bomb", FORK_BOMB_SCRIPT, **options),
+        spec(node, f"{prefix}filler", DISK_FILLER_SCRIPT, str(duration_s), **options),
+        spec(node, f"{prefix}opener", FILE_OPENER_SCRIPT, str(duration_s), **options),
+        spec(node, f"{prefix}flooder", LOG_FLOODER_SCRIPT, **options),
     ]
 
 
@@ -157,7 +157,7 @@ def measure_latency_from_host(
     result = node.python("-c", CLIENT_SCRIPT, *args, timeout_s=duration_s * 5 + 120)
     assert result.returncode == 0, result.stderr
     report = json.loads(result.stdout)
-    return Latencies(tuple(report["samples_ms"]), report["failed"])
+    return Latencies(tuple(report["samples_ms"]), report["failure_count"])
 
 
 def measure_latency_from_job(
@@ -176,4 +176,4 @@ def measure_latency_from_job(
     log_lines = node.log(job_id)
     assert node.job(job_id).exit_status == 0, log_lines
     report = json.loads(log_lines[-1])
-    return Latencies(tuple(report["samples_ms"]), report["failed"])
+    return Latencies(tuple(report["samples_ms"]), report["failure_count"])

@@ -162,7 +162,7 @@ def is_dead(pid: int) -> bool:
 
 def snapshot(node: LabNode) -> dict[str, object]:
     """Return the kernel state that belongs to this node."""
-    in_netns = {
+    netns_state = {
         "links": sh(*node.netns_command("ip", "-br", "link")),
         "nft": sh(*node.netns_command("nft", "list", "ruleset")),
         "legacy": sh(*node.netns_command("iptables-legacy-save")),
@@ -180,7 +180,7 @@ def snapshot(node: LabNode) -> dict[str, object]:
         if entry.name.isdigit() and node.name.encode() in _command_line(entry)
     ]
     mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if str(node.directory) in line]
-    return in_netns | {"cgroups": cgroups, "processes": processes, "mounts": mounts, "run": node.run_dir.exists()}
+    return netns_state | {"cgroups": cgroups, "processes": processes, "mounts": mounts, "run": node.run_dir.exists()}
 
 
 def _command_line(entry: Path) -> bytes:
@@ -208,7 +208,7 @@ def _link_layers(state_dir: Path) -> None:
         shutil.copy2(marker, state_dir / "layers")
 
 
-_unpacked_layers: list[Path] = []
+_unpacked_layer_dirs: list[Path] = []
 
 
 def _unpack_layers(images: Path) -> Path:
@@ -227,14 +227,14 @@ def _unpack_layers(images: Path) -> Path:
             await layers.ensure(digest, blob)
         layers.close()
 
-    if not _unpacked_layers:
+    if not _unpacked_layer_dirs:
         directory = Path(tempfile.mkdtemp(prefix="hostd-test-layers-"))
         atexit.register(shutil.rmtree, directory, ignore_errors=True)
         # Use a thread, because the calling test may be running an event loop.
         with ThreadPoolExecutor(1) as threads:
             threads.submit(lambda: asyncio.run(unpack(directory / "layers"))).result()
-        _unpacked_layers.append(directory / "layers")
-    return _unpacked_layers[0]
+        _unpacked_layer_dirs.append(directory / "layers")
+    return _unpacked_layer_dirs[0]
 
 
 @contextlib.contextmanager
@@ -258,8 +258,8 @@ def node(index: int = 0, *, has_discovery: bool = True) -> Iterator[LabNode]:
     finally:
         output = ""
         if not lab_node.is_down or lab_node.run_dir.exists():
-            down = lab_node.hostd("down")
-            output = down.stdout + down.stderr
+            result = lab_node.hostd("down")
+            output = result.stdout + result.stderr
         for log in ("hostd.log", "discovery.log"):
             path = lab_node.state_dir / log
             sys.stderr.write(f"--- {log}\n{path.read_text()[-6000:] if path.exists() else ''}\n")

@@ -58,21 +58,21 @@ class Sandbox:
         self.index = index
         self.home = directory / "home"
         self.home.mkdir()
-        self.bin = directory / "bin"
-        self.state = directory / "state"
+        self.bin_dir = directory / "bin"
+        self.state_dir = directory / "state"
         self.up_log = directory / "up.log"
         self.run_dir = Path(f"/run/{name}")
         self.environment = {
-            "PATH": f"{self.bin}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+            "PATH": f"{self.bin_dir}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": str(self.home),
             "LANG": "C.UTF-8",
             "TERM": "xterm",
             "HOSTD_PREFIX": str(directory / "opt"),
-            "HOSTD_BIN_DIR": str(self.bin),
+            "HOSTD_BIN_DIR": str(self.bin_dir),
             "HOSTD_UP_LOG": str(self.up_log),
             "HOSTD_NO_SYSTEMD": "1",
             "HOSTD_IS_SUPERVISED": "false",  # a daemon that a test kills must stay dead
-            "HOSTD_STATE_DIR": str(self.state),
+            "HOSTD_STATE_DIR": str(self.state_dir),
             "HOSTD_RUN_DIR": str(self.run_dir),
             "HOSTD_BRIDGE": f"hte{index}",
             "HOSTD_NAT_NAME": f"hostd_e2e_{index}",
@@ -137,9 +137,9 @@ def network_state(netns: str = "") -> dict[str, str]:
     state = {"link": sh(*nsenter, "ip", "-br", "link"), "addr": sh(*nsenter, "ip", "-br", "addr")}
     state["route"] = sh(*nsenter, "ip", "route")
     state["nft"] = sh(*nsenter, "nft", "list", "ruleset")
-    for flavour in ("legacy", "nft"):
+    for variant in ("legacy", "nft"):
         for table in ("filter", "nat", "mangle"):
-            state[f"iptables-{flavour} {table}"] = sh(*nsenter, f"iptables-{flavour}", "-t", table, "-S", check=False)
+            state[f"iptables-{variant} {table}"] = sh(*nsenter, f"iptables-{variant}", "-t", table, "-S", check=False)
     listening = sh(*nsenter, "ss", "-Hltnu")
     state["listening"] = "\n".join(sorted(" ".join(line.split()[:5]) for line in listening.splitlines()))
     return state
@@ -191,14 +191,15 @@ def allocate_uplink(*link: str) -> int:
     raise AssertionError(f"all lab numbers are in use: {result.stderr}")
 
 
-_FORWARD, _SAVED_FORWARD = Path("/proc/sys/net/ipv4/ip_forward"), Path("/run/hostd-e2e-forward")
+_IP_FORWARD_FILE, _IP_FORWARD_BACKUP = Path("/proc/sys/net/ipv4/ip_forward"), Path("/run/hostd-e2e-forward")
 
 
 def enable_nat(number: int) -> None:
     """Enable forwarding and NAT for a lab's subnet."""
-    with suppress(FileExistsError), _SAVED_FORWARD.open("x") as file:  # only the first lab saves the original value
-        file.write(_FORWARD.read_text())
-    _FORWARD.write_text("1")
+    # Only the first lab saves the original value.
+    with suppress(FileExistsError), _IP_FORWARD_BACKUP.open("x") as file:
+        file.write(_IP_FORWARD_FILE.read_text())
+    _IP_FORWARD_FILE.write_text("1")
     table, addresses = f"hte{number}o", f"198.18.{number}.0/24"
     sh("nft", f"add table ip {table}")
     sh("nft", f"add chain ip {table} post {{ type nat hook postrouting priority 100 ; }}")
@@ -209,13 +210,14 @@ def release_uplink(number: int) -> None:
     """Undo `enable_nat` and `allocate_uplink`, even if they did not complete."""
     sh("nft", f"delete table ip hte{number}o", check=False)
     sh("ip", "link", "del", f"hte{number}o", check=False)
-    if not list(Path("/sys/class/net").glob("hte*o")) and _SAVED_FORWARD.exists():  # only the last lab restores it
-        _FORWARD.write_text(_SAVED_FORWARD.read_text())
-        _SAVED_FORWARD.unlink()
+    # Only the last lab restores the original value.
+    if not list(Path("/sys/class/net").glob("hte*o")) and _IP_FORWARD_BACKUP.exists():
+        _IP_FORWARD_FILE.write_text(_IP_FORWARD_BACKUP.read_text())
+        _IP_FORWARD_BACKUP.unlink()
 
 
 @contextmanager
-def make_sandbox(suffix: str = "") -> Iterator[Sandbox]:
+def open_sandbox(suffix: str = "") -> Iterator[Sandbox]:
     """Create a sandbox and remove it on exit. A second one in the same process needs a `suffix`."""
     name = f"hostd-e2e-{os.getpid()}{suffix}"
     sh("ip", "netns", "add", name)
@@ -237,7 +239,7 @@ def make_sandbox(suffix: str = "") -> Iterator[Sandbox]:
         yield sandbox
     finally:
         if sandbox is not None:
-            if (sandbox.bin / "hostd").exists():
+            if (sandbox.bin_dir / "hostd").exists():
                 sandbox.try_run("hostd", "down")
             release_uplink(sandbox.index)
         sh("ip", "netns", "del", name, check=False)

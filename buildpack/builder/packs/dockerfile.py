@@ -22,9 +22,9 @@ from buildpack.builder.errors import BuildError
 from rootfs.errors import NameInvalid
 from rootfs.passwd import find_user
 
-PACKAGES = ("buildah", "netavark")
+DEBIAN_PACKAGES = ("buildah", "netavark")
 CACHE_MAX_BYTES = 1536 * 1024**2
-_COPY_FAILED = "Failed to copy the build cache"
+_COPY_FAILED_MESSAGE = "Failed to copy the build cache"
 _REGISTRIES_CONFIG = 'unqualified-search-registries = ["docker.io"]\nshort-name-mode = "disabled"\n'
 _ARG_INSTRUCTION = re.compile(r"^\s*ARG\s+(.+)", re.IGNORECASE | re.MULTILINE)
 _EXPOSE_INSTRUCTION = re.compile(r"^\s*EXPOSE\s+(.+)", re.IGNORECASE | re.MULTILINE)
@@ -39,10 +39,10 @@ def detect(app: Path) -> str | None:
 def compile(ctx: context.BuildContext) -> None:
     """Build the image and write it to `context.IMAGE_DIR`."""
     work_dir = Path(ctx.environment["TMPDIR"])
-    debian.install(PACKAGES, replace(ctx, app=work_dir))  # outside the app directory, which COPY reads
+    debian.install(DEBIAN_PACKAGES, replace(ctx, app=work_dir))  # outside the app directory, which COPY reads
     images, cached_images = work_dir / "images", ctx.cache / "images"
     if cached_images.is_dir():
-        ctx.copy(cached_images, images, _COPY_FAILED)
+        ctx.copy(cached_images, images, _COPY_FAILED_MESSAGE)
     (images / "tmp").mkdir(parents=True, exist_ok=True)
     registries = work_dir / "registries.conf"
     registries.write_text(_REGISTRIES_CONFIG)
@@ -88,7 +88,7 @@ def build_variables(dockerfile: str, available_variables: Mapping[str, str]) -> 
 
 
 def web_port(exposed_ports: Iterable[str], dockerfile: str) -> int | None:
-    """Choose the HTTP port among an image's exposed ports, which look like `80/tcp`.
+    """Choose the HTTP port among an image's exposed ports, each of the form `80/tcp`.
 
     Prefer the first port that the Dockerfile exposes, then the lowest port of the base image. Never choose 22 or 443.
     """
@@ -144,4 +144,4 @@ def _save_cache(images: Path, cached_images: Path, ctx: context.BuildContext) ->
     shutil.rmtree(cached_images, ignore_errors=True)
     output.run(["hardlink", "-q", str(images)], cwd=images, environment=ctx.environment, silent=True)
     if slug.disk_usage_bytes(images) <= CACHE_MAX_BYTES:
-        ctx.copy(images, cached_images, _COPY_FAILED)
+        ctx.copy(images, cached_images, _COPY_FAILED_MESSAGE)

@@ -17,10 +17,10 @@ JDK_DIR = Path(".hostd/java")
 """The app subdirectory for a JDK from conda-forge."""
 _GRADLE_9_JAVA_VERSION_MIN = 17
 _GRADLE_FILES = ("build.gradle", "build.gradle.kts", "settings.gradle", "settings.gradle.kts")
-_VERSION = re.compile(r"^\s*java\.runtime\.version\s*[=:]\s*(?:1\.)?(\d+)", re.MULTILINE)
-_TOOLCHAIN = re.compile(r"^[^/\n]*(?:JavaLanguageVersion\.of|jvmToolchain)\((\d+)\)", re.MULTILINE)
+_VERSION_PROPERTY_PATTERN = re.compile(r"^\s*java\.runtime\.version\s*[=:]\s*(?:1\.)?(\d+)", re.MULTILINE)
+_TOOLCHAIN_PATTERN = re.compile(r"^[^/\n]*(?:JavaLanguageVersion\.of|jvmToolchain)\((\d+)\)", re.MULTILINE)
 _STAGE_TASK = re.compile(r"""\b(?:task|register|create|val)(?:<\w+>)?[ ("']+stage\b""")
-_PROFILE = """\
+_PROFILE_SCRIPT = """\
 export JAVA_HOME=%s
 export PATH="$JAVA_HOME/bin:$PATH"
 export JAVA_OPTS="${JAVA_OPTS:--XX:MaxRAMPercentage=70.0}"
@@ -34,7 +34,7 @@ def detect(app: Path) -> str | None:
 
 def compile(ctx: context.BuildContext) -> None:
     """Install Java and build the jar, without running tests."""
-    version, home = _provide_java(ctx, _requested_java_version(ctx.app))
+    version, home = _ensure_java(ctx, _requested_java_version(ctx.app))
     tool, command = (
         ("Maven", _maven_command(ctx)) if (ctx.app / "pom.xml").is_file() else ("Gradle", _gradle_command(ctx, version))
     )
@@ -48,7 +48,7 @@ def compile(ctx: context.BuildContext) -> None:
         MAVEN_USER_HOME=str(ctx.cache / ".m2"),
         GRADLE_USER_HOME=str(ctx.cache / "gradle"),
     ).run(command, f"{tool} failed to build the app", hint)
-    ctx.write_profile("java", _PROFILE % shlex.quote(str(home)))
+    ctx.write_profile("java", _PROFILE_SCRIPT % shlex.quote(str(home)))
 
 
 def release(app: Path) -> Mapping[str, str]:
@@ -62,16 +62,19 @@ def release(app: Path) -> Mapping[str, str]:
 
 def _requested_java_version(app: Path) -> int:
     """Return the Java version from `system.properties`, or else the Gradle toolchain, or else Debian's default."""
-    project = _read(app, *_GRADLE_FILES, *(f"app/{name}" for name in _GRADLE_FILES))  # the layout of `gradle init`
-    match = _VERSION.search(_read(app, "system.properties")) or _TOOLCHAIN.search(project)
+    # `gradle init` puts the build files in app/.
+    project = _read_files(app, *_GRADLE_FILES, *(f"app/{name}" for name in _GRADLE_FILES))
+    match = _VERSION_PROPERTY_PATTERN.search(_read_files(app, "system.properties")) or _TOOLCHAIN_PATTERN.search(
+        project
+    )
     return int(match[1]) if match else DEBIAN_VERSIONS[0]
 
 
-def _read(app: Path, *names: str) -> str:
+def _read_files(app: Path, *names: str) -> str:
     return "\n".join(context.read_optional(app / name) for name in names)
 
 
-def _provide_java(ctx: context.BuildContext, version: int) -> tuple[int, Path]:
+def _ensure_java(ctx: context.BuildContext, version: int) -> tuple[int, Path]:
     """Install this Java version, or the next available one, for build and run time. Return it and its `JAVA_HOME`."""
     if version not in DEBIAN_VERSIONS:
         versions = [str(number) for number in range(version, version + 6)]  # newer versions run older bytecode
@@ -95,14 +98,14 @@ def _maven_command(ctx: context.BuildContext) -> list[str]:
 
 
 def _gradle_command(ctx: context.BuildContext, java_version: int) -> list[str]:
-    """Return the Gradle build command. Without a wrapper, install conda-forge's Gradle; Debian's is from 2017."""
+    """Return the Gradle build command. Without a wrapper, install conda-forge's Gradle, as Debian's is from 2017."""
     program = ctx.app / "gradlew"
     if not program.is_file():
         home = Path(ctx.environment["HOME"], "gradle")
         series = "9" if java_version >= _GRADLE_9_JAVA_VERSION_MIN else "8"
         conda.install("gradle", [series], home, ctx)
         program = home / "bin/gradle"
-    default_task = "stage" if _STAGE_TASK.search(_read(ctx.app, *_GRADLE_FILES)) else "assemble"
+    default_task = "stage" if _STAGE_TASK.search(_read_files(ctx.app, *_GRADLE_FILES)) else "assemble"
     return ["bash", str(program), "--no-daemon", *shlex.split(ctx.app_environment.get("GRADLE_TASK", default_task))]
 
 

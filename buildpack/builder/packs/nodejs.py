@@ -19,9 +19,9 @@ from buildpack.builder import context, output, procfile
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import python, static
 from buildpack.builder.packs.node import manager, runtime, workspace
-from buildpack.builder.packs.node.packages import INSTALL_SCRIPTS, Dependencies
+from buildpack.builder.packs.node.packages import INSTALL_SCRIPTS, NodeDependencies
 
-_PROFILE = """\
+_PROFILE_SCRIPT = """\
 project=$HOME/%s
 export PATH="$HOME/.hostd/node/bin:$HOME/node_modules/.bin:$project/node_modules/.bin:$PATH"
 export NODE_ENV="${NODE_ENV:-production}"
@@ -56,28 +56,28 @@ def compile(ctx: context.BuildContext) -> None:
     root = workspace.root_of(app) or app
     project = read_package(root)
     version_range = runtime.requested_range(app, read_package(app)) or runtime.requested_range(root, project)
-    node = runtime.provide_node(ctx, version_range)
-    tool = manager.provide_manager(ctx, root, manager.requested_manager(root, project))
+    node = runtime.ensure_node_runtime(ctx, version_range)
+    tool = manager.ensure_package_manager(ctx, root, manager.requested_manager(root, project))
     environment = runtime.environment(ctx, node, root) | manager.environment(tool, root, ctx)
-    packages = Dependencies(replace(ctx, environment=environment), root, project, tool, node.version)
+    packages = NodeDependencies(replace(ctx, environment=environment), root, project, tool, node.version)
     old_page_mtimes = _page_mtimes_ns(app)
     should_prune = build(packages, scripts)
     built_pages = [page for page, mtime_ns in _page_mtimes_ns(app).items() if old_page_mtimes.get(page) != mtime_ns]
     site = min(built_pages, key=lambda page: (len(page.parts), page)).parent if built_pages else None
     procfile_types = procfile.read(app)
-    is_static_site = "web" not in procfile_types and serves_pages(app, scripts, site)
+    is_static_site = "web" not in procfile_types and is_served_by_nginx(app, scripts, site)
     is_nginx_only = is_static_site and site is not None and not procfile_types
     if should_prune and not is_nginx_only:
         packages.prune()
     if "heroku-cleanup" in scripts:
         packages.run("heroku-cleanup", app)
     output.step("Building runtime environment")
-    profile = _PROFILE % os.path.relpath(root, app)
+    profile = _PROFILE_SCRIPT % os.path.relpath(root, app)
     ctx.write_profile("nodejs", profile + (_MODERN_YARN_PROFILE if tool.is_modern_yarn else ""))
     if is_static_site:
         static.serve(app, site)
-    if is_nginx_only:  # only nginx runs
-        for directory in (app / "node_modules", root / "node_modules", app / runtime.HOME):
+    if is_nginx_only:  # Node.js is not needed at run time
+        for directory in (app / "node_modules", root / "node_modules", app / runtime.NODE_DIR):
             shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -118,7 +118,7 @@ def read_package(app: Path) -> dict[str, Any]:
     return package
 
 
-def build(packages: Dependencies, scripts: dict[str, Any]) -> bool:
+def build(packages: NodeDependencies, scripts: dict[str, Any]) -> bool:
     """Install dependencies and build the app. Return whether to prune devDependencies. Raises `BuildError`."""
     app = packages.ctx.app
     if "heroku-prebuild" in scripts:
@@ -129,9 +129,8 @@ def build(packages: Dependencies, scripts: dict[str, Any]) -> bool:
     with_dev_dependencies, keep_dev_dependencies = dev_dependency_policy(
         packages.ctx.environment, has_build_scripts=has_build_scripts
     )
-    with_dev_dependencies = (
-        with_dev_dependencies or packages.manager.is_modern_yarn
-    )  # Yarn 2+ always installs everything
+    # Yarn 2 and later always installs devDependencies.
+    with_dev_dependencies = with_dev_dependencies or packages.manager.is_modern_yarn
     if not has_build_scripts and not packages.needs_install:
         output.step("No dependencies to install")
         return False
@@ -150,7 +149,7 @@ def dev_dependency_policy(environment: Mapping[str, str], *, has_build_scripts: 
     return (has_build_scripts or keep_dev_dependencies) and "true" not in production, keep_dev_dependencies
 
 
-def serves_pages(app: Path, scripts: Mapping[str, Any], build_output: Path | None) -> bool:
+def is_served_by_nginx(app: Path, scripts: Mapping[str, Any], build_output: Path | None) -> bool:
     """Return whether nginx serves the app: it has a Staticfile, or it has pages and no server."""
     has_pages = build_output is not None or ("start" not in scripts and static.detect(app) is not None)
     return (app / "Staticfile").is_file() or (has_pages and not has_server(app, scripts))

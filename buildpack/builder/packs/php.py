@@ -113,7 +113,7 @@ def compile(ctx: context.BuildContext) -> None:
     debian.install(packages, ctx, is_for_runtime=True)
     if has_composer:
         debian.install(("composer",), ctx)
-        composer = [_provide_php(ctx), "-d", "include_path=.:/usr/share/php", "/usr/bin/composer"]
+        composer = [_ensure_php(ctx), "-d", "include_path=.:/usr/share/php", "/usr/bin/composer"]
         output.step("Running: composer install")
         ctx.with_app_env(
             PATH=f"{ctx.app / CONDA_PHP_DIR}/bin:{ctx.environment['PATH']}",
@@ -137,7 +137,7 @@ def compile(ctx: context.BuildContext) -> None:
         output.warn("nginx ignores .htaccess, so files that it denies will be served.\nMissing paths go to index.php.")
 
 
-def _provide_php(ctx: context.BuildContext) -> str:
+def _ensure_php(ctx: context.BuildContext) -> str:
     """Install a newer PHP if composer.json requires one, and return the PHP executable to use.
 
     conda-forge's older versions are not used, because they lack mbstring and database drivers. Composer rejects an

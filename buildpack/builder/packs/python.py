@@ -22,7 +22,7 @@ from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import pythondeps
 
 STACK_PYTHON = "/usr/bin/python3"
-HOME = Path(".hostd/python")
+VENV_DIR = Path(".hostd/python")
 """The location of the virtual environment in the app."""
 _VERSION_FIELDS = (
     ("pyproject.toml", "project", "requires-python"),
@@ -34,7 +34,7 @@ _VERSION_FIELDS = (
 """The settings that can specify a project's Python version, as (file, tables..., key)."""
 _FIRST_VERSION_WITHOUT_SETUPTOOLS = Version("3.12")
 _APP_OBJECT = re.compile(r"^app\s*(:[^=\n]+)?=(?!=)", re.MULTILINE)
-_PROFILE = """\
+_PROFILE_SCRIPT = """\
 export VIRTUAL_ENV="$HOME/.hostd/python"
 export PATH="$VIRTUAL_ENV/bin:$PATH"
 export PYTHONPATH="${PYTHONPATH:+$PYTHONPATH:}$HOME"
@@ -48,24 +48,24 @@ export FORWARDED_ALLOW_IPS="${FORWARDED_ALLOW_IPS:-*}"
 
 def detect(app: Path) -> str | None:
     """Detect an app with a Python dependency file."""
-    return "Python" if any((app / name).is_file() for name in (*pythondeps.SOURCES, "Pipfile")) else None
+    return "Python" if any((app / name).is_file() for name in (*pythondeps.DEPENDENCY_FILES, "Pipfile")) else None
 
 
 def compile(ctx: context.BuildContext) -> None:
     """Create the virtual environment and install the app's dependencies."""
     ctx = _with_python_env(ctx)
-    create_virtualenv(ctx, provide_python(ctx))
+    create_virtualenv(ctx, ensure_python(ctx))
     pythondeps.install(ctx)
     collect_static(ctx)
     output.step("Building runtime environment")
-    ctx.write_profile("python", _PROFILE)
+    ctx.write_profile("python", _PROFILE_SCRIPT)
 
 
 def release(app: Path) -> Mapping[str, str]:
     """Return a default `web` process type for Django or a conventional `app` object, if a server is installed."""
     if (app / "Procfile").is_file():
         return {}
-    has_server = {name: (app / HOME / "bin" / name).is_file() for name in ("gunicorn", "uvicorn")}
+    has_server = {name: (app / VENV_DIR / "bin" / name).is_file() for name in ("gunicorn", "uvicorn")}
     projects = [file.parent.name for file in app.glob("*/wsgi.py")] if (app / "manage.py").is_file() else []
     if len(projects) == 1 and has_server["gunicorn"]:
         return {"web": f"gunicorn {projects[0]}.wsgi"}
@@ -79,7 +79,7 @@ def release(app: Path) -> Mapping[str, str]:
 
 
 def _with_python_env(ctx: context.BuildContext) -> context.BuildContext:
-    home = ctx.app / HOME
+    home = ctx.app / VENV_DIR
     return ctx.with_app_env(
         VIRTUAL_ENV=str(home),
         PATH=f"{home}/bin:{ctx.environment.get('PATH', '/usr/local/bin:/usr/bin:/bin')}",
@@ -133,7 +133,7 @@ def satisfies(version: str, constraint: str) -> bool:
         return False
 
 
-def provide_python(ctx: context.BuildContext) -> str:
+def ensure_python(ctx: context.BuildContext) -> str:
     """Return the stack's interpreter if it matches, or else install one in the app with uv. Raises `BuildError`."""
     stack_version = _version_of(STACK_PYTHON)
     constraint, source = requested_version(ctx.app)
@@ -186,7 +186,7 @@ def _downloadable_versions(ctx: context.BuildContext) -> str:
 
 def create_virtualenv(ctx: context.BuildContext, interpreter: str) -> None:
     """Create the virtual environment at its run-time path. Add setuptools before Python 3.12, as `venv` did."""
-    home = ctx.app / HOME
+    home = ctx.app / VENV_DIR
     shutil.rmtree(home, ignore_errors=True)
     if interpreter == sys.executable:
         import venv  # deferred, because detection imports this module for other languages too
@@ -203,13 +203,13 @@ def create_virtualenv(ctx: context.BuildContext, interpreter: str) -> None:
 def collect_static(ctx: context.BuildContext) -> None:
     """Collect a Django project's static files, as Heroku's buildpack does."""
     manage = ctx.app / "manage.py"
-    packages = (ctx.app / HOME / "lib").glob("python*/site-packages/django")
+    packages = (ctx.app / VENV_DIR / "lib").glob("python*/site-packages/django")
     is_disabled = ctx.app_environment.get("DISABLE_COLLECTSTATIC", "0") not in ("", "0")
     if not manage.is_file() or not any(packages) or is_disabled:
         return
     output.step("$ python manage.py collectstatic --noinput")
     ctx.run(
-        [str(ctx.app / HOME / "bin/python"), "manage.py", "collectstatic", "--noinput"],
+        [str(ctx.app / VENV_DIR / "bin/python"), "manage.py", "collectstatic", "--noinput"],
         "collectstatic failed",
         "To skip this step: flynn env set DISABLE_COLLECTSTATIC=1",
     )

@@ -39,10 +39,10 @@ _INSTALL_COMMANDS = {
     "pyproject.toml": (*_PIP_INSTALL, "-r", "pyproject.toml"),
     "setup.py": (*_PIP_INSTALL, "."),
 }
-SOURCES = ("uv.lock", "poetry.lock", "Pipfile.lock", *list(_INSTALL_COMMANDS)[1:])
+DEPENDENCY_FILES = ("uv.lock", "poetry.lock", "Pipfile.lock", *list(_INSTALL_COMMANDS)[1:])
 """The dependency files, in order of precedence."""
 _PROJECT_FILES = ("uv.lock", "poetry.lock", "pylock.toml", "pyproject.toml")
-_LIBRARIES = {
+_BUILD_DEPS_BY_PACKAGE = {
     "dbus-python": "libdbus-1-dev",
     "gdal": "libgdal-dev",
     "gssapi": "libkrb5-dev",
@@ -69,16 +69,16 @@ def read_toml(file: Path) -> dict[str, Any]:
         raise BuildError(f"Failed to parse {file.name}: {error}") from error
 
 
-def sources(app: Path) -> list[str]:
-    """Return the app's `SOURCES` files. A pyproject.toml that contains only tool settings does not count."""
+def dependency_files(app: Path) -> list[str]:
+    """Return the app's `DEPENDENCY_FILES`. A pyproject.toml that contains only tool settings does not count."""
     project = read_toml(app / "pyproject.toml")
     is_project = {"project", "build-system"} & project.keys() or "poetry" in context.section(project, "tool")
-    return [name for name in SOURCES if (app / name).is_file() and (name != "pyproject.toml" or is_project)]
+    return [name for name in DEPENDENCY_FILES if (app / name).is_file() and (name != "pyproject.toml" or is_project)]
 
 
 def install(ctx: context.BuildContext) -> None:
-    """Install dependencies from the first of `sources`, then the app if it is a package. Raises `BuildError`."""
-    files = sources(ctx.app)
+    """Install the requirements of the first dependency file, then the app if it is a package. Raises `BuildError`."""
+    files = dependency_files(ctx.app)
     if not files and (ctx.app / "Pipfile").is_file():
         raise BuildError("Pipfile.lock is missing", "Run `pipenv lock` and commit the result.")
     if not files or (files == ["requirements.txt"] and not context.first_line(ctx.app / files[0])):
@@ -90,7 +90,7 @@ def install(ctx: context.BuildContext) -> None:
         output.detail(f"Ignoring {' and '.join(ignored_files)}")
     command = _INSTALL_COMMANDS.get(source) or _export_requirements(ctx, source)
     lines: list[str] = []
-    if output.run(command, cwd=ctx.app, environment=ctx.environment, captured=lines) != 0:
+    if output.run(command, cwd=ctx.app, environment=ctx.environment, captured_lines=lines) != 0:
         raise BuildError(f"Failed to install requirements from {source}", _install_hint("".join(lines)))
     if source in _PROJECT_FILES and is_package(ctx.app):
         _install_app(ctx)
@@ -109,7 +109,7 @@ def _install_hint(installer_output: str) -> str:
     match = _BUILD_FAILURE.search(installer_output)
     if match is None:
         return "See the installer's output above."
-    if libraries := _LIBRARIES.get(match[1].lower().replace("_", "-")):
+    if libraries := _BUILD_DEPS_BY_PACKAGE.get(match[1].lower().replace("_", "-")):
         return f"To compile {match[1]}, add these packages to an Aptfile, one per line: {libraries}"
     return f"See the compiler's output above. If {match[1]} needs a library, add its Debian package to an Aptfile."
 

@@ -11,19 +11,19 @@ from pathlib import Path
 
 from buildpack.builder import conda, context, debian, output
 
-PACKAGES = ("ruby", "ruby-dev", "bundler", "libyaml-dev")
+DEBIAN_PACKAGES = ("ruby", "ruby-dev", "bundler", "libyaml-dev")
 GEMS_DIR = Path(".hostd/gems")
 RUBY_DIR = Path(".hostd/ruby")
 DEBIAN_SERIES = "3.3"
-_VERSION = r"(\d+\.\d+(?:\.\d+)?)"
+_VERSION_NUMBER_PATTERN = r"(\d+\.\d+(?:\.\d+)?)"
 _VERSION_PATTERNS = {
-    "Gemfile.lock": rf"^RUBY VERSION\s+ruby {_VERSION}",
-    "Gemfile": rf"""^ruby[ (]+["'](?:~> *)?{_VERSION}""",
-    ".ruby-version": rf"^(?:ruby-)?{_VERSION}",
-    ".tool-versions": rf"^ruby {_VERSION}",
+    "Gemfile.lock": rf"^RUBY VERSION\s+ruby {_VERSION_NUMBER_PATTERN}",
+    "Gemfile": rf"""^ruby[ (]+["'](?:~> *)?{_VERSION_NUMBER_PATTERN}""",
+    ".ruby-version": rf"^(?:ruby-)?{_VERSION_NUMBER_PATTERN}",
+    ".tool-versions": rf"^ruby {_VERSION_NUMBER_PATTERN}",
 }
 _VERSION_PINS = {"Gemfile": r"(?m)^ruby[ (].*", "Gemfile.lock": r"(?m)^RUBY VERSION\s+ruby .*\s*"}
-_PROFILE = """\
+_PROFILE_SCRIPT = """\
 export GEM_HOME="$HOME/.hostd/gems" BUNDLE_WITHOUT="${BUNDLE_WITHOUT:-development:test}"
 export PATH="$GEM_HOME/bin:$HOME/bin:$HOME/.hostd/ruby/bin:$PATH"
 export RACK_ENV="${RACK_ENV:-production}" RAILS_ENV="${RAILS_ENV:-production}"
@@ -39,10 +39,10 @@ def detect(app: Path) -> str | None:
 
 def compile(ctx: context.BuildContext) -> None:
     """Install Ruby and the gems."""
-    gems, cached_gems = ctx.app / GEMS_DIR, ctx.cache / f"gems-{provide_ruby(ctx)}"
+    gems, cached_gems = ctx.app / GEMS_DIR, ctx.cache / f"gems-{ensure_ruby(ctx)}"
     if cached_gems.is_dir():
         shutil.copytree(cached_gems, gems, symlinks=True)
-    tools = ctx.with_app_env(
+    ruby_ctx = ctx.with_app_env(
         BUNDLE_WITHOUT=ctx.app_environment.get("BUNDLE_WITHOUT", "development:test"),
         GEM_HOME=str(gems),
         PATH=f"{gems}/bin:{ctx.app / RUBY_DIR}/bin:{ctx.environment['PATH']}",
@@ -52,17 +52,17 @@ def compile(ctx: context.BuildContext) -> None:
     output.step("Installing gems")
     # This succeeds if the cache or an Aptfile provides every gem.
     local_install = ["bundle", "install", "--local", "--quiet"]
-    quiet_environment = {**tools.environment, "BUNDLE_SILENT": "1"}
+    quiet_environment = {**ruby_ctx.environment, "BUNDLE_SILENT": "1"}
     if output.run(local_install, cwd=ctx.app, environment=quiet_environment, prefix="", silent=True):
-        tools.run(
+        ruby_ctx.run(
             ["bundle", "install", "--jobs", "4"], "Failed to install gems via Bundler", "See Bundler's output above."
         )
     shutil.rmtree(cached_gems, ignore_errors=True)
     if gems.is_dir():
         shutil.copytree(gems, cached_gems, symlinks=True)
-    ctx.write_profile("ruby", _PROFILE)
+    ctx.write_profile("ruby", _PROFILE_SCRIPT)
     if (ctx.app / "bin/rails").is_file():
-        _prepare_rails(tools)
+        _prepare_rails(ruby_ctx)
 
 
 def requested_version(app: Path) -> str:
@@ -73,13 +73,13 @@ def requested_version(app: Path) -> str:
     return DEBIAN_SERIES
 
 
-def provide_ruby(ctx: context.BuildContext) -> str:
+def ensure_ruby(ctx: context.BuildContext) -> str:
     """Install the requested Ruby, or another patch release of it. Return its series, such as `3.4`."""
     version = requested_version(ctx.app)
     series = ".".join(version.split(".")[:2])
     if series == DEBIAN_SERIES:
         output.step(f"Ruby {version} requested, using Debian's latest {series} release")
-        debian.install(PACKAGES, ctx, is_for_runtime=True)
+        debian.install(DEBIAN_PACKAGES, ctx, is_for_runtime=True)
     else:
         conda.install("ruby", [version, series], ctx.app / RUBY_DIR, ctx)
         for config in (ctx.app / RUBY_DIR).glob("lib/ruby/*/*/rbconfig.rb"):  # compile gems with the stack's toolchain
@@ -109,7 +109,7 @@ def _prepare_rails(ctx: context.BuildContext) -> None:
         )
     rails = ["ruby", "bin/rails"]
     tasks: list[str] = []
-    output.run([*rails, "--prereqs"], cwd=ctx.app, environment=ctx.environment, silent=True, captured=tasks)
+    output.run([*rails, "--prereqs"], cwd=ctx.app, environment=ctx.environment, silent=True, captured_lines=tasks)
     if any(line.split()[-1:] == ["assets:precompile"] for line in tasks):
         output.step("Running: rails assets:precompile")
         ctx.run([*rails, "assets:precompile"], "Precompiling assets failed")

@@ -14,7 +14,7 @@ from buildpack.builder.errors import BuildError
 
 START_SCRIPT = Path(".hostd/static/serve")
 _STATICFILE_KEYS = ("root", "pushstate", "directory")
-_LIKELY_ROOTS = ("public", "dist", "_site")
+_COMMON_OUTPUT_DIRS = ("public", "dist", "_site")
 
 _ASSET_EXTENSIONS = (
     "avif|css|eot|gif|ico|jpe?g|js|json|map|mjs|mp3|mp4|otf|pdf|png|svg|ttf|txt|wasm|webm|webp|woff2?|xml"
@@ -34,7 +34,7 @@ echo "Serving static files on port $PORT"
 exec nginx -e stderr -c "$run/nginx.conf" -g 'daemon off;'
 """  # noqa: E501
 
-_CONFIGURATION = """\
+_NGINX_CONFIG = """\
 worker_processes 1;
 pid @RUN@/nginx.pid;
 error_log stderr warn;
@@ -94,7 +94,7 @@ def serve(app: Path, build_output: Path | None = None) -> None:
     output.step(f"Serving {'the app directory' if relative_root == '.' else relative_root + '/'} with nginx")
     has_404_page = (root / "404.html").is_file()
     default_pushstate = "enabled" if build_output and not has_404_page else ""
-    text = _CONFIGURATION % {
+    text = _NGINX_CONFIG % {
         "assets": _ASSET_EXTENSIONS,
         "temp_paths": context.NGINX_TEMP_PATHS,
         "root": "" if relative_root == "." else f"/{relative_root}",
@@ -128,7 +128,7 @@ def read_staticfile(app: Path) -> dict[str, str]:
 
 
 def _candidate_roots(app: Path) -> list[Path]:
-    return [app, *(app / name for name in _LIKELY_ROOTS)]
+    return [app, *(app / name for name in _COMMON_OUTPUT_DIRS)]
 
 
 def _document_root(app: Path, configured_root: str) -> Path:

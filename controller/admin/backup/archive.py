@@ -3,7 +3,7 @@
     store/000000                  JSON lines, each with a store key and its value in base64
     volumes/APP/VOLUME/000000…    a tar of the volume: a directory `data`, or an ext4 image named `data`
     blobs/HEX/000000…             a blob, such as a slug or a git bundle, named by its SHA-256
-    index.json                    a `BackupIndex`; it is written last, so a file without it is incomplete
+    index.json                    a `BackupIndex`. It is written last, so a file without it is incomplete.
 
 A tar header needs the size in advance, which is unknown for a stream. Each entry is therefore split into numbered
 chunks, which `cat` can join.
@@ -27,26 +27,26 @@ from controller.admin.backup.encryption import decrypting
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
-from hostd.types import Strict
+from hostd.types import StrictStruct
 
-FORMAT = 2
-_OLDEST_FORMAT = 2
+FORMAT_VERSION = 2
+_OLDEST_FORMAT_VERSION = 2
 """Format 1 was written by development versions before the first release."""
 CHUNK_BYTES = 16 * 1024 * 1024
-_INDEX = "index.json"
-_HINT = "take another backup"
+_INDEX_NAME = "index.json"
+_NEW_BACKUP_HINT = "take another backup"
 
 
-class ArchiveChunk(Strict, frozen=True):
+class ArchiveChunk(StrictStruct, frozen=True):
     name: str
     size_bytes: int
     sha256: str
 
 
-class BackupIndex(Strict, frozen=True, kw_only=True):
+class BackupIndex(StrictStruct, frozen=True, kw_only=True):
     """The contents of a backup, and the version of hostd that wrote it."""
 
-    format: int = FORMAT
+    format: int = FORMAT_VERSION
     version: str = VERSION
     created_at: float
     missing: tuple[str, ...] = ()  # descriptions of data that could not be read
@@ -68,7 +68,7 @@ class BackupWriter:
         self._compressor: Any = zstandard.ZstdCompressor(write_checksum=True).stream_writer(file, closefd=False)
         self._tar = tarfile.open(fileobj=self._compressor, mode="w|")
         self._chunks: list[ArchiveChunk] = []
-        self._missing: list[str] = []
+        self._missing_descriptions: list[str] = []
 
     async def add(self, name: str, content: AsyncIterable[bytes]) -> None:
         """Stream an entry into the archive."""
@@ -83,7 +83,7 @@ class BackupWriter:
 
     def add_missing(self, description: str) -> None:
         """Record in the index that some data could not be backed up."""
-        self._missing.append(description)
+        self._missing_descriptions.append(description)
 
     def _write_member(self, name: str, chunk: bytes) -> None:
         member = tarfile.TarInfo(name)
@@ -93,8 +93,8 @@ class BackupWriter:
 
     def finish(self) -> BackupIndex:
         """Write the index, close the archive, and return the index."""
-        index = BackupIndex(created_at=clock.now_s(), missing=tuple(self._missing), chunks=self._chunks)
-        self._write_member(_INDEX, msgspec.json.format(msgspec.json.encode(index)))
+        index = BackupIndex(created_at=clock.now_s(), missing=tuple(self._missing_descriptions), chunks=self._chunks)
+        self._write_member(_INDEX_NAME, msgspec.json.format(msgspec.json.encode(index)))
         self._tar.close()
         self._compressor.close()
         return index
@@ -112,12 +112,12 @@ def _read_members(path: Path, identity: Path | None) -> Iterator[Iterator[tuple[
     try:
         with (
             decrypting(path, identity) as file,
-            zstandard.ZstdDecompressor().stream_reader(file, closefd=False) as decompressed,
-            tarfile.open(fileobj=decompressed, mode="r|") as tar,
+            zstandard.ZstdDecompressor().stream_reader(file, closefd=False) as tar_stream,
+            tarfile.open(fileobj=tar_stream, mode="r|") as tar,
         ):
             yield members(tar)
     except (tarfile.TarError, zstandard.ZstdError, EOFError) as error:
-        raise Invalid(f"{path} is corrupt or is not a backup: {error}", hint=_HINT) from error
+        raise Invalid(f"{path} is corrupt or is not a backup: {error}", hint=_NEW_BACKUP_HINT) from error
     except OSError as error:
         raise Invalid(f"{path}: {error.strerror}") from error
 
@@ -129,14 +129,15 @@ class _FormatHeader(msgspec.Struct):
 
 
 def _check_format(path: Path, number: int) -> None:
-    if number < _OLDEST_FORMAT:
+    if number < _OLDEST_FORMAT_VERSION:
         raise Invalid(
             f"{path} was written by a pre-release version of hostd and cannot be restored",
             hint="restore it with the version that wrote it, or extract its volumes with `tar --zstd -xf`",
         )
-    if number > FORMAT:
+    if number > FORMAT_VERSION:
         raise Invalid(
-            f"{path} has backup format {number}, but this version of hostd supports only formats up to {FORMAT}",
+            f"{path} has backup format {number}, but this version of hostd supports only formats up to "
+            f"{FORMAT_VERSION}",
             hint="install the version that wrote it, or a newer one",
         )
 
@@ -148,15 +149,15 @@ def verify(path: Path, identity: Path | None = None) -> BackupIndex:
     with _read_members(path, identity) as members:
         for name, content in members:
             chunks.append(ArchiveChunk(name, len(content), hashlib.sha256(content).hexdigest()))
-    if not chunks or chunks.pop().name != _INDEX:
-        raise Invalid(f"{path} is incomplete: its index is missing", hint=_HINT)
+    if not chunks or chunks.pop().name != _INDEX_NAME:
+        raise Invalid(f"{path} is incomplete: its index is missing", hint=_NEW_BACKUP_HINT)
     try:
         _check_format(path, msgspec.json.decode(content, type=_FormatHeader).format)
         index = msgspec.json.decode(content, type=BackupIndex)
     except msgspec.MsgspecError as error:
         raise Invalid(f"{path} has an invalid index: {error}", hint="use the version of hostd that wrote it") from error
     if index.chunks != chunks:
-        raise Invalid(f"{path} is corrupt: its contents do not match its index", hint=_HINT)
+        raise Invalid(f"{path} is corrupt: its contents do not match its index", hint=_NEW_BACKUP_HINT)
     return index
 
 
@@ -164,5 +165,5 @@ def verify(path: Path, identity: Path | None = None) -> BackupIndex:
 def read_entries(path: Path, identity: Path | None = None) -> Iterator[Iterator[tuple[str, Iterator[bytes]]]]:
     """Yield an iterator over each entry's name and chunks. Advancing it discards the previous entry's unread chunks."""
     with _read_members(path, identity) as members:
-        grouped = itertools.groupby(members, key=lambda chunk: chunk[0].rpartition("/")[0])
-        yield ((name, (chunk for _, chunk in group)) for name, group in grouped if name)
+        entry_groups = itertools.groupby(members, key=lambda chunk: chunk[0].rpartition("/")[0])
+        yield ((name, (chunk for _, chunk in group)) for name, group in entry_groups if name)

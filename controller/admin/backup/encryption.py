@@ -46,7 +46,7 @@ def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
         raise Invalid(f"--encrypt-to: {_first_line(probe.stderr)}")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=target, stderr=subprocess.PIPE) as age:
         assert age.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # age has failed; its error is raised below
+        with contextlib.suppress(BrokenPipeError):  # age's own error is raised below
             yield age.stdin
         _, stderr = age.communicate()
     if age.returncode:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 import msgspec
 
 from controller.admin.backup.save import BackupRecord
-from controller.admin.bootstrap.actions import PREFIX
+from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.state import keyspace
 from controller.state.store import encode
 from controller.types import Artifact
@@ -15,17 +15,17 @@ from discovery.wire.errors import NotFound
 from hostd.client import HostClient
 from hostd.types import VolumeRecord
 
-IMAGE_PREFIX = f"{PREFIX}artifact-"
-Entries = Iterator[tuple[str, Iterator[bytes]]]
+IMAGE_PREFIX = f"{BOOTSTRAP_PREFIX}artifact-"
+ArchiveEntries = Iterator[tuple[str, Iterator[bytes]]]
 
 
-def read_records(entries: Entries) -> list[BackupRecord]:
+def read_records(entries: ArchiveEntries) -> list[BackupRecord]:
     """Consume the first entry of `archive.read_entries`, which holds the store's keys."""
     _, chunks = next(entries)
     return [msgspec.json.decode(line, type=BackupRecord) for line in b"".join(chunks).splitlines()]
 
 
-def platform_images(records: Iterable[BackupRecord]) -> set[str]:
+def platform_image_keys(records: Iterable[BackupRecord]) -> set[str]:
     """Return the keys of the artifacts that the bootstrap created for the platform's images."""
     values = (record.value for record in records if record.key.startswith(IMAGE_PREFIX))
     return {keyspace.artifact(msgspec.json.decode(value)["id"]) for value in values}
@@ -41,12 +41,12 @@ async def with_local_image(host: HostClient, value: bytes) -> bytes:
     return encode(msgspec.structs.replace(artifact, layers=image.layers, config=image.config))
 
 
-def as_missing(volume: VolumeRecord) -> VolumeRecord:
+def as_missing_volume(volume: VolumeRecord) -> VolumeRecord:
     """Return the record for a volume that a backup lacks. It keeps its ID, so the original is used if it reappears."""
     return msgspec.structs.replace(volume, state="missing", move=None, error="", obsolete_copies={})
 
 
-async def as_body(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+async def as_request_body(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
     """Yield the chunks of an archive entry as a request body."""
     for chunk in chunks:
         if chunk:

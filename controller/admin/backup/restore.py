@@ -23,20 +23,20 @@ from controller.admin import rootcommand
 from controller.admin.backup import archive
 from controller.admin.backup.records import (
     IMAGE_PREFIX,
-    Entries,
-    as_body,
-    as_missing,
-    platform_images,
+    ArchiveEntries,
+    as_missing_volume,
+    as_request_body,
+    platform_image_keys,
     read_records,
     with_local_image,
 )
 from controller.admin.backup.restore_app import restore_app
-from controller.admin.backup.save import BackupRecord, volumes_of
-from controller.admin.bootstrap.actions import PREFIX, Bootstrapper
-from controller.admin.bootstrap.command import MANIFEST, StepPrinter, bootstrap, load_manifest
+from controller.admin.backup.save import BackupRecord, volumes_by_entry
+from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX, Bootstrapper
+from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, load_manifest
 from controller.admin.bootstrap.steps import SecretStep
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
-from controller.admin.rotate import UNFINISHED_KEY, configure_clis
+from controller.admin.rotate import ROTATION_UNFINISHED_KEY, configure_clis
 from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
@@ -47,9 +47,9 @@ from hostd.client import NodeRecords
 from hostd.types import VolumeRecord
 from router.client import Routes
 
-IN_PROGRESS_KEY = f"{PREFIX}restoring"
+IN_PROGRESS_KEY = f"{BOOTSTRAP_PREFIX}restoring"
 """Holds the ID of the backup that is being restored."""
-_JOB_PREFIXES = (keyspace.FORMATIONS, keyspace.DEPLOYMENTS, keyspace.SCHEDULES)
+_JOB_PREFIXES = (keyspace.FORMATIONS_PREFIX, keyspace.DEPLOYMENTS_PREFIX, keyspace.SCHEDULES_PREFIX)
 _POLL_INTERVAL_S = 0.5
 
 
@@ -82,33 +82,33 @@ class ClusterRestore:
             await self._routes.remove_owned(app.id)
         if apps:
             print_line("Waiting for the existing apps to be deleted")
-        while (await self._store.range(keyspace.TOMBSTONES)).items:
+        while (await self._store.range(keyspace.TOMBSTONES_PREFIX)).items:
             await asyncio.sleep(_POLL_INTERVAL_S)
         await self._store.put(IN_PROGRESS_KEY, backup_id.encode())
 
     async def _preserve_original_volumes(self, records: Sequence[BackupRecord]) -> None:
         """Drop the records that still have the backup's volume IDs, so that deleting their apps keeps the data.
 
-        A machine of the old cluster may have joined with these volumes, and they are newer than the backup.
+        A node of the old cluster may have joined with these volumes, and they are newer than the backup.
         """
-        for saved_volume in volumes_of(records).values():
-            current = (await self._records.volumes(saved_volume.app_id)).get(
+        for saved_volume in volumes_by_entry(records).values():
+            current_volume = (await self._records.volumes(saved_volume.app_id)).get(
                 f"{saved_volume.app_id}.{saved_volume.name}"
             )
-            if current and current.id == saved_volume.id:
+            if current_volume and current_volume.id == saved_volume.id:
                 await self._store.delete(keyspace.volume(saved_volume.app_id, saved_volume.name))
 
     async def restart_platform(self, records: Sequence[BackupRecord], *, with_new_keys: bool = False) -> None:
         """Restart the platform with the old cluster's domain and, unless `with_new_keys`, its keys and certificate."""
-        steps = load_manifest(MANIFEST).steps if with_new_keys else ()
-        replaced_keys = {PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
+        steps = load_manifest(MANIFEST_PATH).steps if with_new_keys else ()
+        replaced_keys = {BOOTSTRAP_PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
         bootstrapper = await Bootstrapper.open(self._clients)
         controller = await bootstrapper.app("controller")
         await bootstrapper.stop_all(controller.id)  # a controller accepts only the keys it started with
         await NodeRecords(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # its route holds the current certificate
         for record in records:
-            if record.key.startswith(PREFIX) and not record.key.startswith(
+            if record.key.startswith(BOOTSTRAP_PREFIX) and not record.key.startswith(
                 (IMAGE_PREFIX, IN_PROGRESS_KEY, *replaced_keys)
             ):
                 await self._store.put(record.key, record.value)
@@ -119,40 +119,42 @@ class ClusterRestore:
             self._clients.run_dir,
             "",
             StepPrinter(is_json=False),
-            manifest=load_manifest(MANIFEST),
+            manifest=load_manifest(MANIFEST_PATH),
             should_configure_cli=True,
         )
 
     async def write_records(self, records: Sequence[BackupRecord]) -> None:
         """Write the apps' records. Artifacts of the old platform's images get the layers of the local images."""
-        images = platform_images(records)
+        image_keys = platform_image_keys(records)
         for record in records:
-            if record.key in images:
+            if record.key in image_keys:
                 await self._store.put(record.key, await with_local_image(self._clients.host, record.value))
-            elif not record.key.startswith((PREFIX, UNFINISHED_KEY, keyspace.VOLUMES, *_JOB_PREFIXES)):
+            elif not record.key.startswith(
+                (BOOTSTRAP_PREFIX, ROTATION_UNFINISHED_KEY, keyspace.VOLUMES_PREFIX, *_JOB_PREFIXES)
+            ):
                 await self._store.put(record.key, record.value)
         # Mark each volume as missing, so that its app waits if the backup lacks the data.
-        for volume in volumes_of(records).values():
-            await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(as_missing(volume)))
+        for volume in volumes_by_entry(records).values():
+            await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(as_missing_volume(volume)))
 
-    async def upload_data(self, records: Sequence[BackupRecord], entries: Entries) -> None:
+    async def upload_data(self, records: Sequence[BackupRecord], entries: ArchiveEntries) -> None:
         """Upload the volumes and blobs. Volumes from the same node stay together, because a job may mount several."""
-        hosts = sorted(instance.id for instance in await self._clients.services.instances("hostd"))
+        host_ids = sorted(instance.id for instance in await self._clients.services.instances("hostd"))
         blobs = await self._clients.blobstore()
         placement: dict[str, str] = {}
-        volumes = volumes_of(records)
+        volumes = volumes_by_entry(records)
         for name, chunks in entries:
             kind, _, rest = name.partition("/")
             if kind == "volumes":
-                host_id = placement.setdefault(volumes[name].host_id, hosts[len(placement) % len(hosts)])
+                host_id = placement.setdefault(volumes[name].host_id, host_ids[len(placement) % len(host_ids)])
                 volume = await upload_volume(self._clients, volumes[name], host_id, chunks)
                 await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(volume))
                 print_line(f"Restored volume {volume.name} of app {volume.app_name} to node {host_id}")
             elif kind == "blobs":
-                await blobs.store(f"sha256:{rest}", as_body(chunks), timeout_s=BLOB_UPLOAD_TIMEOUT_S)
+                await blobs.store(f"sha256:{rest}", as_request_body(chunks), timeout_s=BLOB_UPLOAD_TIMEOUT_S)
 
     async def start_apps(self, records: Sequence[BackupRecord]) -> None:
-        """Write the formations, deployments and schedules, which makes the controller start the apps."""
+        """Write the formations, deployments and schedules. The controller then starts the apps."""
         for record in records:
             if record.key.startswith(_JOB_PREFIXES):
                 await self._store.put(record.key, record.value)
@@ -163,9 +165,11 @@ async def upload_volume(
     clients: RootClients, saved_volume: VolumeRecord, host_id: str, chunks: Iterator[bytes]
 ) -> VolumeRecord:
     """Store a volume of a backup on a host under a new ID, and return its record, which the caller writes."""
-    volume = msgspec.structs.replace(as_missing(saved_volume), id=new_volume_id(), host_id=host_id, state="ready")
+    volume = msgspec.structs.replace(
+        as_missing_volume(saved_volume), id=new_volume_id(), host_id=host_id, state="ready"
+    )
     async with clients.node(host_id) as host:
-        await host.import_volume(volume.name_on_host, as_body(chunks))
+        await host.import_volume(volume.name_on_host, as_request_body(chunks))
     return volume
 
 
@@ -186,8 +190,8 @@ async def restore(
         await cluster_restore.start_apps(records)
         if with_new_keys:
             await configure_clis(clients)
-    apps = sum(record.key.startswith(keyspace.APPS) for record in records)
-    print_line(f"Restored {apps} apps. They are starting; check with `flynn apps`.")
+    app_count = sum(record.key.startswith(keyspace.APPS_PREFIX) for record in records)
+    print_line(f"Restored {app_count} apps. They are starting; check with `flynn apps`.")
 
 
 @click.command(

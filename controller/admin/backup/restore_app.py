@@ -1,12 +1,12 @@
-"""`hostd restore --app`: restore one app from a cluster backup while everything else keeps running.
+"""`hostd restore --app`: restore one app from a cluster backup while the other apps keep running.
 
-1. Check that nothing the app needs belongs to another app.
+1. Check that no other app has the app's name, ID, routes or fixed ports.
 2. Stage: upload the volumes under new IDs, then the blobs, artifacts and releases. Nothing refers to these yet.
 3. Commit: one transaction switches the app, its volume records and its repository, and removes its formations and
    schedules. Only from then on does the controller delete the replaced volumes.
 4. Finish: stop the old jobs, set the routes, and write the formation and the schedules.
 
-A journal in the store makes this repeatable. Before the commit it names the staged volumes, which the next run
+A journal in the store makes a restore safe to retry. Before the commit it lists the staged volumes, which the next run
 deletes. A run first rewrites the journal by compare-and-swap, and the commit requires the revision that the run wrote.
 A staged volume is therefore either deleted or committed, never both, even if two runs overlap. After the commit, the
 next run repeats only step 4.
@@ -26,17 +26,17 @@ from msgspec.structs import replace
 from controller.admin import rootcommand
 from controller.admin.backup import archive
 from controller.admin.backup.records import (
-    Entries,
-    as_body,
-    as_missing,
-    platform_images,
+    ArchiveEntries,
+    as_missing_volume,
+    as_request_body,
+    platform_image_keys,
     read_records,
     with_local_image,
 )
-from controller.admin.backup.save import BackupRecord, volumes_of
-from controller.admin.bootstrap.actions import PREFIX
+from controller.admin.backup.save import BackupRecord, volumes_by_entry
+from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
-from controller.apps.cron import next_due
+from controller.apps.cron import next_due_at
 from controller.blobstore.client import BlobClient
 from controller.scheduler import ports
 from controller.scheduler.volumes import new_volume_id
@@ -54,26 +54,26 @@ from controller.types import (
     Schedule,
 )
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
-from discovery.types import Compare, Delete, Operation, Put
+from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
-from hostd.types import Strict, VolumeRecord, serious_conditions
+from hostd.types import StrictStruct, VolumeRecord, serious_conditions
 from router import client as router
 from router.types import Route
 
 T = TypeVar("T")
 DELETION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.5
-_CLUSTER_KEY = f"{PREFIX}cluster"
+_CLUSTER_KEY = f"{BOOTSTRAP_PREFIX}cluster"
 _RETRY_HINT = "run the same command again"
 
 
-class RestoreJournal(Strict, frozen=True, kw_only=True):
-    """A restore in progress. `staged` maps each uploaded volume that no record refers to yet to its host."""
+class RestoreJournal(StrictStruct, frozen=True, kw_only=True):
+    """A restore in progress. `staged_volumes` maps each uploaded but uncommitted volume to its host."""
 
     backup_id: str
-    staged: dict[str, str] = {}
+    staged_volumes: dict[str, str] = {}
     is_committed: bool = False
 
 
@@ -86,7 +86,7 @@ class SavedApp:
 
     def __init__(self, name: str, records: Sequence[BackupRecord], index: archive.BackupIndex) -> None:
         self.values = {record.key: record.value for record in records}
-        apps = {app.name: app for app in self._decode_prefix(keyspace.APPS, App)}
+        apps = {app.name: app for app in self._decode_prefix(keyspace.APPS_PREFIX, App)}
         if name not in apps:
             raise NotFound(
                 f"the backup has no app {name[:60]!r}", hint=f"it contains: {', '.join(sorted(apps)) or 'none'}"
@@ -98,9 +98,9 @@ class SavedApp:
         self.release = next((release for release in self.releases if release.id == app.release_id), None)
         self.processes = list(self.release.processes.values()) if self.release else []
         self.schedules = self._decode_prefix(keyspace.schedules(app.id), Schedule)
-        self.volumes = {entry: volume for entry, volume in volumes_of(records).items() if volume.app_id == app.id}
-        self.artifacts = sorted({keyspace.artifact(id) for release in self.releases for id in release.artifact_ids})
-        self.images = platform_images(records)
+        self.volumes = {entry: volume for entry, volume in volumes_by_entry(records).items() if volume.app_id == app.id}
+        self.artifact_keys = sorted({keyspace.artifact(id) for release in self.releases for id in release.artifact_ids})
+        self.image_keys = platform_image_keys(records)
 
     def _decode_prefix(self, prefix: str, into: type[T]) -> list[T]:
         return [msgspec.json.decode(value, type=into) for key, value in self.values.items() if key.startswith(prefix)]
@@ -112,7 +112,7 @@ class SavedApp:
 
     def digests(self) -> set[str]:
         """Return the digests of the repository's blobs and of the layers of all releases."""
-        artifacts = (msgspec.json.decode(self.values[key], type=Artifact) for key in self.artifacts)
+        artifacts = (msgspec.json.decode(self.values[key], type=Artifact) for key in self.artifact_keys)
         layers = {layer.digest for artifact in artifacts for layer in artifact.layers}
         return layers.union(*needed_blobs(self.app, self.values).values())
 
@@ -121,48 +121,52 @@ class SavedApp:
         app = self.app
         formations = self._decode_prefix(keyspace.formations(app.id), Formation)
         counts = next((formation.processes for formation in formations if formation.release_id == app.release_id), {})
-        for deployment in self._decode_prefix(keyspace.DEPLOYMENTS, Deployment):
+        for deployment in self._decode_prefix(keyspace.DEPLOYMENTS_PREFIX, Deployment):
             if deployment.app_id == app.id and not deployment.finished_at:
                 counts = deployment.old_processes
         return Formation(app_id=app.id, release_id=app.release_id, processes=counts, updated_at=clock.now_s())
 
     def routes(self, domain: str) -> list[Route]:
         """Return the routes, with the default domain moved under `domain`, the domain of the target cluster."""
-        old, new = (f"{self.app.name}.{suffix}" for suffix in (_domain(self.values[_CLUSTER_KEY]), domain))
+        old_domain, new_domain = (
+            f"{self.app.name}.{suffix}" for suffix in (_domain(self.values[_CLUSTER_KEY]), domain)
+        )
         routes = [route for route in self._decode_prefix(router.ROUTES_PREFIX, Route) if route.owner == self.app.id]
-        moved = (
-            replace(route, domain=new, certificate="", private_key="") if route.domain == old != new else route
+        moved_routes = (
+            replace(route, domain=new_domain, certificate="", private_key="")
+            if route.domain == old_domain != new_domain
+            else route
             for route in routes
         )
-        return list({router.route_key(route): route for route in moved}.values())
+        return list({router.route_key(route): route for route in moved_routes}.values())
 
 
 class AppRestore:
     """One restore of one app."""
 
-    def __init__(self, clients: RootClients, saved: SavedApp, domain: str, *, may_overwrite: bool) -> None:
+    def __init__(self, clients: RootClients, saved_app: SavedApp, domain: str, *, may_overwrite: bool) -> None:
         self._clients = clients
         self._store = clients.store
         self._records = ControllerStore(clients.store)
         self._router = router.Routes(clients.store)
-        self._saved = saved
-        self._app = saved.app
+        self._saved_app = saved_app
+        self._app = saved_app.app
         self._domain = domain
-        self._routes = saved.routes(domain)
+        self._routes = saved_app.routes(domain)
         self._may_overwrite = may_overwrite
-        self._journal_key = keyspace.restore_journal(saved.app.id)
-        self._journal = RestoreJournal(backup_id=saved.backup_id)
+        self._journal_key = keyspace.restore_journal(saved_app.app.id)
+        self._journal = RestoreJournal(backup_id=saved_app.backup_id)
         self._revision = 0
         """The revision at which this run last wrote or adopted the journal."""
 
-    async def run(self, entries: Entries, blobs: BlobClient) -> list[str]:
+    async def run(self, entries: ArchiveEntries, blobs: BlobClient) -> list[str]:
         """Restore the app from the archive's remaining entries. Return a message for each item that the backup lacked.
 
         Raises:
             Conflict: the app exists or is busy, or another app has its name, a route or a port. Nothing has changed.
-            Unavailable: a node, the store or the blob store failed. The call can be repeated.
+            Unavailable: a node, the store or the blob store failed. The call is safe to retry.
         """
-        available_digests = {f"sha256:{entry[6:]}" for entry in self._saved.entries if entry.startswith("blobs/")}
+        available_digests = {f"sha256:{entry[6:]}" for entry in self._saved_app.entries if entry.startswith("blobs/")}
         available_digests |= (await blobs.locate_all()).keys()
         if await self._adopt_journal():
             print_line(f"Resuming the interrupted restore of {self._app.name}; its data is already in place")
@@ -189,13 +193,13 @@ class AppRestore:
         if stored is None:
             return False
         journal, self._revision = stored
-        self._journal = replace(self._journal, staged=journal.staged)
+        self._journal = replace(self._journal, staged_volumes=journal.staged_volumes)
         app = await self._store.get(keyspace.app(self._app.id))
         is_unchanged = app is not None and app.mod_revision == self._revision
-        return journal.is_committed and journal.backup_id == self._saved.backup_id and is_unchanged
+        return journal.is_committed and journal.backup_id == self._saved_app.backup_id and is_unchanged
 
-    async def _write_journal(self, staged: dict[str, str]) -> None:
-        journal = replace(self._journal, staged=staged)
+    async def _write_journal(self, staged_volumes: dict[str, str]) -> None:
+        journal = replace(self._journal, staged_volumes=staged_volumes)
         guard = compare_revision(self._journal_key, self._revision)
         result = await self._store.txn([guard], [Put(self._journal_key, encode(journal))])
         if not result.succeeded:
@@ -204,23 +208,23 @@ class AppRestore:
 
     async def _discard_staged(self) -> None:
         """Delete volumes that were staged but not committed. Those on unreachable nodes stay in the journal."""
-        await self._write_journal(self._journal.staged)  # from here on, no earlier commit can succeed
-        remaining = {}
-        for name, host_id in self._journal.staged.items():
+        await self._write_journal(self._journal.staged_volumes)  # from here on, no earlier commit can succeed
+        remaining_volumes = {}
+        for name, host_id in self._journal.staged_volumes.items():
             try:
                 async with self._clients.node(host_id) as host:
                     with suppress(NotFound):
                         await host.remove_volume(name)
             except ServiceError:
-                remaining[name] = host_id
-        await self._write_journal(remaining)
+                remaining_volumes[name] = host_id
+        await self._write_journal(remaining_volumes)
 
     # Checks
 
     async def _check_restorable(self, available_digests: Collection[str]) -> list[Compare]:
         """Raise `Conflict` if the app cannot be restored now, or return the guards for the commit transaction."""
         app = self._app
-        current, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
+        current_app, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
         names = {other.id: other.name for other in await self._records.apps()}
         for id, name in names.items():
             if (id == app.id) != (name == app.name):
@@ -231,7 +235,7 @@ class AppRestore:
                 )
         await self._check_routes(names)
         await self._check_fixed_ports(names)
-        if current is None:
+        if current_app is None:
             return [
                 compare_missing(key(text)) for key in (keyspace.app, keyspace.app_name) for text in (app.id, app.name)
             ]
@@ -246,24 +250,24 @@ class AppRestore:
                 raise Conflict(f"a {activity} to {app.name} is in progress", hint="try again when it has finished")
         if any(volume.move for volume in (await self._records.volumes(app.id)).values()):
             raise Conflict(f"a volume of {app.name} is being moved", hint="try again when the move has finished")
-        if self._lacks_blobs("slug", available_digests) and current.release_id != app.release_id:
+        if self._lacks_blobs("slug", available_digests) and current_app.release_id != app.release_id:
             raise Conflict(f"the backup lacks the slug of {app.name}, so it could not start", hint="use another backup")
         return [compare_revision(keyspace.app(app.id), revision), *map(compare_missing, locks.values())]
 
     async def _check_routes(self, names: dict[str, str]) -> None:
-        existing = await self._router.list()
-        own_keys = {router.route_key(route) for route in existing if route.owner == self._app.id}
-        other_routes = [route for route in existing if route.owner != self._app.id]
+        existing_routes = await self._router.list()
+        own_keys = {router.route_key(route) for route in existing_routes if route.owner == self._app.id}
+        other_routes = [route for route in existing_routes if route.owner != self._app.id]
         for route in (route for route in self._routes if router.route_key(route) not in own_keys):
             if other := router.find_conflict(
                 router.validate_route(route), other_routes, is_default=self._is_default_route(route)
             ):
-                holder = names.get(other.owner, "")
+                owner_name = names.get(other.owner, "")
                 raise Conflict(
                     f"{self._app.name} needs {router.route_name(route)}, "
                     f"but {router.route_name(other)} is now routed to "
-                    + (f"app {holder}" if holder else "an app that is being deleted"),
-                    hint=f"flynn -a {holder} route remove {other.id}" if holder else "try again in two minutes",
+                    + (f"app {owner_name}" if owner_name else "an app that is being deleted"),
+                    hint=f"flynn -a {owner_name} route remove {other.id}" if owner_name else "try again in two minutes",
                 )
             for name in set(names.values()) - {self._app.name}:
                 if f".{route.domain}".endswith(f".{name}.{self._domain}"):
@@ -271,13 +275,13 @@ class AppRestore:
                     raise Conflict(message, hint="delete that app first, or restore on another cluster")
 
     async def _check_fixed_ports(self, names: dict[str, str]) -> None:
-        for port in (port for process in self._saved.processes for port in process.ports):
-            reservation = await self._records.get(f"{ports.PREFIX}{port.number}", ports.PortReservation)
+        for port in (port for process in self._saved_app.processes for port in process.ports):
+            reservation = await self._records.get(f"{ports.RESERVATIONS_PREFIX}{port.number}", ports.PortReservation)
             if reservation and port.protocol == "tcp" and reservation[0].app_id != self._app.id:
-                holder = names.get(reservation[0].app_id)
+                owner_name = names.get(reservation[0].app_id)
                 raise Conflict(
                     f"{self._app.name} needs port {port.number}, which is now reserved for "
-                    + (f"app {holder}" if holder else "a deleted app"),
+                    + (f"app {owner_name}" if owner_name else "a deleted app"),
                     hint="a port is released about two minutes after its app is deleted",
                 )
 
@@ -286,7 +290,7 @@ class AppRestore:
 
     def _lacks_blobs(self, kind: str, available_digests: Collection[str]) -> bool:
         return any(
-            digest not in available_digests for digest in needed_blobs(self._app, self._saved.values).get(kind, ())
+            digest not in available_digests for digest in needed_blobs(self._app, self._saved_app.values).get(kind, ())
         )
 
     async def _wait_for_deletion(self) -> None:
@@ -298,7 +302,8 @@ class AppRestore:
             if clock.monotonic_s() > deadline_s:
                 raise Unavailable(
                     f"the deletion of {self._app.name} has not finished: a node with its jobs or volumes may be down",
-                    hint="see `hostd nodes`; start that node or `hostd remove --force` it, then " + _RETRY_HINT,
+                    hint="start or `hostd remove --force` the node that `hostd nodes` shows as down, then "
+                    + _RETRY_HINT,
                 )
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -312,22 +317,24 @@ class AppRestore:
             for node in await NodeRecords(self._store).list()
             if node.id in registered_hosts and not node.is_superseded
         ]
-        current = [volume for volume in (await self._records.volumes(self._app.id)).values() if volume.has_data]
-        saved_volumes = {entry: volume for entry, volume in self._saved.volumes.items() if entry in self._saved.entries}
+        current_volumes = [volume for volume in (await self._records.volumes(self._app.id)).values() if volume.has_data]
+        saved_volumes = {
+            entry: volume for entry, volume in self._saved_app.volumes.items() if entry in self._saved_app.entries
+        }
         new_records = {}
-        for origin in {volume.host_id for volume in saved_volumes.values()}:
-            names = {volume.name for volume in self._saved.volumes.values() if volume.host_id == origin}
+        for origin_host_id in {volume.host_id for volume in saved_volumes.values()}:
+            names = {volume.name for volume in self._saved_app.volumes.values() if volume.host_id == origin_host_id}
             mounts = {f"{self._app.id}.{name}" for name in names}
             processes = [
-                process for process in self._saved.processes if mounts & {mount.name for mount in process.volumes}
+                process for process in self._saved_app.processes if mounts & {mount.name for mount in process.volumes}
             ]
             tags = {tag for process in processes for tag in process.tags.items()}
-            current_hosts = {volume.host_id for volume in current if volume.name in names}
+            current_hosts = {volume.host_id for volume in current_volumes if volume.name in names}
             candidates = sorted(
                 (
                     any(condition.blocks_placement for condition in serious_conditions(registered_hosts[node.id].meta)),
                     node.id not in current_hosts,
-                    node.id != origin,
+                    node.id != origin_host_id,
                     node.id,
                 )
                 for node in nodes
@@ -341,62 +348,67 @@ class AppRestore:
                 )
             host_id = candidates[0][-1]
             for entry, volume in saved_volumes.items():
-                if volume.host_id == origin:
-                    new_records[entry] = replace(as_missing(volume), id=new_volume_id(), host_id=host_id, state="ready")
+                if volume.host_id == origin_host_id:
+                    new_records[entry] = replace(
+                        as_missing_volume(volume), id=new_volume_id(), host_id=host_id, state="ready"
+                    )
         return new_records
 
-    async def _stage(self, entries: Entries, volumes: dict[str, VolumeRecord], blobs: BlobClient) -> None:
-        staged = {volume.name_on_host: volume.host_id for volume in volumes.values()}
-        await self._write_journal(self._journal.staged | staged)
-        saved = self._saved
-        pending = {*volumes, *(f"blobs/{digest.removeprefix('sha256:')}" for digest in saved.digests())} & saved.entries
+    async def _stage(self, entries: ArchiveEntries, volumes: dict[str, VolumeRecord], blobs: BlobClient) -> None:
+        staged_volumes = {volume.name_on_host: volume.host_id for volume in volumes.values()}
+        await self._write_journal(self._journal.staged_volumes | staged_volumes)
+        saved_app = self._saved_app
+        pending_entries = {
+            *volumes,
+            *(f"blobs/{digest.removeprefix('sha256:')}" for digest in saved_app.digests()),
+        } & saved_app.entries
         for entry, chunks in entries:
             if volume := volumes.get(entry):
                 print_line(f"Copying volume {volume.name} to node {volume.host_id}")
                 async with self._clients.node(volume.host_id) as host:
-                    await host.import_volume(volume.name_on_host, as_body(chunks))  # returns when it is on disk
-            elif entry in pending:
+                    await host.import_volume(volume.name_on_host, as_request_body(chunks))  # returns when it is on disk
+            elif entry in pending_entries:
                 digest = "sha256:" + entry.removeprefix("blobs/")
-                await blobs.store(digest, as_body(chunks), timeout_s=BLOB_UPLOAD_TIMEOUT_S)
-            pending.discard(entry)
-        if pending:
+                await blobs.store(digest, as_request_body(chunks), timeout_s=BLOB_UPLOAD_TIMEOUT_S)
+            pending_entries.discard(entry)
+        if pending_entries:
             raise Invalid("the backup file changed while it was being read", hint=_RETRY_HINT)
-        for key in saved.artifacts:  # other apps may use an existing artifact, so it is not overwritten
-            value = saved.values[key]
-            value = await with_local_image(self._clients.host, value) if key in saved.images else value
+        for key in saved_app.artifact_keys:  # other apps may use an existing artifact, so it is not overwritten
+            value = saved_app.values[key]
+            value = await with_local_image(self._clients.host, value) if key in saved_app.image_keys else value
             await self._store.txn([compare_missing(key)], [Put(key, value)])
-        for key, value in saved.history().items():
+        for key, value in saved_app.history().items():
             await self._store.txn([compare_missing(key)], [Put(key, value)])
 
     # Commit
 
     async def _commit(self, volumes: Collection[VolumeRecord], available_digests: Collection[str]) -> None:
-        app, saved = self._app, self._saved
-        required_keys = [keyspace.release(app.id, app.release_id)] if saved.release else []
-        required_keys += [keyspace.artifact(id) for id in (saved.release.artifact_ids if saved.release else ())]
+        app, saved_app = self._app, self._saved_app
+        required_keys = [keyspace.release(app.id, app.release_id)] if saved_app.release else []
+        required_keys += [keyspace.artifact(id) for id in (saved_app.release.artifact_ids if saved_app.release else ())]
         for _ in range(CAS_ATTEMPTS_MAX):
             guards = await self._check_restorable(available_digests)  # check again, because staging can take hours
-            await self._write_journal(self._journal.staged)
+            await self._write_journal(self._journal.staged_volumes)
             guards += [compare_revision(self._journal_key, self._revision), compare_missing(keyspace.tombstone(app.id))]
             guards += map(compare_exists, required_keys)
             counter = await self._store.get(keyspace.release_number(app.id))
             guards.append(compare_revision(keyspace.release_number(app.id), counter.mod_revision if counter else 0))
-            number = max([int(counter.value) if counter else 0, *(release.number for release in saved.releases)])
-            writes: list[Operation] = [
+            number = max([int(counter.value) if counter else 0, *(release.number for release in saved_app.releases)])
+            writes: list[WriteOperation] = [
                 Put(keyspace.app(app.id), encode(replace(app, updated_at=clock.now_s()))),
                 Put(keyspace.app_name(app.name), app.id.encode()),
                 Put(keyspace.release_number(app.id), str(number).encode()),
                 Delete(keyspace.formations(app.id), is_prefix=True),
                 Delete(keyspace.schedules(app.id), is_prefix=True),
-                Put(self._journal_key, encode(RestoreJournal(backup_id=saved.backup_id, is_committed=True))),
+                Put(self._journal_key, encode(RestoreJournal(backup_id=saved_app.backup_id, is_committed=True))),
                 event_put("app", app.id, app.id, app),
             ]
             repository = REPOSITORY_KEY_PREFIX + app.id
-            is_repository_complete = repository in saved.values and not self._lacks_blobs(
+            is_repository_complete = repository in saved_app.values and not self._lacks_blobs(
                 "git repository", available_digests
             )
-            if is_repository_complete or (repository in saved.values and not await self._store.get(repository)):
-                writes.append(Put(repository, saved.values[repository]))
+            if is_repository_complete or (repository in saved_app.values and not await self._store.get(repository)):
+                writes.append(Put(repository, saved_app.values[repository]))
             for before, after in await self._volume_changes(volumes):
                 key = keyspace.volume(app.id, after.name)
                 guards.append(compare_value(key, encode(before)) if before else compare_missing(key))
@@ -407,41 +419,49 @@ class AppRestore:
                 return
         raise Conflict(f"{app.name} kept changing during the restore, and was not replaced", hint=_RETRY_HINT)
 
-    async def _volume_changes(self, staged: Iterable[VolumeRecord]) -> list[tuple[VolumeRecord | None, VolumeRecord]]:
+    async def _volume_changes(
+        self, staged_volumes: Iterable[VolumeRecord]
+    ) -> list[tuple[VolumeRecord | None, VolumeRecord]]:
         """Return (current, new) pairs of volume records. A volume of which the backup has no copy is left unchanged."""
-        current = {volume.name: volume for volume in (await self._records.volumes(self._app.id)).values()}
+        current_volumes = {volume.name: volume for volume in (await self._records.volumes(self._app.id)).values()}
         registered_host_ids = {instance.id for instance in await self._clients.services.instances("hostd")}
-        new = {volume.name: as_missing(volume) for volume in self._saved.volumes.values() if volume.name not in current}
-        uploaded = {volume.name_on_host: volume for volume in staged}
-        leftovers = {name: host_id for name, host_id in self._journal.staged.items() if name not in uploaded}
-        for volume in uploaded.values():
-            obsolete = dict(leftovers)
-            old = current.get(volume.name)
+        new_volumes = {
+            volume.name: as_missing_volume(volume)
+            for volume in self._saved_app.volumes.values()
+            if volume.name not in current_volumes
+        }
+        uploaded_volumes = {volume.name_on_host: volume for volume in staged_volumes}
+        leftover_copies = {
+            name: host_id for name, host_id in self._journal.staged_volumes.items() if name not in uploaded_volumes
+        }
+        for volume in uploaded_volumes.values():
+            obsolete_copies = dict(leftover_copies)
+            old_volume = current_volumes.get(volume.name)
             # Delete the old copy only if it is reachable. Any other copy may be newer than the backup.
-            if old and old.host_id in registered_host_ids and old.state != "missing":
-                obsolete |= old.obsolete_copies | {old.name_on_host: old.host_id}
-            new[volume.name] = replace(volume, obsolete_copies=obsolete)
-        return [(current.get(name), volume) for name, volume in new.items()]
+            if old_volume and old_volume.host_id in registered_host_ids and old_volume.state != "missing":
+                obsolete_copies |= old_volume.obsolete_copies | {old_volume.name_on_host: old_volume.host_id}
+            new_volumes[volume.name] = replace(volume, obsolete_copies=obsolete_copies)
+        return [(current_volumes.get(name), volume) for name, volume in new_volumes.items()]
 
     # Finish
 
     async def _finish(self) -> None:
-        app, saved, now_s = self._app, self._saved, clock.now_s()
+        app, saved_app, now_s = self._app, self._saved_app, clock.now_s()
         await self._stop_jobs()
         await self._set_routes()
         guards = [compare_revision(key, self._revision) for key in (self._journal_key, keyspace.app(app.id))]
         guards.append(compare_missing(keyspace.deployment_lock(app.id)))
-        history = saved.history()
+        history = saved_app.history()
         for prefix in (keyspace.releases(app.id), keyspace.outcomes(app.id)):
             for item in (await self._store.range(prefix)).items:
                 if item.key not in history:
                     await self._store.txn(guards, [Delete(item.key)])
-        writes: list[Operation] = [Delete(self._journal_key)]
+        writes: list[WriteOperation] = [Delete(self._journal_key)]
         if app.release_id:
-            writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved.formation())))
-        for schedule in saved.schedules:
-            restored = replace(schedule, due_at=next_due(schedule, now_s), wait_reason="", runs=())
-            writes.append(Put(keyspace.schedule(app.id, schedule.name), encode(restored)))
+            writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved_app.formation())))
+        for schedule in saved_app.schedules:
+            restored_schedule = replace(schedule, due_at=next_due_at(schedule, now_s), wait_reason="", runs=())
+            writes.append(Put(keyspace.schedule(app.id, schedule.name), encode(restored_schedule)))
         if not (await self._store.txn(guards, writes)).succeeded:
             raise Conflict(
                 f"{app.name} was modified before its restore finished", hint=f"{_RETRY_HINT} with --overwrite"
@@ -460,32 +480,32 @@ class AppRestore:
                             await host.wait(job.spec.id)
 
     async def _set_routes(self) -> None:
-        desired = {router.route_key(route): route for route in self._routes}
+        desired_routes = {router.route_key(route): route for route in self._routes}
         for route in await self._router.list(self._app.id):
-            if restored := desired.pop(router.route_key(route), None):
+            if restored_route := desired_routes.pop(router.route_key(route), None):
                 await self._store.txn(
                     [compare_value(router.route_key(route), encode(route))],
-                    [Put(router.route_key(route), encode(restored))],
+                    [Put(router.route_key(route), encode(restored_route))],
                 )
             else:
                 await self._router.remove(route.id)
-        for route in desired.values():
+        for route in desired_routes.values():
             await self._router.add(route, is_default=self._is_default_route(route))
 
     async def _describe_missing(self, available_digests: Collection[str]) -> list[str]:
-        app, saved = self._app, self._saved
-        conditions = find_missing(saved.values, available_digests)
-        missing = [f"{condition.message}. {condition.hint}" for condition in conditions if condition.app == app.name]
-        current = await self._records.volumes(app.id)
-        for volume in (volume for entry, volume in saved.volumes.items() if entry not in saved.entries):
-            record = current.get(f"{app.id}.{volume.name}")
+        app, saved_app = self._app, self._saved_app
+        conditions = find_missing(saved_app.values, available_digests)
+        messages = [f"{condition.message}. {condition.hint}" for condition in conditions if condition.app == app.name]
+        current_volumes = await self._records.volumes(app.id)
+        for volume in (volume for entry, volume in saved_app.volumes.items() if entry not in saved_app.entries):
+            record = current_volumes.get(f"{app.id}.{volume.name}")
             outcome = (
                 f"its processes wait. Use another backup, or run `flynn -a {app.name} volume reset {volume.name}`"
                 if record and record.state == "missing"
                 else "it was left as it is"
             )
-            missing.append(f"the backup has no copy of volume {volume.name}, so {outcome}")
-        return missing
+            messages.append(f"the backup has no copy of volume {volume.name}, so {outcome}")
+        return messages
 
 
 async def restore_app(
@@ -501,16 +521,16 @@ async def restore_app(
         if (cluster := await clients.store.get(_CLUSTER_KEY)) is None:
             raise Unavailable("this cluster has not been bootstrapped", hint="run `hostd bootstrap`")
         with archive.read_entries(path, identity) as entries:
-            saved = SavedApp(name, read_records(entries), index)
-            app_restore = AppRestore(clients, saved, _domain(cluster.value), may_overwrite=may_overwrite)
+            saved_app = SavedApp(name, read_records(entries), index)
+            app_restore = AppRestore(clients, saved_app, _domain(cluster.value), may_overwrite=may_overwrite)
             try:
-                missing = await app_restore.run(entries, await clients.blobstore())
+                missing_data = await app_restore.run(entries, await clients.blobstore())
             except Unavailable as error:
                 raise Unavailable(
                     f"{name} is not restored yet: {error.message}", hint=error.hint or _RETRY_HINT
                 ) from error
-    for volume in sorted(ownership.per_node_volumes(saved.release)):
+    for volume in sorted(ownership.per_node_volumes(saved_app.release)):
         print_line(f"Volume {volume.partition('.')[2]} is separate on each node, and is not part of backups")
-    if missing:
-        raise Unavailable(f"{name} was only partly restored: " + "; ".join(missing))
+    if missing_data:
+        raise Unavailable(f"{name} was only partly restored: " + "; ".join(missing_data))
     print_line(f"Restored {name}. It is starting; check with `flynn -a {name} ps`.")

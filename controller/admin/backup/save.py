@@ -22,7 +22,7 @@ import msgspec
 from controller.admin import rootcommand
 from controller.admin.backup.archive import BackupIndex, BackupWriter
 from controller.admin.backup.encryption import encrypting
-from controller.admin.bootstrap.actions import PREFIX
+from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.admin.bootstrap.command import BUCKET_OUTPUT
 from controller.admin.rootcommand import RootClients, print_line
 from controller.scheduler import ports
@@ -33,22 +33,22 @@ from discovery.types import KeyValue
 from discovery.wire.cli import CliCommand, WriteFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from hostd.client import NodeRecords
-from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
+from hostd.types import MIB, NODES_PREFIX, UPDATES_PREFIX, StrictStruct, VolumeRecord
 
 _EXCLUDED_PREFIXES = (
-    NODES.removesuffix("nodes/"),
-    keyspace.TOMBSTONES,
-    keyspace.EVENTS,
-    keyspace.WAITING_REASONS,
-    keyspace.LEADER,
-    ports.PREFIX,
-    UPDATES,
-    keyspace.RESTORE_JOURNALS,
-    PREFIX + BUCKET_OUTPUT,  # two clusters that share a bucket prefix would delete each other's blobs
+    NODES_PREFIX.removesuffix("nodes/"),
+    keyspace.TOMBSTONES_PREFIX,
+    keyspace.EVENTS_PREFIX,
+    keyspace.WAITING_REASONS_KEY,
+    keyspace.LEADER_KEY,
+    ports.RESERVATIONS_PREFIX,
+    UPDATES_PREFIX,
+    keyspace.RESTORE_JOURNALS_PREFIX,
+    BOOTSTRAP_PREFIX + BUCKET_OUTPUT,  # two clusters that share a bucket prefix would delete each other's blobs
 )
 
 
-class BackupRecord(Strict, frozen=True):
+class BackupRecord(StrictStruct, frozen=True):
     """A store key and its value."""
 
     key: str
@@ -62,38 +62,42 @@ def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
     its key or value contains the random ID of that app or of one of its deployments.
     """
 
-    def mentions(ids: Collection[str], item: KeyValue) -> bool:
+    def contains_any_id(ids: Collection[str], item: KeyValue) -> bool:
         return any(id in item.key or id.encode() in item.value for id in ids)
 
     def with_prefix(prefix: str) -> list[KeyValue]:
         return [item for item in items if item.key.startswith(prefix)]
 
-    excluded_ids = {msgspec.json.decode(item.value, type=dict[str, str])["id"] for item in with_prefix(f"{PREFIX}app-")}
-    excluded_ids |= {item.key.removeprefix(keyspace.TOMBSTONES) for item in with_prefix(keyspace.TOMBSTONES)}
+    excluded_ids = {
+        msgspec.json.decode(item.value, type=dict[str, str])["id"] for item in with_prefix(f"{BOOTSTRAP_PREFIX}app-")
+    }
     excluded_ids |= {
-        item.key.removeprefix(keyspace.DEPLOYMENTS)
-        for item in with_prefix(keyspace.DEPLOYMENTS)
-        if mentions(excluded_ids, item)
+        item.key.removeprefix(keyspace.TOMBSTONES_PREFIX) for item in with_prefix(keyspace.TOMBSTONES_PREFIX)
+    }
+    excluded_ids |= {
+        item.key.removeprefix(keyspace.DEPLOYMENTS_PREFIX)
+        for item in with_prefix(keyspace.DEPLOYMENTS_PREFIX)
+        if contains_any_id(excluded_ids, item)
     }
     return [
         BackupRecord(item.key, item.value)
         for item in items
-        if not item.lease and not item.key.startswith(_EXCLUDED_PREFIXES) and not mentions(excluded_ids, item)
+        if not item.lease and not item.key.startswith(_EXCLUDED_PREFIXES) and not contains_any_id(excluded_ids, item)
     ]
 
 
-def volumes_of(records: Iterable[BackupRecord]) -> dict[str, VolumeRecord]:
+def volumes_by_entry(records: Iterable[BackupRecord]) -> dict[str, VolumeRecord]:
     """Return the volumes that hold data, keyed by their entry name in the archive, `volumes/APP/NAME`."""
-    values = (record.value for record in records if record.key.startswith(keyspace.VOLUMES))
+    values = (record.value for record in records if record.key.startswith(keyspace.VOLUMES_PREFIX))
     volumes = (msgspec.json.decode(value, type=VolumeRecord) for value in values)
     return {f"volumes/{volume.app_name}/{volume.name}": volume for volume in volumes if volume.has_data}
 
 
 async def _save_volumes(clients: RootClients, records: Iterable[BackupRecord], archive: BackupWriter) -> None:
     """Add each volume to the archive, or record why it is missing and how to fix that."""
-    members = {node.id for node in await NodeRecords(clients.store).list() if not node.is_superseded}
-    for name, volume in volumes_of(records).items():
-        if volume.host_id not in members:
+    member_ids = {node.id for node in await NodeRecords(clients.store).list() if not node.is_superseded}
+    for name, volume in volumes_by_entry(records).items():
+        if volume.host_id not in member_ids:
             archive.add_missing(problem_of(volume, "removed"))
             continue
         async with clients.node(volume.host_id) as host, AsyncExitStack() as stack:

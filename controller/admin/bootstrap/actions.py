@@ -33,9 +33,9 @@ from controller.admin.bootstrap.steps import (
     GenRandom,
     GenSshKey,
     GenTlsCert,
-    Log,
+    LogStep,
     RunApp,
-    Wait,
+    WaitStep,
 )
 from controller.admin.rootcommand import RootClients
 from controller.apps import rollout
@@ -52,25 +52,25 @@ from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import HTTPS_SERVICES
 from hostd.client import HostClient
-from hostd.types import ENDED, HostStatus, Job
+from hostd.types import TERMINAL_JOB_STATUSES, HostStatus, Job
 from router.client import Routes
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-PREFIX = "/bootstrap/"
+BOOTSTRAP_PREFIX = "/bootstrap/"
 HOST_TIMEOUT_S = 120.0
-"""How long hostd and its store may take to start on a busy machine."""
+"""How long hostd and its store may take to start on a busy host."""
 CONTROLLER_TIMEOUT_S = 60.0
 START_TIMEOUT_S = 180.0
 DEPLOYMENT_TIMEOUT_S = 1800.0
-"""The limit for a whole rolling deployment. It is only reached if no controller leads, because each job has its own."""
+"""The limit for a whole rolling deployment. Each job has its own, so this expires only without a leader."""
 REGISTRATION_TIMEOUT_S = 120.0
 STABILITY_TIMEOUT_S = 15.0
 MIN_UPTIME_S = 1.0
 POLL_INTERVAL_S = 0.1
 LOG_TAIL_LINES = 10
 _INSPECT_HINT = "inspect the jobs with `hostd ps` and `hostd log JOB`"
-Reporter = Callable[[str], None]
+StepReporter = Callable[[str], None]
 
 
 def content_id(*parts: object) -> str:
@@ -86,7 +86,7 @@ class Bootstrapper:
 
     def __init__(self, clients: RootClients, status: HostStatus) -> None:
         _, self._host, self._store, self._services = clients
-        self._peer = clients.peer
+        self._service_peer = clients.service_peer
         self._records = ControllerStore(self._store)
         self.status = status
         self._plans: dict[str, AppPlan] = {}
@@ -104,7 +104,7 @@ class Bootstrapper:
                     raise Unavailable(f"hostd is unreachable: {error.message}", hint="run `hostd up`") from error
             await asyncio.sleep(0.2)
 
-    async def run_step(self, step: AnyStep, report: Reporter) -> dict[str, str]:
+    async def run_step(self, step: AnyStep, report: StepReporter) -> dict[str, str]:
         """Run one step and return its outputs. `report` receives text to show to the operator."""
         match step:
             case GenRandom():
@@ -128,16 +128,16 @@ class Bootstrapper:
                 return {"id": (await self._create_artifact(step.image)).id}
             case AddRoute():
                 return {"id": await self._add_route(step)}
-            case Wait():
+            case WaitStep():
                 await self._wait(step)
                 return {}
-            case Log():
+            case LogStep():
                 report(step.text)
                 return {}
 
     async def stored_output(self, name: str) -> dict[str, str]:
         """Return the stored output of a step. Raises `StepFailed` if the step has never run."""
-        if (stored := await self._store.get(PREFIX + name)) is None:
+        if (stored := await self._store.get(BOOTSTRAP_PREFIX + name)) is None:
             raise StepFailed("this cluster has not been bootstrapped", hint="run `hostd bootstrap`", step=name)
         return msgspec.json.decode(stored.value, type=dict[str, str])
 
@@ -146,7 +146,7 @@ class Bootstrapper:
         with contextlib.suppress(StepFailed):
             return await self.stored_output(name)
         output = create()
-        await self._store.create(PREFIX + name, msgspec.json.encode(output))
+        await self._store.create(BOOTSTRAP_PREFIX + name, msgspec.json.encode(output))
         return output
 
     # Desired state
@@ -158,7 +158,7 @@ class Bootstrapper:
         output = await self.get_or_create(f"artifact-{content}", lambda: {"id": token_hex(16)})
         meta = {"image": name}
         new = NewArtifact(id=output["id"], kind="image", layers=image.layers, config=image.config, meta=meta)
-        return validation.artifact(new, clock.now_s())
+        return validation.validate_artifact(new, clock.now_s())
 
     def _release(self, app: App, plan: AppPlan, artifact_id: str) -> Release:
         new = NewRelease(
@@ -167,12 +167,12 @@ class Bootstrapper:
             env=plan.env,
             processes=plan.processes,
         )
-        return validation.release(new, app, clock.now_s())
+        return validation.validate_release(new, app, clock.now_s())
 
     async def app(self, name: str) -> App:
         """Return the record of a system app, generating its ID on first use. The record is not written."""
         output = await self.get_or_create(f"app-{name}", lambda: {"id": token_hex(16)})
-        return validation.app(NewApp(id=output["id"], name=name), clock.now_s(), is_system=True)
+        return validation.validate_app(NewApp(id=output["id"], name=name), clock.now_s(), is_system=True)
 
     # Steps that run without a controller
 
@@ -180,14 +180,14 @@ class Bootstrapper:
         """Start the app's jobs directly on this host, unless they are already running."""
         plan = step.app
         self._plans[step.id] = plan
-        new = await self.app(plan.name)
-        app_id = new.id
-        running = await self._host.jobs({"app": app_id}, active_only=True)
-        if running and not await self._are_jobs_stable_or_current(app_id, plan):
+        new_app = await self.app(plan.name)
+        app_id = new_app.id
+        active_jobs = await self._host.jobs({"app": app_id}, active_only=True)
+        if active_jobs and not await self._are_jobs_stable_or_current(app_id, plan):
             await self.stop_all(app_id)
-            running = []
-        if not [job for job in running if job.status != "stopping"]:
-            app, release, artifact = await self._prepare_release(new, plan)
+            active_jobs = []
+        if not [job for job in active_jobs if job.status != "stopping"]:
+            app, release, artifact = await self._prepare_release(new_app, plan)
             target_host = replace(translate.target_host_of(await self._host_instance()), host_ip=self.status.host_ip)
             for type, count in plan.scale.items():
                 for _ in range(count):
@@ -265,19 +265,19 @@ class Bootstrapper:
                     log.warning("failed to stop the jobs on %s: %s", path.stem, error.message)
         await _stop_jobs(self._host, app_id)
 
-    async def _prepare_release(self, new: App, plan: AppPlan) -> tuple[App, Release, Artifact]:
+    async def _prepare_release(self, new_app: App, plan: AppPlan) -> tuple[App, Release, Artifact]:
         """Return the app, release and artifact to run. Switch an existing app's records to the current image."""
         artifact = await self._image_artifact(plan.image)
-        release = msgspec.structs.replace(self._release(new, plan, artifact.id), number=1)
+        release = msgspec.structs.replace(self._release(new_app, plan, artifact.id), number=1)
         try:
-            app = await self._records.app(new.id)
+            app = await self._records.app(new_app.id)
         except AppNotFound:
-            return new, release, artifact
+            return new_app, release, artifact
         if app.release_id and app.release_id != release.id:
             await self._records.create_artifact(artifact)
             release = await self._records.create_release(release)
-            before = (await self._records.formation(app.id, app.release_id)).processes
-            await self._records.set_formation(app.id, release.id, lambda _: before or plan.scale)
+            old_counts = (await self._records.formation(app.id, app.release_id)).processes
+            await self._records.set_formation(app.id, release.id, lambda _: old_counts or plan.scale)
             await self._records.set_formation(app.id, app.release_id, lambda _: {})
             await self._records.change_app(app.id, lambda old: msgspec.structs.replace(old, release_id=release.id))
         return app, release, artifact
@@ -295,7 +295,7 @@ class Bootstrapper:
     async def _wait_for_job(self, job: Job) -> None:
         deadline_s = clock.monotonic_s() + START_TIMEOUT_S
         while not job.is_up:
-            if job.status in ENDED or clock.monotonic_s() > deadline_s:
+            if job.status in TERMINAL_JOB_STATUSES or clock.monotonic_s() > deadline_s:
                 raise StepFailed(await self._describe_failure(job), hint=f"hostd log {job.spec.id}", job_id=job.spec.id)
             await asyncio.sleep(POLL_INTERVAL_S)
             job = await self._host.job(job.spec.id)
@@ -305,7 +305,7 @@ class Bootstrapper:
             return f"job {job.spec.id} could not start: {job.error.message}"
         outcome = (
             f"exited with status {job.exit_status}"
-            if job.status in ENDED
+            if job.status in TERMINAL_JOB_STATUSES
             else f"was not up within {START_TIMEOUT_S:g} s"
         )
         try:
@@ -324,7 +324,7 @@ class Bootstrapper:
         while clock.monotonic_s() < deadline_s:
             for instance in await self._services.instances("controller"):
                 address = instance.https_url
-                async with ControllerClient(address, key, peer=self._peer("controller")) as client:
+                async with ControllerClient(address, key, peer=self._service_peer("controller")) as client:
                     try:
                         return await action(client)
                     except Unavailable as error:
@@ -337,15 +337,15 @@ class Bootstrapper:
 
     async def _deploy_app(self, plan: AppPlan) -> dict[str, str]:
         """Create or update the app to match the plan, and wait until its jobs are up."""
-        new = await self.app(plan.name)
-        await self._records.create_app(new)
+        new_app = await self.app(plan.name)
+        await self._records.create_app(new_app)
         artifact = await self._create_artifact(plan.image)
-        desired = self._release(new, plan, artifact.id)
-        if (await self._records.app(new.id)).release_id != desired.id:
-            await self._deploy(new, await self._records.create_release(desired))
-        await self._scale(new.id, desired.id, plan)
-        await self._wait_for_formation(new.id, desired.id, plan)
-        return {"id": new.id, "release_id": desired.id}
+        desired_release = self._release(new_app, plan, artifact.id)
+        if (await self._records.app(new_app.id)).release_id != desired_release.id:
+            await self._deploy(new_app, await self._records.create_release(desired_release))
+        await self._scale(new_app.id, desired_release.id, plan)
+        await self._wait_for_formation(new_app.id, desired_release.id, plan)
+        return {"id": new_app.id, "release_id": desired_release.id}
 
     async def change_environment(self, name: str, variables: dict[str, str], *, unset: str = "") -> None:
         """Redeploy a system app with `variables` set and the variable `unset` removed. Wait until its jobs are up."""
@@ -354,17 +354,17 @@ class Bootstrapper:
         counts = (await self._records.formation(app.id, current.id)).processes
         env = {key: value for key, value in (current.env | variables).items() if key != unset}
         plan = AppPlan(name=name, image="", env=env, processes=current.processes, scale=counts)
-        desired = self._release(app, plan, current.artifact_ids[0])
-        if desired.id != current.id:
-            await self._deploy(app, await self._records.create_release(desired))
-        await self._wait_for_formation(app.id, desired.id, plan)
+        desired_release = self._release(app, plan, current.artifact_ids[0])
+        if desired_release.id != current.id:
+            await self._deploy(app, await self._records.create_release(desired_release))
+        await self._wait_for_formation(app.id, desired_release.id, plan)
 
     async def _deploy(self, app: App, release: Release) -> None:
-        """Start a deployment, and wait until the leading controller has completed it."""
+        """Start a deployment, and wait until the controller leader has completed it."""
         try:
             new = NewDeployment(release_id=release.id)
             deployment = await rollout.begin(self._records, app, release, new)
-        except DeploymentInProgress as error:  # left by an interrupted bootstrap; wait for it first
+        except DeploymentInProgress as error:  # wait for the deployment of an interrupted bootstrap
             deployment = await DeploymentStore(self._records).get(error.detail["deployment_id"])
         deadline_s = clock.monotonic_s() + DEPLOYMENT_TIMEOUT_S
         while not deployment.finished_at:
@@ -410,20 +410,22 @@ class Bootstrapper:
 
     async def _add_route(self, step: AddRoute) -> str:
         new, app, routes = step.route, await self._records.app(step.app), Routes(self._store)
-        desired = (new.kind, new.domain, new.path, new.port)
-        existing = [
+        route_identity = (new.kind, new.domain, new.path, new.port)
+        existing_routes = [
             route
             for route in await routes.list(app.id)
-            if (route.kind, route.domain, route.path, route.port) == desired
+            if (route.kind, route.domain, route.path, route.port) == route_identity
         ]
-        route = existing[0] if existing else await routes.add(validation.route(new, app, clock.now_s()))
+        route = (
+            existing_routes[0] if existing_routes else await routes.add(validation.build_route(new, app, clock.now_s()))
+        )
         certificate = {"certificate": new.certificate, "private_key": new.private_key} if new.certificate else {}
         await routes.update(route.id, proxy_token=step.proxy_token, **certificate)
         return route.id
 
     # Readiness checks
 
-    async def _wait(self, step: Wait) -> None:
+    async def _wait(self, step: WaitStep) -> None:
         deadline_s = clock.monotonic_s() + step.timeout_s
         last_result = "no response"
         while clock.monotonic_s() < deadline_s:
@@ -442,7 +444,7 @@ class Bootstrapper:
             hint=_INSPECT_HINT,
         )
 
-    async def _probe_status(self, step: Wait) -> str:
+    async def _probe_status(self, step: WaitStep) -> str:
         url = urlsplit(step.url)
         address, target = f"{url.scheme}://{url.netloc}", url.path + ("?" + url.query if url.query else "")
         if step.service:
@@ -452,7 +454,9 @@ class Bootstrapper:
             scheme = "https" if step.service in HTTPS_SERVICES else "http"
             address, target = f"{scheme}://{instances[0].host}:{instances[0].port}", step.path
         headers = {"Host": step.host} if step.host else {}
-        async with HttpClient(address, timeout_s=5, peer=self._peer(step.service) if step.service else None) as http:
+        async with HttpClient(
+            address, timeout_s=5, peer=self._service_peer(step.service) if step.service else None
+        ) as http:
             status, _ = await http.exchange("GET", target or "/", headers=headers, timeout_s=5)
         return str(status)
 

@@ -26,21 +26,21 @@ from controller.admin.bootstrap.steps import (
     BootstrapManifest,
     DeployApp,
     GenRandom,
-    Log,
+    LogStep,
     RunApp,
     parse_manifest,
     substitute,
 )
 from controller.cli import config
-from controller.cli.cluster import CHECK_TIMEOUT_S, GIT_PORT, parse_cluster
-from controller.cli.session import SyncControllerClient, refresh
+from controller.cli.cluster import GIT_PORT, VERIFY_TIMEOUT_S, parse_cluster
+from controller.cli.session import SyncControllerClient, refresh_cluster_profile
 from controller.errors import DomainMismatch
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError
 
 DEFAULT_DOMAIN = "cluster.test"
-MANIFEST = Path(__file__).parent / "manifest.json"
+MANIFEST_PATH = Path(__file__).parent / "manifest.json"
 BUCKET_OUTPUT = "bucket"
 """The name of the stored output that holds the bucket setting of `hostd blobstore`."""
 
@@ -54,7 +54,7 @@ class StepPrinter:
 
     def print_step(self, step: AnyStep, state: str, text: str = "") -> None:
         """Print one event of a step. `state` is "start", "info", "error" or "done" (printed only as JSON)."""
-        if self._hides_key and state == "info" and isinstance(step, GenRandom | Log):
+        if self._hides_key and state == "info" and isinstance(step, GenRandom | LogStep):
             return
         now_s = clock.now_s()
         if self._is_json:
@@ -76,13 +76,13 @@ def router_ports(manifest: BootstrapManifest) -> list[int]:
 
 async def ensure_domain(bootstrapper: Bootstrapper, domain: str, default: str = DEFAULT_DOMAIN) -> str:
     """Store the domain on the first run, and return it. Raises `DomainMismatch` if a later run passes another one."""
-    stored = (await bootstrapper.get_or_create("cluster", lambda: {"domain": domain or default}))["domain"]
-    if domain and domain != stored:
+    stored_domain = (await bootstrapper.get_or_create("cluster", lambda: {"domain": domain or default}))["domain"]
+    if domain and domain != stored_domain:
         raise DomainMismatch(
-            f"this cluster's domain is {stored}, not {domain}",
+            f"this cluster's domain is {stored_domain}, not {domain}",
             hint="the domain cannot be changed; `hostd purge` deletes the cluster so that you can start over",
         )
-    return stored
+    return stored_domain
 
 
 async def cluster_outputs(bootstrapper: Bootstrapper) -> dict[str, str]:
@@ -100,8 +100,8 @@ async def cluster_outputs(bootstrapper: Bootstrapper) -> dict[str, str]:
 async def run_steps(bootstrapper: Bootstrapper, manifest: BootstrapManifest, printer: StepPrinter) -> None:
     """Run the steps in order, and stop at the first failure. Consecutive `deploy-app` steps run concurrently."""
 
-    async def run(raw: AnyStep) -> None:
-        step = substitute(raw, bootstrapper.outputs)
+    async def run(manifest_step: AnyStep) -> None:
+        step = substitute(manifest_step, bootstrapper.outputs)
         printer.print_step(step, "start")
         try:
             output = await bootstrapper.run_step(step, lambda text: printer.print_step(step, "info", text))
@@ -130,7 +130,7 @@ def configure_cli(bootstrapper: Bootstrapper, host_socket: Path) -> None:
     )
     entry = msgspec.structs.replace(entry, host_socket=str(host_socket))
     config.save(config.load().with_cluster(entry, is_default=True, is_forced=True))
-    refresh(entry, SyncControllerClient(entry, CHECK_TIMEOUT_S))
+    refresh_cluster_profile(entry, SyncControllerClient(entry, VERIFY_TIMEOUT_S))
     print("Cluster 'default' added (default)")
 
 
@@ -173,8 +173,8 @@ def load_manifest(path: Path) -> BootstrapManifest:
 def parse_domain(text: str) -> str:
     """Return the domain in lowercase and without a trailing dot. Raises `Invalid`."""
     labels = text.lower().rstrip(".").split(".")
-    allowed = set("abcdefghijklmnopqrstuvwxyz0123456789-")
-    if len(text) > 200 or not all(0 < len(label) < 64 and set(label) <= allowed for label in labels):
+    allowed_characters = set("abcdefghijklmnopqrstuvwxyz0123456789-")
+    if len(text) > 200 or not all(0 < len(label) < 64 and set(label) <= allowed_characters for label in labels):
         raise Invalid(f"invalid domain {text[:80]!r}", hint="use a DNS name such as example.test")
     return ".".join(labels)
 
@@ -206,7 +206,7 @@ def parse_domain(text: str) -> str:
     "--manifest",
     "manifest_file",
     type=click.Path(path_type=Path),
-    default=MANIFEST,
+    default=MANIFEST_PATH,
     metavar="FILE",
     help="Read the steps from this JSON file instead of the built-in one.",
 )
@@ -235,7 +235,7 @@ def bootstrap_command(
     logging.basicConfig(level=logging.ERROR)
     manifest = load_manifest(manifest_file)
     domain = parse_domain(domain) if domain else ""
-    ports.check(router_ports(manifest), os.environ)
+    ports.check_free(router_ports(manifest), os.environ)
     if not check:
         asyncio.run(
             bootstrap(

@@ -1,6 +1,6 @@
 """Check that the router's ports are free before the bootstrap starts anything.
 
-A port held by this node's own router is accepted, because the bootstrap can be run again at any time.
+A port held by this node's own router is accepted, because the bootstrap also runs on a live cluster.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ def find_owner(port: int) -> PortOwner | None:
         return PortOwner(port)
 
 
-def check(ports: Sequence[int], environment: Mapping[str, str]) -> None:
+def check_free(ports: Sequence[int], environment: Mapping[str, str]) -> None:
     """Raise `HostPortTaken` if another program holds one of the ports."""
-    parent = environment.get("HOSTD_CGROUP_PARENT", "hostd")
+    cgroup_parent = environment.get("HOSTD_CGROUP_PARENT", "hostd")
     for port in ports:
         owner = find_owner(port)
-        if owner is not None and not owner.is_router(parent):
+        if owner is not None and not owner.is_router(cgroup_parent):
             raise HostPortTaken(
                 f"port {port} is in use by {owner}",
                 hint="the router needs this port; stop that process or move it to another port",

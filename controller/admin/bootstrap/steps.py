@@ -13,13 +13,13 @@ import msgspec
 
 from controller.types import NewRoute, ProcessType
 from discovery.wire.errors import Invalid
-from hostd.types import Strict
+from hostd.types import StrictStruct
 
-_REFERENCE = re.compile(r"\{\{([a-z0-9-]+)\.([a-z0-9_]+)\}\}")
-Outputs = Mapping[str, Mapping[str, str]]
+_REFERENCE_PATTERN = re.compile(r"\{\{([a-z0-9-]+)\.([a-z0-9_]+)\}\}")
+StepOutputs = Mapping[str, Mapping[str, str]]
 
 
-class AppPlan(Strict, frozen=True, kw_only=True):
+class AppPlan(StrictStruct, frozen=True, kw_only=True):
     """A system app: its processes, the host image they run, and the minimum number of jobs of each type."""
 
     name: str
@@ -29,7 +29,7 @@ class AppPlan(Strict, frozen=True, kw_only=True):
     scale: dict[str, int]
 
 
-class Step(Strict, frozen=True, kw_only=True, tag_field="action"):
+class Step(StrictStruct, frozen=True, kw_only=True, tag_field="action"):
     id: str
 
     @property
@@ -80,7 +80,7 @@ class AddRoute(Step, frozen=True, kw_only=True, tag="add-route"):
     proxy_token: str = ""
 
 
-class Wait(Step, frozen=True, kw_only=True, tag="wait"):
+class WaitStep(Step, frozen=True, kw_only=True, tag="wait"):
     """Wait until a service or URL responds with `status`, or `tcp` accepts connections."""
 
     service: str = ""
@@ -92,18 +92,20 @@ class Wait(Step, frozen=True, kw_only=True, tag="wait"):
     timeout_s: float = 120.0
 
 
-class Log(Step, frozen=True, kw_only=True, tag="log"):
+class LogStep(Step, frozen=True, kw_only=True, tag="log"):
     text: str
 
 
-AnyStep = GenRandom | GenSshKey | GenTlsCert | RunApp | AddApp | DeployApp | CreateArtifact | AddRoute | Wait | Log
+AnyStep = (
+    GenRandom | GenSshKey | GenTlsCert | RunApp | AddApp | DeployApp | CreateArtifact | AddRoute | WaitStep | LogStep
+)
 
 
 SecretStep = GenRandom | GenSshKey | GenTlsCert
 """The steps whose output `hostd rotate` and `hostd restore --new-keys` replace."""
 
 
-class BootstrapManifest(Strict, frozen=True, kw_only=True):
+class BootstrapManifest(StrictStruct, frozen=True, kw_only=True):
     steps: tuple[AnyStep, ...]
 
 
@@ -117,7 +119,7 @@ def parse_manifest(raw: bytes) -> BootstrapManifest:
     for step in manifest.steps:
         if step.id in known_ids:
             raise Invalid(f"the manifest has more than one step with the ID {step.id}")
-        for name, _ in _REFERENCE.findall(msgspec.json.encode(step).decode()):
+        for name, _ in _REFERENCE_PATTERN.findall(msgspec.json.encode(step).decode()):
             if name not in known_ids:
                 raise Invalid(f"step {step.id} refers to {name}, which is not an earlier step")
         known_ids.add(step.id)
@@ -126,10 +128,10 @@ def parse_manifest(raw: bytes) -> BootstrapManifest:
 
 def references(text: str) -> set[str]:
     """Return the IDs of the steps that a string refers to."""
-    return {name for name, _ in _REFERENCE.findall(text)}
+    return {name for name, _ in _REFERENCE_PATTERN.findall(text)}
 
 
-def substitute(step: AnyStep, outputs: Outputs) -> AnyStep:
+def substitute(step: AnyStep, outputs: StepOutputs) -> AnyStep:
     """Return the step with every reference replaced. Raises `Invalid` if a step has no such output."""
 
     def output(match: re.Match[str]) -> str:
@@ -138,4 +140,4 @@ def substitute(step: AnyStep, outputs: Outputs) -> AnyStep:
         except KeyError as error:
             raise Invalid(f"step {step.id} refers to the unknown output {match[1]}.{match[2]}") from error
 
-    return msgspec.json.decode(_REFERENCE.sub(output, msgspec.json.encode(step).decode()), type=type(step))
+    return msgspec.json.decode(_REFERENCE_PATTERN.sub(output, msgspec.json.encode(step).decode()), type=type(step))

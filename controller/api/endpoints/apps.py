@@ -74,9 +74,9 @@ async def delete_app(request: ApiRequest[None]) -> AppDeleted:
     for review in await backend.reviews.of_app(app):
         await backend.store.delete_app(review)
         await backend.routes.remove_owned(review.id)
-    releases = await backend.store.delete_app(app)
-    routes = await backend.routes.remove_owned(app.id)
-    return AppDeleted(app_id=app.id, routes=routes, releases=releases, volumes=len(volumes))
+    release_count = await backend.store.delete_app(app)
+    route_count = await backend.routes.remove_owned(app.id)
+    return AppDeleted(app_id=app.id, route_count=route_count, release_count=release_count, volume_count=len(volumes))
 
 
 @endpoints.add("DELETE", "/apps/{app}/repository", Permission.REPOSITORY_RESET)

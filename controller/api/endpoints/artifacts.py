@@ -23,7 +23,7 @@ async def list_artifacts(request: ApiRequest[None]) -> list[Artifact]:
 @endpoints.add("POST", "/artifacts", Permission.ARTIFACT_CREATE)
 async def create_artifact(request: ApiRequest[NewArtifact]) -> Artifact:
     """Register an image or a slug."""
-    return await request.backend.store.create_artifact(validation.artifact(request.body, clock.now_s()))
+    return await request.backend.store.create_artifact(validation.validate_artifact(request.body, clock.now_s()))
 
 
 @endpoints.add("GET", "/artifacts/{artifact}", Permission.ARTIFACT_READ)

@@ -44,7 +44,7 @@ async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
         new = replace(new, release_id=release.id, base_id=app.release_id)
     if not release.artifact_ids:
         raise Invalid(f"release v{release.number} has nothing to run", hint="run `git push flynn main` to deploy code")
-    validation.counts(Scale(processes=new.processes), release, app, {})
+    validation.validate_scale(Scale(processes=new.processes), release, app, {})
     await backend.volumes.check_deployable(app, release, new.processes)
     return await rollout.begin(backend.store, app, release, new)
 

@@ -11,12 +11,15 @@ from controller.types import (
 )
 from discovery.wire.http.server import send_events
 
-_QUERY = {"app": "show only this app's events", "since": "replay the events after this ID; 0 replays all stored events"}
+_EVENTS_QUERY = {
+    "app": "show only this app's events",
+    "since": "replay the events after this ID; 0 replays all stored events",
+}
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/events", Permission.EVENT_READ, query=_QUERY, event_type=Event)
+@endpoints.add("GET", "/events", Permission.EVENT_READ, query=_EVENTS_QUERY, event_type=Event)
 async def stream_events(request: ApiRequest[None]) -> Response:
     """Stream the stored events after `since`, then a `current` marker, then new events."""
     app_id = request.target_app.id if request.target_app else ""

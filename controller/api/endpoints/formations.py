@@ -25,7 +25,9 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
     """Set the number of jobs of each process type."""
     store, app, scale = request.backend.store, request.app, request.body
     release = await store.release(app.id, scale.release_id) if scale.release_id else await current_release(store, app)
-    return await store.set_formation(app.id, release.id, lambda counts: validation.counts(scale, release, app, counts))
+    return await store.set_formation(
+        app.id, release.id, lambda counts: validation.validate_scale(scale, release, app, counts)
+    )
 
 
 @endpoints.add("GET", "/apps/{app}/waiting", Permission.FORMATION_READ)

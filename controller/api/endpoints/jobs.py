@@ -11,7 +11,7 @@ from controller.types import (
     AppJob,
     NewJob,
 )
-from discovery.wire.http.server import SENT, open_websocket, send_events
+from discovery.wire.http.server import RESPONSE_SENT, open_websocket, send_events
 
 _ATTACH_QUERY = {"logs": "first replay the output that the job has written so far"}
 
@@ -48,7 +48,7 @@ async def attach_job(request: ApiRequest[None]) -> Response:
     job = await request.backend.jobs.find(request.app, request.http.path["job"])
     async with open_websocket(request.http) as websocket:
         await request.backend.jobs.attach(request.app, job, websocket, replay_logs=request.http.query_flag("logs"))
-    return SENT
+    return RESPONSE_SENT
 
 
 @endpoints.add("GET", "/apps/{app}/jobs/{job}/wait", Permission.JOB_WATCH, event_type=AppJob)

@@ -12,7 +12,7 @@ from controller.auth.permissions import Permission
 from discovery.wire.http.server import send_events
 from hostd.types import LogLine
 
-_QUERY = {
+_LOG_QUERY = {
     "follow": "keep streaming new lines",
     "lines": "start with at most this many of the most recent lines",
     "type": "show only this process type",
@@ -22,13 +22,13 @@ _QUERY = {
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/log", Permission.LOG_READ, query=_QUERY, event_type=LogLine)
+@endpoints.add("GET", "/apps/{app}/log", Permission.LOG_READ, query=_LOG_QUERY, event_type=LogLine)
 async def stream_log(request: ApiRequest[None]) -> Response:
     """Stream an app's log."""
     http, hosts = request.http, request.backend.hosts
     is_following = http.query_flag("follow")
-    lines = http.query_int("lines", -1, low=-1, high=1_000_000)
-    max_lines = None if lines < 0 else lines
+    line_count = http.query_int("lines", -1, low=-1, high=1_000_000)
+    max_lines = None if line_count < 0 else line_count
     if job_id := http.query.get("job"):
         job = await request.backend.jobs.find(request.app, job_id)
         client = hosts.host_of(job.spec.id).client

@@ -32,7 +32,7 @@ async def list_releases(request: ApiRequest[None]) -> list[Release]:
 async def create_release(request: ApiRequest[NewRelease]) -> Release:
     """Create a release without deploying it."""
     store, app = request.backend.store, request.app
-    release = validation.release(request.body, app, clock.now_s())
+    release = validation.validate_release(request.body, app, clock.now_s())
     await store.artifacts(release.artifact_ids)  # Raises ArtifactNotFound.
     await store.check_services(app, ownership.services_of([release]))
     processes = {
@@ -41,7 +41,7 @@ async def create_release(request: ApiRequest[NewRelease]) -> Release:
     }
     release = replace(release, processes=processes)
     await request.backend.volumes.check_release(app, release)
-    reason = release_history.reason(release, await current_release(store, app) if app.release_id else None)
+    reason = release_history.creation_reason(release, await current_release(store, app) if app.release_id else None)
     return await store.create_release(replace(release, reason=reason))
 
 
@@ -103,7 +103,7 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
                 f"v{entry.number} never served traffic: {entry.error}",
                 hint="run `flynn release` to find a release that was deployed successfully",
             )
-    copy = replace(
+    rollback_release = replace(
         release,
         id=new_id(),
         processes=release_history.rollback_processes(release, current),
@@ -111,6 +111,6 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
         rollback_to=release.rollback_to or release.number,
         created_at=clock.now_s(),
     )
-    await backend.volumes.check_release(app, copy)
+    await backend.volumes.check_release(app, rollback_release)
     await store.raise_guard_failure(app.id, "")  # During a deployment, the copy would be left undeployed.
-    return await store.create_release(copy)
+    return await store.create_release(rollback_release)

@@ -40,7 +40,7 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     """Add a route."""
     backend, app, new = request.backend, request.app, request.body
     await backend.store.check_services(app, {new.service} - {""})
-    if new.kind == "tcp" and (new.port in ownership.SYSTEM_PORTS or new.port >= ownership.JOB_PORTS_LOW):
+    if new.kind == "tcp" and (new.port in ownership.SYSTEM_PORTS or new.port >= ownership.JOB_PORT_MIN):
         raise InvalidRoute(f"port {new.port} is reserved for the host", hint="omit the port to get a free one")
     await backend.provisioner.check_domain(app, new.domain)
     route = await backend.provisioner.add_route(app, new)

@@ -27,7 +27,7 @@ async def add_key(request: ApiRequest[NewSshKey]) -> SshKey:
     """Register an SSH public key."""
     store = request.backend.store
     app_ids = [(await store.app(app)).id for app in request.body.apps]
-    key = validation.ssh_key(request.body.public_key, clock.now_s())
+    key = validation.parse_ssh_key(request.body.public_key, clock.now_s())
     return await store.add_ssh_key(replace(key, apps=tuple(dict.fromkeys(app_ids))))
 
 

@@ -1,7 +1,7 @@
-"""The cluster's membership, the changes allowed to it, and this member's identity.
+"""The cluster's membership, membership changes, and this member's identity.
 
-A membership change is a single log entry that holds the complete new membership. The leader makes one change at a time,
-and each affects one member (thesis §4.1). A change takes effect on a member as soon as it is in that member's log.
+A membership change is a single log entry that holds the complete new membership. The leader proposes one change at a
+time. Each change affects one member (thesis §4.1). It takes effect on a member as soon as it is in that member's log.
 
 An *incarnation* is a random number in the `identity` file that identifies one lifetime of a member's disk. Raft assumes
 that a member never forgets a vote or an acknowledged entry. A member that was wiped or lost its log has forgotten both,
@@ -28,20 +28,20 @@ from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound
 log = logging.getLogger(__name__)
 
 MEMBERS_MAX = 9
-FORMER_MEMBERS_MAX = 64
-_KIND = b"IDN"
+REMOVED_MEMBERS_MAX = 64
+_FILE_TYPE = b"IDN"
 
 
 @dataclass(frozen=True)
 class RaftConfig:
     """The settings of a cluster member.
 
-    `initial` maps the ID of each initial member, including this one, to its address. `uuid` is the ID of this member's
-    node, as stated in its certificate.
+    `initial_members` maps the ID of each initial member, including this one, to its address. `uuid` is the ID of this
+    member's node, as stated in its certificate.
     """
 
     address: str
-    initial: dict[str, str]
+    initial_members: dict[str, str]
     ca: Path
     certificate: Path
     key: Path
@@ -49,28 +49,28 @@ class RaftConfig:
 
 
 @dataclass(frozen=True)
-class Timing:
+class RaftTimeouts:
     """Raft timeouts, which must be the same on all members.
 
-    A follower starts an election after one to two times `election_s` without contact from the leader. A leader steps
-    down after `election_s` without responses from a quorum. A voter that has not responded for `lost_after_s` may be
-    replaced by a learner. The default is long enough for a restart and for most reboots.
+    A follower starts an election after one to two times `election_timeout_s` without contact from the leader. A leader
+    steps down after `election_timeout_s` without responses from a quorum. A voter that has not responded for
+    `lost_voter_timeout_s` may be replaced by a learner. The default is long enough for a restart and for most reboots.
     """
 
-    heartbeat_s: float = 0.1
-    election_s: float = 0.5
-    lost_after_s: float = 30.0
+    heartbeat_interval_s: float = 0.1
+    election_timeout_s: float = 0.5
+    lost_voter_timeout_s: float = 30.0
 
 
-TIMING = Timing()
+DEFAULT_RAFT_TIMEOUTS = RaftTimeouts()
 
 
 class Peer(msgspec.Struct, frozen=True, array_like=True):
     """One member of the cluster. `incarnation` is 0 until it has joined.
 
-    `is_promotable` allows the leader to make it a voter. It is false from when an operator demotes the member until an
-    operator promotes it. `uuid` is the only node that may act as this member. If it is empty, the first node to join
-    with this member ID claims it.
+    `is_promotable` allows the leader to promote it to voter. A manual demotion clears this flag, and a manual promotion
+    sets it. `uuid` is the only node that may act as this member. If it is empty, the first node to join with this
+    member ID claims it.
     """
 
     id: str
@@ -82,11 +82,11 @@ class Peer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True):
-    """The cluster's random ID and its members, sorted by ID. `former_peers` holds the most recently removed members."""
+    """The cluster's random ID and its members, sorted by ID. `removed_peers` holds the latest removed members."""
 
     cluster_id: int
     peers: tuple[Peer, ...] = ()
-    former_peers: tuple[Peer, ...] = ()
+    removed_peers: tuple[Peer, ...] = ()
 
     def find(self, id: str) -> Peer | None:
         return next((peer for peer in self.peers if peer.id == id), None)
@@ -119,8 +119,8 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             raise Invalid(
                 f"the store cannot have more than {MEMBERS_MAX} members", hint="additional hosts run as agents"
             )
-        former_peers = tuple(peer for peer in self.former_peers if (peer.uuid != uuid if uuid else peer.id != id))
-        return msgspec.structs.replace(self, former_peers=former_peers).with_peer(Peer(id, address, uuid=uuid))
+        removed_peers = tuple(peer for peer in self.removed_peers if (peer.uuid != uuid if uuid else peer.id != id))
+        return msgspec.structs.replace(self, removed_peers=removed_peers).with_peer(Peer(id, address, uuid=uuid))
 
     def without_member(self, id: str) -> Membership:
         """Return the membership without one member.
@@ -130,10 +130,10 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             Conflict: it is the sole voter.
         """
         removed_peer = self._get_unless_sole_voter(id)
-        former_peers = (
-            (*self.former_peers, removed_peer)[-FORMER_MEMBERS_MAX:] if removed_peer.uuid else self.former_peers
+        removed_peers = (
+            (*self.removed_peers, removed_peer)[-REMOVED_MEMBERS_MAX:] if removed_peer.uuid else self.removed_peers
         )
-        return Membership(self.cluster_id, tuple(peer for peer in self.peers if peer != removed_peer), former_peers)
+        return Membership(self.cluster_id, tuple(peer for peer in self.peers if peer != removed_peer), removed_peers)
 
     def with_incarnation(self, id: str, address: str, incarnation: int) -> Membership:
         """Return the membership after a member has joined with a new incarnation. It always joins as a learner.
@@ -160,7 +160,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             msgspec.structs.replace(self._get_unless_sole_voter(id), is_voter=False, is_promotable=False)
         )
 
-    def with_vote(self, id: str, *, is_voter: bool) -> Membership:
+    def with_voter_status(self, id: str, *, is_voter: bool) -> Membership:
         """Return the membership with a member's voter flag changed. Its eligibility for promotion stays the same.
 
         Raises:
@@ -217,14 +217,14 @@ def decode(payload: bytes) -> Membership:
 
 def save_identity(directory: Path, identity: Identity, disk: DiskIO = DISK) -> None:
     """Write the identity file atomically and durably. Raises `OSError`."""
-    draft = directory / "identity.draft"
-    fd = disk.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+    temp_path = directory / "identity.tmp"
+    fd = disk.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     try:
-        disk.write_all(fd, frames.header(_KIND) + frames.encode(_encoder.encode(identity)), 0)
+        disk.write_all(fd, frames.header(_FILE_TYPE) + frames.encode(_encoder.encode(identity)), 0)
         disk.fsync(fd)
     finally:
         disk.close(fd)
-    disk.rename(draft, directory / "identity")
+    disk.rename(temp_path, directory / "identity")
     disk.sync_directory(directory)
 
 
@@ -261,7 +261,7 @@ def read_identity(directory: Path, disk: DiskIO = DISK) -> Identity:
     """Read the identity file. Raises `CorruptFile` or `OSError`."""
     path = directory / "identity"
     raw = disk.read_file(path)
-    frames.check_header(raw, _KIND, str(path))
+    frames.check_header(raw, _FILE_TYPE, str(path))
     record = frames.decode_at(raw, frames.HEADER_BYTES)
     if record is None:
         raise CorruptFile(f"{path} is corrupt")
@@ -278,8 +278,8 @@ class MemberStatus:
     is_leader: bool
     is_learner: bool
     term: int
-    index: int
-    applied: int
+    last_index: int
+    applied_index: int
     leader_id: str
     leader_address: str
     members: list[Peer] = field(default_factory=list)

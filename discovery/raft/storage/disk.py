@@ -49,7 +49,7 @@ class DiskIO:
         """Allocate disk space for the first `size` bytes of a file."""
         os.posix_fallocate(fd, 0, size)
 
-    def size(self, path: Path) -> int:
+    def size_bytes(self, path: Path) -> int:
         return path.stat().st_size
 
     def exists(self, path: Path) -> bool:
@@ -61,7 +61,7 @@ class DiskIO:
     def unlink(self, path: Path) -> None:
         path.unlink(missing_ok=True)
 
-    def names(self, directory: Path, prefix: str) -> list[str]:
+    def list_names(self, directory: Path, prefix: str) -> list[str]:
         """Return the names in a directory with this prefix, sorted."""
         return sorted(path.name for path in directory.iterdir() if path.name.startswith(prefix))
 
@@ -89,7 +89,7 @@ DISK = DiskIO()
 
 
 @contextmanager
-def locked(directory: Path, hint: str = "") -> Iterator[None]:
+def lock_directory(directory: Path, hint: str = "") -> Iterator[None]:
     """Hold an exclusive lock on a state directory. Raises `Conflict` if it is already locked."""
     fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

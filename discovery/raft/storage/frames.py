@@ -6,7 +6,7 @@ Records follow:
     marker 4 bytes | length u32 | crc u32 | durable_bytes u64 | payload        (big-endian)
 
 `crc` covers `length`, `durable_bytes` and the payload. `durable_bytes` is the number of bytes of the file that were
-known to be synced when the record was written. It determines what an invalid record means. If a later record's
+known to be synced when the record was written. It is used to classify an invalid record. If a later record's
 `durable_bytes` is beyond the invalid one, that data had been synced and the file is corrupt. Otherwise it is the torn
 tail of an unacknowledged write and can be truncated.
 """
@@ -22,8 +22,8 @@ FORMAT_VERSION = 1
 HEADER_BYTES = 16
 RECORD_MAX_BYTES = 64 * 1024 * 1024
 
-_MARKER = b"\xd5HR\x1e"
-_HEAD = struct.Struct(">4sIIQ")
+_RECORD_MARKER = b"\xd5HR\x1e"
+_RECORD_HEADER = struct.Struct(">4sIIQ")
 _CHECKSUMMED_FIELDS = struct.Struct(">IQ")
 
 
@@ -33,29 +33,29 @@ class CorruptFile(Exception):
 
 @dataclass(frozen=True)
 class FileRecord:
-    """A verified record. `end` is the file offset just past it."""
+    """A verified record. `end_offset_bytes` is the file offset just past it."""
 
     payload: bytes
     durable_bytes: int
-    end: int
+    end_offset_bytes: int
 
 
-def header(kind: bytes) -> bytes:
+def header(file_type: bytes) -> bytes:
     """Return the file header for a three-letter file type."""
-    start = b"HOSTD" + kind + struct.pack(">I", FORMAT_VERSION)
-    return start + struct.pack(">I", zlib.crc32(start))
+    header_fields = b"HOSTD" + file_type + struct.pack(">I", FORMAT_VERSION)
+    return header_fields + struct.pack(">I", zlib.crc32(header_fields))
 
 
-def check_header(raw: bytes, kind: bytes, name: str) -> None:
+def check_header(raw: bytes, file_type: bytes, name: str) -> None:
     """Verify a file header. `name` is used in the error message.
 
     Raises:
         CorruptFile: the header is invalid, or has another file type or a newer format version.
     """
-    if raw[:HEADER_BYTES] == header(kind):
+    if raw[:HEADER_BYTES] == header(file_type):
         return
     version = struct.unpack(">I", raw[8:12])[0] if len(raw) >= HEADER_BYTES else 0
-    if raw[:8] == b"HOSTD" + kind and version > FORMAT_VERSION:
+    if raw[:8] == b"HOSTD" + file_type and version > FORMAT_VERSION:
         raise CorruptFile(f"{name} has format {version}, but this version supports {FORMAT_VERSION}: upgrade hostd")
     raise CorruptFile(f"{name} does not have a valid file header")
 
@@ -63,21 +63,21 @@ def check_header(raw: bytes, kind: bytes, name: str) -> None:
 def encode(payload: bytes, durable_bytes: int = 0) -> bytes:
     """Encode one record."""
     crc = zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(len(payload), durable_bytes)))
-    return _HEAD.pack(_MARKER, len(payload), crc, durable_bytes) + payload
+    return _RECORD_HEADER.pack(_RECORD_MARKER, len(payload), crc, durable_bytes) + payload
 
 
-def decode_at(raw: bytes, offset: int) -> FileRecord | None:
+def decode_at(raw: bytes, offset_bytes: int) -> FileRecord | None:
     """Decode the record at an offset. Return `None` if it is incomplete or invalid."""
-    if len(raw) - offset < _HEAD.size:
+    if len(raw) - offset_bytes < _RECORD_HEADER.size:
         return None
-    marker, length, crc, durable_bytes = _HEAD.unpack_from(raw, offset)
-    end = offset + _HEAD.size + length
-    if marker != _MARKER or length > RECORD_MAX_BYTES or end > len(raw):
+    marker, length_bytes, crc, durable_bytes = _RECORD_HEADER.unpack_from(raw, offset_bytes)
+    end_offset_bytes = offset_bytes + _RECORD_HEADER.size + length_bytes
+    if marker != _RECORD_MARKER or length_bytes > RECORD_MAX_BYTES or end_offset_bytes > len(raw):
         return None
-    payload = raw[offset + _HEAD.size : end]
-    if zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(length, durable_bytes))) != crc:
+    payload = raw[offset_bytes + _RECORD_HEADER.size : end_offset_bytes]
+    if zlib.crc32(payload, zlib.crc32(_CHECKSUMMED_FIELDS.pack(length_bytes, durable_bytes))) != crc:
         return None
-    return FileRecord(payload, durable_bytes, end)
+    return FileRecord(payload, durable_bytes, end_offset_bytes)
 
 
 def decode_all(raw: bytes, name: str, *, may_be_torn: bool) -> Iterator[FileRecord]:
@@ -86,17 +86,17 @@ def decode_all(raw: bytes, name: str, *, may_be_torn: bool) -> Iterator[FileReco
     Raises:
         CorruptFile: a record is invalid and is not a permitted torn tail.
     """
-    offset = HEADER_BYTES
-    while offset < len(raw):
-        record = decode_at(raw, offset)
+    offset_bytes = HEADER_BYTES
+    while offset_bytes < len(raw):
+        record = decode_at(raw, offset_bytes)
         if record is None:
-            if may_be_torn and not raw[offset:].strip(b"\0"):
+            if may_be_torn and not raw[offset_bytes:].strip(b"\0"):
                 return  # The rest is preallocated space.
-            if not may_be_torn or _was_durable(raw, offset):
-                raise CorruptFile(f"{name} is corrupt at byte {offset} of {len(raw)}")
+            if not may_be_torn or _was_durable(raw, offset_bytes):
+                raise CorruptFile(f"{name} is corrupt at byte {offset_bytes} of {len(raw)}")
             return
         yield record
-        offset = record.end
+        offset_bytes = record.end_offset_bytes
 
 
 def is_unfinished(raw: bytes) -> bool:
@@ -106,11 +106,11 @@ def is_unfinished(raw: bytes) -> bool:
     return not _was_durable(raw, 0)
 
 
-def _was_durable(raw: bytes, bad_offset: int) -> bool:
-    offset = raw.find(_MARKER, bad_offset + 1)
-    while offset >= 0:
-        record = decode_at(raw, offset)
-        if record is not None and record.durable_bytes > bad_offset:
+def _was_durable(raw: bytes, invalid_offset_bytes: int) -> bool:
+    offset_bytes = raw.find(_RECORD_MARKER, invalid_offset_bytes + 1)
+    while offset_bytes >= 0:
+        record = decode_at(raw, offset_bytes)
+        if record is not None and record.durable_bytes > invalid_offset_bytes:
             return True
-        offset = raw.find(_MARKER, record.end if record is not None else offset + 1)
+        offset_bytes = raw.find(_RECORD_MARKER, record.end_offset_bytes if record is not None else offset_bytes + 1)
     return False

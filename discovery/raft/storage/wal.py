@@ -1,7 +1,7 @@
 """The write-ahead log (WAL): the durable copy of the Raft log, the current term and the vote.
 
 The WAL is a sequence of append-only *segment* files named `journal-<number>`, which hold checksummed records (see
-`frames`). Records are synced in groups. An entry is durable when `sync` returns, and the term and vote are durable when
+`frames`). Records are synced in groups. An entry is durable when `sync` returns. The term and vote are durable when
 `set_term` returns. The entries since the last snapshot are also held in memory, along with some earlier ones for
 lagging followers. A segment is deleted once a snapshot covers all of it. Records are never rewritten. The first byte
 gives a record's type:
@@ -9,9 +9,9 @@ gives a record's type:
     0 entry     index u64, term u64, command
     1 term      term u64, vote (UTF-8, empty for none)
     2 truncate  index u64: discard this entry and all later ones
-    3 reset     index u64, term u64: discard all entries; the log continues after this snapshot from the leader
-    4 synced    no fields: written after each sync, and not itself synced
-    5 follows   index u64: starts a segment; the entries up to this index are in older segments or in the snapshot
+    3 reset     index u64, term u64: discard all entries and continue after the leader's snapshot
+    4 synced    no fields: an unsynced marker written after each sync
+    5 follows   index u64: starts a segment. The entries up to this index are in older segments or in the snapshot
 
 Recovery must distinguish two kinds of invalid data. A *torn tail* is the remainder of a write that a crash interrupted
 before its sync returned. It was never acknowledged, so it is safe to truncate. *Corruption* is the loss or alteration
@@ -56,9 +56,9 @@ from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 
-_KIND = b"LOG"
-_ENTRY, _TERM, _TRUNCATE, _RESET, _SYNCED, _FOLLOWS = 0, 1, 2, 3, 4, 5
-_NUMBER, _POSITION = struct.Struct(">BQ"), struct.Struct(">BQQ")
+_FILE_TYPE = b"LOG"
+_RECORD_ENTRY, _RECORD_TERM, _RECORD_TRUNCATE, _RECORD_RESET, _RECORD_SYNCED, _RECORD_FOLLOWS = 0, 1, 2, 3, 4, 5
+_NUMBER_PREFIX, _INDEX_TERM_PREFIX = struct.Struct(">BQ"), struct.Struct(">BQQ")
 """Record prefixes: the type followed by an index or a term, or by both."""
 RESERVE_FILE = "reserve"
 _RESERVE_BYTES = 1024 * 1024
@@ -69,7 +69,7 @@ NO_OP_COMMAND = b"\x01"
 """The command of the first entry in memory, which only provides the index and term that the log starts from."""
 
 _SYNC_BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
-_SYNCED_PAYLOAD = bytes((_SYNCED,))
+_SYNCED_PAYLOAD = bytes((_RECORD_SYNCED,))
 _SYNCED_BYTES = len(frames.encode(_SYNCED_PAYLOAD))
 
 Entry = tuple[bytes, int, int]
@@ -108,13 +108,13 @@ class _RecoveredState:
 
 def exists(directory: Path, disk: DiskIO = DISK) -> bool:
     """Return whether a directory has a WAL, ignoring empty and unfinished segments. Raises `OSError`."""
-    names = disk.names(directory, "journal-")
+    names = disk.list_names(directory, "journal-")
     return any(not frames.is_unfinished(disk.read_file(directory / name)) for name in names)
 
 
 def clear(directory: Path, disk: DiskIO = DISK) -> None:
     """Delete all segments so that a new WAL can be created. Call this only if `exists` is false. Raises `OSError`."""
-    for name in disk.names(directory, "journal-"):
+    for name in disk.list_names(directory, "journal-"):
         disk.unlink(directory / name)
 
 
@@ -139,12 +139,12 @@ class WriteAheadLog:
         self._writer = ThreadPoolExecutor(1, "wal")
         self._reserve_path = directory / RESERVE_FILE
         self._segments: list[_Segment] = []
-        self._pending: list[bytes] = []
+        self._pending_records: list[bytes] = []
         self._fd = -1
         self._size_bytes = 0
         self._durable_bytes = 0
         self._allocated_bytes = 0
-        self.bytes_since_snapshot = 0
+        self.uncompacted_bytes = 0
         self.sync_histogram = Histogram(
             "discovery_log_sync_seconds",
             "Duration of fdatasync on the Raft log.",
@@ -159,15 +159,15 @@ class WriteAheadLog:
             self.close()
             raise
 
-    def _open(self, recovered: _RecoveredState) -> None:
-        snapshot_index, snapshot_term = recovered.snapshot_index, recovered.snapshot_term
-        self._read_segments(recovered)
-        self.entries = recovered.entries
+    def _open(self, recovered_state: _RecoveredState) -> None:
+        snapshot_index, snapshot_term = recovered_state.snapshot_index, recovered_state.snapshot_term
+        self._read_segments(recovered_state)
+        self.entries = recovered_state.entries
         """The entries in memory, oldest first. Callers must not modify the list."""
         if snapshot_index:
             self.entries.insert(0, (NO_OP_COMMAND, snapshot_index, snapshot_term))
-        self.term = max(recovered.term, snapshot_term)
-        self.vote = recovered.vote if self.term == recovered.term else None
+        self.term = max(recovered_state.term, snapshot_term)
+        self.vote = recovered_state.vote if self.term == recovered_state.term else None
         if self._segments and self._segments[-1].path.suffix == _CLOSED_SUFFIX:
             raise CorruptFile(f"{self._segments[-1].path} is closed, but the segment after it is missing")
         if self._segments:
@@ -175,7 +175,7 @@ class WriteAheadLog:
             self._close_older_segments()
         else:
             self._create_segment()
-        if recovered.conflicts_with_snapshot:
+        if recovered_state.conflicts_with_snapshot:
             log.warning("%s: discarding entries that conflict with the snapshot", self._directory)
             self.reset(snapshot_index, snapshot_term)
         self.ensure_reserve()
@@ -185,17 +185,17 @@ class WriteAheadLog:
     def append(self, command: bytes, index: int, term: int) -> None:
         """Append an entry. It is durable after the next `sync`."""
         self.entries.append((command, index, term))
-        self._append_record(_POSITION.pack(_ENTRY, index, term) + command)
+        self._append_record(_INDEX_TERM_PREFIX.pack(_RECORD_ENTRY, index, term) + command)
 
     def batch_from(self, first_index: int, max_bytes: int) -> tuple[list[tuple[int, bytes]], int]:
         """Return (term, command) pairs starting at `first_index`, and their size in bytes.
 
         The batch is limited to `max_bytes`, but a single larger entry is still returned.
         """
-        offset = first_index - self.entries[0][1]
+        first_position = first_index - self.entries[0][1]
         batch: list[tuple[int, bytes]] = []
         size_bytes = 0
-        for command, _, term in self.entries[offset : offset + 2000]:
+        for command, _, term in self.entries[first_position : first_position + 2000]:
             if batch and size_bytes + len(command) > max_bytes:
                 break
             batch.append((term, command))
@@ -205,7 +205,7 @@ class WriteAheadLog:
     def truncate_from(self, index: int) -> None:
         """Remove the entry at `index` and all later ones."""
         del self.entries[index - self.entries[0][1] :]
-        self._append_record(_NUMBER.pack(_TRUNCATE, index))
+        self._append_record(_NUMBER_PREFIX.pack(_RECORD_TRUNCATE, index))
 
     def set_term(self, term: int, vote: str | None) -> None:
         """Store the current term and this member's vote in it. Both are durable when this returns."""
@@ -218,35 +218,35 @@ class WriteAheadLog:
     @property
     def is_dirty(self) -> bool:
         """Return whether there are records that have not been synced."""
-        return bool(self._pending)
+        return bool(self._pending_records)
 
     async def sync(self) -> None:
         """Make all appended records durable, using a worker thread unless the disk is fast.
 
         If a sync takes less than a millisecond, the switch to a thread costs more than it saves. With sequential writes
-        to three members on a busy machine, the median latency was 1.7 ms inline and 2.5 ms with a thread.
+        to three members on a busy host, the median latency was 1.7 ms inline and 2.5 ms with a thread.
 
         Raises:
             OSError: a disk operation failed. The records appended since the last sync may or may not be durable.
         """
         assert not self._is_syncing, "a sync is already in progress"
-        raw, offset = self._take_pending()
+        raw, offset_bytes = self._take_pending()
         if self._average_sync_s < _FAST_SYNC_S:
-            self._write(raw, offset)
+            self._write(raw, offset_bytes)
         else:
             self._is_syncing = True
             try:
-                await asyncio.get_running_loop().run_in_executor(self._writer, self._write, raw, offset)
+                await asyncio.get_running_loop().run_in_executor(self._writer, self._write, raw, offset_bytes)
             finally:
                 self._is_syncing = False
-        self._durable_bytes = max(self._durable_bytes, offset + len(raw))
+        self._durable_bytes = max(self._durable_bytes, offset_bytes + len(raw))
 
     def sync_now(self) -> None:
         """Like `sync`, but block the event loop. For rare writes that must be durable immediately."""
         assert not self._is_syncing, "a sync is in progress in the worker thread"
-        raw, offset = self._take_pending()
-        self._write(raw, offset)
-        self._durable_bytes = max(self._durable_bytes, offset + len(raw))
+        raw, offset_bytes = self._take_pending()
+        self._write(raw, offset_bytes)
+        self._durable_bytes = max(self._durable_bytes, offset_bytes + len(raw))
 
     def rotate(self) -> None:
         """Start a new segment, so that the current one can be deleted once a snapshot covers it.
@@ -288,7 +288,7 @@ class WriteAheadLog:
         del self.entries[: max(0, index - keep_entries - self.entries[0][1])]
         while len(self._segments) > 1 and self._segments[0].last_index <= index:
             self._disk.unlink(self._segments.pop(0).path)
-        self.bytes_since_snapshot = 0
+        self.uncompacted_bytes = 0
         self._disk.sync_directory(self._directory)
 
     def reset(self, index: int, term: int) -> None:
@@ -298,7 +298,7 @@ class WriteAheadLog:
             OSError: a disk operation failed.
         """
         self.entries = [(NO_OP_COMMAND, index, term)]
-        self._append_record(_POSITION.pack(_RESET, index, term))
+        self._append_record(_INDEX_TERM_PREFIX.pack(_RECORD_RESET, index, term))
         self.sync_now()
         self.rotate()
         self.compact(index)
@@ -324,65 +324,65 @@ class WriteAheadLog:
 
     # Writing
 
-    def _write(self, raw: bytes, offset: int) -> None:
+    def _write(self, raw: bytes, offset_bytes: int) -> None:
         """Write and sync. If the disk is full, delete the reserve file and retry."""
         try:
-            self._write_durably(raw, offset)
+            self._write_durably(raw, offset_bytes)
         except OSError as error:
             if error.errno != errno.ENOSPC or not self._disk.exists(self._reserve_path):
                 raise
             log.warning("%s: the disk is full; releasing the reserve file", self._directory)
             self._disk.unlink(self._reserve_path)
-            self._disk.truncate(self._fd, offset)  # The partial write was never acknowledged.
-            self._allocated_bytes = offset
-            self._write_durably(raw, offset, is_disk_full=True)
+            self._disk.truncate(self._fd, offset_bytes)  # The partial write was never acknowledged.
+            self._allocated_bytes = offset_bytes
+            self._write_durably(raw, offset_bytes, is_disk_full=True)
 
-    def _write_durably(self, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
-        end = offset + len(raw)
+    def _write_durably(self, raw: bytes, offset_bytes: int, *, is_disk_full: bool = False) -> None:
+        end_offset_bytes = offset_bytes + len(raw)
         # Leave space for the `synced` record.
-        write_end = self._disk.write_all(self._fd, raw + bytes(_SYNCED_BYTES), offset)
-        if write_end > self._allocated_bytes:
-            self._allocated_bytes = write_end
+        write_end_bytes = self._disk.write_all(self._fd, raw + bytes(_SYNCED_BYTES), offset_bytes)
+        if write_end_bytes > self._allocated_bytes:
+            self._allocated_bytes = write_end_bytes
             if not is_disk_full:
-                self._preallocate(write_end)
+                self._preallocate(write_end_bytes)
         start_s = clock.monotonic_s()
         self._disk.fdatasync(self._fd)
         duration_s = clock.monotonic_s() - start_s
         self.sync_histogram.observe(duration_s)
         self._average_sync_s += (duration_s - self._average_sync_s) / 4
-        self._disk.write_all(self._fd, frames.encode(_SYNCED_PAYLOAD, end), end)
+        self._disk.write_all(self._fd, frames.encode(_SYNCED_PAYLOAD, end_offset_bytes), end_offset_bytes)
 
-    def _preallocate(self, end: int) -> None:
+    def _preallocate(self, end_offset_bytes: int) -> None:
         try:
-            self._allocated_bytes = self._disk.write_all(self._fd, bytes(_PREALLOCATE_BYTES), end)
+            self._allocated_bytes = self._disk.write_all(self._fd, bytes(_PREALLOCATE_BYTES), end_offset_bytes)
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            self._disk.truncate(self._fd, end)  # The records fit, and preallocation is optional.
+            self._disk.truncate(self._fd, end_offset_bytes)  # The records fit, and preallocation is optional.
 
     def _append_record(self, payload: bytes) -> None:
         raw = frames.encode(payload, self._durable_bytes)
-        self._pending.append(raw)
+        self._pending_records.append(raw)
         self._size_bytes += len(raw)
-        self.bytes_since_snapshot += len(raw)
+        self.uncompacted_bytes += len(raw)
         if self.entries:
             self._segments[-1].last_index = self.entries[-1][1]
 
     def _take_pending(self) -> tuple[bytes, int]:
-        raw, self._pending = b"".join(self._pending), []
-        offset = self._size_bytes - len(raw)
+        raw, self._pending_records = b"".join(self._pending_records), []
+        offset_bytes = self._size_bytes - len(raw)
         self._size_bytes += _SYNCED_BYTES
-        return raw, offset
+        return raw, offset_bytes
 
     def _term_record(self) -> bytes:
-        return _NUMBER.pack(_TERM, self.term) + (self.vote or "").encode()
+        return _NUMBER_PREFIX.pack(_RECORD_TERM, self.term) + (self.vote or "").encode()
 
     def _create_segment(self) -> None:
         number = int(self._segments[-1].path.name.removeprefix("journal-"), 16) + 1 if self._segments else 1
         path = self._directory / f"journal-{number:016x}"
         last_index = self.entries[-1][1] if self.entries else 0
-        raw = frames.header(_KIND) + frames.encode(self._term_record())
-        raw += frames.encode(_NUMBER.pack(_FOLLOWS, last_index))
+        raw = frames.header(_FILE_TYPE) + frames.encode(self._term_record())
+        raw += frames.encode(_NUMBER_PREFIX.pack(_RECORD_FOLLOWS, last_index))
         self._fd = self._disk.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         self._allocated_bytes = 0
         try:
@@ -402,12 +402,12 @@ class WriteAheadLog:
         self._fd = self._disk.open(path, os.O_RDWR)
         self._disk.fsync(self._fd)
         self._disk.sync_directory(self._directory)
-        self._allocated_bytes = self._disk.size(path)
+        self._allocated_bytes = self._disk.size_bytes(path)
 
     # Reading
 
-    def _read_segments(self, recovered: _RecoveredState) -> None:
-        paths = [self._directory / name for name in self._disk.names(self._directory, "journal-")]
+    def _read_segments(self, recovered_state: _RecoveredState) -> None:
+        paths = [self._directory / name for name in self._disk.list_names(self._directory, "journal-")]
         for path in paths:
             raw = self._disk.read_file(path)
             is_last = path == paths[-1]
@@ -415,70 +415,76 @@ class WriteAheadLog:
                 log.warning("removing unfinished segment %s", path)
                 self._disk.unlink(path)
                 continue
-            self._read_segment(path, raw, recovered, may_be_torn=is_last)
-            self.bytes_since_snapshot += self._size_bytes
+            self._read_segment(path, raw, recovered_state, may_be_torn=is_last)
+            self.uncompacted_bytes += self._size_bytes
 
-    def _read_segment(self, path: Path, raw: bytes, recovered: _RecoveredState, *, may_be_torn: bool) -> None:
+    def _read_segment(self, path: Path, raw: bytes, recovered_state: _RecoveredState, *, may_be_torn: bool) -> None:
         if may_be_torn and not self._segments and frames.is_unfinished(raw):
             # The crash happened while the first segment was being created, so nothing was acknowledged.
             self._disk.unlink(path)
             return
-        frames.check_header(raw, _KIND, str(path))
-        end = frames.HEADER_BYTES
+        frames.check_header(raw, _FILE_TYPE, str(path))
+        end_offset_bytes = frames.HEADER_BYTES
         segment = _Segment(path)
         for record in frames.decode_all(raw, str(path), may_be_torn=may_be_torn):
-            segment.last_index = max(segment.last_index, _replay(record.payload, recovered, path))
-            end = record.end
-        if end < len(raw) and raw[end:].strip(b"\0"):
-            log.warning("%s: truncating a torn tail of up to %d unacknowledged bytes", path, len(raw) - end)
-            self._truncate_file(path, end)
+            segment.last_index = max(segment.last_index, _replay(record.payload, recovered_state, path))
+            end_offset_bytes = record.end_offset_bytes
+        if end_offset_bytes < len(raw) and raw[end_offset_bytes:].strip(b"\0"):
+            log.warning(
+                "%s: truncating a torn tail of up to %d unacknowledged bytes", path, len(raw) - end_offset_bytes
+            )
+            self._truncate_file(path, end_offset_bytes)
         self._segments.append(segment)
-        self._size_bytes = self._durable_bytes = end
+        self._size_bytes = self._durable_bytes = end_offset_bytes
 
-    def _truncate_file(self, path: Path, end: int) -> None:
+    def _truncate_file(self, path: Path, end_offset_bytes: int) -> None:
         fd = self._disk.open(path, os.O_RDWR)
         try:
-            self._disk.truncate(fd, end)
+            self._disk.truncate(fd, end_offset_bytes)
             self._disk.fsync(fd)
         finally:
             self._disk.close(fd)
 
 
-def _replay(payload: bytes, recovered: _RecoveredState, path: Path) -> int:
-    """Apply a record to `recovered`. Return the log index that it adds, or 0 if there is none."""
-    kind = payload[0] if payload else -1
-    if kind == _TERM:
-        recovered.term = _NUMBER.unpack_from(payload)[1]
-        recovered.vote = payload[_NUMBER.size :].decode() or None
+def _replay(payload: bytes, recovered_state: _RecoveredState, path: Path) -> int:
+    """Apply a record to `recovered_state`. Return the log index that it adds, or 0 if there is none."""
+    record_type = payload[0] if payload else -1
+    if record_type == _RECORD_TERM:
+        recovered_state.term = _NUMBER_PREFIX.unpack_from(payload)[1]
+        recovered_state.vote = payload[_NUMBER_PREFIX.size :].decode() or None
         return 0
-    if kind == _TRUNCATE:
-        first = _NUMBER.unpack_from(payload)[1]
-        while recovered.entries and recovered.entries[-1][1] >= first:
-            recovered.entries.pop()
-        if first <= recovered.snapshot_index:
-            recovered.discard_entries()
+    if record_type == _RECORD_TRUNCATE:
+        first_index = _NUMBER_PREFIX.unpack_from(payload)[1]
+        while recovered_state.entries and recovered_state.entries[-1][1] >= first_index:
+            recovered_state.entries.pop()
+        if first_index <= recovered_state.snapshot_index:
+            recovered_state.discard_entries()
         return 0
-    if kind == _SYNCED:
+    if record_type == _RECORD_SYNCED:
         return 0
-    if kind == _FOLLOWS:
-        recovered.check_contiguous(_NUMBER.unpack_from(payload)[1], path)
+    if record_type == _RECORD_FOLLOWS:
+        recovered_state.check_contiguous(_NUMBER_PREFIX.unpack_from(payload)[1], path)
         return 0
-    if kind == _RESET:
-        recovered.discard_entries()
-        return int(_POSITION.unpack_from(payload)[1])
-    if kind != _ENTRY:
-        raise CorruptFile(f"{path}: unknown record type {kind}, possibly written by a newer version")
-    return _replay_entry(payload, recovered, path)
+    if record_type == _RECORD_RESET:
+        recovered_state.discard_entries()
+        return int(_INDEX_TERM_PREFIX.unpack_from(payload)[1])
+    if record_type != _RECORD_ENTRY:
+        raise CorruptFile(f"{path}: unknown record type {record_type}, possibly written by a newer version")
+    return _replay_entry(payload, recovered_state, path)
 
 
-def _replay_entry(payload: bytes, recovered: _RecoveredState, path: Path) -> int:
-    _, index, term = _POSITION.unpack_from(payload)
-    if index == recovered.snapshot_index and term != recovered.snapshot_term:
+def _replay_entry(payload: bytes, recovered_state: _RecoveredState, path: Path) -> int:
+    _, index, term = _INDEX_TERM_PREFIX.unpack_from(payload)
+    if index == recovered_state.snapshot_index and term != recovered_state.snapshot_term:
         # A snapshot from the leader was installed, but the `reset` record was lost in a crash.
-        recovered.conflicts_with_snapshot = True
-    if index > recovered.snapshot_index and not recovered.conflicts_with_snapshot:
-        expected = recovered.entries[-1][1] + 1 if recovered.entries else max(recovered.snapshot_index + 1, 1)
-        if index != expected:
-            raise CorruptFile(f"{path}: expected entry {expected} but found {index}: part of the log is missing")
-        recovered.entries.append((payload[_POSITION.size :], index, term))
+        recovered_state.conflicts_with_snapshot = True
+    if index > recovered_state.snapshot_index and not recovered_state.conflicts_with_snapshot:
+        expected_index = (
+            recovered_state.entries[-1][1] + 1
+            if recovered_state.entries
+            else max(recovered_state.snapshot_index + 1, 1)
+        )
+        if index != expected_index:
+            raise CorruptFile(f"{path}: expected entry {expected_index} but found {index}: part of the log is missing")
+        recovered_state.entries.append((payload[_INDEX_TERM_PREFIX.size :], index, term))
     return int(index)

@@ -13,7 +13,7 @@ that sends an invalid message or stays idle for too long is disconnected. TLS ha
 number, and the oldest is dropped first.
 
 The address that a connected member announces takes precedence over the membership, for two reasons. The membership
-cannot record a new address until a quorum can communicate. And a member that is replaying the log adopts old
+cannot record a new address until a quorum can communicate. Also, a member that is replaying the log adopts old
 memberships, which may omit the current leader or list it at a former address.
 """
 
@@ -49,7 +49,7 @@ USER_TIMEOUT_MS = 2000
 UNLISTED_PEERS_MAX = 8
 _RETRY_DELAY_S = 0.05
 _RETRY_DELAY_MAX_S = 0.5
-_BACKLOG = 64
+_LISTEN_BACKLOG = 64
 
 
 class PeerHandler(Protocol):
@@ -97,7 +97,11 @@ class MemberCredentials:
 def _member_id_of(transport: asyncio.BaseTransport) -> str:
     """Return the member ID in the peer's certificate, or "" if it is not a member certificate."""
     certificate = identity.peer_certificate(transport) or {}
-    return identity.common_name(certificate) if identity.unit_of(certificate) == identity.MEMBER else ""
+    return (
+        identity.common_name(certificate)
+        if identity.organizational_unit_of(certificate) == identity.OU_RAFT_MEMBER
+        else ""
+    )
 
 
 class _FrameDecoder:
@@ -110,19 +114,19 @@ class _FrameDecoder:
         """Return the messages that `data` completes. Raises `InvalidPeerMessage`."""
         buffer = self._buffer
         buffer += data
-        decoded: list[Message] = []
-        offset = 0
-        while len(buffer) - offset >= 4:
-            (length,) = LENGTH_PREFIX.unpack_from(buffer, offset)
-            if length > messages.FRAME_MAX_BYTES:
-                raise InvalidPeerMessage(f"frame of {length} bytes exceeds the size limit")
-            if len(buffer) - offset - 4 < length:
+        decoded_messages: list[Message] = []
+        offset_bytes = 0
+        while len(buffer) - offset_bytes >= 4:
+            (length_bytes,) = LENGTH_PREFIX.unpack_from(buffer, offset_bytes)
+            if length_bytes > messages.FRAME_MAX_BYTES:
+                raise InvalidPeerMessage(f"frame of {length_bytes} bytes exceeds the size limit")
+            if len(buffer) - offset_bytes - 4 < length_bytes:
                 break
-            decoded.append(messages.decode(buffer[offset + 4 : offset + 4 + length]))
-            offset += 4 + length
-        if offset:
-            del buffer[:offset]
-        return decoded
+            decoded_messages.append(messages.decode(buffer[offset_bytes + 4 : offset_bytes + 4 + length_bytes]))
+            offset_bytes += 4 + length_bytes
+        if offset_bytes:
+            del buffer[:offset_bytes]
+        return decoded_messages
 
 
 class WriteBatch:
@@ -165,7 +169,7 @@ class _Connection(asyncio.Protocol):
         self.start_s = self.last_received_s = self.last_sent_s = clock.monotonic_s()
         self.closed = asyncio.get_running_loop().create_future()
         self._decoder = _FrameDecoder()
-        self._unsent: list[bytes] = []
+        self._unsent_frames: list[bytes] = []
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -190,16 +194,16 @@ class _Connection(asyncio.Protocol):
             return False
         if self.transport.get_write_buffer_size() > UNSENT_MAX_BYTES:
             return False
-        if not self._unsent:
+        if not self._unsent_frames:
             self.peers.batch.add(self)
-        self._unsent.append(messages.encode(message))
+        self._unsent_frames.append(messages.encode(message))
         return True
 
     def flush(self) -> None:
         """Write the queued messages."""
-        unsent, self._unsent = self._unsent, []
+        unsent_frames, self._unsent_frames = self._unsent_frames, []
         if self.transport is not None and not self.transport.is_closing():
-            self.transport.write(b"".join(unsent))
+            self.transport.write(b"".join(unsent_frames))
             self.last_sent_s = clock.monotonic_s()
 
     def data_received(self, data: bytes) -> None:
@@ -213,8 +217,10 @@ class _Connection(asyncio.Protocol):
 
     def _handle(self, message: Message) -> None:
         if isinstance(message, Hello):
-            if message.version != messages.VERSION:
-                raise InvalidPeerMessage(f"protocol version {message.version} is not the supported {messages.VERSION}")
+            if message.version != messages.PROTOCOL_VERSION:
+                raise InvalidPeerMessage(
+                    f"protocol version {message.version} is not the supported {messages.PROTOCOL_VERSION}"
+                )
             if message.uuid != self.uuid:
                 raise InvalidPeerMessage("its Hello and its certificate name different nodes")
             self.hello = message
@@ -266,24 +272,24 @@ class PeerTransport:
         self.refused_uuids: set[str] = set()
         self._member_addresses: dict[str, str] = {}
         self._moved_addresses: dict[str, str] = {}
-        self._targets: dict[str, str] = {}
+        self._dial_addresses: dict[str, str] = {}
         self._unlisted_addresses: dict[str, str] = {}
         self._last_warning_s = 0.0
         self._dial_tasks: dict[str, asyncio.Task[None]] = {}
-        self._outgoing: dict[str, _Connection] = {}
-        self._incoming: dict[str, _Connection] = {}
+        self._outgoing_connections: dict[str, _Connection] = {}
+        self._incoming_connections: dict[str, _Connection] = {}
         self._tasks: asyncio.TaskGroup | None = None
 
     # Interface for the member
 
     def send(self, id: str, message: Message) -> bool:
         """Queue a message for a peer. Return false if that is not possible. A queued message may still be lost."""
-        connection = self._outgoing.get(id)
+        connection = self._outgoing_connections.get(id)
         return connection is not None and connection.hello is not None and connection.send(message)
 
     def resend_hello(self) -> None:
         """Send this member's current `Hello` on every connection."""
-        for connection in [*self._outgoing.values(), *self._incoming.values()]:
+        for connection in [*self._outgoing_connections.values(), *self._incoming_connections.values()]:
             connection.send(self.handler.local_hello())
 
     def set_peers(self, addresses: dict[str, str]) -> None:
@@ -300,16 +306,16 @@ class PeerTransport:
             if addresses.get(id) == self._member_addresses[id]
         }
         self._member_addresses = addresses
-        for connection in self._incoming.values():
+        for connection in self._incoming_connections.values():
             if connection.hello is not None and connection.hello.address and connection.uuid not in self.refused_uuids:
                 self._use_announced_address(connection.id, connection.hello)
         addresses = self._unlisted_addresses | addresses | self._moved_addresses
-        for id in [id for id, address in self._targets.items() if addresses.get(id) != address]:
-            self._targets.pop(id)
+        for id in [id for id, address in self._dial_addresses.items() if addresses.get(id) != address]:
+            self._dial_addresses.pop(id)
             if task := self._dial_tasks.pop(id, None):
                 task.cancel()
         for id, address in addresses.items():
-            if id not in self._targets:
+            if id not in self._dial_addresses:
                 self._start_dialing(id, address)
 
     def _use_announced_address(self, id: str, hello: Hello) -> None:
@@ -322,21 +328,21 @@ class PeerTransport:
         elif hello.address == self._member_addresses[id]:
             self._moved_addresses.pop(id, None)
         elif hello.cluster_id in (0, cluster_id):
-            if hello.address != self._targets.get(id):
+            if hello.address != self._dial_addresses.get(id):
                 log.info("%s is now at %s", id, hello.address)
             self._moved_addresses[id] = hello.address
 
     def refuse(self, uuids: set[str]) -> None:
         """Close all connections to the nodes with these IDs, and refuse new ones."""
         self.refused_uuids = uuids
-        for connection in [*self._outgoing.values(), *self._incoming.values()]:
+        for connection in [*self._outgoing_connections.values(), *self._incoming_connections.values()]:
             if connection.uuid in uuids:
                 self._unlisted_addresses.pop(connection.id, None)
                 connection.close()
         self.set_peers(self._member_addresses)
 
     def _start_dialing(self, id: str, address: str) -> None:
-        self._targets[id] = address
+        self._dial_addresses[id] = address
         if self._tasks is not None:
             self._dial_tasks[id] = self._tasks.create_task(self._dial(id, address))
 
@@ -349,7 +355,7 @@ class PeerTransport:
         host, port = self._address
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
-            listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+            listener = socket.create_server((host, port), family=family, backlog=_LISTEN_BACKLOG)
         except OSError as error:  # `Member` would treat an `OSError` as a disk failure.
             hint = "free that port, or set raft_address to an address of this host"
             raise Unavailable(f"cannot listen for other members: {error.strerror}", hint=hint) from error
@@ -357,15 +363,15 @@ class PeerTransport:
             listener.setblocking(False)
             try:
                 async with asyncio.TaskGroup() as self._tasks:
-                    for id, address in self._targets.items():
+                    for id, address in self._dial_addresses.items():
                         self._start_dialing(id, address)
                     self._tasks.create_task(self._acceptor(listener).serve())
                     try:
-                        await self._sweep()
+                        await self._check_connections()
                     finally:
                         self._tasks = None  # A `Hello` may still arrive, but the group accepts no more tasks.
             finally:
-                for connection in [*self._outgoing.values(), *self._incoming.values()]:
+                for connection in [*self._outgoing_connections.values(), *self._incoming_connections.values()]:
                     connection.close()
 
     # Callbacks for connections
@@ -378,26 +384,26 @@ class PeerTransport:
 
     def on_accepted(self, connection: _Connection) -> None:
         """Register an incoming connection, and close any earlier one from the same member."""
-        previous = self._incoming.get(connection.id)
-        self._incoming[connection.id] = connection
-        if previous is not None:
-            previous.close()
+        previous_connection = self._incoming_connections.get(connection.id)
+        self._incoming_connections[connection.id] = connection
+        if previous_connection is not None:
+            previous_connection.close()
 
     def on_hello(self, connection: _Connection) -> None:
         """Handle a `Hello`: report an outgoing connection, or dial back a member that is unlisted or has moved."""
         id, hello = connection.id, connection.hello
         if hello is None:
             return
-        if self._outgoing.get(id) is connection:
+        if self._outgoing_connections.get(id) is connection:
             self.handler.peer_connected(id, hello)
         elif connection.expected_id is None:
             self.set_peers(self._member_addresses)
 
     def on_closed(self, connection: _Connection) -> None:
-        if self._incoming.get(connection.id) is connection:
-            del self._incoming[connection.id]
-        if self._outgoing.get(connection.id) is connection:
-            del self._outgoing[connection.id]
+        if self._incoming_connections.get(connection.id) is connection:
+            del self._incoming_connections[connection.id]
+        if self._outgoing_connections.get(connection.id) is connection:
+            del self._outgoing_connections[connection.id]
             if connection.hello is not None:
                 self.handler.peer_disconnected(connection.id)
 
@@ -441,7 +447,7 @@ class PeerTransport:
                 )
             if not connection.closed.done():
                 self._client_context.track(connection.transport)
-                self._outgoing[id] = connection
+                self._outgoing_connections[id] = connection
                 if connection.hello is not None:
                     self.on_hello(connection)
             await connection.closed
@@ -470,12 +476,12 @@ class PeerTransport:
             raise
         return sock
 
-    async def _sweep(self) -> None:
+    async def _check_connections(self) -> None:
         """Close connections that have timed out or whose CA is no longer trusted, and ping idle ones."""
         while True:
             await asyncio.sleep(1.0)
             now_s = clock.monotonic_s()
-            for connection in list(self._incoming.values()):
+            for connection in list(self._incoming_connections.values()):
                 limit_s = IDLE_TIMEOUT_S if connection.hello is not None else acceptor.HANDSHAKE_TIMEOUT_S
                 if now_s - connection.last_received_s > limit_s:
                     log.info(
@@ -484,7 +490,7 @@ class PeerTransport:
                         now_s - connection.last_received_s,
                     )
                     connection.close()
-            for connection in list(self._outgoing.values()):
+            for connection in list(self._outgoing_connections.values()):
                 if connection.hello is None and now_s - connection.start_s > acceptor.HANDSHAKE_TIMEOUT_S:
                     connection.close()
                 elif now_s - connection.last_sent_s > PING_INTERVAL_S:

@@ -3,7 +3,7 @@
     length u32 (big-endian) | msgpack of one `Message`
 
 Only the types in this module can be decoded. For compatibility between versions, add fields only at the end and with a
-default, and never change the meaning of a tag. `Hello` carries the protocol `VERSION`.
+default, and never change the meaning of a tag. `Hello` carries the protocol `PROTOCOL_VERSION`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import struct
 
 import msgspec
 
-VERSION = 1
+PROTOCOL_VERSION = 1
 FRAME_MAX_BYTES = 4 * 1024 * 1024
 """A longer frame closes the connection before its body is buffered."""
 APPEND_MAX_BYTES = 512 * 1024
@@ -58,7 +58,7 @@ class AppendEntries(_Message, frozen=True, tag=2):
 
 
 class AppendEntriesReply(_Message, frozen=True, tag=3):
-    """If `is_ok`, the log is durable and matches up to `index`. Otherwise `index` is where the leader should retry."""
+    """If `is_ok`, the log is durable and matches up to `index`. Otherwise `index` is the next index to send."""
 
     term: int
     is_ok: bool
@@ -95,17 +95,17 @@ class SnapshotChunk(_Message, frozen=True, tag=7):
     term: int
     index: int
     snapshot_term: int
-    offset: int
+    offset_bytes: int
     file_size_bytes: int
     data: bytes
 
 
 class SnapshotChunkReply(_Message, frozen=True, tag=8):
-    """The follower has received the first `offset` bytes of the snapshot at `index`."""
+    """The follower has received the snapshot at `index` up to `offset_bytes`."""
 
     term: int
     index: int
-    offset: int
+    offset_bytes: int
 
 
 class Propose(_Message, frozen=True, tag=10):

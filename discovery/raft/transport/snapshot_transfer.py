@@ -27,7 +27,7 @@ class _Transfer:
     index: int
     term: int
     size_bytes: int
-    offset: int = 0
+    offset_bytes: int = 0
     last_sent_s: float = 0.0
 
 
@@ -53,7 +53,7 @@ class SnapshotSender:
         if transfer is None:
             path = snapshot.path_of(self._directory, position[0])
             try:
-                size_bytes = self._disk.size(path)
+                size_bytes = self._disk.size_bytes(path)
                 transfer = _Transfer(self._disk.open(path, os.O_RDONLY), *position, size_bytes)
             except FileNotFoundError:
                 return None  # A newer snapshot has just replaced the file.
@@ -63,19 +63,21 @@ class SnapshotSender:
         if now_s < transfer.last_sent_s + _RESEND_DELAY_S:
             return None
         transfer.last_sent_s = now_s
-        data = self._disk.read(transfer.fd, min(CHUNK_BYTES, transfer.size_bytes - transfer.offset), transfer.offset)
-        return SnapshotChunk(term, transfer.index, transfer.term, transfer.offset, transfer.size_bytes, data)
+        data = self._disk.read(
+            transfer.fd, min(CHUNK_BYTES, transfer.size_bytes - transfer.offset_bytes), transfer.offset_bytes
+        )
+        return SnapshotChunk(term, transfer.index, transfer.term, transfer.offset_bytes, transfer.size_bytes, data)
 
     def acknowledge(self, id: str, reply: SnapshotChunkReply) -> bool:
         """Record a follower's progress, and return whether it has the whole snapshot."""
         transfer = self._transfers.get(id)
-        if transfer is None or transfer.index != reply.index or not 0 <= reply.offset <= transfer.size_bytes:
+        if transfer is None or transfer.index != reply.index or not 0 <= reply.offset_bytes <= transfer.size_bytes:
             return False
-        if reply.offset == transfer.size_bytes:
+        if reply.offset_bytes == transfer.size_bytes:
             self.cancel(id)
             return True
-        if reply.offset != transfer.offset:
-            transfer.offset, transfer.last_sent_s = reply.offset, 0.0
+        if reply.offset_bytes != transfer.offset_bytes:
+            transfer.offset_bytes, transfer.last_sent_s = reply.offset_bytes, 0.0
         return False
 
     def cancel(self, id: str) -> None:
@@ -90,19 +92,19 @@ class SnapshotSender:
 
 
 class SnapshotReceiver:
-    """The follower's side of a snapshot transfer, which writes the chunks to a draft file."""
+    """The follower's side of a snapshot transfer, which writes the chunks to a temporary file."""
 
     def __init__(self, directory: Path, disk: DiskIO) -> None:
         self._directory = directory
         self._disk = disk
         self._fd = -1
         self._transfer_key = (0, 0, 0, 0)
-        self._offset = 0
+        self._received_bytes = 0
 
     @property
-    def draft(self) -> Path:
-        """Return the path of the draft."""
-        return snapshot.path_of(self._directory, self._transfer_key[0]).with_suffix(".draft")
+    def temp_path(self) -> Path:
+        """Return the path of the temporary file."""
+        return snapshot.path_of(self._directory, self._transfer_key[0]).with_suffix(".tmp")
 
     def write_chunk(self, chunk: SnapshotChunk) -> int:
         """Store a chunk, and return the number of bytes received so far. Raises `OSError`."""
@@ -111,30 +113,33 @@ class SnapshotReceiver:
         if key != self._transfer_key or self._fd < 0:
             self.discard()
             self._transfer_key = key
-            self._fd = self._disk.open(self.draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
-        if chunk.offset == self._offset and self._offset + len(chunk.data) <= chunk.file_size_bytes:
-            self._offset = self._disk.write_all(self._fd, chunk.data, self._offset)
-        return self._offset
+            self._fd = self._disk.open(self.temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
+        if (
+            chunk.offset_bytes == self._received_bytes
+            and self._received_bytes + len(chunk.data) <= chunk.file_size_bytes
+        ):
+            self._received_bytes = self._disk.write_all(self._fd, chunk.data, self._received_bytes)
+        return self._received_bytes
 
     def finish(self) -> snapshot.SnapshotFile:
-        """Sync, load and verify the draft. This blocks, so call it in a worker thread.
+        """Sync, load and verify the temporary file. This blocks, so call it in a worker thread.
 
         Raises:
             OSError: a disk operation failed.
-            CorruptFile: the draft is not a valid snapshot.
+            CorruptFile: the temporary file is not a valid snapshot.
         """
         self._disk.fsync(self._fd)
-        return snapshot.load_file(self.draft, self._disk)
+        return snapshot.load_file(self.temp_path, self._disk)
 
     def publish(self) -> None:
-        """Make the draft this member's latest snapshot. Raises `OSError`."""
-        snapshot.publish(self.draft, self._directory, self._transfer_key[0], self._disk)
+        """Rename the temporary file to this member's latest snapshot. Raises `OSError`."""
+        snapshot.publish(self.temp_path, self._directory, self._transfer_key[0], self._disk)
         self._disk.close(self._fd)
-        self._fd, self._offset = -1, 0
+        self._fd, self._received_bytes = -1, 0
 
     def discard(self) -> None:
-        """Delete the draft."""
+        """Delete the temporary file."""
         if self._fd >= 0:
             self._disk.close(self._fd)
-            self._disk.unlink(self.draft)
-        self._fd, self._offset = -1, 0
+            self._disk.unlink(self.temp_path)
+        self._fd, self._received_bytes = -1, 0

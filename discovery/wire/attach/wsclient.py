@@ -35,7 +35,7 @@ class WebSocketProtocol:
         self.is_open = False
         self.is_closed = False
         self.address = address
-        self._partial = bytearray()
+        self._partial_message = bytearray()
         self._rejection = 0, b""
 
     def send_message(self, data: bytes | str) -> None:
@@ -82,12 +82,12 @@ class WebSocketProtocol:
                     if event.body_finished:
                         raise error_from_response(*self._rejection, self.address)
                 case BytesMessage():
-                    self._partial += event.data
-                    if len(self._partial) > FRAME_MAX_BYTES:
+                    self._partial_message += event.data
+                    if len(self._partial_message) > FRAME_MAX_BYTES:
                         raise ProtocolError("message too long")
                     if event.message_finished:
-                        self.messages.append(bytes(self._partial))
-                        self._partial.clear()
+                        self.messages.append(bytes(self._partial_message))
+                        self._partial_message.clear()
                 case TextMessage():
                     raise ProtocolError("unexpected text message")
                 case Ping():

@@ -38,7 +38,7 @@ _IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE"})
 _CONNECTION_ERRORS = (OSError, httptools.HttpParserError)
 
 
-class _Protocol(asyncio.StreamReaderProtocol):
+class _CloseOnEofProtocol(asyncio.StreamReaderProtocol):
     """Closes the connection on EOF.
 
     A half-open connection would keep the network namespace of an exited job in use for a minute.
@@ -179,12 +179,12 @@ class HttpClient:
         if key:
             self._headers["Authorization"] = "Basic " + base64.b64encode(f":{key}".encode()).decode()
         self._open_connections: set[_Connection] = set()
-        self._idle: list[_Connection] = []
+        self._idle_connections: list[_Connection] = []
 
     async def close(self) -> None:
         """Close all connections."""
         for connection in list(self._open_connections):
-            self._drop(connection)
+            self._close_connection(connection)
 
     async def __aenter__(self) -> HttpClient:
         return self
@@ -310,10 +310,10 @@ class HttpClient:
         """
         async with self.stream("GET", path, query=query) as parts:
             is_error = False
-            pending = b""
+            partial_line = b""
             async for part in parts:
-                *lines, pending = (pending + part).split(b"\n")
-                if len(pending) > LINE_MAX_BYTES:
+                *lines, partial_line = (partial_line + part).split(b"\n")
+                if len(partial_line) > LINE_MAX_BYTES:
                     raise Internal(f"{self.address}{path}: an event is larger than {LINE_MAX_BYTES} bytes")
                 for line in lines:
                     if line.startswith(b"event: error"):
@@ -342,7 +342,7 @@ class HttpClient:
         except OSError as error:
             raise Unavailable(f"{self.address}{path}: connection lost: {error}") from error
         finally:
-            self._drop(connection)
+            self._close_connection(connection)
 
     @asynccontextmanager
     async def _send(
@@ -354,12 +354,12 @@ class HttpClient:
         headers: Mapping[str, str],
     ) -> AsyncIterator[HttpResponse]:
         """Send a request on an idle or new connection and yield the response."""
-        length = {"Content-Length": str(len(data))} if isinstance(data, bytes) else {"Transfer-Encoding": "chunked"}
-        fields = "".join(f"{name}: {value}\r\n" for name, value in (self._headers | length | dict(headers)).items())
+        framing = {"Content-Length": str(len(data))} if isinstance(data, bytes) else {"Transfer-Encoding": "chunked"}
+        fields = "".join(f"{name}: {value}\r\n" for name, value in (self._headers | framing | dict(headers)).items())
         head = f"{method} {self._target(path, query)} HTTP/1.1\r\n{fields}\r\n".encode()
         while True:
-            is_reused = (idle := self._take_idle()) is not None
-            connection = idle or await self._connect()
+            is_reused = (idle_connection := self._take_idle()) is not None
+            connection = idle_connection or await self._connect()
             response = HttpResponse(connection.reader)
             try:
                 try:
@@ -374,27 +374,27 @@ class HttpClient:
             finally:
                 if response.is_connection_reusable():
                     connection.last_used_s = clock.monotonic_s()
-                    self._idle.append(connection)
+                    self._idle_connections.append(connection)
                 else:
-                    self._drop(connection)
+                    self._close_connection(connection)
 
     def _target(self, path: str, query: dict[str, str] | None) -> str:
         suffix = ("&" if "?" in path else "?") + urlencode(query) if query else ""
         return quote(self._prefix + path, safe=string.punctuation) + suffix
 
     def _take_idle(self) -> _Connection | None:
-        while self._idle:
-            connection = self._idle.pop()
+        while self._idle_connections:
+            connection = self._idle_connections.pop()
             if connection.is_usable():
                 return connection
-            self._drop(connection)
+            self._close_connection(connection)
         return None
 
     async def _connect(self) -> _Connection:
         """Open a connection. Raises `Unavailable`."""
         url, loop = self._url, asyncio.get_running_loop()
         reader = asyncio.StreamReader(_READ_BYTES, loop)
-        protocol = _Protocol(reader, loop=loop)
+        protocol = _CloseOnEofProtocol(reader, loop=loop)
         try:
             async with asyncio.timeout(self.timeout_s):
                 if url.scheme == "unix":
@@ -403,11 +403,11 @@ class HttpClient:
                     is_tls = url.scheme == "https"
                     port = url.port or (443 if is_tls else 80)
                     tls = (self._tls or True) if is_tls else None
-                    name = None
+                    server_name = None
                     if is_tls and self._peer:
-                        tls, name = self._peer.files.client_context(), self._peer.name
+                        tls, server_name = self._peer.files.client_context(), self._peer.name
                     transport, _ = await loop.create_connection(
-                        lambda: protocol, url.hostname or "", port, ssl=tls, server_hostname=name
+                        lambda: protocol, url.hostname or "", port, ssl=tls, server_hostname=server_name
                     )
         except asyncio.CancelledError:
             protocol.abandon()
@@ -420,7 +420,7 @@ class HttpClient:
         self._open_connections.add(connection)
         return connection
 
-    def _drop(self, connection: _Connection) -> None:
+    def _close_connection(self, connection: _Connection) -> None:
         self._open_connections.discard(connection)
         if not connection.writer.is_closing():
             connection.writer.transport.abort()

@@ -12,7 +12,7 @@ from io import FileIO
 
 @dataclass(frozen=True)
 class FilePart:
-    """One chunk of a stream: `head`, then `size` bytes of `file` at `offset`, then a trailer.
+    """One chunk of a stream: `head`, then `size_bytes` of `file` at `offset_bytes`, then a trailer.
 
     The file may shrink while it is sent. `trailer` is therefore called with the number of bytes actually sent. It must
     return padding for the missing bytes, followed by `trailer_bytes` more bytes.
@@ -20,7 +20,7 @@ class FilePart:
 
     head: bytes
     file: FileIO
-    offset: int
-    size: int
+    offset_bytes: int
+    size_bytes: int
     trailer_bytes: int
     trailer: Callable[[int], bytes]

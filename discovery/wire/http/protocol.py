@@ -130,7 +130,7 @@ class ProtocolFactory:
             ws="wsproto",
             ws_max_size=FRAME_MAX_BYTES,
             ws_ping_interval=PING_INTERVAL_S,
-            # Pings are keepalives only; TCP detects a dead peer. A pong queues behind unread data, so a deadline would
+            # Pings are keepalives only. TCP detects a dead peer. A pong queues behind unread data, so a deadline would
             # close healthy connections, such as one with stdin pending for a job whose image is still being fetched.
             ws_ping_timeout=None,
             ws_per_message_deflate=False,

@@ -1,8 +1,8 @@
 """Serve an HTTP API: turn a table of endpoints into a Starlette application and an OpenAPI document.
 
 A handler takes a `RequestContext` and returns a Struct, a list of Structs, `None` (204) or a Starlette response.
-Streaming helpers such as `send_stream` send the response themselves and return `SENT`. A `ServiceError` raised by a
-handler is encoded as JSON. Malformed, mistyped and oversized bodies are rejected before the handler runs.
+Streaming helpers such as `send_stream` send the response themselves and return `RESPONSE_SENT`. A `ServiceError` raised
+by a handler is encoded as JSON. Malformed, mistyped and oversized bodies are rejected before the handler runs.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ SSE_KEEP_ALIVE_S = 15.0
 HANDSHAKES_MAX = 128
 CONNECTIONS_MAX = 1024
 FIRST_REQUEST_TIMEOUT_S = 15.0
-_JSON, _OCTETS = "application/json", "application/octet-stream"
+_JSON, _OCTET_STREAM = "application/json", "application/octet-stream"
 _BACKLOG = 1024
 _SO_SNDBUFFORCE = 32  # Missing from the `socket` module.
 
@@ -91,9 +91,9 @@ class RequestContext:
         await self.send({"type": "http.response.body", "body": part, "more_body": True})
 
     async def end_response(self) -> Response:
-        """Finish a streamed response and return `SENT`."""
+        """Finish a streamed response and return `RESPONSE_SENT`."""
         await self.send({"type": "http.response.body"})
-        return SENT
+        return RESPONSE_SENT
 
     def query_flag(self, name: str) -> bool:
         """Return whether a boolean query parameter is set (`?follow`, `?follow=true`, `?follow=1`)."""
@@ -117,7 +117,7 @@ class RequestContext:
         return value
 
 
-Handler = Callable[[RequestContext], Awaitable[Any]]
+EndpointHandler = Callable[[RequestContext], Awaitable[Any]]
 Authorize = Callable[[HTTPConnection], Awaitable[object]]
 """Rejects a request by raising `Unauthorized` or `Forbidden`. The return value is ignored."""
 
@@ -132,7 +132,7 @@ class Endpoint:
 
     method: str
     path: str
-    handler: Handler
+    handler: EndpointHandler
     summary: str
     response: Any = None
     _: KW_ONLY
@@ -224,7 +224,7 @@ class _SentResponse(Response):
         return None
 
 
-SENT = _SentResponse()
+RESPONSE_SENT = _SentResponse()
 
 
 class _EndpointApp:
@@ -243,7 +243,7 @@ class _EndpointApp:
                 log.warning("%s: %s", scope["path"], error.message)
             response = error_response(error)
         except (ConnectionError, WebSocketDisconnect):
-            response = SENT  # The client disconnected.
+            response = RESPONSE_SENT  # The client disconnected.
         except Exception:
             log.exception("%s failed", scope["path"])
             response = error_response(Internal("internal error", hint="see the daemon's log for the cause"))
@@ -305,8 +305,8 @@ def application(
 ) -> Application:
     """Create an application that serves `endpoints`, `/ping` and `/openapi.json`.
 
-    With an `api_version`, every path is also served under `/vN`, every response carries `X-API-Version: N`, and the
-    OpenAPI document describes the paths under `/vN`.
+    With an `api_version`, every path is also served under `/vN`, which is the form that the OpenAPI document describes.
+    Every response then carries `X-API-Version: N`.
     """
 
     async def ping(_: Request) -> Response:
@@ -342,12 +342,12 @@ def openapi(title: str, version: str, endpoints: Sequence[Endpoint], api_version
         [*types, ErrorBody], ref_template="#/components/schemas/{name}"
     )
     schema_of = dict(zip(map(repr, [*types, ErrorBody]), schemas, strict=True))
-    media = {"json": _JSON, "sse": "text/event-stream", "bytes": _OCTETS}
+    media_types = {"json": _JSON, "sse": "text/event-stream", "bytes": _OCTET_STREAM}
 
     def content(media_type: str, body: Any) -> dict[str, Any]:
         return {"content": {media_type: {} if body is bytes else {"schema": schema_of[repr(body)]}}}
 
-    security = "certificate" if api_version else "basic"
+    scheme_name = "certificate" if api_version else "basic"
     schemes = {"basic": {"type": "http", "scheme": "basic"}, "certificate": {"type": "mutualTLS"}}
     paths: dict[str, Any] = {}
     for endpoint in endpoints:
@@ -361,22 +361,22 @@ def openapi(title: str, version: str, endpoints: Sequence[Endpoint], api_version
         ]
         operation: dict[str, Any] = {"summary": endpoint.summary, "parameters": parameters}
         if endpoint.request is not None:
-            operation["requestBody"] = content(_OCTETS if endpoint.request is bytes else _JSON, endpoint.request)
+            operation["requestBody"] = content(_OCTET_STREAM if endpoint.request is bytes else _JSON, endpoint.request)
         success: dict[str, Any] = {"description": endpoint.summary}
-        if endpoint.kind in media and endpoint.response is not None:
-            success |= content(media[endpoint.kind], endpoint.response)
+        if endpoint.kind in media_types and endpoint.response is not None:
+            success |= content(media_types[endpoint.kind], endpoint.response)
         status = {"websocket": "101"}.get(endpoint.kind, "200" if endpoint.response is not None else "204")
         error = {"description": "error"} | content(_JSON, ErrorBody)
         operation["responses"] = {status: success, "default": error}
         if not endpoint.is_public:
-            operation["security"] = [{security: []}]
+            operation["security"] = [{scheme_name: []}]
         paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = operation
     return {
         "openapi": "3.1.0",
         "info": {"title": title, "version": version},
         "servers": [{"url": f"/v{api_version}" if api_version else "/"}],
         "paths": paths,
-        "components": {"schemas": components, "securitySchemes": {security: schemes[security]}},
+        "components": {"schemas": components, "securitySchemes": {scheme_name: schemes[scheme_name]}},
     }
 
 
@@ -423,7 +423,7 @@ async def send_stream(
         content_type: The media type of the response.
         keep_alive: Sent after each `SSE_KEEP_ALIVE_S` without data. If it is not empty, the stream counts as unbounded
             and is interrupted at shutdown.
-        buffer_bytes: The size of the socket's send buffer. A large one saves context switches on a busy machine.
+        buffer_bytes: The size of the socket's send buffer. A large one saves context switches on a busy host.
     """
     await ctx.start_response(content_type, cache_control="no-cache", x_accel_buffering="no")
     if buffer_bytes:
@@ -462,7 +462,7 @@ async def send_stream(
         close = getattr(iterator, "aclose", None)
         if close is not None:
             await close()
-    return SENT
+    return RESPONSE_SENT
 
 
 async def _send_file(ctx: RequestContext, part: FilePart) -> None:
@@ -474,8 +474,8 @@ async def _send_file(ctx: RequestContext, part: FilePart) -> None:
     transport = ctx.transport
     if transport.is_closing():
         raise ConnectionResetError(ctx.target)
-    transport.write(b"%x\r\n%b" % (len(part.head) + part.size + part.trailer_bytes, part.head))
-    sent_bytes = await asyncio.get_running_loop().sendfile(transport, part.file, part.offset, part.size)
+    transport.write(b"%x\r\n%b" % (len(part.head) + part.size_bytes + part.trailer_bytes, part.head))
+    sent_bytes = await asyncio.get_running_loop().sendfile(transport, part.file, part.offset_bytes, part.size_bytes)
     transport.write(part.trailer(sent_bytes) + b"\r\n")
 
 
@@ -565,7 +565,7 @@ async def listen_tcp(
             limit.count_connections = lambda: len(factory.connections)
 
             def on_connected(transport: asyncio.Transport) -> None:
-                limit.opened(transport)
+                limit.on_opened(transport)
                 if isinstance(context, ReloadingContext):
                     context.track(transport)
 

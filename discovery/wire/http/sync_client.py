@@ -144,7 +144,7 @@ class SyncHttpClient:
         except ssl.SSLError as error:
             raise Unauthorized(f"{self.address}: TLS: {error}", hint=_TLS_HINT) from error
         except (OSError, http.client.HTTPException) as error:
-            # With TLS 1.3, a rejected client certificate looks like a connection that was closed without a response.
+            # With TLS 1.3, a rejected client certificate is indistinguishable from a close without a response.
             may_be_tls_rejection = self.tls is not None and isinstance(
                 error, http.client.RemoteDisconnected | ConnectionError
             )

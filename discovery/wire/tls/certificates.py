@@ -28,7 +28,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 SERVER_AUTH, CLIENT_AUTH = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 EARLIEST_VALID_TIME = datetime(1970, 1, 1, tzinfo=UTC)
-"""The time at which a machine without a hardware clock boots."""
+"""The time at which a host without a hardware clock boots."""
 NO_EXPIRY = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 """RFC 5280, section 4.1.2.5."""
 _COMMON_NAME_LENGTH_MAX = 64
@@ -57,10 +57,12 @@ class CertifiedKey:
         return self.certificate_pem + self.key_pem
 
 
-def subject_name(common_name: str, unit: str = "") -> x509.Name:
+def subject_name(common_name: str, organizational_unit: str = "") -> x509.Name:
     """Return a subject with a common name and, optionally, an organizational unit."""
-    units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit)] if unit else []
-    return x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+    ou_attributes = (
+        [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, organizational_unit)] if organizational_unit else []
+    )
+    return x509.Name([*ou_attributes, x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
 def host_alt_name(host: str) -> x509.GeneralName:

@@ -19,13 +19,13 @@ log = logging.getLogger(__name__)
 
 TRUST_CHECK_INTERVAL_S = 1.0
 """How often a listener checks for connections whose CA is no longer trusted."""
-_NOT_YET_VALID, _EXPIRED = 9, 10  # X509_V_ERR_CERT_*, see X509_STORE_CTX_get_error(3)
+_CERT_NOT_YET_VALID, _CERT_HAS_EXPIRED = 9, 10  # X509_V_ERR_CERT_*, see X509_STORE_CTX_get_error(3)
 
 
-def server_context(ca: Path, certificate: Path) -> ssl.SSLContext:
-    """Return a server context that requires a client certificate issued by the CA bundle `ca`.
+def server_context(ca_file: Path, certificate_file: Path) -> ssl.SSLContext:
+    """Return a server context that requires a client certificate issued by the CA bundle `ca_file`.
 
-    `certificate` holds the server's certificate and key.
+    `certificate_file` holds the server's certificate and key.
 
     Raises:
         OSError: A file is missing or malformed. `ssl.SSLError` is a subclass.
@@ -36,21 +36,21 @@ def server_context(ca: Path, certificate: Path) -> ssl.SSLContext:
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.num_tickets = 0  # A resumed session would skip certificate verification.
-    context.load_verify_locations(ca)
-    context.load_cert_chain(certificate)
+    context.load_verify_locations(ca_file)
+    context.load_cert_chain(certificate_file)
     return context
 
 
-def client_context(certificate: str, key: str, ca: str) -> ssl.SSLContext:
-    """Return a client context. `ca` is PEM text. `certificate` and `key` are paths and may be the same file.
+def client_context(certificate_file: str, key_file: str, ca_pem: str) -> ssl.SSLContext:
+    """Return a client context. `certificate_file` and `key_file` may be the same file.
 
     Raises:
         OSError: A file is missing or malformed.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.load_verify_locations(cadata=ca)
-    context.load_cert_chain(certificate, key)
+    context.load_verify_locations(cadata=ca_pem)
+    context.load_cert_chain(certificate_file, key_file)
     return context
 
 
@@ -87,7 +87,7 @@ class ReloadingContext:
         return self._context
 
     def track(self, transport: Any) -> None:
-        """Remember an asyncio transport whose handshake used this context."""
+        """Record an asyncio transport whose handshake used this context."""
         if certificate := transport.get_extra_info("peercert"):
             self._connections[transport] = certificate["issuer"], transport.get_extra_info("socket")
 
@@ -113,14 +113,14 @@ def _subjects(context: ssl.SSLContext) -> set[object]:
     return {certificate["subject"] for certificate in context.get_ca_certs()}
 
 
-def reloading_server_context(ca: Path, certificate: Path) -> ReloadingContext:
+def reloading_server_context(ca_file: Path, certificate_file: Path) -> ReloadingContext:
     """Return a `server_context` that is reloaded when its files change. Raises `OSError`."""
-    return ReloadingContext(lambda: server_context(ca, certificate), (ca, certificate))
+    return ReloadingContext(lambda: server_context(ca_file, certificate_file), (ca_file, certificate_file))
 
 
 def explain_verify_error(error: ssl.SSLCertVerificationError) -> str:
     """Describe a failed verification of a peer's certificate, with the likely cause."""
-    if error.verify_code in (_NOT_YET_VALID, _EXPIRED):
+    if error.verify_code in (_CERT_NOT_YET_VALID, _CERT_HAS_EXPIRED):
         return f"{error.verify_message}; check this node's clock, which reads {time.ctime(clock.now_s())}"
     return f"{error.verify_message}; the peer may belong to another cluster, or one side missed `hostd rotate`"
 

@@ -13,43 +13,43 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
-CONTROLLER, HOST, READ_ONLY, JOB = "controller", "host", "read-only", "job"
-ROLES = (CONTROLLER, HOST, READ_ONLY, JOB)
-MEMBER = "discovery-member"
-"""The unit of Raft members. hostd treats it as a node's certificate. It has no role in discovery's API."""
-SERVICE = "service"
-"""The unit of a platform service's server certificate. It grants nothing and is not valid for a client."""
+ROLE_CONTROLLER, ROLE_HOST, ROLE_READ_ONLY, ROLE_JOB = "controller", "host", "read-only", "job"
+ROLES = (ROLE_CONTROLLER, ROLE_HOST, ROLE_READ_ONLY, ROLE_JOB)
+OU_RAFT_MEMBER = "discovery-member"
+"""The organizational unit of Raft members. It identifies a node to hostd, and has no role in discovery's API."""
+OU_PLATFORM_SERVICE = "service"
+"""The organizational unit of a platform service's certificate. It grants nothing and is not valid for a client."""
 GRANTS_PREFIX = "/discoverd/grants/"
 """The store has the key PREFIX/HOST/JOB for each active grant. Its value is the certificate's serial number."""
 _PREFIX_URI, _GRANT_URI = "hostd:prefix:", "hostd:grant:"
 NODE_DOMAIN = ".node.hostd"
 """A node's certificates have the DNS name UUID.node.hostd, so that TLS itself can verify which node a peer is."""
 
-Certificate = Mapping[str, Any]
+PeerCertificate = Mapping[str, Any]
 
 
-def peer_certificate(transport: Any) -> Certificate | None:
+def peer_certificate(transport: Any) -> PeerCertificate | None:
     """Return the peer's verified certificate, or `None` if there is no certificate or no transport."""
-    certificate: Certificate | None = None if transport is None else transport.get_extra_info("peercert")
+    certificate: PeerCertificate | None = None if transport is None else transport.get_extra_info("peercert")
     return certificate
 
 
-def common_name(certificate: Certificate) -> str:
+def common_name(certificate: PeerCertificate) -> str:
     """Return the common name, or an empty string unless there is exactly one."""
     return _single_value(certificate, "commonName")
 
 
-def units_of(certificate: Certificate) -> tuple[str, ...]:
+def organizational_units_of(certificate: PeerCertificate) -> tuple[str, ...]:
     """Return all organizational units. The cluster's CA issues at most one."""
     return tuple(str(value) for value in _subject(certificate, "organizationalUnitName"))
 
 
-def unit_of(certificate: Certificate) -> str:
+def organizational_unit_of(certificate: PeerCertificate) -> str:
     """Return the organizational unit, or an empty string unless there is exactly one."""
     return _single_value(certificate, "organizationalUnitName")
 
 
-def node_uuid_of(certificate: Certificate) -> str:
+def node_uuid_of(certificate: PeerCertificate) -> str:
     """Return the UUID of the node that a certificate was issued to, or an empty string unless it names exactly one."""
     names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"]
     uuids = [name.removesuffix(NODE_DOMAIN) for name in names if name.endswith(NODE_DOMAIN)]
@@ -61,17 +61,17 @@ def prefix_uri(prefix: str) -> str:
     return _PREFIX_URI + quote(prefix, safe="/")
 
 
-def prefixes_of(certificate: Certificate) -> tuple[bytes, ...]:
+def prefixes_of(certificate: PeerCertificate) -> tuple[bytes, ...]:
     """Return the key prefixes that a certificate grants. An empty prefix would match every key and is ignored."""
     return tuple(unquote_to_bytes(prefix) for prefix in _uris(certificate, _PREFIX_URI) if prefix)
 
 
 def grant_uri(host_id: str, job_id: str) -> str:
-    """Return the URI that makes a certificate valid only while the job's grant is active."""
+    """Return the URI that restricts a certificate's validity to the lifetime of the job's grant."""
     return f"{_GRANT_URI}{host_id}/{job_id}"
 
 
-def grant_of(certificate: Certificate) -> tuple[bytes, bytes] | None:
+def grant_of(certificate: PeerCertificate) -> tuple[bytes, bytes] | None:
     """Return the key and value that the store must hold for the certificate to be valid, or `None` if it has no grant.
 
     A certificate that names several grants, which the cluster's CA never issues, gets a key that does not exist.
@@ -83,16 +83,16 @@ def grant_of(certificate: Certificate) -> tuple[bytes, bytes] | None:
     return (GRANTS_PREFIX + " ".join(grants)).encode(), serial.encode()
 
 
-def _uris(certificate: Certificate, scheme: str) -> list[str]:
+def _uris(certificate: PeerCertificate, scheme: str) -> list[str]:
     """Return the alternative name URIs that start with `scheme`, without that prefix."""
     names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
     return [name.removeprefix(scheme) for name in names if name.startswith(scheme)]
 
 
-def _subject(certificate: Certificate, attribute: str) -> list[Any]:
+def _subject(certificate: PeerCertificate, attribute: str) -> list[Any]:
     return [value for rdn in certificate.get("subject", ()) for name, value in rdn if name == attribute]
 
 
-def _single_value(certificate: Certificate, attribute: str) -> str:
+def _single_value(certificate: PeerCertificate, attribute: str) -> str:
     values = _subject(certificate, attribute)
     return str(values[0]) if len(values) == 1 else ""

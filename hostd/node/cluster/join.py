@@ -38,13 +38,13 @@ from hostd.types import JoinRequest, JoinResponse, JoinToken, Node, Roster
 
 log = logging.getLogger(__name__)
 
-TOKENS = "/discoverd/tokens/"
+JOIN_TOKENS_PREFIX = "/discoverd/tokens/"
 """Key prefix. Each token has a `_TokenRecord` under its hash, bound to a lease."""
-_REPEAT_WINDOW_S = 120
-"""How long an admitted machine may repeat its request, in case the response was lost."""
+_RETRY_WINDOW_S = 120
+"""How long an admitted node may retry its request, in case the response was lost."""
 _POLL_INTERVAL_S = 1.0
 _LISTEN_TIMEOUT_S = 10.0
-_INSTALLER = Path(__file__).with_name("join.sh")
+_INSTALLER_SCRIPT = Path(__file__).with_name("join.sh")
 
 
 class _TokenRecord(msgspec.Struct, frozen=True):
@@ -55,11 +55,11 @@ class _TokenRecord(msgspec.Struct, frozen=True):
     secret_hash: str = ""
 
 
-def _key(token: str) -> str:
-    return TOKENS + _hash(token)
+def _token_key(token: str) -> str:
+    return JOIN_TOKENS_PREFIX + _hash_secret(token)
 
 
-def _hash(secret: str) -> str:
+def _hash_secret(secret: str) -> str:
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
@@ -97,7 +97,7 @@ class JoinServer:
         await ensure_certificate(self._config)  # the join command pins its key, and the address may have changed
         token = secrets.token_urlsafe(18)
         lease = await self._store.lease_grant(valid_s)
-        await self._store.create(_key(token), msgspec.json.encode(_TokenRecord(self._uuid)), lease=lease)
+        await self._store.create(_token_key(token), msgspec.json.encode(_TokenRecord(self._uuid)), lease=lease)
         try:
             async with asyncio.timeout(_LISTEN_TIMEOUT_S):  # a script uses the token at once
                 await self._is_listening.wait()
@@ -115,7 +115,7 @@ class JoinServer:
         has_tokens = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._serve(has_tokens))
-            async for event in self._store.watch(TOKENS):
+            async for event in self._store.watch(JOIN_TOKENS_PREFIX):
                 if event.value is None:
                     token_keys.discard(event.key)
                 elif msgspec.json.decode(event.value, type=_TokenRecord).issuer_uuid == self._uuid:
@@ -149,19 +149,19 @@ class JoinServer:
         return context
 
     def _application(self) -> Application:
-        base = "/join"
+        base_path = "/join"
         endpoints = [
-            Endpoint("GET", base, self._installer, "Get the installer", kind="bytes"),
-            Endpoint("GET", base + "/source", self_update.send, "Get the platform's source", kind="bytes"),
+            Endpoint("GET", base_path, self._send_installer, "Get the installer", kind="bytes"),
+            Endpoint("GET", base_path + "/source", self_update.send, "Get the platform's source", kind="bytes"),
             Endpoint(
                 "GET",
-                base + "/venv",
-                self._libraries,
+                base_path + "/venv",
+                self._send_libraries,
                 "Get the platform's libraries",
                 kind="bytes",
                 query={"for": "the Python version, architecture and installation prefix"},
             ),
-            Endpoint("POST", base, self._admit, "Join the cluster", JoinResponse, request=JoinRequest),
+            Endpoint("POST", base_path, self._admit, "Join the cluster", JoinResponse, request=JoinRequest),
         ]
         return application("hostd join", VERSION, endpoints, self._authorize)
 
@@ -173,7 +173,7 @@ class JoinServer:
     async def _read_token(self, request: HTTPConnection) -> tuple[_TokenRecord, KeyValue]:
         """Return a request's token and its key in the store. Raises `Unauthorized`."""
         hint = "run `hostd token` on a node to create a new token"
-        item = await self._store.get(_key(_token_of(request)))
+        item = await self._store.get(_token_key(_token_of(request)))
         record = msgspec.json.decode(item.value, type=_TokenRecord) if item else None
         if item is None or record is None or record.issuer_uuid != self._uuid:
             raise Unauthorized("the token is unknown or has expired", hint=hint)
@@ -186,14 +186,14 @@ class JoinServer:
             raise Unauthorized(f"the token was used by {record.node.id}, which has been removed", hint=hint)
         return record, item
 
-    async def _installer(self, request: RequestContext) -> Response:
+    async def _send_installer(self, request: RequestContext) -> Response:
         url = f"https://{self._config.external_ip}:{self._config.join_port}/join"
-        text = _INSTALLER.read_text().replace("@URL@", url).replace("@HOST@", self._config.host_id)
+        text = _INSTALLER_SCRIPT.read_text().replace("@URL@", url).replace("@HOST@", self._config.host_id)
         text = text.replace("@TOKEN@", _token_of(request.raw))
         authority = (self._config.tls_dir / "ca.pem").read_text().strip()
         return PlainTextResponse(text.replace("@AUTHORITY@", authority))
 
-    async def _libraries(self, request: RequestContext) -> Response:
+    async def _send_libraries(self, request: RequestContext) -> Response:
         """Send the libraries. Raises `Conflict` if the caller has another Python version, architecture or prefix."""
         if request.query.get("for", "") != self_update.platform_tag():
             raise Conflict(
@@ -203,7 +203,7 @@ class JoinServer:
         return await self_update.send_libraries(request)
 
     async def _admit(self, request: RequestContext) -> JoinResponse:
-        """Add the caller to the cluster. A token admits one machine, which may repeat its request.
+        """Add the caller to the cluster. A token admits one machine, which may retry its request.
 
         Raises:
             Unauthorized: the token has expired.
@@ -221,16 +221,16 @@ class JoinServer:
         log.info("%s at %s is joining the cluster", node.id, node.address)
         if not self._config.store:
             await self._add_member(node)
-        tls, store = self._config.tls_dir, self._config.store
+        tls_dir, store = self._config.tls_dir, self._config.store
         return JoinResponse(
             host_id=node.id,
-            authority=(tls / "ca.pem").read_text(),
-            authority_key=(tls / "ca.key").read_text(),
+            authority=(tls_dir / "ca.pem").read_text(),
+            authority_key=(tls_dir / "ca.key").read_text(),
             roster=roster,
             store=store,
             store_ca=Path(self._config.store_ca).read_text() if store else "",
             store_cert=Path(self._config.store_cert).read_text() if store else "",
-            mesh=str(interface.network) if (interface := stored_mesh_address(self._config.state_dir)) else "",
+            mesh_subnet=str(interface.network) if (interface := stored_mesh_address(self._config.state_dir)) else "",
         )
 
     async def _use_token(self, request: RequestContext) -> Node:
@@ -238,13 +238,13 @@ class JoinServer:
         join_request: JoinRequest = request.body
         record, item = await self._read_token(request.raw)
         if record.node is not None:
-            if not secrets.compare_digest(record.secret_hash, _hash(join_request.secret)):
+            if not secrets.compare_digest(record.secret_hash, _hash_secret(join_request.secret)):
                 raise Conflict(f"the token was used by {record.node.id}", hint="run `hostd token` for a new token")
             return record.node
         roster = await self._cluster.records.roster()
         node = self._build_node(join_request, request.transport.get_extra_info("peername")[0], roster)
-        value = msgspec.json.encode(_TokenRecord(self._uuid, node, _hash(join_request.secret)))
-        lease = await self._store.lease_grant(_REPEAT_WINDOW_S)
+        value = msgspec.json.encode(_TokenRecord(self._uuid, node, _hash_secret(join_request.secret)))
+        lease = await self._store.lease_grant(_RETRY_WINDOW_S)
         try:
             await self._store.replace(item.key, value, mod_revision=item.mod_revision, lease=lease)
         except TransactionFailed:
@@ -289,7 +289,7 @@ class JoinServer:
             if node.address == join_request.address:
                 raise Conflict(
                     f"{node.id} already has the address {node.address}",
-                    hint=f"run `hostd remove {node.id}` if that machine is lost, or set host_ip on the new one",
+                    hint=f"run `hostd remove {node.id}` if that node is lost, or set host_ip on the new one",
                 )
         number, name = 1, join_request.host_id
         while name in roster.nodes:
@@ -302,5 +302,5 @@ class JoinServer:
         port = self._config.raft_address.rpartition(":")[2]
         query = {"address": f"{node.address}:{port}", "uuid": node.uuid}
         async with HttpClient(f"unix://{self._config.discovery_socket}") as client:
-            with contextlib.suppress(AlreadyExists):  # a repeated request
+            with contextlib.suppress(AlreadyExists):  # a retried request
                 await client.request("POST", f"/members/{node.id}/promote", query=query)

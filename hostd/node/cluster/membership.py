@@ -26,7 +26,7 @@ from hostd.config import Config
 from hostd.node import identity
 from hostd.node.cluster import mesh, roster_exchange
 from hostd.node.cluster import roster as rosters
-from hostd.types import ROSTER, MembershipStatus, Node, Roster
+from hostd.types import ROSTER_KEY, MembershipStatus, Node, Roster
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ _STORE_TIMEOUT_S = 2.0
 _RETRY_DELAY_S = 0.25
 _GREETINGS_MAX = 8
 """The maximum number of peers greeted per round. More would help only a large cluster whose etcd is down."""
-_HOST_INSTANCES = "/discoverd/instances/hostd/"
+_HOST_INSTANCES_PREFIX = "/discoverd/instances/hostd/"
 
 
 class NodeMembership:
@@ -61,7 +61,7 @@ class NodeMembership:
         """Start from the roster on disk, repairing its files if necessary."""
         await asyncio.to_thread(rosters.repair, self._config)
         self._saved_roster = rosters.read(self._config)
-        await self._adopt(lambda _: self._saved_roster)
+        await self._update_roster(lambda _: self._saved_roster)
 
     async def close(self) -> None:
         """Close the connections to the store."""
@@ -76,20 +76,20 @@ class NodeMembership:
             group.create_task(self._follow_store(certificate, mesh_key))
             group.create_task(self._follow_peers())
             group.create_task(self._serve_peers())
-            async for _ in self._store.watch(ROSTER):
+            async for _ in self._store.watch(ROSTER_KEY):
                 self._is_roster_stale.set()
 
-    async def _adopt(self, change: Callable[[Roster], Roster]) -> None:
+    async def _update_roster(self, change: Callable[[Roster], Roster]) -> None:
         """Replace the roster with `change(roster)`, then apply and save it. Newer addresses are kept."""
         async with self._roster_lock:
-            before = self.roster
-            roster = rosters.with_addresses(change(before), before.nodes.values())
+            old_roster = self.roster
+            roster = rosters.with_addresses(change(old_roster), old_roster.nodes.values())
             if (local_node := roster.nodes.get(self._config.host_id)) and local_node.uuid == self.uuid:
                 roster = rosters.with_node(roster, rosters.with_new_address(local_node, self._config.host_ip))
             self.roster = roster
             if roster.cluster.removed_nodes or roster.nodes.keys() - {self._config.host_id}:
                 self._has_peers.set()
-            if roster.members != before.members:
+            if roster.members != old_roster.members:
                 await self._on_change(roster.members)
             if (roster.cluster, roster.nodes) != (self._saved_roster.cluster, self._saved_roster.nodes):
                 try:
@@ -101,7 +101,7 @@ class NodeMembership:
     def _retire_if_excluded(self, membership: MembershipStatus, source: str) -> bool:
         if membership in ("member", "unknown"):
             return False
-        log.error("%s reports that this node was %s: stopping all jobs and the store", source, membership)
+        log.error("%s reports that this node was %s; stopping all jobs and the store", source, membership)
         identity.retire(self._config, membership)
         return True
 
@@ -146,7 +146,7 @@ class NodeMembership:
             return
         if stored_roster.cluster.generation != self.roster.cluster.generation:
             log.info("cluster %s, generation %s", stored_roster.cluster.id, stored_roster.cluster.generation)
-        await self._adopt(lambda _: stored_roster)
+        await self._update_roster(lambda _: stored_roster)
         for node in stored_roster.nodes.values():
             if node.is_superseded:
                 await self._revoke(node)
@@ -188,13 +188,13 @@ class NodeMembership:
 
     async def remove(self, node: Node) -> None:
         """Record that a node was removed, and deregister its services. Raises `Unavailable`."""
-        await self._revoke(node)  # first, so that repeating an interrupted removal still finds the node
+        await self._revoke(node)  # first, so that a retry of an interrupted removal still finds the node
         stored_roster = await self._records.update(lambda roster: rosters.without_node(roster, node))
-        await self._adopt(lambda _: stored_roster)
+        await self._update_roster(lambda _: stored_roster)
 
     async def _revoke(self, node: Node) -> None:
         """Revoke the lease of a node's services, and its jobs' access to the store. Raises `Unavailable`."""
-        instance = await self._store.get(_HOST_INSTANCES + node.id)
+        instance = await self._store.get(_HOST_INSTANCES_PREFIX + node.id)
         if instance is not None and instance.lease:
             with contextlib.suppress(LeaseNotFound):
                 await self._store.lease_revoke(instance.lease)
@@ -206,20 +206,23 @@ class NodeMembership:
         async def on_greeting(node: Node) -> None:
             if rosters.with_addresses(self.roster, [node]) != self.roster:
                 log.info("node %s is now at %s", node.id, node.address)
-                await self._adopt(lambda roster: rosters.with_addresses(roster, [node]))
+                await self._update_roster(lambda roster: rosters.with_addresses(roster, [node]))
 
         await self._has_peers.wait()
         await roster_exchange.serve(self._config, lambda: self.roster, on_greeting)
 
     async def _follow_peers(self) -> None:
-        """Greet every peer once, then those that are down, and all of them while the store cannot be read."""
+        """Greet every peer once, and keep greeting those that are down.
+
+        While the store cannot be read, all peers are greeted in every round.
+        """
         await self._has_peers.wait()
         # Greet immediately, because a superseded node must not start a second cluster.
         await self._greet(self._peers(), is_store_readable=False)
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             try:
-                await self._store.get(_HOST_INSTANCES + self._config.host_id)  # fails without a quorum
+                await self._store.get(_HOST_INSTANCES_PREFIX + self._config.host_id)  # fails without a quorum
                 up_ids = {instance.id for instance in await self._services.instances("hostd")}
             except ServiceError:
                 await self._greet(self._peers(), is_store_readable=False)
@@ -259,4 +262,4 @@ class NodeMembership:
                 return peer_roster
             return rosters.with_addresses(local_roster, peer_roster.nodes.values())
 
-        await self._adopt(merge_rosters)
+        await self._update_roster(merge_rosters)

@@ -1,7 +1,7 @@
 """Connect the nodes through a WireGuard mesh, for clusters without a shared private network.
 
 A node's `host_ip` is then its mesh address, so all traffic between nodes uses the mesh. Private keys never leave their
-machines. Each node's record holds its public key and its external endpoint. wg-quick(8) creates the device, with the
+nodes. Each node's record holds its public key and its external endpoint. wg-quick(8) creates the device, with the
 kernel module or else with wireguard-go, and wg(8) configures the peers.
 """
 
@@ -20,8 +20,8 @@ from netns.addresses import free_subnet
 from netns.links import device_mtu, link_index, open_links
 from rootfs.files import write_durably
 
-_KEEPALIVE_S = 25
-"""The interval of keepalive packets, which keep NAT mappings between nodes open; see wg(8)."""
+_KEEPALIVE_INTERVAL_S = 25
+"""The interval of keepalive packets, which keep NAT mappings between nodes open. Source: wg(8)."""
 _OVERHEAD_BYTES = 80
 """The encapsulation overhead, which wg-quick(8) subtracts from the MTU of the default route."""
 
@@ -38,9 +38,9 @@ async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
         return
     await _ensure_device(config, interface)
     async with open_links() as links:
-        mtu = config.mesh_mtu or (await links.egress_mtu() or 1500) - _OVERHEAD_BYTES
-    if device_mtu(config.mesh_device) != mtu:
-        await _run("ip", "link", "set", config.mesh_device, "mtu", str(mtu))
+        mtu_bytes = config.mesh_mtu or (await links.egress_mtu() or 1500) - _OVERHEAD_BYTES
+    if device_mtu(config.mesh_device) != mtu_bytes:
+        await _run("ip", "link", "set", config.mesh_device, "mtu", str(mtu_bytes))
     endpoints = dict(
         line.split("\t") for line in (await _run("wg", "show", config.mesh_device, "endpoints")).splitlines()
     )
@@ -48,19 +48,19 @@ async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
     for node in nodes.values():
         if node.id != config.host_id and node.mesh_key:
             lines += ["[Peer]", f"PublicKey = {node.mesh_key}", f"AllowedIPs = {node.address}"]
-            lines += [f"PersistentKeepalive = {_KEEPALIVE_S}"]
+            lines += [f"PersistentKeepalive = {_KEEPALIVE_INTERVAL_S}"]
             if endpoints.get(node.mesh_key, "(none)") == "(none)":  # keep an endpoint that WireGuard has learned
                 lines += [f"Endpoint = {node.endpoint}"]
     await _run("wg", "syncconf", config.mesh_device, "/dev/stdin", stdin="\n".join(lines))
 
 
-async def set_route_mtu(device: str, address: str, mtu: int) -> None:
-    """Limit packets to one node to `mtu` bytes; 0 removes the limit. Raises `Unavailable`.
+async def set_route_mtu(device: str, address: str, mtu_bytes: int) -> None:
+    """Limit packets to one node to `mtu_bytes`. A value of 0 removes the limit. Raises `Unavailable`.
 
     This also applies to running jobs, whatever the MTU of their interface. This node responds to a larger packet with
     ICMP "fragmentation needed" (RFC 1191), which reaches the job over the local bridge.
     """
-    limit = ("mtu", str(mtu)) if mtu else ()
+    limit = ("mtu", str(mtu_bytes)) if mtu_bytes else ()
     await _run("ip", "route", "replace", str(IPv4Address(address)), "dev", device, *limit)
 
 
@@ -94,27 +94,27 @@ async def create(config: Config, nodes: Mapping[str, Node]) -> bool:
     return True
 
 
-def save_address(config: Config, address: IPv4Address, addresses: IPv4Network) -> None:
+def save_address(config: Config, address: IPv4Address, network: IPv4Network) -> None:
     """Save this node's mesh address and the mesh's range. They take effect at the next start."""
-    write_durably(config.mesh_file, f"{address}/{addresses.prefixlen}\n".encode())
+    write_durably(config.mesh_file, f"{address}/{network.prefixlen}\n".encode())
 
 
-def free_address(addresses: IPv4Network, nodes: Mapping[str, Node]) -> str:
+def free_address(network: IPv4Network, nodes: Mapping[str, Node]) -> str:
     """Return an unused address. It is random, because other nodes may be admitting a node at the same time.
 
     Raises:
         Unavailable: all addresses are in use.
     """
-    free_addresses = sorted(set(addresses.hosts()) - {IPv4Address(node.address) for node in nodes.values()})
+    free_addresses = sorted(set(network.hosts()) - {IPv4Address(node.address) for node in nodes.values()})
     if not free_addresses:
-        raise Unavailable(f"the mesh {addresses} has no free address", hint="remove unused nodes with `hostd remove`")
+        raise Unavailable(f"the mesh {network} has no free address", hint="remove unused nodes with `hostd remove`")
     return str(secrets.choice(free_addresses))
 
 
-def endpoint(configured: str, observed: str) -> str:
+def endpoint(configured_endpoint: str, observed_endpoint: str) -> str:
     """Return the observed ADDRESS:PORT if it is public and the configured one is private, else the configured one."""
-    is_behind_nat = observed and _is_private(configured) and not _is_private(observed)
-    return observed if is_behind_nat else configured
+    is_behind_nat = observed_endpoint and _is_private(configured_endpoint) and not _is_private(observed_endpoint)
+    return observed_endpoint if is_behind_nat else configured_endpoint
 
 
 def _is_private(address: str) -> bool:
@@ -127,7 +127,7 @@ async def public_key_if_enabled(config: Config) -> str:
 
 
 async def public_key(config: Config) -> str:
-    """Return this machine's public key, creating the private key on first use. Raises `Unavailable`."""
+    """Return this node's public key, creating the private key on first use. Raises `Unavailable`."""
     if not config.mesh_key.exists():
         write_durably(config.mesh_key, (await _run("wg", "genkey")).encode(), mode=0o600)
     return await _run("wg", "pubkey", stdin=config.mesh_key.read_text())

@@ -35,7 +35,7 @@ from hostd.config import Config
 from hostd.node.cluster import mesh
 from hostd.node.cluster.membership import NodeMembership
 from hostd.node.cluster.roster import read_nodes
-from hostd.types import ROUTED_PORTS, Node, NodeStatus
+from hostd.types import ROUTED_PORTS_PREFIX, Node, NodeStatus
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class ClusterView:
         self._store = Store(f"unix://{config.discovery_socket}")
         self._services = Services(f"unix://{config.discovery_socket}")
         self._sockets_dir = config.api_socket.parent / "nodes"
-        self._servers: dict[str, tuple[Node, asyncio.Server]] = {}
+        self._proxies: dict[str, tuple[Node, asyncio.Server]] = {}
         self.records = NodeRecords(self._store)
         self.nodes = read_nodes(config)  # the API listens before `open`, and must already accept members
         self.membership = NodeMembership(config, self._apply_members)
@@ -65,12 +65,12 @@ class ClusterView:
 
     @property
     def cluster_id(self) -> str:
-        """Return the cluster's random ID; empty until a new cluster's store has started."""
+        """Return the cluster's random ID. It is empty until a new cluster's store has started."""
         return self.membership.roster.cluster.id
 
     @property
     def generation(self) -> str:
-        """Return the cluster's current generation, an opaque string; empty as long as `cluster_id` is."""
+        """Return the cluster's current generation, an opaque string. It is empty as long as `cluster_id` is."""
         return self.membership.roster.cluster.generation
 
     async def open(self) -> None:
@@ -83,7 +83,7 @@ class ClusterView:
 
     async def close(self) -> None:
         """Stop the proxies and close the connections to the store."""
-        for _, server in list(self._servers.values()):
+        for _, server in list(self._proxies.values()):
             await close_server(server)
         await self.membership.close()
         await self._services.close()
@@ -91,7 +91,7 @@ class ClusterView:
 
     def peer_addresses(self) -> list[str]:
         """Return the addresses of the other nodes' APIs, for `HostClient`."""
-        return [f"unix://{self._socket(id)}" for id in self._servers]
+        return [f"unix://{self._socket_path(node_id)}" for node_id in self._proxies]
 
     def is_node(self, transport: asyncio.Transport) -> bool:
         """Return whether a connection's client is a member. If so, track it so that a removal can close it."""
@@ -113,26 +113,28 @@ class ClusterView:
         }
         default_role = "external" if store.role == "agent" else ""
         return [
-            NodeStatus(**msgspec.structs.asdict(node), is_up=id in up_ids, raft_role=roles.get(id, default_role))
-            for id, node in sorted(self.membership.roster.nodes.items())
+            NodeStatus(
+                **msgspec.structs.asdict(node), is_up=node_id in up_ids, raft_role=roles.get(node_id, default_role)
+            )
+            for node_id, node in sorted(self.membership.roster.nodes.items())
         ]
 
-    async def remove(self, id: str) -> None:
+    async def remove(self, node_id: str) -> None:
         """Remove a node from the store's members and from the roster. Raises `NotFound` or `Conflict`."""
-        node = self.membership.roster.nodes.get(id)
+        node = self.membership.roster.nodes.get(node_id)
         if node is None:
-            raise NotFound(f"node {id[:80]!r} not found", hint="`hostd nodes` lists the nodes")
-        if id == self._config.host_id:
+            raise NotFound(f"node {node_id[:80]!r} not found", hint="`hostd nodes` lists the nodes")
+        if node_id == self._config.host_id:
             if len(self.membership.roster.nodes) == 1:
                 raise Conflict(
-                    f"{id} is the only node, so it cannot be removed",
-                    hint="`hostd purge` deletes the cluster and all of its data from this machine",
+                    f"{node_id} is the only node, so it cannot be removed",
+                    hint="`hostd purge` deletes the cluster and all of its data from this node",
                 )
-            raise Conflict("a node cannot remove itself", hint=f"run `hostd remove {id}` on another node")
+            raise Conflict("a node cannot remove itself", hint=f"run `hostd remove {node_id}` on another node")
         if not self._config.store:
             async with HttpClient(f"unix://{self._config.discovery_socket}") as client:
                 with contextlib.suppress(NotFound):
-                    await client.request("POST", f"/members/{id}/remove")
+                    await client.request("POST", f"/members/{node_id}/remove")
         await self.membership.remove(node)
 
     async def run(self) -> None:
@@ -144,7 +146,7 @@ class ClusterView:
 
     async def follow_route_ports(self, set_ports: Callable[[list[int]], Awaitable[None]]) -> None:
         """Call `set_ports` whenever the TCP ports of this node's router change, until cancelled."""
-        key = ROUTED_PORTS + self._config.host_ip
+        key = ROUTED_PORTS_PREFIX + self._config.host_ip
         async for event in self._store.watch(key):
             if event.key == key:
                 try:
@@ -178,24 +180,24 @@ class ClusterView:
         for transport, uuid in list(self._connections.items()):
             if uuid not in uuids and not transport.is_closing():
                 transport.abort()
-        peers = {id: node for id, node in nodes.items() if id != self._config.host_id}
-        for id, (node, server) in list(self._servers.items()):
-            if id not in peers or (peers[id].uuid, peers[id].address) != (node.uuid, node.address):
-                del self._servers[id]
+        peers = {node_id: node for node_id, node in nodes.items() if node_id != self._config.host_id}
+        for node_id, (node, server) in list(self._proxies.items()):
+            if node_id not in peers or (peers[node_id].uuid, peers[node_id].address) != (node.uuid, node.address):
+                del self._proxies[node_id]
                 await close_server(server)
-        for id in peers.keys() - self._servers.keys():
-            path = self._socket(id)
+        for node_id in peers.keys() - self._proxies.keys():
+            path = self._socket_path(node_id)
             path.unlink(missing_ok=True)
-            server = await asyncio.start_unix_server(self._proxy_to(peers[id]), path, start_serving=False)
-            self._servers[id] = peers[id], server
+            server = await asyncio.start_unix_server(self._proxy_to(peers[node_id]), path, start_serving=False)
+            self._proxies[node_id] = peers[node_id], server
             path.chmod(0o600)
             await server.start_serving()
         for path in self._sockets_dir.iterdir():
             if path.stem not in nodes and path.stem != self._config.host_id:
                 path.unlink()
 
-    def _socket(self, id: str) -> Path:
-        return self._sockets_dir / f"{id}.sock"
+    def _socket_path(self, node_id: str) -> Path:
+        return self._sockets_dir / f"{node_id}.sock"
 
     def _proxy_to(self, node: Node) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]:
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -39,33 +39,47 @@ class MtuSearch:
     """The path MTU search for one peer."""
 
     def __init__(self) -> None:
-        self._largest_sizes: deque[int] = deque(maxlen=LOST_ROUNDS_MAX)
+        self._largest_sizes_bytes: deque[int] = deque(maxlen=LOST_ROUNDS_MAX)
 
-    def sizes(self, ceiling_bytes: int) -> list[int]:
+    def sizes_bytes(self, ceiling_bytes: int) -> list[int]:
         """Return the sizes to probe next: the current one and the next larger, or all of them after a loss."""
-        sizes = [*(size for size in PROBE_SIZES_BYTES if size < ceiling_bytes), ceiling_bytes]
-        if self._largest_sizes and self._largest_sizes[-1] and self._largest_sizes[-1] == max(self._largest_sizes):
-            return [size for size in sizes if size >= min(self._largest_sizes[-1], ceiling_bytes)][:2]
-        return sizes if self._largest_sizes else [ceiling_bytes]
+        sizes_bytes = [*(size_bytes for size_bytes in PROBE_SIZES_BYTES if size_bytes < ceiling_bytes), ceiling_bytes]
+        if (
+            self._largest_sizes_bytes
+            and self._largest_sizes_bytes[-1]
+            and self._largest_sizes_bytes[-1] == max(self._largest_sizes_bytes)
+        ):
+            return [
+                size_bytes
+                for size_bytes in sizes_bytes
+                if size_bytes >= min(self._largest_sizes_bytes[-1], ceiling_bytes)
+            ][:2]
+        return sizes_bytes if self._largest_sizes_bytes else [ceiling_bytes]
 
-    def record(self, delivered_sizes: Collection[int]) -> None:
+    def record(self, delivered_sizes_bytes: Collection[int]) -> None:
         """Record the sizes that arrived in a round. Do not call this if the round's small probe was also lost."""
-        self._largest_sizes.append(max(delivered_sizes, default=0))
+        self._largest_sizes_bytes.append(max(delivered_sizes_bytes, default=0))
 
-    def mtu(self, ceiling_bytes: int) -> int:
-        """Return the largest size that arrived recently, at most `ceiling_bytes`; 0 if it is not known yet."""
-        largest_bytes = min(max(self._largest_sizes, default=0), ceiling_bytes)
-        return largest_bytes if largest_bytes == ceiling_bytes or len(self._largest_sizes) == LOST_ROUNDS_MAX else 0
+    def mtu_bytes(self, ceiling_bytes: int) -> int:
+        """Return the largest size that arrived recently, at most `ceiling_bytes`, or 0 if it is not known yet."""
+        largest_bytes = min(max(self._largest_sizes_bytes, default=0), ceiling_bytes)
+        return (
+            largest_bytes if largest_bytes == ceiling_bytes or len(self._largest_sizes_bytes) == LOST_ROUNDS_MAX else 0
+        )
 
 
-def condition(node: str, mtus: Mapping[str, int], *, is_on_mesh: bool) -> Condition | None:
-    """Return a condition for the peers in `mtus`, whose path MTU is too small for `node`; `None` if there are none."""
-    if not mtus:
+def condition(node: str, mtus_bytes: Mapping[str, int], *, is_on_mesh: bool) -> Condition | None:
+    """Return a condition for the peers whose path MTU is too small for `node`, or `None` if there are none."""
+    if not mtus_bytes:
         return None
-    mtu, peers = min(mtus.values()), ", ".join(sorted(mtus))
-    message = f"Large packets from node {node} to {peers} are dropped, so large transfers hang. The path MTU is {mtu}."
+    mtu_bytes, peers = min(mtus_bytes.values()), ", ".join(sorted(mtus_bytes))
+    message = (
+        f"Large packets from node {node} to {peers} are dropped, so large transfers hang. The path MTU is {mtu_bytes}."
+    )
     if is_on_mesh:
-        hint = f"Set `mesh_mtu = {mtu}` in /etc/hostd/hostd.toml on {node}, and restart hostd."
+        hint = f"Set `mesh_mtu = {mtu_bytes}` in /etc/hostd/hostd.toml on {node}, and restart hostd."
     else:
-        hint = f"Set the MTU of the network interface on {node} to {mtu}, or repair the network between the nodes."
+        hint = (
+            f"Set the MTU of the network interface on {node} to {mtu_bytes}, or repair the network between the nodes."
+        )
     return Condition("mtu", message, hint)

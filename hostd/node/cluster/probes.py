@@ -2,7 +2,7 @@
 
 The probes are UDP datagrams between the nodes' API port numbers. They do not use the API itself, because a clock that
 is wrong by days makes every TLS handshake fail, and that is when the measurement is needed most. Each socket is
-connected to one node, so the kernel drops datagrams from any other address. A reply must repeat the probe's random
+connected to one node, so the kernel drops datagrams from any other address. A reply must echo the probe's random
 nonce. A reply contains only the time and the node's version.
 
 The offset is estimated as in SNTP (RFC 4330, section 5). The peer read its clock at some moment during the round trip,
@@ -54,7 +54,7 @@ class _Reply(msgspec.Struct, tag=True):
 _DECODER = msgspec.json.Decoder(_Probe | _Reply)
 
 
-class _Sample(NamedTuple):
+class _ClockSample(NamedTuple):
     """The peer's wall clock read `time_s` when the local monotonic clock read `monotonic_s`."""
 
     time_s: float
@@ -62,24 +62,24 @@ class _Sample(NamedTuple):
     version: str
 
 
-class _Link:
+class _PeerLink:
     """The socket to one peer. It replies to the peer's probes and keeps the peer's latest reply."""
 
-    def __init__(self, local: tuple[str, int], address: str, version: str) -> None:
+    def __init__(self, local_address: tuple[str, int], address: str, version: str) -> None:
         """Open the socket. Raises `OSError` if the port is in use or there is no route to the peer."""
         self.address = address
-        self.sample: _Sample | None = None
-        self.search = pathmtu.MtuSearch()
-        self._padded_sizes: dict[int, int] = {}  # the size of each padded probe of this round, by nonce
-        self._delivered_sizes: set[int] = set()
+        self.sample: _ClockSample | None = None
+        self.mtu_search = pathmtu.MtuSearch()
+        self._padded_sizes_bytes: dict[int, int] = {}  # the size of each padded probe of this round, by nonce
+        self._delivered_sizes_bytes: set[int] = set()
         self._version = version
         self._nonce, self._sent_at_s = -1, 0.0
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # all links share the local port
             self._socket.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)  # never fragment
-            self._socket.bind(local)
-            self._socket.connect((address, local[1]))
+            self._socket.bind(local_address)
+            self._socket.connect((address, local_address[1]))
         except OSError:
             self._socket.close()
             raise
@@ -89,7 +89,7 @@ class _Link:
         asyncio.get_running_loop().remove_reader(self._socket)
         self._socket.close()
 
-    def route_mtu(self) -> int:
+    def route_mtu_bytes(self) -> int:
         """Return the kernel's MTU for the route to the peer, in bytes, or 0 if there is no route."""
         try:
             return min(self._socket.getsockopt(socket.IPPROTO_IP, _IP_MTU), _PACKET_MAX_BYTES)
@@ -99,10 +99,13 @@ class _Link:
     def probe(self, ceiling_bytes: int) -> None:
         """Start a round: padded probes of at most `ceiling_bytes`, then a small one whose reply ends the round."""
         is_responding = self.sample is not None and self.sample.monotonic_s >= self._sent_at_s
-        sizes = self.search.sizes(ceiling_bytes) if is_responding and ceiling_bytes else []
-        self._padded_sizes, self._delivered_sizes = {secrets.randbits(63): size for size in sizes}, set()
-        for nonce, size in self._padded_sizes.items():
-            self._send(_Probe(nonce), size)
+        sizes_bytes = self.mtu_search.sizes_bytes(ceiling_bytes) if is_responding and ceiling_bytes else []
+        self._padded_sizes_bytes, self._delivered_sizes_bytes = (
+            {secrets.randbits(63): size_bytes for size_bytes in sizes_bytes},
+            set(),
+        )
+        for nonce, size_bytes in self._padded_sizes_bytes.items():
+            self._send(_Probe(nonce), size_bytes)
         self._nonce, self._sent_at_s = secrets.randbits(63), clock.monotonic_s()
         self._send(_Probe(self._nonce))
 
@@ -118,46 +121,46 @@ class _Link:
         round_trip_s = clock.monotonic_s() - self._sent_at_s
         if isinstance(message, _Probe):
             self._send(_Reply(message.nonce, clock.now_s(), self._version))
-        elif message.nonce in self._padded_sizes:
-            self._delivered_sizes.add(self._padded_sizes[message.nonce])
+        elif message.nonce in self._padded_sizes_bytes:
+            self._delivered_sizes_bytes.add(self._padded_sizes_bytes[message.nonce])
         elif message.nonce == self._nonce and round_trip_s <= _REPLY_WAIT_S:
-            self.sample = _Sample(message.time_s, self._sent_at_s + round_trip_s / 2, message.version)
-            if self._padded_sizes:
-                self.search.record(self._delivered_sizes)
-                self._padded_sizes = {}
+            self.sample = _ClockSample(message.time_s, self._sent_at_s + round_trip_s / 2, message.version)
+            if self._padded_sizes_bytes:
+                self.mtu_search.record(self._delivered_sizes_bytes)
+                self._padded_sizes_bytes = {}
 
 
 class PeerProber:
-    """Probes the other nodes from `local`, which is this node's (address, API port).
+    """Probes the other nodes from `local_address`, which is this node's (address, API port).
 
-    `mesh_device` names the WireGuard device through which they are reached; it is empty without a mesh.
+    `mesh_device` names the WireGuard device through which they are reached. It is empty without a mesh.
     """
 
     def __init__(
         self,
         name: str,
-        local: tuple[str, int],
+        local_address: tuple[str, int],
         version: str,
         nodes: Callable[[], Mapping[str, Node]],
         mesh_device: str = "",
     ) -> None:
         self._mesh_device = mesh_device
-        self._name = name
-        self._local = local
+        self._node_id = name
+        self._local_address = local_address
         self._version = version
         self._nodes = nodes
-        self._links: dict[str, _Link] = {}
+        self._links: dict[str, _PeerLink] = {}
 
     def clock_offsets_s(self) -> dict[str, float]:
         """Return how far each node's clock is ahead of the local one, within 0.5 s. Omit nodes that do not reply."""
         # Samples are tied to the monotonic clock, so a step of the local wall clock is detected immediately.
         monotonic_s, now_s = clock.monotonic_s(), clock.now_s()
-        offsets = {
+        offsets_s = {
             name: sample.time_s + (monotonic_s - sample.monotonic_s) - now_s for name, sample in self._samples().items()
         }
-        return offsets | {self._name: 0.0}
+        return offsets_s | {self._node_id: 0.0}
 
-    def _samples(self) -> dict[str, _Sample]:
+    def _samples(self) -> dict[str, _ClockSample]:
         oldest_s = clock.monotonic_s() - _SAMPLE_TTL_S
         return {
             name: link.sample
@@ -174,44 +177,46 @@ class PeerProber:
                     link.probe(self._mtu_ceiling_bytes(link))
                 await asyncio.sleep(_REPLY_WAIT_S)
                 skew_max_s = CLOCK_SKEW_MAX_S - (2 if conditions.has("clock") else 0)  # hysteresis
-                conditions.set("clock", clock_condition(self._name, self.clock_offsets_s(), skew_max_s))
+                conditions.set("clock", clock_condition(self._node_id, self.clock_offsets_s(), skew_max_s))
                 versions = {name: sample.version for name, sample in self._samples().items()}
-                conditions.set("version", version_condition(self._name, versions | {self._name: self._version}))
+                conditions.set("version", version_condition(self._node_id, versions | {self._node_id: self._version}))
                 conditions.set("mtu", await self._apply_mtus())
                 await asyncio.sleep(PROBE_INTERVAL_S - _REPLY_WAIT_S)
         finally:
             while self._links:
                 self._links.popitem()[1].close()
 
-    def _mtu_ceiling_bytes(self, link: _Link) -> int:
-        return min(device_mtu(self._mesh_device), _PACKET_MAX_BYTES) if self._mesh_device else link.route_mtu()
+    def _mtu_ceiling_bytes(self, link: _PeerLink) -> int:
+        return min(device_mtu(self._mesh_device), _PACKET_MAX_BYTES) if self._mesh_device else link.route_mtu_bytes()
 
     async def _apply_mtus(self) -> Condition | None:
         """Set each mesh route to its path MTU, and return a condition for routes that remain too large."""
-        path_mtus = {}
+        path_mtus_bytes = {}
         for name in self._samples():
             link = self._links[name]
             ceiling_bytes = self._mtu_ceiling_bytes(link)
-            mtu = link.search.mtu(ceiling_bytes)
-            if mtu in (0, link.route_mtu()):
+            mtu_bytes = link.mtu_search.mtu_bytes(ceiling_bytes)
+            if mtu_bytes in (0, link.route_mtu_bytes()):
                 continue
             if self._mesh_device:
                 try:
-                    await mesh.set_route_mtu(self._mesh_device, link.address, mtu if mtu < ceiling_bytes else 0)
-                    log.info("the path MTU to node %s is %d bytes", name, mtu)
+                    await mesh.set_route_mtu(
+                        self._mesh_device, link.address, mtu_bytes if mtu_bytes < ceiling_bytes else 0
+                    )
+                    log.info("the path MTU to node %s is %d bytes", name, mtu_bytes)
                     continue
                 except Unavailable as error:
                     log.warning("cannot set the MTU of the route to node %s: %s", name, error.message)
-            if mtu < link.route_mtu():
-                path_mtus[name] = mtu
-        return pathmtu.condition(self._name, path_mtus, is_on_mesh=bool(self._mesh_device))
+            if mtu_bytes < link.route_mtu_bytes():
+                path_mtus_bytes[name] = mtu_bytes
+        return pathmtu.condition(self._node_id, path_mtus_bytes, is_on_mesh=bool(self._mesh_device))
 
     def _reconcile_links(self) -> None:
-        addresses = {name: node.address for name, node in self._nodes().items() if name != self._name}
+        addresses = {name: node.address for name, node in self._nodes().items() if name != self._node_id}
         for name in [name for name, link in self._links.items() if addresses.get(name) != link.address]:
             self._links.pop(name).close()
         for name in addresses.keys() - self._links.keys():
             try:
-                self._links[name] = _Link(self._local, addresses[name], self._version)
+                self._links[name] = _PeerLink(self._local_address, addresses[name], self._version)
             except OSError as error:
                 log.debug("cannot probe node %s: %s", name, error)

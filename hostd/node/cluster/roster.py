@@ -17,7 +17,7 @@ from rootfs.files import write_durably
 log = logging.getLogger(__name__)
 
 REMOVED_NODES_MAX = 64
-"""How many removed nodes the cluster remembers, so that it can notify them when they return."""
+"""How many removed nodes the roster retains, so that they can be notified when they return."""
 
 
 def _load(path: Path) -> Roster | None:
@@ -49,24 +49,24 @@ def write(config: Config, roster: Roster) -> None:
 
 def repair(config: Config) -> None:
     """Restore the roster file from its backup or vice versa. Failures are logged, because `read` needs only one."""
-    main, backup = config.nodes_file, config.nodes_backup_file
-    main_roster, backup_roster = _load(main), _load(backup)
+    main_file, backup_file = config.nodes_file, config.nodes_backup_file
+    main_roster, backup_roster = _load(main_file), _load(backup_file)
     if main_roster == backup_roster:
-        if main_roster is None and (main.exists() or backup.exists()):
+        if main_roster is None and (main_file.exists() or backup_file.exists()):
             log.error(
                 "%s and its backup are both unusable. If this node does not reconnect to its cluster, run "
                 "`hostd down`, copy that file from another node, and run `hostd up`",
-                main,
+                main_file,
             )
         return
-    # If both are valid, the main file wins: a write was interrupted, or the operator replaced the file.
-    source, target = (backup, main) if main_roster is None else (main, backup)
+    # If both are valid, a write was interrupted or the operator replaced the main file. Use the main file.
+    source, target = (backup_file, main_file) if main_roster is None else (main_file, backup_file)
     try:
         write_durably(target, source.read_bytes())
     except OSError as error:
         log.warning("cannot restore %s from %s: %s", target, source, error.strerror)
     else:
-        log.warning("%s was missing, damaged or out of date: restored it from %s", target, source)
+        log.warning("%s was missing, damaged or out of date; restored it from %s", target, source)
 
 
 def read_nodes(config: Config) -> dict[str, Node]:
@@ -97,7 +97,9 @@ def without_node(roster: Roster, node: Node) -> Roster:
         return roster
     cluster = replace(roster.cluster, removed_nodes=(*roster.cluster.removed_nodes, node)[-REMOVED_NODES_MAX:])
     return replace(
-        roster, cluster=cluster, nodes={name: other for name, other in roster.nodes.items() if name != node.id}
+        roster,
+        cluster=cluster,
+        nodes={name: other_node for name, other_node in roster.nodes.items() if name != node.id},
     )
 
 
@@ -130,6 +132,6 @@ def after_forced_recovery(
     )
     roster = replace(roster, cluster=cluster, nodes=nodes)
     if membership_status(roster, local_node.id, local_node.uuid) == "replaced":
-        # A snapshot was restored on a new machine with an old name.
+        # A snapshot was restored on a new node with an old name.
         roster = without_node(roster, nodes[local_node.id])
     return with_node(roster, replace(local_node, is_superseded=False))

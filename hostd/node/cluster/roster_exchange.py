@@ -50,7 +50,7 @@ def _tls_context(node_pem: Path, trusted_certificates: tuple[str, ...], *, is_se
 
 
 async def greet(config: Config, local_node: Node, peer: Node) -> GreetingReply | None:
-    """Send this node's address to a peer and return its reply; `None` if that node does not respond."""
+    """Send this node's address to a peer and return its reply, or `None` if that node does not respond."""
     tls = _tls_context(config.node_pem, (peer.certificate,), is_server=False)
     greeting = Greeting(address=local_node.address, address_serial=local_node.address_serial)
     # A mesh drops a removed node, which then reaches its peers only at their external addresses.

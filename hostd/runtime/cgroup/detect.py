@@ -1,6 +1,6 @@
-"""Detect the machine's cgroup version and the disk that I/O limits apply to.
+"""Detect the host's cgroup version and the disk that I/O limits apply to.
 
-v1 and v2 each implement `CgroupStep`. Controllers that the machine lacks are skipped and listed in its `missing`.
+v1 and v2 each implement `CgroupStep`. Controllers that the host lacks are listed in its `missing_controllers`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.cgroup.v1 import CgroupV1
-from hostd.runtime.cgroup.v2 import CgroupV2, controllers
+from hostd.runtime.cgroup.v2 import CgroupV2, available_controllers
 from netns.errors import KernelError
 
 
@@ -50,7 +50,7 @@ def open_cgroups(parent: str, mounts: CgroupMounts | None = None, device: str = 
         KernelError: No cgroup hierarchy is mounted.
     """
     cgroup_mounts = mounts or find_mounts()
-    if cgroup_mounts.v2 is not None and {"memory", "pids"} <= controllers(cgroup_mounts.v2):
+    if cgroup_mounts.v2 is not None and {"memory", "pids"} <= available_controllers(cgroup_mounts.v2):
         return CgroupV2(cgroup_mounts.v2, parent, device)
     if {"memory", "pids", "cpu"} & set(cgroup_mounts.v1):
         return CgroupV1(dict(cgroup_mounts.v1), cgroup_mounts.v2, parent, device)

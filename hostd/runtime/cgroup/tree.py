@@ -1,9 +1,9 @@
 """The launch step that limits a job's resources: the code that cgroup v1 and v2 share.
 
-Each job has the directory `<mount>/<parent>/<job>` in every hierarchy, or `<mount>/<parent>~<job>` in the `flat`
-hierarchy. Names are validated, so they cannot refer to other cgroups.
+Each job has the directory `<mount>/<parent>/<job>` in every hierarchy, or `<mount>/<parent>~<job>` in
+`flat_hierarchy`. Names are validated, so they cannot refer to other cgroups.
 
-A fork bomb cannot outrun `kill`: v1 forbids new processes first, and v2 kills the whole cgroup through `cgroup.kill`.
+`kill` also stops a fork bomb. On v1, it forbids new processes first. On v2, it uses `cgroup.kill`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from netns.syscalls import closing
 
 CPU_PERIOD_US = 100_000
 IO_WEIGHT_DEFAULT = 100
-JOBS_WEIGHT = 10
+JOBS_CPU_WEIGHT = 10
 """The combined CPU weight of all jobs, in ordinary host processes. By default they would count as only one."""
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+_PARENT_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 _READ_BYTES = 16 * 1024
 
 
@@ -38,11 +38,12 @@ class CgroupState(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         procs: The `cgroup.procs` files to which the job's first process writes `0` before it does anything else.
-        view: The cgroup directories that are visible inside the job, by controller. On cgroup v2, the only key is "".
+        visible_dirs: The cgroup directories that are visible inside the job, by controller. On cgroup v2, the only
+            key is "".
     """
 
     procs: tuple[str, ...]
-    view: dict[str, str] = {}
+    visible_dirs: dict[str, str] = {}
 
 
 class LimitEvents(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,8 +54,8 @@ class LimitEvents(msgspec.Struct, frozen=True, kw_only=True):
     forks_refused: int = 0
 
 
-class Memory(msgspec.Struct, frozen=True):
-    """The memory of the machine or of a cgroup. Page cache that can be reclaimed counts as available."""
+class MemoryCapacity(msgspec.Struct, frozen=True):
+    """The memory of the host or of a cgroup. Page cache that can be reclaimed counts as available."""
 
     size_bytes: int
     available_bytes: int
@@ -64,17 +65,17 @@ class CgroupStep(ABC):
     """Manages the cgroups of this node's jobs."""
 
     version: int
-    missing: tuple[str, ...]
-    """Controllers or controller features that the machine lacks. Their limits are not enforced."""
+    missing_controllers: tuple[str, ...]
+    """Controllers or controller features that the host lacks. Their limits are not enforced."""
     _v2_prefix: str
     """The prefix that, followed by a job ID, is the job's v2 directory. A nonexistent path if v2 is not mounted."""
 
-    def __init__(self, hierarchies: Iterable[Path], parent: str, flat: Path | None = None) -> None:
-        if not _NAME.fullmatch(parent):
+    def __init__(self, hierarchies: Iterable[Path], parent: str, flat_hierarchy: Path | None = None) -> None:
+        if not _PARENT_NAME_PATTERN.fullmatch(parent):
             raise ValueError(f"invalid cgroup parent {parent!r}")
         unique_hierarchies = tuple(dict.fromkeys(hierarchies))
-        self._flat_hierarchy, self._flat_prefix = flat, f"{parent}~"
-        self._parents = tuple(hierarchy / parent for hierarchy in unique_hierarchies if hierarchy != flat)
+        self._flat_hierarchy, self._flat_prefix = flat_hierarchy, f"{parent}~"
+        self._parents = tuple(hierarchy / parent for hierarchy in unique_hierarchies if hierarchy != flat_hierarchy)
         self._job_prefixes = tuple(self._job_prefix(hierarchy, parent) for hierarchy in unique_hierarchies)
         self._has_parents = False
 
@@ -93,7 +94,7 @@ class CgroupStep(ABC):
         except BaseException:
             await self.undo(job_id)
             raise
-        return CgroupState(procs=self.procs(job_id), view=self._view(job_id))
+        return CgroupState(procs=self.procs(job_id), visible_dirs=self._visible_dirs(job_id))
 
     def _job_prefix(self, hierarchy: Path, parent: str) -> str:
         """Return the prefix that, followed by a job ID, is the job's directory in a hierarchy."""
@@ -167,7 +168,7 @@ class CgroupStep(ABC):
         pids = {pid for directory in self._directories(job_id) for pid in _pids_below(Path(directory))}
         return tuple(sorted(pids))
 
-    def list(self) -> tuple[str, ...]:
+    def list_job_ids(self) -> tuple[str, ...]:
         """Return the IDs of all jobs that have a cgroup."""
         job_ids = {name for parent in self._parents for name in _child_names(parent)}
         if self._flat_hierarchy is not None:
@@ -177,7 +178,7 @@ class CgroupStep(ABC):
 
     async def teardown(self) -> None:
         """Kill all remaining jobs and remove the parent cgroup."""
-        for job_id in self.list():
+        for job_id in self.list_job_ids():
             await self.undo(job_id)
         for parent in self._parents:
             await remove_tree(parent)
@@ -196,7 +197,7 @@ class CgroupStep(ABC):
                 os.kill(pid, signal.SIGKILL)
 
     @abstractmethod
-    def _view(self, job_id: str) -> dict[str, str]:
+    def _visible_dirs(self, job_id: str) -> dict[str, str]:
         """Return the directories in which the job can read its limits, by controller."""
 
     @abstractmethod
@@ -206,20 +207,20 @@ class CgroupStep(ABC):
     def set_priority(self, job_id: str, resources: Resources) -> None:
         """Set a running job's CPU weight, or mark it idle if it is a batch job. Does nothing if the job has exited.
 
-        This is separate from `apply`, because launching in an idle cgroup could time out on a busy machine.
+        This is separate from `apply`, because launching in an idle cgroup could time out on a busy host.
         """
         weight_file = self._weight_file(job_id)
         with suppress(KernelError):
             write_file(weight_file.with_name("cpu.idle"), str(int(resources.is_batch)))
             if not resources.is_batch:  # the kernel rejects a weight for an idle cgroup
-                write_file(weight_file, self.weight(resources.cpu_weight))
+                write_file(weight_file, self.kernel_cpu_weight(resources.cpu_weight))
 
     @abstractmethod
     def _weight_file(self, job_id: str) -> Path:
         """Return the file that holds the job's CPU weight."""
 
     @abstractmethod
-    def weight(self, cpu_weight: int) -> str:
+    def kernel_cpu_weight(self, cpu_weight: int) -> str:
         """Convert thousandths of a CPU to the value for the weight file."""
 
     @abstractmethod
@@ -234,7 +235,7 @@ class CgroupStep(ABC):
         """
 
     @abstractmethod
-    def shared_memory_limits(self) -> Iterator[Memory]:
+    def shared_memory_limits(self) -> Iterator[MemoryCapacity]:
         """Yield the memory of each cgroup that contains all jobs and has a limit."""
 
     def pressure(self, job_id: str) -> dict[str, Pressure]:
@@ -242,8 +243,8 @@ class CgroupStep(ABC):
         return read_pressure(f"{self._v2_prefix}{job_id}", ".pressure")
 
     @abstractmethod
-    def unenforced(self, resources: Resources) -> tuple[str, ...]:
-        """Describe the limits in `resources` that this machine cannot enforce."""
+    def unenforced_limits(self, resources: Resources) -> tuple[str, ...]:
+        """Describe the limits in `resources` that this host cannot enforce."""
 
     @abstractmethod
     def _set_limits(self, job_id: str, resources: Resources) -> None:

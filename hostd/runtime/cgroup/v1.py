@@ -1,6 +1,6 @@
 """Resource limits on cgroup v1, with one directory per job in the memory, cpu, cpuacct, pids and blkio hierarchies.
 
-On a hybrid machine, the job also gets a v2 cgroup. It has no limits, but provides CPU time, pressure and `cgroup.kill`.
+On a hybrid host, the job also gets a v2 cgroup. It has no limits, but provides CPU time, pressure and `cgroup.kill`.
 
 In the cpu hierarchy, jobs are siblings of the host's processes and have no common parent. A low-priority job therefore
 yields to both, and its usage does not count against other jobs.
@@ -28,7 +28,7 @@ from hostd.runtime.cgroup.tree import (
     IO_WEIGHT_DEFAULT,
     CgroupStep,
     LimitEvents,
-    Memory,
+    MemoryCapacity,
     io_limits,
     mkdir,
     quota_us,
@@ -42,15 +42,15 @@ from hostd.types import Resources, Usage
 from netns.errors import KernelError
 
 
-class _Pids(Controller):  # type: ignore[misc]
+class _PidsController(Controller):  # type: ignore[misc]
     max = IntegerFile("pids.max")
 
 
-class _Freezer(Controller):  # type: ignore[misc]
+class _FreezerController(Controller):  # type: ignore[misc]
     state = BaseFileInterface("freezer.state")
 
 
-class _BlkIO(BlkIOController):  # type: ignore[misc]
+class _BlkIOLimitsController(BlkIOController):  # type: ignore[misc]
     """Adds the limits under their v2 names. Two of cgroupspy's own file names have a trailing space."""
 
     rbps = BaseFileInterface("blkio.throttle.read_bps_device")
@@ -60,7 +60,13 @@ class _BlkIO(BlkIOController):  # type: ignore[misc]
     bfq_weight = IntegerFile("blkio.bfq.weight")
 
 
-_CONTROLLERS = {"memory": MemoryController, "cpu": CpuController, "pids": _Pids, "blkio": _BlkIO, "freezer": _Freezer}
+_CONTROLLERS = {
+    "memory": MemoryController,
+    "cpu": CpuController,
+    "pids": _PidsController,
+    "blkio": _BlkIOLimitsController,
+    "freezer": _FreezerController,
+}
 _MISSING_PATH = "/nonexistent/"
 _VISIBLE_CONTROLLERS = ("memory", "cpu", "pids", "cpuacct")
 _LIMIT_CONTROLLERS = ("memory", "cpu", "pids", "blkio")
@@ -74,16 +80,16 @@ class CgroupV1(CgroupStep):
 
     version = 1
 
-    def __init__(self, roots: dict[str, Path], unified: Path | None, parent: str, device: str = "") -> None:
+    def __init__(self, roots: dict[str, Path], v2_root: Path | None, parent: str, device: str = "") -> None:
         self._roots = {name: roots[name] for name in (*_LIMIT_CONTROLLERS, "cpuacct") if name in roots}
         self._device = device
-        v2_roots = [unified] if unified is not None else []
+        v2_roots = [v2_root] if v2_root is not None else []
         self._v2_prefix = f"{v2_roots[0]}/{parent}/" if v2_roots else _MISSING_PATH
         if not v2_roots:
             self._roots |= {name: roots[name] for name in ("freezer",) if name in roots}
-        super().__init__([*self._roots.values(), *v2_roots], parent, flat=self._roots.get("cpu"))
+        super().__init__([*self._roots.values(), *v2_roots], parent, flat_hierarchy=self._roots.get("cpu"))
         self._prefixes = {name: self._job_prefix(root, parent) for name, root in self._roots.items()}
-        self.missing = self._find_missing(roots)
+        self.missing_controllers = self._find_missing_controllers(roots)
         # No process can join a cpuset without CPUs, and inside a container the root cpuset may be empty.
         has_cpuset = "cpuset" in roots and all(read_file(f"{roots['cpuset']}/{name}").strip() for name in _CPUSET_FILES)
         self._cpuset = roots["cpuset"] / parent if has_cpuset else None
@@ -107,7 +113,7 @@ class CgroupV1(CgroupStep):
         cpuset_procs = () if self._cpuset is None else (f"{self._cpuset}/cgroup.procs",)
         return (*super().procs(job_id), *cpuset_procs)
 
-    def _find_missing(self, roots: dict[str, Path]) -> tuple[str, ...]:
+    def _find_missing_controllers(self, roots: dict[str, Path]) -> tuple[str, ...]:
         missing = [name for name in _LIMIT_CONTROLLERS if name not in roots]
         if "memory" in roots and not (roots["memory"] / "memory.memsw.limit_in_bytes").exists():
             missing.append("memory.memsw (swap is discouraged but not limited)")
@@ -123,7 +129,7 @@ class CgroupV1(CgroupStep):
     def _weight_file(self, job_id: str) -> Path:
         return Path(self._path("cpu", job_id) + "cpu.shares")
 
-    def weight(self, cpu_weight: int) -> str:
+    def kernel_cpu_weight(self, cpu_weight: int) -> str:
         """Convert thousandths of a CPU to `cpu.shares`."""
         return str(max(2, cpu_weight * 1024 // 1000))
 
@@ -135,7 +141,7 @@ class CgroupV1(CgroupStep):
         return controller in self._roots and Path(self._path(controller, job_id) + name).exists()
 
     def _set(self, controller: str, job_id: str, name: str, value: object) -> None:
-        """Set a property of a controller. Does nothing if the machine lacks the controller."""
+        """Set a property of a controller. Does nothing if the host lacks the controller."""
         if controller in self._roots:
             group = _CONTROLLERS[controller](Node(self._path(controller, job_id)))
             try:
@@ -150,7 +156,7 @@ class CgroupV1(CgroupStep):
             self._set("memory", job_id, "memsw_limit_in_bytes", resources.memory_bytes + resources.swap_bytes)
         elif not resources.swap_bytes:
             self._set("memory", job_id, "swappiness", 0)
-        self._set("cpu", job_id, "shares", self.weight(resources.cpu_weight))
+        self._set("cpu", job_id, "shares", self.kernel_cpu_weight(resources.cpu_weight))
         if resources.cpu_quota_millicores:
             self._set("cpu", job_id, "cfs_quota_us", quota_us(resources))
         self._set("pids", job_id, "max", resources.pids_max)
@@ -173,7 +179,7 @@ class CgroupV1(CgroupStep):
     def _is_frozen(self, job_id: str) -> bool:
         return read_file(self._path("freezer", job_id) + "freezer.state") == "FROZEN\n" or super()._is_frozen(job_id)
 
-    def _view(self, job_id: str) -> dict[str, str]:
+    def _visible_dirs(self, job_id: str) -> dict[str, str]:
         controller_by_dir = {
             self._path(name, job_id).rstrip("/"): name for name in _VISIBLE_CONTROLLERS if name in self._roots
         }
@@ -181,8 +187,8 @@ class CgroupV1(CgroupStep):
             controller_by_dir[str(self._cpuset)] = "cpuset"
         return {name: directory for directory, name in controller_by_dir.items()}
 
-    def unenforced(self, resources: Resources) -> tuple[str, ...]:
-        """Describe the limits in `resources` that this machine cannot enforce."""
+    def unenforced_limits(self, resources: Resources) -> tuple[str, ...]:
+        """Describe the limits in `resources` that this host cannot enforce."""
         descriptions = []
         if resources.io_weight != IO_WEIGHT_DEFAULT and not self._has_bfq_scheduler():
             descriptions.append("io_weight (the disk's scheduler is not BFQ)")
@@ -193,7 +199,7 @@ class CgroupV1(CgroupStep):
                 descriptions.append(
                     "io write limits for buffered writes (cgroup v1 throttles only direct and synchronous writes)"
                 )
-        if resources.swap_bytes and any(name.startswith("memory.memsw") for name in self.missing):
+        if resources.swap_bytes and any(name.startswith("memory.memsw") for name in self.missing_controllers):
             descriptions.append("swap_bytes")
         return tuple(descriptions)
 
@@ -219,7 +225,7 @@ class CgroupV1(CgroupStep):
             forks_refused=stat_value(read_file(self._path("pids", job_id) + "pids.events"), "max"),
         )
 
-    def shared_memory_limits(self) -> Iterator[Memory]:
+    def shared_memory_limits(self) -> Iterator[MemoryCapacity]:
         """Read memory.limit_in_bytes of the jobs' parent and of the root, which has a limit inside a container."""
         if "memory" not in self._roots:
             return
@@ -228,7 +234,7 @@ class CgroupV1(CgroupStep):
             if 0 < limit_bytes < _UNLIMITED_BYTES:
                 stat = read_file(directory + "memory.stat")
                 cache_bytes = stat_value(stat, "total_inactive_file") + stat_value(stat, "total_active_file")
-                yield Memory(
+                yield MemoryCapacity(
                     limit_bytes, max(0, limit_bytes - read_int(directory + "memory.usage_in_bytes") + cache_bytes)
                 )
 

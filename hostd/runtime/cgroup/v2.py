@@ -13,10 +13,10 @@ from pathlib import Path
 from hostd.runtime.cgroup.tree import (
     CPU_PERIOD_US,
     IO_WEIGHT_DEFAULT,
-    JOBS_WEIGHT,
+    JOBS_CPU_WEIGHT,
     CgroupStep,
     LimitEvents,
-    Memory,
+    MemoryCapacity,
     io_limits,
     quota_us,
     read_file,
@@ -39,12 +39,12 @@ class CgroupV2(CgroupStep):
         self._root = root
         self._v2_prefix = f"{self._parents[0]}/"
         self._device = device
-        available = controllers(root)
+        available = available_controllers(root)
         self._enabled_controllers = tuple(name for name in _CONTROLLERS if name in available)
         missing = [name for name in _CONTROLLERS if name not in available]
         if "io" in available and not device:
             missing.append("io device (no disk found under the state directory)")
-        self.missing = tuple(missing)
+        self.missing_controllers = tuple(missing)
 
     def _ensure_parents(self) -> None:
         super()._ensure_parents()
@@ -54,12 +54,12 @@ class CgroupV2(CgroupStep):
                 if name not in delegated:
                     write_file(directory / "cgroup.subtree_control", f"+{name}")
         if "cpu" in self._enabled_controllers:
-            write_file(self._parents[0] / "cpu.weight", str(100 * JOBS_WEIGHT))
+            write_file(self._parents[0] / "cpu.weight", str(100 * JOBS_CPU_WEIGHT))
 
     def _weight_file(self, job_id: str) -> Path:
         return Path(self._path(job_id) + "cpu.weight")
 
-    def weight(self, cpu_weight: int) -> str:
+    def kernel_cpu_weight(self, cpu_weight: int) -> str:
         return str(min(10_000, max(1, cpu_weight // 10)))
 
     def _set_limits(self, job_id: str, resources: Resources) -> None:
@@ -75,7 +75,7 @@ class CgroupV2(CgroupStep):
             if (directory / "memory.swap.max").exists():
                 yield directory / "memory.swap.max", str(resources.swap_bytes)
         if "cpu" in self._enabled_controllers:
-            yield directory / "cpu.weight", self.weight(resources.cpu_weight)
+            yield directory / "cpu.weight", self.kernel_cpu_weight(resources.cpu_weight)
             if resources.cpu_quota_millicores:
                 yield directory / "cpu.max", f"{quota_us(resources)} {CPU_PERIOD_US}"
         if "pids" in self._enabled_controllers:
@@ -92,11 +92,11 @@ class CgroupV2(CgroupStep):
             settings = " ".join(f"{name}={value}" for name, value in limits.items())
             write_file(Path(self._path(job_id) + "io.max"), f"{device} {settings}")
 
-    def _view(self, job_id: str) -> dict[str, str]:
+    def _visible_dirs(self, job_id: str) -> dict[str, str]:
         return {"": str(self._parents[0] / job_id)}
 
-    def unenforced(self, resources: Resources) -> tuple[str, ...]:
-        """Describe the limits in `resources` that this machine cannot enforce."""
+    def unenforced_limits(self, resources: Resources) -> tuple[str, ...]:
+        """Describe the limits in `resources` that this host cannot enforce."""
         descriptions = []
         if resources.io_weight != IO_WEIGHT_DEFAULT and not self._supports_io_weight():
             descriptions.append("io_weight (neither BFQ nor io.cost is enabled for the disk)")
@@ -129,7 +129,7 @@ class CgroupV2(CgroupStep):
             forks_refused=stat_value(read_file(self._path(job_id) + "pids.events"), "max"),
         )
 
-    def shared_memory_limits(self) -> Iterator[Memory]:
+    def shared_memory_limits(self) -> Iterator[MemoryCapacity]:
         """Read memory.max of the jobs' parent and of the root, which has a limit inside a container."""
         for directory in (self._parents[0], self._root):
             limit = read_file(f"{directory}/memory.max").strip()
@@ -140,7 +140,7 @@ class CgroupV2(CgroupStep):
                     - stat_value(stat, "inactive_file")
                     - stat_value(stat, "active_file")
                 )
-                yield Memory(int(limit), max(0, int(limit) - used_bytes))
+                yield MemoryCapacity(int(limit), max(0, int(limit) - used_bytes))
 
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
         """Read the job's current resource usage."""
@@ -161,7 +161,7 @@ class CgroupV2(CgroupStep):
         )
 
 
-def controllers(root: Path) -> frozenset[str]:
+def available_controllers(root: Path) -> frozenset[str]:
     """Return the controllers that are available in a v2 mount."""
     return frozenset(read_file(f"{root}/cgroup.controllers").split())
 

@@ -87,7 +87,7 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True)
-class _Namespace:
+class _NetworkNamespace:
     """A configured network namespace. Its veth on the host has the same name."""
 
     name: str
@@ -97,9 +97,9 @@ class _Namespace:
 class NetworkStep:
     """Manages the networking of this node's jobs."""
 
-    def __init__(self, config: Config, namespaces: Spawner, members: Iterable[IPv4Address] = ()) -> None:
+    def __init__(self, config: Config, spawner: Spawner, members: Iterable[IPv4Address] = ()) -> None:
         """Create the step. `config` must contain the host's address and the subnet that was selected at startup."""
-        self.namespaces = namespaces
+        self._spawner = spawner
         self._config = config
         self._subnet = IPv4Network(config.subnet)
         self._gateway = IPv4Interface(f"{config.gateway}/{self._subnet.prefixlen}")
@@ -109,14 +109,14 @@ class NetworkStep:
         self._ports = PortAllocator(config.port_low, config.port_high)
         self._jobs: dict[str, NetworkState] = {}
         self._route_mappings: list[PortMapping] = []
-        self._pool: deque[_Namespace] = deque()
-        self._pending_deletion: deque[_Namespace] = deque()
+        self._pool: deque[_NetworkNamespace] = deque()
+        self._pending_deletion: deque[_NetworkNamespace] = deque()
         self._is_running = False
-        self._spawner_deaths = 0
+        self._spawner_death_count = 0
         self._wakeup = asyncio.Event()
         self._members: frozenset[IPv4Address] = frozenset((self._host_ip, *members))
         self._mtu = 0
-        self._orphans: frozenset[str] = frozenset()
+        self._orphaned_links: frozenset[str] = frozenset()
         self._names_being_created: set[str] = set()
         self._resources = AsyncExitStack()
         self._nat: Nat | None = None
@@ -163,7 +163,7 @@ class NetworkStep:
         await nat.ensure_base()
         if await nat.members() != self._members:
             await nat.set_members(self._members)
-        await self._ensure_published(nat)
+        await self._ensure_port_mappings(nat)
         await self._set_policies(nat)
         await nat.set_uplinks(await self._uplinks(links))
         await links.ensure_bridge(self._config.bridge, self._gateway, self._mtu)
@@ -181,7 +181,7 @@ class NetworkStep:
     async def _set_policies(self, nat: Nat) -> None:
         await nat.set_policies(policy for state in self._jobs.values() if (policy := state.policy()))
 
-    async def _ensure_published(self, nat: Nat) -> None:
+    async def _ensure_port_mappings(self, nat: Nat) -> None:
         current_mappings = frozenset(await nat.mappings())
         if missing := [m for m in self._desired_mappings() if m not in current_mappings]:
             _log.warning("restoring %d port mappings that are missing from the firewall", len(missing))
@@ -208,24 +208,26 @@ class NetworkStep:
             self._adopt(job_id, state)
         await self._set_policies(nat)
         await self._unpublish_orphans()
-        await self._ensure_published(nat)
+        await self._ensure_port_mappings(nat)
         await self.find_problems()
-        pooled = list(self._pool)  # namespaces created during the listing may be missing from it
-        existing_names = [
-            name for name in (await self.namespaces.listing()).netns if name.startswith(self._link_prefix)
-        ]
+        pooled_namespaces = list(self._pool)  # namespaces created during the listing may be missing from it
+        existing_names = [name for name in (await self._spawner.listing()).netns if name.startswith(self._link_prefix)]
         self._discard_from_pool(
-            [namespace for namespace in pooled if namespace.name not in existing_names and namespace in self._pool]
+            [
+                namespace
+                for namespace in pooled_namespaces
+                if namespace.name not in existing_names and namespace in self._pool
+            ]
         )
         for name in set(existing_names) - self._names_in_use():
-            await self.namespaces.drop_netns(name)
+            await self._spawner.drop_netns(name)
 
     def discard_pool(self) -> None:
         """Empty the pool, because the spawner that held its namespaces died. `run` reconciles with the next one."""
-        self._spawner_deaths += 1
+        self._spawner_death_count += 1
         self._discard_from_pool(list(self._pool))
 
-    def _discard_from_pool(self, namespaces: Iterable[_Namespace]) -> None:
+    def _discard_from_pool(self, namespaces: Iterable[_NetworkNamespace]) -> None:
         for namespace in namespaces:
             self._pool.remove(namespace)
             self._addresses.release(namespace.address)
@@ -261,7 +263,7 @@ class NetworkStep:
     async def _maintain(self) -> None:
         interval_s = _REPAIR_INTERVAL_S[self.backend]
         repaired_at_s = swept_at_s = monotonic_s()
-        reconciled_deaths = self._spawner_deaths
+        reconciled_deaths = self._spawner_death_count
         self._wakeup.set()
         while True:
             with suppress(TimeoutError):
@@ -269,10 +271,10 @@ class NetworkStep:
                     await self._wakeup.wait()
             self._wakeup.clear()
             try:
-                if (deaths := self._spawner_deaths) != reconciled_deaths:
+                if (deaths := self._spawner_death_count) != reconciled_deaths:
                     await self.reconcile({})
                     reconciled_deaths = deaths
-                await self._delete_pending()
+                await self._delete_pending_namespaces()
                 await self._fill_pool()
                 if monotonic_s() - repaired_at_s >= interval_s:
                     repaired_at_s = monotonic_s()
@@ -280,17 +282,17 @@ class NetworkStep:
                     await self._unpublish_orphans()
                     if repaired_at_s - swept_at_s >= _SWEEP_INTERVAL_S:
                         swept_at_s = repaired_at_s
-                        await self._sweep()
+                        await self._remove_orphaned_links()
                         await self.find_problems()
             except Exception:  # noqa: BLE001 — the next iteration retries
                 _log.exception("network maintenance failed; retrying in %s s", interval_s)
 
-    async def _delete_pending(self) -> None:
+    async def _delete_pending_namespaces(self) -> None:
         """Delete the namespaces of exited jobs and free their addresses."""
         while self._pending_deletion:
             namespace = self._pending_deletion.popleft()
             try:
-                await self.namespaces.drop_netns(namespace.name)
+                await self._spawner.drop_netns(namespace.name)
             except BaseException:
                 self._pending_deletion.appendleft(namespace)
                 raise
@@ -303,43 +305,45 @@ class NetworkStep:
             except HostFull:  # no address is free; the pool is refilled when a job exits
                 return
 
-    async def _sweep(self) -> None:
+    async def _remove_orphaned_links(self) -> None:
         """Remove veths that are orphaned in two consecutive sweeps. The kernel deletes veths with a delay."""
         links, _ = self._connections
         veth_names = {name for _, name in socket.if_nameindex() if name.startswith(self._link_prefix)}
         orphans = veth_names - self._names_in_use()
         if orphans:  # checking bridge membership costs 0.5 ms of CPU time per link
             orphans &= await links.bridge_ports(self._config.bridge)
-        for name in orphans & self._orphans:
+        for name in orphans & self._orphaned_links:
             _log.warning("removing orphaned link %s", name)
             await links.remove(name)
-        self._orphans = frozenset(orphans)
+        self._orphaned_links = frozenset(orphans)
 
-    async def _create_namespace(self, uid_base: int = 0, redirects: Redirects | None = None) -> _Namespace:
+    async def _create_namespace(self, uid_base: int = 0, redirects: Redirects | None = None) -> _NetworkNamespace:
         """Create a namespace and connect it to the bridge. It is owned by the user namespace of `uid_base`."""
         links, _ = self._connections
         try:
             address = self._addresses.allocate()
         except PoolExhausted:
-            await self._delete_pending()
+            await self._delete_pending_namespaces()
             try:
                 address = self._addresses.allocate()
             except PoolExhausted as error:
                 raise HostFull(str(error), hint="stop some jobs, or give the host a larger subnet") from error
-        namespace = _Namespace(self._link_prefix + secrets.token_hex(4), address)
+        namespace = _NetworkNamespace(self._link_prefix + secrets.token_hex(4), address)
         self._names_being_created.add(namespace.name)
         try:
             await self._connect(links, namespace, uid_base, redirects)
         except BaseException:
             self._addresses.release(address)
-            await self.namespaces.drop_netns(namespace.name)
+            await self._spawner.drop_netns(namespace.name)
             raise
         finally:
             self._names_being_created.discard(namespace.name)
         return namespace
 
-    async def _connect(self, links: Links, namespace: _Namespace, uid_base: int, redirects: Redirects | None) -> None:
-        netns_fd, netlink_fd = await self.namespaces.create_netns(namespace.name, uid_base)
+    async def _connect(
+        self, links: Links, namespace: _NetworkNamespace, uid_base: int, redirects: Redirects | None
+    ) -> None:
+        netns_fd, netlink_fd = await self._spawner.create_netns(namespace.name, uid_base)
         try:
             if redirects:
                 await redirect(netns_fd, redirects)
@@ -399,7 +403,7 @@ class NetworkStep:
             raise
         return state
 
-    async def _acquire_namespace(self, uid_base: int, redirects: Redirects) -> _Namespace:
+    async def _acquire_namespace(self, uid_base: int, redirects: Redirects) -> _NetworkNamespace:
         if uid_base or redirects:
             return await self._create_namespace(uid_base, redirects)
         self._wakeup.set()
@@ -412,14 +416,14 @@ class NetworkStep:
         async with AsyncExitStack() as cleanup:  # runs every callback in reverse order, even if one fails
             cleanup.callback(self._ports.release, job_id)
             if state is not None and state.netns_name:
-                namespace = _Namespace(state.netns_name, IPv4Address(state.ip))
+                namespace = _NetworkNamespace(state.netns_name, IPv4Address(state.ip))
                 # Leave the deletion to `run`, so that the job's exit does not wait for the spawner.
                 if self._is_running and len(self._pending_deletion) < _MAX_PENDING_DELETIONS:
                     cleanup.callback(self._pending_deletion.append, namespace)
                     cleanup.callback(self._wakeup.set)
                 else:
                     cleanup.callback(self._addresses.release, namespace.address)
-                    cleanup.push_async_callback(self.namespaces.drop_netns, namespace.name)
+                    cleanup.push_async_callback(self._spawner.drop_netns, namespace.name)
             for mapping in state.mappings(job_id) if state is not None else ():
                 if mapping.protocol == "udp" and mapping.address is not None:
                     cleanup.push_async_callback(links.flush_udp_flows, mapping.port)
@@ -498,9 +502,9 @@ class NetworkStep:
     async def teardown(self) -> None:
         """Remove the rules, namespaces and bridge, and restore the sysctls. Stop all jobs first."""
         try:
-            for name in (await self.namespaces.listing()).netns:
+            for name in (await self._spawner.listing()).netns:
                 if name.startswith(self._link_prefix):
-                    await self.namespaces.drop_netns(name)
+                    await self._spawner.drop_netns(name)
         finally:
             self._pool.clear()
             await self.close()

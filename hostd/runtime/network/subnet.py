@@ -1,4 +1,4 @@
-"""Choose a subnet for jobs that nothing else on this machine or in the cluster uses.
+"""Choose a subnet for jobs that overlaps no other network of this host or the cluster.
 
 The choice is saved in a file, and is replaced if it later conflicts with another network. Running jobs keep their
 addresses, so a new subnet takes effect only once the bridge has been removed by `hostd down` or a reboot. If the
@@ -24,21 +24,21 @@ from rootfs.files import write_durably
 _log = logging.getLogger(__name__)
 
 CGNAT_RANGE = IPv4Network("100.64.0.0/10")
-_RESOLV_CONF = (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf"))
-_NAME_SERVER = re.compile(r"^\s*nameserver\s+(\d+\.\d+\.\d+\.\d+)\s*$", re.MULTILINE)
+_RESOLV_CONF_PATHS = (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf"))
+_NAME_SERVER_PATTERN = re.compile(r"^\s*nameserver\s+(\d+\.\d+\.\d+\.\d+)\s*$", re.MULTILINE)
 
 
-async def select_at_startup(links: Links, bridge: str, configured: str, subnet_file: Path) -> IPv4Network:
+async def select_at_startup(links: Links, bridge: str, configured_subnet: str, subnet_file: Path) -> IPv4Network:
     """Return the bridge's subnet if the bridge exists, otherwise the configured subnet, otherwise a free one.
 
     Raises:
         Unavailable: No subnet is configured and no private range is free.
     """
-    if configured:
+    if configured_subnet:
         subnet_file.unlink(missing_ok=True)
-        chosen_subnet = IPv4Network(configured)
+        chosen_subnet = IPv4Network(configured_subnet)
     else:
-        chosen_subnet = choose(subnet_file, await networks_in_use(links, bridge))
+        chosen_subnet = choose_subnet(subnet_file, await networks_in_use(links, bridge))
     bridge_subnet = await links.device_network(bridge)
     if bridge_subnet and bridge_subnet != chosen_subnet:
         _log.warning("jobs stay in subnet %s until `hostd down`, and then move to %s", bridge_subnet, chosen_subnet)
@@ -53,7 +53,7 @@ def describe_problem(subnet: IPv4Network, subnet_file: Path, in_use: Mapping[IPv
     if not subnet_file.exists():
         return f"{problem}; remove or change the setting `subnet`, then run `hostd down` and `hostd up`"
     try:
-        replacement = choose(subnet_file, in_use)
+        replacement = choose_subnet(subnet_file, in_use)
     except Unavailable as error:
         return f"{problem}, and {error.message}; {error.hint}"
     return f"{problem}; run `hostd down` and `hostd up` to move to {replacement} (jobs restart, volumes are preserved)"
@@ -69,7 +69,12 @@ async def networks_in_use(links: Links, bridge: str, members: Iterable[IPv4Addre
 
 def _name_servers() -> set[str]:
     """Return this host's name servers, including the upstream servers of systemd-resolved."""
-    return {address for path in _RESOLV_CONF if path.exists() for address in _NAME_SERVER.findall(path.read_text())}
+    return {
+        address
+        for path in _RESOLV_CONF_PATHS
+        if path.exists()
+        for address in _NAME_SERVER_PATTERN.findall(path.read_text())
+    }
 
 
 def find_conflict(subnet: IPv4Network, in_use: Mapping[IPv4Network, str]) -> str:
@@ -77,7 +82,7 @@ def find_conflict(subnet: IPv4Network, in_use: Mapping[IPv4Network, str]) -> str
     return next((f"{network}, {label}" for network, label in in_use.items() if network.overlaps(subnet)), "")
 
 
-def choose(subnet_file: Path, in_use: Mapping[IPv4Network, str]) -> IPv4Network:
+def choose_subnet(subnet_file: Path, in_use: Mapping[IPv4Network, str]) -> IPv4Network:
     """Return the saved subnet if it is still free. Otherwise choose a new one and save it.
 
     Raises:

@@ -1,7 +1,8 @@
 """Compile the seccomp profile of containers-common to BPF, and cache the result.
 
 libseccomp needs about 80 ms per filter, so each filter is stored in a file that is named after a hash of its inputs:
-the profile, the capabilities, the machine and the kernel release. `seccomp_overrides` adds restrictions to the profile.
+the profile, the capabilities, the CPU architecture and the kernel release.
+`seccomp_overrides` adds restrictions to the profile.
 
 A profile with an unknown field or action is rejected, because ignoring a rule could weaken the filter. Only syscall
 names that libseccomp does not know are skipped, as podman does. Those syscalls get the profile's default action.
@@ -22,7 +23,7 @@ from typing import Any
 import msgspec
 
 from discovery.wire.errors import Invalid, ServiceError, Unavailable, error_from_response
-from hostd.runtime.security.seccomp_overrides import FILTER_PREFIX, OVERRIDES
+from hostd.runtime.security.seccomp_overrides import FILTER_PREFIX, OVERRIDE_RULES
 from rootfs.files import write_durably
 
 PROFILE_PATH = Path("/usr/share/containers/seccomp.json")
@@ -94,26 +95,26 @@ class SeccompCache:
 
     def _compile_if_missing(self, capabilities: frozenset[str]) -> Path:
         try:
-            raw = self._profile.read_bytes()
+            profile_json = self._profile.read_bytes()
         except FileNotFoundError as error:
             raise Unavailable(
                 f"no seccomp profile at {self._profile}",
                 hint="install golang-github-containers-common",
             ) from error
-        machine = os.uname()
-        inputs = (_CACHE_VERSION, machine.machine, machine.release, " ".join(sorted(capabilities)))
-        name = hashlib.sha256(raw + "\n".join(inputs).encode()).hexdigest()
+        uname = os.uname()
+        inputs = (_CACHE_VERSION, uname.machine, uname.release, " ".join(sorted(capabilities)))
+        name = hashlib.sha256(profile_json + "\n".join(inputs).encode()).hexdigest()
         path = self._directory / f"{name}.bpf"
         if not path.exists():
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_durably(path, _compile_in_subprocess(raw, capabilities))
+            write_durably(path, _compile_in_subprocess(profile_json, capabilities))
         return path
 
 
-def _compile_in_subprocess(raw: bytes, capabilities: Iterable[str]) -> bytes:
+def _compile_in_subprocess(profile_json: bytes, capabilities: Iterable[str]) -> bytes:
     """Compile the profile in a subprocess. Loading libseccomp here would add 1.4 MiB to the daemon."""
     command = [sys.executable, "-P", "-m", "hostd.runtime.security.seccomp", *sorted(capabilities)]
-    result = subprocess.run(command, input=raw, capture_output=True, check=False)
+    result = subprocess.run(command, input=profile_json, capture_output=True, check=False)
     if result.returncode:
         raise error_from_response(500, result.stdout or result.stderr[-200:], "compiling the seccomp profile")
     return result.stdout
@@ -129,15 +130,15 @@ def main(capabilities: Sequence[str]) -> int:
     return 0
 
 
-def compile_profile(raw: bytes, capabilities: Iterable[str]) -> bytes:
-    """Compile a JSON profile to an array of `struct sock_filter` for this machine and these capabilities.
+def compile_profile(profile_json: bytes, capabilities: Iterable[str]) -> bytes:
+    """Compile a JSON profile to an array of `struct sock_filter` for this architecture and these capabilities.
 
     Raises:
         Invalid: The profile is malformed or uses an unsupported feature.
         Unavailable: libseccomp is not installed.
     """
     try:
-        profile = msgspec.json.decode(raw, type=_Profile)
+        profile = msgspec.json.decode(profile_json, type=_Profile)
     except msgspec.MsgspecError as error:
         raise Invalid(f"cannot parse the seccomp profile: {error}") from error
     try:
@@ -145,23 +146,23 @@ def compile_profile(raw: bytes, capabilities: Iterable[str]) -> bytes:
     except (ImportError, RuntimeError) as error:
         raise Unavailable(f"seccomp: {error}", hint="install libseccomp2") from error
     machine = os.uname().machine
-    default = _action(pyseccomp, profile.default_action, profile.default_errno_ret)
-    program = pyseccomp.SyscallFilter(defaction=default)
+    default_action = _action(pyseccomp, profile.default_action, profile.default_errno_ret)
+    program = pyseccomp.SyscallFilter(defaction=default_action)
     program.set_attr(pyseccomp.Attr.CTL_OPTIMIZE, 2)  # a binary tree halves the load time and the run time
     for architecture in _sub_architectures(profile, machine):
         program.add_arch(_constant(pyseccomp.Arch, architecture.removeprefix("SCMP_ARCH_")))
     granted_caps = {f"CAP_{name}" for name in capabilities}
     for rule in _with_overrides(profile.syscalls):
         action = _action(pyseccomp, rule.action, rule.errno_ret)
-        if action != default and _applies(rule, granted_caps, machine):
+        if action != default_action and _rule_applies(rule, granted_caps, machine):
             _add_rule(pyseccomp, program, action, rule)
     prefix = b"".join(struct.pack("=HBBI", *instruction) for instruction in FILTER_PREFIX.get(machine, ()))
-    return prefix + _export(program)
+    return prefix + _export_bpf(program)
 
 
 def _with_overrides(rules: Sequence[_Rule]) -> list[_Rule]:
     """Replace the profile's rules with the overrides, for each syscall that both sets of rules name."""
-    overrides = msgspec.convert(OVERRIDES, tuple[_Rule, ...])
+    overrides = msgspec.convert(OVERRIDE_RULES, tuple[_Rule, ...])
     overridden = {name for rule in overrides for name in rule.names}
     in_profile = {name for rule in rules for name in rule.names}
     return [
@@ -177,7 +178,7 @@ def _sub_architectures(profile: _Profile, machine: str) -> tuple[str, ...]:
     return next((entry.sub_architectures or () for entry in profile.arch_map if entry.architecture == native), ())
 
 
-def _applies(rule: _Rule, granted_caps: set[str], machine: str) -> bool:
+def _rule_applies(rule: _Rule, granted_caps: set[str], machine: str) -> bool:
     """Evaluate a rule's `includes` and `excludes` the way containers/common does."""
     architecture = _GO_ARCH_NAMES[machine]
     includes, excludes = rule.includes, rule.excludes
@@ -248,7 +249,7 @@ def _constant(namespace: Any, name: str) -> int:
     return value
 
 
-def _export(program: Any) -> bytes:
+def _export_bpf(program: Any) -> bytes:
     with os.fdopen(os.memfd_create("seccomp", os.MFD_CLOEXEC), "rb") as file:
         program.export_bpf(file)
         file.seek(0)

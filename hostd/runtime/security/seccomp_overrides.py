@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from typing import Any
 
-_ADMIN = {"caps": ["CAP_SYS_ADMIN"]}
+_HAS_SYS_ADMIN = {"caps": ["CAP_SYS_ADMIN"]}
 BIND_MOUNTS = "BIND_MOUNTS"
 """A pseudo-capability that replaces SYS_ADMIN in the filter of a job with `JobSpec.can_bind_mount`."""
-_BIND_MOUNTS = {"caps": [f"CAP_{BIND_MOUNTS}"]}
+_HAS_BIND_MOUNTS = {"caps": [f"CAP_{BIND_MOUNTS}"]}
 _ADMIN_SYSCALLS = [
     "unshare",
     "setns",
@@ -36,9 +36,9 @@ _ADMIN_SYSCALLS = [
 _NAMESPACE_FLAGS = (1 << 17, *(1 << bit for bit in range(25, 31)))  # CLONE_NEWNS, and CLONE_NEWCGROUP to CLONE_NEWNET
 _ALL_NAMESPACE_FLAGS = sum(_NAMESPACE_FLAGS)
 _NEWNS_OR_NEWUTS = 1 << 17 | 1 << 26
-_REMOUNT, _BIND, _PROPAGATIONS = 1 << 5, 1 << 12, tuple(1 << bit for bit in range(17, 21))
-_PROPAGATION_ONLY_MASK = 0xFFFF0000 | _REMOUNT | _BIND
-"""Covers the upper 16 bits: if they hold the legacy magic number 0xC0ED, the kernel drops them and creates a mount."""
+_MS_REMOUNT, _MS_BIND, _PROPAGATION_FLAGS = 1 << 5, 1 << 12, tuple(1 << bit for bit in range(17, 21))
+_PROPAGATION_ONLY_MASK = 0xFFFF0000 | _MS_REMOUNT | _MS_BIND
+"""Covers the upper 16 bits. If they hold the legacy magic number 0xC0ED, the kernel drops them and creates a mount."""
 _EPERM, _ENOSYS, _EAFNOSUPPORT = 1, 38, 97
 _INT_MASK = 0xFFFFFFFF
 """The address family is an int. The kernel ignores the upper half of the register, so comparisons must ignore it."""
@@ -53,13 +53,13 @@ _FAMILY_RANGES = (
 """(mask, value) pairs that match the families 0 to 47 except AF_VSOCK, which bypasses network namespaces."""
 
 
-def _masked(index: int, mask: int, value: int) -> dict[str, Any]:
+def _masked_equal(index: int, mask: int, value: int) -> dict[str, Any]:
     return {"index": index, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": value}
 
 
-_NOT_AUDIT = {"index": 2, "op": "SCMP_CMP_NE", "value": 9}
-_AUDIT = [{"index": 0, "op": "SCMP_CMP_EQ", "value": 16}, {"index": 2, "op": "SCMP_CMP_EQ", "value": 9}]
-_MAY_AUDIT = {"caps": ["CAP_AUDIT_WRITE"]}
+_IS_NOT_AUDIT_SOCKET = {"index": 2, "op": "SCMP_CMP_NE", "value": 9}
+_IS_AUDIT_SOCKET = [{"index": 0, "op": "SCMP_CMP_EQ", "value": 16}, {"index": 2, "op": "SCMP_CMP_EQ", "value": 9}]
+_HAS_AUDIT_WRITE = {"caps": ["CAP_AUDIT_WRITE"]}
 
 
 def _allow(*names: str, **fields: Any) -> dict[str, Any]:
@@ -70,32 +70,35 @@ def _deny(*names: str, errno: int = _EPERM, **fields: Any) -> dict[str, Any]:
     return {"names": list(names), "action": "SCMP_ACT_ERRNO", "errnoRet": errno, **fields}
 
 
-OVERRIDES: list[dict[str, Any]] = [
-    _allow(*_ADMIN_SYSCALLS, "clone", "clone3", includes=_ADMIN),
-    _deny(*_ADMIN_SYSCALLS, excludes={"caps": [*_ADMIN["caps"], *_BIND_MOUNTS["caps"]]}),
+OVERRIDE_RULES: list[dict[str, Any]] = [
+    _allow(*_ADMIN_SYSCALLS, "clone", "clone3", includes=_HAS_SYS_ADMIN),
+    _deny(*_ADMIN_SYSCALLS, excludes={"caps": [*_HAS_SYS_ADMIN["caps"], *_HAS_BIND_MOUNTS["caps"]]}),
     # Image builds may create bind mounts but not mount file systems. The remaining mount syscalls fail with ENOSYS (the
     # profile's default), so that mount(8) falls back to the allowed ones.
-    _allow("umount2", "pivot_root", includes=_BIND_MOUNTS),
-    _allow("unshare", args=[_masked(0, _INT_MASK & ~_NEWNS_OR_NEWUTS, 0)], includes=_BIND_MOUNTS),
-    _allow("mount", args=[_masked(3, _BIND, _BIND)], includes=_BIND_MOUNTS),
+    _allow("umount2", "pivot_root", includes=_HAS_BIND_MOUNTS),
+    _allow("unshare", args=[_masked_equal(0, _INT_MASK & ~_NEWNS_OR_NEWUTS, 0)], includes=_HAS_BIND_MOUNTS),
+    _allow("mount", args=[_masked_equal(3, _MS_BIND, _MS_BIND)], includes=_HAS_BIND_MOUNTS),
     *(
-        _allow("mount", args=[_masked(3, _PROPAGATION_ONLY_MASK, flag)], includes=_BIND_MOUNTS)
-        for flag in _PROPAGATIONS
+        _allow("mount", args=[_masked_equal(3, _PROPAGATION_ONLY_MASK, flag)], includes=_HAS_BIND_MOUNTS)
+        for flag in _PROPAGATION_FLAGS
     ),
     # clone3 passes its flags in memory, which a filter cannot read. ENOSYS makes libc fall back to clone.
-    _allow("clone", args=[_masked(0, _ALL_NAMESPACE_FLAGS, 0)], excludes=_ADMIN),
-    *(_deny("clone", args=[_masked(0, flag, flag)], excludes=_ADMIN) for flag in _NAMESPACE_FLAGS),
-    _deny("clone3", errno=_ENOSYS, excludes=_ADMIN),
+    _allow("clone", args=[_masked_equal(0, _ALL_NAMESPACE_FLAGS, 0)], excludes=_HAS_SYS_ADMIN),
+    *(_deny("clone", args=[_masked_equal(0, flag, flag)], excludes=_HAS_SYS_ADMIN) for flag in _NAMESPACE_FLAGS),
+    _deny("clone3", errno=_ENOSYS, excludes=_HAS_SYS_ADMIN),
     # Keyrings are isolated only by user namespaces, so one job could see another job's keys.
     _deny("keyctl", "add_key", "request_key"),
     _allow("syslog", includes={"caps": ["CAP_SYSLOG"]}),
     _deny("syslog", excludes={"caps": ["CAP_SYSLOG"]}),
     _allow("reboot", includes={"caps": ["CAP_SYS_BOOT"]}),
     _deny("reboot", excludes={"caps": ["CAP_SYS_BOOT"]}),
-    *(_allow("socket", args=[_masked(0, *pair)], includes=_MAY_AUDIT) for pair in _FAMILY_RANGES),
-    *(_allow("socket", args=[_masked(0, *pair), _NOT_AUDIT], excludes=_MAY_AUDIT) for pair in _FAMILY_RANGES),
-    _deny("socket", errno=22, args=_AUDIT, excludes=_MAY_AUDIT),
-    _deny("socket", errno=_EAFNOSUPPORT, args=[_masked(0, _INT_MASK, _AF_VSOCK)]),
+    *(_allow("socket", args=[_masked_equal(0, *pair)], includes=_HAS_AUDIT_WRITE) for pair in _FAMILY_RANGES),
+    *(
+        _allow("socket", args=[_masked_equal(0, *pair), _IS_NOT_AUDIT_SOCKET], excludes=_HAS_AUDIT_WRITE)
+        for pair in _FAMILY_RANGES
+    ),
+    _deny("socket", errno=22, args=_IS_AUDIT_SOCKET, excludes=_HAS_AUDIT_WRITE),
+    _deny("socket", errno=_EAFNOSUPPORT, args=[_masked_equal(0, _INT_MASK, _AF_VSOCK)]),
 ]
 
 # libseccomp cannot express this rule: allowing socket also allows i386's socketcall, which passes the address family in
@@ -109,4 +112,7 @@ FILTER_PREFIX = {
         (0x06, 0, 0, 0x00050000 | _ENOSYS),  # return ENOSYS
     )
 }
-"""Classic BPF instructions that precede libseccomp's output, by machine. BPF jumps are relative, so this is safe."""
+"""Classic BPF instructions that precede libseccomp's output, by architecture.
+
+Prepending them is safe because BPF jumps are relative.
+"""

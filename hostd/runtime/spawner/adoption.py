@@ -2,9 +2,9 @@
 
 A job is identified by the process in its cgroup that is PID 1 of a nested PID namespace.
 
-A straggler is a child that has not reached execve. It still has the spawner's command line, or the placeholder
-executable that the zygote gave it. Stragglers are killed before a new spawner starts, so any process that remains in a
-job's cgroup belongs to the job. A process that cannot be identified with certainty is not reported.
+A pre-exec child is one that has not reached execve. It still has the spawner's command line, or the placeholder
+executable that the zygote gave it. These children are killed before a new spawner starts, so any process that remains
+in a job's cgroup belongs to the job. A process that cannot be identified with certainty is not reported.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from hostd.runtime.spawner import exit_status
 from netns.syscalls import closing
 
 KILL_TIMEOUT_S = 2.0
-_PROC = Path("/proc")
+_PROC_DIR = Path("/proc")
 _STREAM_FDS = {"stdin": (0, os.O_WRONLY), "stdout": (1, os.O_RDONLY), "stderr": (2, os.O_RDONLY)}
 
 
@@ -46,7 +46,7 @@ def open_handle(pid: int) -> PidHandle | None:
 def find_job(pids: Iterable[int]) -> PidHandle | None:
     """Return the init process of a job's PID namespace, given the PIDs in the job's cgroup."""
     for pid in sorted(pids, key=lambda pid: len(_namespace_pids(pid))):  # the outermost namespace first
-        if handle := _open_if(pid, lambda pid: _namespace_pids(pid)[1:][-1:] == [1]):
+        if handle := _open_handle_if(pid, lambda pid: _namespace_pids(pid)[1:][-1:] == [1]):
             return handle
     return None
 
@@ -69,7 +69,7 @@ def find_command(args: Sequence[str], *, any_executable: bool = False) -> PidHan
         return line.startswith(prefix) and _runs_as_current_user(pid) and len(_namespace_pids(pid)) == 1
 
     for pid in _all_pids():
-        if handle := _open_if(pid, matches):
+        if handle := _open_handle_if(pid, matches):
             return handle
     return None
 
@@ -89,16 +89,16 @@ def open_streams(pid: int, names: Iterable[str]) -> dict[str, int]:
     return streams
 
 
-def kill_stragglers(run_dir: Path) -> None:
+def kill_pre_exec_processes(run_dir: Path) -> None:
     """Kill this node's spawner and its children that have not reached execve, and wait for them to exit."""
     suffix = b"\0--run-dir\0%b\0" % os.fsencode(run_dir)
     executable = f"/memfd:hostd-child:{str(run_dir)[:200]} (deleted)"
 
-    def is_straggler(pid: int) -> bool:
+    def is_pre_exec(pid: int) -> bool:
         line = _command_line(pid)
         return (b"/spawner/daemon.py\0" in line and line.endswith(suffix)) or _executable(pid) == executable
 
-    candidates = [_open_if(pid, is_straggler) for pid in _all_pids()]
+    candidates = [_open_handle_if(pid, is_pre_exec) for pid in _all_pids()]
     handles = [handle for handle in candidates if handle is not None]
     for handle in handles:  # Signal all of them first, so that they exit in parallel.
         with contextlib.suppress(ProcessLookupError):
@@ -115,7 +115,7 @@ def kill(handle: PidHandle) -> None:
     os.close(handle.pidfd)
 
 
-def _open_if(pid: int, matches: Callable[[int], bool]) -> PidHandle | None:
+def _open_handle_if(pid: int, matches: Callable[[int], bool]) -> PidHandle | None:
     """Open a handle to a process if it matches. The check is repeated after opening because PIDs are reused."""
     if not matches(pid):  # Avoid opening a pidfd for every process.
         return None
@@ -129,19 +129,19 @@ def _open_if(pid: int, matches: Callable[[int], bool]) -> PidHandle | None:
 
 
 def _all_pids() -> Iterator[int]:
-    yield from (int(entry.name) for entry in _PROC.iterdir() if entry.name.isdigit())
+    yield from (int(entry.name) for entry in _PROC_DIR.iterdir() if entry.name.isdigit())
 
 
 def _command_line(pid: int) -> bytes:
     try:
-        return (_PROC / str(pid) / "cmdline").read_bytes()
+        return (_PROC_DIR / str(pid) / "cmdline").read_bytes()
     except OSError:
         return b""
 
 
 def _executable(pid: int) -> str:
     try:
-        return str((_PROC / str(pid) / "exe").readlink())
+        return str((_PROC_DIR / str(pid) / "exe").readlink())
     except OSError:
         return ""
 
@@ -158,7 +158,7 @@ def _namespace_pids(pid: int) -> list[int]:
 def _status_field(pid: int, name: str) -> list[int]:
     """Return the integers in one field of /proc/PID/status, or an empty list if the process does not exist."""
     try:
-        for line in (_PROC / str(pid) / "status").read_text().splitlines():
+        for line in (_PROC_DIR / str(pid) / "status").read_text().splitlines():
             if line.startswith(f"{name}:"):
                 return [int(word) for word in line.split()[1:]]
     except OSError:

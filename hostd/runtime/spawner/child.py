@@ -18,10 +18,10 @@ still belong to the job's root user. The child therefore sets its file system ID
 keeps its capabilities with SECBIT_NO_SETUID_FIXUP, which entering the user namespace resets. This also lets overlayfs
 create its work directory through an idmapped mount, in which the host's UID 0 does not exist.
 
-The channel is a SEQPACKET socket to the spawner. The child sends PTY with the terminal's master fd. It sends READY when
-it pauses before execve, and then reads one byte, or exits on end of file. The socket is close-on-exec, so end of file
-tells the spawner that the command is running or that the child died. In the second case the syscall program records
-which call failed.
+The channel is a SEQPACKET socket to the spawner. The child sends PTY_MESSAGE with the terminal's master fd. It sends
+READY_MESSAGE when it pauses before execve. It then reads one byte, or exits on end of file. The socket is
+close-on-exec, so end of file on the spawner's end means that the command is running or that the child died. In the
+second case the syscall program records which call failed.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from netns import syscalls
 from netns.errors import KernelError
 
 INIT_PATH = "/dev/.hostd-init"
-PTY, READY = b"pty", b"ready"
+PTY_MESSAGE, READY_MESSAGE = b"pty", b"ready"
 
 _NAMESPACES = {
     "mount": syscalls.CLONE_NEWNS,
@@ -61,23 +61,23 @@ _PATH_MAX_BYTES = 4096
 _F_OK, _X_OK = os.F_OK, os.X_OK
 _CAPABILITY_VERSION_3 = 0x20080522
 _LOW_32_BITS = 0xFFFFFFFF
-NETWORK_SETTINGS = (
+NETWORK_SYSCTLS = (
     ("/proc/sys/net/ipv4/ip_unprivileged_port_start", b"0"),
     ("/proc/sys/net/ipv4/ping_group_range", b"0 2147483647"),
     ("/proc/sys/net/ipv4/tcp_retries2", b"6"),
 )
 """Sysctls for a new network namespace, which the job's root user cannot change.
 
-Any user may bind low ports and ping. A connection to an unreachable machine times out after 25 s, because the kernel's
+Any user may bind low ports and ping. A connection to an unreachable peer times out after 25 s, because the kernel's
 default of 15 minutes is longer than any request or query waits.
 """
 
 
 class ChildFds(NamedTuple):
-    """The fds that a child inherits; -1 means none.
+    """The fds that a child inherits. -1 means none.
 
     `channel` is its socket to the spawner. `netns` and `userns` are namespaces to enter. `job` is the pidfd of a
-    process whose namespaces it joins; to join that process's user namespace too, pass the same pidfd as `userns`. The
+    process whose namespaces it joins. To join that process's user namespace too, pass the same pidfd as `userns`. The
     child appends one byte to `record` just before execve, which proves that the job started even if the spawner dies.
     """
 
@@ -195,7 +195,7 @@ def _emit_all(
     program.step = "exec"
     _find_command(program, request, execute)
     if request["starts_paused"]:  # End of file means that the spawner died and cannot resume this child.
-        call("sendto", fds.channel, READY, len(READY), socket.MSG_NOSIGNAL, 0, 0)
+        call("sendto", fds.channel, READY_MESSAGE, len(READY_MESSAGE), socket.MSG_NOSIGNAL, 0, 0)
         call("recvfrom", fds.channel, program.allocate(bytes(8)), 1, 0, 0, 0, zero=spawner_died)
     _exit_if_spawner_died(program, fds.channel, spawner_died)
     if fds.record >= 0:
@@ -274,7 +274,7 @@ def _enter_namespaces(program: SyscallProgram, request: Mapping[str, Any], netns
     if netns >= 0:
         program.call("setns", netns, syscalls.CLONE_NEWNET)
     elif flags & syscalls.CLONE_NEWNET:
-        for path, data in NETWORK_SETTINGS:
+        for path, data in NETWORK_SYSCTLS:
             _write(program, path, data)
         _bring_up_loopback(program)
     if flags & syscalls.CLONE_NEWNS:
@@ -306,7 +306,7 @@ def _set_up_terminal(program: SyscallProgram, request: Mapping[str, Any], channe
     call("ioctl", 0, _TIOCGPTPEER, flags, store=program.next_argument(0))
     call("dup3", -1, 1, 0)
     control = struct.pack("QiiiI", 20, socket.SOL_SOCKET, socket.SCM_RIGHTS, 0, 0)
-    vector = program.pack_words(program.intern(PTY), len(PTY))
+    vector = program.pack_words(program.intern(PTY_MESSAGE), len(PTY_MESSAGE))
     message = program.pack_words(0, 0, program.intern(vector), 1, program.intern(control), len(control), 0)
     call("sendmsg", channel, message, socket.MSG_NOSIGNAL)
     call("dup3", 1, 0, 0)
@@ -341,8 +341,8 @@ def _check_cwd_inside_root(program: SyscallProgram, path: str) -> None:
 def _set_rlimit(program: SyscallProgram, name: str, value: int) -> None:
     """Set the soft and hard limit, capped at the spawner's hard limit because it may lack CAP_SYS_RESOURCE."""
     number = getattr(resource, "RLIMIT_" + name)
-    hard = resource.getrlimit(number)[1]
-    limit = value if hard == resource.RLIM_INFINITY else min(value, hard)
+    hard_limit = resource.getrlimit(number)[1]
+    limit = value if hard_limit == resource.RLIM_INFINITY else min(value, hard_limit)
     program.call("prlimit64", 0, number, program.pack_words(limit, limit), 0, target=name)
 
 
@@ -350,16 +350,16 @@ def _drop_privileges(program: SyscallProgram, request: Mapping[str, Any], userns
     """Enter the user namespace, drop capabilities permanently, switch user, and set no_new_privs if requested."""
     call = program.call
     uid, gid, names = request["uid"], request["gid"], request["capabilities"]
-    available = context.bounding_set
+    available_mask = context.bounding_set
     if userns >= 0:
         call("setns", userns, syscalls.CLONE_NEWUSER)
-        available = context.known_capabilities  # Entering a user namespace grants all capabilities in it.
+        available_mask = context.known_capabilities  # Entering a user namespace grants all capabilities in it.
         if request["mounts"] is not None and names is not None and "SYS_ADMIN" in names:
             # Give the job mount and UTS namespaces that it owns. The copied mounts are locked, so it cannot unmount
             # them.
             call("unshare", syscalls.CLONE_NEWNS | syscalls.CLONE_NEWUTS)
-    keep_mask = available if names is None else syscalls.capability_mask(names) & available
-    program.add_fragment(_capability_drop_fragment(available & ~keep_mask, program.step))
+    keep_mask = available_mask if names is None else syscalls.capability_mask(names) & available_mask
+    program.add_fragment(_capability_drop_fragment(available_mask & ~keep_mask, program.step))
     groups = (gid, *request["groups"])
     call("setgroups", len(groups), struct.pack(f"{len(groups)}I", *groups))
     call("setresgid", gid, gid, gid)

@@ -45,7 +45,7 @@ class TrackedProcess:
         self.status: int | None = None
         self.failure: dict[str, Any] | None = None
         self.program: tuple[int, list[ErrorContext]] | None = None  # Set until execve or death.
-        self.is_spawn_answered = False  # The spawn request has been answered.
+        self.is_spawn_answered = False
         self.requester: Requester | None = None
         self.take_waiters: list[Requester] = []
         self.kill_waiters: list[Requester] = []
@@ -86,7 +86,7 @@ class TrackedProcess:
                 signal.pidfd_send_signal(self.pidfd, number)
 
 
-def make_streams(
+def open_child_streams(
     request: dict[str, Any], pipes: list[int], parent_fds: dict[str, int], child_fds: dict[str, int]
 ) -> None:
     """Open a child's standard streams and launch record, adding the fds to `parent_fds` and `child_fds`.
@@ -102,13 +102,13 @@ def make_streams(
         child_fds["stdout"] = child_fds["stderr"] = os.open(request["log_path"], flags, 0o640)
     else:
         for name in ("stdout", "stderr"):
-            parent_fds[name] = pipes.pop(0) if pipes else make_pipe()
+            parent_fds[name] = pipes.pop(0) if pipes else create_output_pipe()
             child_fds[name] = _open_job_end(parent_fds[name])
     if request["has_stdin"]:
         child_fds["stdin"], parent_fds["stdin"] = os.pipe()
 
 
-def make_pipe() -> int:
+def create_output_pipe() -> int:
     """Return the read end of a new pipe for a job's output."""
     read_fd, write_fd = os.pipe()
     os.close(write_fd)
@@ -125,29 +125,29 @@ def _open_job_end(read_fd: int) -> int:
     return os.open(f"/proc/self/fd/{read_fd}", os.O_RDWR | os.O_CLOEXEC)
 
 
-def make_userns(base: int) -> int:
-    """Create a user namespace that maps IDs from 0 to the host's IDs from `base`, and return its fd.
+def create_userns(uid_base: int) -> int:
+    """Create a user namespace that maps IDs from 0 to the host's IDs from `uid_base`, and return its fd.
 
     The kernel charges inotify instances, namespaces and pending signals to the namespace's owner, which is the
-    effective UID of its creator. The owner is therefore `base`, so that a job cannot use up the quota of the host's
+    effective UID of its creator. The owner is therefore `uid_base`, so that a job cannot use up the quota of the host's
     root or of another job. Source: namespaces(7), "The /proc/sys/user directory". Raises `KernelError`.
     """
 
     def create() -> None:
         # Keep the capabilities: some distributions deny user namespaces to unprivileged processes.
         syscalls.prctl(syscalls.PR_SET_SECUREBITS, syscalls.SECBIT_NO_SETUID_FIXUP)
-        os.setegid(base)
-        os.seteuid(base)
+        os.setegid(uid_base)
+        os.seteuid(uid_base)
         syscalls.unshare(syscalls.CLONE_NEWUSER)
 
     with _helper_process(create) as pid:
         for kind in ("uid_map", "gid_map"):
             with open(f"/proc/{pid}/{kind}", "w") as file:
-                file.write(f"0 {base} {USERNS_ID_COUNT}")
+                file.write(f"0 {uid_base} {USERNS_ID_COUNT}")
         return os.open(f"/proc/{pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
 
 
-def make_owned_netns(userns: int) -> int:
+def create_owned_netns(userns: int) -> int:
     """Create a network namespace owned by a user namespace, and return its fd.
 
     This needs a helper process, because the creator must be inside the user namespace and cannot leave it again.

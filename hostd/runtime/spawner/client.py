@@ -3,8 +3,8 @@
 The spawner is the parent of every job and outlives hostd. `hostd.runtime.spawner.daemon` describes its protocol.
 
 Jobs also outlive the spawner. When it dies, `Spawner.exits` raises, and `Spawner.reopen` starts a new one and registers
-every running process with it. Idempotent calls wait for the new spawner; others, such as `spawn` and `create_netns`,
-fail.
+every running process with it. Idempotent calls wait for the new spawner. Other calls, such as `spawn` and
+`create_netns`, fail.
 
 A call raises `DeadlineExceeded` if no reply arrives in time and `SpawnerUnavailable` if the spawner has died. A child
 that fails before execve raises `LaunchFailed` with the step, errno and target. An unknown exit status is None.
@@ -31,15 +31,15 @@ from hostd.errors import JobExists, JobNotFound, LaunchFailed, SpawnerUnavailabl
 from hostd.runtime.spawner import adoption
 from hostd.runtime.spawner.adoption import PidHandle
 from hostd.runtime.spawner.connect import START_TIMEOUT_S, connect_or_start, connect_to
-from hostd.runtime.spawner.connection import PROTOCOL, SpawnerConnection, close_fds
+from hostd.runtime.spawner.connection import PROTOCOL_VERSION, SpawnerConnection, close_fds
 from hostd.runtime.spawner.messages import (
     AdoptionInfo,
-    Child,
     ExecRequest,
-    Exited,
-    Listing,
     Netns,
-    Spawned,
+    ProcessEntry,
+    ProcessExit,
+    SpawnedProcess,
+    SpawnerListing,
     SpawnRequest,
 )
 
@@ -51,7 +51,7 @@ class _ProcessRef(NamedTuple):
     job_id: str = ""
 
 
-_HINTS = {
+_LAUNCH_FAILURE_HINTS = {
     "working_dir": "use a directory inside the job; links such as /proc/self/fd/7 are not followed",
     "mount_setattr": "jobs use idmapped mounts, so `state_dir` and all mount sources must be on ext4, xfs or btrfs",
 }
@@ -67,9 +67,9 @@ class Spawner:
         """Wrap a connected socket. Most callers should use `open`."""
         self._loop = asyncio.get_running_loop()
         self._request_numbers = itertools.count(1)
-        self._calls: dict[int, asyncio.Future[dict[str, Any]]] = {}
-        self._tracked: dict[str, _ProcessRef] = {}
-        self._watchers: set[asyncio.Queue[Exited | None]] = set()
+        self._pending_calls: dict[int, asyncio.Future[dict[str, Any]]] = {}
+        self._tracked_processes: dict[str, _ProcessRef] = {}
+        self._watchers: set[asyncio.Queue[ProcessExit | None]] = set()
         self._exited_ids: set[str] = set()
         self._is_closed = False
         self.pid = 0
@@ -88,7 +88,7 @@ class Spawner:
     ) -> Spawner:
         """Connect to the spawner of `run_dir`. If none is running and `may_start` is set, start one.
 
-        With `may_start`, a spawner is replaced if it speaks another protocol version or if `is_outdated(pid)` is true.
+        With `may_start`, a spawner is replaced if it uses another protocol version or if `is_outdated(pid)` is true.
         The new spawner adopts its processes. Raises `SpawnerUnavailable` if there is no usable spawner.
         """
 
@@ -99,12 +99,13 @@ class Spawner:
         self._run_dir, self._reconnect = run_dir, connect
         try:
             protocol = await self._handshake()
-            if may_start and (protocol != PROTOCOL or is_outdated(self.pid)):
+            if may_start and (protocol != PROTOCOL_VERSION or is_outdated(self.pid)):
                 await self._replace()
                 protocol = await self._handshake()
-            if protocol != PROTOCOL:
+            if protocol != PROTOCOL_VERSION:
                 raise SpawnerUnavailable(
-                    f"the spawner (PID {self.pid}) uses protocol {protocol}, but this hostd needs protocol {PROTOCOL}",
+                    f"the spawner (PID {self.pid}) uses protocol {protocol}, "
+                    f"but this hostd needs protocol {PROTOCOL_VERSION}",
                     hint="stop the node's jobs and restart it: hostd down; hostd up",
                 )
         except BaseException:
@@ -117,7 +118,7 @@ class Spawner:
         for is_last_attempt in (False, False, True):
             try:
                 hello = await self._request(
-                    "hello", timeout_s=START_TIMEOUT_S, skip_reopen_wait=True, protocol=PROTOCOL
+                    "hello", timeout_s=START_TIMEOUT_S, skip_reopen_wait=True, protocol=PROTOCOL_VERSION
                 )
             except SpawnerUnavailable:
                 if is_last_attempt or self._reconnect is None:
@@ -141,7 +142,7 @@ class Spawner:
                 children_with_fds.append((child, fds))
             os.kill(self.pid, signal.SIGKILL)
             self._disconnect()
-            adoption.kill_stragglers(self._run_dir)
+            adoption.kill_pre_exec_processes(self._run_dir)
             self._attach(await self._reconnect())
             await self._handshake()
             for child, fds in children_with_fds:
@@ -151,16 +152,18 @@ class Spawner:
         """Connect to a new spawner after the old one died, register all tracked processes, and resume waiting calls.
 
         A process is dropped if `adoption_info` returns None for it. Raises `SpawnerUnavailable` if no spawner could be
-        started; the call may then be retried.
+        started. The call is then safe to retry.
         """
         assert self._reconnect is not None
         self._attach(await self._reconnect())
         try:
-            if (protocol := await self._handshake()) != PROTOCOL:
+            if (protocol := await self._handshake()) != PROTOCOL_VERSION:
                 raise SpawnerUnavailable(f"another process started a spawner with protocol {protocol}")
             known_ids = {child.id for child in (await self.listing(skip_reopen_wait=True)).children}
             for job_id in [
-                job_id for job_id in self._tracked if job_id not in known_ids and job_id not in self._exited_ids
+                job_id
+                for job_id in self._tracked_processes
+                if job_id not in known_ids and job_id not in self._exited_ids
             ]:
                 if (info := adoption_info(job_id)) is None:
                     self._untrack(job_id)
@@ -172,8 +175,8 @@ class Spawner:
         self._is_available.set()
 
     async def _adopt_tracked(self, job_id: str, info: AdoptionInfo) -> None:
-        handle, parent_job_id = self._tracked[job_id]
-        child = Child(
+        handle, parent_job_id = self._tracked_processes[job_id]
+        child = ProcessEntry(
             id=job_id,
             pid=0 if handle is None else handle.pid,
             state="exited" if handle is None else "running",
@@ -185,27 +188,28 @@ class Spawner:
         )
         await self._send_adopt(child, info.streams if handle is None else {"pidfd": handle.pidfd, **info.streams})
 
-    async def _send_adopt(self, child: Child, fds: Mapping[str, int]) -> None:
+    async def _send_adopt(self, child: ProcessEntry, fds: Mapping[str, int]) -> None:
         """Send an `adopt` request. For a running process, `fds` includes its pidfd."""
         process = msgspec.structs.asdict(child) | {"streams": tuple(fds)}
         await self._request("adopt", fds=list(fds.values()), skip_reopen_wait=True, process=process)
 
     async def adopt(self, handle: PidHandle | None, job_id: str, info: AdoptionInfo) -> None:
-        """Register a process that an earlier spawner started. Takes ownership of `handle`; None means it has exited.
+        """Register a process that an earlier spawner started.
 
-        Raises `JobExists` if the spawner already has a process with this ID.
+        Takes ownership of `handle`, which is None if the process has exited. Raises `JobExists` if the spawner already
+        has a process with this ID.
         """
         await self._is_available.wait()
         self._untrack(job_id)
-        self._tracked[job_id] = _ProcessRef(handle)
+        self._tracked_processes[job_id] = _ProcessRef(handle)
         await self._adopt_tracked(job_id, info)
 
-    async def _adopt_child(self, child: Child, fds: Spawned) -> None:
+    async def _adopt_child(self, child: ProcessEntry, fds: SpawnedProcess) -> None:
         """Register a process from the previous spawner's listing."""
         if child.state == "exited":
             await self._send_adopt(child, fds.by_name())
         else:
-            self._tracked[child.id] = _ProcessRef(adoption.open_handle(child.pid), child.job_id)
+            self._tracked_processes[child.id] = _ProcessRef(adoption.open_handle(child.pid), child.job_id)
             await self._adopt_tracked(
                 child.id, AdoptionInfo(child.netns, child.uid_base, child.started_at, fds.by_name())
             )
@@ -220,36 +224,38 @@ class Spawner:
         self._is_closed = True
         self._disconnect()
         self._is_available.set()
-        for job_id in list(self._tracked):
+        for job_id in list(self._tracked_processes):
             self._untrack(job_id)
 
     async def create_netns(self, name: str, uid_base: int = 0) -> Netns:
         """Create a network namespace that the spawner keeps until `drop_netns`.
 
-        The user namespace of `uid_base` owns it, so that namespace's root user can configure it; 0 selects the host's
+        The user namespace of `uid_base` owns it, so that namespace's root user can configure it. 0 selects the host's
         user namespace. Raises `JobExists` if the name is in use.
         """
         reply = await self._request("create_netns", name=name, uid_base=uid_base)
         return Netns(*reply["fds"])
 
     async def drop_netns(self, name: str) -> None:
-        """Release a namespace; the kernel frees it once it has no processes. An unknown name is ignored."""
+        """Release a namespace, which the kernel frees once it has no processes. An unknown name is ignored."""
         await self._request("drop_netns", name=name)
 
-    async def spawn(self, request: SpawnRequest, pipes: Sequence[int] = (), *, timeout_s: float = 30.0) -> Spawned:
+    async def spawn(
+        self, request: SpawnRequest, pipes: Sequence[int] = (), *, timeout_s: float = 30.0
+    ) -> SpawnedProcess:
         """Start a process, and return once its command is running or, with `starts_paused`, is paused before execve.
 
         `pipes` are the read ends for its stdout and stderr, and remain the caller's. By default the spawner creates
         them.
 
         Raises:
-            LaunchFailed: The child failed; `detail` has `step`, `errno` and `target`. No `ack` is needed.
+            LaunchFailed: The child failed. `detail` has `step`, `errno` and `target`. No `ack` is needed.
             JobExists: The spawner has a process with this ID, possibly an exited one that has not been acknowledged.
         """
         reply = await self._request("spawn", timeout_s=timeout_s, fds=pipes, request=request)
         return self._track(request.id, reply)
 
-    async def exec(self, request: ExecRequest) -> Spawned:
+    async def exec(self, request: ExecRequest) -> SpawnedProcess:
         """Start a process inside a running job. Its exit is reported by `exits` and needs an `ack` like any other.
 
         Raises `JobNotFound` for an unknown job, `Conflict` if the job has exited or has not reached execve, and
@@ -261,48 +267,48 @@ class Spawner:
     async def start(self, job_id: str) -> None:
         """Resume a paused process and return once its command is running. Does nothing if it is not paused.
 
-        Raises `JobNotFound` for an unknown ID. Raises `LaunchFailed` if execve fails; `exits` then reports status 127.
+        Raises `JobNotFound` for an unknown ID. Raises `LaunchFailed` if execve fails. `exits` then reports status 127.
         """
         await self._request("start", id=job_id)
 
     async def signal(self, job_id: str, number: int) -> None:
-        """Signal one process; a job's init forwards the signal to the command. Does nothing if it has exited.
+        """Signal one process. A job's init forwards the signal to the command. Does nothing if it has exited.
 
         Raises `JobNotFound` for an unknown ID.
         """
         await self._request("signal", id=job_id, number=number)
 
-    async def kill(self, job_id: str, *, timeout_s: float = 30.0) -> Exited:
+    async def kill(self, job_id: str, *, timeout_s: float = 30.0) -> ProcessExit:
         """Send SIGKILL to a process, which also kills its PID namespace if it has one, and wait for it to exit.
 
         Raises `JobNotFound` for an unknown ID.
         """
-        return msgspec.convert(await self._request("kill", timeout_s=timeout_s, id=job_id), Exited)
+        return msgspec.convert(await self._request("kill", timeout_s=timeout_s, id=job_id), ProcessExit)
 
     async def close_stdin(self, job_id: str) -> None:
         """Close the spawner's copy of stdin, so that closing the caller's sends EOF. An unknown ID is ignored."""
         await self._request("close_stdin", id=job_id)
 
-    async def take(self, job_id: str) -> Spawned:
+    async def take(self, job_id: str) -> SpawnedProcess:
         """Return new fds for the streams of a running or exited process. Raises `JobNotFound`."""
         return self._track(job_id, await self._request("take", id=job_id))
 
-    def _track(self, job_id: str, reply: dict[str, Any], parent_job_id: str = "") -> Spawned:
+    def _track(self, job_id: str, reply: dict[str, Any], parent_job_id: str = "") -> SpawnedProcess:
         """Track a process by pidfd, which gives access to its exit status even after it has been reparented."""
         streams = {f"{name}_fd": fd for name, fd in zip(reply["streams"], reply["fds"], strict=True)}
-        spawned = Spawned(reply["pid"], **streams)
-        if job_id not in self._tracked:
-            self._tracked[job_id] = _ProcessRef(adoption.open_handle(spawned.pid), parent_job_id)
+        spawned = SpawnedProcess(reply["pid"], **streams)
+        if job_id not in self._tracked_processes:
+            self._tracked_processes[job_id] = _ProcessRef(adoption.open_handle(spawned.pid), parent_job_id)
         return spawned
 
     def _untrack(self, job_id: str) -> None:
-        tracked = self._tracked.pop(job_id, None)
+        tracked = self._tracked_processes.pop(job_id, None)
         if tracked is not None and tracked.handle is not None:
             os.close(tracked.handle.pidfd)
 
     def is_alive(self, job_id: str) -> bool:
         """Return whether a process that this client tracks is running, without querying the spawner."""
-        tracked = self._tracked.get(job_id)
+        tracked = self._tracked_processes.get(job_id)
         return tracked is not None and tracked.handle is not None and not tracked.handle.has_exited
 
     def has_reported_exit(self, job_id: str) -> bool:
@@ -322,24 +328,24 @@ class Spawner:
         """Have the spawner kill these processes in `after_s`, even if hostd dies, unless `fence` is called again."""
         await self._request("fence", timeout_s=1.0, ids=job_ids, after_s=after_s)
 
-    async def listing(self, *, skip_reopen_wait: bool = False) -> Listing:
+    async def listing(self, *, skip_reopen_wait: bool = False) -> SpawnerListing:
         """List the spawner's processes and network namespaces. `skip_reopen_wait` is for use in `reopen`."""
-        return msgspec.convert(await self._request("list", skip_reopen_wait=skip_reopen_wait), Listing)
+        return msgspec.convert(await self._request("list", skip_reopen_wait=skip_reopen_wait), SpawnerListing)
 
-    async def exits(self) -> AsyncIterator[Exited]:
+    async def exits(self) -> AsyncIterator[ProcessExit]:
         """Yield each process exit once: first the unacknowledged ones, then new ones as they happen.
 
         The iterator ends only by raising `SpawnerUnavailable`, when the connection is lost.
         """
-        queue: asyncio.Queue[Exited | None] = asyncio.Queue()
+        queue: asyncio.Queue[ProcessExit | None] = asyncio.Queue()
         self._watchers.add(queue)
         try:
             # The caller is the task that would call `reopen`.
             reply = await self._request("watch", skip_reopen_wait=True)
-            unacked = msgspec.convert(reply["exits"], tuple[Exited, ...])
-            yielded_exits = {(exited.id, exited.pid) for exited in unacked}
-            self._exited_ids |= {exited.id for exited in unacked}
-            for exited in unacked:
+            unacked_exits = msgspec.convert(reply["exits"], tuple[ProcessExit, ...])
+            yielded_exits = {(exited.id, exited.pid) for exited in unacked_exits}
+            self._exited_ids |= {exited.id for exited in unacked_exits}
+            for exited in unacked_exits:
                 yield exited
             while (event := await queue.get()) is not None:
                 if (event.id, event.pid) not in yielded_exits:  # A second watcher can get an event before its reply.
@@ -349,7 +355,7 @@ class Spawner:
         raise SpawnerUnavailable("lost the connection to the spawner")
 
     async def quit(self, *, kill_all: bool = False) -> None:
-        """Stop the spawner. With `kill_all`, kill its processes first; otherwise raise `Conflict` if any is running."""
+        """Stop the spawner. With `kill_all`, kill its processes first. Otherwise raise `Conflict` if any is running."""
         await self._request("quit", kill_all=kill_all)
         await self.close()
 
@@ -381,7 +387,7 @@ class Spawner:
             raise SpawnerUnavailable("lost the connection to the spawner")
         number = next(self._request_numbers)
         future: asyncio.Future[dict[str, Any]] = self._loop.create_future()
-        self._calls[number] = future
+        self._pending_calls[number] = future
         self._connection.send({"n": number, "op": op, **fields}, list(fds))
         if self._connection.has_backlog:
             self._loop.add_writer(self._connection.sock.fileno(), self._on_writable)
@@ -393,7 +399,7 @@ class Spawner:
                 close_fds(future.result()["fds"])  # The reply arrived, but the caller was cancelled.
             raise
         finally:
-            self._calls.pop(number, None)
+            self._pending_calls.pop(number, None)
 
     def _on_writable(self) -> None:
         self._connection.flush()
@@ -413,12 +419,12 @@ class Spawner:
 
     def _on_message(self, message: dict[str, Any]) -> None:
         if message.get("event") == "exited":
-            exited = msgspec.convert(message, Exited)
+            exited = msgspec.convert(message, ProcessExit)
             self._exited_ids.add(exited.id)
             for queue in self._watchers:
                 queue.put_nowait(exited)
             return
-        future = self._calls.get(message.get("n") or 0)
+        future = self._pending_calls.get(message.get("n") or 0)
         if future is None or future.done():  # The caller timed out or was cancelled.
             close_fds(message["fds"])
         elif "error" in message:
@@ -438,11 +444,11 @@ class Spawner:
             self._is_available.clear()
             # Do this before waking any caller, so that every surviving child is past execve.
             if self._run_dir is not None:
-                adoption.kill_stragglers(self._run_dir)
+                adoption.kill_pre_exec_processes(self._run_dir)
         self._loop.remove_reader(self._connection.sock.fileno())
         self._loop.remove_writer(self._connection.sock.fileno())
         self._connection.close()
-        for future in self._calls.values():
+        for future in self._pending_calls.values():
             if not future.done():
                 future.set_exception(SpawnerUnavailable("lost the connection to the spawner"))
         for queue in self._watchers:
@@ -455,12 +461,12 @@ class ProcessStep:
     def __init__(self, spawner: Spawner) -> None:
         self.spawner = spawner
 
-    async def apply(self, request: SpawnRequest, pipes: Sequence[int] = ()) -> Spawned:
-        """Start the process; see `Spawner.spawn`."""
+    async def apply(self, request: SpawnRequest, pipes: Sequence[int] = ()) -> SpawnedProcess:
+        """Start the process. See `Spawner.spawn`."""
         return await self.spawner.spawn(request, pipes)
 
-    async def adopt(self, job_id: str, handle: PidHandle | None, info: AdoptionInfo) -> Spawned:
-        """Adopt a process from an earlier spawner and return its streams; see `Spawner.adopt`."""
+    async def adopt(self, job_id: str, handle: PidHandle | None, info: AdoptionInfo) -> SpawnedProcess:
+        """Adopt a process from an earlier spawner and return its streams. See `Spawner.adopt`."""
         await self.spawner.adopt(handle, job_id, info)
         return await self.spawner.take(job_id)
 
@@ -484,7 +490,9 @@ def _to_exception(error: dict[str, Any]) -> ServiceError:
     """Convert an error reply into an exception."""
     code, message = error.pop("code", ""), error.pop("message", "")
     if code == "step":
-        hint = _HINTS.get(error.get("step", "")) or _HINTS.get(error.get("syscall", ""), "")
+        hint = _LAUNCH_FAILURE_HINTS.get(error.get("step", "")) or _LAUNCH_FAILURE_HINTS.get(
+            error.get("syscall", ""), ""
+        )
         if error.get("step") in ("exec", "working_dir"):  # Use the exit codes of a shell.
             is_missing = error["step"] == "exec" and error.get("errno") == errno.ENOENT
             error["exit_code"] = 127 if is_missing else 126

@@ -11,17 +11,17 @@ from pathlib import Path
 from hostd.errors import SpawnerUnavailable
 from hostd.runtime.spawner import adoption
 
-SCRIPT = Path(__file__).with_name("daemon.py")
+DAEMON_SCRIPT = Path(__file__).with_name("daemon.py")
 SOCKET_NAME = "spawner.sock"
 START_TIMEOUT_S = 15.0
 NO_RSEQ = "glibc.pthread.rseq=0"  # Required by `zygote`.
 
 
 async def connect_or_start(run_dir: Path) -> socket.socket:
-    """Connect to the spawner. If none is running, kill the stragglers of the last one and start a new one."""
+    """Connect to the spawner. If none is running, kill the last one's pre-exec children and start a new one."""
     if connection := _connect(run_dir):
         return connection
-    adoption.kill_stragglers(run_dir)
+    adoption.kill_pre_exec_processes(run_dir)
     try:
         await _start(run_dir)
     except SpawnerUnavailable:
@@ -54,10 +54,10 @@ def _connect(run_dir: Path) -> socket.socket | None:
 
 async def _start(run_dir: Path) -> None:
     """Start a spawner in its own session. The starting process exits once the socket is listening."""
-    starter = await asyncio.create_subprocess_exec(
+    process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-SIE",
-        str(SCRIPT),
+        str(DAEMON_SCRIPT),
         "--run-dir",
         str(run_dir),
         stdin=asyncio.subprocess.DEVNULL,
@@ -69,10 +69,10 @@ async def _start(run_dir: Path) -> None:
     )
     try:
         async with asyncio.timeout(START_TIMEOUT_S):
-            _, stderr = await starter.communicate()
+            _, stderr = await process.communicate()
     except TimeoutError:
-        starter.kill()
-        await starter.wait()
+        process.kill()
+        await process.wait()
         raise SpawnerUnavailable(f"the spawner did not start within {START_TIMEOUT_S:g} s") from None
-    if starter.returncode != 0:
+    if process.returncode != 0:
         raise SpawnerUnavailable(f"the spawner did not start: {stderr.decode(errors='replace').strip()[-500:]}")

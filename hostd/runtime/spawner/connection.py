@@ -16,12 +16,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-PROTOCOL = 7
+PROTOCOL_VERSION = 7
 """The protocol version that both ends exchange in `hello`."""
 MESSAGE_MAX_BYTES = 16 * 1024 * 1024
 BACKLOG_MAX_BYTES = 64 * 1024 * 1024  # A peer this far behind is considered stuck.
 READ_BYTES = 64 * 1024  # Above 128 KiB, malloc would map and unmap the buffer on every read.
-_HEADER = struct.Struct(">I")
+_LENGTH_HEADER = struct.Struct(">I")
 _RIGHTS_BYTES = socket.CMSG_SPACE(16 * 4)
 
 
@@ -39,7 +39,7 @@ def _encode(message: Any) -> bytes:
 class SpawnerConnection:
     """A socket that carries JSON messages and fds.
 
-    `is_open` becomes false when the owner should call `close`. The server keeps its per-connection state in
+    `is_open` becomes false when the owner should call `close`. `SpawnerServer` keeps its per-connection state in
     `is_watching` and `is_polling_write`.
     """
 
@@ -74,13 +74,13 @@ class SpawnerConnection:
             self._fds.extend(array.array("i", payload[: len(payload) // 4 * 4]))
         self._read_buffer += data
         self.is_open = bool(data)
-        while self.is_open and len(self._read_buffer) >= _HEADER.size:
-            (length,) = _HEADER.unpack_from(self._read_buffer)
-            end = _HEADER.size + length
-            self.is_open = length <= MESSAGE_MAX_BYTES
+        while self.is_open and len(self._read_buffer) >= _LENGTH_HEADER.size:
+            (length_bytes,) = _LENGTH_HEADER.unpack_from(self._read_buffer)
+            end = _LENGTH_HEADER.size + length_bytes
+            self.is_open = length_bytes <= MESSAGE_MAX_BYTES
             if not self.is_open or len(self._read_buffer) < end:
                 return
-            message = json.loads(self._read_buffer[_HEADER.size : end])
+            message = json.loads(self._read_buffer[_LENGTH_HEADER.size : end])
             del self._read_buffer[:end]
             count = message.get("fds", 0)
             if not 0 <= count <= len(self._fds):
@@ -93,7 +93,7 @@ class SpawnerConnection:
         if fds:
             message["fds"] = len(fds)
         body = self._encode(message)
-        self._backlog.append((_HEADER.pack(len(body)) + body, [os.dup(fd) for fd in fds]))
+        self._backlog.append((_LENGTH_HEADER.pack(len(body)) + body, [os.dup(fd) for fd in fds]))
         self._backlog_bytes += len(body)
         self.flush()
         if self._backlog_bytes > BACKLOG_MAX_BYTES:

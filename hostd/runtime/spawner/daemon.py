@@ -4,7 +4,7 @@ It is started by path, as `python3 -SIE daemon.py --run-dir DIR`, and forks into
 exits with 0 once the socket is listening. The daemon is one thread with one epoll loop, and imports no third-party
 packages. It accepts only peers with UID 0, and only one spawner can run per directory.
 
-The spawner outlives hostd: a restarted hostd finds all processes, their unread output and their unacknowledged exit
+The spawner outlives hostd. A restarted hostd finds all processes, their unread output and their unacknowledged exit
 statuses. The processes in turn outlive the spawner. hostd registers each with the next spawner (`adopt`), which reports
 their exit status if the kernel provides it. A child that had not reached execve exits by itself or is killed before the
 next spawner starts.
@@ -49,9 +49,9 @@ JSON. File descriptors are sent as SCM_RIGHTS with the first byte of a message, 
     watch                             exits. Exit events follow on this connection.
     quit           kill_all           Sent once no process is running. The spawner then exits.
 
-The error codes are `step` (a child failed before execve; with step, errno, syscall and target), `kernel` (a system call
-of the spawner failed; with errno and syscall), `not_found`, `exists`, `conflict` and `invalid`. A null status means
-that the exit status is unknown.
+The error code `step` means that a child failed before execve, and has the fields step, errno, syscall and target. The
+code `kernel` means that a system call of the spawner failed, and has the fields errno and syscall. The other codes are
+`not_found`, `exists`, `conflict` and `invalid`. A null status means that the exit status is unknown.
 
 hostd replaces a running spawner whose protocol version differs, so increment the version for security fixes to the
 child's setup too. `hello`, `list`, `take` and `watch` must stay compatible in all later versions, because hostd uses
@@ -79,7 +79,7 @@ from hostd.runtime.spawner.zygote import Zygote  # noqa: E402
 from netns import syscalls  # noqa: E402
 
 
-def _lock(path: str) -> int:
+def _lock_pid_file(path: str) -> int:
     """Lock the PID file for the lifetime of this process and write the PID to it."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -118,16 +118,16 @@ def _serve(run_dir: str, ready_fd: int) -> None:
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     os.makedirs(run_dir, mode=0o700, exist_ok=True)
-    lock = _lock(os.path.join(run_dir, "spawner.pid"))
+    lock_fd = _lock_pid_file(os.path.join(run_dir, "spawner.pid"))
     socket_path = os.path.join(run_dir, "spawner.sock")
     try:
         zygote = Zygote()
     except OSError as error:
         raise SystemExit(f"cannot start the zygote, so no job can run on this kernel: {error}") from None
     spawner = SpawnerServer(run_dir, _listen(socket_path), zygote)
-    log = os.open(os.path.join(run_dir, "spawner.log"), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
-    for target, fd in ((0, null), (1, log), (2, log)):
+    log_fd = os.open(os.path.join(run_dir, "spawner.log"), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
+    for target, fd in ((0, null_fd), (1, log_fd), (2, log_fd)):
         os.dup2(fd, target)
     gc.collect()
     gc.disable()  # The server collects explicitly between requests.
@@ -139,7 +139,7 @@ def _serve(run_dir: str, ready_fd: int) -> None:
     for path in (socket_path, os.path.join(run_dir, "spawner.pid")):
         with contextlib.suppress(OSError):
             os.unlink(path)
-    os.close(lock)
+    os.close(lock_fd)
 
 
 def main() -> int:

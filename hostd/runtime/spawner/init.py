@@ -3,7 +3,7 @@
 The binary is embedded because hosts have no compiler. A test recompiles the source, compares the result, and runs both.
 Other architectures use tini, which has the same command line but forwards SIGTERM only to its direct child.
 
-After changing `init.c`, run `python -m tests.hostd.runtime.compile_init` and paste the output into `IMAGES`.
+After changing `init.c`, run `python -m tests.hostd.runtime.compile_init` and paste the output into `INIT_BINARIES`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from pathlib import Path
 
 from discovery.wire.errors import Unavailable
 
-TINI = Path("/usr/bin/tini-static")
+TINI_PATH = Path("/usr/bin/tini-static")
 
-IMAGES = {
+INIT_BINARIES = {
     "x86_64": """
 f0VMRgIBAQAAAAAAAAAAAAIAPgABAAAAsABAAAAAAABAAAAAAAAAAAAAAAAAAAAAAAAAAEAAOAACAAAAAAAAAAEAAAAFAAAAAAAAAAAAAAAAAE
 AAAAAAAAAAQAAAAAAAiQUAAAAAAACJBQAAAAAAAAAQAAAAAAAAUeV0ZAYAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA
@@ -41,10 +41,12 @@ xvbmU6IHJlZnVzZWQKAA==
 """Base64-encoded ELF files by architecture."""
 
 
-def program() -> bytes:
+def load_binary() -> bytes:
     """Return the init executable. Raises `Unavailable` if this architecture needs tini and it is not installed."""
-    if text := IMAGES.get(os.uname().machine):
+    if text := INIT_BINARIES.get(os.uname().machine):
         return base64.b64decode("".join(text.split()))
-    if not TINI.is_file():
-        raise Unavailable(f"{TINI} is missing; jobs need it as their init", hint="apt-get install tini", retry=False)
-    return TINI.read_bytes()
+    if not TINI_PATH.is_file():
+        raise Unavailable(
+            f"{TINI_PATH} is missing; jobs need it as their init", hint="apt-get install tini", retry=False
+        )
+    return TINI_PATH.read_bytes()

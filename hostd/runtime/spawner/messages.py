@@ -14,10 +14,10 @@ MountStep = Sequence[Any]
 """One step of `rootfs.mounts.plan`: plain data such as `["mkdir", "/dev/pts", 0o755]`."""
 
 
-class _Request(msgspec.Struct, frozen=True, kw_only=True):
+class _ProcessRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The fields common to spawn and exec requests.
 
-    `capabilities` are names without `CAP_`. All others are dropped permanently; None keeps the spawner's. `rlimits` are
+    `capabilities` are names without `CAP_`. All others are dropped permanently. None keeps the spawner's. `rlimits` are
     keyed by name without `RLIMIT_`, set both the soft and the hard limit, and are capped at the spawner's hard limit.
     `seccomp_path` is a file of compiled BPF. `starts_paused` pauses the process before execve until `Spawner.start`.
     """
@@ -41,14 +41,15 @@ class _Request(msgspec.Struct, frozen=True, kw_only=True):
     starts_paused: bool = False
 
 
-class SpawnRequest(_Request, frozen=True, kw_only=True):
+class SpawnRequest(_ProcessRequest, frozen=True, kw_only=True):
     """A request to start an isolated or a plain process.
 
     Attributes:
-        uid_base: The host ID that the process's ID 0 maps to, a multiple of 65536. Requires `mounts`; 0 = no mapping.
+        uid_base: The host ID that the process's ID 0 maps to, a multiple of 65536. Requires `mounts`. 0 disables the
+            mapping.
         netns: The name of a namespace from `create_netns`. Alternatively, "net" in `namespaces` creates one with only
             `lo`.
-        mounts: The steps that build the process's root; `namespaces` must then include "mount". With None, the process
+        mounts: The steps that build the process's root. `namespaces` must then include "mount". With None, the process
             uses the host's file system. A plain process also has no `namespaces` and no `netns`.
         root: The host directory on which the root is built, visible only in the new mount namespace. By default it is a
             directory of the spawner.
@@ -68,7 +69,7 @@ class SpawnRequest(_Request, frozen=True, kw_only=True):
     record_path: str = ""
 
 
-class ExecRequest(_Request, frozen=True, kw_only=True):
+class ExecRequest(_ProcessRequest, frozen=True, kw_only=True):
     """A request to start an extra process in the namespaces and root of a running job.
 
     `job_id` identifies the job and `id` the new process. Restrictions are not inherited, so pass the job's
@@ -89,8 +90,8 @@ class Netns(NamedTuple):
     netlink_fd: int
 
 
-class Spawned(NamedTuple):
-    """A started process and the fds of its streams; -1 means none. The caller must close them.
+class SpawnedProcess(NamedTuple):
+    """A started process and the fds of its streams, which the caller must close. -1 means none.
 
     A process with a terminal has only `pty_fd`, the master, which carries both input and output.
     """
@@ -113,7 +114,7 @@ class Spawned(NamedTuple):
                 os.close(fd)
 
 
-class Exited(msgspec.Struct, frozen=True, kw_only=True):
+class ProcessExit(msgspec.Struct, frozen=True, kw_only=True):
     """A process exit. `ended_at` is Unix time. `status` is the exit code, 128+N for signal N, or None if unknown."""
 
     id: str
@@ -122,7 +123,7 @@ class Exited(msgspec.Struct, frozen=True, kw_only=True):
     ended_at: float
 
 
-class Child(msgspec.Struct, frozen=True, kw_only=True):
+class ProcessEntry(msgspec.Struct, frozen=True, kw_only=True):
     """A process that the spawner tracks. An `exited` process and its unread output are kept until `ack`.
 
     A `waiting` process is paused before execve until `start`. Times are Unix time. `job_id` is the job of a process
@@ -140,10 +141,10 @@ class Child(msgspec.Struct, frozen=True, kw_only=True):
     uid_base: int = 0
 
 
-class Listing(msgspec.Struct, frozen=True, kw_only=True):
+class SpawnerListing(msgspec.Struct, frozen=True, kw_only=True):
     """The spawner's processes and the names of its network namespaces."""
 
-    children: tuple[Child, ...]
+    children: tuple[ProcessEntry, ...]
     netns: tuple[str, ...]
 
 

@@ -26,8 +26,8 @@ _PAGE_BYTES = 4096
 _PER_MOUNT_FLAGS = syscalls.MS_RDONLY | syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC
 _TRUSTED_FS_TYPES = ("proc", "sysfs", "tmpfs", "devpts", "mqueue")
 DIRECTORY_FLAGS = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-_FRAGMENTS: dict[Any, tuple[ProgramFragment, dict[str, bool], tuple[str, str | None, bool, bool]]] = {}
-_FRAGMENTS_MAX = 64
+_FRAGMENT_CACHE: dict[Any, tuple[ProgramFragment, dict[str, bool], tuple[str, str | None, bool, bool]]] = {}
+_FRAGMENT_CACHE_MAX = 64
 _KNOWN_STEPS: set[tuple[Any, ...]] = set()  # Steps of earlier plans. Most are the same for every job.
 _KNOWN_STEPS_MAX = 512
 
@@ -88,7 +88,7 @@ class RootBuilder:
         self._reserved = reserved
         self._userns = userns
         self._has_root = False
-        self._is_trusted: dict[str, bool] = {}  # For each mount point and symlink so far: is it a trusted mount?
+        self._is_trusted: dict[str, bool] = {}  # Whether each mount point or symlink so far is a trusted mount.
         self._cwd = ""  # The trusted mount that is the child's working directory.
         self._parent_path: str | None = None
         self._has_dev_null_fd = False
@@ -129,27 +129,27 @@ class RootBuilder:
         """Add steps as a cached fragment, keyed by the steps and all state that they depend on."""
         if not steps:
             return
-        before = (
+        state_before = (
             self._cwd,
             self._parent_path,
             self._has_dev_null_fd,
             self._has_empty_tmpfs,
             frozenset(self._is_trusted.items()),
         )
-        key = (tuple(steps), before, self._reserved, self._userns, self._program.step)
-        if key not in _FRAGMENTS:
+        key = (tuple(steps), state_before, self._reserved, self._userns, self._program.step)
+        if key not in _FRAGMENT_CACHE:
             main_program, self._program = self._program, self._program.subprogram()
             try:
                 for step in steps:
                     self._add_step(step)
-                after = (self._cwd, self._parent_path, self._has_dev_null_fd, self._has_empty_tmpfs)
-                _FRAGMENTS[key] = (self._program.to_fragment(), self._is_trusted.copy(), after)
+                state_after = (self._cwd, self._parent_path, self._has_dev_null_fd, self._has_empty_tmpfs)
+                _FRAGMENT_CACHE[key] = (self._program.to_fragment(), self._is_trusted.copy(), state_after)
             finally:
                 self._program = main_program
-            if len(_FRAGMENTS) > _FRAGMENTS_MAX:
-                del _FRAGMENTS[next(iter(_FRAGMENTS))]
-        fragment, is_trusted, after = _FRAGMENTS[key]
-        self._cwd, self._parent_path, self._has_dev_null_fd, self._has_empty_tmpfs = after
+            if len(_FRAGMENT_CACHE) > _FRAGMENT_CACHE_MAX:
+                del _FRAGMENT_CACHE[next(iter(_FRAGMENT_CACHE))]
+        fragment, is_trusted, state_after = _FRAGMENT_CACHE[key]
+        self._cwd, self._parent_path, self._has_dev_null_fd, self._has_empty_tmpfs = state_after
         self._is_trusted = is_trusted.copy()
         self._program.add_fragment(fragment)
 
@@ -211,8 +211,8 @@ class RootBuilder:
         The fd is reused by later steps until something is mounted.
         """
         directory, name = posixpath.split(target.rstrip("/"))
-        inner = self._enter_trusted_mount(target)
-        if inner == name:
+        relative_path = self._enter_trusted_mount(target)
+        if relative_path == name:
             return AT_FDCWD, name
         if directory != self._parent_path:
             self._open_parent(directory or "/")
@@ -260,7 +260,7 @@ class RootBuilder:
         self._program.call("dup3", -1, fd, os.O_CLOEXEC)
 
     def _attach(self, source: str, mount_point: str, is_mapped: bool) -> None:
-        """Attach another process's detached mount. `source` is its path in /proc; `mount_point` is a host path."""
+        """Attach another process's detached mount. `source` is its path in /proc. `mount_point` is a host path."""
         self._keep_open(source, self._reserved.source)
         if is_mapped and self._userns >= 0:
             self._apply_idmap(source)

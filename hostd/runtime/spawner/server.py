@@ -23,12 +23,12 @@ from hostd.runtime.spawner.children import (
     USERNS_ID_COUNT,
     Requester,
     TrackedProcess,
-    make_owned_netns,
-    make_streams,
-    make_userns,
+    create_owned_netns,
+    create_userns,
     now_s,
+    open_child_streams,
 )
-from hostd.runtime.spawner.connection import PROTOCOL, SpawnerConnection, close_fds
+from hostd.runtime.spawner.connection import PROTOCOL_VERSION, SpawnerConnection, close_fds
 from hostd.runtime.spawner.syscall_program import SyscallProgram
 from hostd.runtime.spawner.zygote import Zygote
 from netns import syscalls
@@ -217,22 +217,22 @@ class SpawnerServer:
         """Serve pending requests on other connections, then reply. They may come from the hostd that just died."""
         for connection in self._connections - {requester[0]}:
             self._on_connection(connection, select.EPOLLIN)
-        self._reply(requester, {"protocol": PROTOCOL, "pid": os.getpid()})
+        self._reply(requester, {"protocol": PROTOCOL_VERSION, "pid": os.getpid()})
 
     def _create_netns(self, message: dict[str, Any], requester: Requester) -> None:
         name = _check_string(message["name"], "name")
         if name in self._netns:
             raise RequestRejected("exists", f"network namespace {name} exists")
-        base = _check_uid_base(message.get("uid_base", 0))
-        netns_fd = make_owned_netns(self._userns_of(base)) if base else -1
+        uid_base = _check_uid_base(message.get("uid_base", 0))
+        netns_fd = create_owned_netns(self._ensure_userns(uid_base)) if uid_base else -1
         try:
-            if base:
+            if uid_base:
                 self._netns[name] = netns_fd
                 syscalls.setns(netns_fd, syscalls.CLONE_NEWNET)
             else:
                 syscalls.unshare(syscalls.CLONE_NEWNET)
                 self._netns[name] = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-            for path, data in child.NETWORK_SETTINGS:
+            for path, data in child.NETWORK_SYSCTLS:
                 with open(path, "wb", buffering=0) as file:
                     file.write(data)
             netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE)
@@ -258,19 +258,19 @@ class SpawnerServer:
     def _spawn(self, message: dict[str, Any], requester: Requester) -> None:
         request = message["request"]
         self._validate(request)
-        self._create(request, None, requester, message["fds"])
+        self._create_child(request, None, requester, message["fds"])
 
     def _exec(self, message: dict[str, Any], requester: Requester) -> None:
         """Start an extra process in a job. Only its `job_id` distinguishes it from a job's main process."""
         request = {**_EXEC_DEFAULTS, **message["request"]}
         self._validate(request)
-        job = self._process({"id": request["job_id"]})
+        job = self._require_process({"id": request["job_id"]})
         if job.state != "running":
             raise RequestRejected("conflict", f"process {job.id} is not running")
         request["uid_base"] = job.uid_base
-        self._create(request, job, requester, [])
+        self._create_child(request, job, requester, [])
 
-    def _create(
+    def _create_child(
         self, request: dict[str, Any], job: TrackedProcess | None, requester: Requester, pipes: list[int]
     ) -> None:
         """Create the child process, in the PID namespace of `job` if one is given."""
@@ -278,7 +278,7 @@ class SpawnerServer:
         child_fds: dict[str, int] = {}
         program_fd = -1
         try:
-            make_streams(request, pipes, parent_fds, child_fds)
+            open_child_streams(request, pipes, parent_fds, child_fds)
             parent_channel, child_channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             child_fds["channel"] = child_channel.detach()
             try:
@@ -310,7 +310,7 @@ class SpawnerServer:
         self, request: dict[str, Any], child_fds: dict[str, int], job: TrackedProcess | None
     ) -> SyscallProgram:
         if job is None:
-            userns = self._userns_of(request["uid_base"])
+            userns = self._ensure_userns(request["uid_base"])
         else:
             userns = job.pidfd if job.uid_base else -1
         fds = child.ChildFds(
@@ -331,14 +331,14 @@ class SpawnerServer:
         )
         return child.compile_request(request, fds, context, self._seccomp_filter(request["seccomp_path"]))
 
-    def _userns_of(self, base: int) -> int:
-        """Return the fd of the user namespace that maps IDs 0 to 65535 to host IDs from `base`, or -1 if `base` is 0.
+    def _ensure_userns(self, uid_base: int) -> int:
+        """Return the fd of the user namespace whose ID 0 is the host ID `uid_base`, or -1 if `uid_base` is 0.
 
         The namespace is cached. That is safe because hostd reuses a range only after its job's processes have exited.
         """
-        if base and base not in self._userns:
-            self._userns[base] = make_userns(base)
-        return self._userns[base] if base else -1
+        if uid_base and uid_base not in self._userns:
+            self._userns[uid_base] = create_userns(uid_base)
+        return self._userns[uid_base] if uid_base else -1
 
     def _validate(self, request: dict[str, Any]) -> None:
         _check_field_types(request)
@@ -364,7 +364,7 @@ class SpawnerServer:
         return self._seccomp_filters[path]
 
     def _start(self, message: dict[str, Any], requester: Requester) -> None:
-        process = self._process(message)
+        process = self._require_process(message)
         if process.state != "waiting" or process.channel is None:
             return self._reply(requester, {})
         if process.requester is not None:
@@ -374,11 +374,11 @@ class SpawnerServer:
             process.channel.send(b"g")
 
     def _signal(self, message: dict[str, Any], requester: Requester) -> None:
-        self._process(message).send_signal(message["number"])
+        self._require_process(message).send_signal(message["number"])
         self._reply(requester, {})
 
     def _kill(self, message: dict[str, Any], requester: Requester) -> None:
-        process = self._process(message)
+        process = self._require_process(message)
         if not process.is_alive:
             return self._reply(requester, process.exit_message())
         process.kill_waiters.append(requester)
@@ -391,7 +391,7 @@ class SpawnerServer:
         self._reply(requester, {})
 
     def _take(self, message: dict[str, Any], requester: Requester) -> None:
-        process = self._process(message)
+        process = self._require_process(message)
         if process.state == "starting":
             process.take_waiters.append(requester)
         else:
@@ -461,17 +461,17 @@ class SpawnerServer:
         self._reply(requester, {"exits": exits})
 
     def _quit(self, message: dict[str, Any], requester: Requester) -> None:
-        running = [process for process in self._processes.values() if process.is_alive]
-        if running and not message.get("kill_all"):
-            raise RequestRejected("conflict", f"{len(running)} processes are running")
+        running_processes = [process for process in self._processes.values() if process.is_alive]
+        if running_processes and not message.get("kill_all"):
+            raise RequestRejected("conflict", f"{len(running_processes)} processes are running")
         self._quit_requester = requester
-        for process in running:
+        for process in running_processes:
             process.send_signal(signal.SIGKILL)
         self._finish_quit()
 
     # Process events
 
-    def _process(self, message: dict[str, Any]) -> TrackedProcess:
+    def _require_process(self, message: dict[str, Any]) -> TrackedProcess:
         process = self._processes.get(message["id"])
         if process is None:
             raise RequestRejected("not_found", f"no process {message['id']}")
@@ -498,9 +498,9 @@ class SpawnerServer:
                 if process.failure is None:
                     self._on_ready(process, "running")
                 return
-            if data == child.PTY:
+            if data == child.PTY_MESSAGE:
                 process.streams["pty"] = fds[0]
-            elif data == child.READY:
+            elif data == child.READY_MESSAGE:
                 self._on_ready(process, "waiting")
 
     def _on_ready(self, process: TrackedProcess, state: str) -> None:

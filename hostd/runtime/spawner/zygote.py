@@ -26,11 +26,11 @@ import struct
 from typing import NamedTuple
 
 from hostd.runtime.spawner.syscall_program import (
-    BASE,
-    DATA_OFFSET,
+    DATA_OFFSET_BYTES,
     ENTRY_BYTES,
-    POSITIVE,
-    RESULT,
+    POSITIVE_WORD,
+    PROGRAM_ADDRESS,
+    RESULT_WORD,
     Label,
     SyscallProgram,
 )
@@ -39,11 +39,11 @@ from netns.errors import KernelError
 
 CODE_ADDRESS = 0x10_0000_0000
 CONTROL_ADDRESS = 0x10_0100_0000
-_CONTROL_BYTES = DATA_OFFSET + 0x10000
+_CONTROL_BYTES = DATA_OFFSET_BYTES + 0x10000
 _CODE_BYTES = 0x10000  # The largest page size.
 
 # rdi or x0 holds the address of the first entry. Offsets are the word indexes of `syscall_program` times 8.
-CODE = {
+INTERPRETER_CODE = {
     "x86_64": bytes.fromhex(
         "4889fb"  # .         mov  %rdi, %rbx
         "488b03"  # next:     mov  (%rbx), %rax          the call's number
@@ -58,21 +58,21 @@ CODE = {
         "0f05"  # .           syscall
         "eb03"  # .           jmp  done
         "4889f8"  # no_call:  mov  %rdi, %rax
-        "48894338"  # done:   mov  %rax, 56(%rbx)        RESULT
-        "488b4b40"  # .       mov  64(%rbx), %rcx        STORE
+        "48894338"  # done:   mov  %rax, 56(%rbx)        RESULT_WORD
+        "488b4b40"  # .       mov  64(%rbx), %rcx        STORE_WORD
         "4885c9"  # .         test %rcx, %rcx
         "7403"  # .           jz   check
         "488901"  # .         mov  %rax, (%rcx)
-        "483b4348"  # check:  cmp  72(%rbx), %rax        ACCEPT
+        "483b4348"  # check:  cmp  72(%rbx), %rax        ACCEPT_WORD
         "740d"  # .           je   zero
         "4885c0"  # .         test %rax, %rax
         "7408"  # .           jz   zero
         "780c"  # .           js   error
-        "48035b60"  # .       add  96(%rbx), %rbx        POSITIVE
+        "48035b60"  # .       add  96(%rbx), %rbx        POSITIVE_WORD
         "ebb6"  # .           jmp  next
-        "48035b58"  # zero:   add  88(%rbx), %rbx        ZERO
+        "48035b58"  # zero:   add  88(%rbx), %rbx        ZERO_WORD
         "ebb0"  # .           jmp  next
-        "488b5b50"  # error:  mov  80(%rbx), %rbx        ERROR
+        "488b5b50"  # error:  mov  80(%rbx), %rbx        ERROR_WORD
         "ebaa"  # .           jmp  next
     ),
     "aarch64": bytes.fromhex(
@@ -83,21 +83,21 @@ CODE = {
         "628e41a9"  # .       ldp  x2, x3, [x19, #24]
         "649642a9"  # .       ldp  x4, x5, [x19, #40]
         "010000d4"  # .       svc  #0
-        "692240f9"  # done:   ldr  x9, [x19, #64]        STORE
-        "601e00f9"  # .       str  x0, [x19, #56]        RESULT
+        "692240f9"  # done:   ldr  x9, [x19, #64]        STORE_WORD
+        "601e00f9"  # .       str  x0, [x19, #56]        RESULT_WORD
         "490000b4"  # .       cbz  x9, check
         "200100f9"  # .       str  x0, [x9]
-        "692640f9"  # check:  ldr  x9, [x19, #72]        ACCEPT
+        "692640f9"  # check:  ldr  x9, [x19, #72]        ACCEPT_WORD
         "1f0009eb"  # .       cmp  x0, x9
         "c0000054"  # .       b.eq zero
         "1f0000f1"  # .       cmp  x0, #0
         "80000054"  # .       b.eq zero
         "ab000054"  # .       b.lt error
-        "693240f9"  # .       ldr  x9, [x19, #96]        POSITIVE
+        "693240f9"  # .       ldr  x9, [x19, #96]        POSITIVE_WORD
         "05000014"  # .       b    go
-        "692e40f9"  # zero:   ldr  x9, [x19, #88]        ZERO
+        "692e40f9"  # zero:   ldr  x9, [x19, #88]        ZERO_WORD
         "03000014"  # .       b    go
-        "732a40f9"  # error:  ldr  x19, [x19, #80]       ERROR
+        "732a40f9"  # error:  ldr  x19, [x19, #80]       ERROR_WORD
         "ebffff17"  # .       b    next
         "7302098b"  # go:     add  x19, x19, x9
         "e9ffff17"  # .       b    next
@@ -109,7 +109,7 @@ _NO_RSEQ = "glibc.pthread.rseq=0"
 _MAP_FIXED_NOREPLACE = 0x100000
 
 
-class _Report(NamedTuple):
+class _SpawnReport(NamedTuple):
     """The results of the zygote's calls. A negative value is an errno."""
 
     set_mm: int
@@ -122,13 +122,13 @@ class Zygote:
     """The zygote process. If it is killed, it is restarted for the next child."""
 
     def __init__(self) -> None:
-        """Start the zygote. Raises `KernelError`, for example if `CODE` lacks this architecture."""
+        """Start the zygote. Raises `KernelError`, for example if `INTERPRETER_CODE` lacks this architecture."""
         machine = os.uname().machine
-        if machine not in CODE:
+        if machine not in INTERPRETER_CODE:
             raise KernelError(errno.EOPNOTSUPP, "zygote", machine)
         if _NO_RSEQ not in os.environ.get("GLIBC_TUNABLES", ""):
             raise KernelError(errno.EOPNOTSUPP, "zygote", "started without GLIBC_TUNABLES=" + _NO_RSEQ)
-        self._code_fd = _sealed_memfd("hostd-interpreter", CODE[machine])
+        self._code_fd = _sealed_memfd("hostd-interpreter", INTERPRETER_CODE[machine])
         self._executable_fd = _sealed_memfd(f"hostd-child:{_run_dir()[:200]}", b"")
         self._pidns_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         self._start()
@@ -148,7 +148,7 @@ class Zygote:
         self._poll = select.poll()
         self._poll.register(self._report_fd, select.POLLIN)
         self._poll.register(self._pidfd, select.POLLIN)
-        report = self._wait()
+        report = self._wait_for_report()
         os.close(control_fd)  # The fd table is shared, so close this only after the report.
         if report is None or report.set_mm < 0:
             self._stop()
@@ -202,53 +202,53 @@ class Zygote:
         program.jump(loop)
         program.place(child)
         flags = mmap.MAP_SHARED | _MAP_FIXED_NOREPLACE
-        map_program = call("mmap", BASE, 0, mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0)
-        program.set_jump(map_program, POSITIVE, BASE + ENTRY_BYTES)
+        map_program = call("mmap", PROGRAM_ADDRESS, 0, mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0)
+        program.set_jump(map_program, POSITIVE_WORD, PROGRAM_ADDRESS + ENTRY_BYTES)
         self._jumps = ((clone - read) * ENTRY_BYTES, (write - clone) * ENTRY_BYTES)
         self._jumps_with_setns = ((enter - read) * ENTRY_BYTES, ENTRY_BYTES)
         word = program.word_address
         command_words = [
-            word(read, POSITIVE),
-            word(clone, POSITIVE),
+            word(read, POSITIVE_WORD),
+            word(clone, POSITIVE_WORD),
             word(enter, 1),
             clone_args,
             word(map_program, 2),
             word(map_program, 5),
         ]
         program.set_iovec(read, command_words)
-        program.set_iovec(write, [word(set_mm, RESULT), word(enter, RESULT), word(clone, RESULT), pidfd])
+        program.set_iovec(write, [word(set_mm, RESULT_WORD), word(enter, RESULT_WORD), word(clone, RESULT_WORD), pidfd])
         fd = program.write()
         os.ftruncate(fd, _CONTROL_BYTES)
         return fd
 
-    def spawn(self, program_fd: int, flags: int, job: int = -1) -> tuple[int, int]:
+    def spawn(self, program_fd: int, flags: int, job_pidfd: int = -1) -> tuple[int, int]:
         """Create a child of the caller that runs the syscall program in `program_fd`, and return its PID and pidfd.
 
-        `flags` are CLONE_* flags. If `job` is a pidfd, the child is created in that process's PID namespace. The child
+        `flags` are CLONE_* flags. With `job_pidfd`, the child is created in that process's PID namespace. The child
         inherits the caller's current fds. Raises `KernelError`.
         """
-        jumps = self._jumps_with_setns if job >= 0 else self._jumps
+        jumps = self._jumps_with_setns if job_pidfd >= 0 else self._jumps
         all_flags = flags | syscalls.CLONE_PIDFD | syscalls.CLONE_PARENT
-        command = struct.pack("6q", *jumps, job, all_flags, os.fstat(program_fd).st_size, program_fd)
+        command = struct.pack("6q", *jumps, job_pidfd, all_flags, os.fstat(program_fd).st_size, program_fd)
         for _ in range(2):
             os.write(self._command_fd, command)
-            report = self._wait()
+            report = self._wait_for_report()
             if report is not None:
                 break
             self._stop()  # The zygote was killed. Retry with a new one.
             self._start()
         else:
             raise KernelError(errno.ESRCH, "clone3", "the zygote died twice")
-        if job >= 0 and report.setns < 0:
+        if job_pidfd >= 0 and report.setns < 0:
             raise KernelError(-report.setns, "setns", hex(syscalls.CLONE_NEWPID))
         if report.pid < 0:
             raise KernelError(-report.pid, "clone3", hex(flags))
         return report.pid, report.pidfd & 0x7FFFFFFF
 
-    def _wait(self) -> _Report | None:
+    def _wait_for_report(self) -> _SpawnReport | None:
         """Wait for a report. Return None if the zygote has died."""
         if any(fd == self._report_fd for fd, _ in self._poll.poll()):
-            return _Report(*struct.unpack("4q", os.read(self._report_fd, 32)))
+            return _SpawnReport(*struct.unpack("4q", os.read(self._report_fd, 32)))
         return None
 
     def _stop(self) -> None:
@@ -269,7 +269,8 @@ class Zygote:
 def _run_dir() -> str:
     """Return the run directory, which is the spawner's last argument.
 
-    It becomes part of the placeholder executable's name, by which `adoption` recognizes this node's stragglers.
+    It becomes part of the placeholder executable's name, by which `adoption` recognizes this node's pre-exec
+    children.
     """
     with syscalls.closing(os.open("/proc/self/cmdline", os.O_RDONLY | os.O_CLOEXEC)) as fd:
         return os.fsdecode(os.read(fd, 1 << 16).split(b"\0")[-2])

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from hostd.runtime.storage.volumes import run
+from hostd.runtime.storage.volumes import run_write_command
 from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import find
 
@@ -24,7 +24,7 @@ mount -t overlay -o "ro,nodev,nosuid,noexec,lowerdir=$2" overlay root && exec cp
 """
 
 
-def make_filler(layers: Sequence[Path], path: str) -> Callable[[Path], None] | None:
+def volume_initializer(layers: Sequence[Path], path: str) -> Callable[[Path], None] | None:
     """Return a function that copies the image's directory `path` into a target, or None if there is no such directory.
 
     `layers` are ordered bottom first. The function raises `HostFull` if the content does not fit.
@@ -44,4 +44,4 @@ def _copy(layers: Sequence[Path], path: str, target: Path) -> None:
             Path(work_dir, str(number)).symlink_to(layer)
         lower = ":".join((*map(str, range(len(layers))), "none"))
         command = ("unshare", "--mount", "--propagation", "private", "sh", "-c", _COPY_SCRIPT, "copyup")
-        run(*command, work_dir, lower, path, str(target))
+        run_write_command(*command, work_dir, lower, path, str(target))

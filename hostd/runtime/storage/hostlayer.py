@@ -31,8 +31,8 @@ _CA_BUNDLE_PATHS = (
     "etc/ssl/cert.pem",
 )
 _HOST_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
-_DIRECTORIES = ("proc", "sys", "dev", ".hostd", "etc")
-_BEGIN, _END = b"-----BEGIN CERTIFICATE-----", b"-----END CERTIFICATE-----"
+_LAYER_DIRECTORIES = ("proc", "sys", "dev", ".hostd", "etc")
+_PEM_BEGIN, _PEM_END = b"-----BEGIN CERTIFICATE-----", b"-----END CERTIFICATE-----"
 _CACHE_ENTRIES_MAX = 1024
 
 
@@ -49,7 +49,7 @@ class HostLayers:
 
     def open(self) -> None:
         """Read the host's files and remove layers from earlier boots. Raises `Unavailable` if there is no init."""
-        self._init_binary = init.program()
+        self._init_binary = init.load_binary()
         self._certificates = _HOST_BUNDLE.read_bytes() if _HOST_BUNDLE.is_file() else b""
         self._boot_id = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
         self.path.mkdir(parents=True, exist_ok=True)
@@ -58,7 +58,7 @@ class HostLayers:
                 remove_tree(path)
         self._build_layer(dict.fromkeys(_CA_BUNDLE_PATHS[:1], self._certificates) if self._certificates else {})
 
-    def cached(self, lower: Sequence[Path]) -> Path | None:
+    def cached_layer(self, lower: Sequence[Path]) -> Path | None:
         """Return the host layer for an image if `ensure` has already built it. Does not block."""
         return self._cache.get(tuple(lower))
 
@@ -96,17 +96,17 @@ class HostLayers:
             return target
         staging = Path(tempfile.mkdtemp(dir=self.path, prefix="new-"))
         staging.chmod(0o755)
-        for name in _DIRECTORIES:
-            make_public_dir(staging / name)
+        for name in _LAYER_DIRECTORIES:
+            create_public_dir(staging / name)
         for name, data in ((".hostd/init", self._init_binary), *files.items()):
             for parent in reversed((staging / name).relative_to(staging).parents):
-                make_public_dir(staging / parent)
+                create_public_dir(staging / parent)
             (staging / name).write_bytes(data)
             (staging / name).chmod(0o755 if data is self._init_binary else 0o644)
         staging.rename(target)
         return target
 
-    def collect(self, keep: set[str]) -> None:
+    def remove_unused_layers(self, keep: set[str]) -> None:
         """Remove the host layers that belong to image layers whose directory names are not in `keep`."""
         with self._lock:
             for path in self.path.iterdir():
@@ -120,15 +120,15 @@ def _merge_bundles(certificates: bytes, extra: bytes) -> bytes:
     """Return the bundle `certificates`, followed by the certificates in `extra` that it lacks."""
     present = {b"".join(body.split()) for body in _certificate_bodies(certificates)}
     missing = {b"".join(body.split()): body for body in _certificate_bodies(extra)}
-    blocks = [_BEGIN + body + _END + b"\n" for key, body in missing.items() if key not in present]
+    blocks = [_PEM_BEGIN + body + _PEM_END + b"\n" for key, body in missing.items() if key not in present]
     return certificates + (b"\n" if blocks else b"") + b"".join(blocks)
 
 
 def _certificate_bodies(bundle: bytes) -> list[bytes]:
-    return [part.partition(_END)[0] for part in bundle.split(_BEGIN)[1:] if _END in part]
+    return [part.partition(_PEM_END)[0] for part in bundle.split(_PEM_BEGIN)[1:] if _PEM_END in part]
 
 
-def make_public_dir(path: Path) -> None:
+def create_public_dir(path: Path) -> None:
     """Create a directory with mode 0755, regardless of the daemon's umask."""
     path.mkdir(exist_ok=True)
     path.chmod(0o755)

@@ -21,33 +21,33 @@ from netns.syscalls import closing
 BLOCK_BYTES = 4096
 """At least the sector size of any disk, so that a loop device can always use direct I/O."""
 _LOOP_CONTROL_PATH = "/dev/loop-control"
-_MAJOR = 7
+_LOOP_MAJOR = 7
 _ATTACH_ATTEMPTS = 100
 _DELETED_SUFFIX = " (deleted)"
 
 
-def device(number: int) -> str:
+def device_number(number: int) -> str:
     """Return a loop device as `MAJOR:MINOR`."""
-    return f"{_MAJOR}:{number}"
+    return f"{_LOOP_MAJOR}:{number}"
 
 
-def attach(file: int) -> tuple[int, int]:
+def attach(file_fd: int) -> tuple[int, int]:
     """Attach a file to a free loop device, and return the device's fd and number. It detaches on last close."""
-    with closing(os.open(_LOOP_CONTROL_PATH, os.O_RDWR | os.O_CLOEXEC)) as control:
+    with closing(os.open(_LOOP_CONTROL_PATH, os.O_RDWR | os.O_CLOEXEC)) as control_fd:
         for _ in range(_ATTACH_ATTEMPTS):
-            number = syscalls.loop_get_free(control)
-            loop = open_device(number)
+            number = syscalls.loop_get_free(control_fd)
+            loop_fd = open_device(number)
             try:
-                syscalls.loop_configure(loop, file, syscalls.LO_FLAGS_AUTOCLEAR, BLOCK_BYTES)
-                return loop, number
+                syscalls.loop_configure(loop_fd, file_fd, syscalls.LO_FLAGS_AUTOCLEAR, BLOCK_BYTES)
+                return loop_fd, number
             except KernelError as error:
-                os.close(loop)
+                os.close(loop_fd)
                 if error.errno != errno.EBUSY:  # EBUSY means that another process claimed this device first.
                     raise
     raise KernelError(errno.EBUSY, "ioctl", "LOOP_CONFIGURE")
 
 
-def find(path: Path) -> tuple[int, int] | None:
+def find_attached(path: Path) -> tuple[int, int] | None:
     """Return an open fd and the number of the loop device attached to `path`, or None if there is none."""
     file_stat = path.stat()
     for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
@@ -55,17 +55,17 @@ def find(path: Path) -> tuple[int, int] | None:
             if backing.read_text().rstrip("\n").endswith(_DELETED_SUFFIX):  # a temp disk
                 continue
             number = int(backing.parts[3].removeprefix("loop"))
-            loop = open_device(number)
+            loop_fd = open_device(number)
         except OSError:  # The device has just been freed.
             continue
         try:
-            if syscalls.loop_file(loop) == (file_stat.st_dev, file_stat.st_ino):
-                return loop, number
+            if syscalls.loop_file(loop_fd) == (file_stat.st_dev, file_stat.st_ino):
+                return loop_fd, number
         except KernelError as error:
             if error.errno != errno.ENXIO:
-                os.close(loop)
+                os.close(loop_fd)
                 raise
-        os.close(loop)
+        os.close(loop_fd)
     return None
 
 
@@ -85,7 +85,7 @@ def open_device(number: int, access: int = os.O_RDWR) -> int:
     try:
         return os.open(path, access | os.O_CLOEXEC)
     except FileNotFoundError:  # /dev is not a devtmpfs, for example in a container.
-        os.mknod(path, stat.S_IFBLK | 0o600, os.makedev(_MAJOR, number))
+        os.mknod(path, stat.S_IFBLK | 0o600, os.makedev(_LOOP_MAJOR, number))
         return os.open(path, access | os.O_CLOEXEC)
 
 

@@ -33,14 +33,23 @@ from hostd.admission import check_files
 from hostd.client import HostClient
 from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
 from hostd.runtime.storage import copyup, secret_files
-from hostd.runtime.storage.hostlayer import HostLayers, make_public_dir
-from hostd.runtime.storage.temp_disks import POOL_SIZE, ROOT, SECRETS, UPPER, WORK, DiskUsage, TempDisk, TempDiskPool
-from hostd.runtime.storage.volume_disks import DATA, VolumeDisk
+from hostd.runtime.storage.hostlayer import HostLayers, create_public_dir
+from hostd.runtime.storage.temp_disks import (
+    DEFAULT_POOL_SIZE,
+    ROOT_DIR,
+    SECRETS_MOUNT_DIR,
+    UPPER_DIR,
+    WORK_DIR,
+    DiskUsage,
+    TempDisk,
+    TempDiskPool,
+)
+from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import ImageUser, JobSpec, LayerRef, Resources, parse_job_id
 from netns.syscalls import closing
 from rootfs import mounts
-from rootfs.artifacts import ArtifactFetcher, Resolve, ServiceTls
+from rootfs.artifacts import ArtifactFetcher, ResolveService, ServiceTls
 from rootfs.errors import (
     BlobMismatch,
     BlobMissing,
@@ -53,12 +62,12 @@ from rootfs.errors import (
 from rootfs.layers.cache import LayerCache, lower_dirs
 from rootfs.layers.removal import remove_tree
 from rootfs.layers.stream import UnpackLimits
-from rootfs.mounts import Bind, Step
+from rootfs.mounts import Bind, PlanStep
 from rootfs.oci.store import ImageStore
 from rootfs.passwd import find_user
 from rootfs.types import digest_hex
 
-_HOSTNAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,62})?")
+_HOSTNAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,62})?")
 _TRASH_PREFIX = ".trash-"
 _LAUNCH_RECORD = "launch.json"
 _DIRECT_IO_DELAY_S = 1.0
@@ -76,7 +85,7 @@ class FilesState(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     root: str
-    plan: tuple[Step, ...]
+    plan: tuple[PlanStep, ...]
     writable_dir: str = ""
     device: str = ""
     volume_devices: tuple[str, ...] = ()
@@ -89,10 +98,10 @@ class FilesStep:
         self,
         state_dir: Path,
         *,
-        resolve: Resolve | None = None,
+        resolve: ResolveService | None = None,
         service_tls: ServiceTls | None = None,
         peer_addresses: Callable[[], Iterable[str]] = tuple,
-        disk_pool: int = POOL_SIZE,
+        disk_pool_size: int = DEFAULT_POOL_SIZE,
     ) -> None:
         """Create the step without accessing the state directory. `peer_addresses` lists hosts that may have layers."""
         self.images = ImageStore(state_dir / "images")
@@ -106,14 +115,14 @@ class FilesStep:
         self.volumes = VolumeStore(state_dir)
         self._host_layers = HostLayers(state_dir / "host")
         self._state_mounts: list[str] = []
-        self._kernel = mounts.probe()
+        self._kernel_paths = mounts.probe_kernel_paths()
         self._layers_by_job: dict[str, tuple[str, ...]] = {}
-        self.disks = TempDiskPool(state_dir, size_bytes=Resources().temp_disk_bytes, pool_size=disk_pool)
+        self.disks = TempDiskPool(state_dir, size_bytes=Resources().temp_disk_bytes, pool_size=disk_pool_size)
         self._temp_disks: dict[str, TempDisk] = {}
-        self._secrets: dict[str, int] = {}
+        self._secret_fds: dict[str, int] = {}
         self._volume_disks: dict[str, list[VolumeDisk]] = {}
         self._pending_close: deque[TempDisk | VolumeDisk] = deque()
-        self._removals = ThreadPoolExecutor(1, thread_name_prefix="hostd-removal")
+        self._removal_executor = ThreadPoolExecutor(1, thread_name_prefix="hostd-removal")
 
     async def open(self) -> None:
         """Create the directories and clean up after a crash. Raises `Unavailable` if there is no init executable."""
@@ -147,7 +156,7 @@ class FilesStep:
 
         Missing layers are fetched and unpacked, which takes seconds. Otherwise this takes well under a millisecond.
 
-        An empty `nameserver` copies the host's resolv.conf. `uid_base` is the host UID of the job's root user; files on
+        An empty `nameserver` copies the host's resolv.conf. `uid_base` is the host UID of the job's root user. Files on
         disk have the owners that the job sees. `cgroups` maps controllers to the job's cgroups, which appear at
         /sys/fs/cgroup.
 
@@ -163,7 +172,7 @@ class FilesStep:
             self._layers_by_job[spec.id] = tuple(layer.digest for layer in spec.layers)
             self.volumes.acquire(spec.id, spec.volumes)
             lower = await self._prepare_lower_dirs(spec.layers)
-            host_layer = self._host_layers.cached(lower)
+            host_layer = self._host_layers.cached_layer(lower)
             if host_layer is None:
                 host_layer = await asyncio.to_thread(self._host_layers.ensure, tuple(lower))
             lower.append(host_layer)
@@ -249,23 +258,23 @@ class FilesStep:
     def _prepare(
         self, spec: JobSpec, lower: list[Path], etc: dict[str, str], uid_base: int, cgroups: Mapping[str, str] | None
     ) -> FilesState:
-        job = self._jobs_dir / spec.id
-        if job.exists():
+        job_dir = self._jobs_dir / spec.id
+        if job_dir.exists():
             self._discard(spec.id)  # Left by a launch that a crash interrupted.
-        secrets_dir = str(job / SECRETS)
+        secrets_dir = str(job_dir / SECRETS_MOUNT_DIR)
         volumes = self._mount_volumes(spec, lower[:-1])
         binds = [*self._binds(spec, volumes), *secret_files.binds(spec.secrets, secrets_dir)]
         disk = self._temp_disks.get(spec.id)
-        attached = [] if disk is None else [(disk.source, str(job), True)]
-        attached += [(volume.source, str(job / name), True) for name, volume in volumes.items()]
+        attached = [] if disk is None else [(disk.source, str(job_dir), True)]
+        attached += [(volume.source, str(job_dir / name), True) for name, volume in volumes.items()]
         if spec.secrets:
-            fd = self._secrets[spec.id] = secret_files.create_tmpfs(spec.secrets, uid_base)
+            fd = self._secret_fds[spec.id] = secret_files.create_tmpfs(spec.secrets, uid_base)
             attached.append((f"/proc/{os.getpid()}/fd/{fd}", secrets_dir, False))
         steps = mounts.plan(
             lower=lower,
-            upper=job / UPPER,
-            work=job / WORK,
-            kernel=self._kernel,
+            upper=job_dir / UPPER_DIR,
+            work=job_dir / WORK_DIR,
+            kernel=self._kernel_paths,
             binds=binds,
             cgroups=cgroups,
             uid_base=uid_base,
@@ -275,24 +284,24 @@ class FilesStep:
         )
         directories = [*spec.directories, *([spec.working_dir] if spec.working_dir != "/" else ())]
         steps += [("mkdir", path, 0o755) for path in directories]
-        steps += mounts.read_only(spec.read_only_paths)
-        writable = job if disk is None else disk.path
+        steps += mounts.read_only_steps(spec.read_only_paths)
+        writable_dir = job_dir if disk is None else disk.path
         try:
-            job.mkdir(mode=0o700)  # The job never traverses this directory, `work` or `root`.
+            job_dir.mkdir(mode=0o700)  # The job never traverses this directory, `work` or `root`.
             if disk is None:
-                make_public_dir(job / UPPER)
-                for name in (WORK, ROOT, SECRETS):
-                    (job / name).mkdir(mode=0o700)
+                create_public_dir(job_dir / UPPER_DIR)
+                for name in (WORK_DIR, ROOT_DIR, SECRETS_MOUNT_DIR):
+                    (job_dir / name).mkdir(mode=0o700)
             for name in volumes:
-                (writable / name).mkdir(mode=0o700)
-            _write_etc(writable / UPPER / "etc", etc)
+                (writable_dir / name).mkdir(mode=0o700)
+            _write_etc(writable_dir / UPPER_DIR / "etc", etc)
         except BaseException:
             self._discard(spec.id)
             raise
         return FilesState(
-            root=str(job / ROOT),
+            root=str(job_dir / ROOT_DIR),
             plan=tuple(steps),
-            writable_dir=str(writable),
+            writable_dir=str(writable_dir),
             device="" if disk is None else disk.device,
             volume_devices=tuple(volume.device for volume in volumes.values()),
         )
@@ -305,7 +314,7 @@ class FilesStep:
         by_name = {}
         disks = self._volume_disks[spec.id] = []
         for index, volume in enumerate(spec.volumes):
-            fill = copyup.make_filler(image, volume.path)
+            fill = copyup.volume_initializer(image, volume.path)
             disk = self.volumes.mount(volume.name, 0 if self.disks.unavailable_reason else volume.size_bytes, fill)
             if disk is not None:
                 disks.append(disk)
@@ -330,12 +339,12 @@ class FilesStep:
         if self._pending_close:
             # Deferred so that the thread does not compete with the caller for the GIL.
             asyncio.get_running_loop().call_soon(self._close_disks)
-        if (secrets_fd := self._secrets.pop(job_id, -1)) >= 0:
+        if (secrets_fd := self._secret_fds.pop(job_id, -1)) >= 0:
             os.close(secrets_fd)
 
     def _close_disks(self) -> None:
         while self._pending_close:
-            self._removals.submit(self._pending_close.popleft().close)
+            self._removal_executor.submit(self._pending_close.popleft().close)
 
     def adopt(self, spec: JobSpec, pid: int, device: str = "") -> None:
         """Take over the temp disk and volumes of a job that survived a restart of hostd.
@@ -362,7 +371,9 @@ class FilesStep:
         binds = []
         for index, volume in enumerate(spec.volumes):
             name = f"volume-{index}"
-            source = self._jobs_dir / spec.id / name / DATA if name in volumes else self.volumes.path_of(volume.name)
+            source = (
+                self._jobs_dir / spec.id / name / DATA_DIR if name in volumes else self.volumes.path_of(volume.name)
+            )
             binds.append(Bind(source=str(source), target=volume.path, is_read_only=volume.is_read_only))
         volumes_dir = os.path.realpath(self.volumes.path)
         for mount in spec.mounts:
@@ -431,10 +442,10 @@ class FilesStep:
             return True
         except OSError:  # A full disk may have no space for the new directory entry.
             return False
-        self._removals.submit(remove_tree, trash, _log_removal_failure)
+        self._removal_executor.submit(remove_tree, trash, _log_removal_failure)
         return True
 
-    def orphans(self, active_ids: Iterable[str]) -> tuple[str, ...]:
+    def orphaned_job_ids(self, active_ids: Iterable[str]) -> tuple[str, ...]:
         """Return the IDs of job directories that are not in `active_ids`."""
         ids = set(active_ids)
         names = (path.name for path in self._jobs_dir.iterdir() if not path.name.startswith("."))
@@ -444,7 +455,7 @@ class FilesStep:
         """Return the layer digests of all jobs that this process has launched and not yet undone."""
         return {digest for digests in self._layers_by_job.values() for digest in digests}
 
-    async def collect(self, keep: Iterable[str]) -> int:
+    async def remove_unused_layers(self, keep: Iterable[str]) -> int:
         """Remove unpacked layers that are neither in `keep` nor part of a stored image, and return their number.
 
         Age is ignored. `keep` must include the layers of all running jobs, including those from before a restart.
@@ -453,22 +464,22 @@ class FilesStep:
         for image in await asyncio.to_thread(self.images.images):
             referenced.update(layer.digest for layer in image.layers)
         referenced |= self.layers_in_use()
-        await asyncio.to_thread(self._host_layers.collect, {digest_hex(digest) for digest in referenced})
-        return await self.layers.collect(referenced)
+        await asyncio.to_thread(self._host_layers.remove_unused_layers, {digest_hex(digest) for digest in referenced})
+        return await self.layers.remove_unused(referenced)
 
     async def close(self) -> None:
         """Release all disks and wait for background deletions to finish."""
-        for job_id in {*self._temp_disks, *self._secrets, *self._volume_disks}:
+        for job_id in {*self._temp_disks, *self._secret_fds, *self._volume_disks}:
             self._release(job_id)
         self._close_disks()
-        await asyncio.to_thread(self._removals.shutdown)
+        await asyncio.to_thread(self._removal_executor.shutdown)
         await asyncio.to_thread(self.disks.close)
         await asyncio.to_thread(self.layers.close)
 
 
 def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
     """Return the content of the job-specific files in `/etc`, by name."""
-    if not _HOSTNAME.fullmatch(hostname):
+    if not _HOSTNAME_PATTERN.fullmatch(hostname):
         raise InvalidSpec(f"invalid hostname {hostname[:80]!r}", hint="use 1 to 63 letters, digits, dots and dashes")
     job_ip = ipaddress.ip_address(ip) if ip else "127.0.1.1"
     if nameserver:
@@ -481,7 +492,7 @@ def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
 
 
 def _write_etc(etc: Path, files: Mapping[str, str]) -> None:
-    make_public_dir(etc)
+    create_public_dir(etc)
     for name, content in files.items():  # Raw fds need fewer system calls, and each one delays the start.
         with closing(os.open(etc / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC)) as fd:
             os.fchmod(fd, 0o644)

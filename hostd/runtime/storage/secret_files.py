@@ -22,33 +22,43 @@ from rootfs import mounts
 from rootfs.mounts import Bind
 
 _DIRECTORY_MODE = 0o755  # Set explicitly, regardless of the daemon's umask.
-_OPTIONS = (("size", "4m"), ("mode", "0755"))  # Allows for rounding to whole pages, and for directories.
+_MOUNT_OPTIONS = (("size", "4m"), ("mode", "0755"))  # Allows for rounding to whole pages, and for directories.
 _SECRETS_SUBDIR, _STANDALONE_FILE = "directory", "file-{}"
-_ATTRIBUTES = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV | syscalls.MOUNT_ATTR_NOEXEC
+_MOUNT_ATTRIBUTES = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV | syscalls.MOUNT_ATTR_NOEXEC
 
 
 def create_tmpfs(secrets: Sequence[SecretFile], uid_base: int) -> int:
     """Return the fd of a detached tmpfs that contains the secrets, with owners shifted by `uid_base`."""
-    mount = _mount()
+    mount_fd = _mount_tmpfs()
     try:
-        os.chown(".", uid_base, uid_base, dir_fd=mount)
+        os.chown(".", uid_base, uid_base, dir_fd=mount_fd)
         for index, secret in enumerate(secrets):
-            _write(mount, _inner_path(index, secret), secret, uid_base)
+            _write_secret(mount_fd, _inner_path(index, secret), secret, uid_base)
     except BaseException:
-        os.close(mount)
+        os.close(mount_fd)
         raise
-    return mount
+    return mount_fd
 
 
 def binds(secrets: Sequence[SecretFile], mount_point: str) -> list[Bind]:
     """Return the bind mounts that expose the secrets once the tmpfs is attached at `mount_point`."""
     files = {_inner_path(index, secret): secret_path(secret) for index, secret in enumerate(secrets)}
-    targets = [(inner, path, True) for inner, path in files.items() if not inner.startswith(_SECRETS_SUBDIR + "/")]
+    targets = [
+        (inner_path, path, True)
+        for inner_path, path in files.items()
+        if not inner_path.startswith(_SECRETS_SUBDIR + "/")
+    ]
     if len(targets) < len(files):
         targets.append((_SECRETS_SUBDIR, SECRETS_DIR, False))
     return [
-        Bind(source=f"{mount_point}/{inner}", target=path, is_read_only=True, is_file=is_file, flags=mounts.MS_NOEXEC)
-        for inner, path, is_file in targets
+        Bind(
+            source=f"{mount_point}/{inner_path}",
+            target=path,
+            is_read_only=True,
+            is_file=is_file,
+            flags=mounts.MS_NOEXEC,
+        )
+        for inner_path, path, is_file in targets
     ]
 
 
@@ -59,22 +69,22 @@ def _inner_path(index: int, secret: SecretFile) -> str:
     return _STANDALONE_FILE.format(index)
 
 
-def _mount() -> int:
+def _mount_tmpfs() -> int:
     try:
-        return syscalls.fsmount("tmpfs", (*_OPTIONS, ("noswap", None)), _ATTRIBUTES)
+        return syscalls.fsmount("tmpfs", (*_MOUNT_OPTIONS, ("noswap", None)), _MOUNT_ATTRIBUTES)
     except KernelError:
-        return syscalls.fsmount("tmpfs", _OPTIONS, _ATTRIBUTES)
+        return syscalls.fsmount("tmpfs", _MOUNT_OPTIONS, _MOUNT_ATTRIBUTES)
 
 
-def _write(mount: int, path: str, secret: SecretFile, uid_base: int) -> None:
+def _write_secret(mount_fd: int, path: str, secret: SecretFile, uid_base: int) -> None:
     directory = ""
     for part in filter(None, posixpath.dirname(path).split("/")):
         directory = posixpath.join(directory, part)
         with contextlib.suppress(FileExistsError):
-            os.mkdir(directory, dir_fd=mount)
-        os.chmod(directory, _DIRECTORY_MODE, dir_fd=mount)
-        os.chown(directory, uid_base, uid_base, dir_fd=mount)
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=mount)
+            os.mkdir(directory, dir_fd=mount_fd)
+        os.chmod(directory, _DIRECTORY_MODE, dir_fd=mount_fd)
+        os.chown(directory, uid_base, uid_base, dir_fd=mount_fd)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=mount_fd)
     with os.fdopen(fd, "wb") as file:
         file.write(secret_content(secret))
         os.fchown(fd, uid_base + secret.uid, uid_base + secret.gid)

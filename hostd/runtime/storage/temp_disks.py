@@ -1,6 +1,6 @@
 """Temp disks: a size-limited file system for each job's writes, as ext4 without a journal in a sparse file.
 
-The file is unlinked, its loop device detaches automatically, and its mount is attached only in the job's mount
+The file is unlinked. Its loop device detaches automatically. Its mount is attached only in the job's mount
 namespace. The kernel frees all three once the job's last process has exited and hostd's fd is closed. A crash therefore
 leaks nothing, and a job that outlives hostd keeps its disk. Creating a disk takes 2 ms, so background threads keep a
 pool of them.
@@ -37,20 +37,20 @@ from hostd.types import MIB
 from netns import syscalls
 from netns.syscalls import closing
 
-POOL_SIZE = 4
-UPPER, WORK, ROOT, SECRETS = "upper", "work", "root", "secrets"
+DEFAULT_POOL_SIZE = 4
+UPPER_DIR, WORK_DIR, ROOT_DIR, SECRETS_MOUNT_DIR = "upper", "work", "root", "secrets"
 _TEMPLATES_MAX = 16
 # No journal, because the data does not outlive the job. With `uninit_bg`, mkfs skips the bitmaps of empty groups.
-_FEATURES = (
+_EXT4_FEATURES = (
     "none,64bit,dir_index,dir_nlink,ext_attr,extent,extra_isize,filetype,flex_bg,huge_file,large_file,sparse_super2,"
     "uninit_bg"
 )
-_MKFS = (
+_MKFS_COMMAND = (
     "mkfs.ext4", "-q", "-F", "-t", "ext4", "-b", str(BLOCK_BYTES), "-I", "256", "-i", "16384", "-m", "0",
-    "-O", _FEATURES, "-E", "lazy_itable_init=1,nodiscard,num_backup_sb=0",
+    "-O", _EXT4_FEATURES, "-E", "lazy_itable_init=1,nodiscard,num_backup_sb=0",
 )  # fmt: skip
 # nobarrier: the data is not needed after a power failure. discard: deleted files free space on the host.
-_OPTIONS = (("noinit_itable", None), ("nobarrier", None), ("discard", None), ("errors", "continue"))
+_MOUNT_OPTIONS = (("noinit_itable", None), ("nobarrier", None), ("discard", None), ("errors", "continue"))
 _log = logging.getLogger(__name__)
 
 Extent = tuple[int, bytes]
@@ -99,8 +99,8 @@ class TempDisk:
         """
         with contextlib.suppress(OSError, ValueError):
             number = int(self.device.partition(":")[2])
-            with closing(loopdev.open_device(number, os.O_RDONLY)) as loop:
-                syscalls.loop_set_direct_io(loop)
+            with closing(loopdev.open_device(number, os.O_RDONLY)) as loop_fd:
+                syscalls.loop_set_direct_io(loop_fd)
 
     def is_dedicated(self) -> bool:
         """Return whether `fd` is on a file system no larger than `size_bytes`, and so not on the host's."""
@@ -117,7 +117,7 @@ class TempDisk:
 class TempDiskPool:
     """Creates temp disks in a state directory, and keeps a pool of disks of the default size."""
 
-    def __init__(self, directory: Path, *, size_bytes: int, pool_size: int = POOL_SIZE) -> None:
+    def __init__(self, directory: Path, *, size_bytes: int, pool_size: int = DEFAULT_POOL_SIZE) -> None:
         self.unavailable_reason = "not opened yet"
         self._directory = directory
         self._size_bytes = size_bytes
@@ -186,14 +186,14 @@ class TempDiskPool:
     def _create_disk(self, size_bytes: int) -> TempDisk:
         with tempfile.TemporaryFile(dir=self._directory) as file:
             file.truncate(size_bytes)
-            for offset, content in self._template(size_bytes):
-                os.pwrite(file.fileno(), content, offset)
-            loop, number = loopdev.attach(file.fileno())
-        with closing(loop):  # Afterwards the mount keeps the device attached.
-            fd = loopdev.mount(number, _OPTIONS)
-        disk = TempDisk(fd, size_bytes, loopdev.device(number))
+            for offset_bytes, content in self._template(size_bytes):
+                os.pwrite(file.fileno(), content, offset_bytes)
+            loop_fd, number = loopdev.attach(file.fileno())
+        with closing(loop_fd):  # Afterwards the mount keeps the device attached.
+            fd = loopdev.mount(number, _MOUNT_OPTIONS)
+        disk = TempDisk(fd, size_bytes, loopdev.device_number(number))
         try:
-            for name, mode in ((UPPER, 0o755), (WORK, 0o700), (ROOT, 0o700), (SECRETS, 0o700)):
+            for name, mode in ((UPPER_DIR, 0o755), (WORK_DIR, 0o700), (ROOT_DIR, 0o700), (SECRETS_MOUNT_DIR, 0o700)):
                 os.mkdir(name, dir_fd=fd)
                 os.chmod(name, mode, dir_fd=fd)
         except BaseException:
@@ -206,7 +206,7 @@ class TempDiskPool:
         if size_bytes not in self._templates:
             if len(self._templates) >= _TEMPLATES_MAX:
                 self._templates.clear()
-            self._templates[size_bytes] = _make_template(self._directory, size_bytes)
+            self._templates[size_bytes] = _create_template(self._directory, size_bytes)
         return self._templates[size_bytes]
 
     def close(self) -> None:
@@ -222,35 +222,35 @@ def _close_abandoned(future: asyncio.Future[TempDisk]) -> None:
         future.result().close()
 
 
-def _make_template(directory: Path, size_bytes: int) -> list[Extent]:
+def _create_template(directory: Path, size_bytes: int) -> list[Extent]:
     with tempfile.TemporaryFile(dir=directory) as file:
         file.truncate(size_bytes)
         fd = file.fileno()
-        command = [*_MKFS, f"/proc/self/fd/{fd}"]
+        command = [*_MKFS_COMMAND, f"/proc/self/fd/{fd}"]
         result = subprocess.run(command, pass_fds=(fd,), stdin=subprocess.DEVNULL, capture_output=True, check=False)
         if result.returncode != 0:
             raise OSError(errno.EIO, f"mkfs.ext4: {result.stderr.decode(errors='replace').strip()[-200:]}")
         return list(_nonzero_extents(fd))
 
 
-def _nonzero_extents(file: int) -> Iterator[Extent]:
+def _nonzero_extents(fd: int) -> Iterator[Extent]:
     """Yield the runs of blocks that are not all zero."""
-    offset = 0
+    offset_bytes = 0
     while True:
         try:
-            data_offset = os.lseek(file, offset, os.SEEK_DATA)
+            data_offset_bytes = os.lseek(fd, offset_bytes, os.SEEK_DATA)
         except OSError as error:
             if error.errno == errno.ENXIO:  # only a hole is left
                 return
             raise
-        offset = os.lseek(file, data_offset, os.SEEK_HOLE)
+        offset_bytes = os.lseek(fd, data_offset_bytes, os.SEEK_HOLE)
         run = bytearray()
-        for block_offset in range(data_offset, offset, BLOCK_BYTES):
-            block = os.pread(file, min(BLOCK_BYTES, offset - block_offset), block_offset)
+        for block_offset_bytes in range(data_offset_bytes, offset_bytes, BLOCK_BYTES):
+            block = os.pread(fd, min(BLOCK_BYTES, offset_bytes - block_offset_bytes), block_offset_bytes)
             if block.count(0) != len(block):
                 run += block
             elif run:
-                yield block_offset - len(run), bytes(run)
+                yield block_offset_bytes - len(run), bytes(run)
                 run.clear()
         if run:
-            yield offset - len(run), bytes(run)
+            yield offset_bytes - len(run), bytes(run)

@@ -31,12 +31,12 @@ from netns.errors import KernelError
 from netns.syscalls import closing
 from rootfs import commands
 
-DATA = "data"
-_MKFS = (
+DATA_DIR = "data"
+_MKFS_COMMAND = (
     "mkfs.ext4", "-q", "-F", "-b", str(loopdev.BLOCK_BYTES), "-I", "256", "-i", "8192", "-m", "0",
     "-E", "assume_storage_prezeroed=1,nodiscard",
 )  # fmt: skip
-_OPTIONS = (("discard", None), ("errors", "remount-ro"))
+_MOUNT_OPTIONS = (("discard", None), ("errors", "remount-ro"))
 _FSCK_REPAIRED, _FSCK_DAMAGED = 3, 4
 _DETACH_TIMEOUT_S, _POLL_INTERVAL_S = 10.0, 0.02
 _SUPERBLOCK_BYTES = 1024  # Both the size and the offset of the superblock.
@@ -63,14 +63,14 @@ def create_image(path: Path, size_bytes: int) -> None:
     with closing(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)) as fd:
         os.ftruncate(fd, size_bytes)
         with tempfile.TemporaryDirectory() as content:
-            data = Path(content, DATA)
+            data = Path(content, DATA_DIR)
             data.mkdir()
             data.chmod(0o755)  # Non-root users in jobs need access, regardless of the daemon's umask.
-            _run(*_MKFS, "-d", content, str(path))
+            _run_e2fsprogs(*_MKFS_COMMAND, "-d", content, str(path))
         os.fsync(fd)
 
 
-def size_of(path: Path) -> int:
+def file_system_size_bytes(path: Path) -> int:
     """Return the size in bytes of the file system in an image file. After a crash the file may be larger."""
     with path.open("rb") as file:
         file.seek(_SUPERBLOCK_BYTES)
@@ -84,44 +84,44 @@ def mount(path: Path, size_bytes: int = 0) -> VolumeDisk:
 
     Raises `LaunchFailed` if `e2fsck -p` cannot repair the file system, and `OSError` if the mount fails.
     """
-    loop, number = _find_mounted(path) or _attach(path, size_bytes)
-    with closing(loop):  # Afterwards the mount keeps the device attached.
-        return VolumeDisk(loopdev.mount(number, _OPTIONS), loopdev.device(number))
+    loop_fd, number = _find_mounted(path) or _attach(path, size_bytes)
+    with closing(loop_fd):  # Afterwards the mount keeps the device attached.
+        return VolumeDisk(loopdev.mount(number, _MOUNT_OPTIONS), loopdev.device_number(number))
 
 
 def _find_mounted(path: Path) -> tuple[int, int] | None:
-    """Like `loopdev.find`, but first let a device that is no longer mounted detach.
+    """Like `loopdev.find_attached`, but first let a device that is no longer mounted detach.
 
     udev opens every loop device to probe it, which can keep the device attached after the last unmount. Reusing that
     device would skip the file system check and the resize.
     """
-    attached = loopdev.find(path)
+    attached = loopdev.find_attached(path)
     if attached is None or loopdev.is_mounted(attached[1]):
         return attached
-    loop, number = attached
-    os.close(loop)
+    loop_fd, number = attached
+    os.close(loop_fd)
     deadline_s = time.monotonic() + _DETACH_TIMEOUT_S
     while loopdev.is_attached(number) and not loopdev.is_mounted(number) and time.monotonic() < deadline_s:
         time.sleep(_POLL_INTERVAL_S)
-    return loopdev.find(path)
+    return loopdev.find_attached(path)
 
 
 def _attach(path: Path, size_bytes: int) -> tuple[int, int]:
     _fsck(path, is_full_check=False)
-    if size_bytes > size_of(path):
+    if size_bytes > file_system_size_bytes(path):
         _fsck(path, is_full_check=True)  # resize2fs requires a full check.
         os.truncate(path, max(size_bytes, path.stat().st_size))
-        _run("resize2fs", str(path))
+        _run_e2fsprogs("resize2fs", str(path))
     with closing(os.open(path, os.O_RDWR | os.O_CLOEXEC)) as file:
-        loop, number = loopdev.attach(file)
+        loop_fd, number = loopdev.attach(file)
     with contextlib.suppress(KernelError):  # The host's file system may not support direct I/O.
-        syscalls.loop_set_direct_io(loop)
-    return loop, number
+        syscalls.loop_set_direct_io(loop_fd)
+    return loop_fd, number
 
 
 def _fsck(path: Path, *, is_full_check: bool) -> None:
     """Replay the journal and make the repairs that are safe without an operator."""
-    _run("e2fsck", "-pf" if is_full_check else "-p", str(path), accept=_FSCK_REPAIRED)
+    _run_e2fsprogs("e2fsck", "-pf" if is_full_check else "-p", str(path), max_ok_status=_FSCK_REPAIRED)
 
 
 @contextlib.contextmanager
@@ -137,12 +137,12 @@ def frozen(path: Path) -> Iterator[None]:
 
 def thaw(path: Path) -> None:
     """Thaw a volume that was left frozen by a killed hostd."""
-    attached = loopdev.find(path)
+    attached = loopdev.find_attached(path)
     if attached is None:
         return
-    loop, number = attached
-    os.close(loop)
-    with closing(loopdev.mount(number, _OPTIONS)) as fd, closing(_open_root(fd)) as root_fd:
+    loop_fd, number = attached
+    os.close(loop_fd)
+    with closing(loopdev.mount(number, _MOUNT_OPTIONS)) as fd, closing(_open_root(fd)) as root_fd:
         try:
             syscalls.thaw(root_fd)
         except KernelError as error:
@@ -155,10 +155,10 @@ def _open_root(mount_fd: int) -> int:
     return os.open(f"/proc/self/fd/{mount_fd}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
 
-def _run(*command: str, accept: int = 0) -> None:
-    """Run an e2fsprogs command. Exit codes up to `accept` count as success."""
+def _run_e2fsprogs(*command: str, max_ok_status: int = 0) -> None:
+    """Run an e2fsprogs command. Exit codes up to `max_ok_status` count as success."""
     result = commands.run(*command)
-    if 0 <= result.returncode <= accept:
+    if 0 <= result.returncode <= max_ok_status:
         return
     output = " ".join((result.stderr or result.stdout).split())[-300:]
     if os.strerror(errno.ENOSPC) in output:

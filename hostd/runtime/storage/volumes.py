@@ -6,7 +6,7 @@ the original if the file system supports reflinks. Copies are staged, synced and
 atomically. `open` cleans up after a crash.
 
 An exclusive volume serves one job at a time, and a volume that is in use cannot be restored or removed. Methods that
-access the disk block.
+access the disk are blocking.
 
 A volume whose name contains an ID (`hostd.types.VolumeName`) is never created by a mount. `reserve` creates it as a
 placeholder, an empty directory of mode 0, which the first mount replaces with the real volume. That mount knows the
@@ -39,7 +39,7 @@ from rootfs import commands
 from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
 
-DATA, _STAGING_PREFIX, _BACKUP_PREFIX = "data", ".new-", ".old-"
+DATA_DIR, _STAGING_PREFIX, _BACKUP_PREFIX = "data", ".new-", ".old-"
 EXPORT_PREFIX = "tmp-export-"
 """The name prefix of temporary snapshots that exist while a client reads a volume. `open` deletes them."""
 _DIGEST_BLOCK_BYTES = 65536
@@ -51,7 +51,7 @@ class VolumeStore:
 
     def __init__(self, state_dir: Path) -> None:
         self.path = state_dir / "volumes"
-        self._snapshots = state_dir / "snapshots"
+        self._snapshots_dir = state_dir / "snapshots"
         self._users: dict[str, dict[str, bool]] = {}
         self._busy_volumes: set[str] = set()
         self._operation_lock = threading.Lock()
@@ -60,21 +60,21 @@ class VolumeStore:
 
     def open(self) -> None:
         """Create the directories, and roll back or finish operations that a crash interrupted."""
-        for directory in (self.path, self._snapshots):
+        for directory in (self.path, self._snapshots_dir):
             directory.mkdir(parents=True, exist_ok=True)
-        for old in self.path.glob(f"{_BACKUP_PREFIX}*"):
-            name = old.name.removeprefix(_BACKUP_PREFIX)
+        for backup_path in self.path.glob(f"{_BACKUP_PREFIX}*"):
+            name = backup_path.name.removeprefix(_BACKUP_PREFIX)
             if not (self.path / name).exists():
-                old.rename(self.path / name)  # Roll back an interrupted restore.
+                backup_path.rename(self.path / name)  # Roll back an interrupted restore.
             else:
-                remove_tree(old)
-        for partial_copy in self._snapshots.glob(f"*/{_STAGING_PREFIX}*"):  # the source volume may still be frozen
+                remove_tree(backup_path)
+        for partial_copy in self._snapshots_dir.glob(f"*/{_STAGING_PREFIX}*"):  # the source volume may still be frozen
             if (path := self.path / partial_copy.parent.name).is_file():
                 try:
                     volume_disks.thaw(path)
                 except OSError as error:
                     _log.error("volume %s may still be frozen; restart the jobs that use it: %s", path.name, error)
-        copies = (*self._snapshots.glob(f"*/{_STAGING_PREFIX}*"), *self._snapshots.glob(f"*/{EXPORT_PREFIX}*"))
+        copies = (*self._snapshots_dir.glob(f"*/{_STAGING_PREFIX}*"), *self._snapshots_dir.glob(f"*/{EXPORT_PREFIX}*"))
         for leftover in (*self.path.glob(f"{_STAGING_PREFIX}*"), *copies):
             remove_tree(leftover)
 
@@ -183,7 +183,7 @@ class VolumeStore:
         path = self._existing_volume(name)
         with self._block_new_jobs(name):
             # A file system is unmounted in the background after its last job has exited, and writes until then.
-            if path.is_file() and (attached := loopdev.find(path)):
+            if path.is_file() and (attached := loopdev.find_attached(path)):
                 os.close(attached[0])
                 raise VolumeInUse(f"volume {name} is still mounted", hint="try again in a moment")
             yield path
@@ -200,7 +200,7 @@ class VolumeStore:
         volume_disks.create_image(path, size_bytes)
         if fill is not None:
             with contextlib.closing(volume_disks.mount(path)) as disk:  # Closing waits until all data is written.
-                fill(Path(disk.source, volume_disks.DATA))
+                fill(Path(disk.source, volume_disks.DATA_DIR))
 
     def mount(self, name: str, size_bytes: int = 0, fill: Callable[[Path], None] | None = None) -> VolumeDisk | None:
         """Return a new mount of a volume, which the caller must close, or None if the volume is a directory.
@@ -226,13 +226,13 @@ class VolumeStore:
         with self._operation_lock, self._block_new_jobs(name):
             if path.is_file():
                 volume_disks.mount(path, size_bytes).close()
-                return volume_disks.size_of(path)
+                return volume_disks.file_system_size_bytes(path)
             staging = self.path / f"{_STAGING_PREFIX}{secrets.token_hex(6)}"
             try:
                 volume_disks.create_image(staging, size_bytes)
                 disk = volume_disks.mount(staging)
                 try:
-                    _copy(path, Path(disk.source, volume_disks.DATA))
+                    _copy(path, Path(disk.source, volume_disks.DATA_DIR))
                 except HostFull as error:
                     text = f"volume {name} holds more than {size_bytes // MIB} MiB, or the host's disk is full"
                     raise HostFull(text, hint="check its usage with `hostd volume df`") from error
@@ -246,7 +246,7 @@ class VolumeStore:
     def size_bytes(self, name: str) -> int:
         """Return a volume's size limit, or 0 if it has none."""
         path = self._existing_volume(name)
-        return 0 if path.is_dir() else volume_disks.size_of(path)
+        return 0 if path.is_dir() else volume_disks.file_system_size_bytes(path)
 
     def remove(self, name: str) -> None:
         """Remove a volume and its content, but not its snapshots. Raises `NotFound` or `VolumeInUse`."""
@@ -269,7 +269,7 @@ class VolumeStore:
         """Return the snapshots of one volume, or of all volumes, oldest first."""
         snapshots = [
             VolumeSnapshot(volume=path.parent.name, name=path.name, created_at=path.stat().st_mtime)
-            for path in self._snapshots.glob(f"{check_volume_name(name) if name else '*'}/*")
+            for path in self._snapshots_dir.glob(f"{check_volume_name(name) if name else '*'}/*")
             if not path.name.startswith(".")
         ]
         return tuple(sorted(snapshots, key=lambda snapshot: (snapshot.created_at, snapshot.name)))
@@ -281,16 +281,16 @@ class VolumeStore:
         behind.
         """
         source = self._existing_volume(name)
-        target = self._snapshots / name / check_volume_name(snapshot)
+        target = self._snapshots_dir / name / check_volume_name(snapshot)
         with self._operation_lock, self._block_new_jobs(name, must_be_unused=False):
             if target.exists():
                 raise AlreadyExists(f"volume {name} has a snapshot {snapshot}", hint="choose another name")
             target.parent.mkdir(exist_ok=True)
-            sync_dir(self._snapshots)
+            sync_dir(self._snapshots_dir)
             staging = Path(tempfile.mkdtemp(dir=target.parent, prefix=_STAGING_PREFIX))
             try:
                 with self._frozen(name, source):
-                    _copy(source, staging / DATA)
+                    _copy(source, staging / DATA_DIR)
                 staging.rename(target)
                 sync_dir(target.parent)
             except BaseException:
@@ -308,12 +308,12 @@ class VolumeStore:
 
     def restore(self, name: str, snapshot: str) -> None:
         """Restore a volume from a snapshot, which is kept. Raises `NotFound`, `VolumeInUse` or `HostFull`."""
-        source = self._existing_snapshot(name, snapshot) / DATA
+        source = self._existing_snapshot(name, snapshot) / DATA_DIR
         with self._operation_lock, self._block_new_jobs(name):
             staging = self.stage()
             try:
-                _copy(source, staging / DATA)
-                self._replace(name, staging / DATA)
+                _copy(source, staging / DATA_DIR)
+                self._replace(name, staging / DATA_DIR)
             finally:
                 remove_tree(staging)
 
@@ -326,19 +326,19 @@ class VolumeStore:
         check_volume_name(name)
         with self._operation_lock, self._block_new_jobs(name):
             _sync(staging)
-            self._replace(name, staging / DATA)
+            self._replace(name, staging / DATA_DIR)
 
-    def _replace(self, name: str, new: Path) -> None:
-        path, old = self.path / name, self.path / f"{_BACKUP_PREFIX}{name}"
+    def _replace(self, name: str, new_path: Path) -> None:
+        path, backup_path = self.path / name, self.path / f"{_BACKUP_PREFIX}{name}"
         try:
             if path.exists():
-                path.rename(old)
-            new.rename(path)  # A crash before this leaves `old`, which `open` restores.
+                path.rename(backup_path)
+            new_path.rename(path)  # A crash before this leaves `backup_path`, which `open` restores.
             sync_dir(self.path)
         finally:
-            if old.exists() and not path.exists():
-                old.rename(path)
-            remove_tree(old)
+            if backup_path.exists() and not path.exists():
+                backup_path.rename(path)
+            remove_tree(backup_path)
 
     def remove_snapshot(self, name: str, snapshot: str) -> None:
         """Remove a snapshot. Raises `NotFound`."""
@@ -351,14 +351,14 @@ class VolumeStore:
                 path.parent.rmdir()
 
     def _existing_snapshot(self, name: str, snapshot: str) -> Path:
-        path = self._snapshots / check_volume_name(name) / check_volume_name(snapshot)
+        path = self._snapshots_dir / check_volume_name(name) / check_volume_name(snapshot)
         if not path.is_dir():
             raise NotFound(f"volume {name} has no snapshot {snapshot[:80]!r}", hint=f"hostd volume snapshots {name}")
         return path
 
     def path_of(self, name: str, snapshot: str = "") -> Path:
         """Return the path of a volume or of one of its snapshots."""
-        return self._snapshots / name / snapshot / DATA if snapshot else self.path / name
+        return self._snapshots_dir / name / snapshot / DATA_DIR if snapshot else self.path / name
 
 
 def _is_placeholder(path: Path) -> bool:
@@ -370,15 +370,15 @@ def digest(root: Path) -> str:
 
     The digest does not depend on the holes in sparse files. Sockets are omitted, because tar(1) skips them.
     """
-    hasher, pending = hashlib.sha256(), [root]
-    while pending:
-        path = pending.pop()
+    hasher, pending_paths = hashlib.sha256(), [root]
+    while pending_paths:
+        path = pending_paths.pop()
         info = path.lstat()
         content = ""
         if stat.S_ISSOCK(info.st_mode):
             continue
         if stat.S_ISDIR(info.st_mode):
-            pending += sorted(path.iterdir())
+            pending_paths += sorted(path.iterdir())
         elif stat.S_ISLNK(info.st_mode):
             content = str(path.readlink())
         elif stat.S_ISREG(info.st_mode):
@@ -389,32 +389,32 @@ def digest(root: Path) -> str:
 
 def _file_digest(path: Path) -> str:
     """Hash the blocks that are not all zeros, with their offsets. SEEK_DATA (lseek(2)) avoids reading holes."""
-    hasher, offset = hashlib.sha256(), 0
+    hasher, offset_bytes = hashlib.sha256(), 0
     with path.open("rb", buffering=0) as file:
         while True:
             try:
-                offset = file.seek(offset, os.SEEK_DATA) // _DIGEST_BLOCK_BYTES * _DIGEST_BLOCK_BYTES
+                offset_bytes = file.seek(offset_bytes, os.SEEK_DATA) // _DIGEST_BLOCK_BYTES * _DIGEST_BLOCK_BYTES
             except OSError as error:
                 if error.errno != errno.ENXIO:  # ENXIO: no data follows
                     raise
                 return hasher.hexdigest()
-            block = os.pread(file.fileno(), _DIGEST_BLOCK_BYTES, offset)
+            block = os.pread(file.fileno(), _DIGEST_BLOCK_BYTES, offset_bytes)
             if block != bytes(len(block)):
-                hasher.update(offset.to_bytes(8) + block)
-            offset += _DIGEST_BLOCK_BYTES
+                hasher.update(offset_bytes.to_bytes(8) + block)
+            offset_bytes += _DIGEST_BLOCK_BYTES
 
 
 def _copy(source: Path, target: Path) -> None:
     """Copy a tree with all its metadata and sync it. The copy is killed if hostd dies."""
-    run("cp", "-a", "--reflink=auto", "-T", source, target)
+    run_write_command("cp", "-a", "--reflink=auto", "-T", source, target)
     _sync(target)
 
 
 def _sync(path: Path) -> None:
-    run("sync", "-f", path)  # coreutils' `sync -f` is syncfs(2)
+    run_write_command("sync", "-f", path)  # coreutils' `sync -f` is syncfs(2)
 
 
-def run(*command: str | Path) -> None:
+def run_write_command(*command: str | Path) -> None:
     """Run a command that writes files, such as cp. Raises `HostFull` on ENOSPC and `OSError` on other failures."""
     result = commands.run(*command)
     if result.returncode != 0:

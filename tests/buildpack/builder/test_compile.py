@@ -61,7 +61,7 @@ def test_rejected_token_is_not_printed(tmp_path: Path, capfd: pytest.CaptureFixt
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://TOKEN@127.0.0.1:{server.server_port}/buildpack"
         with pytest.raises(BuildError, match="failed to clone"):
-            detect.choose(tmp_path, tmp_path, url, environment)
+            detect.select_buildpack(tmp_path, tmp_path, url, environment)
         server.shutdown()
     stdout = capfd.readouterr().out
     assert "Authentication failed" in stdout

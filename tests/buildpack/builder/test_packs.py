@@ -17,8 +17,8 @@ from buildpack.builder.packs.node import runtime
 from buildpack.builder.packs.node.manager import (
     MODERN_YARN,
     PackageManager,
+    ensure_package_manager,
     environment,
-    provide_manager,
     requested_manager,
 )
 
@@ -107,7 +107,7 @@ def test_python_prefers_lock_files_and_ignores_tool_settings(
 ) -> None:
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    assert pythondeps.sources(tmp_path) == expected
+    assert pythondeps.dependency_files(tmp_path) == expected
 
 
 @pytest.mark.parametrize(
@@ -220,11 +220,11 @@ def test_yarn_path_selects_committed_yarn(tmp_path: Path) -> None:
     script.write_text("#!/bin/sh\necho committed\n")
     (tmp_path / ".yarnrc.yml").write_text('nodeLinker: pnp\nyarnPath: ".yarn/releases/yarn-4.1.0.cjs" # a comment\n')
     ctx = context.BuildContext(tmp_path, tmp_path, {}, {})
-    assert provide_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN, "4.x")).is_modern_yarn
+    assert ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN, "4.x")).is_modern_yarn
     assert subprocess.check_output([tmp_path / ".hostd/node/bin/yarn"], text=True) == "committed\n"
     script.unlink()
     with pytest.raises(BuildError, match=r"yarnPath points to yarn-4\.1\.0\.cjs, which does not exist"):
-        provide_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN))
+        ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN))
 
 
 def test_modern_yarn_uses_host_proxy(tmp_path: Path) -> None:
@@ -244,12 +244,12 @@ def test_unsupported_package_manager_is_refused(tmp_path: Path, field: str) -> N
 def test_app_with_pages_and_no_server_is_served_by_nginx(tmp_path: Path) -> None:
     (tmp_path / "public").mkdir()
     (tmp_path / "public" / "index.html").touch()
-    assert nodejs.serves_pages(tmp_path, {}, None)
-    assert not nodejs.serves_pages(tmp_path, {"start": "next start"}, None)  # the build produced no pages
-    assert nodejs.serves_pages(tmp_path, {"start": "next start"}, tmp_path / "out")
-    assert not nodejs.serves_pages(tmp_path, {"start": "node ."}, tmp_path / "out")
+    assert nodejs.is_served_by_nginx(tmp_path, {}, None)
+    assert not nodejs.is_served_by_nginx(tmp_path, {"start": "next start"}, None)  # the build produced no pages
+    assert nodejs.is_served_by_nginx(tmp_path, {"start": "next start"}, tmp_path / "out")
+    assert not nodejs.is_served_by_nginx(tmp_path, {"start": "node ."}, tmp_path / "out")
     (tmp_path / "Staticfile").touch()
-    assert nodejs.serves_pages(tmp_path, {"start": "node ."}, None)
+    assert nodejs.is_served_by_nginx(tmp_path, {"start": "node ."}, None)
 
 
 def test_two_lock_files_are_refused(tmp_path: Path) -> None:
@@ -324,8 +324,8 @@ def test_static_root_must_be_inside_repository(tmp_path: Path, root: str) -> Non
         static._document_root(tmp_path, root)
 
 
-def _choose(app: Path, work_dir: Path, url: str = "") -> detect.Detection:
-    return detect.choose(app, work_dir, url, {"PATH": "/usr/bin:/bin"})
+def _select_buildpack(app: Path, work_dir: Path, url: str = "") -> detect.Detection:
+    return detect.select_buildpack(app, work_dir, url, {"PATH": "/usr/bin:/bin"})
 
 
 @pytest.mark.parametrize(
@@ -339,12 +339,12 @@ def _choose(app: Path, work_dir: Path, url: str = "") -> detect.Detection:
 )
 def test_buildpack_is_detected_from_root_files(tmp_path: Path, work_dir: Path, name: str, expected: str) -> None:
     (tmp_path / name).touch()
-    assert _choose(tmp_path, work_dir).display_name == expected
+    assert _select_buildpack(tmp_path, work_dir).display_name == expected
 
 
 def test_undetected_app_is_refused_with_supported_files(tmp_path: Path, work_dir: Path) -> None:
     with pytest.raises(BuildError, match="No default language could be detected") as caught:
-        _choose(tmp_path, work_dir)
+        _select_buildpack(tmp_path, work_dir)
     assert "requirements.txt" in caught.value.hint
 
 
@@ -352,7 +352,7 @@ def test_undetected_app_is_refused_with_supported_files(tmp_path: Path, work_dir
 def test_invalid_buildpack_url_is_refused(tmp_path: Path, work_dir: Path, url: str) -> None:
     (tmp_path / "empty").mkdir()
     with pytest.raises(BuildError, match="BUILDPACK_URL"):
-        _choose(tmp_path, work_dir, url)
+        _select_buildpack(tmp_path, work_dir, url)
 
 
 def test_incompatible_custom_buildpack_is_refused(tmp_path: Path, work_dir: Path) -> None:
@@ -362,12 +362,12 @@ def test_incompatible_custom_buildpack_is_refused(tmp_path: Path, work_dir: Path
         path.write_text("#!/bin/sh\nexit 1\n")
         path.chmod(0o755)
     with pytest.raises(BuildError, match="App not compatible with buildpack"):
-        _choose(tmp_path, work_dir, "pack")
+        _select_buildpack(tmp_path, work_dir, "pack")
 
 
 def test_buildpack_url_credentials_are_not_printed(tmp_path: Path, work_dir: Path) -> None:
     with pytest.raises(BuildError) as caught:
-        _choose(tmp_path, work_dir, "http://user:secret@127.0.0.1:1/x.git#v1")
+        _select_buildpack(tmp_path, work_dir, "http://user:secret@127.0.0.1:1/x.git#v1")
     assert "secret" not in caught.value.message + caught.value.hint
     assert "http://127.0.0.1:1/x.git" in caught.value.message
 
@@ -384,8 +384,8 @@ def test_buildpack_url_credentials_are_not_printed(tmp_path: Path, work_dir: Pat
 def test_language_buildpacks_take_precedence_over_dockerfile(tmp_path: Path, files: list[str], expected: str) -> None:
     for name in files:
         (tmp_path / name).write_text("{}")
-    assert detect.choose(tmp_path, tmp_path, "", {}).display_name == expected
-    assert detect.choose(tmp_path, tmp_path, "dockerfile", {}).display_name == "Dockerfile"
+    assert detect.select_buildpack(tmp_path, tmp_path, "", {}).display_name == expected
+    assert detect.select_buildpack(tmp_path, tmp_path, "dockerfile", {}).display_name == "Dockerfile"
 
 
 def test_dockerfile_gets_only_variables_that_it_declares() -> None:

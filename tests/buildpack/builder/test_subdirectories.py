@@ -16,7 +16,7 @@ from buildpack.builder.errors import BuildError
 from buildpack.receive import activator, daemon
 from buildpack.receive.repositories import Repositories
 from controller.types import Release
-from tests.buildpack.conftest import Cluster, Git, Server
+from tests.buildpack.conftest import Cluster, Git, GitTestServer
 
 
 def _create_files(root: Path, *names: str) -> None:
@@ -81,7 +81,7 @@ def test_invalid_app_base_is_refused(tmp_path: Path, directory: str) -> None:
         source.select_subdirectory(tmp_path, directory)
 
 
-async def test_unchanged_source_is_rebuilt_only_with_rebuild_option(server: Server) -> None:
+async def test_unchanged_source_is_rebuilt_only_with_rebuild_option(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
     outputs = []
@@ -95,7 +95,7 @@ async def test_unchanged_source_is_rebuilt_only_with_rebuild_option(server: Serv
 
 
 async def test_unchanged_source_is_rebuilt_after_platform_update(
-    server: Server, cluster: Cluster, tmp_path: Path
+    server: GitTestServer, cluster: Cluster, tmp_path: Path
 ) -> None:
     server.controller.add_app("example")
     old_settings = cluster.settings(f"http://127.0.0.1:{server.blobstore_port}", tmp_path / "updated")
@@ -108,7 +108,7 @@ async def test_unchanged_source_is_rebuilt_after_platform_update(
             assert "Application deployed" in result.text, result.text
 
 
-async def test_push_that_does_not_affect_app_skips_build(server: Server) -> None:
+async def test_push_that_does_not_affect_app_skips_build(server: GitTestServer) -> None:
     app = server.controller.add_app("example")
     environment = {"APP_BASE": "/site/"}
     server.controller.current_releases[app.id] = Release(
@@ -134,7 +134,7 @@ async def test_push_that_does_not_affect_app_skips_build(server: Server) -> None
     assert "Application deployed" in await push({"other/file": "3"})
 
 
-async def test_workspace_with_many_packages_is_accepted(server: Server) -> None:
+async def test_workspace_with_many_packages_is_accepted(server: GitTestServer) -> None:
     app = server.controller.add_app("example")
     environment = {"APP_BASE": "site", "BUILDPACK_URL": "static"}
     server.controller.current_releases[app.id] = Release(

@@ -15,12 +15,12 @@ from buildpack.builder.errors import BuildError
 
 
 @contextmanager
-def server_that_drops(drop_count: int) -> Iterator[tuple[str, list[bytes]]]:
-    """Yield the URL of a server that drops its first `connections` connections, and the bodies that it receives."""
+def disconnecting_server(drop_count: int) -> Iterator[tuple[str, list[bytes]]]:
+    """Yield the URL of a server that drops its first `drop_count` connections, and the bodies that it receives."""
     bodies: list[bytes] = []
     drops = iter(range(drop_count))
 
-    class Handler(BaseHTTPRequestHandler):
+    class DisconnectingHandler(BaseHTTPRequestHandler):
         def handle(self) -> None:
             if next(drops, None) is None:
                 super().handle()
@@ -30,7 +30,7 @@ def server_that_drops(drop_count: int) -> Iterator[tuple[str, list[bytes]]]:
             self.send_response(204)
             self.end_headers()
 
-    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+    with HTTPServer(("127.0.0.1", 0), DisconnectingHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
             yield f"http://127.0.0.1:{server.server_port}/blob?ticket=x", bodies
@@ -40,14 +40,14 @@ def server_that_drops(drop_count: int) -> Iterator[tuple[str, list[bytes]]]:
 
 def test_upload_restarts_from_the_beginning_after_a_dropped_connection() -> None:
     content = bytes(range(256)) * 4096
-    with server_that_drops(transfer.ATTEMPTS_MAX - 1) as (url, bodies):
+    with disconnecting_server(transfer.ATTEMPTS_MAX - 1) as (url, bodies):
         transfer.upload(url, "failed to upload", io.BytesIO(content), len(content))
     assert bodies == [content]
 
 
 def test_upload_fails_if_every_connection_is_dropped() -> None:
     with (
-        server_that_drops(transfer.ATTEMPTS_MAX) as (url, _),
+        disconnecting_server(transfer.ATTEMPTS_MAX) as (url, _),
         pytest.raises(BuildError, match="blob store is unreachable"),
     ):
         transfer.upload(url, "failed to upload", io.BytesIO(b"x"), 1)

@@ -18,18 +18,18 @@ from buildpack.receive import activator
 from discovery.wire.acceptor import Acceptor
 from hostd.jobs.health import probe
 from hostd.types import HealthCheck
-from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, Server
-from tests.buildpack.fakes import SLOW_BUILD, wait_for_build_output
-from tests.buildpack.receive.test_daemon import SITE
+from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, GitTestServer
+from tests.buildpack.fakes import SLOW_BUILD_COMMAND, wait_for_build_output
+from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
 from tests.support.waiting import async_wait_until
 
-IDLE_S = 5.0
+IDLE_TIMEOUT_S = 5.0
 
 
 @dataclass
 class ActivatorJob:
     process: asyncio.subprocess.Process
-    server: Server
+    server: GitTestServer
 
     def daemon_pids(self) -> list[int]:
         pid = self.process.pid
@@ -44,7 +44,7 @@ class ActivatorJob:
 
 
 @pytest.fixture
-async def job(server: Server, cluster: Cluster, tmp_path: Path) -> AsyncIterator[ActivatorJob]:
+async def job(server: GitTestServer, cluster: Cluster, tmp_path: Path) -> AsyncIterator[ActivatorJob]:
     """An activator that has passed its first health check."""
     with activator.listen("127.0.0.1", 0) as listener:
         port = listener.getsockname()[1]
@@ -86,11 +86,11 @@ async def test_daemon_exits_when_idle_and_lingers_after_push(job: ActivatorJob) 
 
     job.server.controller.add_app("example")
     git = job.server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("push", job.server.url("example"), "master")
     assert result.status == 0, result.text
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(job.wait_until_daemon_exits(), IDLE_S + 2)
+        await asyncio.wait_for(job.wait_until_daemon_exits(), IDLE_TIMEOUT_S + 2)
 
 
 async def test_unauthenticated_client_keeps_daemon_running_only_while_connected(
@@ -102,7 +102,7 @@ async def test_unauthenticated_client_keeps_daemon_running_only_while_connected(
     reader, writer = await asyncio.open_connection("127.0.0.1", job.server.port)
     assert await asyncio.wait_for(reader.readline(), TIMEOUT_S) == b"SSH-2.0-hostd\r\n"
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(job.wait_until_daemon_exits(), IDLE_S)
+        await asyncio.wait_for(job.wait_until_daemon_exits(), IDLE_TIMEOUT_S)
     writer.close()
     await job.wait_until_daemon_exits()
     assert orphan.exists(), "an unauthenticated client must not trigger a cleanup"
@@ -138,9 +138,9 @@ def test_wait_for_client_times_out() -> None:
 async def test_sigterm_during_build_stops_build(job: ActivatorJob, send_signal: Callable[[int, int], None]) -> None:
     controller = job.server.controller
     controller.add_app("example")
-    controller.command = lambda new: SLOW_BUILD
+    controller.command = lambda new: SLOW_BUILD_COMMAND
     git = job.server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     push_process = await git.start("push", job.server.url("example"), "master")
     await wait_for_build_output(controller)
     send_signal(job.process.pid, signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""Several git-receive and blob store instances: any node can accept a push, and the push survives its loss."""
+"""Several git-receive and blob store instances. Any node can accept a push, which survives that node's loss."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ import pytest
 
 from buildpack.errors import PushOvertaken
 from buildpack.receive import activator, bundles, daemon
-from buildpack.receive.bundles import PUSHES, REPOSITORIES, BundleStore, StoredChain
+from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.repositories import Repositories
 from buildpack.types import Bundle, BundleChain
 from controller.blobstore import client as blobstore_client
 from controller.blobstore.client import BlobClient
 from controller.state.store import ControllerStore
+from controller.types import PUSH_KEY_PREFIX, REPOSITORY_KEY_PREFIX
 from discovery.client import Store
-from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, Git, Server
+from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, Git, GitTestServer
 from tests.buildpack.fakes import wait_for_build_output
-from tests.controller.blobstore.stores import ADDRESS, Stores
+from tests.controller.blobstore.stores import BLOBSTORE_URL, BlobStoreCluster
 from tests.support.waiting import async_wait_until
 
 
-class Nodes:
+class GitReceiveNodes:
     """Nodes by name, each with a git-receive and a blob store."""
 
-    def __init__(self, scratch: Path, cluster: Cluster, stores: Stores) -> None:
-        self.scratch = scratch
+    def __init__(self, scratch_dir: Path, cluster: Cluster, stores: BlobStoreCluster) -> None:
+        self.scratch_dir = scratch_dir
         self.cluster = cluster
         self.stores = stores
         self.ports: dict[str, int] = {}
@@ -38,7 +39,7 @@ class Nodes:
 
     async def start(self, name: str) -> None:
         await self.stores.start(name, key=BLOBSTORE_KEY)
-        settings = self.cluster.settings(ADDRESS, self.scratch / name / "repos")
+        settings = self.cluster.settings(BLOBSTORE_URL, self.scratch_dir / name / "repos")
         stack = self._running[name] = AsyncExitStack()
         self.ports[name] = await stack.enter_async_context(daemon.running(settings, activator.listen("127.0.0.1", 0)))
 
@@ -49,12 +50,14 @@ class Nodes:
     async def destroy(self, name: str) -> None:
         """Stop a node and delete its disk."""
         await self.stop(name)
-        shutil.rmtree(self.scratch / name)
+        shutil.rmtree(self.scratch_dir / name)
 
-    def server(self, name: str) -> Server:
-        """Return the `Server` for connecting to one node."""
-        directory = self.scratch / name
-        return Server(self.ports[name], self.cluster.controller, directory / "repos", directory, self.scratch, 0)
+    def server(self, name: str) -> GitTestServer:
+        """Return the `GitTestServer` for connecting to one node."""
+        directory = self.scratch_dir / name
+        return GitTestServer(
+            self.ports[name], self.cluster.controller, directory / "repos", directory, self.scratch_dir, 0
+        )
 
     async def push(self, name: str, git: Git, *refs: str) -> None:
         result = await git("push", self.server(name).url("example"), *(refs or ("main",)))
@@ -62,20 +65,20 @@ class Nodes:
 
     async def commit_subjects(self, name: str) -> list[str]:
         """Clone from a node and return the commit subjects, newest first."""
-        git = self.server(name).git(f"clone-{len(list(self.scratch.glob('home/*')))}")
+        git = self.server(name).git(f"clone-{len(list(self.scratch_dir.glob('home/*')))}")
         result = await git("clone", "--quiet", self.server(name).url("example"), ".")
         assert result.status == 0, result.text
         return (await git("log", "--format=%s")).text.split()
 
     async def chain(self) -> BundleChain:
         async with Store(self.cluster.store_url) as store:
-            (kv,) = (await store.range(REPOSITORIES)).items
+            (kv,) = (await store.range(REPOSITORY_KEY_PREFIX)).items
         return msgspec.json.decode(kv.value, type=BundleChain)
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Nodes]:
-    nodes = Nodes(tmp_path, cluster, Stores(tmp_path))
+async def nodes(tmp_path: Path, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[GitReceiveNodes]:
+    nodes = GitReceiveNodes(tmp_path, cluster, BlobStoreCluster(tmp_path))
     monkeypatch.setattr(blobstore_client, "resolve", nodes.stores.resolve)
     cluster.controller.add_app("example")
     for name in ("one", "two"):
@@ -90,7 +93,7 @@ async def _commit(git: Git, subject: str) -> None:
     assert (await git("commit", "--amend", "--quiet", "-m", subject)).status == 0
 
 
-async def test_push_is_visible_on_all_nodes_and_survives_node_loss(nodes: Nodes) -> None:
+async def test_push_is_visible_on_all_nodes_and_survives_node_loss(nodes: GitReceiveNodes) -> None:
     git = nodes.server("one").git()
     await _commit(git, "first")
     await git("tag", "v1")
@@ -110,7 +113,7 @@ async def test_push_is_visible_on_all_nodes_and_survives_node_loss(nodes: Nodes)
 
 
 async def test_concurrent_pushes_through_two_nodes_are_serialized(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: GitReceiveNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bundles, "LOCK_TIMEOUT_S", 0.5)
     default_command = nodes.cluster.controller.command
@@ -136,7 +139,7 @@ async def test_concurrent_pushes_through_two_nodes_are_serialized(
     assert nodes.cluster.controller.stopped_jobs == []
 
 
-async def test_blob_store_failure_is_reported_and_next_push_succeeds(nodes: Nodes) -> None:
+async def test_blob_store_failure_is_reported_and_next_push_succeeds(nodes: GitReceiveNodes) -> None:
     controller, default_command = nodes.cluster.controller, nodes.cluster.controller.command
     controller.command = lambda new: ["sh", "-c", 'echo working; sleep 2; exec "$0" "$@"', *default_command(new)]
     git = nodes.server("one").git()
@@ -155,21 +158,23 @@ async def test_blob_store_failure_is_reported_and_next_push_succeeds(nodes: Node
     assert await nodes.commit_subjects("two") == ["first"]
 
 
-async def test_unrecorded_local_repository_is_stored_at_startup(nodes: Nodes) -> None:
+async def test_unrecorded_local_repository_is_stored_at_startup(nodes: GitReceiveNodes) -> None:
     git = nodes.server("one").git()
     await _commit(git, "old")
     await nodes.stop("one")
-    bare = nodes.scratch / "one" / "repos" / "id-example.git"
+    bare = nodes.scratch_dir / "one" / "repos" / "id-example.git"
     bare.parent.mkdir(exist_ok=True)
     assert (await git("clone", "--quiet", "--bare", ".", str(bare))).status == 0
     await nodes.start("one")
     async with Store(nodes.cluster.store_url) as store:
-        await async_wait_until("the repository is recorded", lambda: store.get(REPOSITORIES + "id-example"), TIMEOUT_S)
+        await async_wait_until(
+            "the repository is recorded", lambda: store.get(REPOSITORY_KEY_PREFIX + "id-example"), TIMEOUT_S
+        )
     assert await nodes.commit_subjects("two") == ["old"]
 
 
 async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: GitReceiveNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bundles, "BUNDLES_MAX", 2)
     git = nodes.server("one").git()
@@ -179,8 +184,8 @@ async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
         assert len((await nodes.chain()).bundles) <= 2
     before = await nodes.chain()
     for name in ("one", "two"):
-        shutil.rmtree(nodes.scratch / name / "sha256")
-        (nodes.scratch / name / "sha256").mkdir()
+        shutil.rmtree(nodes.scratch_dir / name / "sha256")
+        (nodes.scratch_dir / name / "sha256").mkdir()
     refusal = await git("clone", nodes.server("two").url("example"), "copy")
     assert "no reachable node has this app's repository" in refusal.text
     monkeypatch.setattr(daemon, "CLEANUP_INTERVAL_S", 0.1)
@@ -194,21 +199,21 @@ async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
     assert await nodes.commit_subjects("two") == ["d", "c", "b", "a"]
 
 
-async def test_damaged_local_copy_is_rebuilt(nodes: Nodes) -> None:
+async def test_damaged_local_copy_is_rebuilt(nodes: GitReceiveNodes) -> None:
     git = nodes.server("one").git()
     await _commit(git, "first")
     await nodes.push("one", git)
     assert await nodes.commit_subjects("two") == ["first"]
     await _commit(git, "second")
     await nodes.push("one", git)
-    for pack in (nodes.scratch / "two" / "repos" / "id-example.git").glob("objects/pack/*"):
+    for pack in (nodes.scratch_dir / "two" / "repos" / "id-example.git").glob("objects/pack/*"):
         pack.unlink()
     refusal = await git("clone", nodes.server("two").url("example"), "copy")
     assert "this copy of the repository was damaged" in refusal.text
     assert await nodes.commit_subjects("two") == ["second", "first"]
 
 
-async def test_conflicting_refs_are_refused_before_build(nodes: Nodes) -> None:
+async def test_conflicting_refs_are_refused_before_build(nodes: GitReceiveNodes) -> None:
     git = nodes.server("one").git()
     await _commit(git, "first")
     result = await git("push", nodes.server("one").url("example"), "main", "main:refs/heads/x", "main:refs/heads/x/y")
@@ -235,13 +240,13 @@ async def test_push_lock_of_dead_instance_expires(tmp_path: Path, cluster: Clust
     output: list[str] = []
     async with Store(cluster.store_url) as store:
         bundle_store = BundleStore(store, BlobClient("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
-        await store.create(PUSHES + "id", b"", lease=await store.lease_grant(2))
+        await store.create(PUSH_KEY_PREFIX + "id", b"", lease=await store.lease_grant(2))
         async with asyncio.timeout(15), bundle_store.push_lock("id", output.append):
             assert output == ["Waiting for another push to this app"]
-        assert (await store.range(PUSHES)).items == []
+        assert (await store.range(PUSH_KEY_PREFIX)).items == []
 
 
-async def test_lost_repository_accepts_a_push_but_an_unreachable_one_does_not(nodes: Nodes) -> None:
+async def test_lost_repository_accepts_a_push_but_an_unreachable_one_does_not(nodes: GitReceiveNodes) -> None:
     git = nodes.server("one").git()
     await _commit(git, "first")
     await nodes.push("one", git)
@@ -261,7 +266,7 @@ async def test_lost_repository_accepts_a_push_but_an_unreachable_one_does_not(no
     assert await nodes.commit_subjects("four") == ["second", "first"]
 
 
-async def test_reset_empties_the_copies_on_all_nodes(nodes: Nodes) -> None:
+async def test_reset_empties_the_copies_on_all_nodes(nodes: GitReceiveNodes) -> None:
     git, other = nodes.server("one").git(), nodes.server("one").git("other")
     await _commit(git, "old")
     await nodes.push("one", git, "main", "main:refs/tags/v1")

@@ -21,20 +21,20 @@ from controller.errors import InvalidName
 from controller.types import NewJob, ProcessType, Release
 from discovery.wire.errors import Invalid
 from hostd.types import Port, Resources, VolumeMount
-from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Server
-from tests.buildpack.fakes import SLOW_BUILD, wait_for_build_output
+from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestServer
+from tests.buildpack.fakes import SLOW_BUILD_COMMAND, wait_for_build_output
 from tests.buildpack.receive.test_proxyheader import header
 from tests.support.leaks import cancel_after, find_leaks
 from tests.support.waiting import async_wait_until
 
-SITE = {"index.html": "<h1>hello</h1>", "style.css": "h1 { color: red }"}
+STATIC_SITE_FILES = {"index.html": "<h1>hello</h1>", "style.css": "h1 { color: red }"}
 
 
 @pytest.mark.parametrize("branch", ["master", "main"])
-async def test_push_builds_releases_and_prints_heroku_style_output(server: Server, branch: str) -> None:
+async def test_push_builds_releases_and_prints_heroku_style_output(server: GitTestServer, branch: str) -> None:
     server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE, branch)
+    await git.commit(STATIC_SITE_FILES, branch)
     result = await git("push", server.url("example"), branch)
     assert result.status == 0, result.text
     expected = [
@@ -55,19 +55,19 @@ async def test_push_builds_releases_and_prints_heroku_style_output(server: Serve
     assert release.processes["web"].ports == (Port(service="example-web"),)
     assert release.artifact_ids[0] == "stack"
     layer = server.controller.artifacts[release.artifact_ids[1]].layers[0]
-    blob = server.blobs / "sha256" / layer.digest[7:9] / layer.digest[7:]
+    blob = server.blobs_dir / "sha256" / layer.digest[7:9] / layer.digest[7:]
     assert blob.stat().st_size == layer.size_bytes
     assert server.temporary_blobs() == []
 
 
 @pytest.mark.usefixtures("_frequent_cleanup")
-async def test_slug_and_repository_are_deleted_with_their_app(server: Server) -> None:
+async def test_slug_and_repository_are_deleted_with_their_app(server: GitTestServer) -> None:
     app = server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE, "master")
+    await git.commit(STATIC_SITE_FILES, "master")
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
-    blobs = list((server.blobs / "sha256").glob("*/*"))
+    blobs = list((server.blobs_dir / "sha256").glob("*/*"))
     assert len(blobs) == 2  # the slug and the bundle
     for blob in blobs:
         os.utime(blob, (0, 0))  # old enough to be cleaned up
@@ -76,10 +76,10 @@ async def test_slug_and_repository_are_deleted_with_their_app(server: Server) ->
     server.controller.artifacts.clear()
     del server.controller.apps[app.id]
     await async_wait_until("the blobs are deleted", lambda: not any(blob.exists() for blob in blobs))
-    await async_wait_until("the repository is deleted", lambda: not list(server.data.glob("*.git")))
+    await async_wait_until("the repository is deleted", lambda: not list(server.data_dir.glob("*.git")))
 
 
-async def test_slug_above_unpacked_limit_is_refused(server: Server) -> None:
+async def test_slug_above_unpacked_limit_is_refused(server: GitTestServer) -> None:
     app = server.controller.add_app("greedy")
     environment = {"BUILDPACK_URL": "./pack"}
     server.controller.current_releases[app.id] = Release(
@@ -93,24 +93,24 @@ async def test_slug_above_unpacked_limit_is_refused(server: Server) -> None:
     assert "The slug is more than 4.0G unpacked" in result.text
     assert ".slugignore" in result.text
     assert server.controller.releases == []
-    assert list((server.blobs / "sha256").glob("*/*")) == []
+    assert list((server.blobs_dir / "sha256").glob("*/*")) == []
 
 
-async def test_slow_job_start_is_reported(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_job_start_is_reported(server: GitTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build, "SLOW_START_NOTICE_S", 0.05)
     server.controller.add_app("example")
     server.controller.command = lambda new: ["sh", "-c", 'sleep 1; exec "$0" "$@"', sys.executable, *new.args[1:]]
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
     assert result.text.index("-----> Waiting for the job") < result.text.index("-----> Static app detected")
 
 
-async def test_build_job_is_batch_job_without_credentials(server: Server) -> None:
+async def test_build_job_is_batch_job_without_credentials(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     await git("push", server.url("example"), "master")
     build_job = server.controller.jobs["job-0"].request
     assert build_job.artifact_ids == ("build",)
@@ -120,7 +120,7 @@ async def test_build_job_is_batch_job_without_credentials(server: Server) -> Non
     assert build_job.resources.is_batch
 
 
-async def test_second_push_keeps_environment_and_process_settings(server: Server) -> None:
+async def test_second_push_keeps_environment_and_process_settings(server: GitTestServer) -> None:
     app = server.controller.add_app("example")
     old_process = ProcessType(
         resources=Resources(pids_max=7),
@@ -138,7 +138,7 @@ async def test_second_push_keeps_environment_and_process_settings(server: Server
         processes={"web": old_process, "old": old_process},
     )
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
     release = server.controller.releases[0]
@@ -148,7 +148,7 @@ async def test_second_push_keeps_environment_and_process_settings(server: Server
     assert "SECRET" in server.controller.jobs["job-0"].request.env["APP_ENV"]
 
 
-async def test_new_process_type_inherits_common_volumes(server: Server) -> None:
+async def test_new_process_type_inherits_common_volumes(server: GitTestServer) -> None:
     """Before the first push, `flynn volume add` can configure only `web`."""
     app, data, logs = (
         server.controller.add_app("example"),
@@ -161,14 +161,14 @@ async def test_new_process_type_inherits_common_volumes(server: Server) -> None:
         id="r", app_id=app.id, number=1, artifact_ids=(), processes=old_processes
     )
     git = server.git()
-    await git.commit({**SITE, "Procfile": "worker: sleep 1\n"})
+    await git.commit({**STATIC_SITE_FILES, "Procfile": "worker: sleep 1\n"})
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
     processes = server.controller.releases[0].processes
     assert (processes["web"].volumes, processes["worker"].volumes) == ((logs, data), (data,))
 
 
-async def test_configuration_changed_during_build_is_released(server: Server) -> None:
+async def test_configuration_changed_during_build_is_released(server: GitTestServer) -> None:
     app, default_command = server.controller.add_app("example"), server.controller.command
 
     def command(new: NewJob) -> list[str]:
@@ -179,37 +179,37 @@ async def test_configuration_changed_during_build_is_released(server: Server) ->
 
     server.controller.command = command
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
     assert server.controller.releases[0].env == {"A": "1"}
 
 
-async def test_clone_returns_pushed_files(server: Server) -> None:
+async def test_clone_returns_pushed_files(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE, "main")
+    await git.commit(STATIC_SITE_FILES, "main")
     await git("push", server.url("example"), "main")
     result = await git("clone", "--quiet", server.url("example"), "copy")
     assert result.status == 0, result.text
-    assert (git.directory / "copy" / "index.html").read_text() == SITE["index.html"]
+    assert (git.directory / "copy" / "index.html").read_text() == STATIC_SITE_FILES["index.html"]
 
 
-async def test_unregistered_key_is_refused_with_hint(server: Server) -> None:
+async def test_unregistered_key_is_refused_with_hint(server: GitTestServer) -> None:
     server.controller.add_app("example")
     server.key("unknown", is_registered=False)
     git = server.git(key="unknown")
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("push", server.url("example"), "master")
     assert result.status != 0
     assert "is not registered. To add it: flynn key add" in result.text
     assert "Permission denied (publickey)" in result.text
-    assert not list(server.data.iterdir())
+    assert not list(server.data_dir.iterdir())
 
 
-async def test_user_other_than_git_is_refused(server: Server) -> None:
+async def test_user_other_than_git_is_refused(server: GitTestServer) -> None:
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("push", server.url("example", user="root"), "master")
     assert result.status != 0
     assert "Log in as git" in result.text
@@ -225,26 +225,26 @@ async def test_user_other_than_git_is_refused(server: Server) -> None:
         ("a" * 200, "is not allowed"),
     ],
 )
-async def test_invalid_app_is_refused_with_git_error_packet(server: Server, app: str, message: str) -> None:
+async def test_invalid_app_is_refused_with_git_error_packet(server: GitTestServer, app: str, message: str) -> None:
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("push", server.url(app), "master")
     assert result.status != 0
     assert message in result.text
     assert "access rights" not in result.text
-    assert not list(server.data.iterdir())
+    assert not list(server.data_dir.iterdir())
 
 
-async def test_push_to_system_app_is_refused(server: Server) -> None:
+async def test_push_to_system_app_is_refused(server: GitTestServer) -> None:
     server.controller.add_app("controller", system="true")
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("push", server.url("controller"), "master")
     assert result.status != 0
     assert "part of the platform" in result.text
 
 
-async def _push_expecting_refusal(server: Server, files: dict[str, str]) -> str:
+async def _push_expecting_refusal(server: GitTestServer, files: dict[str, str]) -> str:
     server.controller.add_app("example")
     git = server.git()
     await git.commit(files)
@@ -258,32 +258,32 @@ async def _push_expecting_refusal(server: Server, files: dict[str, str]) -> str:
     return result.text
 
 
-async def test_undetected_app_is_refused(server: Server) -> None:
+async def test_undetected_app_is_refused(server: GitTestServer) -> None:
     text = await _push_expecting_refusal(server, {"README": "hello"})
     assert server.controller.releases == []
-    assert not list((server.blobs / "sha256").iterdir())
+    assert not list((server.blobs_dir / "sha256").iterdir())
     assert "No default language could be detected" in text
     assert "package.json" in text
 
 
-async def test_invalid_procfile_is_refused_with_line_number(server: Server) -> None:
-    text = await _push_expecting_refusal(server, SITE | {"Procfile": "web: true\nworker\n"})
+async def test_invalid_procfile_is_refused_with_line_number(server: GitTestServer) -> None:
+    text = await _push_expecting_refusal(server, STATIC_SITE_FILES | {"Procfile": "web: true\nworker\n"})
     assert "Procfile line 2: no colon in 'worker'" in text
 
 
-async def test_reserved_directory_name_is_refused(server: Server) -> None:
-    text = await _push_expecting_refusal(server, SITE | {".hostd/start": "x"})
+async def test_reserved_directory_name_is_refused(server: GitTestServer) -> None:
+    text = await _push_expecting_refusal(server, STATIC_SITE_FILES | {".hostd/start": "x"})
     assert "The repository contains .hostd" in text
 
 
-async def test_failed_deployment_is_reported_and_branch_is_unchanged(server: Server) -> None:
+async def test_failed_deployment_is_reported_and_branch_is_unchanged(server: GitTestServer) -> None:
     server.controller.deployment_error = "job web-2 crashed with status 1; last output:\n  fatal error"
-    text = await _push_expecting_refusal(server, SITE)
+    text = await _push_expecting_refusal(server, STATIC_SITE_FILES)
     assert " !     the new release failed to start: job web-2 crashed with status 1; last output:" in text
     assert " !       fatal error" in text
 
 
-async def test_release_command_runs_before_deployment(server: Server) -> None:
+async def test_release_command_runs_before_deployment(server: GitTestServer) -> None:
     controller = server.controller
     status = 3
     controller.command = lambda new: (
@@ -293,7 +293,7 @@ async def test_release_command_runs_before_deployment(server: Server) -> None:
     )
     controller.add_app("example")
     git = server.git()
-    await git.commit(SITE | {"Procfile": "web: true\nrelease: ./migrate\n"})
+    await git.commit(STATIC_SITE_FILES | {"Procfile": "web: true\nrelease: ./migrate\n"})
     result = await git("push", server.url("example"), "master")
     assert (result.status != 0, controller.current_releases) == (True, {})
     assert " !     the release command exited with status 3" in result.text
@@ -303,10 +303,10 @@ async def test_release_command_runs_before_deployment(server: Server) -> None:
     assert result.text.index("migrating") < result.text.index("web web-1 is up")
 
 
-async def test_another_branch_is_refused_with_a_hint_and_may_be_pushed_as_main(server: Server) -> None:
+async def test_another_branch_is_refused_with_a_hint_and_may_be_pushed_as_main(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE, "feature")
+    await git.commit(STATIC_SITE_FILES, "feature")
     result = await git("push", server.url("example"), "feature")
     assert result.status != 0
     assert "must include a change to the main or master branch" in result.text
@@ -316,11 +316,11 @@ async def test_another_branch_is_refused_with_a_hint_and_may_be_pushed_as_main(s
     assert result.status == 0, result.text
 
 
-async def test_killed_build_fails_push(server: Server) -> None:
+async def test_killed_build_fails_push(server: GitTestServer) -> None:
     server.controller.add_app("example")
-    server.controller.command = lambda new: SLOW_BUILD
+    server.controller.command = lambda new: SLOW_BUILD_COMMAND
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     process = await git.start("push", server.url("example"), "master")
     await wait_for_build_output(server.controller)
     server.controller.kill("job-0")
@@ -331,11 +331,11 @@ async def test_killed_build_fails_push(server: Server) -> None:
     assert server.temporary_blobs() == []
 
 
-async def test_client_disconnect_stops_build(server: Server) -> None:
+async def test_client_disconnect_stops_build(server: GitTestServer) -> None:
     server.controller.add_app("example")
-    server.controller.command = lambda new: SLOW_BUILD
+    server.controller.command = lambda new: SLOW_BUILD_COMMAND
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     process = await git.start("push", server.url("example"), "master")
     await wait_for_build_output(server.controller)
     os.killpg(process.pid, signal.SIGKILL)
@@ -350,12 +350,12 @@ async def test_client_disconnect_stops_build(server: Server) -> None:
     await async_wait_until("the server has aborted the first push and accepts another", push_again, TIMEOUT_S)
 
 
-async def test_concurrent_push_to_same_app_is_refused(server: Server) -> None:
+async def test_concurrent_push_to_same_app_is_refused(server: GitTestServer) -> None:
     server.controller.add_app("example")
-    server.controller.command = lambda new: SLOW_BUILD
+    server.controller.command = lambda new: SLOW_BUILD_COMMAND
     git, other = server.git(), server.git("other")
-    await git.commit(SITE)
-    await other.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
+    await other.commit(STATIC_SITE_FILES)
     process = await git.start("push", server.url("example"), "master")
     await wait_for_build_output(server.controller)
     result = await other("push", server.url("example"), "master")
@@ -365,38 +365,38 @@ async def test_concurrent_push_to_same_app_is_refused(server: Server) -> None:
     await asyncio.wait_for(process.communicate(), TIMEOUT_S)
 
 
-async def test_unavailable_controller_is_reported(server: Server) -> None:
+async def test_unavailable_controller_is_reported(server: GitTestServer) -> None:
     server.controller.is_unavailable = True
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     result = await git("push", server.url("example"), "master")
     assert result.status != 0
     assert "the controller is not responding" in result.text
 
 
-def _login_options(server: Server) -> dict[str, object]:
+def _login_options(server: GitTestServer) -> dict[str, object]:
     keys = [str(server.key())]
     return {"username": "git", "client_keys": keys, "known_hosts": None, "config": None, "agent_path": None}
 
 
-async def _ssh(server: Server, command: str | None, **options: bool) -> asyncssh.SSHCompletedProcess:
+async def _ssh(server: GitTestServer, command: str | None, **options: bool) -> asyncssh.SSHCompletedProcess:
     async with asyncssh.connect("127.0.0.1", server.port, **_login_options(server)) as connection:
         return await connection.run(command, check=False, timeout=TIMEOUT_S, **options)
 
 
 @pytest.mark.parametrize("command", ["id", "git-upload-archive 'example.git'", "git-receive-pack 'a' 'b'", "sh -c id"])
-async def test_other_commands_are_refused(server: Server, command: str) -> None:
+async def test_other_commands_are_refused(server: GitTestServer, command: str) -> None:
     result = await _ssh(server, command)
     assert result.exit_status == 1
     assert "only git push and git clone" in str(result.stderr)
 
 
-async def test_shell_access_is_refused(server: Server) -> None:
+async def test_shell_access_is_refused(server: GitTestServer) -> None:
     result = await _ssh(server, None)
     assert "there is no shell access" in str(result.stderr)
 
 
-async def test_forwarding_and_sftp_are_refused(server: Server) -> None:
+async def test_forwarding_and_sftp_are_refused(server: GitTestServer) -> None:
     async with asyncssh.connect(
         "127.0.0.1", server.port, username="git", client_keys=[str(server.key())], known_hosts=None, config=None
     ) as connection:
@@ -408,11 +408,11 @@ async def test_forwarding_and_sftp_are_refused(server: Server) -> None:
             await connection.start_sftp_client()
 
 
-async def test_idle_clients_do_not_lock_out_pushes(server: Server) -> None:
+async def test_idle_clients_do_not_lock_out_pushes(server: GitTestServer) -> None:
     """Idle connections exceed the limit, come from the pushing client's address, and keep arriving."""
     server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     with ExitStack() as connections:
 
         def connect() -> socket.socket:
@@ -434,7 +434,9 @@ async def test_idle_clients_do_not_lock_out_pushes(server: Server) -> None:
         await asyncio.to_thread(drain, idle_connections[0])
 
 
-async def test_client_address_is_taken_from_router_header(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_address_is_taken_from_router_header(
+    server: GitTestServer, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("INFO", "buildpack.receive.daemon")
     server.controller.add_app("example")
     with socket.create_connection(("127.0.0.1", server.port)) as connection:
@@ -446,7 +448,7 @@ async def test_client_address_is_taken_from_router_header(server: Server, caplog
 
 @pytest.mark.parametrize("data", [header("203.0.113.7", "x" * 32), header("203.0.113.7")[:20]])
 async def test_unsigned_or_incomplete_header_closes_connection(
-    server: Server, data: bytes, monkeypatch: pytest.MonkeyPatch
+    server: GitTestServer, data: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ssh_server, "HEADER_TIMEOUT_S", 0.2)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -457,7 +459,7 @@ async def test_unsigned_or_incomplete_header_closes_connection(
     writer.close()
 
 
-async def test_client_that_waits_for_banner_receives_it(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_waits_for_banner_receives_it(server: GitTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ssh_server, "HEADER_TIMEOUT_S", 0.2)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     async with asyncio.timeout(TIMEOUT_S):
@@ -465,7 +467,9 @@ async def test_client_that_waits_for_banner_receives_it(server: Server, monkeypa
     writer.close()
 
 
-async def test_immediately_reset_connection_logs_no_error(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+async def test_immediately_reset_connection_logs_no_error(
+    server: GitTestServer, caplog: pytest.LogCaptureFixture
+) -> None:
     for _ in range(20):
         with socket.create_connection(("127.0.0.1", server.port)) as client:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -473,7 +477,7 @@ async def test_immediately_reset_connection_logs_no_error(server: Server, caplog
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
-async def test_health_check_is_answered_by_daemon(server: Server) -> None:
+async def test_health_check_is_answered_by_daemon(server: GitTestServer) -> None:
     """A TCP check is not enough, because a hung server still accepts connections."""
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.write(b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -481,11 +485,11 @@ async def test_health_check_is_answered_by_daemon(server: Server) -> None:
     writer.close()
 
 
-async def test_restricted_key_cannot_use_other_apps(server: Server) -> None:
+async def test_restricted_key_cannot_use_other_apps(server: GitTestServer) -> None:
     for name in ("allowed", "other"):
         server.controller.add_app(name)
     git = server.git(key="tenant")
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     assert (await git("push", server.url("other"), "master")).status == 0  # not restricted yet
     server.restrict_key("tenant", "id-allowed")
     for arguments in (("push", server.url("other"), "master:main"), ("clone", server.url("other"), "copy")):
@@ -507,15 +511,15 @@ async def _read_until(process: asyncio.subprocess.Process, text: str) -> None:
     raise AssertionError(f"the push never printed {text!r}")
 
 
-async def test_slow_builds_of_one_key_do_not_block_other_keys(server: Server) -> None:
+async def test_slow_builds_of_one_key_do_not_block_other_keys(server: GitTestServer) -> None:
     """The key's third and fourth builds wait and see their queue position. A cancelled push leaves the queue."""
     apps = ("slow1", "slow2", "slow3", "slow4")
     default_command = server.controller.command
     slow_command = [sys.executable, "-c", "import time; print('working', flush=True); time.sleep(999)"]
     server.controller.command = lambda new: slow_command if new.env["APP_NAME"] in apps else default_command(new)
     busy_client, other_client = server.git("busy", key="busy"), server.git("other", key="other")
-    await busy_client.commit(SITE)
-    await other_client.commit(SITE)
+    await busy_client.commit(STATIC_SITE_FILES)
+    await other_client.commit(STATIC_SITE_FILES)
     pushes = []
     async with asyncio.timeout(2 * TIMEOUT_S):
         for app, expected in zip(apps, ("working", "working", "position 1 in", "position 2 in"), strict=True):
@@ -537,10 +541,10 @@ async def test_slow_builds_of_one_key_do_not_block_other_keys(server: Server) ->
         await process.communicate()
 
 
-async def test_ref_count_and_depth_are_limited_and_refs_are_packed(server: Server) -> None:
+async def test_ref_count_and_depth_are_limited_and_refs_are_packed(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     head = (await git("rev-parse", "HEAD")).text.strip()
 
     async def tag(names: list[str]) -> None:
@@ -562,14 +566,14 @@ async def test_ref_count_and_depth_are_limited_and_refs_are_packed(server: Serve
     result = await git("push", "--tags", server.url("example"), "master")
     assert result.status == 0, result.text
     assert len((await git("ls-remote", server.url("example"))).text.splitlines()) == 302
-    files = list((server.data / "id-example.git").rglob("*"))
+    files = list((server.data_dir / "id-example.git").rglob("*"))
     assert len(files) < 40, files
 
 
-async def test_corrupt_objects_are_refused_but_harmless_errors_are_accepted(server: Server) -> None:
+async def test_corrupt_objects_are_refused_but_harmless_errors_are_accepted(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
-    await git.commit(SITE)
+    await git.commit(STATIC_SITE_FILES)
     blob = bytes.fromhex((await git("rev-parse", "HEAD:index.html")).text)
 
     async def commit(entry: bytes) -> str:
@@ -611,6 +615,6 @@ def test_cancelled_session_leaks_no_process() -> None:
         session = Mock()
         session.stdin.read = asyncio.StreamReader().read
         session.channel.wait_closed = asyncio.Event().wait
-        await cancel_after(asyncio.ensure_future(daemon._bridge(session, ["cat"], {})), iterations)
+        await cancel_after(asyncio.ensure_future(daemon._run_git_session(session, ["cat"], {})), iterations)
 
     assert find_leaks(scenario, 20) == []

@@ -1,4 +1,4 @@
-"""`FairSemaphore`: keys take turns, and no key can starve the others."""
+"""`FairSemaphore` serves keys round-robin, so that no key can starve the others."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Requesters:
     def __init__(self, semaphore: FairSemaphore, group: asyncio.TaskGroup) -> None:
         self.semaphore = semaphore
         self.group = group
-        self.served: list[str] = []
+        self.served_names: list[str] = []
         self.positions: dict[str, list[int]] = {}
         self.release_events: dict[str, asyncio.Event] = {}
         self.tasks: dict[str, asyncio.Task[None]] = {}
@@ -26,22 +26,22 @@ class Requesters:
         for name in names:
             self.positions[name], self.release_events[name] = [], asyncio.Event()
             self.tasks[name] = self.group.create_task(self._hold(name))
-        await self.settle()
+        await self.run_pending_tasks()
 
-    async def settle(self) -> None:
+    async def run_pending_tasks(self) -> None:
         for _ in range(20):
             await asyncio.sleep(0)
 
     async def release(self, name: str) -> None:
         self.release_events[name].set()
-        await self.settle()
+        await self.run_pending_tasks()
 
     async def _hold(self, name: str) -> None:
         async def notify(position: int) -> None:
             self.positions[name].append(position)
 
         async with self.semaphore.slot(name[0], notify):
-            self.served.append(name)
+            self.served_names.append(name)
             await self.release_events[name].wait()
 
 
@@ -49,26 +49,26 @@ async def test_one_key_cannot_hold_last_slot() -> None:
     async with asyncio.TaskGroup() as group:
         requesters = Requesters(FairSemaphore(3, 2), group)
         await requesters.request("a1", "a2", "a3", "a4", "b1")
-        assert requesters.served == ["a1", "a2", "b1"]
+        assert requesters.served_names == ["a1", "a2", "b1"]
         assert [requesters.semaphore.request_count(key) for key in "abc"] == [4, 1, 0]
         await requesters.request("c1")
         assert requesters.positions == {"a1": [], "a2": [], "a3": [1, 2], "a4": [2, 3], "b1": [], "c1": [1]}
         await requesters.release("b1")
         await requesters.release("c1")
-        assert requesters.served[3:] == ["c1"]  # one slot is free, but `a` already holds two
+        assert requesters.served_names[3:] == ["c1"]  # one slot is free, but `a` already holds two
         await requesters.release("a1")
-        assert requesters.served[4:] == ["a3"]
+        assert requesters.served_names[4:] == ["a3"]
         for name in requesters.release_events:
             await requesters.release(name)
-        assert requesters.served[5:] == ["a4"]
+        assert requesters.served_names[5:] == ["a4"]
 
 
-async def test_keys_take_turns_regardless_of_request_count() -> None:
+async def test_keys_are_served_round_robin_regardless_of_request_count() -> None:
     async with asyncio.TaskGroup() as group:
         requesters = Requesters(FairSemaphore(1, 1), group)
         await requesters.request("a1", "a2", "a3", "b1", "b2", "c1")
         for name in ("a1", "b1", "c1", "a2", "b2", "a3"):
-            assert requesters.served[-1] == name
+            assert requesters.served_names[-1] == name
             await requesters.release(name)
         assert requesters.positions["a3"] == [2, 5, 4, 3, 2, 1]  # only the latest position is reported
         await requesters.request("a4", "a5", "d1", "a6")
@@ -82,13 +82,13 @@ async def test_cancelled_waiter_leaves_queue() -> None:
         requesters = Requesters(FairSemaphore(1, 1), group)
         await requesters.request("a1", "b1", "c1")
         requesters.tasks["b1"].cancel()
-        await requesters.settle()
+        await requesters.run_pending_tasks()
         assert requesters.positions["c1"] == [2, 1]
         requesters.release_events["a1"].set()
         requesters.tasks["c1"].cancel()  # just as the slot is granted
-        await requesters.settle()
+        await requesters.run_pending_tasks()
         await requesters.request("d1")
-        assert requesters.served[-1] == "d1"
+        assert requesters.served_names[-1] == "d1"
         await requesters.release("d1")
 
 

@@ -1,4 +1,4 @@
-"""Pushes from a custom client that sends requests that git itself never would."""
+"""Pushes from a custom client that sends malformed or abusive requests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import asyncssh
 import pytest
 
 from buildpack.receive import lfs_quota, repositories
-from tests.buildpack.conftest import TIMEOUT_S, Git, Server
+from tests.buildpack.conftest import TIMEOUT_S, Git, GitTestServer
 
 ZERO_ID = "0" * 40
 
@@ -25,7 +25,7 @@ def pack_of(git: Git) -> bytes:
     )
 
 
-async def run_ssh_command(server: Server, command: str, data: bytes) -> str:
+async def run_ssh_command(server: GitTestServer, command: str, data: bytes) -> str:
     """Run an SSH command with `data` as its input, and return both of its output streams."""
     async with (
         asyncio.timeout(TIMEOUT_S),
@@ -39,13 +39,13 @@ async def run_ssh_command(server: Server, command: str, data: bytes) -> str:
     return (result.stdout + result.stderr).decode(errors="replace")
 
 
-async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Server) -> None:
+async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
     await git.commit({"index.html": "hello"})
     commit = (await git("rev-parse", "HEAD")).text.strip()
     pack = pack_of(git)
-    marker = server.scratch / "marker"
+    marker = server.scratch_dir / "marker"
     ref = f"refs/heads/main\n{ZERO_ID} --output={marker} refs/tags/x"
     commands = packet(f"shallow {commit}") + packet(f"{ZERO_ID} {commit} {ref}\0report-status") + b"0000"
     response = await run_ssh_command(server, "git-receive-pack example", commands + pack)
@@ -54,7 +54,7 @@ async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Serve
     assert not server.controller.releases
 
 
-async def test_restricted_key_cannot_discover_which_apps_exist(server: Server) -> None:
+async def test_restricted_key_cannot_discover_which_apps_exist(server: GitTestServer) -> None:
     server.restrict_key("key", server.controller.add_app("allowed").id)
     before = await run_ssh_command(server, "git-upload-pack other", b"0000")
     server.controller.add_app("other")
@@ -79,7 +79,9 @@ def commit_repeated_file(git: Git, content: bytes, depth: int) -> str:
 
 
 @pytest.mark.parametrize(("size_bytes", "depth", "reason"), [(1, 9, "files and directories"), (10**6, 4, "exceed")])
-async def test_tiny_push_of_a_huge_tree_is_refused(server: Server, size_bytes: int, depth: int, reason: str) -> None:
+async def test_tiny_push_of_a_huge_tree_is_refused(
+    server: GitTestServer, size_bytes: int, depth: int, reason: str
+) -> None:
     server.controller.add_app("example")
     git = server.git()
     await git.commit({})
@@ -91,7 +93,7 @@ async def test_tiny_push_of_a_huge_tree_is_refused(server: Server, size_bytes: i
     assert not server.controller.jobs
 
 
-async def test_repository_size_is_limited(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repository_size_is_limited(server: GitTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repositories, "REPOSITORY_MAX_BYTES", 100)
     server.controller.add_app("example")
     git = server.git()
@@ -116,18 +118,20 @@ def put_object(content: str, suffix: str = "", size_bytes: int | None = None) ->
     ],
     ids=["download", "query", "size", "batch"],
 )
-async def test_invalid_lfs_request_stores_nothing(server: Server, operation: str, data: bytes, reason: str) -> None:
+async def test_invalid_lfs_request_stores_nothing(
+    server: GitTestServer, operation: str, data: bytes, reason: str
+) -> None:
     server.controller.add_app("example")
     assert reason in await run_ssh_command(server, f"git-lfs-transfer example {operation}", data)
-    assert not list((server.blobs / "sha256").glob("*/*"))
+    assert not list((server.blobs_dir / "sha256").glob("*/*"))
 
 
 async def test_lfs_quota_is_per_app_and_persists_across_sessions(
-    server: Server, monkeypatch: pytest.MonkeyPatch
+    server: GitTestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lfs_quota, "APP_MAX_BYTES", 10)
     for name in ("example", "other"):
         server.controller.add_app(name)
         assert "status 200" in await run_ssh_command(server, f"git-lfs-transfer {name} upload", put_object("marker"))
     assert "quota" in await run_ssh_command(server, "git-lfs-transfer example upload", put_object("second"))
-    assert len(list((server.blobs / "sha256").glob("*/*"))) == 1
+    assert len(list((server.blobs_dir / "sha256").glob("*/*"))) == 1

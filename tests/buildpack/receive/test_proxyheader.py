@@ -5,7 +5,7 @@ import struct
 
 import pytest
 
-from buildpack.errors import HeaderRefused
+from buildpack.errors import ProxyHeaderRefused
 from buildpack.receive import proxyheader
 from tests.buildpack.conftest import ROUTER_TOKEN
 
@@ -45,10 +45,10 @@ INVALID_HEADERS = {
 
 @pytest.mark.parametrize("data", INVALID_HEADERS.values(), ids=INVALID_HEADERS)
 def test_invalid_header_is_refused(data: bytes) -> None:
-    with pytest.raises(HeaderRefused):
+    with pytest.raises(ProxyHeaderRefused):
         proxyheader.read(data, ROUTER_TOKEN)
 
 
 def test_all_headers_are_refused_without_configured_token() -> None:
-    with pytest.raises(HeaderRefused):
+    with pytest.raises(ProxyHeaderRefused):
         proxyheader.read(header("203.0.113.7", ""), "")

@@ -62,7 +62,7 @@ def test_almost_full_disk_refuses_push(tmp_path: Path) -> None:
         _repositories(tmp_path, reserve_bytes=2**60).check_space()
 
 
-def _commit_noise(tree: Path) -> None:
+def _commit_large_file(tree: Path) -> None:
     tree.mkdir()
     (tree / "noise").write_bytes(random.Random(1).randbytes(8_000_000))
     identity = ("-c", "user.name=a", "-c", "user.email=a@example.test")
@@ -72,7 +72,7 @@ def _commit_noise(tree: Path) -> None:
 
 async def test_closing_partly_read_archive_does_not_hang(tmp_path: Path) -> None:
     repositories = _repositories(tmp_path)
-    _commit_noise(tmp_path / "tree")
+    _commit_large_file(tmp_path / "tree")
     archive = repositories.archive(tmp_path / "tree" / ".git", "HEAD", {})
     async with asyncio.timeout(60):
         assert await anext(archive)

@@ -17,7 +17,7 @@ import zstandard
 from controller.admin.backup import archive
 from controller.admin.backup.encryption import encrypting
 from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore
-from controller.admin.backup.save import BackupRecord, portable_records, volumes_of
+from controller.admin.backup.save import BackupRecord, portable_records, volumes_by_entry
 from controller.admin.rootcommand import RootClients
 from controller.scheduler import gc
 from controller.state import keyspace
@@ -28,7 +28,7 @@ from discovery.types import KeyValue
 from discovery.wire.errors import Invalid
 from hostd.client import HostClient
 from hostd.types import LayerRef, VolumeRecord
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DiscoveryDaemon
 from tests.controller.fake_host import DIGEST, FakeHost
 
@@ -40,14 +40,14 @@ def key_value(key: str, value: bytes = b"", *, lease: int = 0) -> KeyValue:
 
 
 def test_backup_excludes_node_state_system_apps_and_deleted_apps() -> None:
-    included = [
+    included_items = [
         key_value("/bootstrap/controller-key", b'{"value":"key"}'),
         key_value("/buildpack/repositories/" + APP_ID, b"{}"),
         key_value(keyspace.app(APP_ID), b"{}"),
         key_value(keyspace.deployment("a" * 32), APP_ID.encode()),
         key_value("/patroni/config", b"{}"),
     ]
-    excluded = [
+    excluded_items = [
         key_value("/bootstrap/app-controller", encode({"id": PLATFORM_APP_ID})),
         key_value("/buildpack/pushes/" + APP_ID, lease=7),
         key_value("/discoverd/nodes/a", b"{}"),
@@ -58,19 +58,22 @@ def test_backup_excludes_node_state_system_apps_and_deleted_apps() -> None:
         key_value(keyspace.tombstone(DELETED_APP_ID), b"1"),
         key_value(keyspace.volume(DELETED_APP_ID, "data"), b"{}"),
     ]
-    assert portable_records([*excluded, *included]) == [BackupRecord(pair.key, pair.value) for pair in included]
+    assert portable_records([*excluded_items, *included_items]) == [
+        BackupRecord(pair.key, pair.value) for pair in included_items
+    ]
 
 
 def test_volumes_are_named_by_app_and_exclude_build_caches_and_new_ones() -> None:
-    data = VolumeRecord(app_id=APP_ID, app_name="shop", name="data", id="0" * 16, host_id="b", state="ready")
+    data_volume = VolumeRecord(app_id=APP_ID, app_name="shop", name="data", id="0" * 16, host_id="b", state="ready")
     excluded_volumes = [
-        msgspec.structs.replace(data, name="build-cache"),
-        msgspec.structs.replace(data, name="x", state="new"),
+        msgspec.structs.replace(data_volume, name="build-cache"),
+        msgspec.structs.replace(data_volume, name="x", state="new"),
     ]
     records = [
-        BackupRecord(keyspace.volume(APP_ID, volume.name), encode(volume)) for volume in (data, *excluded_volumes)
+        BackupRecord(keyspace.volume(APP_ID, volume.name), encode(volume))
+        for volume in (data_volume, *excluded_volumes)
     ]
-    assert volumes_of(records) == {"volumes/shop/data": data}
+    assert volumes_by_entry(records) == {"volumes/shop/data": data_volume}
 
 
 async def as_stream(*content: bytes) -> AsyncIterator[bytes]:
@@ -118,7 +121,7 @@ def test_unsupported_backup_format_is_refused(tmp_path: Path, fields: dict[str, 
 
 def test_corrupt_file_is_rejected_unless_every_chunk_is_intact(backup: Path, tmp_path: Path) -> None:
     intact_content, corrupt_path, chunks = backup.read_bytes(), tmp_path / "broken", archive.verify(backup).chunks
-    corrupt_contents = [intact_content[:size] for size in range(len(intact_content))]
+    corrupt_contents = [intact_content[:size_bytes] for size_bytes in range(len(intact_content))]
     corrupt_contents += [
         intact_content[:i] + bytes([intact_content[i] ^ 0x10]) + intact_content[i + 1 :]
         for i in range(len(intact_content))
@@ -152,11 +155,11 @@ async def test_platform_image_artifacts_get_the_layers_of_the_local_images(
 async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volumes(
     discovery: DiscoveryDaemon,
     host: FakeHost,
-    client: ControllerClient,
+    client: FullControllerClient,
     store: ControllerStore,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
+    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
     app = await client.create_app(NewApp(name="shop"))
     original_volume = VolumeRecord(
         app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id=host.id, state="ready"
@@ -175,7 +178,7 @@ async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volu
     assert host.volumes == {original_volume.name_on_host}
 
 
-def age_key(path: Path) -> str:
+def create_age_identity(path: Path) -> str:
     """Create an identity and return its recipient."""
     subprocess.run(["age-keygen", "-o", path], check=True, capture_output=True)
     return subprocess.check_output(["age-keygen", "-y", path], text=True).strip()
@@ -183,7 +186,7 @@ def age_key(path: Path) -> str:
 
 async def test_encrypted_backup_needs_its_identity_and_detects_truncation(tmp_path: Path) -> None:
     path, identity, other_identity = (tmp_path / name for name in ("backup.age", "identity", "other"))
-    recipient, _, content = age_key(identity), age_key(other_identity), os.urandom(300_000)
+    recipient, _, content = create_age_identity(identity), create_age_identity(other_identity), os.urandom(300_000)
     with path.open("wb") as file, encrypting(file, [recipient]) as stream:
         writer = archive.BackupWriter(stream)
         await writer.add("store", as_stream(content))

@@ -15,27 +15,27 @@ import msgspec
 import pytest
 
 from controller.admin.bootstrap import actions, ports, secrets
-from controller.admin.bootstrap.command import MANIFEST, StepPrinter, bootstrap, parse_domain, router_ports
-from controller.admin.bootstrap.steps import BootstrapManifest, DeployApp, RunApp, Wait, parse_manifest, substitute
+from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, parse_domain, router_ports
+from controller.admin.bootstrap.steps import BootstrapManifest, DeployApp, RunApp, WaitStep, parse_manifest, substitute
 from controller.errors import DomainMismatch, HostPortTaken, StepFailed
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.sync_client import certificate_pin
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from router.client import Routes
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DiscoveryDaemon
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
-STEP_LINE = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
+STEP_LINE_PATTERN = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
 
 
 @pytest.fixture
 def manifest() -> BootstrapManifest:
-    """The built-in manifest, without the steps that connect to the machine's ports."""
-    steps = parse_manifest(MANIFEST.read_bytes()).steps
-    return BootstrapManifest(steps=tuple(step for step in steps if not isinstance(step, Wait) or step.service))
+    """The built-in manifest, without the steps that connect to the host's ports."""
+    steps = parse_manifest(MANIFEST_PATH.read_bytes()).steps
+    return BootstrapManifest(steps=tuple(step for step in steps if not isinstance(step, WaitStep) or step.service))
 
 
 @pytest.fixture
@@ -46,7 +46,9 @@ async def bare_host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
 
 
 def test_every_system_service_has_an_http_health_check_with_a_restart_timeout() -> None:
-    plans = [step.app for step in parse_manifest(MANIFEST.read_bytes()).steps if isinstance(step, RunApp | DeployApp)]
+    plans = [
+        step.app for step in parse_manifest(MANIFEST_PATH.read_bytes()).steps if isinstance(step, RunApp | DeployApp)
+    ]
     ports = [port for plan in plans for process in plan.processes.values() for port in process.ports if port.service]
     assert {port.service for port in ports} == {"controller", "blobstore", "router", "gitreceive"}
     assert all(port.check.down_timeout_s == (30 if port.service == "router" else 120) for port in ports)
@@ -57,11 +59,11 @@ async def run_bootstrap(discovery: DiscoveryDaemon, manifest: BootstrapManifest,
     await bootstrap(discovery.directory, domain, StepPrinter(is_json=False), manifest=manifest)
 
 
-async def controller_client(discovery: DiscoveryDaemon, key: str) -> ControllerClient:
+async def controller_client(discovery: DiscoveryDaemon, key: str) -> FullControllerClient:
     async with Services(discovery.address) as services:
         (instance,) = await services.instances("controller")
         peer = ServicePeer("controller", TlsFiles(discovery.directory / "tls" / "ca.pem"))
-        return ControllerClient(f"https://{instance.host}:{instance.port}", key, peer=peer)
+        return FullControllerClient(f"https://{instance.host}:{instance.port}", key, peer=peer)
 
 
 def running_jobs(host: FakeHost) -> dict[str, str]:
@@ -73,8 +75,10 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
 ) -> None:
     await run_bootstrap(discovery, manifest)
     output = capsys.readouterr().out
-    printed_steps = [match[1] + " " + match[2] for line in output.splitlines() if (match := STEP_LINE.fullmatch(line))]
-    order = [
+    printed_steps = [
+        match[1] + " " + match[2] for line in output.splitlines() if (match := STEP_LINE_PATTERN.fullmatch(line))
+    ]
+    expected_steps = [
         "gen-random controller-key",
         "run-app controller",
         "wait controller-wait",
@@ -88,7 +92,7 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
         "add-route controller-route",
         "log log-complete",
     ]
-    assert [step for step in dict.fromkeys(printed_steps) if step in order] == order
+    assert [step for step in dict.fromkeys(printed_steps) if step in expected_steps] == expected_steps
     key = re.search(r"gen-random controller-key ([0-9a-f]{32})", output)
     last_line = output.splitlines()[-1]
     assert key is not None
@@ -117,10 +121,10 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
         with pytest.raises(Forbidden):
             await client.apps()
 
-    before, start_count = running_jobs(bare_host), len(bare_host.starts)
+    jobs_before, start_count = running_jobs(bare_host), len(bare_host.starts)
     await run_bootstrap(discovery, manifest)
     assert capsys.readouterr().out.splitlines()[-1] == last_line
-    assert (running_jobs(bare_host), len(bare_host.starts)) == (before, start_count)
+    assert (running_jobs(bare_host), len(bare_host.starts)) == (jobs_before, start_count)
 
 
 async def test_git_receive_and_its_route_share_a_token_after_every_run(
@@ -146,7 +150,7 @@ async def test_new_image_is_deployed_to_all_system_apps_even_after_a_timeout(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     await run_bootstrap(discovery, manifest)
-    before = running_jobs(bare_host)
+    jobs_before = running_jobs(bare_host)
     new_layer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
     bare_host.images["system"] = msgspec.structs.replace(bare_host.images["system"], layers=(new_layer,))
     with pytest.MonkeyPatch.context() as patch:
@@ -154,9 +158,9 @@ async def test_new_image_is_deployed_to_all_system_apps_even_after_a_timeout(
         with pytest.raises(StepFailed, match="did not finish within 0 s"):
             await run_bootstrap(discovery, manifest)
     await run_bootstrap(discovery, manifest)
-    after = running_jobs(bare_host)
-    assert set(after) == set(before)
-    assert not set(after.values()) & set(before.values())
+    jobs_after = running_jobs(bare_host)
+    assert set(jobs_after) == set(jobs_before)
+    assert not set(jobs_after.values()) & set(jobs_before.values())
     assert all(job.spec.layers == (new_layer,) for job in bare_host.up_jobs())
 
 
@@ -166,27 +170,27 @@ async def test_unhealthy_controller_with_an_older_image_is_replaced(
     monkeypatch.setattr(actions, "STABILITY_TIMEOUT_S", 0.3)
     monkeypatch.setattr(actions, "MIN_UPTIME_S", 0.05)
     await run_bootstrap(discovery, manifest)
-    before = running_jobs(bare_host)
+    jobs_before = running_jobs(bare_host)
     new_layer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
     bare_host.images["system"] = msgspec.structs.replace(bare_host.images["system"], layers=(new_layer,))
     (unhealthy_job,) = [job for job in bare_host.up_jobs() if job.spec.labels["app_name"] == "controller"]
     bare_host.jobs[unhealthy_job.spec.id] = msgspec.structs.replace(unhealthy_job, is_up=False)
     await run_bootstrap(discovery, manifest)
-    await async_wait_until("all system apps are up", lambda: set(running_jobs(bare_host)) == set(before))
+    await async_wait_until("all system apps are up", lambda: set(running_jobs(bare_host)) == set(jobs_before))
     assert bare_host.jobs[unhealthy_job.spec.id].status == "done"
     assert all(job.spec.layers == (new_layer,) for job in bare_host.up_jobs())
 
 
-OLDER_CONTROLLER = """
+OLDER_CONTROLLER_SCRIPT = """
 import runpy
 from controller.state import validation
 from discovery.wire.errors import Invalid
-original = validation.release
+original = validation.validate_release
 def release(new, *more):
     if "NEW_FIELD" in new.env:
         raise Invalid("unknown field")
     return original(new, *more)
-validation.release = release
+validation.validate_release = release
 runpy.run_module("controller.daemon", run_name="__main__")
 """
 
@@ -204,18 +208,18 @@ async def test_controller_that_cannot_decode_the_new_release_is_replaced(
 
         return BootstrapManifest(steps=tuple(map(change_step, manifest.steps)))  # type: ignore[arg-type]
 
-    await run_bootstrap(discovery, with_controller(("python3", "-c", OLDER_CONTROLLER, "controller.daemon"), {}))
-    before = running_jobs(bare_host)
+    await run_bootstrap(discovery, with_controller(("python3", "-c", OLDER_CONTROLLER_SCRIPT, "controller.daemon"), {}))
+    jobs_before = running_jobs(bare_host)
     await run_bootstrap(discovery, with_controller(("python3", "-m", "controller.daemon"), {"NEW_FIELD": "1"}))
-    after = running_jobs(bare_host)
-    assert {app for app in after if after[app] != before[app]} == {"controller"}
+    jobs_after = running_jobs(bare_host)
+    assert {app for app in jobs_after if jobs_after[app] != jobs_before[app]} == {"controller"}
 
 
 async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     await run_bootstrap(discovery, manifest)
-    before = running_jobs(bare_host)
+    jobs_before = running_jobs(bare_host)
     await bare_host.kill_processes()
     for id in list(bare_host.jobs):
         bare_host.end(id, status="done", exit_status=0)  # a clean stop, as by `hostd down`
@@ -224,8 +228,8 @@ async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
             await Services(discovery.address).deregister("controller", instance.id)
         await store.delete("/controller/leader")
     await run_bootstrap(discovery, manifest)
-    await async_wait_until("all system apps are up", lambda: set(running_jobs(bare_host)) == set(before))
-    assert not set(running_jobs(bare_host).values()) & set(before.values())
+    await async_wait_until("all system apps are up", lambda: set(running_jobs(bare_host)) == set(jobs_before))
+    assert not set(running_jobs(bare_host).values()) & set(jobs_before.values())
 
 
 async def test_failed_step_is_reported_and_the_next_run_resumes(
@@ -236,9 +240,8 @@ async def test_failed_step_is_reported_and_the_next_run_resumes(
     )
     text = msgspec.json.encode(broken_manifest).replace(b'["python3","-m","x"]', b'["fail"]')
     blobstore_index = [step.id for step in manifest.steps].index("blobstore")
-    await run_bootstrap(
-        discovery, BootstrapManifest(steps=manifest.steps[:blobstore_index])
-    )  # needs the normal timeout
+    # The earlier steps need the normal timeout.
+    await run_bootstrap(discovery, BootstrapManifest(steps=manifest.steps[:blobstore_index]))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("controller.admin.bootstrap.actions.START_TIMEOUT_S", 2.0)
         with pytest.raises(StepFailed, match="blobstore was not up"):
@@ -259,17 +262,17 @@ async def test_domain_is_stored_and_cannot_change(
 
 
 def test_router_ports_are_read_from_the_manifest() -> None:
-    assert router_ports(parse_manifest(MANIFEST.read_bytes())) == [80, 443, 2222]
+    assert router_ports(parse_manifest(MANIFEST_PATH.read_bytes())) == [80, 443, 2222]
 
 
 def test_port_in_use_is_refused_with_the_name_of_its_process() -> None:
-    with socket.socket() as server:
-        server.bind(("127.0.0.1", 0))
-        server.listen()
-        port = server.getsockname()[1]
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        port = listener.getsockname()[1]
         with pytest.raises(HostPortTaken, match=rf"port {port} is in use by \S.* \(pid {os.getpid()}\)"):
-            ports.check([port], {})
-    ports.check([port], {})
+            ports.check_free([port], {})
+    ports.check_free([port], {})
 
 
 def test_router_of_this_node_is_recognized_by_its_cgroup() -> None:

@@ -51,10 +51,10 @@ def test_inaccessible_socket_exits_77(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    socket = tmp_path / "discovery/discovery.sock"
-    socket.parent.mkdir()
-    socket.touch()
-    monkeypatch.setattr(os, "access", lambda path, _: path != socket)  # file modes do not restrict root
+    socket_path = tmp_path / "discovery/discovery.sock"
+    socket_path.parent.mkdir()
+    socket_path.touch()
+    monkeypatch.setattr(os, "access", lambda path, _: path != socket_path)  # file modes do not restrict root
     assert main(["--run-dir", str(tmp_path), *args]) == 77
     assert "try again with sudo" in capsys.readouterr().err
 

@@ -1,4 +1,4 @@
-"""Restoring one app: nothing is replaced before the commit, and a run can be repeated or superseded."""
+"""Restoring one app. Nothing is replaced before the commit, so a run is safe to retry or supersede."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from discovery.client import Services, Store
 from discovery.wire.errors import Conflict, Invalid
 from hostd.client import HostClient, NodeRecords
 from hostd.types import Node, Port, VolumeMount
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, DiscoveryDaemon, new_release
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
-ENTRIES = ("volumes/shop/data", "volumes/shop/files")
-NO_BLOBS = BlobClient("", "")  # has no instances
-MOUNTS = (VolumeMount(name="data", path="/data"), VolumeMount(name="files", path="/files"))
-PROCESSES = {"db": ProcessType(args=("serve",), volumes=MOUNTS, ports=(Port(number=5432),))}
+VOLUME_ENTRIES = ("volumes/shop/data", "volumes/shop/files")
+EMPTY_BLOB_CLIENT = BlobClient("", "")  # has no instances
+VOLUME_MOUNTS = (VolumeMount(name="data", path="/data"), VolumeMount(name="files", path="/files"))
+PROCESS_TYPES = {"db": ProcessType(args=("serve",), volumes=VOLUME_MOUNTS, ports=(Port(number=5432),))}
 
 
 @dataclass
-class Backup:
+class AppBackup:
     """A backup of a running app `shop` with two volumes, and no blobs."""
 
     clients: RootClients
     records: list[BackupRecord]
-    entries: tuple[str, ...] = ENTRIES
+    entries: tuple[str, ...] = VOLUME_ENTRIES
     domain: str = DOMAIN
 
     def saved_app(self) -> SavedApp:
@@ -51,21 +51,21 @@ class Backup:
         return ((entry, iter([b"x"])) for entry in self.entries)
 
     async def restore(self, *, may_overwrite: bool = True) -> list[str]:
-        return await self.new_restore(may_overwrite=may_overwrite).run(self.read_entries(), NO_BLOBS)
+        return await self.new_restore(may_overwrite=may_overwrite).run(self.read_entries(), EMPTY_BLOB_CLIENT)
 
 
 @pytest.fixture
 async def backup(
-    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store, client: ControllerClient
-) -> AsyncIterator[Backup]:
+    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store, client: FullControllerClient
+) -> AsyncIterator[AppBackup]:
     await NodeRecords(raw_store).add(Node(id=host.id, address="127.0.0.1"))
     await raw_store.put("/bootstrap/cluster", encode({"domain": DOMAIN}))
     app = await client.create_app(NewApp(name="shop"))
-    release = await new_release(client, app, processes=PROCESSES)
+    release = await new_release(client, app, processes=PROCESS_TYPES)
     deployment = await client.create_deployment("shop", NewDeployment(release_id=release.id, processes={"db": 1}))
     assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
-        yield Backup(
+        yield AppBackup(
             RootClients(discovery.directory, hostd, raw_store, services),
             portable_records((await raw_store.range("")).items),
         )
@@ -74,7 +74,7 @@ async def backup(
 @pytest.fixture(autouse=True)
 def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(volume_manager, "INVENTORY_INTERVAL_S", 0.2)
-    monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
+    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
 
 
 def mounted_volumes(host: FakeHost) -> set[str]:
@@ -89,14 +89,14 @@ async def wait_until_replaced(host: FakeHost, old_volumes: set[str]) -> None:
     assert len(host.volumes) == 2
 
 
-async def test_failure_after_the_first_volume_changes_nothing(backup: Backup, host: FakeHost) -> None:
+async def test_failure_after_the_first_volume_changes_nothing(backup: AppBackup, host: FakeHost) -> None:
     old_volumes = set(host.volumes)
     with pytest.raises(Invalid, match="changed while it was being read"):
-        await backup.new_restore().run(iter([next(backup.read_entries())]), NO_BLOBS)
+        await backup.new_restore().run(iter([next(backup.read_entries())]), EMPTY_BLOB_CLIENT)
     assert (host.volumes, mounted_volumes(host), host.stops) == (old_volumes, old_volumes, [])
 
 
-async def test_next_run_deletes_the_copies_of_a_killed_run(backup: Backup, host: FakeHost) -> None:
+async def test_next_run_deletes_the_copies_of_a_killed_run(backup: AppBackup, host: FakeHost) -> None:
     class SimulatedKill(BaseException):
         pass
 
@@ -106,15 +106,15 @@ async def test_next_run_deletes_the_copies_of_a_killed_run(backup: Backup, host:
 
     old_volumes = set(host.volumes)
     with pytest.raises(SimulatedKill):
-        await backup.new_restore().run(entries_until_killed(), NO_BLOBS)
+        await backup.new_restore().run(entries_until_killed(), EMPTY_BLOB_CLIENT)
     assert (len(host.volumes), mounted_volumes(host)) == (3, old_volumes)
-    before = set(host.volumes)
+    volumes_before_retry = set(host.volumes)
     assert await backup.restore() == []
-    await wait_until_replaced(host, before)
+    await wait_until_replaced(host, volumes_before_retry)
 
 
 async def test_superseded_run_cannot_commit_copies_that_were_deleted(
-    backup: Backup, host: FakeHost, monkeypatch: pytest.MonkeyPatch
+    backup: AppBackup, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old_volumes, slow_restore = set(host.volumes), backup.new_restore()
     stage = slow_restore._stage
@@ -125,21 +125,22 @@ async def test_superseded_run_cannot_commit_copies_that_were_deleted(
 
     monkeypatch.setattr(slow_restore, "_stage", stage_then_restore_again)
     with pytest.raises(Conflict, match="another restore"):
-        await slow_restore.run(backup.read_entries(), NO_BLOBS)
+        await slow_restore.run(backup.read_entries(), EMPTY_BLOB_CLIENT)
     await wait_until_replaced(host, old_volumes)
 
 
-async def test_volume_that_the_backup_lacks_is_kept(backup: Backup, host: FakeHost) -> None:
-    data, files = sorted(host.volumes)
-    backup.entries = ENTRIES[:1]
+async def test_volume_that_the_backup_lacks_is_kept(backup: AppBackup, host: FakeHost) -> None:
+    data_volume, files_volume = sorted(host.volumes)
+    backup.entries = VOLUME_ENTRIES[:1]
     assert await backup.restore() == ["the backup has no copy of volume files, so it was left as it is"]
     await async_wait_until(
-        "the app runs with the restored volume", lambda: files in mounted_volumes(host) and data not in host.volumes
+        "the app runs with the restored volume",
+        lambda: files_volume in mounted_volumes(host) and data_volume not in host.volumes,
     )
 
 
 async def test_deleted_app_is_restored_under_the_domain_of_this_cluster(
-    backup: Backup, host: FakeHost, client: ControllerClient
+    backup: AppBackup, host: FakeHost, client: FullControllerClient
 ) -> None:
     old_volumes = set(host.volumes)
     with pytest.raises(Conflict, match="app shop exists"):
@@ -151,17 +152,19 @@ async def test_deleted_app_is_restored_under_the_domain_of_this_cluster(
     assert [route.domain for route in await client.routes("shop")] == ["shop.elsewhere.test"]
 
 
-async def test_fixed_port_of_another_app_is_refused(backup: Backup, client: ControllerClient, raw_store: Store) -> None:
+async def test_fixed_port_of_another_app_is_refused(
+    backup: AppBackup, client: FullControllerClient, raw_store: Store
+) -> None:
     reservation = ports.PortReservation(
         first=5432, last=5432, app_id=(await client.create_app(NewApp(name="other"))).id
     )
     await raw_store.put(reservation.key, encode(reservation))
     with pytest.raises(Conflict, match="needs port 5432, which is now reserved for app other"):
         await backup.restore()
-    assert not (await raw_store.range(keyspace.RESTORE_JOURNALS)).items
+    assert not (await raw_store.range(keyspace.RESTORE_JOURNALS_PREFIX)).items
 
 
-async def test_backup_during_a_deployment_restores_the_counts_from_before_it(backup: Backup) -> None:
+async def test_backup_during_a_deployment_restores_the_counts_from_before_it(backup: AppBackup) -> None:
     app = backup.saved_app().app
     deployment = Deployment(
         id="d",

@@ -18,7 +18,7 @@ from controller.types import App
 from discovery.wire.errors import Forbidden, Unauthorized
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import listen_tcp
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, PUSH_KEY, running_app
 from tests.controller.fake_host import FakeHost
 
@@ -38,22 +38,27 @@ REQUEST_BODIES = {
 
 ALL_ENDPOINTS = {f"{endpoint.method} {endpoint.path}" for endpoint in api.ENDPOINTS}
 PUBLIC_ENDPOINTS = {"GET /ping", "GET /openapi.json"}
-PUSH_ON_SYSTEM_APP = PUBLIC_ENDPOINTS | {"GET /cluster", "GET /apps/{app}", "GET /artifacts", "GET /keys/{fingerprint}"}
-PUSH_ON_ORDINARY_APP = PUSH_ON_SYSTEM_APP | {
+PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
+    "GET /cluster",
+    "GET /apps/{app}",
+    "GET /artifacts",
+    "GET /keys/{fingerprint}",
+}
+PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /apps/{app}/jobs",
     "GET /apps/{app}/release",
     "GET /apps/{app}/reviews",
     "PUT /apps/{app}/reviews",
     "GET /deployments/{deployment}/events",
 }
-APP_CHANGES = {name for name in ALL_ENDPOINTS if "{app}" in name and not name.startswith("GET ")}
-CLUSTER_ON_SYSTEM_APP = (ALL_ENDPOINTS - APP_CHANGES - {"GET /apps/{app}/jobs/{job}/attach"}) | {
+APP_WRITE_ENDPOINTS = {name for name in ALL_ENDPOINTS if "{app}" in name and not name.startswith("GET ")}
+CLUSTER_KEY_SYSTEM_APP_ENDPOINTS = (ALL_ENDPOINTS - APP_WRITE_ENDPOINTS - {"GET /apps/{app}/jobs/{job}/attach"}) | {
     "PUT /apps/{app}/scale"
 }
 
 
 @pytest.fixture
-async def path_params(client: ControllerClient, host: FakeHost) -> dict[str, str]:
+async def path_params(client: FullControllerClient, host: FakeHost) -> dict[str, str]:
     """Create an app with one deployment and one web job, and return their IDs."""
     app = await running_app(client, host, 1)
     (job,), (deployment,) = await client.jobs(app.id), await client.deployments(app.id)
@@ -99,14 +104,14 @@ async def test_every_route_checks_the_permission_of_its_endpoint(
 
 
 @pytest.mark.parametrize(
-    ("key", "is_system_app", "expected", "denied_status"),
+    ("key", "is_system_app", "allowed_endpoints", "denied_status"),
     [
         pytest.param("", False, PUBLIC_ENDPOINTS, 401, id="no-key"),
         pytest.param("x" * 32, False, PUBLIC_ENDPOINTS, 401, id="unknown-key"),
-        pytest.param(PUSH_KEY, False, PUSH_ON_ORDINARY_APP, 403, id="push-key"),
-        pytest.param(PUSH_KEY, True, PUSH_ON_SYSTEM_APP, 403, id="push-key-on-system-app"),
+        pytest.param(PUSH_KEY, False, PUSH_KEY_ORDINARY_APP_ENDPOINTS, 403, id="push-key"),
+        pytest.param(PUSH_KEY, True, PUSH_KEY_SYSTEM_APP_ENDPOINTS, 403, id="push-key-on-system-app"),
         pytest.param(KEY, False, ALL_ENDPOINTS, 403, id="cluster-key"),
-        pytest.param(KEY, True, CLUSTER_ON_SYSTEM_APP, 403, id="cluster-key-on-system-app"),
+        pytest.param(KEY, True, CLUSTER_KEY_SYSTEM_APP_ENDPOINTS, 403, id="cluster-key-on-system-app"),
     ],
 )
 async def test_principal_reaches_exactly_the_expected_handlers(
@@ -115,7 +120,7 @@ async def test_principal_reaches_exactly_the_expected_handlers(
     monkeypatch: pytest.MonkeyPatch,
     key: str,
     is_system_app: bool,
-    expected: set[str],
+    allowed_endpoints: set[str],
     denied_status: int,
 ) -> None:
     async def no_content(request: ApiRequest[None]) -> None:
@@ -135,14 +140,14 @@ async def test_principal_reaches_exactly_the_expected_handlers(
             f"{endpoint.method} {endpoint.path}": await request_status(http, endpoint, path_params)
             for endpoint in api.ENDPOINTS
         }
-    assert statuses == {name: 204 if name in expected else denied_status for name in ALL_ENDPOINTS}
+    assert statuses == {name: 204 if name in allowed_endpoints else denied_status for name in ALL_ENDPOINTS}
 
 
 @pytest.mark.parametrize(("key", "error"), [("", Unauthorized), ("x" * 32, Unauthorized), (PUSH_KEY, Forbidden)])
 async def test_websocket_upgrade_requires_the_cluster_key(
     controller: Controller, path_params: dict[str, str], key: str, error: type[Exception]
 ) -> None:
-    async with ControllerClient(f"http://127.0.0.1:{controller.port}", key) as client:
+    async with FullControllerClient(f"http://127.0.0.1:{controller.port}", key) as client:
         with pytest.raises(error):
             async with client.attach(path_params["app"], path_params["job"]):
                 pass

@@ -46,10 +46,10 @@ from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import iter_frames
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.router.helpers import EC_KEY_OPTIONS, make_certificate_and_key
+from tests.router.helpers import EC_KEY_OPTIONS, create_certificate_and_key
 from tests.support.waiting import async_wait_until
 
 PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7b3nXoVx8tsxIvN me@laptop"
@@ -57,25 +57,25 @@ PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7
 
 async def test_only_ping_and_the_api_document_are_public(controller: Controller) -> None:
     address = f"http://127.0.0.1:{controller.port}"
-    async with HttpClient(address) as anonymous, HttpClient(address, key="x" * 32) as wrong_key:
-        assert await anonymous.request("GET", "/ping") == b"ok\n"
-        document = msgspec.json.decode(await anonymous.request("GET", "/openapi.json"))
+    async with HttpClient(address) as anonymous_client, HttpClient(address, key="x" * 32) as wrong_key_client:
+        assert await anonymous_client.request("GET", "/ping") == b"ok\n"
+        document = msgspec.json.decode(await anonymous_client.request("GET", "/openapi.json"))
         for path, operations in document["paths"].items():
             for method in operations:
-                for http in (anonymous, wrong_key):
+                for http in (anonymous_client, wrong_key_client):
                     with pytest.raises(Unauthorized):
                         await http.request(method.upper(), path.replace("{", "").replace("}", ""))
 
 
 async def test_cluster_info_reports_domain_git_address_and_host_count(
-    client: ControllerClient, controller: Controller
+    client: FullControllerClient, controller: Controller
 ) -> None:
     await async_wait_until("the host is known", lambda: controller.hosts.by_id)
     info = await client.cluster()
     assert (info.domain, info.git_address, info.host_count) == (DOMAIN, "127.0.0.1:2222", 1)
 
 
-async def test_app_is_found_by_name_or_id_and_gets_a_default_route(client: ControllerClient) -> None:
+async def test_app_is_found_by_name_or_id_and_gets_a_default_route(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     assert await client.app("example") == await client.app(app.id) == app
     assert [a.name for a in await client.apps()] == ["example"]
@@ -84,18 +84,18 @@ async def test_app_is_found_by_name_or_id_and_gets_a_default_route(client: Contr
 
 
 @pytest.mark.parametrize("name", ["..", "A b", "x" * 200, "-a", "a-", "1a", "a/b", "ünder"])
-async def test_invalid_app_name_is_rejected_without_side_effects(client: ControllerClient, name: str) -> None:
+async def test_invalid_app_name_is_rejected_without_side_effects(client: FullControllerClient, name: str) -> None:
     with pytest.raises(InvalidName):
         await client.create_app(NewApp(name=name))
     assert await client.apps() == []
     assert await client.all_routes() == []
 
 
-async def test_app_without_a_name_gets_a_random_one(client: ControllerClient) -> None:
+async def test_app_without_a_name_gets_a_random_one(client: FullControllerClient) -> None:
     assert (await client.create_app(NewApp())).name
 
 
-async def test_app_names_and_ids_cannot_collide(client: ControllerClient) -> None:
+async def test_app_names_and_ids_cannot_collide(client: FullControllerClient) -> None:
     first = await client.create_app(NewApp(name="example", id="e5b1a2"))
     for request in (NewApp(name=first.id), NewApp(name="other", id=first.name)):
         with pytest.raises(AppExists):
@@ -103,20 +103,20 @@ async def test_app_names_and_ids_cannot_collide(client: ControllerClient) -> Non
     assert await client.app(first.id) == await client.app(first.name) == first
 
 
-async def test_duplicate_app_name_is_rejected_and_the_original_keeps_its_route(client: ControllerClient) -> None:
+async def test_duplicate_app_name_is_rejected_and_the_original_keeps_its_route(client: FullControllerClient) -> None:
     first = await client.create_app(NewApp(name="example"))
     with pytest.raises(AppExists):
         await client.create_app(NewApp(name="example"))
     assert [route.owner for route in await client.all_routes()] == [first.id]
 
 
-async def test_creating_an_app_with_an_id_is_idempotent(client: ControllerClient) -> None:
+async def test_creating_an_app_with_an_id_is_idempotent(client: FullControllerClient) -> None:
     first = await client.create_app(NewApp(name="example", id="abc"))
     assert await client.create_app(NewApp(name="example", id="abc")) == first
     assert len(await client.all_routes()) == 1
 
 
-async def test_releases_are_numbered_and_found_by_number(client: ControllerClient) -> None:
+async def test_releases_are_numbered_and_found_by_number(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     with pytest.raises(NoRelease):
         await client.current_release("example")
@@ -129,7 +129,7 @@ async def test_releases_are_numbered_and_found_by_number(client: ControllerClien
         await client.release("example", "v3")
 
 
-async def test_concurrent_releases_get_distinct_numbers(client: ControllerClient) -> None:
+async def test_concurrent_releases_get_distinct_numbers(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     releases = await asyncio.gather(*(new_release(client, app) for _ in range(5)))
     assert sorted(release.number for release in releases) == [1, 2, 3, 4, 5]
@@ -147,20 +147,22 @@ async def test_concurrent_releases_get_distinct_numbers(client: ControllerClient
         NewRelease(artifact_ids=(), processes={"web": ProcessType(has_host_network=True)}),
     ],
 )
-async def test_malformed_or_privileged_release_is_rejected(client: ControllerClient, new_release: NewRelease) -> None:
+async def test_malformed_or_privileged_release_is_rejected(
+    client: FullControllerClient, new_release: NewRelease
+) -> None:
     await client.create_app(NewApp(name="example"))
     with pytest.raises(Invalid):
         await client.create_release("example", new_release)
     assert await client.releases("example") == []
 
 
-async def test_release_with_an_unknown_artifact_is_rejected(client: ControllerClient) -> None:
+async def test_release_with_an_unknown_artifact_is_rejected(client: FullControllerClient) -> None:
     await client.create_app(NewApp(name="example"))
     with pytest.raises(ArtifactNotFound):
         await client.create_release("example", NewRelease(artifact_ids=("nope",)))
 
 
-async def test_invalid_scale_request_is_rejected(client: ControllerClient) -> None:
+async def test_invalid_scale_request_is_rejected(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     with pytest.raises(NoRelease):
         await client.scale("example", Scale(processes={"web": 1}))
@@ -174,7 +176,7 @@ async def test_invalid_scale_request_is_rejected(client: ControllerClient) -> No
     assert await client.formations("example") == []
 
 
-async def test_scaling_keeps_the_counts_of_omitted_types(client: ControllerClient) -> None:
+async def test_scaling_keeps_the_counts_of_omitted_types(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     processes = {"web": ProcessType(args=("serve",)), "clock": ProcessType(args=("serve",))}
     release = await new_release(client, app, processes=processes)
@@ -184,13 +186,13 @@ async def test_scaling_keeps_the_counts_of_omitted_types(client: ControllerClien
 
 
 async def test_deleting_an_app_stops_its_jobs_and_removes_its_routes_and_releases(
-    client: ControllerClient, host: FakeHost, controller: Controller
+    client: FullControllerClient, host: FakeHost, controller: Controller
 ) -> None:
     app = await running_app(client, host)
-    one_off = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
-    await async_wait_until("the one-off job is up", lambda: one_off.id in {job.spec.id for job in host.up_jobs()})
+    one_off_job = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
+    await async_wait_until("the one-off job is up", lambda: one_off_job.id in {job.spec.id for job in host.up_jobs()})
     deletion = await client.delete_app("example")
-    assert (deletion.app_id, deletion.routes, deletion.releases) == (app.id, 1, 1)
+    assert (deletion.app_id, deletion.route_count, deletion.release_count) == (app.id, 1, 1)
     with pytest.raises(AppNotFound):
         await client.app("example")
     await async_wait_until(
@@ -203,7 +205,7 @@ async def test_deleting_an_app_stops_its_jobs_and_removes_its_routes_and_release
 
 
 async def test_one_off_job_uses_the_current_release_and_its_environment(
-    client: ControllerClient, host: FakeHost
+    client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     with pytest.raises(NoRelease):
@@ -220,7 +222,7 @@ async def test_one_off_job_uses_the_current_release_and_its_environment(
 
 
 async def test_one_off_job_retries_a_restarting_host_until_the_timeout(
-    client: ControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
+    client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
@@ -234,14 +236,14 @@ async def test_one_off_job_retries_a_restarting_host_until_the_timeout(
     assert len(host.starts) == 1
 
 
-async def states_until_up(client: ControllerClient, job_id: str) -> AsyncIterator[AppJob]:
+async def states_until_up(client: FullControllerClient, job_id: str) -> AsyncIterator[AppJob]:
     async for update in client.wait_job("example", job_id):
         yield update
         if update.state == "up":
             return
 
 
-async def test_attach_relays_input_output_and_exit_status(client: ControllerClient, host: FakeHost) -> None:
+async def test_attach_relays_input_output_and_exit_status(client: FullControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
     job = await client.run_job("example", NewJob(args=("serve",)))
@@ -249,24 +251,24 @@ async def test_attach_relays_input_output_and_exit_status(client: ControllerClie
     async with client.attach("example", job.id) as websocket:
         await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"hello")))
         await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"")))
-        received = [frame async for frame in iter_frames(websocket)]
-    assert received == [frames.Data(frames.STDOUT, b"HELLO"), frames.Exit(42)]
+        received_frames = [frame async for frame in iter_frames(websocket)]
+    assert received_frames == [frames.Data(frames.STDOUT, b"HELLO"), frames.Exit(42)]
     last_update = [update async for update in client.wait_job("example", job.id)][-1]
     assert (last_update.state, last_update.exit_status) == ("crashed", 42)
 
 
-async def test_attach_relays_frames_of_the_maximum_size(client: ControllerClient, host: FakeHost) -> None:
+async def test_attach_relays_frames_of_the_maximum_size(client: FullControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
     job = await client.run_job("example", NewJob(args=("serve",)))
     async with client.attach("example", job.id) as websocket:
         await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"x" * 65536)))
         await websocket.send_bytes(frames.encode(frames.Data(frames.STDIN, b"")))
-        received = [frame async for frame in iter_frames(websocket)]
-    assert received == [frames.Data(frames.STDOUT, b"X" * 65536), frames.Exit(42)]
+        received_frames = [frame async for frame in iter_frames(websocket)]
+    assert received_frames == [frames.Data(frames.STDOUT, b"X" * 65536), frames.Exit(42)]
 
 
-async def test_one_off_job_is_stopped_when_its_client_disconnects(client: ControllerClient, host: FakeHost) -> None:
+async def test_one_off_job_is_stopped_when_its_client_disconnects(client: FullControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
     job = await client.run_job("example", NewJob(args=("serve",)))
@@ -279,18 +281,18 @@ async def test_one_off_job_is_stopped_when_its_client_disconnects(client: Contro
     assert (last_update.state, host.stops) == ("down", [job.id])
 
 
-async def test_stopped_job_is_replaced_and_listed_as_ended(client: ControllerClient, host: FakeHost) -> None:
+async def test_stopped_job_is_replaced_and_listed_as_ended(client: FullControllerClient, host: FakeHost) -> None:
     await running_app(client, host)
-    victim = (await client.jobs("example"))[0]
-    await client.stop_job("example", victim.id)
+    stopped_job = (await client.jobs("example"))[0]
+    await client.stop_job("example", stopped_job.id)
     await async_wait_until("the replacement job is up", lambda: len(host.up_jobs()) == 2)
-    assert victim.id not in {job.id for job in await client.jobs("example")}
-    assert victim.id in {job.id for job in await client.jobs("example", include_ended=True)}
+    assert stopped_job.id not in {job.id for job in await client.jobs("example")}
+    assert stopped_job.id in {job.id for job in await client.jobs("example", include_ended=True)}
     with pytest.raises(AppJobNotFound):
         await client.job("example", "nosuch")
 
 
-async def test_job_of_another_app_is_not_found(client: ControllerClient, host: FakeHost) -> None:
+async def test_job_of_another_app_is_not_found(client: FullControllerClient, host: FakeHost) -> None:
     await running_app(client, host)
     await client.create_app(NewApp(name="other"))
     job = (await client.jobs("example"))[0]
@@ -298,7 +300,7 @@ async def test_job_of_another_app_is_not_found(client: ControllerClient, host: F
         await client.job("other", job.id)
 
 
-async def test_log_merges_jobs_by_time_and_filters_by_type(client: ControllerClient, host: FakeHost) -> None:
+async def test_log_merges_jobs_by_time_and_filters_by_type(client: FullControllerClient, host: FakeHost) -> None:
     await running_app(client, host)
     first, second = host.up_jobs()
     for text, job in (("a", first), ("b", second), ("c", first)):
@@ -309,7 +311,7 @@ async def test_log_merges_jobs_by_time_and_filters_by_type(client: ControllerCli
     assert [line.text async for line in client.log("example", job=second.spec.id)] == ["b"]
 
 
-async def test_following_the_log_streams_new_lines(client: ControllerClient, host: FakeHost) -> None:
+async def test_following_the_log_streams_new_lines(client: FullControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
     job_id = host.up_jobs()[0].spec.id
     host.write_log(job_id, "before")
@@ -325,7 +327,7 @@ async def test_following_the_log_streams_new_lines(client: ControllerClient, hos
 
 
 async def test_log_includes_hosts_that_join(
-    client: ControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon, tmp_path: Path
+    client: FullControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon, tmp_path: Path
 ) -> None:
     await running_app(client, host, count=1)
     (first,) = host.up_jobs()
@@ -358,7 +360,7 @@ async def test_log_includes_hosts_that_join(
     assert sorted(texts[1:]) == ["from one", "from two"]
 
 
-async def test_routes_belong_to_their_app(client: ControllerClient) -> None:
+async def test_routes_belong_to_their_app(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.create_app(NewApp(name="other"))
     route = await client.add_route("example", NewRoute(domain="www.example.test", certificate="", private_key=""))
@@ -376,10 +378,10 @@ def renew_certificate(key: Path) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
-async def test_route_certificate_is_replaced_in_place(client: ControllerClient, tmp_path: Path) -> None:
+async def test_route_certificate_is_replaced_in_place(client: FullControllerClient, tmp_path: Path) -> None:
     await client.create_app(NewApp(name="example"))
     await client.create_app(NewApp(name="other"))
-    old_certificate, key = make_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
+    old_certificate, key = create_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
     route = await client.add_route("example", NewRoute(domain="a.test", certificate=old_certificate, private_key=key))
     renewed_certificate = renew_certificate(tmp_path / "key")
     changed_route = await client.change_route("example", route.id, RouteChange(certificate=renewed_certificate))
@@ -387,7 +389,7 @@ async def test_route_certificate_is_replaced_in_place(client: ControllerClient, 
         msgspec.structs.replace(route, certificate=renewed_certificate),
         False,
     )
-    other_certificate, other_key = make_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
+    other_certificate, other_key = create_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
     with pytest.raises(InvalidCertificate, match="MISMATCH"):
         await client.change_route("example", route.id, RouteChange(certificate=other_certificate))
     with pytest.raises(RouteNotFound):
@@ -404,19 +406,19 @@ async def test_route_certificate_is_replaced_in_place(client: ControllerClient, 
         "a.test",
         "",
     )
-    tcp = await client.add_route("example", NewRoute(kind="tcp"))
+    tcp_route = await client.add_route("example", NewRoute(kind="tcp"))
     with pytest.raises(InvalidRoute, match="no certificate"):
-        await client.change_route("example", tcp.id, RouteChange(certificate=other_certificate))
+        await client.change_route("example", tcp_route.id, RouteChange(certificate=other_certificate))
 
 
-async def test_route_private_keys_are_never_returned(client: ControllerClient, tmp_path: Path) -> None:
+async def test_route_private_keys_are_never_returned(client: FullControllerClient, tmp_path: Path) -> None:
     await client.create_app(NewApp(name="example"))
-    certificate, key = make_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
+    certificate, key = create_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
     await client.add_route("example", NewRoute(domain="a.test", certificate=certificate, private_key=key))
     assert all(not route.private_key for route in await client.all_routes())
 
 
-async def test_ssh_keys_are_found_by_either_fingerprint(client: ControllerClient) -> None:
+async def test_ssh_keys_are_found_by_either_fingerprint(client: FullControllerClient) -> None:
     key = await client.add_key(NewSshKey(public_key=PUBLIC_KEY))
     assert len(key.fingerprint.split(":")) == 16
     assert key.comment == "me@laptop"
@@ -429,7 +431,7 @@ async def test_ssh_keys_are_found_by_either_fingerprint(client: ControllerClient
     assert await client.keys() == []
 
 
-async def test_ssh_key_is_restricted_to_the_given_apps(client: ControllerClient) -> None:
+async def test_ssh_key_is_restricted_to_the_given_apps(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     with pytest.raises(AppNotFound):
         await client.add_key(NewSshKey(public_key=PUBLIC_KEY, apps=("nosuch",)))
@@ -437,7 +439,7 @@ async def test_ssh_key_is_restricted_to_the_given_apps(client: ControllerClient)
     assert [key.apps for key in await client.keys()] == [(app.id,)]
 
 
-async def test_fingerprint_containing_a_slash_is_found(client: ControllerClient) -> None:
+async def test_fingerprint_containing_a_slash_is_found(client: FullControllerClient) -> None:
     sha256 = ""
     while "/" not in sha256:
         blob = b"\0\0\0\x0bssh-ed25519\0\0\0 " + os.urandom(32)
@@ -458,12 +460,12 @@ async def test_fingerprint_containing_a_slash_is_found(client: ControllerClient)
         PUBLIC_KEY + "\x1b[2J",
     ],
 )
-async def test_invalid_public_key_is_rejected(client: ControllerClient, text: str) -> None:
+async def test_invalid_public_key_is_rejected(client: FullControllerClient, text: str) -> None:
     with pytest.raises(Invalid):
         await client.add_key(NewSshKey(public_key=text))
 
 
-async def test_event_stream_has_stored_events_a_marker_and_new_events(client: ControllerClient) -> None:
+async def test_event_stream_has_stored_events_a_marker_and_new_events(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.create_app(NewApp(name="noise"))
     events: list[Event] = []
@@ -480,7 +482,7 @@ async def test_event_stream_has_stored_events_a_marker_and_new_events(client: Co
     assert {event.app_id for event in events} <= {"", app.id}
 
 
-async def test_job_events_report_the_progress_of_scaling(client: ControllerClient, host: FakeHost) -> None:
+async def test_job_events_report_the_progress_of_scaling(client: FullControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
     states = []
@@ -496,10 +498,10 @@ async def test_job_events_report_the_progress_of_scaling(client: ControllerClien
 
 
 async def test_new_client_sees_the_deployed_release(
-    client: ControllerClient, controller: Controller, host: FakeHost
+    client: FullControllerClient, controller: Controller, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     release = await new_release(client, app)
     await client.create_deployment("example", NewDeployment(release_id=release.id))
-    async with ControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as other_client:
+    async with FullControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as other_client:
         assert (await other_client.app("example")).release_id == release.id

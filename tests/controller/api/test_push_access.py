@@ -15,7 +15,7 @@ from controller.daemon import Controller
 from controller.types import (
     BUILD_COMMAND,
     RELEASE_COMMAND,
-    REVIEW_TEMPLATE,
+    REVIEW_TEMPLATE_META_KEY,
     NewApp,
     NewArtifact,
     NewDeployment,
@@ -25,7 +25,7 @@ from controller.types import (
 )
 from discovery.wire.errors import Forbidden
 from hostd.types import LayerRef, Port, VolumeMount
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, new_release
 from tests.controller.fake_host import DIGEST, FakeHost
 
@@ -33,21 +33,23 @@ LAYERS = (LayerRef(digest=DIGEST, size_bytes=1),)
 
 
 @pytest.fixture
-async def push_client(controller: Controller) -> AsyncIterator[ControllerClient]:
-    async with ControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as client:
+async def push_client(controller: Controller) -> AsyncIterator[FullControllerClient]:
+    async with FullControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as client:
         yield client
 
 
 async def test_key_deploys_code_and_keeps_the_settings(
-    client: ControllerClient, push_client: ControllerClient, host: FakeHost
+    client: FullControllerClient, push_client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     web = ProcessType(args=("old",), volumes=(VolumeMount(name="data", path="/data"),))
-    first = await new_release(client, app, processes={"web": web}, env={"A": "b"})
-    await client.create_deployment(app.id, NewDeployment(release_id=first.id))
+    first_release = await new_release(client, app, processes={"web": web}, env={"A": "b"})
+    await client.create_deployment(app.id, NewDeployment(release_id=first_release.id))
     slug = await push_client.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
     result = BuildResult(buildpack="", processes={"web": "a", "worker": "b"}, digest="", size_bytes=1, media_type="")
-    settings = build.BuildSettings(build_artifact=first.artifact_ids[0], stack_artifact=first.artifact_ids[0])
+    settings = build.BuildSettings(
+        build_artifact=first_release.artifact_ids[0], stack_artifact=first_release.artifact_ids[0]
+    )
 
     async def empty_archive() -> AsyncIterator[bytes]:
         yield b""
@@ -90,29 +92,29 @@ async def test_key_deploys_code_and_keeps_the_settings(
 
 
 async def test_key_runs_only_builds_and_release_commands(
-    client: ControllerClient, push_client: ControllerClient
+    client: FullControllerClient, push_client: FullControllerClient
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     release = await new_release(client, app, processes={"release": ProcessType(args=("migrate",))})
-    builder = NewJob(
+    build_job = NewJob(
         args=BUILD_COMMAND,
         artifact_ids=release.artifact_ids,
         is_detached=True,
         volumes=(VolumeMount(name="build-cache", path="/cache"),),
         labels={"purpose": "build"},
     )
-    command = NewJob(args=RELEASE_COMMAND, release_id=release.id, is_detached=True, labels={"purpose": "release"})
-    data = VolumeMount(name="data", path="/cache")
-    changes: list[dict[str, Any]] = [{"args": ("sh",)}, {"volumes": (data,)}, {"labels": {}}]
-    for request in (builder, command):
+    release_job = NewJob(args=RELEASE_COMMAND, release_id=release.id, is_detached=True, labels={"purpose": "release"})
+    data_mount = VolumeMount(name="data", path="/cache")
+    changes: list[dict[str, Any]] = [{"args": ("sh",)}, {"volumes": (data_mount,)}, {"labels": {}}]
+    for request in (build_job, release_job):
         for change in changes:
             with pytest.raises(Forbidden):
                 await push_client.run_job(app.id, replace(request, **change))
         await push_client.stop_job(app.id, (await push_client.run_job(app.id, request)).id)
 
 
-async def test_key_deletes_only_review_apps(client: ControllerClient, push_client: ControllerClient) -> None:
-    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
+async def test_key_deletes_only_review_apps(client: FullControllerClient, push_client: FullControllerClient) -> None:
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
     await push_client.delete_app((await push_client.ensure_review(parent.id, "fix")).id, with_volumes=True)
     with pytest.raises(Forbidden):
         await push_client.delete_app(parent.id)

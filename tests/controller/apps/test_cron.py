@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller.apps import cron
-from controller.apps.cron import Cron, Schedules, build_schedule, next_due, with_run
+from controller.apps.cron import Cron, ScheduleStore, build_schedule, next_due_at, with_run
 from controller.daemon import Controller
 from controller.errors import ScheduleExists, ScheduleNotFound
 from controller.state import keyspace
@@ -19,13 +19,13 @@ from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewDeployment, NewSchedule, Schedule, ScheduleRun
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
 APP = App(id="1", name="example")
-HOURLY = NewSchedule(name="cleanup", cron_expression="@hourly", args=("exit",))
+HOURLY_SCHEDULE = NewSchedule(name="cleanup", cron_expression="@hourly", args=("exit",))
 AdvanceClock = Callable[[float], None]
 
 
@@ -68,8 +68,8 @@ async def wait_for_runs(controller: Controller, *states: str, wait_reason: str =
     ],
 )
 def test_nightly_run_happens_once_across_daylight_saving_changes(start_time: str, due_time: str) -> None:
-    assert next_due(
-        replace(HOURLY, cron_expression="30 2 * * *", time_zone="Europe/Berlin"), timestamp(start_time)
+    assert next_due_at(
+        replace(HOURLY_SCHEDULE, cron_expression="30 2 * * *", time_zone="Europe/Berlin"), timestamp(start_time)
     ) == timestamp(due_time)
 
 
@@ -91,20 +91,20 @@ def test_nightly_run_happens_once_across_daylight_saving_changes(start_time: str
 )
 def test_invalid_schedule_is_rejected_with_the_reason(fields: dict[str, Any], message: str) -> None:
     with pytest.raises(Invalid, match=message):
-        build_schedule(replace(HOURLY, **fields), APP, timestamp("2027-01-01T00:00Z"))
+        build_schedule(replace(HOURLY_SCHEDULE, **fields), APP, timestamp("2027-01-01T00:00Z"))
 
 
 def test_history_is_bounded_but_keeps_unsuccessful_and_active_runs() -> None:
-    schedule = with_run(build_schedule(HOURLY, APP, 0), ScheduleRun(due_at=0, state="running"))
+    schedule = with_run(build_schedule(HOURLY_SCHEDULE, APP, 0), ScheduleRun(due_at=0, state="running"))
     for number in range(1, 100):
         schedule = with_run(schedule, ScheduleRun(due_at=number, state="missed" if number < 50 else "done"))
     assert [run.due_at for run in schedule.runs] == [*range(99, 89, -1), *range(49, 39, -1), 0]
 
 
 async def test_each_run_starts_once_even_with_two_leaders(
-    advance_hours: AdvanceClock, controller: Controller, client: ControllerClient, host: FakeHost
+    advance_hours: AdvanceClock, controller: Controller, client: FullControllerClient, host: FakeHost
 ) -> None:
-    await Schedules(controller.store).add(await running_app(client, host, 0), HOURLY)
+    await ScheduleStore(controller.store).add(await running_app(client, host, 0), HOURLY_SCHEDULE)
     async with asyncio.TaskGroup() as group:
         second_leader = group.create_task(
             Cron(controller.store, controller.desired, controller.hosts, controller.jobs).run()
@@ -120,23 +120,23 @@ async def test_after_an_outage_only_the_latest_run_starts(
     advance_hours: AdvanceClock, discovery: DiscoveryDaemon, host: FakeHost
 ) -> None:
     async with (
-        running_controller(discovery) as first,
-        ControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client,
+        running_controller(discovery) as first_controller,
+        FullControllerClient(f"http://127.0.0.1:{first_controller.port}", KEY) as client,
     ):
-        schedule = await Schedules(first.store).add(await running_app(client, host, 0), HOURLY)
+        schedule = await ScheduleStore(first_controller.store).add(await running_app(client, host, 0), HOURLY_SCHEDULE)
     advance_hours(50)
-    async with running_controller(discovery) as second:
-        late_run, missed_run = (await wait_for_runs(second, "done", "missed")).runs
+    async with running_controller(discovery) as second_controller:
+        late_run, missed_run = (await wait_for_runs(second_controller, "done", "missed")).runs
     assert (missed_run.due_at, late_run.due_at) == (schedule.due_at, schedule.due_at + 49 * 3600)
     assert "the cluster was down" in missed_run.reason
     assert len(host.jobs) == 1
 
 
 async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
-    advance_hours: AdvanceClock, controller: Controller, client: ControllerClient, host: FakeHost
+    advance_hours: AdvanceClock, controller: Controller, client: FullControllerClient, host: FakeHost
 ) -> None:
-    hanging_schedule = replace(HOURLY, args=("serve",), timeout_s=4)
-    await Schedules(controller.store).add(await running_app(client, host, 0), hanging_schedule)
+    hanging_schedule = replace(HOURLY_SCHEDULE, args=("serve",), timeout_s=4)
+    await ScheduleStore(controller.store).add(await running_app(client, host, 0), hanging_schedule)
     advance_hours(1)
     await wait_for_runs(controller, "running")
     advance_hours(1)
@@ -148,10 +148,10 @@ async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
 
 
 async def test_run_waits_for_the_first_release_and_records_its_failure(
-    advance_hours: AdvanceClock, controller: Controller, client: ControllerClient
+    advance_hours: AdvanceClock, controller: Controller, client: FullControllerClient
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
-    await Schedules(controller.store).add(app, replace(HOURLY, args=("crash", "7")))
+    await ScheduleStore(controller.store).add(app, replace(HOURLY_SCHEDULE, args=("crash", "7")))
     advance_hours(1)
     await wait_for_runs(controller, wait_reason="no release")
     await client.create_deployment(app.id, NewDeployment(release_id=(await new_release(client, app)).id))
@@ -162,42 +162,44 @@ async def test_run_waits_for_the_first_release_and_records_its_failure(
 async def test_run_whose_job_is_lost_fails_and_is_not_repeated(
     advance_hours: AdvanceClock,
     controller: Controller,
-    client: ControllerClient,
+    client: FullControllerClient,
     host: FakeHost,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    await Schedules(controller.store).add(await running_app(client, host, 0), replace(HOURLY, args=("serve",)))
+    await ScheduleStore(controller.store).add(
+        await running_app(client, host, 0), replace(HOURLY_SCHEDULE, args=("serve",))
+    )
     advance_hours(1)
     await async_wait_until("the job is up", host.up_jobs)
-    monkeypatch.setattr(cron, "LOST_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(cron, "LOST_RUN_TIMEOUT_S", 0.2)
     host.emit("removed", host.up_jobs()[0])
     assert "no node reports" in (await wait_for_runs(controller, "failed")).runs[0].reason
     assert len(host.jobs) == 1
 
 
 async def test_schedule_names_are_unique_and_schedules_are_deleted_with_their_app(
-    client: ControllerClient, store: ControllerStore
+    client: FullControllerClient, store: ControllerStore
 ) -> None:
-    app, schedules = await client.create_app(NewApp(name="example")), Schedules(store)
-    await schedules.add(app, HOURLY)
+    app, schedules = await client.create_app(NewApp(name="example")), ScheduleStore(store)
+    await schedules.add(app, HOURLY_SCHEDULE)
     with pytest.raises(ScheduleExists):
-        await schedules.add(app, HOURLY)
+        await schedules.add(app, HOURLY_SCHEDULE)
     with pytest.raises(ScheduleNotFound):
         await schedules.remove(app, "other")
     await client.delete_app(app.id)
-    assert not (await store.raw.range(keyspace.SCHEDULES)).items
+    assert not (await store.raw.range(keyspace.SCHEDULES_PREFIX)).items
 
 
 @pytest.mark.parametrize(("error_hours", "expected_states"), [(48, ("done", "missed", "done")), (-48, ("done",))])
 async def test_runs_resume_after_a_wrong_clock_is_corrected(
     advance_hours: AdvanceClock,
     controller: Controller,
-    client: ControllerClient,
+    client: FullControllerClient,
     host: FakeHost,
     error_hours: int,
     expected_states: tuple[str, ...],
 ) -> None:
-    await Schedules(controller.store).add(await running_app(client, host, 0), HOURLY)
+    await ScheduleStore(controller.store).add(await running_app(client, host, 0), HOURLY_SCHEDULE)
     advance_hours(1)
     await wait_for_runs(controller, "done")
     for hours in (error_hours, -error_hours):

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from controller.apps.reviews import REVIEW_APPS_MAX, candidate_names
 from controller.errors import AppProtected
 from controller.state.store import ControllerStore
-from controller.types import REVIEW_TEMPLATE, App, NewApp, NewDeployment, parse_app_name
+from controller.types import REVIEW_TEMPLATE_META_KEY, App, NewApp, NewDeployment, parse_app_name
 from discovery.wire.errors import Conflict
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 
 
@@ -21,8 +21,8 @@ def test_every_branch_maps_to_valid_app_names(parent: str, branch: str) -> None:
         assert parse_app_name(name) != parent
 
 
-async def test_review_app_never_reuses_another_app(client: ControllerClient) -> None:
-    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
+async def test_review_app_never_reuses_another_app(client: FullControllerClient) -> None:
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
     other_app = await client.create_app(NewApp(name="shop-review-a-b"))
     reviews = [await client.ensure_review(parent.id, branch) for branch in ("a-b", "a/b", "a-b")]
     assert reviews[0] == reviews[2]
@@ -31,10 +31,10 @@ async def test_review_app_never_reuses_another_app(client: ControllerClient) -> 
     assert await client.apps() == [other_app]
 
 
-async def test_review_apps_must_be_enabled_and_are_limited_in_number(client: ControllerClient) -> None:
+async def test_review_apps_must_be_enabled_and_are_limited_in_number(client: FullControllerClient) -> None:
     with pytest.raises(Conflict, match="not enabled"):
         await client.ensure_review((await client.create_app(NewApp(name="plain"))).id, "fix")
-    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
     for number in (*range(REVIEW_APPS_MAX), 0):
         await client.ensure_review(parent.id, str(number))
     with pytest.raises(Conflict, match="already"):
@@ -42,12 +42,12 @@ async def test_review_apps_must_be_enabled_and_are_limited_in_number(client: Con
 
 
 async def test_template_variables_are_copied_unless_it_is_a_system_app(
-    client: ControllerClient, store: ControllerStore
+    client: FullControllerClient, store: ControllerStore
 ) -> None:
     template = await client.create_app(NewApp(name="staging"))
     release = await new_release(client, template, env={"KEY": "for tests"})
     await client.create_deployment(template.id, NewDeployment(release_id=release.id))
-    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: template.id}))
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: template.id}))
     first = await client.current_release((await client.ensure_review(parent.id, "one")).id)
     assert (first.env, first.artifact_ids) == ({"KEY": "for tests"}, ())
     await store.change_app(template.id, lambda app: replace(app, meta={"system": "true"}))

@@ -27,13 +27,15 @@ from controller.types import (
 )
 from discovery.wire.errors import Invalid
 from hostd.types import HealthCheck, Port
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
 
-async def wait_finished(client: ControllerClient, deployment: Deployment) -> tuple[Deployment, list[DeploymentEvent]]:
+async def wait_finished(
+    client: FullControllerClient, deployment: Deployment
+) -> tuple[Deployment, list[DeploymentEvent]]:
     async with asyncio.timeout(30):
         events = [event async for event in client.deployment_events(deployment.id)]
     return await client.deployment(deployment.id), events
@@ -52,7 +54,7 @@ def min_jobs_up(host: FakeHost, from_index: int, initial_job_ids: Sequence[str])
     return minimum
 
 
-async def test_deployment_completes_immediately_if_no_job_is_running(client: ControllerClient) -> None:
+async def test_deployment_completes_immediately_if_no_job_is_running(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     release = await new_release(client, app)
     deployment = await client.create_deployment("example", NewDeployment(release_id=release.id))
@@ -62,7 +64,7 @@ async def test_deployment_completes_immediately_if_no_job_is_running(client: Con
     assert [event.status for event in events] == ["complete"]
 
 
-async def test_first_release_becomes_current_only_if_it_comes_up(client: ControllerClient, host: FakeHost) -> None:
+async def test_first_release_becomes_current_only_if_it_comes_up(client: FullControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     for args, status, count in ((("crash", "7"), "failed", 0), (("serve",), "complete", 1)):
         release = await new_release(client, app, *args)
@@ -75,9 +77,9 @@ async def test_first_release_becomes_current_only_if_it_comes_up(client: Control
         await client.create_deployment("example", NewDeployment(release_id=release.id, processes={"nosuch": 1}))
 
 
-async def test_each_new_job_is_up_before_an_old_one_stops(client: ControllerClient, host: FakeHost) -> None:
+async def test_each_new_job_is_up_before_an_old_one_stops(client: FullControllerClient, host: FakeHost) -> None:
     app = await running_app(client, host, count=3)
-    before, history_start = [job.spec.id for job in host.up_jobs()], len(host.history)
+    old_job_ids, history_start = [job.spec.id for job in host.up_jobs()], len(host.history)
     release = await new_release(client, app, "late", "0.05")
     deployment, events = await wait_finished(
         client, await client.create_deployment("example", NewDeployment(release_id=release.id))
@@ -87,7 +89,7 @@ async def test_each_new_job_is_up_before_an_old_one_stops(client: ControllerClie
         "only the new release is up", lambda: {j.spec.labels["release"] for j in host.up_jobs()} == {release.id}
     )
     assert len(host.up_jobs()) == 3
-    assert min_jobs_up(host, history_start, before) == 3
+    assert min_jobs_up(host, history_start, old_job_ids) == 3
     assert [f.release_id for f in await client.formations("example")] == [release.id]
     assert (await client.current_release("example")).id == release.id
     transitions = [(event.job_type, event.job_state) for event in events if event.job_id]
@@ -96,10 +98,10 @@ async def test_each_new_job_is_up_before_an_old_one_stops(client: ControllerClie
 
 
 async def test_crashing_release_is_rolled_back_and_its_log_is_reported(
-    client: ControllerClient, host: FakeHost
+    client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await running_app(client, host, count=2)
-    before, history_start = sorted(job.spec.id for job in host.up_jobs()), len(host.history)
+    old_job_ids, history_start = sorted(job.spec.id for job in host.up_jobs()), len(host.history)
     release = await new_release(client, app, "crash", "7")
     deployment, _ = await wait_finished(
         client, await client.create_deployment("example", NewDeployment(release_id=release.id))
@@ -107,8 +109,8 @@ async def test_crashing_release_is_rolled_back_and_its_log_is_reported(
     assert deployment.status == "failed"
     assert "ended with status 7" in deployment.error
     assert "cannot find module express" in deployment.error
-    assert sorted(job.spec.id for job in host.up_jobs()) == before
-    assert min_jobs_up(host, history_start, before) == 2
+    assert sorted(job.spec.id for job in host.up_jobs()) == old_job_ids
+    assert min_jobs_up(host, history_start, old_job_ids) == 2
     assert (await client.current_release("example")).id == app.release_id
     assert [f.release_id for f in await client.formations("example")] == [app.release_id]
     fixed_release = await new_release(client, app)
@@ -118,41 +120,41 @@ async def test_crashing_release_is_rolled_back_and_its_log_is_reported(
     assert fixed_deployment.status == "complete"
 
 
-async def test_crash_shortly_after_startup_stops_no_old_job(client: ControllerClient, host: FakeHost) -> None:
+async def test_crash_shortly_after_startup_stops_no_old_job(client: FullControllerClient, host: FakeHost) -> None:
     app = await running_app(client, host, count=2)
-    before, history_start = sorted(job.spec.id for job in host.up_jobs()), len(host.history)
+    old_job_ids, history_start = sorted(job.spec.id for job in host.up_jobs()), len(host.history)
     release = await new_release(client, app, "brief", "0.1")
     deployment, events = await wait_finished(
         client, await client.create_deployment("example", NewDeployment(release_id=release.id))
     )
     assert ("web", "up") in [(event.job_type, event.job_state) for event in events]
     assert (deployment.status, "ended with status 137" in deployment.error) == ("failed", True)
-    assert sorted(job.spec.id for job in host.up_jobs()) == before
-    assert min_jobs_up(host, history_start, before) == 2
+    assert sorted(job.spec.id for job in host.up_jobs()) == old_job_ids
+    assert min_jobs_up(host, history_start, old_job_ids) == 2
 
 
 async def test_rollback_restores_process_types_that_were_already_replaced(
-    client: ControllerClient, host: FakeHost
+    client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     healthy_processes = {"clock": ProcessType(args=("serve",)), "web": ProcessType(args=("serve",))}
-    first = await new_release(client, app, processes=healthy_processes)
-    await client.create_deployment("example", NewDeployment(release_id=first.id))
+    first_release = await new_release(client, app, processes=healthy_processes)
+    await client.create_deployment("example", NewDeployment(release_id=first_release.id))
     await client.scale("example", Scale(processes={"clock": 1, "web": 1}))
     await async_wait_until("both jobs are up", lambda: len(host.up_jobs()) == 2)
-    second = await new_release(client, app, processes={**healthy_processes, "web": ProcessType(args=("fail",))})
+    second_release = await new_release(client, app, processes={**healthy_processes, "web": ProcessType(args=("fail",))})
     deployment, _ = await wait_finished(
-        client, await client.create_deployment("example", NewDeployment(release_id=second.id))
+        client, await client.create_deployment("example", NewDeployment(release_id=second_release.id))
     )
     assert (deployment.status, "no layer" in deployment.error) == ("failed", True)
     await async_wait_until(
         "the old release is fully restored",
-        lambda: [j.spec.labels["release"] for j in host.up_jobs()] == [first.id] * 2,
+        lambda: [j.spec.labels["release"] for j in host.up_jobs()] == [first_release.id] * 2,
     )
 
 
 async def test_job_that_never_comes_up_fails_the_deployment_at_the_timeout(
-    client: ControllerClient, host: FakeHost
+    client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await running_app(client, host, count=1)
     release = await new_release(client, app, "slow")
@@ -166,7 +168,7 @@ async def test_job_that_never_comes_up_fails_the_deployment_at_the_timeout(
 
 @pytest.mark.parametrize("start_timeout_s", [30, 300])
 async def test_start_timeout_of_a_type_can_exceed_the_deployment_timeout(
-    client: ControllerClient, host: FakeHost, start_timeout_s: float
+    client: FullControllerClient, host: FakeHost, start_timeout_s: float
 ) -> None:
     app = await running_app(client, host, count=1)
     port = Port(service="example-web", check=HealthCheck(start_timeout_s=start_timeout_s))
@@ -177,19 +179,21 @@ async def test_start_timeout_of_a_type_can_exceed_the_deployment_timeout(
     assert deployment.status == "complete", deployment.error
 
 
-async def test_types_missing_from_the_new_release_are_stopped(client: ControllerClient, host: FakeHost) -> None:
+async def test_types_missing_from_the_new_release_are_stopped(client: FullControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     processes = {"clock": ProcessType(args=("serve",)), "web": ProcessType(args=("serve",))}
-    first = await new_release(client, app, processes=processes)
-    await client.create_deployment("example", NewDeployment(release_id=first.id))
+    first_release = await new_release(client, app, processes=processes)
+    await client.create_deployment("example", NewDeployment(release_id=first_release.id))
     await client.scale("example", Scale(processes={"clock": 2, "web": 1}))
     await async_wait_until("all jobs are up", lambda: len(host.up_jobs()) == 3)
-    second = await new_release(client, app)
-    await wait_finished(client, await client.create_deployment("example", NewDeployment(release_id=second.id)))
+    second_release = await new_release(client, app)
+    await wait_finished(client, await client.create_deployment("example", NewDeployment(release_id=second_release.id)))
     await async_wait_until("only the web job is up", lambda: [j.spec.labels["type"] for j in host.up_jobs()] == ["web"])
 
 
-async def test_active_deployment_blocks_other_deployments_and_scaling(client: ControllerClient, host: FakeHost) -> None:
+async def test_active_deployment_blocks_other_deployments_and_scaling(
+    client: FullControllerClient, host: FakeHost
+) -> None:
     app = await running_app(client, host, count=1)
     release = await new_release(client, app, "slow")
     deployment = await client.create_deployment("example", NewDeployment(release_id=release.id, timeout_s=2))
@@ -202,21 +206,21 @@ async def test_active_deployment_blocks_other_deployments_and_scaling(client: Co
 
 
 async def test_job_with_a_fixed_port_stops_before_its_replacement_starts(
-    client: ControllerClient, host: FakeHost
+    client: FullControllerClient, host: FakeHost
 ) -> None:
     host.stop_delay_s = 0.1
     app = await client.create_app(NewApp(name="router"))
     process = ProcessType(args=("serve",), ports=(Port(number=8080, service="router-web"),))
-    first = await new_release(client, app, processes={"web": process})
-    await client.create_deployment("router", NewDeployment(release_id=first.id))
+    first_release = await new_release(client, app, processes={"web": process})
+    await client.create_deployment("router", NewDeployment(release_id=first_release.id))
     await client.scale("router", Scale(processes={"web": 1}))
     await async_wait_until("the job is up", lambda: len(host.up_jobs()) == 1)
-    second = await new_release(client, app, processes={"web": process})
+    second_release = await new_release(client, app, processes={"web": process})
     deployment, _ = await wait_finished(
-        client, await client.create_deployment("router", NewDeployment(release_id=second.id))
+        client, await client.create_deployment("router", NewDeployment(release_id=second_release.id))
     )
     assert deployment.status == "complete"
-    assert [job.spec.labels["release"] for job in host.up_jobs()] == [second.id]
+    assert [job.spec.labels["release"] for job in host.up_jobs()] == [second_release.id]
     broken_release = await new_release(
         client, app, processes={"web": ProcessType(args=("crash", "1"), ports=process.ports)}
     )
@@ -224,29 +228,29 @@ async def test_job_with_a_fixed_port_stops_before_its_replacement_starts(
         client, await client.create_deployment("router", NewDeployment(release_id=broken_release.id))
     )
     assert deployment.status == "failed"
-    assert [job.spec.labels["release"] for job in host.up_jobs()] == [second.id]
+    assert [job.spec.labels["release"] for job in host.up_jobs()] == [second_release.id]
 
 
 async def test_deployment_continues_after_a_leader_election(
-    client: ControllerClient, host: FakeHost, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, discovery: DiscoveryDaemon
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     async with running_controller(discovery, "next") as successor:
         app = await running_app(client, host, count=3, name="other")
         release = await new_release(client, app, "late", "0.5")
-        before, history_start = [job.spec.id for job in host.up_jobs()], len(host.history)
+        old_job_ids, history_start = [job.spec.id for job in host.up_jobs()], len(host.history)
         deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id))
         await async_wait_until(
             "the first new job is up", lambda: any(j.spec.labels["release"] == release.id for j in host.up_jobs())
         )
         await successor.store.raw.delete("/controller/leader")  # Force an election; either controller can win.
-        async with ControllerClient(f"http://127.0.0.1:{successor.port}", KEY) as successor_client:
+        async with FullControllerClient(f"http://127.0.0.1:{successor.port}", KEY) as successor_client:
             finished_deployment, _ = await wait_finished(successor_client, deployment)
     assert finished_deployment.status == "complete"
-    assert min_jobs_up(host, history_start, before) >= 3
+    assert min_jobs_up(host, history_start, old_job_ids) >= 3
 
 
-async def test_deleting_the_app_ends_its_deployment(client: ControllerClient, host: FakeHost) -> None:
+async def test_deleting_the_app_ends_its_deployment(client: FullControllerClient, host: FakeHost) -> None:
     app = await running_app(client, host, count=1)
     release = await new_release(client, app, "slow")
     await client.create_deployment("example", NewDeployment(release_id=release.id))
@@ -255,7 +259,7 @@ async def test_deleting_the_app_ends_its_deployment(client: ControllerClient, ho
     await async_wait_until("all jobs have stopped", lambda: not host.running_jobs())
 
 
-async def test_empty_release_and_invalid_timeout_are_rejected(client: ControllerClient) -> None:
+async def test_empty_release_and_invalid_timeout_are_rejected(client: FullControllerClient) -> None:
     await client.create_app(NewApp(name="example"))
     empty_release = await client.create_release("example", NewRelease(artifact_ids=()))
     with pytest.raises(Invalid):
@@ -264,7 +268,7 @@ async def test_empty_release_and_invalid_timeout_are_rejected(client: Controller
         await client.change_app("example", AppChange(deploy_timeout_s=0))
 
 
-async def test_only_the_newest_deployments_are_kept(client: ControllerClient, controller: Controller) -> None:
+async def test_only_the_newest_deployments_are_kept(client: FullControllerClient, controller: Controller) -> None:
     app = await client.create_app(NewApp(name="example"))
     for _ in range(25):
         release = await new_release(client, app)
@@ -273,10 +277,12 @@ async def test_only_the_newest_deployments_are_kept(client: ControllerClient, co
     assert (len(deployments), deployments[0].id) == (21, last_deployment.id)
 
 
-counts = st.dictionaries(st.sampled_from(["web", "clock", "x-web"]), st.integers(0, 4))
+process_counts = st.dictionaries(st.sampled_from(["web", "clock", "x-web"]), st.integers(0, 4))
 
 
-@given(counts, counts, st.sets(st.sampled_from(["web", "clock", "x-web"])), st.booleans(), st.booleans())
+@given(
+    process_counts, process_counts, st.sets(st.sampled_from(["web", "clock", "x-web"])), st.booleans(), st.booleans()
+)
 def test_plan_keeps_the_counts_of_all_remaining_types(
     old_counts: dict[str, int],
     new_counts: dict[str, int],
@@ -306,10 +312,10 @@ def test_plan_keeps_the_counts_of_all_remaining_types(
         assert deployment.processes == {"web": 1}
 
 
-async def test_rollback_during_a_deployment_creates_no_release(client: ControllerClient, host: FakeHost) -> None:
+async def test_rollback_during_a_deployment_creates_no_release(client: FullControllerClient, host: FakeHost) -> None:
     app = await running_app(client, host, count=1)
-    second = await new_release(client, app)
-    await wait_finished(client, await client.create_deployment("example", NewDeployment(release_id=second.id)))
+    second_release = await new_release(client, app)
+    await wait_finished(client, await client.create_deployment("example", NewDeployment(release_id=second_release.id)))
     slow_release = await new_release(client, app, "slow")
     await client.create_deployment("example", NewDeployment(release_id=slow_release.id))
     with pytest.raises(DeploymentInProgress):

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from controller.blobstore import client
-from tests.controller.blobstore.stores import Stores
+from tests.controller.blobstore.stores import BlobStoreCluster
 
 
 @pytest.fixture
-async def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stores]:
-    stores = Stores(tmp_path)
+async def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[BlobStoreCluster]:
+    stores = BlobStoreCluster(tmp_path)
     monkeypatch.setattr(client, "resolve", stores.resolve)
     yield stores
     await stores.close()

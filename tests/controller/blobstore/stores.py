@@ -9,16 +9,16 @@ from pathlib import Path
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 
-ADDRESS = "http://blobstore.discoverd"
+BLOBSTORE_URL = "http://blobstore.discoverd"
 
 
-class Stores:
+class BlobStoreCluster:
     """Named blob store instances, and a fake of the cluster's DNS. `ports` maps each registered name to its port."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self.ports: dict[str, int] = {}
-        self._running: dict[str, AsyncExitStack] = {}
+        self._exit_stacks: dict[str, AsyncExitStack] = {}
 
     async def resolve(self, service: str) -> list[tuple[str, int]]:
         assert service == "blobstore"
@@ -29,25 +29,25 @@ class Stores:
     ) -> None:
         environment = {
             "BLOBSTORE_KEY": key,
-            "BLOBSTORE_URL": ADDRESS,
+            "BLOBSTORE_URL": BLOBSTORE_URL,
             "BLOBSTORE_DATA": str(self.root / (directory or name)),
             "BLOBSTORE_RESERVE_MIB": str(reserve_mib),
             "BLOBSTORE_BUCKET": bucket,
         }
-        stack = self._running[name] = AsyncExitStack()
+        stack = self._exit_stacks[name] = AsyncExitStack()
         self.ports[name] = await stack.enter_async_context(daemon.running(environment, "127.0.0.1"))
 
     async def stop(self, name: str) -> None:
         del self.ports[name]
-        await self._running.pop(name).aclose()
+        await self._exit_stacks.pop(name).aclose()
 
     async def close(self) -> None:
-        for name in list(self._running):
+        for name in list(self._exit_stacks):
             await self.stop(name)
 
-    async def readable_path(self, digest: str) -> str:
+    async def path_with_ticket(self, digest: str) -> str:
         """Return a blob's path with a ticket for every instance. Without TLS, a host has no certificate to present."""
-        client = BlobClient(ADDRESS, "key")
+        client = BlobClient(BLOBSTORE_URL, "key")
         token = await client.create_read_ticket(await client.instance_urls(), "some-host", [digest], ttl_s=600)
         return f"/sha256/{digest[7:]}?ticket={token}"
 
@@ -68,6 +68,6 @@ async def store_blob(url: str, content: bytes, name: str = "some-slug") -> str:
         for start in range(0, len(content), 1_000_000):
             yield content[start : start + 1_000_000]
 
-    client = BlobClient(ADDRESS, "key")
+    client = BlobClient(BLOBSTORE_URL, "key")
     await client.put_temp(url, name, chunks())
     return (await client.commit_temp(url, name)).digest

@@ -20,7 +20,7 @@ from controller.blobstore.errors import BlobNotFound, BlobTooLarge, DigestMismat
 from controller.blobstore.types import Blob
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
-from tests.support.web import Session
+from tests.support.web import HttpSession
 
 CONTENT = b"x" * 3_000_000
 DIGEST_HEX = hashlib.sha256(CONTENT).hexdigest()
@@ -58,8 +58,8 @@ async def test_store_read_list_and_delete_require_the_key(base_url: str) -> None
         assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == []
 
 
-async def test_head_ranges_and_bearer_keys_work(base_url: str) -> None:
-    session, url = Session(), f"{base_url}/sha256/{DIGEST_HEX}"
+async def test_head_and_range_requests_are_served_with_a_bearer_key(base_url: str) -> None:
+    session, url = HttpSession(), f"{base_url}/sha256/{DIGEST_HEX}"
     async with session.request("PUT", url, CONTENT, headers={"Authorization": "Bearer new"}) as response:
         assert response.status == 200
     async with session.request("HEAD", url, headers={"Authorization": "Bearer new"}) as response:
@@ -81,7 +81,7 @@ async def test_digest_mismatch_is_refused(base_url: str) -> None:
 
 
 async def _request_with_ticket(method: str, url: str, data: bytes | None = None) -> tuple[int, bytes]:
-    async with Session().request(method, url, data or b"") as response:
+    async with HttpSession().request(method, url, data or b"") as response:
         return response.status, await response.read()
 
 
@@ -134,9 +134,9 @@ async def test_full_disk_raises_insufficient_storage(tmp_path: Path) -> None:
     environment = {"BLOBSTORE_KEY": "k", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": str(2**30)}
     async with daemon.running(environment, "127.0.0.1") as port:
         client = BlobClient(f"http://127.0.0.1:{port}", "k")
-        with pytest.raises(InsufficientStorage) as caught:
+        with pytest.raises(InsufficientStorage) as error_info:
             await client.put_temp(client.address, "some-source", _body(CONTENT))
-        assert not caught.value.retry
+        assert not error_info.value.retry
         assert list((tmp_path / "incoming").iterdir()) == []
 
 

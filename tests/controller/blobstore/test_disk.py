@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.blobstore.disk import BlobDisk, parse_hex, parse_name
+from controller.blobstore.disk import BlobDisk, parse_hex_digest, parse_temp_name
 from controller.blobstore.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, InsufficientStorage
 from discovery.wire.errors import Invalid
 
@@ -18,7 +18,7 @@ DIGEST_HEX = hashlib.sha256(CONTENT).hexdigest()
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> BlobDisk:
+def disk(tmp_path: Path) -> BlobDisk:
     return BlobDisk(tmp_path, reserve_bytes=0)
 
 
@@ -26,61 +26,61 @@ def _files(directory: Path) -> list[str]:
     return sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file())
 
 
-def test_blob_is_stored_under_its_digest(store: BlobDisk) -> None:
-    with store.begin_upload() as upload:
+def test_blob_is_stored_under_its_digest(disk: BlobDisk) -> None:
+    with disk.begin_upload() as upload:
         upload.write(CONTENT)
-        blob = store.commit(upload, DIGEST_HEX)
+        blob = disk.commit(upload, DIGEST_HEX)
     assert (blob.digest, blob.size_bytes) == (f"sha256:{DIGEST_HEX}", len(CONTENT))
-    assert store.find(DIGEST_HEX).read_bytes() == CONTENT
-    assert store.list() == [blob]
+    assert disk.find(DIGEST_HEX).read_bytes() == CONTENT
+    assert disk.list() == [blob]
 
 
-def test_digest_mismatch_leaves_no_file(store: BlobDisk) -> None:
-    with pytest.raises(DigestMismatch), store.begin_upload() as upload:  # noqa: PT012
+def test_digest_mismatch_leaves_no_file(disk: BlobDisk) -> None:
+    with pytest.raises(DigestMismatch), disk.begin_upload() as upload:  # noqa: PT012
         upload.write(CONTENT + b"!")
-        store.commit(upload, DIGEST_HEX)
-    assert _files(store.directory) == []
+        disk.commit(upload, DIGEST_HEX)
+    assert _files(disk.directory) == []
 
 
-def test_interrupted_upload_leaves_no_file(store: BlobDisk) -> None:
-    with pytest.raises(ConnectionResetError), store.begin_upload() as upload:  # noqa: PT012
+def test_interrupted_upload_leaves_no_file(disk: BlobDisk) -> None:
+    with pytest.raises(ConnectionResetError), disk.begin_upload() as upload:  # noqa: PT012
         upload.write(CONTENT)
         raise ConnectionResetError
-    assert _files(store.directory) == []
+    assert _files(disk.directory) == []
 
 
-def test_size_limit_is_enforced_before_and_during_an_upload(store: BlobDisk) -> None:
+def test_size_limit_is_enforced_before_and_during_an_upload(disk: BlobDisk) -> None:
     with pytest.raises(BlobTooLarge):
-        store.begin_upload(size_bytes=10, max_bytes=9)
-    with pytest.raises(BlobTooLarge), store.begin_upload(max_bytes=9) as upload:
+        disk.begin_upload(size_bytes=10, max_bytes=9)
+    with pytest.raises(BlobTooLarge), disk.begin_upload(max_bytes=9) as upload:
         upload.write(b"x" * 10)
-    assert _files(store.directory) == []
+    assert _files(disk.directory) == []
 
 
-def test_temporary_blob_expires_unless_committed(store: BlobDisk) -> None:
+def test_temporary_blob_expires_unless_committed(disk: BlobDisk) -> None:
     for name, expires_at in (("first-name", 100.0), ("second-name", 200.0)):
-        with store.begin_upload() as upload:
+        with disk.begin_upload() as upload:
             upload.write(CONTENT)
-            store.store_temp(upload, name, expires_at=expires_at)
-    with pytest.raises(BlobExists), store.begin_upload() as upload:
-        store.store_temp(upload, "first-name", expires_at=1)
-    assert store.sweep(150.0, 3600) == 1
+            disk.store_temp(upload, name, expires_at=expires_at)
+    with pytest.raises(BlobExists), disk.begin_upload() as upload:
+        disk.store_temp(upload, "first-name", expires_at=1)
+    assert disk.delete_expired(150.0, 3600) == 1
     with pytest.raises(BlobNotFound):
-        store.find_temp("first-name")
-    assert store.commit_temp("second-name").digest == f"sha256:{DIGEST_HEX}"
-    assert _files(store.directory) == [f"sha256/{DIGEST_HEX[:2]}/{DIGEST_HEX}"]
+        disk.find_temp("first-name")
+    assert disk.commit_temp("second-name").digest == f"sha256:{DIGEST_HEX}"
+    assert _files(disk.directory) == [f"sha256/{DIGEST_HEX[:2]}/{DIGEST_HEX}"]
 
 
-def test_incomplete_uploads_are_deleted_at_startup(store: BlobDisk) -> None:
-    (store.directory / "incoming" / "half").write_bytes(b"x")
-    BlobDisk(store.directory, reserve_bytes=0)
-    assert _files(store.directory) == []
+def test_incomplete_uploads_are_deleted_at_startup(disk: BlobDisk) -> None:
+    (disk.directory / "incoming" / "half").write_bytes(b"x")
+    BlobDisk(disk.directory, reserve_bytes=0)
+    assert _files(disk.directory) == []
 
 
 def test_upload_cannot_use_the_reserve(tmp_path: Path) -> None:
-    store = BlobDisk(tmp_path, reserve_bytes=2**60)
+    disk = BlobDisk(tmp_path, reserve_bytes=2**60)
     with pytest.raises(InsufficientStorage):
-        store.begin_upload(size_bytes=1)
+        disk.begin_upload(size_bytes=1)
 
 
 @pytest.mark.parametrize(
@@ -88,13 +88,13 @@ def test_upload_cannot_use_the_reserve(tmp_path: Path) -> None:
 )
 def test_invalid_digest_is_refused(text: str) -> None:
     with pytest.raises(Invalid):
-        parse_hex(text)
+        parse_hex_digest(text)
 
 
 @pytest.mark.parametrize("text", ["", "..", "short", "A" * 10, "a" * 64, "aaaaaaaa*", "aaaaaaaa/b", "aaaaaaaa.b"])
 def test_invalid_temporary_name_is_refused(text: str) -> None:
     with pytest.raises(Invalid):
-        parse_name(text)
+        parse_temp_name(text)
 
 
 _FULL_DISK_SCRIPT = """
@@ -103,10 +103,10 @@ from pathlib import Path
 from controller.blobstore.disk import BlobDisk
 from controller.blobstore.errors import InsufficientStorage
 directory = Path(sys.argv[1])
-store = BlobDisk(directory, reserve_bytes=0)
+disk = BlobDisk(directory, reserve_bytes=0)
 for attempt in range(2):
     try:
-        with store.begin_upload() as upload:
+        with disk.begin_upload() as upload:
             for _ in range(64):
                 upload.write(b"x" * 65536)
             upload.finish(should_sync=True)
@@ -122,10 +122,10 @@ def test_full_disk_is_reported_and_leaves_no_file(tmp_path: Path) -> None:
     """Uses a 1 MiB tmpfs in a private mount namespace."""
     script = tmp_path / "script.py"
     script.write_text(_FULL_DISK_SCRIPT)
-    disk = tmp_path / "disk"
-    disk.mkdir()
+    mount_point = tmp_path / "disk"
+    mount_point.mkdir()
     repository = Path(__file__).parents[3]
-    arguments = [str(disk), sys.executable, str(script)]
+    arguments = [str(mount_point), sys.executable, str(script)]
     result = subprocess.run(
         ["unshare", "-m", "sh", "-c", 'mount -t tmpfs -o size=1m t "$1" && exec "$2" "$3" "$1"', "sh", *arguments],
         cwd=repository,
@@ -137,7 +137,7 @@ def test_full_disk_is_reported_and_leaves_no_file(tmp_path: Path) -> None:
     )
     assert result.returncode == 0, result.stderr
     assert result.stdout == "the blob store's disk is full\n" * 2 + "[]\n"
-    assert _files(disk) == []
+    assert _files(mount_point) == []
 
 
 _NO_INODES_SCRIPT = """
@@ -145,12 +145,12 @@ import contextlib, itertools, sys
 from pathlib import Path
 from controller.blobstore.disk import BlobDisk
 directory = Path(sys.argv[1])
-store = BlobDisk(directory)
-assert store.status().free_bytes > 0
+disk = BlobDisk(directory)
+assert disk.status().free_bytes > 0
 with contextlib.suppress(OSError):
     for number in itertools.count():
         (directory / str(number)).touch()
-assert store.status().free_bytes <= 0
+assert disk.status().free_bytes <= 0
 """
 
 

@@ -22,7 +22,7 @@ from controller.blobstore.types import DiskStatus
 from discovery.wire.errors import Unavailable
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
-from tests.controller.blobstore.stores import ADDRESS, Stores, store_blob
+from tests.controller.blobstore.stores import BLOBSTORE_URL, BlobStoreCluster, store_blob
 from tests.support.waiting import async_wait_until
 
 CONTENT = random.Random(1).randbytes(40_000_000)
@@ -32,7 +32,7 @@ SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL_CONTENT).hexdigest()
 
 
 async def test_blob_is_stored_on_two_of_three_instances_and_readable_from_either(
-    stores: Stores, tmp_path: Path
+    stores: BlobStoreCluster, tmp_path: Path
 ) -> None:
     for name in ("one", "two", "three"):
         await stores.start(name)
@@ -45,13 +45,13 @@ async def test_blob_is_stored_on_two_of_three_instances_and_readable_from_either
         await stores.stop(name)
         images = ImageStore(tmp_path / f"without-{name}")
         path = await ArtifactFetcher(images, resolve=stores.resolve).fetch(
-            ADDRESS + await stores.readable_path(SMALL_DIGEST), SMALL_DIGEST
+            BLOBSTORE_URL + await stores.path_with_ticket(SMALL_DIGEST), SMALL_DIGEST
         )
         assert path.read_bytes() == SMALL_CONTENT
         await stores.start(name)
 
 
-async def test_two_instances_on_one_disk_count_as_one_copy(stores: Stores) -> None:
+async def test_two_instances_on_one_disk_count_as_one_copy(stores: BlobStoreCluster) -> None:
     """The old and the new instance share a disk while both run during a deployment."""
     await stores.start("old", directory="disk")
     await stores.start("new", directory="disk")
@@ -62,7 +62,7 @@ async def test_two_instances_on_one_disk_count_as_one_copy(stores: Stores) -> No
 
 
 async def test_second_node_receives_replicas_without_the_repair_delay(
-    stores: Stores, monkeypatch: pytest.MonkeyPatch
+    stores: BlobStoreCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replication, "FAST_SCAN_INTERVAL_S", 0.05)
     await stores.start("one")
@@ -89,7 +89,7 @@ async def test_only_instance_does_not_rescan_until_another_one_registers(monkeyp
 
 
 async def test_replicas_are_restored_after_a_node_loses_its_data(
-    stores: Stores, monkeypatch: pytest.MonkeyPatch
+    stores: BlobStoreCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("REPAIR_DELAY_S", "SCAN_INTERVAL_S", "FAST_SCAN_INTERVAL_S"):
         monkeypatch.setattr(replication, name, 0.05)
@@ -128,7 +128,9 @@ def _is_receiving(directory: Path) -> bool:
     return any(path.stat().st_size for path in (directory / "incoming").iterdir())
 
 
-async def test_upload_waits_for_another_replica_if_the_receiver_is_killed(stores: Stores, tmp_path: Path) -> None:
+async def test_upload_waits_for_another_replica_if_the_receiver_is_killed(
+    stores: BlobStoreCluster, tmp_path: Path
+) -> None:
     await stores.start("one")
     process, stores.ports["two"] = await _start_subprocess(tmp_path / "two")
     upload = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
@@ -146,7 +148,7 @@ async def test_upload_waits_for_another_replica_if_the_receiver_is_killed(stores
     assert stores.instances_with(DIGEST) == {"one", "three"}
 
 
-async def test_killed_sender_leaves_no_partial_replica(stores: Stores, tmp_path: Path) -> None:
+async def test_killed_sender_leaves_no_partial_replica(stores: BlobStoreCluster, tmp_path: Path) -> None:
     await stores.start("two")
     process, stores.ports["one"] = await _start_subprocess(tmp_path / "one", stores.url("two"))
     upload = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
@@ -166,7 +168,7 @@ async def test_killed_sender_leaves_no_partial_replica(stores: Stores, tmp_path:
 
 
 async def test_corrupt_blob_is_not_served_and_is_repaired_from_the_replica(
-    stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: BlobStoreCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("REPAIR_DELAY_S", "SCAN_INTERVAL_S", "FAST_SCAN_INTERVAL_S"):
         monkeypatch.setattr(replication, name, 0.05)
@@ -178,7 +180,7 @@ async def test_corrupt_blob_is_not_served_and_is_repaired_from_the_replica(
         file.write(b"damage")
     images = ImageStore(tmp_path / "images")
     path = await ArtifactFetcher(images, resolve=stores.resolve).fetch(
-        ADDRESS + await stores.readable_path(DIGEST), DIGEST
+        BLOBSTORE_URL + await stores.path_with_ticket(DIGEST), DIGEST
     )
     assert path.read_bytes() == CONTENT
     assert (tmp_path / "one" / "corrupt" / DIGEST[7:]).exists()
@@ -186,7 +188,7 @@ async def test_corrupt_blob_is_not_served_and_is_repaired_from_the_replica(
     assert stores.blob_path("one", DIGEST).read_bytes() == CONTENT
 
 
-async def test_upload_fails_if_every_other_disk_is_full(stores: Stores) -> None:
+async def test_upload_fails_if_every_other_disk_is_full(stores: BlobStoreCluster) -> None:
     await stores.start("one")
     await stores.start("two", reserve_mib=2**30)
     with pytest.raises(InsufficientStorage):

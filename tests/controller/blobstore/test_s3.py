@@ -19,7 +19,7 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
-from tests.controller.blobstore.stores import ADDRESS, Stores, store_blob
+from tests.controller.blobstore.stores import BLOBSTORE_URL, BlobStoreCluster, store_blob
 from tests.controller.blobstore.test_daemon import truncating_proxy
 from tests.support.s3 import S3Server, s3_server
 from tests.support.waiting import async_wait_until
@@ -42,7 +42,7 @@ def encode_access(access: BucketAccess) -> str:
 
 
 async def test_blobs_are_stored_only_in_the_bucket_and_served_by_every_instance(
-    stores: Stores, s3: S3Server, tmp_path: Path
+    stores: BlobStoreCluster, s3: S3Server, tmp_path: Path
 ) -> None:
     for name in ("one", "two"):
         await stores.start(name, bucket=encode_access(s3.access()))
@@ -55,7 +55,7 @@ async def test_blobs_are_stored_only_in_the_bucket_and_served_by_every_instance(
         await client.fetch(DIGEST, tmp_path / "blob")
         assert (tmp_path / "blob").read_bytes() == CONTENT
         assert {blob.digest for blob in await client.list_blobs(client.address)} == {DIGEST, SMALL_DIGEST}
-        url = ADDRESS + await stores.readable_path(DIGEST)
+        url = BLOBSTORE_URL + await stores.path_with_ticket(DIGEST)
         path = await ArtifactFetcher(ImageStore(tmp_path / name / "host"), resolve=stores.resolve).fetch(
             url, DIGEST, len(CONTENT)
         )
@@ -67,7 +67,7 @@ async def test_blobs_are_stored_only_in_the_bucket_and_served_by_every_instance(
         await client.fetch(DIGEST, tmp_path / "blob")
 
 
-async def test_blobs_move_from_the_disks_to_the_bucket_and_back(stores: Stores, s3: S3Server) -> None:
+async def test_blobs_move_from_the_disks_to_the_bucket_and_back(stores: BlobStoreCluster, s3: S3Server) -> None:
     for access in ("", encode_access(s3.access()), encode_access(s3.access(is_draining=True))):
         for name in ("one", "two"):
             await stores.start(name, bucket=access)
@@ -77,7 +77,7 @@ async def test_blobs_move_from_the_disks_to_the_bucket_and_back(stores: Stores, 
             await async_wait_until("the blob has left the disks", lambda: not stores.instances_with(DIGEST))
             assert len(s3.objects()) == 1
         else:
-            blobs = BlobClient(ADDRESS, "key", instances=[stores.url("one"), stores.url("two")])
+            blobs = BlobClient(BLOBSTORE_URL, "key", instances=[stores.url("one"), stores.url("two")])
             assert await blobs.list_bucket() == {DIGEST: len(CONTENT)}
             await move_to_disks(blobs, DIGEST)
             assert await blobs.list_bucket() == {}
@@ -91,7 +91,7 @@ async def test_blobs_move_from_the_disks_to_the_bucket_and_back(stores: Stores, 
 
 @pytest.mark.timing
 async def test_s3_outage_is_reported_and_pending_blobs_are_uploaded_afterwards(
-    stores: Stores, s3: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    stores: BlobStoreCluster, s3: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(replication, "REPLICATION_TIMEOUT_S", 1.0)
     monkeypatch.setattr("controller.blobstore.s3.RESPONSE_TIMEOUT_S", 1.0)
@@ -110,7 +110,7 @@ async def test_s3_outage_is_reported_and_pending_blobs_are_uploaded_afterwards(
     await client.fetch(DIGEST, tmp_path / "blob")
 
 
-async def test_corrupt_object_is_not_served_completely(stores: Stores, s3: S3Server, tmp_path: Path) -> None:
+async def test_corrupt_object_is_not_served_completely(stores: BlobStoreCluster, s3: S3Server, tmp_path: Path) -> None:
     await stores.start("one", bucket=encode_access(s3.access()))
     await store_blob(stores.url("one"), CONTENT)
     (name,) = s3.objects()
@@ -129,7 +129,7 @@ async def test_corrupt_object_is_not_served_completely(stores: Stores, s3: S3Ser
     ],
 )
 async def test_probe_reports_why_a_bucket_is_unusable(
-    stores: Stores, s3: S3Server, overrides: dict[str, str], reason: str
+    stores: BlobStoreCluster, s3: S3Server, overrides: dict[str, str], reason: str
 ) -> None:
     await stores.start("one")
     access_fields = {name: value.replace("SERVER", s3.url) for name, value in overrides.items()}
@@ -140,12 +140,12 @@ async def test_probe_reports_why_a_bucket_is_unusable(
             await http.request("POST", "/bucket", body=s3.access(**access_fields))
 
 
-async def test_download_from_the_bucket_is_resumed(stores: Stores, s3: S3Server, tmp_path: Path) -> None:
+async def test_download_from_the_bucket_is_resumed(stores: BlobStoreCluster, s3: S3Server, tmp_path: Path) -> None:
     await stores.start("one", bucket=encode_access(s3.access()))
     await store_blob(stores.url("one"), CONTENT)
     async with truncating_proxy(stores.url("one"), len(CONTENT) // 2) as proxy_url:
         await BlobClient(proxy_url, "key").fetch(DIGEST, tmp_path / "blob")
         path = await ArtifactFetcher(ImageStore(tmp_path / "host")).fetch(
-            proxy_url + await stores.readable_path(DIGEST), DIGEST, len(CONTENT)
+            proxy_url + await stores.path_with_ticket(DIGEST), DIGEST, len(CONTENT)
         )
     assert (tmp_path / "blob").read_bytes() == path.read_bytes() == CONTENT

@@ -26,9 +26,9 @@ from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
-from tests.controller.blobstore.stores import Stores, store_blob
+from tests.controller.blobstore.stores import BlobStoreCluster, store_blob
 from tests.controller.fake_host import free_port
-from tests.discovery.wire.tls.test_services import job_environment, node_tls
+from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
 from tests.support.waiting import async_wait_until
 
 CONTENT = bytes(10 * MIB)
@@ -41,7 +41,7 @@ async def body(content: bytes) -> AsyncIterator[bytes]:
 
 
 @dataclass
-class Daemon:
+class BlobStoreProcess:
     """A blob store subprocess that holds `CONTENT`."""
 
     pid: int
@@ -65,15 +65,15 @@ class Daemon:
 
 
 @pytest.fixture
-async def server(tmp_path: Path) -> AsyncIterator[Daemon]:
-    tls, port = node_tls(tmp_path / "tls"), free_port()
+async def blobstore(tmp_path: Path) -> AsyncIterator[BlobStoreProcess]:
+    tls, port = ensure_tls_dir(tmp_path / "tls"), free_port()
     environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "0"}
     environment |= {"PORT": str(port), **job_environment(tls, "blobstore")}
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     process = await asyncio.create_subprocess_exec(sys.executable, "-m", "controller.blobstore.daemon", env=environment)
     try:
-        instance = Daemon(process.pid, port, tls)
+        instance = BlobStoreProcess(process.pid, port, tls)
 
         async def store_content() -> bool:
             with suppress(Unavailable):
@@ -89,65 +89,69 @@ async def server(tmp_path: Path) -> AsyncIterator[Daemon]:
 
 
 async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blob(
-    server: Daemon, tmp_path: Path
+    blobstore: BlobStoreProcess, tmp_path: Path
 ) -> None:
-    valid_ticket = await server.client.create_read_ticket([server.base_url], "some-lfs", [DIGEST], ttl_s=60)
-    other_blob_ticket = await server.client.create_read_ticket(
-        [server.base_url], "other-lfs", [f"sha256:{'0' * 64}"], ttl_s=60
+    valid_ticket = await blobstore.client.create_read_ticket([blobstore.base_url], "some-lfs", [DIGEST], ttl_s=60)
+    other_blob_ticket = await blobstore.client.create_read_ticket(
+        [blobstore.base_url], "other-lfs", [f"sha256:{'0' * 64}"], ttl_s=60
     )
-    async with HttpClient(server.base_url, peer=server.peer) as job:
+    async with HttpClient(blobstore.base_url, peer=blobstore.peer) as job_client:
         for query in ({}, {"ticket": ""}, {"ticket": other_blob_ticket}):
             with pytest.raises(Unauthorized):
-                await job.request("GET", BLOB_PATH, query=query)
-        assert await job.request("GET", BLOB_PATH, query={"ticket": valid_ticket}) == CONTENT
-        await server.client.delete_temp(server.base_url, "some-lfs")
+                await job_client.request("GET", BLOB_PATH, query=query)
+        assert await job_client.request("GET", BLOB_PATH, query={"ticket": valid_ticket}) == CONTENT
+        await blobstore.client.delete_temp(blobstore.base_url, "some-lfs")
         with pytest.raises(TicketRefused):
-            await job.request("GET", BLOB_PATH, query={"ticket": valid_ticket})
+            await job_client.request("GET", BLOB_PATH, query={"ticket": valid_ticket})
 
     async def resolve(_: str) -> list[tuple[str, int]]:
-        return [("127.0.0.1", server.port)]
+        return [("127.0.0.1", blobstore.port)]
 
-    node = TlsFiles(server.tls_dir / "ca.pem", server.tls_dir / "member.pem")
-    artifacts = ArtifactFetcher(ImageStore(tmp_path / "host"), resolve=resolve, service_tls=node.client_context)
+    node_tls_files = TlsFiles(blobstore.tls_dir / "ca.pem", blobstore.tls_dir / "member.pem")
+    artifacts = ArtifactFetcher(
+        ImageStore(tmp_path / "host"), resolve=resolve, service_tls=node_tls_files.client_context
+    )
     assert (await artifacts.fetch(f"https://blobstore.discoverd{BLOB_PATH}", DIGEST)).read_bytes() == CONTENT
-    async with HttpClient(server.base_url, peer=ServicePeer("blobstore", node)) as host:
+    async with HttpClient(blobstore.base_url, peer=ServicePeer("blobstore", node_tls_files)) as host_client:
         with pytest.raises(Unauthorized):
-            await host.request("DELETE", BLOB_PATH)
+            await host_client.request("DELETE", BLOB_PATH)
 
 
 @pytest.mark.parametrize("attack", ["ticket", "key", "pipeline"])
-async def test_1024_stalled_readers_stay_within_the_memory_limit(server: Daemon, attack: str) -> None:
-    token = await server.client.create_read_ticket([server.base_url], "some-lfs", [DIGEST], ttl_s=600)
+async def test_1024_stalled_readers_stay_within_the_memory_limit(blobstore: BlobStoreProcess, attack: str) -> None:
+    token = await blobstore.client.create_read_ticket([blobstore.base_url], "some-lfs", [DIGEST], ttl_s=600)
     request = {
         "ticket": f"GET {BLOB_PATH}?ticket={token} HTTP/1.1\r\n\r\n",
         "key": f"GET {BLOB_PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n",
         "pipeline": "GET /openapi.json HTTP/1.1\r\n\r\n" * 500,
     }[attack]
-    context = server.peer.files.client_context()
+    context = blobstore.peer.files.client_context()
 
     def stall(stack: ExitStack) -> None:
         for _ in range(1024):
             plain_socket = socket.socket()
             plain_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             plain_socket.settimeout(30)
-            plain_socket.connect(("127.0.0.1", server.port))
-            reader = stack.enter_context(context.wrap_socket(plain_socket, server_hostname=server.peer.name))
+            plain_socket.connect(("127.0.0.1", blobstore.port))
+            reader = stack.enter_context(context.wrap_socket(plain_socket, server_hostname=blobstore.peer.name))
             with suppress(ConnectionError, ssl.SSLError):
                 reader.sendall(request.encode())
 
     with ExitStack() as stack:
         await asyncio.to_thread(stall, stack)
-        await server.client.put_temp(server.base_url, "some-source", body(b"x"))
+        await blobstore.client.put_temp(blobstore.base_url, "some-source", body(b"x"))
         if attack != "key":  # only the platform has the key, and its downloads share one pool
-            async with HttpClient(server.base_url, key="key", peer=server.peer) as http:
+            async with HttpClient(blobstore.base_url, key="key", peer=blobstore.peer) as http:
                 assert await http.request("GET", BLOB_PATH, timeout_s=20) == CONTENT
-        print(f"peak memory: {server.peak_memory_bytes() // MIB} MiB")
+        print(f"peak memory: {blobstore.peak_memory_bytes() // MIB} MiB")
         # The job's limit is 1 GiB. asyncio's TLS read buffers alone take 256 MiB for these connections.
-        assert server.peak_memory_bytes() < 600 * MIB
+        assert blobstore.peak_memory_bytes() < 600 * MIB
 
 
 @pytest.mark.timing
-async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_readers_and_writers_are_disconnected(
+    stores: BlobStoreCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in (("STALL_TIMEOUT_S", 1.0), ("UPLOAD_STALL_TIMEOUT_S", 1.0), ("TRANSFERS_MAX", 1)):
         monkeypatch.setattr(daemon, name, value)
     await stores.start("one")
@@ -167,11 +171,11 @@ async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monk
 
 async def upload(url: str, content: bytes | AsyncIterator[bytes]) -> None:
     base_url, _, path = url.partition("/temp/")
-    async with HttpClient(base_url) as job:
-        await job.request("PUT", f"/temp/{path}", data=content)
+    async with HttpClient(base_url) as job_client:
+        await job_client.request("PUT", f"/temp/{path}", data=content)
 
 
-async def test_ticket_permits_one_upload_at_one_instance(stores: Stores) -> None:
+async def test_ticket_permits_one_upload_at_one_instance(stores: BlobStoreCluster) -> None:
     await stores.start("one")
     await stores.start("two")
     base_url = stores.url("one")
@@ -186,7 +190,7 @@ async def test_ticket_permits_one_upload_at_one_instance(stores: Stores) -> None
         await upload(url, b"x")
 
 
-async def test_ticket_is_revoked_with_its_build_even_during_an_upload(stores: Stores) -> None:
+async def test_ticket_is_revoked_with_its_build_even_during_an_upload(stores: BlobStoreCluster) -> None:
     await stores.start("one")
     client = BlobClient(base_url := stores.url("one"), "key")
 
@@ -201,7 +205,9 @@ async def test_ticket_is_revoked_with_its_build_even_during_an_upload(stores: St
         await client.commit_temp(base_url, "some-slug")
 
 
-async def test_server_caps_lifetimes_and_dates(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blob_store_caps_ttls_and_future_timestamps(
+    stores: BlobStoreCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await stores.start("one")
     client = BlobClient(base_url := stores.url("one"), "key")
     await upload(

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from controller.cli.main import main
-from tests.controller.cli.fake import KEY, FakeController, serving
+from tests.controller.cli.fake import KEY, FakeControllerApi, serving
 
 
 @dataclass(frozen=True)
@@ -42,12 +42,12 @@ class FlynnRunner:
 
 
 @pytest.fixture
-def controller() -> FakeController:
-    return FakeController()
+def controller() -> FakeControllerApi:
+    return FakeControllerApi()
 
 
 @pytest.fixture
-def url(controller: FakeController) -> Iterator[str]:
+def url(controller: FakeControllerApi) -> Iterator[str]:
     with serving(controller) as address:
         yield address
 

@@ -37,7 +37,7 @@ KEY = "bb1fbd27bdc88fc897f286ed3646d522"
 DOMAIN = "example.test"
 
 
-class FakeController:
+class FakeControllerApi:
     """An in-memory controller. `faults` names the failures to inject, and `delay_s` delays every response."""
 
     def __init__(self) -> None:
@@ -116,16 +116,16 @@ class FakeController:
 
     # Request handlers
 
-    async def cluster(self, call: server.RequestContext) -> types.ClusterInfo:
+    async def cluster(self, request: server.RequestContext) -> types.ClusterInfo:
         return types.ClusterInfo(
             version="1", domain=DOMAIN, git_address="git.example.test:2222", host_count=self.host_count
         )
 
-    async def list_apps(self, call: server.RequestContext) -> list[types.App]:
+    async def list_apps(self, request: server.RequestContext) -> list[types.App]:
         return list(self.apps.values())
 
-    async def create_app(self, call: server.RequestContext) -> types.App:
-        name = call.body.name or self.new_id("generated-")
+    async def create_app(self, request: server.RequestContext) -> types.App:
+        name = request.body.name or self.new_id("generated-")
         if any(app.name == name for app in self.apps.values()):
             raise AppExists(f"an app named {name!r} already exists")
         app = self.add_app(name)
@@ -134,87 +134,94 @@ class FakeController:
         )
         return app
 
-    async def get_app(self, call: server.RequestContext) -> types.App:
-        return self.find_app(call.path["app"])
+    async def get_app(self, request: server.RequestContext) -> types.App:
+        return self.find_app(request.path["app"])
 
-    async def change_app(self, call: server.RequestContext) -> types.App:
-        app = msgspec.structs.replace(self.find_app(call.path["app"]), deploy_timeout_s=call.body.deploy_timeout_s)
+    async def change_app(self, request: server.RequestContext) -> types.App:
+        app = msgspec.structs.replace(
+            self.find_app(request.path["app"]), deploy_timeout_s=request.body.deploy_timeout_s
+        )
         self.apps[app.id] = app
         return app
 
-    async def list_volumes(self, call: server.RequestContext) -> list[types.AppVolume]:
-        return self.volumes.get(self.find_app(call.path["app"]).id, [])
+    async def list_volumes(self, request: server.RequestContext) -> list[types.AppVolume]:
+        return self.volumes.get(self.find_app(request.path["app"]).id, [])
 
-    async def delete_app(self, call: server.RequestContext) -> types.AppDeleted:
-        app = self.find_app(call.path["app"])
+    async def delete_app(self, request: server.RequestContext) -> types.AppDeleted:
+        app = self.find_app(request.path["app"])
         del self.apps[app.id]
         removed_routes = [route for route in self.routes if route.owner == app.id]
         self.routes = [route for route in self.routes if route.owner != app.id]
-        volume_count = len(self.volumes.pop(app.id, [])) if call.query_flag("volumes") else 0
+        volume_count = len(self.volumes.pop(app.id, [])) if request.query_flag("volumes") else 0
         return types.AppDeleted(
-            app_id=app.id, routes=len(removed_routes), releases=len(self.releases[app.id]), volumes=volume_count
+            app_id=app.id,
+            route_count=len(removed_routes),
+            release_count=len(self.releases[app.id]),
+            volume_count=volume_count,
         )
 
-    async def list_releases(self, call: server.RequestContext) -> list[types.Release]:
-        return self.releases[self.find_app(call.path["app"]).id][::-1]
+    async def list_releases(self, request: server.RequestContext) -> list[types.Release]:
+        return self.releases[self.find_app(request.path["app"]).id][::-1]
 
-    async def create_release(self, call: server.RequestContext) -> types.Release:
-        app = self.find_app(call.path["app"])
-        validation.release(call.body, app, clock.now_s())
+    async def create_release(self, request: server.RequestContext) -> types.Release:
+        app = self.find_app(request.path["app"])
+        validation.validate_release(request.body, app, clock.now_s())
         release = types.Release(
             id=self.new_id("release"),
             app_id=app.id,
             number=len(self.releases[app.id]) + 1,
             created_at=clock.now_s(),
-            **{name: value for name, value in msgspec.structs.asdict(call.body).items() if name != "id"},
+            **{name: value for name, value in msgspec.structs.asdict(request.body).items() if name != "id"},
         )
         self.releases[app.id].append(release)
         return release
 
-    async def get_release(self, call: server.RequestContext) -> types.Release:
-        reference = call.path["release"]
-        for release in self.releases[self.find_app(call.path["app"]).id]:
+    async def get_release(self, request: server.RequestContext) -> types.Release:
+        reference = request.path["release"]
+        for release in self.releases[self.find_app(request.path["app"]).id]:
             if reference in (release.id, f"v{release.number}"):
                 return release
         raise ReleaseNotFound(f"no release {reference!r}")
 
-    async def current_release(self, call: server.RequestContext) -> types.Release:
-        app = self.find_app(call.path["app"])
+    async def current_release(self, request: server.RequestContext) -> types.Release:
+        app = self.find_app(request.path["app"])
         if not app.release_id:
             raise NoRelease(f"{app.name} has no release yet", hint="git push flynn main")
         return next(release for release in self.releases[app.id] if release.id == app.release_id)
 
-    async def set_current_release(self, call: server.RequestContext) -> types.Release:
-        app = self.find_app(call.path["app"])
-        self.apps[app.id] = msgspec.structs.replace(app, release_id=call.body.release_id)
-        return await self.current_release(call)
+    async def set_current_release(self, request: server.RequestContext) -> types.Release:
+        app = self.find_app(request.path["app"])
+        self.apps[app.id] = msgspec.structs.replace(app, release_id=request.body.release_id)
+        return await self.current_release(request)
 
-    async def formations(self, call: server.RequestContext) -> list[types.Formation]:
-        app = self.find_app(call.path["app"])
+    async def formations(self, request: server.RequestContext) -> list[types.Formation]:
+        app = self.find_app(request.path["app"])
         return [types.Formation(app_id=app.id, release_id=app.release_id, processes=self.process_counts[app.id])]
 
-    async def scale(self, call: server.RequestContext) -> types.Formation:
-        release = await self.current_release(call)
-        for kind in call.body.processes:
-            if kind not in release.processes:
+    async def scale(self, request: server.RequestContext) -> types.Formation:
+        release = await self.current_release(request)
+        for process_type in request.body.processes:
+            if process_type not in release.processes:
                 raise UnknownProcessType(
-                    f"release v{release.number} has no process type {kind!r}", hint="it has: web, worker"
+                    f"release v{release.number} has no process type {process_type!r}", hint="it has: web, worker"
                 )
-        counts = self.process_counts[release.app_id] | call.body.processes
+        counts = self.process_counts[release.app_id] | request.body.processes
         self.process_counts[release.app_id] = counts
         if "restart_after_scale" in self.faults:
             self.faults |= {"unavailable", "waiting_unavailable"}
         return types.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
 
-    async def list_jobs(self, call: server.RequestContext) -> list[types.AppJob]:
+    async def list_jobs(self, request: server.RequestContext) -> list[types.AppJob]:
         if "unavailable" in self.faults:
             self.faults.discard("unavailable")
             raise Unavailable("the controller is starting")
-        app = self.find_app(call.path["app"])
-        self._schedule(app)
+        app = self.find_app(request.path["app"])
+        self._advance_jobs(app)
         jobs = [job for job in self.jobs.values() if job.app_id == app.id]
         return (
-            jobs if call.query_flag("all") else [job for job in jobs if job.state not in ("down", "crashed", "failed")]
+            jobs
+            if request.query_flag("all")
+            else [job for job in jobs if job.state not in ("down", "crashed", "failed")]
         )
 
     async def list_waiting(self, _: server.RequestContext) -> dict[str, str]:
@@ -226,15 +233,15 @@ class FakeController:
     async def list_empty(self, _: object) -> list[object]:
         return []
 
-    def _schedule(self, app: types.App) -> None:
+    def _advance_jobs(self, app: types.App) -> None:
         """Advance every job by one state, and start or stop jobs to match the formation."""
         if "stuck" in self.faults:
             return
         next_states: dict[str, types.JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
         if "crash" in self.faults:
             next_states["starting"] = "crashed"
-        for kind, count in self.process_counts[app.id].items():
-            jobs = [job for job in self.jobs.values() if job.app_id == app.id and job.type == kind]
+        for process_type, count in self.process_counts[app.id].items():
+            jobs = [job for job in self.jobs.values() if job.app_id == app.id and job.type == process_type]
             for job in jobs:
                 state = next_states.get(job.state, job.state)
                 status = 1 if state == "crashed" else None
@@ -243,24 +250,24 @@ class FakeController:
                 self.jobs[job.id] for job in jobs if self.jobs[job.id].state in ("pending", "starting", "up")
             ]
             for _ in range(count - len(active_jobs)):
-                self.add_job(app.name, kind, "pending")
+                self.add_job(app.name, process_type, "pending")
             for job in active_jobs[count:]:
                 self.jobs[job.id] = msgspec.structs.replace(job, state="stopping")
 
-    async def create_job(self, call: server.RequestContext) -> types.AppJob:
-        self.new_jobs.append(call.body)
-        return self.add_job(call.path["app"], "", "starting", args=call.body.args)
+    async def create_job(self, request: server.RequestContext) -> types.AppJob:
+        self.new_jobs.append(request.body)
+        return self.add_job(request.path["app"], "", "starting", args=request.body.args)
 
-    async def stop_job(self, call: server.RequestContext) -> None:
-        if call.path["job"] not in self.jobs:
-            raise JobNotFound(f"no job {call.path['job']!r}", hint="flynn ps")
-        job = self.jobs[call.path["job"]]
+    async def stop_job(self, request: server.RequestContext) -> None:
+        if request.path["job"] not in self.jobs:
+            raise JobNotFound(f"no job {request.path['job']!r}", hint="flynn ps")
+        job = self.jobs[request.path["job"]]
         self.jobs[job.id] = msgspec.structs.replace(job, state="down")
 
-    async def attach_job(self, call: server.RequestContext) -> Any:
+    async def attach_job(self, request: server.RequestContext) -> Any:
         """Run the job's command locally, with pipes."""
-        job = self.jobs[call.path["job"]]
-        async with server.open_websocket(call) as websocket:
+        job = self.jobs[request.path["job"]]
+        async with server.open_websocket(request) as websocket:
             process = await asyncio.create_subprocess_exec(
                 *job.args,
                 stdin=asyncio.subprocess.PIPE,
@@ -282,37 +289,37 @@ class FakeController:
                 if data:
                     await websocket.send_bytes(frames.encode(frames.Data(stream, data)))
             await websocket.send_bytes(frames.encode(frames.Exit(process.returncode or 0)))
-        return server.SENT
+        return server.RESPONSE_SENT
 
-    async def create_deployment(self, call: server.RequestContext) -> types.Deployment:
-        app = self.find_app(call.path["app"])
+    async def create_deployment(self, request: server.RequestContext) -> types.Deployment:
+        app = self.find_app(request.path["app"])
         status: types.DeploymentStatus = "failed" if "deploy" in self.faults else "complete"
         error = "web job0099 crashed with exit status 1" if status == "failed" else ""
-        now = clock.now_s()
+        now_s = clock.now_s()
         deployment = types.Deployment(
             id=self.new_id("deployment"),
             app_id=app.id,
             old_release_id=app.release_id,
-            new_release_id=call.body.release_id,
+            new_release_id=request.body.release_id,
             status=status,
             timeout_s=120,
             error=error,
-            created_at=now - 2.5,
-            finished_at=now,
+            created_at=now_s - 2.5,
+            finished_at=now_s,
         )
         self.deployments.append(deployment)
         if status == "complete":
-            self.apps[app.id] = msgspec.structs.replace(app, release_id=call.body.release_id)
+            self.apps[app.id] = msgspec.structs.replace(app, release_id=request.body.release_id)
         return deployment
 
-    async def list_deployments(self, call: server.RequestContext) -> list[types.Deployment]:
+    async def list_deployments(self, request: server.RequestContext) -> list[types.Deployment]:
         return self.deployments[::-1]
 
-    async def get_deployment(self, call: server.RequestContext) -> types.Deployment:
-        return next(deployment for deployment in self.deployments if deployment.id == call.path["id"])
+    async def get_deployment(self, request: server.RequestContext) -> types.Deployment:
+        return next(deployment for deployment in self.deployments if deployment.id == request.path["id"])
 
-    async def deployment_events(self, call: server.RequestContext) -> Any:
-        deployment = await self.get_deployment(call)
+    async def deployment_events(self, request: server.RequestContext) -> Any:
+        deployment = await self.get_deployment(request)
 
         async def events() -> AsyncIterator[types.DeploymentEvent]:
             for index, state in enumerate(("starting", "up")):
@@ -338,36 +345,36 @@ class FakeController:
                 deployment_id=deployment.id, status=deployment.status, timestamp=1700000002.0, error=deployment.error
             )
 
-        return await server.send_events(call, events())
+        return await server.send_events(request, events())
 
-    async def log(self, call: server.RequestContext) -> Any:
+    async def log(self, request: server.RequestContext) -> Any:
         async def lines() -> AsyncIterator[LogLine]:
             matching_lines = [
                 line
                 for line in self.log_lines
-                if call.query.get("type", line.labels["type"]) == line.labels["type"]
-                and call.query.get("job", line.job_id) == line.job_id
+                if request.query.get("type", line.labels["type"]) == line.labels["type"]
+                and request.query.get("job", line.job_id) == line.job_id
             ]
-            for index, line in enumerate(matching_lines[-call.query_int("lines", 0) :]):
+            for index, line in enumerate(matching_lines[-request.query_int("lines", 0) :]):
                 if index == 1 and "disconnect" in self.faults:
                     self.faults.discard("disconnect")
                     await asyncio.sleep(self.delay_s)
                     raise Unavailable("the controller is shutting down")
                 yield line
 
-        return await server.send_events(call, lines())
+        return await server.send_events(request, lines())
 
-    async def list_routes(self, call: server.RequestContext) -> list[RouteStatus]:
-        app = self.find_app(call.path["app"])
+    async def list_routes(self, request: server.RequestContext) -> list[RouteStatus]:
+        app = self.find_app(request.path["app"])
         return [
             RouteStatus(**msgspec.structs.asdict(route), problem=self.route_problems.get(route.id, ""))
             for route in self.routes
             if route.owner == app.id
         ]
 
-    async def add_route(self, call: server.RequestContext) -> Route:
-        app = self.find_app(call.path["app"])
-        new_route: types.NewRoute = call.body
+    async def add_route(self, request: server.RequestContext) -> Route:
+        app = self.find_app(request.path["app"])
+        new_route: types.NewRoute = request.body
         if new_route.kind == "http" and (new_route.domain, new_route.path) in {
             (route.domain, route.path) for route in self.routes
         }:
@@ -381,23 +388,23 @@ class FakeController:
         self.routes.append(Route(id=self.new_id("route"), owner=app.id, **fields))
         return self.routes[-1]
 
-    async def change_route(self, call: server.RequestContext) -> Route:
-        (index,) = (n for n, route in enumerate(self.routes) if route.id == call.path["route"])
-        fields = {name: value for name, value in msgspec.structs.asdict(call.body).items() if value is not None}
+    async def change_route(self, request: server.RequestContext) -> Route:
+        (index,) = (n for n, route in enumerate(self.routes) if route.id == request.path["route"])
+        fields = {name: value for name, value in msgspec.structs.asdict(request.body).items() if value is not None}
         self.routes[index] = msgspec.structs.replace(self.routes[index], **fields)
         return self.routes[index]
 
-    async def remove_route(self, call: server.RequestContext) -> None:
-        matches = [route for route in self.routes if route.id == call.path["route"]]
+    async def remove_route(self, request: server.RequestContext) -> None:
+        matches = [route for route in self.routes if route.id == request.path["route"]]
         if not matches:
             raise RouteNotFound("no such route")
         self.routes.remove(matches[0])
 
-    async def list_keys(self, call: server.RequestContext) -> list[types.SshKey]:
+    async def list_keys(self, request: server.RequestContext) -> list[types.SshKey]:
         return self.keys
 
-    async def add_key(self, call: server.RequestContext) -> types.SshKey:
-        kind, blob, *comment = call.body.public_key.split(" ", 2)
+    async def add_key(self, request: server.RequestContext) -> types.SshKey:
+        kind, blob, *comment = request.body.public_key.split(" ", 2)
         raw = base64.b64decode(blob)
         digest = hashlib.md5(raw).hexdigest()
         key = types.SshKey(
@@ -405,15 +412,15 @@ class FakeController:
             sha256="SHA256:" + base64.b64encode(hashlib.sha256(raw).digest()).decode().rstrip("="),
             public_key=f"{kind} {blob}",
             comment=comment[0] if comment else "",
-            apps=tuple(self.find_app(app).id for app in call.body.apps),
+            apps=tuple(self.find_app(app).id for app in request.body.apps),
         )
         if any(existing.fingerprint == key.fingerprint for existing in self.keys):
             raise SshKeyExists(f"key {key.sha256} is already registered")
         self.keys.append(key)
         return key
 
-    async def remove_key(self, call: server.RequestContext) -> None:
-        matches = [key for key in self.keys if key.fingerprint == call.path["fingerprint"]]
+    async def remove_key(self, request: server.RequestContext) -> None:
+        matches = [key for key in self.keys if key.fingerprint == request.path["fingerprint"]]
         if not matches:
             raise SshKeyNotFound("no such key")
         self.keys.remove(matches[0])
@@ -424,8 +431,8 @@ class FakeController:
             f"{request.scope.get('method', 'GET')} {request.scope['path']}" + (f"?{query}" if query else "")
         )
         await asyncio.sleep(self.delay_s)
-        expected = "Basic " + base64.b64encode(f":{KEY}".encode()).decode()
-        if request.headers.get("Authorization") != expected:
+        expected_header = "Basic " + base64.b64encode(f":{KEY}".encode()).decode()
+        if request.headers.get("Authorization") != expected_header:
             raise Unauthorized("the key is wrong", hint="flynn cluster add")
         if "bug" in self.faults:
             raise RuntimeError("a bug")
@@ -483,24 +490,24 @@ class FakeController:
 
 
 @contextmanager
-def serving(controller: FakeController) -> Iterator[str]:
+def serving(controller: FakeControllerApi) -> Iterator[str]:
     """Serve the API on a loopback port from a thread, and yield its URL."""
     loop = asyncio.new_event_loop()
-    ready, stop = threading.Event(), asyncio.Event()
+    ready_event, stop_event = threading.Event(), asyncio.Event()
     port: list[int] = []
 
     async def main() -> None:
         async with server.listen_tcp(controller.application(), "127.0.0.1", 0) as number:
             port.append(number)
-            ready.set()
-            await stop.wait()
+            ready_event.set()
+            await stop_event.wait()
 
     thread = threading.Thread(target=loop.run_until_complete, args=(main(),))
     thread.start()
     try:
-        assert ready.wait(10)
+        assert ready_event.wait(10)
         yield f"http://127.0.0.1:{port[0]}"
     finally:
-        loop.call_soon_threadsafe(stop.set)
+        loop.call_soon_threadsafe(stop_event.set)
         thread.join(10)
         loop.close()

@@ -8,12 +8,14 @@ import pytest
 from controller.cli import git
 from controller.types import AppVolume
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import KEY, FakeController
+from tests.controller.cli.fake import KEY, FakeControllerApi
 
 GIT_URL = "ssh://git@git.example.test:2222/example.git"
 
 
-def test_create_adds_the_app_and_the_remote(flynn: FlynnRunner, controller: FakeController, repository: Path) -> None:
+def test_create_adds_the_app_and_the_remote(
+    flynn: FlynnRunner, controller: FakeControllerApi, repository: Path
+) -> None:
     assert flynn.ok("create", "example") == "Created example\n"
     assert git.remotes() == {"flynn": GIT_URL}
     assert [app.name for app in controller.apps.values()] == ["example"]
@@ -30,7 +32,7 @@ def test_create_without_a_name_prints_the_generated_name(flynn: FlynnRunner, rep
     assert git.remotes()["flynn"] == git.app_url("git.example.test:2222", name)
 
 
-def test_create_keeps_an_existing_remote(flynn: FlynnRunner, controller: FakeController, repository: Path) -> None:
+def test_create_keeps_an_existing_remote(flynn: FlynnRunner, controller: FakeControllerApi, repository: Path) -> None:
     git.set_remote("flynn", "https://elsewhere.test/x")
     result = flynn("create", "example")
     assert result.code == 75
@@ -45,7 +47,7 @@ def test_create_keeps_an_existing_remote(flynn: FlynnRunner, controller: FakeCon
 
 
 @pytest.mark.parametrize("name", ["..", "A b", "a" * 200, "-x", "1x", "x-", "é", "a/b"])
-def test_invalid_app_name_is_rejected_locally(flynn: FlynnRunner, controller: FakeController, name: str) -> None:
+def test_invalid_app_name_is_rejected_locally(flynn: FlynnRunner, controller: FakeControllerApi, name: str) -> None:
     result = flynn("create", "--", name)
     assert result.code == 64
     assert "is not allowed" in result.err
@@ -53,17 +55,17 @@ def test_invalid_app_name_is_rejected_locally(flynn: FlynnRunner, controller: Fa
 
 
 @pytest.mark.parametrize("name", ["..", "A b", "a" * 200, "a/b", "%2e%2e", "x?y"])
-def test_app_option_cannot_escape_the_api_path(flynn: FlynnRunner, controller: FakeController, name: str) -> None:
+def test_app_option_cannot_escape_the_api_path(flynn: FlynnRunner, controller: FakeControllerApi, name: str) -> None:
     assert flynn("-a", name, "ps").code == 64
     assert controller.requests == []
 
 
-def test_duplicate_app_name_is_rejected(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_duplicate_app_name_is_rejected(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.add_app("example")
     assert flynn("create", "example").code == 73
 
 
-def test_apps_lists_id_and_name(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_apps_lists_id_and_name(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.add_app("zebra")
     controller.add_app("ant")
     lines = [line.split() for line in flynn.ok("apps").splitlines()]
@@ -71,7 +73,7 @@ def test_apps_lists_id_and_name(flynn: FlynnRunner, controller: FakeController) 
     assert {app["name"] for app in json.loads(flynn.ok("apps", "--json"))} == {"ant", "zebra"}
 
 
-def test_info_shows_addresses_release_and_scale(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_info_shows_addresses_release_and_scale(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     flynn.ok("create", "example")
     assert "none yet" in flynn.ok("-a", "example", "info")
     controller.add_release("example")
@@ -88,7 +90,7 @@ def test_info_shows_addresses_release_and_scale(flynn: FlynnRunner, controller: 
     assert (info["git_url"], info["processes"]) == (GIT_URL, {"web": 3})
 
 
-def test_delete_removes_app_and_remote(flynn: FlynnRunner, controller: FakeController, repository: Path) -> None:
+def test_delete_removes_app_and_remote(flynn: FlynnRunner, controller: FakeControllerApi, repository: Path) -> None:
     flynn.ok("create", "example")
     controller.add_release("example")
     assert flynn.ok("delete", "-y") == "Deleted example (releases: 1, routes: 1)\n"
@@ -96,7 +98,7 @@ def test_delete_removes_app_and_remote(flynn: FlynnRunner, controller: FakeContr
     assert git.remotes() == {}
 
 
-def test_delete_requires_an_option_to_remove_volumes(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_delete_requires_an_option_to_remove_volumes(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     app = controller.add_app("example")
     controller.volumes[app.id] = [AppVolume(name="uploads", host_id="one")]
     refusal = flynn("-a", "example", "delete", "-y")
@@ -108,7 +110,7 @@ def test_delete_requires_an_option_to_remove_volumes(flynn: FlynnRunner, control
     assert out == "Deleted example (releases: 0, routes: 0, volumes: 1)\n"
 
 
-def test_delete_without_a_terminal_requires_yes(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_delete_without_a_terminal_requires_yes(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.add_app("example")
     result = flynn("-a", "example", "delete")
     assert result.code == 64
@@ -117,7 +119,7 @@ def test_delete_without_a_terminal_requires_yes(flynn: FlynnRunner, controller: 
 
 
 def test_app_comes_from_flag_environment_or_remote(
-    flynn: FlynnRunner, controller: FakeController, repository: Path, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeControllerApi, repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("flagged", "named", "pushed"):
         controller.add_app(name)
@@ -133,7 +135,7 @@ def test_app_comes_from_flag_environment_or_remote(
 
 
 def test_git_remote_selects_the_cluster(
-    flynn: FlynnRunner, controller: FakeController, repository: Path, url: str
+    flynn: FlynnRunner, controller: FakeControllerApi, repository: Path, url: str
 ) -> None:
     controller.add_app("pushed")
     flynn.ok("cluster", "add", "-g", "other.test:2222", "other", "http://127.0.0.1:1", KEY)
@@ -168,7 +170,7 @@ def test_there_are_no_remotes_without_git(home: Path, monkeypatch: pytest.Monkey
 
 
 def test_invalid_remote_name_is_rejected_before_the_app_is_created(
-    flynn: FlynnRunner, controller: FakeController, repository: Path
+    flynn: FlynnRunner, controller: FakeControllerApi, repository: Path
 ) -> None:
     result = flynn("create", "--remote=--mirror=push", "example")
     assert result.code == 64
@@ -177,7 +179,7 @@ def test_invalid_remote_name_is_rejected_before_the_app_is_created(
 
 
 def test_empty_selection_does_not_fall_back_to_the_git_remote(
-    flynn: FlynnRunner, controller: FakeController, repository: Path, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeControllerApi, repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     controller.add_app("pushed")
     git.set_remote("flynn", git.app_url("git.example.test:2222", "pushed"))

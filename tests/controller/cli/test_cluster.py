@@ -13,9 +13,9 @@ from discovery.wire.http.server import listen_tcp
 from discovery.wire.tls.services import TlsFiles
 from hostd.types import Job, JobSpec
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import KEY, FakeController
+from tests.controller.cli.fake import KEY, FakeControllerApi
 from tests.controller.fake_host import FakeHost
-from tests.discovery.wire.tls.test_services import node_tls
+from tests.discovery.wire.tls.test_services import ensure_tls_dir
 
 PIN = "Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og="
 
@@ -172,18 +172,20 @@ def test_unwritable_config_is_reported(
     assert "cannot write" in result.err
 
 
-def test_request_is_retried_while_the_controller_is_unavailable(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_request_is_retried_while_the_controller_is_unavailable(
+    flynn: FlynnRunner, controller: FakeControllerApi
+) -> None:
     controller.add_app("example")
     controller.faults.add("unavailable")
     assert flynn("-a", "example", "ps").code == 0
 
 
 async def test_local_controller_is_reached_without_the_router(
-    bare_flynn: FlynnRunner, controller: FakeController, short_dir: Path
+    bare_flynn: FlynnRunner, controller: FakeControllerApi, short_dir: Path
 ) -> None:
     host = FakeHost("entry", short_dir, "")
     spec = JobSpec(id="c", layers=(), args=("controller",), labels={"app_name": "controller"})
-    tls = TlsFiles(node_tls(short_dir / "tls") / "ca.pem", short_dir / "tls/services/controller/cert.pem")
+    tls = TlsFiles(ensure_tls_dir(short_dir / "tls") / "ca.pem", short_dir / "tls/services/controller/cert.pem")
     add = ("cluster", "add", "-f", "--host-socket", str(host.socket), "default", "http://127.0.0.1:1", KEY)
     assert "the key was not verified" in (await asyncio.to_thread(bare_flynn, *add)).err
     async with host.serve(), listen_tcp(controller.application(), "127.0.0.1", 0, context=tls.server_context) as port:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
 
 def complete(flynn: FlynnRunner, *args: str) -> list[str]:
@@ -23,7 +23,7 @@ def complete(flynn: FlynnRunner, *args: str) -> list[str]:
 
 
 @pytest.fixture
-def app(controller: FakeController) -> str:
+def app(controller: FakeControllerApi) -> str:
     controller.add_app("example")
     controller.add_release("example", env={"COLOUR": "blue"})
     controller.add_job("example")

@@ -6,18 +6,18 @@ import pytest
 
 from controller.cli import deployment
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
 
 @pytest.fixture
-def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeControllerApi, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     controller.add_release("example", env={"COLOUR": "blue", "A": "1"}, meta={"git": "abc"})
     monkeypatch.setenv("FLYNN_APP", "example")
     return "example"
 
 
-def latest_env(controller: FakeController) -> dict[str, str]:
+def latest_env(controller: FakeControllerApi) -> dict[str, str]:
     return controller.releases[controller.find_app("example").id][-1].env
 
 
@@ -29,7 +29,7 @@ def test_variables_can_be_listed_and_read(flynn: FlynnRunner, app: str) -> None:
     assert flynn("env", "get", "NOPE").code == 66
 
 
-def test_set_creates_and_deploys_a_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_set_creates_and_deploys_a_release(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     lines = flynn.ok("env", "set", "COLOUR=red=ish", "EMPTY=", "B=x y").splitlines()
     assert latest_env(controller) == {"A": "1", "COLOUR": "red=ish", "EMPTY": "", "B": "x y"}
     assert lines[0] == "Created release v2"
@@ -43,13 +43,13 @@ def test_set_creates_and_deploys_a_release(flynn: FlynnRunner, controller: FakeC
     )
 
 
-def test_unset_removes_a_variable(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_unset_removes_a_variable(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     flynn.ok("env", "unset", "A")
     assert latest_env(controller) == {"COLOUR": "blue"}
     assert flynn("env", "unset", "NOPE").code == 66
 
 
-def test_variable_can_be_set_for_one_process_type(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_variable_can_be_set_for_one_process_type(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     flynn.ok("env", "set", "-t", "worker", "QUEUE=q")
     release = controller.releases[controller.find_app("example").id][-1]
     assert release.processes["worker"].env == {"QUEUE": "q"}
@@ -59,12 +59,12 @@ def test_variable_can_be_set_for_one_process_type(flynn: FlynnRunner, controller
     assert (result.code, "web, worker" in result.err) == (66, True)
 
 
-def test_unchanged_value_creates_no_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_unchanged_value_creates_no_release(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     assert flynn.ok("env", "set", "A=1") == "nothing to change\n"
     assert len(controller.releases[controller.find_app("example").id]) == 1
 
 
-def test_variables_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_variables_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.add_app("fresh")
     assert flynn.ok("-a", "fresh", "env") == ""
     assert flynn.ok("-a", "fresh", "env", "set", "X=1") == "Created release v1\n"
@@ -73,7 +73,9 @@ def test_variables_can_be_set_before_the_first_push(flynn: FlynnRunner, controll
     assert controller.deployments == []
 
 
-def test_failed_deployment_is_reported_with_status_1(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_failed_deployment_is_reported_with_status_1(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str
+) -> None:
     controller.faults.add("deploy")
     result = flynn("env", "set", "X=1")
     assert result.code == 1
@@ -83,7 +85,7 @@ def test_failed_deployment_is_reported_with_status_1(flynn: FlynnRunner, control
 
 
 def test_deployment_is_followed_after_the_controller_freezes(
-    flynn: FlynnRunner, controller: FakeController, app: str, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deployment, "STREAM_READ_TIMEOUT_S", 0.5)
     monkeypatch.setattr(deployment, "RECONNECT_TIMEOUT_S", 0.2)  # This limit must exclude the read timeout.
@@ -91,7 +93,7 @@ def test_deployment_is_followed_after_the_controller_freezes(
     assert flynn.ok("env", "set", "X=1").splitlines()[-1].startswith("Deployed v2")
 
 
-def test_controller_restart_repeats_no_line(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_controller_restart_repeats_no_line(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     controller.faults.add("disconnect")
     lines = flynn.ok("env", "set", "X=1").splitlines()
     assert [line.split()[-1] for line in lines[1:-1]] == ["starting", "up"]
@@ -99,7 +101,7 @@ def test_controller_restart_repeats_no_line(flynn: FlynnRunner, controller: Fake
 
 @pytest.mark.parametrize("assignment", ["X", "=1", "1X=1", "A B=1", "A-B=1", "PORT=abc", "PORT=65536"])
 def test_invalid_assignment_is_rejected(
-    flynn: FlynnRunner, controller: FakeController, app: str, assignment: str
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, assignment: str
 ) -> None:
     assert flynn("env", "set", assignment).code == 64
     assert controller.requests == []

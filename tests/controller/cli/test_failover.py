@@ -23,7 +23,7 @@ from tests.controller.cli.conftest import FlynnRunner
 FIRST_ADDRESS, SECOND_ADDRESS = "127.0.0.2", "127.0.0.3"
 
 
-class Nodes:
+class FakeRouters:
     """Two HTTPS servers with one certificate. Each drops the connection after it has read a POST."""
 
     def __init__(self, directory: Path) -> None:
@@ -32,21 +32,21 @@ class Nodes:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(directory / "server.pem")
         self.host_key, self.addresses, self.port = secrets.ssh_key(), [FIRST_ADDRESS], 0
-        self.posts: list[str] = []
+        self.post_paths: list[str] = []
         self.servers: dict[str, ThreadingHTTPServer] = {}
-        nodes = self
+        routers = self
 
-        class Handler(BaseHTTPRequestHandler):
+        class RouterRequestHandler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                info = {"version": "0", "domain": "example.test", "git_address": "", "addresses": nodes.addresses}
-                body = info | {"git_host_keys": [nodes.host_key["public_key"]]} if self.path == "/cluster" else []
+                info = {"version": "0", "domain": "example.test", "git_address": "", "addresses": routers.addresses}
+                body = info | {"git_host_keys": [routers.host_key["public_key"]]} if self.path == "/cluster" else []
                 self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(body).encode())
 
             def do_POST(self) -> None:
-                nodes.posts.append(self.path)
+                routers.post_paths.append(self.path)
 
         for address in (FIRST_ADDRESS, SECOND_ADDRESS):
-            server = self.servers[address] = ThreadingHTTPServer((address, self.port), Handler)
+            server = self.servers[address] = ThreadingHTTPServer((address, self.port), RouterRequestHandler)
             server.socket, self.port = context.wrap_socket(server.socket, server_side=True), server.server_port
             threading.Thread(target=server.serve_forever, args=(0.05,)).start()
 
@@ -73,39 +73,41 @@ class Nodes:
 
 
 @pytest.fixture
-def nodes(home: Path) -> Iterator[Nodes]:
-    nodes = Nodes(home)
-    yield nodes
-    for server in nodes.servers.values():
+def routers(home: Path) -> Iterator[FakeRouters]:
+    routers = FakeRouters(home)
+    yield routers
+    for server in routers.servers.values():
         server.shutdown()
         server.server_close()
 
 
-def test_client_learns_a_new_node_and_fails_over_to_it(bare_flynn: FlynnRunner, nodes: Nodes) -> None:
-    nodes.add_cluster(bare_flynn)
-    nodes.addresses.append(SECOND_ADDRESS)
+def test_client_learns_a_new_node_and_fails_over_to_it(bare_flynn: FlynnRunner, routers: FakeRouters) -> None:
+    routers.add_cluster(bare_flynn)
+    routers.addresses.append(SECOND_ADDRESS)
     bare_flynn.ok("apps")
-    nodes.freeze(FIRST_ADDRESS)
+    routers.freeze(FIRST_ADDRESS)
     started_s = time.monotonic()
     bare_flynn.ok("apps")
     assert time.monotonic() - started_s < 8
     assert config.load().find("lab").addresses == (SECOND_ADDRESS, FIRST_ADDRESS)
 
 
-def test_post_that_may_have_been_executed_is_not_repeated(bare_flynn: FlynnRunner, nodes: Nodes) -> None:
-    nodes.addresses.append(SECOND_ADDRESS)
-    nodes.add_cluster(bare_flynn)
+def test_post_that_may_have_been_executed_is_not_repeated(bare_flynn: FlynnRunner, routers: FakeRouters) -> None:
+    routers.addresses.append(SECOND_ADDRESS)
+    routers.add_cluster(bare_flynn)
     assert bare_flynn("create", "site").code != 0
-    assert nodes.posts == ["/apps"]
+    assert routers.post_paths == ["/apps"]
 
 
-def test_ssh_fails_over_and_trusts_the_current_host_key(bare_flynn: FlynnRunner, nodes: Nodes, home: Path) -> None:
+def test_ssh_fails_over_and_trusts_the_current_host_key(
+    bare_flynn: FlynnRunner, routers: FakeRouters, home: Path
+) -> None:
     class NoAuthServer(asyncssh.SSHServer):
         def begin_auth(self, username: str) -> bool:
             return False
 
     async def run_ssh(listener: socket.socket) -> subprocess.CompletedProcess[str]:
-        key = asyncssh.import_private_key(nodes.host_key["private_key"])
+        key = asyncssh.import_private_key(routers.host_key["private_key"])
         async with asyncssh.listen(
             sock=listener,
             server_factory=NoAuthServer,
@@ -125,11 +127,11 @@ def test_ssh_fails_over_and_trusts_the_current_host_key(bare_flynn: FlynnRunner,
             ]
             return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
 
-    nodes.addresses.append(SECOND_ADDRESS)
+    routers.addresses.append(SECOND_ADDRESS)
     with socket.create_server((SECOND_ADDRESS, 0)) as listener:
-        nodes.add_cluster(bare_flynn, listener.getsockname()[1])
-        nodes.host_key = secrets.ssh_key()
-        nodes.add_cluster(bare_flynn, listener.getsockname()[1])
-        nodes.freeze(FIRST_ADDRESS)
+        routers.add_cluster(bare_flynn, listener.getsockname()[1])
+        routers.host_key = secrets.ssh_key()
+        routers.add_cluster(bare_flynn, listener.getsockname()[1])
+        routers.freeze(FIRST_ADDRESS)
         result = asyncio.run(run_ssh(listener))
     assert result.returncode == 7, result.stderr

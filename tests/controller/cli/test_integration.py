@@ -16,12 +16,12 @@ from controller.errors import ReleaseOutdated
 from controller.types import NewApp, NewDeployment, NewJob, ProcessType, Release, ReleaseRef, Scale
 from hostd.types import Resources, VolumeMount
 from tests.controller.cli.conftest import CommandResult
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
-Flynn = Callable[..., Awaitable[CommandResult]]
+AsyncFlynnRunner = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ async def real_controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIt
 
 
 @pytest.fixture
-async def flynn(real_controller: Controller, home: Path) -> Flynn:
+async def flynn(real_controller: Controller, home: Path) -> AsyncFlynnRunner:
     """Run commands in a subprocess, while this process's event loop serves the controller."""
 
     async def run(*args: str, code: int = 0, stdin: bytes = b"") -> CommandResult:
@@ -55,7 +55,7 @@ async def flynn(real_controller: Controller, home: Path) -> Flynn:
 
 
 async def test_app_can_be_created_scaled_and_deleted(
-    flynn: Flynn, real_controller: Controller, host: FakeHost, home: Path
+    flynn: AsyncFlynnRunner, real_controller: Controller, host: FakeHost, home: Path
 ) -> None:
     (home / ".ssh").mkdir()
     keygen = ("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(home / ".ssh/id_ed25519"))
@@ -65,7 +65,7 @@ async def test_app_can_be_created_scaled_and_deleted(
     assert (await flynn("create", "example")).out == "Created example\n"
     assert "git push flynn main" in (await flynn("scale", "web=1", code=75)).err
 
-    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
         processes = {"web": ProcessType(args=("serve",)), "bad": ProcessType(args=("crash", "7"))}
         release = await new_release(client, app, processes=processes)
@@ -89,8 +89,8 @@ async def test_app_can_be_created_scaled_and_deleted(
     await flynn("route", "remove", "www.example.test")
     assert "www.example.test" not in (await flynn("info")).out
 
-    job = table[1].split()[0]
-    await flynn("kill", job)
+    job_id = table[1].split()[0]
+    await flynn("kill", job_id)
     await flynn("log", "-n", "5")
     await flynn("key", "list")
     assert (await flynn("delete", "-y")).out.startswith("Deleted example (releases: 1, routes: 1)")
@@ -98,11 +98,11 @@ async def test_app_can_be_created_scaled_and_deleted(
 
 
 async def test_env_set_deploys_a_release_and_rollback_reverts_it(
-    flynn: Flynn, real_controller: Controller, host: FakeHost
+    flynn: AsyncFlynnRunner, real_controller: Controller, host: FakeHost
 ) -> None:
     await flynn("create", "example")
     assert (await flynn("env", "set", "EARLY=1")).out == "Created release v1\n"
-    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
         release = await new_release(client, app, "serve", env={"EARLY": "1"})
         await client.create_deployment(app.id, NewDeployment(release_id=release.id))
@@ -120,12 +120,12 @@ async def test_env_set_deploys_a_release_and_rollback_reverts_it(
 
 
 async def test_rollback_skips_failed_releases_and_keeps_volumes_and_limits(
-    flynn: Flynn, real_controller: Controller
+    flynn: AsyncFlynnRunner, real_controller: Controller
 ) -> None:
-    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.create_app(NewApp(name="example"))
-        first = await new_release(client, app, env={"OLD": "1"})
-        await client.create_deployment(app.id, NewDeployment(release_id=first.id))
+        first_release = await new_release(client, app, env={"OLD": "1"})
+        await client.create_deployment(app.id, NewDeployment(release_id=first_release.id))
         failed_release = await new_release(client, app)
         # Only the leader records the outcome of a release.
         await async_wait_until("the controller is the leader", lambda: real_controller.hosts.listener is not None)
@@ -133,26 +133,26 @@ async def test_rollback_skips_failed_releases_and_keeps_volumes_and_limits(
         await client.run_job(app.id, command)
         limits = Resources(pids_max=77)
         web = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),), resources=limits)
-        third = await new_release(client, app, processes={"web": web})
-        await client.create_deployment(app.id, NewDeployment(release_id=third.id))
+        third_release = await new_release(client, app, processes={"web": web})
+        await client.create_deployment(app.id, NewDeployment(release_id=third_release.id))
         assert "Variables: set OLD" in (await flynn("release", "rollback", "-y")).out
         for number in (4, 5):  # The command creates v4, and the API call creates v5.
             current = await client.current_release(app.id)
             assert (current.number, current.artifact_ids, current.processes) == (
                 number,
-                first.artifact_ids,
-                third.processes,
+                first_release.artifact_ids,
+                third_release.processes,
             )
-            await client.create_deployment(app.id, NewDeployment(release_id=first.id))
+            await client.create_deployment(app.id, NewDeployment(release_id=first_release.id))
     assert "never served" in (await flynn("release", "rollback", "v2", code=75)).err
     release_table = (await flynn("release")).out
     assert "failed: the release command failed" in release_table
     assert "rollback to v1" in release_table
 
 
-async def test_crash_loop_is_reported(flynn: Flynn, real_controller: Controller) -> None:
+async def test_crash_loop_is_reported(flynn: AsyncFlynnRunner, real_controller: Controller) -> None:
     await flynn("create", "example")
-    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
         release = await new_release(client, app, processes={"bad": ProcessType(args=("crash", "7"))})
         await client.create_deployment(app.id, NewDeployment(release_id=release.id))
@@ -163,10 +163,10 @@ async def test_crash_loop_is_reported(flynn: Flynn, real_controller: Controller)
 
 
 async def test_one_off_jobs_run_detached_and_attached(
-    flynn: Flynn, real_controller: Controller, host: FakeHost
+    flynn: AsyncFlynnRunner, real_controller: Controller, host: FakeHost
 ) -> None:
     await flynn("create", "example")
-    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
         release = await new_release(client, app)
         await client.create_deployment(app.id, NewDeployment(release_id=release.id))
@@ -177,21 +177,23 @@ async def test_one_off_jobs_run_detached_and_attached(
     assert attached_run.out == "HELLO"
 
 
-async def test_schedule_stores_its_command_verbatim(flynn: Flynn) -> None:
+async def test_schedule_stores_its_command_verbatim(flynn: AsyncFlynnRunner) -> None:
     await flynn("create", "example")
     await flynn("cron", "add", "one", "@daily", "--", "npm", "run", "cleanup", "--", "-a")
     await flynn("cron", "add", "two", "0 3 * * *", "-z", "Asia/Tokyo", "--", "npm", "run", "cleanup", "--", "-a")
-    _, one, two = (await flynn("cron")).out.splitlines()
-    assert re.fullmatch(r"one +@daily +UTC +none yet .*  npm run cleanup -- -a", one)
-    assert re.fullmatch(r"two +0 3 \* \* \* +Asia/Tokyo .*  npm run cleanup -- -a", two)
+    _, first_row, second_row = (await flynn("cron")).out.splitlines()
+    assert re.fullmatch(r"one +@daily +UTC +none yet .*  npm run cleanup -- -a", first_row)
+    assert re.fullmatch(r"two +0 3 \* \* \* +Asia/Tokyo .*  npm run cleanup -- -a", second_row)
     await flynn("cron", "remove", "one")
     assert "no schedule 'one'" in (await flynn("cron", "history", "one", code=66)).err
 
 
-async def test_change_based_on_an_outdated_release_is_rejected(flynn: Flynn, real_controller: Controller) -> None:
+async def test_change_based_on_an_outdated_release_is_rejected(
+    flynn: AsyncFlynnRunner, real_controller: Controller
+) -> None:
     await flynn("create", "example")
     await flynn("env", "set", "FIRST=1")
-    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         outdated_release = await new_release(client, await client.app("example"))
         with pytest.raises(ReleaseOutdated):
             await client.create_deployment("example", NewDeployment(release_id=outdated_release.id, base_id=""))
@@ -203,10 +205,10 @@ async def test_change_based_on_an_outdated_release_is_rejected(flynn: Flynn, rea
 
 
 async def test_env_set_succeeds_repeatedly_while_the_app_is_crashing(
-    flynn: Flynn, real_controller: Controller, host: FakeHost
+    flynn: AsyncFlynnRunner, real_controller: Controller, host: FakeHost
 ) -> None:
     await flynn("create", "example")
-    async with ControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         release = await new_release(client, await client.app("example"), "crash", "1")
         await client.create_deployment("example", NewDeployment(release_id=release.id))
         await client.scale("example", Scale(processes={"web": 1}))

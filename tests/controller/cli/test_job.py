@@ -13,22 +13,22 @@ import pytest
 
 from discovery.wire.attach import frames
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
 
 @pytest.fixture
-def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeControllerApi, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     controller.add_release("example")
     monkeypatch.setenv("FLYNN_APP", "example")
     return "example"
 
 
-def flynn_process(*args: str) -> list[str]:
+def flynn_command(*args: str) -> list[str]:
     return [sys.executable, "-m", "controller.cli.main", *args]
 
 
-def test_ps_lists_jobs_in_a_table(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_ps_lists_jobs_in_a_table(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     assert flynn.ok("ps") == "ID  TYPE  STATE  CREATED  RELEASE\n"
     controller.add_job(app)
     controller.add_job(app, "")
@@ -52,7 +52,7 @@ def test_ps_explains_that_dash_a_does_not_select_the_app(flynn: FlynnRunner, app
     assert "run `flynn -a shop ps`" in result.err
 
 
-def test_ps_names_the_nodes_if_there_are_several(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_ps_names_the_nodes_if_there_are_several(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     first, second = controller.add_job(app), controller.add_job(app)
     controller.host_count = 2
     assert [line.split()[-1] for line in flynn.ok("ps").splitlines()] == ["NODE", first.host_id, first.host_id]
@@ -60,14 +60,14 @@ def test_ps_names_the_nodes_if_there_are_several(flynn: FlynnRunner, controller:
     assert [line.split()[-1] for line in flynn.ok("ps").splitlines()] == ["NODE", first.host_id, "node-2"]
 
 
-def test_ps_reports_why_jobs_are_waiting(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_ps_reports_why_jobs_are_waiting(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     controller.waiting_reasons = {"web": "no nodes are available"}
     assert flynn.ok("ps").splitlines()[-1] == "web is waiting: no nodes are available"
     assert "waiting" not in flynn.ok("ps", "-t", "worker")
     assert flynn.ok("ps", "-q") == ""
 
 
-def test_kill_stops_jobs(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_kill_stops_jobs(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     first, second = controller.add_job(app), controller.add_job(app)
     assert flynn.ok("kill", first.id, second.id) == f"Job {first.id} killed\nJob {second.id} killed\n"
     assert {job.state for job in controller.jobs.values()} == {"down"}
@@ -77,7 +77,7 @@ def test_kill_stops_jobs(flynn: FlynnRunner, controller: FakeController, app: st
 
 def test_run_returns_the_exit_status_and_both_streams(flynn: FlynnRunner, app: str) -> None:
     result = subprocess.run(
-        flynn_process("run", "--", sys.executable, "-c", "import sys; print('out'); sys.stderr.write('err'); exit(42)"),
+        flynn_command("run", "--", sys.executable, "-c", "import sys; print('out'); sys.stderr.write('err'); exit(42)"),
         capture_output=True,
         stdin=subprocess.DEVNULL,
         timeout=30,
@@ -86,9 +86,9 @@ def test_run_returns_the_exit_status_and_both_streams(flynn: FlynnRunner, app: s
     assert (result.returncode, result.stdout, result.stderr) == (42, b"out\n", b"err")
 
 
-def test_run_pipes_stdin(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_run_pipes_stdin(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     result = subprocess.run(
-        flynn_process("run", "-e", "A=b", "sh", "-c", "cat; exit 3"),
+        flynn_command("run", "-e", "A=b", "sh", "-c", "cat; exit 3"),
         input=b"hello",
         capture_output=True,
         timeout=30,
@@ -106,7 +106,7 @@ def test_run_pipes_stdin(flynn: FlynnRunner, controller: FakeController, app: st
 
 def test_run_works_without_any_stdin(flynn: FlynnRunner, app: str) -> None:
     result = subprocess.run(
-        ["sh", "-c", 'exec "$@" <&-', "-", *flynn_process("run", "echo", "hi")],
+        ["sh", "-c", 'exec "$@" <&-', "-", *flynn_command("run", "echo", "hi")],
         capture_output=True,
         timeout=30,
         check=False,
@@ -114,34 +114,34 @@ def test_run_works_without_any_stdin(flynn: FlynnRunner, app: str) -> None:
     assert (result.returncode, result.stdout) == (0, b"hi\n")
 
 
-def test_run_from_a_terminal_requests_a_tty(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
-    pid, master = pty.fork()
+def test_run_from_a_terminal_requests_a_tty(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
+    pid, master_fd = pty.fork()
     if pid == 0:
         os.environ["TERM"] = "xterm-test"
-        command = flynn_process("run", "echo", "hi")
+        command = flynn_command("run", "echo", "hi")
         os.execv(command[0], command)
-    received, deadline_s = b"", time.monotonic() + 30
+    terminal_output, deadline_s = b"", time.monotonic() + 30
     while time.monotonic() < deadline_s:
-        if select.select([master], [], [], 0.2)[0]:
+        if select.select([master_fd], [], [], 0.2)[0]:
             try:
-                received += os.read(master, 4096)
+                terminal_output += os.read(master_fd, 4096)
             except OSError:
                 break
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-    os.close(master)
-    assert b"hi" in received
+    os.close(master_fd)
+    assert b"hi" in terminal_output
     new_job = controller.new_jobs[0]
     assert (new_job.has_tty, new_job.env) == (True, {"TERM": "xterm-test"})
     assert any(isinstance(frame, frames.Resize) for frame in controller.frames)
 
 
-def test_run_detached_prints_the_id(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_run_detached_prints_the_id(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     assert flynn.ok("run", "-d", "sleep", "1") == "job0003\n"
     assert (controller.new_jobs[0].is_detached, controller.new_jobs[0].has_log) == (True, True)
 
 
 def test_run_passes_options_after_the_program_to_the_job(
-    flynn: FlynnRunner, controller: FakeController, app: str
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str
 ) -> None:
     flynn.ok("run", "-d", "-r", "v1", "ls", "-d", "--", "-x")
     assert controller.new_jobs[0].args == ("ls", "-d", "--", "-x")
@@ -150,7 +150,7 @@ def test_run_passes_options_after_the_program_to_the_job(
 
 @pytest.mark.parametrize("args", [[], ["--"], ["-e", "nope", "x"], ["-e", "1=2", "x"]])
 def test_run_rejects_invalid_arguments(
-    flynn: FlynnRunner, controller: FakeController, app: str, args: list[str]
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, args: list[str]
 ) -> None:
     assert flynn("run", *args).code == 64
     assert controller.new_jobs == []

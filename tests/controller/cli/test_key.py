@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
-BLOB = base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(range(32))).decode()
-PUBLIC_KEY = f"ssh-ed25519 {BLOB} me@home"
+PUBLIC_KEY_BASE64 = base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(range(32))).decode()
+PUBLIC_KEY = f"ssh-ed25519 {PUBLIC_KEY_BASE64} me@home"
 
 
-def fingerprint(controller: FakeController) -> str:
+def fingerprint(controller: FakeControllerApi) -> str:
     return controller.keys[-1].sha256
 
 
-def test_add_uses_the_default_key(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
+def test_add_uses_the_default_key(flynn: FlynnRunner, controller: FakeControllerApi, home: Path) -> None:
     (home / ".ssh").mkdir()
     (home / ".ssh/id_rsa.pub").write_text("ssh-rsa AAAAB3 other\n")
     (home / ".ssh/id_ed25519.pub").write_text(PUBLIC_KEY + "\n")
@@ -40,14 +40,14 @@ def test_fingerprint_matches_ssh_keygen(flynn: FlynnRunner, home: Path) -> None:
 
 
 def test_add_reads_a_file_or_stdin(
-    flynn: FlynnRunner, controller: FakeController, home: Path, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeControllerApi, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (home / "k.pub").write_text(f"# a comment\n{PUBLIC_KEY}\n")
     flynn.ok("key", "add", "k.pub")
     controller.keys.clear()
     monkeypatch.setattr("sys.stdin", io.StringIO(PUBLIC_KEY))
     flynn.ok("key", "add", "-")
-    assert controller.keys[0].public_key == f"ssh-ed25519 {BLOB}"
+    assert controller.keys[0].public_key == f"ssh-ed25519 {PUBLIC_KEY_BASE64}"
 
 
 def test_missing_key_suggests_ssh_keygen(flynn: FlynnRunner) -> None:
@@ -56,7 +56,7 @@ def test_missing_key_suggests_ssh_keygen(flynn: FlynnRunner) -> None:
     assert "ssh-keygen" in result.err
 
 
-def test_a_private_key_is_never_sent(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
+def test_a_private_key_is_never_sent(flynn: FlynnRunner, controller: FakeControllerApi, home: Path) -> None:
     (home / "id").write_text("-----BEGIN OPENSSH PRIVATE KEY-----\nabc\n")
     result = flynn("key", "add", "id")
     assert result.code == 64
@@ -78,7 +78,7 @@ def test_duplicate_key_is_rejected(flynn: FlynnRunner, home: Path) -> None:
     assert flynn("key", "add", "k.pub").code == 73
 
 
-def test_key_can_be_restricted_to_apps(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
+def test_key_can_be_restricted_to_apps(flynn: FlynnRunner, controller: FakeControllerApi, home: Path) -> None:
     (home / "k.pub").write_text(PUBLIC_KEY)
     ids = tuple(controller.add_app(name).id for name in ("one", "two", "three"))
     assert flynn.ok("key", "add", "k.pub", "--app", "one", "-a", "two").endswith(" added for one, two\n")
@@ -93,7 +93,7 @@ def test_key_can_be_restricted_to_apps(flynn: FlynnRunner, controller: FakeContr
 
 
 def test_key_is_listed_and_can_be_removed_by_fingerprint_or_comment(
-    flynn: FlynnRunner, controller: FakeController, home: Path
+    flynn: FlynnRunner, controller: FakeControllerApi, home: Path
 ) -> None:
     (home / "k.pub").write_text(PUBLIC_KEY)
     for name in ("fingerprint", "sha256", "comment"):

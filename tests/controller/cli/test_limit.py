@@ -7,32 +7,36 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.cli.limit import format_size, parse_size
+from controller.cli.limit import format_size, parse_size_bytes
 from controller.types import ProcessType, Release
 from hostd.types import MIB, HealthCheck, Port, Resources, VolumeMount
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
-WEB = ProcessType(args=("start", "web"), ports=(Port(service="example-web"),))
+WEB_PROCESS = ProcessType(args=("start", "web"), ports=(Port(service="example-web"),))
 
 
 @pytest.fixture
-def initial_release(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> Release:
+def initial_release(controller: FakeControllerApi, monkeypatch: pytest.MonkeyPatch) -> Release:
     controller.add_app("example")
     monkeypatch.setenv("FLYNN_APP", "example")
-    return controller.add_release("example", processes={"web": WEB, "worker": ProcessType(args=("start", "worker"))})
+    return controller.add_release(
+        "example", processes={"web": WEB_PROCESS, "worker": ProcessType(args=("start", "worker"))}
+    )
 
 
-def latest_release(controller: FakeController, name: str = "example") -> Release:
+def latest_release(controller: FakeControllerApi, name: str = "example") -> Release:
     return controller.releases[controller.find_app(name).id][-1]
 
 
 @given(st.integers(1, 999), st.sampled_from(["", "K", "M", "G", "T"]))
 def test_size_round_trips(count: int, unit: str) -> None:
-    assert parse_size(format_size(parse_size(f"{count}{unit}"))) == parse_size(f"{count}{unit}")
+    assert parse_size_bytes(format_size(parse_size_bytes(f"{count}{unit}"))) == parse_size_bytes(f"{count}{unit}")
 
 
-def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeController, initial_release: Release) -> None:
+def test_limits_change_one_type_only(
+    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release
+) -> None:
     limits = "memory=512M cpu=0.5 disk=2GiB shm=1g processes=7 files=99 stop-timeout=20".split()
     flynn.ok("limit", "set", "web", *limits)
     processes = latest_release(controller).processes
@@ -50,7 +54,7 @@ def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeControl
 
 
 def test_health_check_is_set_and_reset(
-    flynn: FlynnRunner, controller: FakeController, initial_release: Release
+    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release
 ) -> None:
     flynn.ok("healthcheck", "set", "web", "--path", "/health", "--start-timeout", "300")
     check = HealthCheck(kind="http", path="/health", start_timeout_s=300)
@@ -59,7 +63,7 @@ def test_health_check_is_set_and_reset(
     assert flynn.ok("healthcheck").splitlines()[1].split() == "web /health - <400 300 s".split()
     assert flynn.ok("healthcheck", "set", "web", "--path", "/health") == "nothing to change\n"
     flynn.ok("healthcheck", "set", "web", "--path", "", "--start-timeout", "0")
-    assert latest_release(controller).processes["web"].ports == WEB.ports
+    assert latest_release(controller).processes["web"].ports == WEB_PROCESS.ports
 
 
 def test_start_timeout_of_30_seconds_differs_from_the_default(flynn: FlynnRunner, initial_release: Release) -> None:
@@ -70,7 +74,7 @@ def test_start_timeout_of_30_seconds_differs_from_the_default(flynn: FlynnRunner
 
 @pytest.mark.parametrize("options", ["", "--path health", "--start-timeout 10000", "--status 99", "--host a/b"])
 def test_invalid_health_check_is_rejected(
-    flynn: FlynnRunner, controller: FakeController, initial_release: Release, options: str
+    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release, options: str
 ) -> None:
     assert flynn("healthcheck", "set", "web", *options.split()).code == 64
     assert latest_release(controller) == initial_release
@@ -78,14 +82,14 @@ def test_invalid_health_check_is_rejected(
 
 @pytest.mark.parametrize("assignment", ["memory", "memory=0", "memory=1.5G", "cpu=-1", "stop-timeout=x", "nosuch=1"])
 def test_invalid_limit_is_rejected(
-    flynn: FlynnRunner, controller: FakeController, initial_release: Release, assignment: str
+    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release, assignment: str
 ) -> None:
     assert flynn("limit", "set", "web", assignment).code == 64
     assert latest_release(controller) == initial_release
 
 
 def test_volume_is_mounted_in_all_types_until_removed(
-    flynn: FlynnRunner, controller: FakeController, initial_release: Release
+    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release
 ) -> None:
     flynn.ok("volume", "add", "data:/data", "-s", "20G")
     mount = VolumeMount(name="data", path="/data", size_bytes=20480 * MIB)
@@ -97,7 +101,7 @@ def test_volume_is_mounted_in_all_types_until_removed(
     assert latest_release(controller).processes == initial_release.processes
 
 
-def test_limits_and_volumes_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_limits_and_volumes_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.add_app("fresh")
     flynn.ok("-a", "fresh", "limit", "set", "web", "memory=2G")
     flynn.ok("-a", "fresh", "volume", "add", "data:/data")
@@ -108,7 +112,7 @@ def test_limits_and_volumes_can_be_set_before_the_first_push(flynn: FlynnRunner,
     assert (latest_release(controller, "fresh").processes, controller.deployments) == ({"web": expected}, [])
 
 
-def test_health_check_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_health_check_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.add_app("fresh")
     flynn.ok("-a", "fresh", "healthcheck", "set", "web", "--start-timeout=300", "--status=401", "--path=/admin")
     check = HealthCheck(kind="http", path="/admin", status=401, start_timeout_s=300)
@@ -116,7 +120,7 @@ def test_health_check_can_be_set_before_the_first_push(flynn: FlynnRunner, contr
     assert flynn("-a", "fresh", "healthcheck", "set", "worker", "--path=/").code == 64
 
 
-def test_health_check_can_send_a_host_header(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_health_check_can_send_a_host_header(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.add_app("fresh")
     flynn.ok("-a", "fresh", "healthcheck", "set", "web", "--host=shop.example", "--path=/up")
     (port,) = latest_release(controller, "fresh").processes["web"].ports
@@ -138,7 +142,7 @@ def test_health_check_can_send_a_host_header(flynn: FlynnRunner, controller: Fak
     ],
 )
 def test_limit_that_no_host_accepts_creates_no_release(
-    flynn: FlynnRunner, controller: FakeController, initial_release: Release, assignment: str, message: str
+    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release, assignment: str, message: str
 ) -> None:
     assert message in flynn("limit", "set", "web", assignment).err
     assert latest_release(controller) == initial_release
@@ -148,7 +152,7 @@ def test_limit_that_no_host_accepts_creates_no_release(
     "command", ["volume add x:/x", "env set A=1", "limit set web memory=2G", "scale web=1,ssd=true"]
 )
 def test_change_during_a_deployment_creates_no_release(
-    flynn: FlynnRunner, controller: FakeController, initial_release: Release, command: str
+    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release, command: str
 ) -> None:
     flynn.ok("env", "set", "B=1")
     deploying_release = latest_release(controller)

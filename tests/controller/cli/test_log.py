@@ -10,11 +10,11 @@ import pytest
 
 from hostd.types import LogLine
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
 
 @pytest.fixture
-def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeControllerApi, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     monkeypatch.setenv("FLYNN_APP", "example")
     controller.log_lines = [
@@ -42,7 +42,9 @@ def test_lines_have_a_timestamp_and_a_source(flynn: FlynnRunner, app: str) -> No
     ]
 
 
-def test_log_is_filtered_by_job_type_and_line_count(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_log_is_filtered_by_job_type_and_line_count(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str
+) -> None:
     assert flynn.ok("log", "-r", "-j", "job2") == "done\n"
     assert flynn.ok("log", "-r", "-t", "web", "-n", "1") == "stopped\n"
     assert "GET /apps/example/log?type=web&lines=1" in controller.requests
@@ -52,7 +54,7 @@ def test_type_run_selects_one_off_jobs(flynn: FlynnRunner, app: str) -> None:
     assert flynn.ok("log", "-r", "-t", "run") == "done\n"
 
 
-def test_follow_can_skip_the_history(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_follow_can_skip_the_history(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     flynn.ok("log", "-f", "-n", "0")
     assert "GET /apps/example/log?lines=0&follow=1" in controller.requests
 
@@ -71,7 +73,7 @@ def test_json_prints_one_object_per_line(flynn: FlynnRunner, app: str) -> None:
 
 
 def test_following_survives_a_restart_without_loss_or_repetition(
-    flynn: FlynnRunner, controller: FakeController, app: str
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str
 ) -> None:
     controller.faults.add("disconnect")
     assert flynn.ok("log", "-f", "-r") == "Listening on 55000\na warning\ndone\nstopped\n"
@@ -79,7 +81,7 @@ def test_following_survives_a_restart_without_loss_or_repetition(
 
 
 def test_following_a_quiet_log_survives_a_restart(
-    flynn: FlynnRunner, controller: FakeController, app: str, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.cli.log.RECONNECT_TIMEOUT_S", 0.2)
     controller.delay_s = 0.4
@@ -87,7 +89,7 @@ def test_following_a_quiet_log_survives_a_restart(
     assert flynn.ok("log", "-f", "-r").endswith("stopped\n")
 
 
-def test_disconnect_is_an_error_without_follow(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_disconnect_is_an_error_without_follow(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     controller.faults.add("disconnect")
     assert flynn("log").code == 69
 
@@ -98,7 +100,7 @@ def test_invalid_line_count_is_rejected(flynn: FlynnRunner, app: str, lines: str
 
 
 def test_control_sequences_are_escaped_only_on_a_terminal(
-    flynn: FlynnRunner, controller: FakeController, app: str
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str
 ) -> None:
     text = "\x1b]0;title\x07\x1b[31mred\x1b[0m"
     controller.log_lines = [
@@ -107,14 +109,14 @@ def test_control_sequences_are_escaped_only_on_a_terminal(
     command = [sys.executable, "-m", "controller.cli.main", "log", "-r"]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     assert subprocess.run(command, env=environment, capture_output=True, check=True).stdout == f"{text}\n".encode()
-    master, slave = pty.openpty()
-    subprocess.run(command, env=environment, stdout=slave, check=True)
-    os.close(slave)
-    assert os.read(master, 4096) == b"^[]0;title^G\x1b[31mred\x1b[0m\x1b[0m\r\n"
-    os.close(master)
+    master_fd, slave_fd = pty.openpty()
+    subprocess.run(command, env=environment, stdout=slave_fd, check=True)
+    os.close(slave_fd)
+    assert os.read(master_fd, 4096) == b"^[]0;title^G\x1b[31mred\x1b[0m\x1b[0m\r\n"
+    os.close(master_fd)
 
 
-def test_unknown_process_type_causes_a_warning(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_unknown_process_type_causes_a_warning(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     controller.add_release(app)
     result = flynn("log", "-t", "wbe")
     assert (result.code, result.out) == (0, "")

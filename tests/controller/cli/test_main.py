@@ -12,7 +12,7 @@ import pytest
 from controller.cli import main as cli
 from discovery.wire.cli import CliCommand, walk_commands
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
 LEAF_COMMANDS = {
     ctx.command_path.removeprefix("flynn "): ctx.command
@@ -119,7 +119,7 @@ def test_unexpected_exception_is_reported_without_a_traceback(
     assert len(result.err.splitlines()) == 2
 
 
-def test_internal_error_of_the_controller_is_reported(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_internal_error_of_the_controller_is_reported(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.faults.add("bug")
     result = flynn("apps")
     assert (result.code, result.err.splitlines()[0]) == (70, "flynn: internal error")
@@ -131,9 +131,7 @@ def test_missing_cluster_suggests_cluster_add(bare_flynn: FlynnRunner) -> None:
     assert "flynn cluster add" in result.err
 
 
-def test_a_cluster_that_is_down_is_unavailable(
-    bare_flynn: FlynnRunner, home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreachable_cluster_exits_69(bare_flynn: FlynnRunner, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.cli.session.RETRY_TIMEOUT_S", 0.0)
     (home / ".flynnrc").write_text('[[cluster]]\nname = "x"\nurl = "http://127.0.0.1:1"\nkey = "k"\n')
     result = bare_flynn("apps")
@@ -152,7 +150,7 @@ def test_interrupt_exits_with_130(flynn: FlynnRunner, monkeypatch: pytest.Monkey
     assert flynn("apps").code == 130
 
 
-def test_broken_pipe_exits_silently(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_broken_pipe_exits_silently(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     for number in range(10_000):  # The output must exceed the pipe buffer.
         controller.add_app(f"app{number}")
     process = subprocess.Popen(
@@ -181,7 +179,7 @@ def test_broken_pipe_exits_silently(flynn: FlynnRunner, controller: FakeControll
     ],
 )
 def test_unusual_streams_and_encodings_cause_no_traceback(
-    flynn: FlynnRunner, controller: FakeController, shell: str, code: int, message: str
+    flynn: FlynnRunner, controller: FakeControllerApi, shell: str, code: int, message: str
 ) -> None:
     controller.add_app("example")
     result = subprocess.run(

@@ -8,7 +8,7 @@ import pytest
 from controller.cli import output
 from discovery.wire import clock
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
 
 @pytest.mark.parametrize(
@@ -25,20 +25,20 @@ from tests.controller.cli.fake import FakeController
     ],
 )
 def test_age_is_formatted_in_the_largest_unit(elapsed_s: int, text: str) -> None:
-    assert output.age(clock.now_s() - elapsed_s) == text
+    assert output.format_age(clock.now_s() - elapsed_s) == text
 
 
 def test_age_of_zero_is_empty() -> None:
-    assert output.age(0) == ""
+    assert output.format_age(0) == ""
 
 
 def test_table_is_aligned_without_trailing_whitespace(capsys: pytest.CaptureFixture[str]) -> None:
-    output.table(("A", "LONG", ""), [("xxx", "y", ""), ("", "", "z")])
+    output.print_table(("A", "LONG", ""), [("xxx", "y", ""), ("", "", "z")])
     assert capsys.readouterr().out == "A    LONG\nxxx  y\n           z\n"
 
 
 def test_slow_response_shows_progress(
-    flynn: FlynnRunner, controller: FakeController, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeControllerApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(output, "SPINNER_DELAY_S", 0.3)
     controller.delay_s = 1.0
@@ -58,7 +58,7 @@ class FakeTerminal(io.StringIO):
 
 
 def test_spinner_is_erased_on_a_terminal(
-    flynn: FlynnRunner, controller: FakeController, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeControllerApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     terminal = FakeTerminal()
     monkeypatch.setattr(sys, "stderr", terminal)

@@ -5,11 +5,11 @@ import json
 import pytest
 
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
 
 @pytest.fixture
-def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeControllerApi, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     for number in range(3):
         controller.add_release("example", env={"N": str(number)}, outcome="served")
@@ -25,7 +25,7 @@ def test_list_is_newest_first(flynn: FlynnRunner, app: str) -> None:
     assert [release["number"] for release in json.loads(flynn.ok("releases", "--json"))] == [3, 2, 1]
 
 
-def test_show_prints_the_current_or_named_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_show_prints_the_current_or_named_release(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     text = flynn.ok("release", "show")
     assert "Version:  v3" in text
     assert "Process:  web: start web" in text
@@ -36,7 +36,7 @@ def test_show_prints_the_current_or_named_release(flynn: FlynnRunner, controller
     assert flynn("-a", "fresh", "release", "show").code == 66
 
 
-def test_rollback_deploys_the_previous_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_rollback_deploys_the_previous_release(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     assert "Deployed v2" in flynn.ok("release", "rollback", "-y")
     assert "Deployed v1" in flynn.ok("release", "rollback")
     result = flynn("release", "rollback")

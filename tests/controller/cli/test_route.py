@@ -6,24 +6,24 @@ from pathlib import Path
 import pytest
 
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
 
 @pytest.fixture
-def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeControllerApi, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     monkeypatch.setenv("FLYNN_APP", "example")
     return "example"
 
 
-def test_route_add_http_adds_a_route(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_route_add_http_adds_a_route(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     assert flynn.ok("route-add-http", "www.example.test") == "Route http://www.example.test added (route0002)\n"
     route = controller.routes[0]
     assert (route.domain, route.path, route.service) == ("www.example.test", "/", "example-web")
 
 
 def test_http_route_options_are_sent_to_the_controller(
-    flynn: FlynnRunner, controller: FakeController, app: str, home: Path
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, home: Path
 ) -> None:
     (home / "c.pem").write_text("CERT")
     (home / "k.pem").write_text("KEY")
@@ -37,7 +37,7 @@ def test_http_route_options_are_sent_to_the_controller(
     assert "KEY" not in flynn.ok("route", "--json")
 
 
-def test_route_is_updated_in_place(flynn: FlynnRunner, controller: FakeController, app: str, home: Path) -> None:
+def test_route_is_updated_in_place(flynn: FlynnRunner, controller: FakeControllerApi, app: str, home: Path) -> None:
     flynn.ok("route", "add", "http", "--sticky", "www.example.test")
     (home / "c.pem").write_text("CERT")
     (home / "k.pem").write_text("KEY")
@@ -64,7 +64,7 @@ def test_duplicate_route_is_rejected(flynn: FlynnRunner, app: str) -> None:
     "args", [["http://www.example.test"], [""], ["/x"], ["-c", "x", "d.test"], ["-k", "x", "d.test"]]
 )
 def test_invalid_arguments_are_rejected(
-    flynn: FlynnRunner, controller: FakeController, app: str, args: list[str]
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, args: list[str]
 ) -> None:
     assert flynn("route", "add", "http", *args).code == 64
     assert controller.requests == []
@@ -74,14 +74,16 @@ def test_missing_certificate_file_is_reported(flynn: FlynnRunner, app: str) -> N
     assert flynn("route", "add", "http", "-c", "no", "-k", "no", "d.test").code == 66
 
 
-def test_tcp_route_is_added_and_its_port_is_validated(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_tcp_route_is_added_and_its_port_is_validated(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str
+) -> None:
     assert flynn.ok("route", "add", "tcp", "-s", "example-db") == "Route tcp port 3000 added (route0002)\n"
     assert "TCP URL:  tcp://git.example.test:3000\n" in flynn.ok("info")
     assert flynn("route", "add", "tcp", "-p", "70000").code == 64
     assert flynn("route", "add", "tcp", "-p", "x").code == 64
 
 
-def test_list_shows_routes_and_their_problems(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_list_shows_routes_and_their_problems(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     flynn.ok("route", "add", "http", "www.example.test")
     flynn.ok("route", "add", "tcp", "-p", "3306", "-s", "db")
     controller.route_problems["route0003"] = "not served: port 3306: Address already in use"
@@ -95,7 +97,9 @@ def test_list_shows_routes_and_their_problems(flynn: FlynnRunner, controller: Fa
 
 
 @pytest.mark.parametrize("name", ["route0002", "http/route0002", "d.test/a", "d.test/a/", "http:d.test/a/"])
-def test_route_is_removed_by_id_or_domain(flynn: FlynnRunner, controller: FakeController, app: str, name: str) -> None:
+def test_route_is_removed_by_id_or_domain(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, name: str
+) -> None:
     flynn.ok("route", "add", "http", "d.test/a")
     flynn.ok("route", "add", "http", "d.test")
     assert flynn.ok("route", "remove", name) == "Route http:d.test/a/ removed\n"

@@ -6,13 +6,13 @@ import re
 import pytest
 
 from tests.controller.cli.conftest import FlynnRunner
-from tests.controller.cli.fake import FakeController
+from tests.controller.cli.fake import FakeControllerApi
 
 STATE_LINE = re.compile(r"\d\d:\d\d:\d\d\.\d{3} ==> web job\d{4} (pending|starting|up|stopping|down|crashed)")
 
 
 @pytest.fixture
-def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeControllerApi, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     controller.add_release("example")
     monkeypatch.setenv("FLYNN_APP", "example")
@@ -46,7 +46,7 @@ def test_scale_is_shown_without_arguments(flynn: FlynnRunner, app: str) -> None:
     assert json.loads(flynn.ok("scale", "--json")) == {"web": 1, "worker": 2}
 
 
-def test_no_wait_returns_immediately(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_no_wait_returns_immediately(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     controller.faults.add("stuck")
     assert flynn.ok("scale", "-n", "web=2") == "scaling web: 0=>2\n"
 
@@ -60,7 +60,7 @@ def test_release_can_be_selected(flynn: FlynnRunner, app: str) -> None:
     "counts", ["web=-1", "web", "web=", "web=x", "web=1.5", "=1", "we b=1", "web=٣", "web=9999999"]
 )
 def test_invalid_count_is_rejected_locally(
-    flynn: FlynnRunner, controller: FakeController, app: str, counts: str
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, counts: str
 ) -> None:
     result = flynn("scale", counts)
     assert result.code == 64
@@ -77,14 +77,14 @@ def test_unknown_process_type_is_reported(flynn: FlynnRunner, app: str) -> None:
     assert (result.code, result.err.splitlines()[1]) == (64, "  hint: it has: web, worker")
 
 
-def test_scaling_before_the_first_push_suggests_a_push(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_scaling_before_the_first_push_suggests_a_push(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.add_app("empty")
     result = flynn("-a", "empty", "scale", "web=1")
     assert result.code == 75
     assert "git push flynn main" in result.err
 
 
-def test_crash_loop_is_reported_and_ends_the_wait(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_crash_loop_is_reported_and_ends_the_wait(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     controller.faults.add("crash")
     result = flynn("scale", "web=1")
     assert result.code == 1
@@ -92,7 +92,7 @@ def test_crash_loop_is_reported_and_ends_the_wait(flynn: FlynnRunner, controller
     assert "flynn log -t web" in result.err
 
 
-def test_scaling_times_out_if_jobs_do_not_start(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_scaling_times_out_if_jobs_do_not_start(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     controller.faults.add("stuck")
     result = flynn("scale", "--timeout", "0.3", "web=1")
     assert result.code == 69
@@ -100,14 +100,14 @@ def test_scaling_times_out_if_jobs_do_not_start(flynn: FlynnRunner, controller: 
 
 
 def test_scale_survives_a_controller_restart(
-    flynn: FlynnRunner, controller: FakeController, app: str, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.cli.session.RETRY_TIMEOUT_S", 0.0)  # The outage outlasts a request's own retries.
     controller.faults.add("restart_after_scale")
     assert flynn("scale", "web=1").code == 0
 
 
-def test_tags_are_deployed_shown_and_removed(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_tags_are_deployed_shown_and_removed(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     out = flynn.ok("scale", "web=2,ssd=true,zone=a")
     assert "Deployed v2" in out
     assert "scaling web: 0=>2" in out
@@ -119,7 +119,7 @@ def test_tags_are_deployed_shown_and_removed(flynn: FlynnRunner, controller: Fak
 
 
 def test_mode_is_deployed_and_cleared_by_a_count_above_one(
-    flynn: FlynnRunner, controller: FakeController, app: str
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str
 ) -> None:
     assert "Deployed" in flynn.ok("scale", "web=global", "worker=singleton")
     assert flynn.ok("scale") == "web=global worker=singleton\n"
@@ -128,7 +128,7 @@ def test_mode_is_deployed_and_cleared_by_a_count_above_one(
     assert flynn.ok("scale") == "web=2 worker=singleton\n"
 
 
-def test_waiting_reason_is_reported_once(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_waiting_reason_is_reported_once(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
     controller.faults.add("stuck")
     controller.waiting_reasons = {"web": "no eligible node: is being drained (one)", "worker": "another"}
     result = flynn("scale", "--timeout", "0.5", "web=1")

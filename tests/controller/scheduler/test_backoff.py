@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.scheduler.backoff import RESET_AFTER_S, CrashHistory, delay_s, next_start_s, record_exit
+from controller.scheduler.backoff import RESET_AFTER_S, CrashHistory, next_start_s, record_exit, restart_delay_s
 
 
 def test_delay_grows_from_0_to_10_to_30_s() -> None:
-    assert [delay_s(count) for count in (0, 1, 4, 5, 14, 15, 1000)] == [0, 0, 0, 10, 10, 30, 30]
+    assert [restart_delay_s(count) for count in (0, 1, 4, 5, 14, 15, 1000)] == [0, 0, 0, 10, 10, 30, 30]
 
 
 def test_five_minutes_of_uptime_reset_the_count() -> None:
@@ -34,7 +34,7 @@ def test_delay_never_exceeds_30_s(exits: list[tuple[float, float]], desired_coun
     assert history.last_exit_s == max([0.0, *(time_s for _, time_s in exits)])
 
 
-def test_jobs_lost_with_their_machine_do_not_count() -> None:
+def test_jobs_lost_with_their_host_do_not_count() -> None:
     history = CrashHistory()
     for time_s in range(20):
         history = record_exit(history, uptime_s=1, exit_time_s=time_s, is_lost=True)

@@ -24,7 +24,7 @@ from controller.types import (
     Scale,
 )
 from hostd.types import MIB, LayerRef, VolumeMount
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.waiting import async_wait_until
@@ -32,10 +32,10 @@ from tests.support.waiting import async_wait_until
 
 @pytest.fixture(autouse=True)
 def _short_gc_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
+    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
 
 
-async def app_with_volume(client: ControllerClient, host: FakeHost, name: str = "example") -> App:
+async def app_with_volume(client: FullControllerClient, host: FakeHost, name: str = "example") -> App:
     """Create an app with a build cache and a running web job that mounts a volume."""
     app = await client.create_app(NewApp(name=name))
     process = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),))
@@ -51,7 +51,7 @@ async def app_with_volume(client: ControllerClient, host: FakeHost, name: str = 
 
 
 async def test_volumes_and_caches_have_a_size_and_are_deleted_with_their_app(
-    client: ControllerClient, host: FakeHost
+    client: FullControllerClient, host: FakeHost
 ) -> None:
     for name in ("example", "other"):
         await app_with_volume(client, host, name)
@@ -62,14 +62,14 @@ async def test_volumes_and_caches_have_a_size_and_are_deleted_with_their_app(
     assert [volume.name for volume in await client.volumes("example")] == ["data"]
     with pytest.raises(AppHasVolumes, match="volumes with data: data"):
         await client.delete_app("example")
-    assert (await client.delete_app("example", with_volumes=True)).volumes == 1
+    assert (await client.delete_app("example", with_volumes=True)).volume_count == 1
     assert len(other_volumes) == 2
     await async_wait_until("the app's volumes are deleted", lambda: host.volumes == other_volumes)
 
 
 async def test_next_controller_finishes_an_interrupted_cleanup(discovery: DiscoveryDaemon, host: FakeHost) -> None:
     async with running_controller(discovery) as first:
-        async with ControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
+        async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
             app = await app_with_volume(client, host)
             host.has_stuck_volumes = True
             await client.delete_app("example", with_volumes=True)
@@ -83,7 +83,7 @@ async def test_next_controller_finishes_an_interrupted_cleanup(discovery: Discov
         assert second.desired.volumes == {}
 
 
-async def test_key_restricted_to_a_deleted_app_gains_no_other_access(client: ControllerClient) -> None:
+async def test_key_restricted_to_a_deleted_app_gains_no_other_access(client: FullControllerClient) -> None:
     example, other = [await client.create_app(NewApp(name=name)) for name in ("example", "other")]
     for apps in ((example.id,), (example.id, other.id), ()):
         public_key = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
@@ -97,7 +97,7 @@ async def test_key_restricted_to_a_deleted_app_gains_no_other_access(client: Con
     assert len(await client.keys()) == 2
 
 
-async def test_unused_slugs_are_deleted(client: ControllerClient, controller: Controller) -> None:
+async def test_unused_slugs_are_deleted(client: FullControllerClient, controller: Controller) -> None:
     app = await client.create_app(NewApp(name="example"))
     layers = (LayerRef(digest=DIGEST, size_bytes=1),)
     used_slug, unused_slug = [await client.create_artifact(NewArtifact(kind="slug", layers=layers)) for _ in range(2)]
@@ -137,7 +137,7 @@ def test_newest_idle_slugs_are_kept_for_rollbacks(
 
 
 async def test_old_releases_are_deleted_with_their_slugs(
-    client: ControllerClient, controller: Controller, monkeypatch: pytest.MonkeyPatch
+    client: FullControllerClient, controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc, "SLUG_MIN_AGE_S", -60)
     app = await client.create_app(NewApp(name="example", meta={"gc.max_inactive_slug_releases": "1"}))

@@ -13,8 +13,8 @@ from controller.scheduler import loop
 from controller.types import AppJob, NewApp, NewDeployment, ProcessType, Scale
 from discovery.client import Services, Store
 from discovery.wire import clock
-from hostd.types import ENDED, Port
-from tests.controller.client import ControllerClient
+from hostd.types import TERMINAL_JOB_STATUSES, Port
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
@@ -24,14 +24,14 @@ def up_job_ids(host: FakeHost) -> set[str]:
     return {job.spec.id for job in host.up_jobs()}
 
 
-async def deploy_app(client: ControllerClient, name: str, process: ProcessType, count: int = 1) -> None:
+async def deploy_app(client: FullControllerClient, name: str, process: ProcessType, count: int = 1) -> None:
     app = await client.create_app(NewApp(name=name))
     release = await new_release(client, app, processes={"web": process})
     await client.create_deployment(name, NewDeployment(release_id=release.id))
     await client.scale(name, Scale(processes={"web": count}))
 
 
-async def test_scaling_up_and_down_keeps_the_oldest_job(client: ControllerClient, host: FakeHost) -> None:
+async def test_scaling_up_and_down_keeps_the_oldest_job(client: FullControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
     first_job_ids = up_job_ids(host)
     await client.scale("example", Scale(processes={"web": 4}))
@@ -42,7 +42,7 @@ async def test_scaling_up_and_down_keeps_the_oldest_job(client: ControllerClient
 
 
 @pytest.mark.timing
-async def test_killed_job_is_replaced_immediately(client: ControllerClient, host: FakeHost) -> None:
+async def test_killed_job_is_replaced_immediately(client: FullControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=2)
     victim = next(iter(up_job_ids(host)))
     started_s = clock.monotonic_s()
@@ -52,7 +52,7 @@ async def test_killed_job_is_replaced_immediately(client: ControllerClient, host
     assert len(host.starts) == 3
 
 
-async def test_crash_loop_backs_off_after_5_starts(client: ControllerClient, host: FakeHost) -> None:
+async def test_crash_loop_backs_off_after_5_starts(client: FullControllerClient, host: FakeHost) -> None:
     await deploy_app(client, "example", ProcessType(args=("crash", "7")))
     await async_wait_until("five jobs were started", lambda: len(host.starts) == 5)
     await asyncio.sleep(1.0)  # allow time for an unexpected start
@@ -61,7 +61,7 @@ async def test_crash_loop_backs_off_after_5_starts(client: ControllerClient, hos
     assert {(job.state, job.exit_status) for job in jobs} == {("crashed", 7)}
 
 
-async def test_job_rejected_by_its_host_is_listed_with_the_reason(client: ControllerClient, host: FakeHost) -> None:
+async def test_job_rejected_by_its_host_is_listed_with_the_reason(client: FullControllerClient, host: FakeHost) -> None:
     await deploy_app(client, "example", ProcessType(args=("refuse",)))
 
     async def failed_jobs() -> list[AppJob]:
@@ -73,7 +73,7 @@ async def test_job_rejected_by_its_host_is_listed_with_the_reason(client: Contro
 
 
 async def test_job_with_restart_always_is_restarted_by_its_host(
-    client: ControllerClient, host: FakeHost, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, discovery: DiscoveryDaemon
 ) -> None:
     app = await client.create_app(NewApp(name="router"))
     process = ProcessType(args=("serve",), restart="always")
@@ -92,7 +92,7 @@ async def test_job_with_restart_always_is_restarted_by_its_host(
 
 
 async def test_restarted_controller_adopts_running_jobs(
-    discovery: DiscoveryDaemon, host: FakeHost, client: ControllerClient, controller: Controller
+    discovery: DiscoveryDaemon, host: FakeHost, client: FullControllerClient, controller: Controller
 ) -> None:
     await running_app(client, host, count=3)
     before = up_job_ids(host)
@@ -108,7 +108,7 @@ async def test_restarted_controller_adopts_running_jobs(
 async def test_only_the_leader_schedules_and_the_standby_takes_over(discovery: DiscoveryDaemon, host: FakeHost) -> None:
     async with running_controller(discovery, "second") as second:
         async with running_controller(discovery, "first") as first:
-            async with ControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
+            async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
                 await running_app(client, host, count=2)
                 assert len(host.starts) == 2
         # The remaining controller must now be the leader, regardless of which one was elected first.
@@ -122,7 +122,7 @@ async def test_leader_whose_job_ended_is_replaced_before_its_lease_expires(
     discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
 ) -> None:
     async with running_controller(discovery, "second") as second:
-        async with ControllerClient(f"http://127.0.0.1:{second.port}", KEY) as client:
+        async with FullControllerClient(f"http://127.0.0.1:{second.port}", KEY) as client:
             await running_app(client, host, count=1)
     dead_job_id = host.up_jobs()[0].spec.id
     lease = await raw_store.lease_grant(600)
@@ -133,7 +133,7 @@ async def test_leader_whose_job_ended_is_replaced_before_its_lease_expires(
 
 
 async def test_host_that_registers_again_keeps_its_jobs(
-    client: ControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
 ) -> None:
     await running_app(client, host, count=2)
     before = up_job_ids(host)
@@ -151,7 +151,7 @@ async def test_host_that_registers_again_keeps_its_jobs(
 
 
 async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
-    client: ControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
 ) -> None:
     other_host = FakeHost("two", discovery.directory / "two", discovery.address)
     async with other_host.serve():
@@ -171,7 +171,7 @@ async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
 
 
 async def test_jobs_survive_a_restart_of_discovery(
-    client: ControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
 ) -> None:
     await running_app(client, host, count=2)
     before = up_job_ids(host)
@@ -183,7 +183,7 @@ async def test_jobs_survive_a_restart_of_discovery(
     assert before < up_job_ids(host)
 
 
-async def test_second_job_with_the_same_fixed_port_waits(client: ControllerClient, host: FakeHost) -> None:
+async def test_second_job_with_the_same_fixed_port_waits(client: FullControllerClient, host: FakeHost) -> None:
     process = ProcessType(args=("serve",), ports=(Port(number=8080, service="example-web"),))
     await deploy_app(client, "example", process, count=2)
     await async_wait_until("one job is up", lambda: len(host.up_jobs()) == 1)
@@ -191,7 +191,7 @@ async def test_second_job_with_the_same_fixed_port_waits(client: ControllerClien
     assert len(host.starts) == 1
 
 
-async def test_requested_stops_do_not_cause_backoff(client: ControllerClient, host: FakeHost) -> None:
+async def test_requested_stops_do_not_cause_backoff(client: FullControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
     for number in range(7):
         (job,) = await client.jobs("example")
@@ -204,7 +204,7 @@ async def test_requested_stops_do_not_cause_backoff(client: ControllerClient, ho
 
 
 async def test_old_events_are_pruned(
-    client: ControllerClient, host: FakeHost, controller: Controller, monkeypatch: pytest.MonkeyPatch
+    client: FullControllerClient, host: FakeHost, controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await running_app(client, host, count=1)
     scheduler = loop.Scheduler(controller.store, controller.desired, controller.hosts, controller.routes)
@@ -225,11 +225,11 @@ async def test_old_events_are_pruned(
     assert await event_count_after_sweep() == 4
 
 
-async def test_jobs_without_app_labels_are_ignored(client: ControllerClient, host: FakeHost) -> None:
+async def test_jobs_without_app_labels_are_ignored(client: FullControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
     (job,) = host.up_jobs()
     unlabeled_job = msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, id="alien", labels={}))
     host.emit("up", unlabeled_job)
     await client.scale("example", Scale(processes={"web": 2}))
     await async_wait_until("two web jobs and the unlabeled job are up", lambda: len(host.up_jobs()) == 3)
-    assert host.jobs["alien"].status not in ENDED
+    assert host.jobs["alien"].status not in TERMINAL_JOB_STATUSES

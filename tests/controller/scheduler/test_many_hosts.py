@@ -18,8 +18,8 @@ from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from hostd.client import NodeRecords
-from hostd.types import ENDED, Condition, JobSpec, Node, Port, VolumeMount
-from tests.controller.client import ControllerClient
+from hostd.types import TERMINAL_JOB_STATUSES, Condition, JobSpec, Node, Port, VolumeMount
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DiscoveryDaemon, new_release
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
@@ -56,7 +56,7 @@ async def other_host(
         await registration.aclose()
 
 
-async def deploy_app(client: ControllerClient, name: str, count: int, **process_fields: object) -> App:
+async def deploy_app(client: FullControllerClient, name: str, count: int, **process_fields: object) -> App:
     app = await client.create_app(NewApp(name=name))
     process = msgspec.structs.replace(ProcessType(args=("serve",)), **process_fields)
     release = await new_release(client, app, processes={"job": process})
@@ -70,7 +70,7 @@ def up_counts(*hosts: FakeHost) -> tuple[int, ...]:
 
 
 async def test_draining_moves_jobs_without_reducing_capacity(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords
 ) -> None:
     await deploy_app(client, "example", 4)
     await async_wait_until("each host runs two jobs", lambda: up_counts(host, other_host) == (2, 2))
@@ -95,7 +95,7 @@ async def test_draining_moves_jobs_without_reducing_capacity(
 
 
 async def test_jobs_with_a_volume_or_fixed_port_stay_on_a_drained_node(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords
 ) -> None:
     await deploy_app(client, "data", 2, volumes=(VolumeMount(name="data", path="/data"),))
     await deploy_app(client, "port", 2, ports=(Port(number=8080),))
@@ -109,7 +109,7 @@ async def test_jobs_with_a_volume_or_fixed_port_stay_on_a_drained_node(
 
 
 async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not(
-    client: ControllerClient,
+    client: FullControllerClient,
     host: FakeHost,
     other_host: FakeHost,
     nodes: NodeRecords,
@@ -118,7 +118,7 @@ async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not
 ) -> None:
     app = await deploy_app(client, "example", 0)
 
-    async def run(volume: str) -> str:
+    async def run_job_with_volume(volume: str) -> str:
         job = NewJob(args=("x",), volumes=(VolumeMount(name=volume, path="/v"),))
         return (await client.run_job(app.id, job)).host_id
 
@@ -126,39 +126,39 @@ async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not
     await async_wait_until(
         "the controller sees the drain", lambda: controller.hosts.fleet.hosts["one"].info.is_draining
     )
-    assert [await run("build-cache"), await run("data")] == ["two", "two"]
+    assert [await run_job_with_volume("build-cache"), await run_job_with_volume("data")] == ["two", "two"]
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=False))
     await async_wait_until(
         "the controller sees the drain end", lambda: not controller.hosts.fleet.hosts["one"].info.is_draining
     )
-    assert await run("build-cache") == "two"
+    assert await run_job_with_volume("build-cache") == "two"
     await registration.aclose()
     await async_wait_until("host two has left", lambda: "two" not in controller.hosts.by_id)
-    assert await run("build-cache") == "one"
+    assert await run_job_with_volume("build-cache") == "one"
     with pytest.raises(VolumeUnavailable, match="volume data of app example is on node two, which is down"):
-        await run("data")
+        await run_job_with_volume("data")
 
 
 async def test_job_waits_for_a_node_with_its_tags_and_reports_the_reason(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords, controller: Controller
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords, controller: Controller
 ) -> None:
     await deploy_app(client, "example", 2, tags={"ssd": "true"})
     await async_wait_until(
         "the hosts are known and no job has started", lambda: controller.hosts.fleet.hosts and not host.starts
     )
-    reasons = await async_wait_until("the reason is published", lambda: client.waiting("example"), 10)
+    reasons = await async_wait_until("the reason is published", lambda: client.wait_reasons("example"), 10)
     assert reasons == {"job": "no eligible node: has no tag ssd=true (one, two)"}
     await nodes.change("two", lambda node: msgspec.structs.replace(node, tags={"ssd": "true"}))
     await async_wait_until("the tagged host runs both jobs", lambda: up_counts(host, other_host) == (0, 2))
 
     async def is_reason_cleared() -> bool:
-        return not await client.waiting("example")
+        return not await client.wait_reasons("example")
 
     await async_wait_until("the reason is cleared", is_reason_cleared, 10)
 
 
 async def test_global_type_runs_once_on_each_node_including_new_ones(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, discovery: DiscoveryDaemon
 ) -> None:
     app = await deploy_app(client, "agent", 1, is_global=True)
     await async_wait_until("each host runs one job", lambda: up_counts(host, other_host) == (1, 1))
@@ -185,7 +185,7 @@ async def test_global_type_runs_once_on_each_node_including_new_ones(
 
 @pytest.mark.timing
 async def test_singleton_of_a_lost_host_is_replaced_only_after_the_grace_period(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack, nodes: NodeRecords
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack, nodes: NodeRecords
 ) -> None:
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
     await deploy_app(client, "clock", 1, is_singleton=True)
@@ -198,7 +198,7 @@ async def test_singleton_of_a_lost_host_is_replaced_only_after_the_grace_period(
     assert clock.monotonic_s() - lost_at_s < SINGLETON_GRACE_S / 2
 
     async def is_singleton_waiting() -> bool:
-        return "may still be running" in (await client.waiting("clock")).get("job", "")
+        return "may still be running" in (await client.wait_reasons("clock")).get("job", "")
 
     await async_wait_until("the singleton is reported as waiting", is_singleton_waiting, SINGLETON_GRACE_S)
     await async_wait_until("the singleton is replaced", lambda: up_counts(host) == (2,))
@@ -206,7 +206,7 @@ async def test_singleton_of_a_lost_host_is_replaced_only_after_the_grace_period(
 
 
 async def test_singleton_is_not_replaced_while_it_is_stopping(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost
 ) -> None:
     await deploy_app(client, "clock", 1, is_singleton=True)
     await async_wait_until("the job is up", lambda: sum(up_counts(host, other_host)) == 1)
@@ -215,7 +215,7 @@ async def test_singleton_is_not_replaced_while_it_is_stopping(
     await client.stop_job("clock", first.spec.id)
 
     def count_active_jobs() -> int:
-        return sum(job.status not in ENDED for fake in (host, other_host) for job in fake.jobs.values())
+        return sum(job.status not in TERMINAL_JOB_STATUSES for fake in (host, other_host) for job in fake.jobs.values())
 
     max_active_jobs = 0
     async with asyncio.timeout(10):
@@ -228,7 +228,7 @@ async def test_singleton_is_not_replaced_while_it_is_stopping(
 
 
 async def test_unresponsive_host_does_not_delay_other_hosts(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
     other_host.start_delay_s = 60.0
     await deploy_app(client, "example", 4)
@@ -239,7 +239,7 @@ async def test_unresponsive_host_does_not_delay_other_hosts(
 
 
 async def test_surplus_jobs_are_stopped_when_a_lost_host_rejoins(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
     await deploy_app(client, "example", 4)
     await async_wait_until("each host runs two jobs", lambda: up_counts(host, other_host) == (2, 2))
@@ -253,7 +253,7 @@ async def test_surplus_jobs_are_stopped_when_a_lost_host_rejoins(
 
 
 async def test_jobs_are_rebalanced_to_a_host_that_rejoins_without_jobs(
-    client: ControllerClient,
+    client: FullControllerClient,
     host: FakeHost,
     other_host: FakeHost,
     registration: AsyncExitStack,
@@ -272,7 +272,7 @@ async def test_jobs_are_rebalanced_to_a_host_that_rejoins_without_jobs(
 
 
 async def test_jobs_avoid_an_unhealthy_node_unless_all_are_unhealthy(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
 ) -> None:
     for fake, name, expected in ((host, "first", (0, 2)), (other_host, "second", (1, 3))):
         await fake.report_conditions(Condition("disk", "the disk is full", blocks_placement=True))
@@ -285,7 +285,7 @@ async def test_jobs_avoid_an_unhealthy_node_unless_all_are_unhealthy(
 
 
 async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost
 ) -> None:
     host.is_disk_full = True
     app = await deploy_app(client, "example", 2)
@@ -297,7 +297,7 @@ async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app
 
 
 async def test_a_node_is_used_again_soon_after_a_single_failed_start(
-    client: ControllerClient,
+    client: FullControllerClient,
     host: FakeHost,
     other_host: FakeHost,
     controller: Controller,
@@ -314,7 +314,7 @@ async def test_a_node_is_used_again_soon_after_a_single_failed_start(
 
 
 async def test_failures_on_an_unhealthy_node_are_cleared_when_it_recovers(
-    client: ControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
 ) -> None:
     host.is_disk_full = True
     app = await deploy_app(client, "example", 1)
@@ -338,7 +338,9 @@ async def test_a_reply_from_a_host_that_has_left_is_ignored(
     assert "late" not in controller.hosts.fleet.jobs
 
 
-async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(client: ControllerClient, host: FakeHost) -> None:
+async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(
+    client: FullControllerClient, host: FakeHost
+) -> None:
     await deploy_app(client, "example", 1)
     await async_wait_until("the job is up", host.up_jobs)
     ended_at = clock.now_s() + 2 * 86400
@@ -347,7 +349,7 @@ async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(client: Contr
 
 
 async def test_an_app_with_a_volume_restarts_and_runs_commands_on_its_drained_node(
-    client: ControllerClient, host: FakeHost, nodes: NodeRecords, controller: Controller
+    client: FullControllerClient, host: FakeHost, nodes: NodeRecords, controller: Controller
 ) -> None:
     app = await deploy_app(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
     await async_wait_until("the job is up", host.up_jobs)
@@ -361,7 +363,7 @@ async def test_an_app_with_a_volume_restarts_and_runs_commands_on_its_drained_no
 
 
 async def test_apps_with_one_job_are_rebalanced_to_a_node_that_rejoins(
-    client: ControllerClient,
+    client: FullControllerClient,
     host: FakeHost,
     other_host: FakeHost,
     registration: AsyncExitStack,

@@ -10,7 +10,13 @@ from hypothesis import strategies as st
 
 from controller.scheduler.diff import JobGroup, ObservedJob, ResourceClaim
 from controller.scheduler.observed import Fleet, HostInfo, HostLoad, claim_of, workload_of
-from controller.scheduler.placement import Constraints, explain_unplaceable, job_to_spread, place, rejection_reason
+from controller.scheduler.placement import (
+    PlacementConstraints,
+    explain_unplaceable,
+    job_to_spread,
+    place,
+    rejection_reason,
+)
 from hostd.types import MIB, Port, Resources
 
 GROUP = JobGroup("app", "v1", "web")
@@ -28,13 +34,13 @@ host_lists = st.lists(
 )
 
 
-def choose_host(constraints: Constraints, hosts: list[HostLoad]) -> str | None:
+def choose_host(constraints: PlacementConstraints, hosts: list[HostLoad]) -> str | None:
     return place(constraints, Fleet(hosts).by_load())
 
 
 @given(host_lists)
 def test_host_with_the_fewest_jobs_of_the_workload_is_chosen(hosts: list[HostLoad]) -> None:
-    chosen_host = choose_host(Constraints(WORKLOAD), hosts)
+    chosen_host = choose_host(PlacementConstraints(WORKLOAD), hosts)
     if not hosts:
         assert chosen_host is None
         return
@@ -44,27 +50,29 @@ def test_host_with_the_fewest_jobs_of_the_workload_is_chosen(hosts: list[HostLoa
 
 @given(host_lists, st.frozensets(st.integers(80, 83)))
 def test_job_with_a_fixed_port_is_placed_where_the_port_is_free(hosts: list[HostLoad], ports: frozenset[int]) -> None:
-    chosen_host = choose_host(Constraints(WORKLOAD, ResourceClaim(ports)), hosts)
+    chosen_host = choose_host(PlacementConstraints(WORKLOAD, ResourceClaim(ports)), hosts)
     free_hosts = {host.id for host in hosts if not host.ports.keys() & ports}
     assert chosen_host in free_hosts if free_hosts else chosen_host is None
 
 
 @given(host_lists, st.text("abcdef", min_size=1, max_size=3))
 def test_volume_pins_a_job_to_its_host_even_if_the_host_is_absent(hosts: list[HostLoad], volume_host: str) -> None:
-    chosen_host = choose_host(Constraints(WORKLOAD, volume_hosts={"data": volume_host}), hosts)
+    chosen_host = choose_host(PlacementConstraints(WORKLOAD, volume_hosts={"data": volume_host}), hosts)
     assert chosen_host == (volume_host if volume_host in {host.id for host in hosts} else None)
 
 
 @given(host_lists)
 def test_the_order_of_hosts_does_not_matter(hosts: list[HostLoad]) -> None:
-    assert choose_host(Constraints(WORKLOAD), hosts) == choose_host(Constraints(WORKLOAD), hosts[::-1])
+    assert choose_host(PlacementConstraints(WORKLOAD), hosts) == choose_host(
+        PlacementConstraints(WORKLOAD), hosts[::-1]
+    )
 
 
 @given(st.integers(1, 5), st.integers(0, 40))
 def test_a_batch_spreads_evenly(host_count: int, job_count: int) -> None:
     fleet = Fleet(HostLoad(str(number)) for number in range(host_count))
     for number in range(job_count):
-        chosen_host = place(Constraints(WORKLOAD), fleet.by_load())
+        chosen_host = place(PlacementConstraints(WORKLOAD), fleet.by_load())
         assert chosen_host is not None
         fleet.put(ObservedJob(str(number), GROUP, chosen_host, "pending"))
     counts = Counter({host.id: len(host.job_ids) for host in fleet.hosts.values()}).values()
@@ -74,7 +82,7 @@ def test_a_batch_spreads_evenly(host_count: int, job_count: int) -> None:
 def test_a_host_with_more_cpus_gets_more_jobs() -> None:
     fleet = Fleet([HostLoad("large", HostInfo(cpus=6)), HostLoad("small", HostInfo(cpus=2))])
     for number in range(8):
-        chosen_host = place(Constraints((str(number), "web")), fleet.by_load())
+        chosen_host = place(PlacementConstraints((str(number), "web")), fleet.by_load())
         assert chosen_host is not None
         fleet.put(ObservedJob(str(number), JobGroup(str(number), "v1", "web"), chosen_host, "up"))
     assert {host.id: len(host.job_ids) for host in fleet.hosts.values()} == {"large": 6, "small": 2}
@@ -87,9 +95,9 @@ def test_jobs_move_one_by_one_until_they_are_spread(counts: list[int]) -> None:
         for number in range(count):
             fleet.put(ObservedJob(f"{host}-{number}", GROUP, str(host), "up"))
     moves = 0
-    while job := job_to_spread(list(fleet.jobs.values()), Constraints(WORKLOAD), fleet.by_load()):
+    while job := job_to_spread(list(fleet.jobs.values()), PlacementConstraints(WORKLOAD), fleet.by_load()):
         fleet.remove(job.id)
-        chosen_host = place(Constraints(WORKLOAD), fleet.by_load())
+        chosen_host = place(PlacementConstraints(WORKLOAD), fleet.by_load())
         assert chosen_host is not None
         fleet.put(job._replace(host_id=chosen_host))
         moves += 1
@@ -102,23 +110,25 @@ def test_jobs_move_one_by_one_until_they_are_spread(counts: list[int]) -> None:
 @pytest.mark.parametrize(
     ("constraints", "info", "reason"),
     [
-        (Constraints(WORKLOAD), HostInfo(is_reachable=False), "is unreachable"),
-        (Constraints(WORKLOAD), HostInfo(is_draining=True), "is being drained"),
-        (Constraints(WORKLOAD, is_global=True), HostInfo(is_draining=True), ""),
-        (Constraints(WORKLOAD, volume_hosts={"app.data": "two"}), HostInfo(), "volume data is on two"),
-        (Constraints(WORKLOAD, tags={"ssd": "true"}), HostInfo(tags={"ssd": "false"}), "has no tag ssd=true"),
-        (Constraints(WORKLOAD, tags={"ssd": "true"}), HostInfo(tags={"ssd": "true", "zone": "a"}), ""),
+        (PlacementConstraints(WORKLOAD), HostInfo(is_reachable=False), "is unreachable"),
+        (PlacementConstraints(WORKLOAD), HostInfo(is_draining=True), "is being drained"),
+        (PlacementConstraints(WORKLOAD, is_global=True), HostInfo(is_draining=True), ""),
+        (PlacementConstraints(WORKLOAD, volume_hosts={"app.data": "two"}), HostInfo(), "volume data is on two"),
+        (PlacementConstraints(WORKLOAD, tags={"ssd": "true"}), HostInfo(tags={"ssd": "false"}), "has no tag ssd=true"),
+        (PlacementConstraints(WORKLOAD, tags={"ssd": "true"}), HostInfo(tags={"ssd": "true", "zone": "a"}), ""),
         (
-            Constraints(WORKLOAD, ResourceClaim(memory_bytes=513 * MIB)),
+            PlacementConstraints(WORKLOAD, ResourceClaim(memory_bytes=513 * MIB)),
             HostInfo(memory_bytes=1024 * MIB),
             "has less than 513 MiB of memory available",
         ),
-        (Constraints(WORKLOAD, ResourceClaim(memory_bytes=512 * MIB)), HostInfo(memory_bytes=1024 * MIB), ""),
-        (Constraints(WORKLOAD, ResourceClaim(memory_bytes=513 * MIB)), HostInfo(), ""),
-        (Constraints(WORKLOAD, ResourceClaim(frozenset({80, 81}))), HostInfo(), "already uses port 80"),
+        (PlacementConstraints(WORKLOAD, ResourceClaim(memory_bytes=512 * MIB)), HostInfo(memory_bytes=1024 * MIB), ""),
+        (PlacementConstraints(WORKLOAD, ResourceClaim(memory_bytes=513 * MIB)), HostInfo(), ""),
+        (PlacementConstraints(WORKLOAD, ResourceClaim(frozenset({80, 81}))), HostInfo(), "already uses port 80"),
     ],
 )
-def test_rejection_reason_names_the_failed_constraint(constraints: Constraints, info: HostInfo, reason: str) -> None:
+def test_rejection_reason_names_the_failed_constraint(
+    constraints: PlacementConstraints, info: HostInfo, reason: str
+) -> None:
     host = HostLoad("one", info)
     host.account(
         ObservedJob("existing", GROUP, "one", "up", claim=ResourceClaim(frozenset({80}), memory_bytes=512 * MIB)), 1
@@ -130,8 +140,8 @@ def test_rejection_reasons_are_grouped() -> None:
     draining_hosts = [HostLoad(f"n{number}", HostInfo(is_draining=True)) for number in range(5)]
     hosts = [*draining_hosts, HostLoad("far", HostInfo(is_reachable=False))]
     expected = "no eligible node: is being drained (n0, n1, n2 and 2 more); is unreachable (far)"
-    assert explain_unplaceable(Constraints(WORKLOAD), hosts) == expected
-    assert explain_unplaceable(Constraints(WORKLOAD), []) == "no nodes are available"
+    assert explain_unplaceable(PlacementConstraints(WORKLOAD), hosts) == expected
+    assert explain_unplaceable(PlacementConstraints(WORKLOAD), []) == "no nodes are available"
 
 
 def test_only_explicit_memory_limits_count() -> None:
@@ -169,6 +179,6 @@ def test_incremental_totals_match_a_full_recount(changes: list[tuple[str, str, R
 
 
 def test_reason_of_the_volume_node_is_a_relative_clause() -> None:
-    constraints = Constraints(WORKLOAD, ResourceClaim(memory_bytes=2 * MIB), volume_hosts={"app.data": "a"})
+    constraints = PlacementConstraints(WORKLOAD, ResourceClaim(memory_bytes=2 * MIB), volume_hosts={"app.data": "a"})
     explanation = explain_unplaceable(constraints, [HostLoad("a", HostInfo(memory_bytes=MIB))])
     assert explanation == "it needs volume data on node a, which has less than 2 MiB of memory available"

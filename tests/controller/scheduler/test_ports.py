@@ -15,16 +15,16 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import JobSpec, Port
-from router.client import PORTS_REPLIES
+from router.client import PORTS_REPLIES_PREFIX
 from router.daemon import Router
 from router.haproxy.config import HaproxySettings
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DiscoveryDaemon, new_release, running_app
 from tests.controller.fake_host import FakeHost, free_port
 from tests.support.waiting import async_wait_until
 
 
-def job(app_id: str, number: int = 0) -> JobSpec:
+def web_job_spec(app_id: str, number: int = 0) -> JobSpec:
     return JobSpec(id="job", layers=(), args=(), ports=(Port(number=number),), labels={"app": app_id, "type": "web"})
 
 
@@ -32,7 +32,7 @@ def reserved_ports_of(spec: JobSpec) -> set[int]:
     return {number for first, last in spec.ports[0].ranges for number in range(first, last + 1)}
 
 
-async def test_apps_get_disjoint_ports_that_grow_with_their_scale(client: ControllerClient, host: FakeHost) -> None:
+async def test_apps_get_disjoint_ports_that_grow_with_their_scale(client: FullControllerClient, host: FakeHost) -> None:
     small = await running_app(client, host, 1, "small")
     large = await running_app(client, host, 1, "large")
     await client.scale(large.id, Scale(processes={"web": 20}))
@@ -45,7 +45,7 @@ async def test_apps_get_disjoint_ports_that_grow_with_their_scale(client: Contro
     assert ports_by_app[small.id].isdisjoint(ports_by_app[large.id])
 
 
-async def test_an_app_cannot_choose_ports_in_the_assigned_ranges(client: ControllerClient) -> None:
+async def test_an_app_cannot_choose_ports_in_the_assigned_ranges(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     for port in (Port(number=57000), Port(number=55000), Port(ranges=((57000, 57007),))):
         with pytest.raises(Invalid):
@@ -54,19 +54,19 @@ async def test_an_app_cannot_choose_ports_in_the_assigned_ranges(client: Control
 
 async def test_successive_and_concurrent_leaders_agree_on_reservations(raw_store: Store) -> None:
     old_leader, new_leader = PortReservations(raw_store), PortReservations(raw_store)
-    first = reserved_ports_of(await old_leader.assign(job("first"), 1))
-    assert reserved_ports_of(await new_leader.assign(job("first"), 1)) == first
-    second = reserved_ports_of(await new_leader.assign(job("second"), 1))
-    third = reserved_ports_of(await old_leader.assign(job("third"), 1))
+    first = reserved_ports_of(await old_leader.assign(web_job_spec("first"), 1))
+    assert reserved_ports_of(await new_leader.assign(web_job_spec("first"), 1)) == first
+    second = reserved_ports_of(await new_leader.assign(web_job_spec("second"), 1))
+    third = reserved_ports_of(await old_leader.assign(web_job_spec("third"), 1))
     assert len(first | second | third) == 3 * ports.PORTS_PER_BLOCK
 
 
 async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw_store: Store) -> None:
     reservations = PortReservations(raw_store)
     for _ in range(2):
-        await reservations.assign(job("first", 5432), 1)
+        await reservations.assign(web_job_spec("first", 5432), 1)
     with pytest.raises(Conflict, match="port 5432 is reserved for another app"):
-        await reservations.assign(job("second", 5432), 1)
+        await reservations.assign(web_job_spec("second", 5432), 1)
 
 
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
@@ -75,20 +75,20 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
 ) -> None:
     monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.PORTS_PER_BLOCK))
     reservations = PortReservations(raw_store)
-    only_block = reserved_ports_of(await reservations.assign(job("deleted"), 1))
+    only_block = reserved_ports_of(await reservations.assign(web_job_spec("deleted"), 1))
 
     async def is_block_reusable(*node_addresses: str) -> bool:
         await reservations.release_unused({"new"}, node_addresses)
 
         async def is_replied_or_released() -> bool:
-            return not await raw_store.get(ports.PREFIX + "57000") or bool(
-                await raw_store.get(PORTS_REPLIES + "127.0.0.1")
+            return not await raw_store.get(ports.RESERVATIONS_PREFIX + "57000") or bool(
+                await raw_store.get(PORTS_REPLIES_PREFIX + "127.0.0.1")
             )
 
         await async_wait_until("the router has replied or the block is released", is_replied_or_released, 20)
         await reservations.release_unused({"new"}, node_addresses)
         try:
-            return reserved_ports_of(await reservations.assign(job("new"), 1)) == only_block
+            return reserved_ports_of(await reservations.assign(web_job_spec("new"), 1)) == only_block
         except Conflict:
             return False
 

@@ -37,7 +37,7 @@ SLUG = Artifact(
 )
 
 
-def spec(process: ProcessType, type: str = "web", artifacts: tuple[Artifact, ...] = (STACK, SLUG)) -> JobSpec:
+def build_job_spec(process: ProcessType, type: str = "web", artifacts: tuple[Artifact, ...] = (STACK, SLUG)) -> JobSpec:
     release = Release(
         id="r1",
         app_id="app1",
@@ -50,7 +50,7 @@ def spec(process: ProcessType, type: str = "web", artifacts: tuple[Artifact, ...
 
 
 def test_layers_are_stacked_and_the_later_environment_wins() -> None:
-    result = spec(ProcessType(args=("a",), env={"A": "process", "FLYNN_APP_ID": "forged"}))
+    result = build_job_spec(ProcessType(args=("a",), env={"A": "process", "FLYNN_APP_ID": "forged"}))
     assert [layer.digest[-1] for layer in result.layers] == ["1", "2"]
     assert result.env == {
         "PATH": "/bin",
@@ -106,28 +106,28 @@ def test_web_check_accepts_any_http_response_unless_overridden_or_tcp_routed() -
 
 
 def test_grant_mounts_the_host_directory_at_the_same_path() -> None:
-    result = spec(ProcessType(args=("a",), grants=("discovery", "hostd")))
+    result = build_job_spec(ProcessType(args=("a",), grants=("discovery", "hostd")))
     assert result.mounts == (
         BindMount(source="/run/lab/discovery", path="/run/lab/discovery"),
         BindMount(source="/run/lab/api", path="/run/lab/api"),
     )
     assert result.env["DISCOVERD"] == "unix:///run/lab/discovery/discovery.sock"
-    assert "DISCOVERD" not in spec(ProcessType(args=("a",))).env
+    assert "DISCOVERD" not in build_job_spec(ProcessType(args=("a",))).env
 
 
 def test_an_app_may_declare_batch_work() -> None:
-    assert spec(ProcessType(args=("a",), resources=Resources(is_batch=True))).resources.is_batch
-    assert not spec(ProcessType(args=("a",))).resources.is_batch
+    assert build_job_spec(ProcessType(args=("a",), resources=Resources(is_batch=True))).resources.is_batch
+    assert not build_job_spec(ProcessType(args=("a",))).resources.is_batch
 
 
 def test_store_prefixes_are_passed_to_the_host() -> None:
-    assert spec(ProcessType(args=("a",), store_prefixes=("/x/",))).store_prefixes == ("/x/",)
-    assert spec(ProcessType(args=("a",))).store_prefixes == ()
+    assert build_job_spec(ProcessType(args=("a",), store_prefixes=("/x/",))).store_prefixes == ("/x/",)
+    assert build_job_spec(ProcessType(args=("a",))).store_prefixes == ()
 
 
 def test_a_slug_runs_through_its_runner() -> None:
-    assert spec(ProcessType()).args == ("/bin/sh", "/app/.hostd/start", "web")
-    assert spec(ProcessType(args=("node",))).args == ("node",)
+    assert build_job_spec(ProcessType()).args == ("/bin/sh", "/app/.hostd/start", "web")
+    assert build_job_spec(ProcessType(args=("node",))).args == ("node",)
     release = Release(id="r1", app_id="app1", number=1, artifact_ids=())
     result = one_off_spec(
         app=APP, release=release, new=NewJob(args=("ls",)), artifacts=[STACK, SLUG], host=HOST, id="job-1"
@@ -136,7 +136,7 @@ def test_a_slug_runs_through_its_runner() -> None:
 
 
 def test_an_app_has_30_s_to_stop() -> None:
-    assert spec(ProcessType()).stop_grace_s == 30
+    assert build_job_spec(ProcessType()).stop_grace_s == 30
 
 
 def test_dockerfile_image_runs_without_the_slug_runner() -> None:
@@ -177,5 +177,6 @@ def test_job_ids_are_always_accepted_by_hosts(app_name: str, type: str) -> None:
     [("running", False, "starting"), ("running", True, "up"), ("done", False, "down"), ("crashed", False, "crashed")],
 )
 def test_job_is_up_only_when_healthy(status: str, is_up: bool, state: str) -> None:
-    job = Job(spec=spec(ProcessType(args=("a",))), host_id="one", status=status, is_up=is_up)  # type: ignore[arg-type]
+    spec = build_job_spec(ProcessType(args=("a",)))
+    job = Job(spec=spec, host_id="one", status=status, is_up=is_up)  # type: ignore[arg-type]
     assert state_of(job) == app_job_of(job).state == state

@@ -17,7 +17,7 @@ from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.client import NodeRecords
 from hostd.errors import NodeHasVolumes
 from hostd.types import Node, VolumeMount, VolumeRecord
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
@@ -29,8 +29,8 @@ WEB_PROCESSES = {"web": ProcessType(args=("serve",), volumes=(DATA_MOUNT,))}
 @pytest.fixture(autouse=True)
 def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(volume_manager, "INVENTORY_INTERVAL_S", 0.2)
-    monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
-    monkeypatch.setattr(problems, "INTERVAL_S", 0.2)
+    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
+    monkeypatch.setattr(problems, "PUBLISH_INTERVAL_S", 0.2)
 
 
 class FakeCluster:
@@ -62,7 +62,7 @@ async def cluster(discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store) 
 
 
 async def deploy_shop(
-    client: ControllerClient, cluster: FakeCluster, processes: dict[str, ProcessType] = WEB_PROCESSES
+    client: FullControllerClient, cluster: FakeCluster, processes: dict[str, ProcessType] = WEB_PROCESSES
 ) -> App:
     """Deploy `shop` with its volumes on node two, after loading node one with a filler app."""
     for name, process_types, host in (("filler", None, cluster.one), ("shop", processes, cluster.two)):
@@ -75,7 +75,7 @@ async def deploy_shop(
 
 
 @pytest.fixture
-async def shop(cluster: FakeCluster, client: ControllerClient) -> App:
+async def shop(cluster: FakeCluster, client: FullControllerClient) -> App:
     return await deploy_shop(client, cluster)
 
 
@@ -83,7 +83,7 @@ def mounted_volumes(host: FakeHost) -> list[str]:
     return [volume.name for job in host.up_jobs() for volume in job.spec.volumes]
 
 
-async def wait_for_volume(client: ControllerClient, predicate: Callable[[AppVolume], object]) -> AppVolume:
+async def wait_for_volume(client: FullControllerClient, predicate: Callable[[AppVolume], object]) -> AppVolume:
     async def probe() -> AppVolume | None:
         volume = (await client.volumes("shop"))[0]
         return volume if predicate(volume) else None
@@ -92,16 +92,16 @@ async def wait_for_volume(client: ControllerClient, predicate: Callable[[AppVolu
     return volume
 
 
-async def wait_for_reason(client: ControllerClient, text: str) -> str:
+async def wait_for_reason(client: FullControllerClient, text: str) -> str:
     async def probe() -> str:
-        reason = (await client.waiting("shop")).get("web", "")
+        reason = (await client.wait_reasons("shop")).get("web", "")
         return reason if text in reason else ""
 
     return str(await async_wait_until(f"the waiting reason contains {text!r}", probe))
 
 
 async def test_app_waits_when_its_node_returns_without_the_volume(
-    cluster: FakeCluster, client: ControllerClient, shop: App
+    cluster: FakeCluster, client: FullControllerClient, shop: App
 ) -> None:
     (original,) = cluster.two.volumes
     await cluster.stop_node_two()
@@ -122,7 +122,7 @@ async def test_app_waits_when_its_node_returns_without_the_volume(
 
 
 async def test_volume_is_adopted_on_another_node_only_after_its_node_was_removed(
-    cluster: FakeCluster, client: ControllerClient, shop: App
+    cluster: FakeCluster, client: FullControllerClient, shop: App
 ) -> None:
     await cluster.stop_node_two()
     cluster.one.volumes |= cluster.two.volumes
@@ -136,7 +136,7 @@ async def test_volume_is_adopted_on_another_node_only_after_its_node_was_removed
 
 
 async def test_removing_a_node_that_is_down_names_its_volumes(
-    cluster: FakeCluster, client: ControllerClient, shop: App
+    cluster: FakeCluster, client: FullControllerClient, shop: App
 ) -> None:
     await cluster.stop_node_two()
     await cluster.nodes.check_no_volumes("one")
@@ -145,7 +145,7 @@ async def test_removing_a_node_that_is_down_names_its_volumes(
 
 
 async def test_old_copy_is_neither_used_nor_deleted_when_it_returns_after_a_reset(
-    cluster: FakeCluster, client: ControllerClient, shop: App
+    cluster: FakeCluster, client: FullControllerClient, shop: App
 ) -> None:
     (original,) = cluster.two.volumes
     await cluster.registration.aclose()  # a partition: node two's job keeps running
@@ -163,7 +163,7 @@ async def test_old_copy_is_neither_used_nor_deleted_when_it_returns_after_a_rese
 
 
 async def test_reset_restarts_the_app_and_deletes_reachable_data(
-    cluster: FakeCluster, client: ControllerClient, shop: App
+    cluster: FakeCluster, client: FullControllerClient, shop: App
 ) -> None:
     (original,) = cluster.two.volumes
     with pytest.raises(VolumeNotFound):
@@ -176,7 +176,7 @@ async def test_reset_restarts_the_app_and_deletes_reachable_data(
 
 
 async def test_interrupted_creation_is_finished_on_another_node(
-    cluster: FakeCluster, client: ControllerClient, store: ControllerStore
+    cluster: FakeCluster, client: FullControllerClient, store: ControllerStore
 ) -> None:
     app = await client.create_app(NewApp(name="shop"))
     unfinished_volume = VolumeRecord(app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id="lost")
@@ -189,7 +189,9 @@ async def test_interrupted_creation_is_finished_on_another_node(
     assert len(cluster.one.volumes | cluster.two.volumes) == 1
 
 
-async def test_move_includes_the_other_volumes_of_the_process(cluster: FakeCluster, client: ControllerClient) -> None:
+async def test_move_includes_the_other_volumes_of_the_process(
+    cluster: FakeCluster, client: FullControllerClient
+) -> None:
     mounts = (DATA_MOUNT, VolumeMount(name="logs", path="/logs"))
     await deploy_shop(client, cluster, {"web": ProcessType(args=("serve",), volumes=mounts)})
     with pytest.raises(NotFound):
@@ -202,7 +204,7 @@ async def test_move_includes_the_other_volumes_of_the_process(cluster: FakeClust
 async def test_next_controller_finishes_a_move(discovery: DiscoveryDaemon, cluster: FakeCluster) -> None:
     cluster.one.pull_can_finish.clear()
     async with running_controller(discovery) as first:
-        async with ControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
+        async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
             await deploy_shop(client, cluster)
             await client.move_volume("shop", "data", "one")
             await async_wait_until("the volume is being copied", lambda: cluster.one.pulls)
@@ -218,7 +220,7 @@ async def test_next_controller_finishes_a_move(discovery: DiscoveryDaemon, clust
 
 @pytest.mark.parametrize("error", ["node two went down", "it was cancelled"])
 async def test_unfinished_move_leaves_the_original_in_use(
-    cluster: FakeCluster, client: ControllerClient, shop: App, error: str
+    cluster: FakeCluster, client: FullControllerClient, shop: App, error: str
 ) -> None:
     (original,) = cluster.two.volumes
     cluster.one.pull_can_finish.clear()
@@ -232,13 +234,13 @@ async def test_unfinished_move_leaves_the_original_in_use(
     await async_wait_until("the app runs on the original", lambda: mounted_volumes(cluster.two) == [original])
 
 
-async def test_process_type_with_data_cannot_become_global(client: ControllerClient, shop: App) -> None:
+async def test_process_type_with_data_cannot_become_global(client: FullControllerClient, shop: App) -> None:
     with pytest.raises(Invalid, match="would start empty"):
         await new_release(client, shop, processes={"web": ProcessType(volumes=(DATA_MOUNT,), is_global=True)})
 
 
 async def test_deleting_an_app_does_not_wait_for_a_removed_node(
-    cluster: FakeCluster, client: ControllerClient, shop: App, store: ControllerStore
+    cluster: FakeCluster, client: FullControllerClient, shop: App, store: ControllerStore
 ) -> None:
     await cluster.stop_node_two()
     await cluster.nodes.remove("two")
@@ -251,7 +253,7 @@ async def test_deleting_an_app_does_not_wait_for_a_removed_node(
 
 
 async def test_copy_of_an_abandoned_move_is_kept_until_the_original_is_reachable(
-    cluster: FakeCluster, client: ControllerClient, shop: App
+    cluster: FakeCluster, client: FullControllerClient, shop: App
 ) -> None:
     (original,) = cluster.two.volumes
     cluster.one.pull_can_finish.clear()
@@ -269,7 +271,7 @@ async def test_copy_of_an_abandoned_move_is_kept_until_the_original_is_reachable
 
 
 async def test_original_is_kept_if_the_target_is_lost_right_after_a_move(
-    cluster: FakeCluster, client: ControllerClient, shop: App
+    cluster: FakeCluster, client: FullControllerClient, shop: App
 ) -> None:
     await client.move_volume("shop", "data", "one")
     await async_wait_until("the app runs on node one", lambda: mounted_volumes(cluster.one))
@@ -289,7 +291,7 @@ async def test_original_is_kept_if_the_target_is_lost_right_after_a_move(
     assert cluster.two.pulls[0].name in cluster.one.volumes
 
 
-async def test_global_and_ordinary_process_types_cannot_share_a_volume(client: ControllerClient, shop: App) -> None:
+async def test_global_and_ordinary_process_types_cannot_share_a_volume(client: FullControllerClient, shop: App) -> None:
     logs = (VolumeMount(name="logs", path="/logs"),)
     processes = {"web": ProcessType(volumes=logs), "agent": ProcessType(volumes=logs, is_global=True)}
     with pytest.raises(Invalid, match="web would start on an empty one"):
@@ -298,7 +300,7 @@ async def test_global_and_ordinary_process_types_cannot_share_a_volume(client: C
 
 @pytest.mark.parametrize("agent_volumes", [(), (DATA_MOUNT,)])
 async def test_rollback_to_a_release_with_a_global_process_type_keeps_the_data(
-    host: FakeHost, client: ControllerClient, agent_volumes: tuple[VolumeMount, ...]
+    host: FakeHost, client: FullControllerClient, agent_volumes: tuple[VolumeMount, ...]
 ) -> None:
     app = await client.create_app(NewApp(name="shop"))
     agent = ProcessType(args=("serve",), volumes=agent_volumes, is_global=True)

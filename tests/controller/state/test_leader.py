@@ -11,7 +11,7 @@ import pytest
 from controller.state import keyspace, leader
 from controller.state.leader import FencedStore, Leadership, Term, fencing_token
 from discovery.client import Store
-from discovery.types import Compare, Operation, TransactionResult
+from discovery.types import Compare, TransactionResult, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from hostd.client import HostClient
@@ -33,7 +33,7 @@ async def leadership_term(store: Store, holder: str = "old", reason_to_defer: st
 
 async def wait_for_leader(raw_store: Store, holder: str) -> None:
     async def is_leader() -> bool:
-        entry = await raw_store.get(keyspace.LEADER)
+        entry = await raw_store.get(keyspace.LEADER_KEY)
         return entry is not None and entry.value.decode() == holder
 
     await async_wait_until(f"{holder} is the leader", is_leader)
@@ -48,7 +48,7 @@ async def test_host_unaware_of_the_new_leader_rejects_the_old_one(
         leadership_term(raw_store) as term,
     ):
         await client.start(SPEC)
-        await raw_store.put(keyspace.LEADER, b"new", lease=await raw_store.lease_grant(60))
+        await raw_store.put(keyspace.LEADER_KEY, b"new", lease=await raw_store.lease_grant(60))
         term.valid_until_s += 3600  # as in a paused virtual machine, whose clock did not advance
         with pytest.raises(StaleLeader, match="node one rejected"):
             await client.stop("job")
@@ -81,7 +81,7 @@ async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: Discovery
     async with FencedStore(discovery.address) as store:
         async with leadership_term(store) as term:
             await store.put("/key", b"during the term")
-            await raw_store.put(keyspace.LEADER, b"new", lease=await raw_store.lease_grant(60))
+            await raw_store.put(keyspace.LEADER_KEY, b"new", lease=await raw_store.lease_grant(60))
             with pytest.raises(StaleLeader):
                 await store.delete("/key")
             assert term.lost.is_set()
@@ -102,7 +102,7 @@ class _ReadOnlyStore(Store):
 
     is_read_only = False
 
-    async def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> TransactionResult:
+    async def txn(self, compares: Sequence[Compare], then: Sequence[WriteOperation]) -> TransactionResult:
         if self.is_read_only:
             raise Unavailable("the disk is full")
         return await super().txn(compares, then)
@@ -130,7 +130,7 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
             await async_wait_until("the leader steps down", term.lost.is_set, 10)
         next_campaign = asyncio.ensure_future(campaign())
         assert not (await asyncio.wait([next_campaign], timeout=1.0))[0]
-        assert await raw_store.get(keyspace.LEADER) is None
+        assert await raw_store.get(keyspace.LEADER_KEY) is None
         store.is_read_only = False
         await asyncio.wait_for(next_campaign, 10)
 

@@ -37,11 +37,11 @@ from discovery.wire.http.client import HttpClient
 from hostd.types import Port, VolumeMount
 from router.client import Routes
 from router.errors import InvalidRoute, RouteExists
-from tests.controller.client import ControllerClient
+from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
-from tests.support.web import Session
+from tests.support.web import HttpSession
 
 
 def with_volume(name: str) -> dict[str, ProcessType]:
@@ -52,7 +52,7 @@ def volume_names(release: Release) -> list[str]:
     return [volume.name for process in release.processes.values() for volume in process.volumes]
 
 
-async def two_apps(client: ControllerClient) -> tuple[App, App]:
+async def create_two_apps(client: FullControllerClient) -> tuple[App, App]:
     return await client.create_app(NewApp(name="owner")), await client.create_app(NewApp(name="other"))
 
 
@@ -60,18 +60,18 @@ async def two_apps(client: ControllerClient) -> tuple[App, App]:
 
 
 @pytest.fixture
-async def system_app(client: ControllerClient, store: ControllerStore) -> App:
+async def system_app(client: FullControllerClient, store: ControllerStore) -> App:
     """Create a system app directly in the store, as bootstrap does."""
-    app = await store.create_app(validation.app(NewApp(name="router"), 1, is_system=True))
+    app = await store.create_app(validation.validate_app(NewApp(name="router"), 1, is_system=True))
     artifact_ids = (await new_release(client, await client.create_app(NewApp(name="template")))).artifact_ids
     for id in ("old", "new"):
         web = ProcessType(args=("serve",), grants=("discovery",), env={"KEY": "secret"})
         new = NewRelease(id=id, artifact_ids=artifact_ids, env={"KEY": "secret"}, processes={"web": web})
-        await store.create_release(validation.release(new, app, 1))
+        await store.create_release(validation.validate_release(new, app, 1))
     return await store.change_app(app.id, lambda app: msgspec.structs.replace(app, release_id="new"))
 
 
-async def test_api_cannot_mark_an_app_as_a_system_app(client: ControllerClient) -> None:
+async def test_api_cannot_mark_an_app_as_a_system_app(client: FullControllerClient) -> None:
     with pytest.raises(Invalid):
         await client.create_app(NewApp(name="mine", meta={"system": "true"}))
     app = await client.create_app(NewApp(name="mine"))
@@ -81,7 +81,7 @@ async def test_api_cannot_mark_an_app_as_a_system_app(client: ControllerClient) 
 
 
 async def test_cluster_key_cannot_change_system_apps(
-    client: ControllerClient, controller: Controller, system_app: App
+    client: FullControllerClient, controller: Controller, system_app: App
 ) -> None:
     bodies: dict[tuple[str, str], Any] = {
         ("POST", "/apps/{app}"): AppChange(meta={}),
@@ -115,7 +115,7 @@ async def test_cluster_key_cannot_change_system_apps(
 
 
 async def test_system_app_can_be_scaled_only_above_zero_and_in_its_current_release(
-    client: ControllerClient, host: FakeHost, system_app: App
+    client: FullControllerClient, host: FakeHost, system_app: App
 ) -> None:
     await client.scale("router", Scale(processes={"web": 2}))
     await async_wait_until("both jobs are up", lambda: len(host.up_jobs()) == 2)
@@ -125,18 +125,18 @@ async def test_system_app_can_be_scaled_only_above_zero_and_in_its_current_relea
     assert len(host.up_jobs()) == 2
 
 
-async def test_environment_of_system_apps_is_hidden(client: ControllerClient, system_app: App) -> None:
+async def test_environment_of_system_apps_is_hidden(client: FullControllerClient, system_app: App) -> None:
     releases = [await client.current_release("router"), await client.release("router", "v1")]
     releases += await client.releases("router")
     assert [release.env for release in releases] == [{"KEY": "(hidden)"}] * 4
     assert b"secret" not in msgspec.json.encode(releases)
 
 
-async def test_key_sent_to_the_router_over_plain_http_is_rejected(client: ControllerClient) -> None:
+async def test_key_sent_to_the_router_over_plain_http_is_rejected(client: FullControllerClient) -> None:
     """The router sets `X-Forwarded-Proto`. Callers inside the cluster do not send it."""
     key = {"Authorization": "Basic " + base64.b64encode(f":{KEY}".encode()).decode()}
     for scheme, status in (("http", 401), ("https", 200)):
-        async with Session().get(f"{client.address}/apps", headers=key | {"X-Forwarded-Proto": scheme}) as response:
+        async with HttpSession().get(f"{client.address}/apps", headers=key | {"X-Forwarded-Proto": scheme}) as response:
             assert response.status == status
             assert (TlsRequired.code in await response.text()) is (scheme == "http")
 
@@ -144,8 +144,8 @@ async def test_key_sent_to_the_router_over_plain_http_is_rejected(client: Contro
 # Volumes and services
 
 
-async def test_app_cannot_mount_another_apps_volume(client: ControllerClient, host: FakeHost) -> None:
-    owner, other = await two_apps(client)
+async def test_app_cannot_mount_another_apps_volume(client: FullControllerClient, host: FakeHost) -> None:
+    owner, other = await create_two_apps(client)
     original = await new_release(client, owner, processes=with_volume("data"))
     assert volume_names(original) == [f"{owner.id}.data"]
     copied_release = NewRelease(artifact_ids=original.artifact_ids, processes=original.processes)
@@ -166,8 +166,8 @@ def with_service(name: str, number: int = 0) -> dict[str, ProcessType]:
     return {"web": ProcessType(args=("serve",), ports=(Port(service=name, number=number),))}
 
 
-async def test_app_cannot_register_another_apps_service(client: ControllerClient) -> None:
-    _, other = await two_apps(client)
+async def test_app_cannot_register_another_apps_service(client: FullControllerClient) -> None:
+    _, other = await create_two_apps(client)
     for name in ("controller", "blobstore", "owner-web", "owner--db", "other", "other-db"):
         with pytest.raises(Invalid):
             await new_release(client, other, processes=with_service(name))
@@ -179,9 +179,9 @@ async def test_app_cannot_register_another_apps_service(client: ControllerClient
 
 
 async def test_bare_service_name_stays_with_the_app_that_already_has_it(
-    client: ControllerClient, store: ControllerStore
+    client: FullControllerClient, store: ControllerStore
 ) -> None:
-    owner, other = await two_apps(client)
+    owner, other = await create_two_apps(client)
     template = await new_release(client, owner)
     web = msgspec.structs.replace(with_volume("data")["web"], ports=(Port(service="postgres"),))
     await store.create_release(msgspec.structs.replace(template, id="old", processes={"web": web}))
@@ -197,8 +197,8 @@ async def test_bare_service_name_stays_with_the_app_that_already_has_it(
 # Routes
 
 
-async def test_owner_of_a_domain_owns_all_its_paths(client: ControllerClient) -> None:
-    await two_apps(client)
+async def test_owner_of_a_domain_owns_all_its_paths(client: FullControllerClient) -> None:
+    await create_two_apps(client)
     await client.add_route("owner", NewRoute(domain="www.a.test", path="/shop"))
     await client.add_route("owner", NewRoute(domain="*.b.test"))
     for domain in ("www.a.test", "WWW.a.test.", "*.a.test", "x.b.test", "y.x.b.test", "*.x.b.test", "*.b.test"):
@@ -210,8 +210,8 @@ async def test_owner_of_a_domain_owns_all_its_paths(client: ControllerClient) ->
         await client.add_route("other", NewRoute(domain=domain))
 
 
-async def test_concurrent_claims_of_overlapping_domains_have_one_winner(client: ControllerClient) -> None:
-    await two_apps(client)
+async def test_concurrent_claims_of_overlapping_domains_have_one_winner(client: FullControllerClient) -> None:
+    await create_two_apps(client)
     claims = [("owner", "*.a.test"), ("other", "x.a.test"), ("owner", "y.a.test"), ("other", "*.x.a.test")]
     requests = (client.add_route(app, NewRoute(domain=domain)) for app, domain in claims)
     results = await asyncio.gather(*requests, return_exceptions=True)
@@ -221,11 +221,11 @@ async def test_concurrent_claims_of_overlapping_domains_have_one_winner(client: 
 
 
 async def test_domain_already_shared_by_two_apps_stays_usable_by_both(
-    client: ControllerClient, raw_store: Store
+    client: FullControllerClient, raw_store: Store
 ) -> None:
-    owner, other = await two_apps(client)
+    owner, other = await create_two_apps(client)
     for app, path in ((owner, "/"), (other, "/api/")):
-        route = validation.route(NewRoute(domain="a.test", path=path), app, 1)
+        route = validation.build_route(NewRoute(domain="a.test", path=path), app, 1)
         await raw_store.put(f"/router/routes/http/a.test{path}", msgspec.json.encode(route))
     for app in (owner, other):
         await client.add_route(app.id, NewRoute(domain="a.test", path=app.name))
@@ -235,10 +235,10 @@ async def test_domain_already_shared_by_two_apps_stays_usable_by_both(
 
 
 async def test_existing_wildcard_of_the_cluster_domain_does_not_block_new_apps(
-    client: ControllerClient, raw_store: Store
+    client: FullControllerClient, raw_store: Store
 ) -> None:
-    owner, _ = await two_apps(client)
-    route = validation.route(NewRoute(domain=f"*.{DOMAIN}"), owner, 1)
+    owner, _ = await create_two_apps(client)
+    route = validation.build_route(NewRoute(domain=f"*.{DOMAIN}"), owner, 1)
     await raw_store.put(f"/router/routes/http/*.{DOMAIN}/", msgspec.json.encode(route))
     await client.create_app(NewApp(name="third"))
     await client.add_route("third", NewRoute(domain=f"third.{DOMAIN}", path="/more"))
@@ -246,13 +246,15 @@ async def test_existing_wildcard_of_the_cluster_domain_does_not_block_new_apps(
 
 
 async def test_platform_domains_ports_and_services_are_reserved(
-    client: ControllerClient, raw_store: Store, system_app: App
+    client: FullControllerClient, raw_store: Store, system_app: App
 ) -> None:
-    await two_apps(client)
+    await create_two_apps(client)
     await Routes(raw_store).add(
-        validation.route(NewRoute(domain=f"controller.{DOMAIN}", service="controller"), system_app, 1)
+        validation.build_route(NewRoute(domain=f"controller.{DOMAIN}", service="controller"), system_app, 1)
     )
-    await Routes(raw_store).add(validation.route(NewRoute(kind="tcp", port=2222, service="gitreceive"), system_app, 1))
+    await Routes(raw_store).add(
+        validation.build_route(NewRoute(kind="tcp", port=2222, service="gitreceive"), system_app, 1)
+    )
     for domain in (f"controller.{DOMAIN}", f"*.{DOMAIN}", f"router.{DOMAIN}", f"owner.{DOMAIN}", f"x.owner.{DOMAIN}"):
         with pytest.raises(RouteExists):
             await client.add_route("other", NewRoute(domain=domain, path="/x"))
@@ -265,7 +267,7 @@ async def test_platform_domains_ports_and_services_are_reserved(
     await client.add_route("other", NewRoute(kind="tcp", service="other--db"))
 
 
-async def test_app_creation_fails_if_its_default_domain_is_taken(client: ControllerClient) -> None:
+async def test_app_creation_fails_if_its_default_domain_is_taken(client: FullControllerClient) -> None:
     await client.create_app(NewApp(name="first"))
     await client.add_route("first", NewRoute(domain=f"second.{DOMAIN}"))
     with pytest.raises(RouteExists, match=rf"second\.{DOMAIN} is already routed, to first"):

@@ -37,7 +37,7 @@ KEY = "k" * 32
 def test_common_key_types_are_parsed_with_openssh_fingerprints(private_key: ed25519.Ed25519PrivateKey) -> None:
     formats = serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
     line = private_key.public_key().public_bytes(*formats).decode()
-    key = validation.ssh_key(line + " me@laptop\n", 5.0)
+    key = validation.parse_ssh_key(line + " me@laptop\n", 5.0)
     blob = base64.b64decode(line.split()[1])
     assert key.fingerprint.replace(":", "") == hashlib.md5(blob).hexdigest()
     assert key.sha256 == "SHA256:" + base64.b64encode(hashlib.sha256(blob).digest()).decode().rstrip("=")
@@ -47,13 +47,13 @@ def test_common_key_types_are_parsed_with_openssh_fingerprints(private_key: ed25
 @given(st.text())
 def test_arbitrary_text_is_rejected_as_invalid(text: str) -> None:
     with pytest.raises(Invalid):
-        validation.ssh_key(text, 0)
+        validation.parse_ssh_key(text, 0)
 
 
 @given(st.binary())
 def test_arbitrary_blob_is_parsed_or_rejected_as_invalid(blob: bytes) -> None:
     try:
-        validation.ssh_key("ssh-ed25519 " + base64.b64encode(blob).decode(), 0)
+        validation.parse_ssh_key("ssh-ed25519 " + base64.b64encode(blob).decode(), 0)
     except Invalid:
         pass
 
@@ -73,7 +73,7 @@ def test_layer_urls_must_point_to_cluster_services() -> None:
 
     def validated_url(url: str) -> str:
         layer = LayerRef(digest="sha256:" + "1" * 64, size_bytes=1, url=url)
-        return validation.artifact(NewArtifact(kind="image", layers=(layer,)), 0).layers[0].url
+        return validation.validate_artifact(NewArtifact(kind="image", layers=(layer,)), 0).layers[0].url
 
     for url in ("", "http://blobstore.discoverd/sha256/11"):
         assert validated_url(url) == url
@@ -95,7 +95,7 @@ def test_volume_that_no_host_would_mount_is_rejected(path: str, size_bytes: int,
     mounts = (VolumeMount(name="data", path="/data"), VolumeMount(name="x", path=path, size_bytes=size_bytes))
     new = NewRelease(artifact_ids=(), processes={"web": ProcessType(volumes=mounts)})
     with pytest.raises(Invalid, match=reason) as controller_error:
-        validation.release(new, App(id="1", name="example"), 0)
+        validation.validate_release(new, App(id="1", name="example"), 0)
     with pytest.raises(InvalidSpec) as host_error:
         admission.check(replace(VALID_SPEC, volumes=mounts))
     assert (controller_error.value.message, controller_error.value.hint) == (
@@ -103,7 +103,7 @@ def test_volume_that_no_host_would_mount_is_rejected(path: str, size_bytes: int,
         host_error.value.hint,
     )
     with pytest.raises(Invalid, match=reason):
-        validation.job(NewJob(args=("true",), volumes=mounts))
+        validation.check_job(NewJob(args=("true",), volumes=mounts))
 
 
 @pytest.mark.parametrize("field", ["memory_bytes", "cpu_quota_millicores", "io_read_ops_per_s"])
@@ -111,17 +111,17 @@ def test_limit_that_no_host_accepts_is_rejected(field: str) -> None:
     resources = replace(Resources(), **{field: 1})
     new = NewRelease(artifact_ids=(), processes={"web": ProcessType(resources=resources)})
     with pytest.raises(Invalid, match=f"{field}: .* outside the allowed range"):
-        validation.release(new, App(id="1", name="example"), 0)
+        validation.validate_release(new, App(id="1", name="example"), 0)
     with pytest.raises(Invalid, match=f"{field}: .* outside the allowed range"):
-        validation.job(NewJob(args=("true",), resources=resources))
+        validation.check_job(NewJob(args=("true",), resources=resources))
 
 
 def test_release_cannot_store_data_in_the_build_cache() -> None:
     mounts = (VolumeMount(name="build-cache", path="/data"),)
     new = NewRelease(artifact_ids=(), processes={"web": ProcessType(volumes=mounts)})
     with pytest.raises(Invalid, match="reserved for builds"):
-        validation.release(new, App(id="1", name="example"), 0)
-    validation.job(NewJob(args=("true",), volumes=mounts))  # A build is a one-off job.
+        validation.validate_release(new, App(id="1", name="example"), 0)
+    validation.check_job(NewJob(args=("true",), volumes=mounts))  # A build is a one-off job.
 
 
 def test_error_states_that_a_system_app_cannot_be_deleted() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.discovery.crash import faults, rounds
 from tests.discovery.crash.bugs import BUGS
-from tests.discovery.crash.targets import DaemonTarget, StockTarget, Target
+from tests.discovery.crash.targets import DiscoveryTarget, StockTarget, Target
 
 
 def main() -> int:
@@ -38,13 +38,13 @@ def main() -> int:
     args = parser.parse_args()
     if os.geteuid() != 0:
         sys.exit("the crash test creates network namespaces; run it as root")
-    target: Target = StockTarget(args.reads) if args.core == "stock" else DaemonTarget(bug=args.bug)
+    target: Target = StockTarget(args.reads) if args.core == "stock" else DiscoveryTarget(bug=args.bug)
     return asyncio.run(_run(target, args))
 
 
 async def _run(target: Target, args: argparse.Namespace) -> int:
     """Run the rounds. On a signal, clean up and print the results so far."""
-    report = rounds.Report()
+    report = rounds.CrashTestReport()
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
     assert task is not None

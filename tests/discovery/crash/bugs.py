@@ -65,7 +65,7 @@ def leader_reads() -> None:
     """Serve reads without confirming leadership. Like stock pysyncobj, an isolated leader steps down after 30 s."""
 
     def unconfirmed_read_index(self: Core, reply: Callable[[int | None], None]) -> None:
-        reply(self.commit if self.is_leader else None)
+        reply(self.commit_index if self.is_leader else None)
 
     Core.request_read_index = unconfirmed_read_index  # type: ignore[method-assign]
     real_init = Core.__init__
@@ -108,7 +108,7 @@ def short_leases() -> None:
     def renew_for_half(self: Leases, id: int) -> int:
         ttl_s = renew(self, id)
         if ttl_s:
-            self._deadlines[id] -= ttl_s / 2
+            self._deadlines_s[id] -= ttl_s / 2
         return ttl_s
 
     Leases._renew = renew_for_half  # type: ignore[method-assign]

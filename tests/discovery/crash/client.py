@@ -19,16 +19,16 @@ import msgspec
 from discovery.wire.errors import DeadlineExceeded, Unavailable
 from discovery.wire.http.client import HttpClient
 from tests.discovery.crash import values
-from tests.discovery.crash.checkers.history import Observation, Outcome
-from tests.support.web import Session
+from tests.discovery.crash.checkers.history import Observation, RequestOutcome
+from tests.support.web import HttpSession
 
 UNAVAILABLE, DEADLINE_EXCEEDED = 14, 4
 
 
 class RequestFailed(Exception):
-    """A request failed. `outcome` says whether it may have been applied."""
+    """A request failed. `outcome` indicates whether it may have been applied."""
 
-    def __init__(self, outcome: Outcome, reason: str, *, is_invalid_response: bool = False) -> None:
+    def __init__(self, outcome: RequestOutcome, reason: str, *, is_invalid_response: bool = False) -> None:
         super().__init__(f"{outcome}: {reason}")
         self.outcome = outcome
         self.is_invalid_response = is_invalid_response
@@ -36,7 +36,7 @@ class RequestFailed(Exception):
 
 
 @dataclass(frozen=True)
-class Result:
+class OperationResult:
     """The key's state as observed by an operation, whether the operation succeeded, and its revision."""
 
     observed: Observation | None
@@ -50,40 +50,40 @@ class GatewayClient:
     def __init__(self, socket: Path, timeout_s: float = 2.0) -> None:
         self._timeout_s = timeout_s
         self._http = HttpClient(f"unix://{socket}", timeout_s=timeout_s)
-        self._session = Session(unix=str(socket))
+        self._session = HttpSession(unix=str(socket))
 
     async def close(self) -> None:
         await self._http.close()
 
-    async def get(self, key: str, *, is_serializable: bool = False, is_raw: bool = False) -> Result:
+    async def get(self, key: str, *, is_serializable: bool = False, is_raw: bool = False) -> OperationResult:
         """Read a key. With `is_raw`, the value is not decoded or verified."""
         body: dict[str, Any] = {"key": _base64(key.encode())}
         if is_serializable:
             body["serializable"] = True
         reply = await self.call("kv/range", body)
-        return Result(_observation(reply.get("kvs", []), is_raw=is_raw), True, _revision(reply))
+        return OperationResult(_observation(reply.get("kvs", []), is_raw=is_raw), True, _revision(reply))
 
-    async def put(self, key: str, value: bytes, *, wants_previous: bool, lease: int = 0) -> Result:
+    async def put(self, key: str, value: bytes, *, wants_previous: bool, lease: int = 0) -> OperationResult:
         body: dict[str, Any] = {"key": _base64(key.encode()), "value": _base64(value)}
         if wants_previous:
             body["prev_kv"] = True
         if lease:
             body["lease"] = str(lease)
         reply = await self.call("kv/put", body)
-        return Result(
+        return OperationResult(
             _observation([reply["prev_kv"]] if "prev_kv" in reply else []) if wants_previous else None,
             True,
             _revision(reply),
         )
 
-    async def delete(self, key: str) -> Result:
+    async def delete(self, key: str) -> OperationResult:
         reply = await self.call("kv/deleterange", {"key": _base64(key.encode()), "prev_kv": True})
-        return Result(_observation(reply.get("prev_kvs", [])), True, _revision(reply))
+        return OperationResult(_observation(reply.get("prev_kvs", [])), True, _revision(reply))
 
     async def delete_prefix(self, prefix: str) -> None:
         await self.call("kv/deleterange", {"key": _base64(prefix.encode()), "range_end": _base64(_prefix_end(prefix))})
 
-    async def swap(self, key: str, expected: bytes | None, value: bytes) -> Result:
+    async def swap(self, key: str, expected: bytes | None, value: bytes) -> OperationResult:
         """Write the key if it has the expected value (`None`: if it does not exist). Otherwise read it."""
         key_field = {"key": _base64(key.encode())}
         compare: dict[str, Any] = {"target": "VALUE", "result": "EQUAL", "value": _base64(expected or b"")}
@@ -98,8 +98,10 @@ class GatewayClient:
             },
         )
         if reply.get("succeeded", False):
-            return Result(None, True, _revision(reply))
-        return Result(_observation(reply["responses"][0]["response_range"].get("kvs", [])), False, _revision(reply))
+            return OperationResult(None, True, _revision(reply))
+        return OperationResult(
+            _observation(reply["responses"][0]["response_range"].get("kvs", [])), False, _revision(reply)
+        )
 
     async def range(self, prefix: str, *, is_serializable: bool = False) -> tuple[dict[str, Observation], int]:
         """Return all keys under a prefix, and the revision at which they were read."""

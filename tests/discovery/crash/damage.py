@@ -121,7 +121,7 @@ class DamageHarness:
                 PutRequest(key=b"k%d" % (self._write_count % 25), value=b"v%d" % self._write_count * 5)
             )
 
-    async def fill(self) -> None:
+    async def prepare_victim(self) -> None:
         """Give the victim a snapshot followed by log entries, and back up its files."""
         self.cluster.live[VICTIM].snapshotter.limits = SnapshotLimits(10, 2**30, 5)
         await self.write(30)
@@ -152,7 +152,10 @@ class DamageHarness:
         others = [member for id, member in self.cluster.live.items() if id != VICTIM]
         victim = self.cluster.live[VICTIM]
         async with asyncio.timeout(TIMEOUT_S):
-            while victim.index < max(member.index for member in others) or len({m.index for m in others}) > 1:
+            while (
+                victim.applied_index < max(member.applied_index for member in others)
+                or len({m.applied_index for m in others}) > 1
+            ):
                 if VICTIM in self.cluster.errors:
                     raise self.cluster.errors[VICTIM]
                 await asyncio.sleep(0.005)
@@ -248,15 +251,18 @@ def _last_segment(directory: Path) -> Path:
     return max(directory.glob("journal-*"))
 
 
-def torn_lengths(directory: Path) -> list[int]:
+def torn_sizes_bytes(directory: Path) -> list[int]:
     """Return every file length that truncates one of the last three log records."""
     raw = _last_segment(directory).read_bytes()
-    ends = [frames.HEADER_BYTES, *(record.end for record in frames.decode_all(raw, "log", may_be_torn=True))]
+    ends = [
+        frames.HEADER_BYTES,
+        *(record.end_offset_bytes for record in frames.decode_all(raw, "log", may_be_torn=True)),
+    ]
     return list(range(ends[-4], ends[-1]))
 
 
-def truncate_log(length: int) -> Callable[[Path], None]:
-    return lambda directory: os.truncate(_last_segment(directory), length)
+def truncate_log(size_bytes: int) -> Callable[[Path], None]:
+    return lambda directory: os.truncate(_last_segment(directory), size_bytes)
 
 
 def empty_file(name: str) -> Callable[[Path], None]:
@@ -289,9 +295,9 @@ async def run(work_dir: Path, seed: int, *, flips: int, truncations: int, disk_e
     rng = random.Random(seed)
     async with members(work_dir) as cluster:
         harness = DamageHarness(cluster, rng)
-        await harness.fill()
-        for position in _sample(torn_lengths(harness.directory), truncations, rng):
-            await harness.check_recovery(f"torn at {position}", truncate_log(position))
+        await harness.prepare_victim()
+        for size_bytes in _sample(torn_sizes_bytes(harness.directory), truncations, rng):
+            await harness.check_recovery(f"torn at {size_bytes}", truncate_log(size_bytes))
         for name in harness.files():
             if (harness._backup / name).exists():
                 await harness.check_recovery(f"empty {name}", empty_file(name))

@@ -1,8 +1,13 @@
 """Measure how hostile clients at a member's Raft port affect latency, memory and state.
 
-Run `make hostile-clients`. While a legitimate client writes and reads, an attacker in another network namespace scans
-the ports, sends random bytes, sends TLS records and frames with oversized lengths, and holds idle connections. It also
-presents certificates that have expired, have the wrong role or were issued by another CA.
+Run `make hostile-clients`. While a legitimate client writes and reads, an attacker in another network namespace runs
+these attacks:
+
+- A port scan.
+- Random bytes.
+- TLS records and frames with oversized lengths.
+- Idle connections.
+- Certificates that have expired, have the wrong role or were issued by another CA.
 """
 
 from __future__ import annotations
@@ -23,8 +28,8 @@ from pathlib import Path
 
 from hostd.node.ca import Authority
 from tests.discovery.crash import rounds
-from tests.discovery.crash.rounds import Cluster
-from tests.discovery.crash.targets import PORT, ROOT, DaemonTarget, environment
+from tests.discovery.crash.rounds import CrashTestCluster
+from tests.discovery.crash.targets import RAFT_PORT, REPO_ROOT, DiscoveryTarget, member_environment
 
 ATTACKER_MODULE = "tests.discovery.crash.hostile_clients"
 ATTACKS = ("scan", "noise", "oversized", "idle", "certificates")
@@ -84,7 +89,7 @@ async def _hold_idle_connections(address: tuple[str, int], end_s: float, count: 
     return opened_count
 
 
-def _context(work_dir: Path, name: str) -> ssl.SSLContext:
+def _tls_context(work_dir: Path, name: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -112,7 +117,7 @@ async def _send_oversized(address: tuple[str, int], end_s: float, work_dir: Path
     """Send oversized TLS records. With a valid member certificate, also send frames that declare 4 GiB."""
     count = 0
     while time.monotonic() < end_s:
-        await _exchange(address, _context(work_dir, "z"), b"\xff\xff\xff\xff" + bytes(100_000))
+        await _exchange(address, _tls_context(work_dir, "z"), b"\xff\xff\xff\xff" + bytes(100_000))
         with contextlib.suppress(OSError):
             _, writer = await asyncio.open_connection(*address)
             writer.write(b"\x16\x03\x03\xff\xff" + bytes(70_000))
@@ -127,7 +132,7 @@ async def _present_bad_certificates(address: tuple[str, int], end_s: float, work
     responses = 0
     while time.monotonic() < end_s:
         for name in ("", "other", "expired", "role"):
-            responses += bool(await _exchange(address, _context(work_dir, name), b"\x00\x00\x00\x05hello"))
+            responses += bool(await _exchange(address, _tls_context(work_dir, name), b"\x00\x00\x00\x05hello"))
         await asyncio.sleep(0.05)
     return responses
 
@@ -157,7 +162,7 @@ def _write_certificates(work_dir: Path, authority: Authority) -> None:
         (work_dir / f"{name}.pem").write_bytes(raw)
 
 
-async def _latency_s(cluster: Cluster) -> float:
+async def _latency_s(cluster: CrashTestCluster) -> float:
     """Return the median time of a write and a read."""
     store = cluster.stores["a"]
     durations_s = []
@@ -175,9 +180,9 @@ def _memory_bytes(pid: int) -> int:
 
 
 async def run(duration_s: float, idle_count: int, kinds: Sequence[str] = ATTACKS) -> list[str]:
-    """Run each attack in turn and return one summary line for each."""
+    """Run the attacks sequentially and return one summary line for each."""
     lines = []
-    async with rounds.running_cluster(DaemonTarget(sync_s=0.0, compact_entries=20_000)) as cluster:
+    async with rounds.running_cluster(DiscoveryTarget(sync_s=0.0, compact_entries=20_000)) as cluster:
         tls = cluster.work_dir / "tls"
         assert cluster.authority is not None
         _write_certificates(tls, cluster.authority)
@@ -189,7 +194,7 @@ async def run(duration_s: float, idle_count: int, kinds: Sequence[str] = ATTACKS
                 *cluster.network.netns_command("b", sys.executable, "-m", ATTACKER_MODULE),
                 "--attack", kind, "--work-dir", str(tls),
                 "--address", cluster.network.address("a"), "--seconds", str(duration_s), "--idle", str(idle_count),
-                stdout=asyncio.subprocess.PIPE, env=environment(), cwd=ROOT,
+                stdout=asyncio.subprocess.PIPE, env=member_environment(), cwd=REPO_ROOT,
             )  # fmt: skip
             async with asyncio.TaskGroup() as group:
                 attacker = group.create_task(process.communicate())
@@ -226,7 +231,7 @@ def main() -> int:
     parser.add_argument("--work-dir", type=Path, default=Path())
     args = parser.parse_args()
     if args.attack:
-        print(asyncio.run(attack(args.attack, (args.address, PORT), args.seconds, args.work_dir, args.idle)))
+        print(asyncio.run(attack(args.attack, (args.address, RAFT_PORT), args.seconds, args.work_dir, args.idle)))
     else:
         asyncio.run(run(args.seconds, args.idle, args.kinds))
     return 0

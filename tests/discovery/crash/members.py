@@ -16,7 +16,14 @@ from pathlib import Path
 from tests.discovery.crash.client import GatewayClient, RequestFailed
 from tests.discovery.crash.disk.powercut import DiskModel
 from tests.discovery.crash.network import Network
-from tests.discovery.crash.targets import ROOT, Target, environment, socket, state_directory, trace_path
+from tests.discovery.crash.targets import (
+    REPO_ROOT,
+    Target,
+    member_environment,
+    socket_path,
+    state_directory,
+    trace_path,
+)
 
 LOG_EVENTS = {
     "compactions": r"snapshot at log index \d+, revision",
@@ -33,7 +40,7 @@ READY_TIMEOUT_S = 60.0
 """A member that is not ready this long after the faults are healed has failed to recover."""
 
 
-class Member:
+class MemberProcess:
     """A member process and its disk. `problems` records unexpected exits and failures to recover."""
 
     def __init__(self, target: Target, work_dir: Path, network: Network, name: str) -> None:
@@ -50,11 +57,11 @@ class Member:
         self._is_crash_armed = False
         self.power_cuts = 0
         self.log_events: Counter[str] = Counter()
-        self._log_offset = 0
+        self._log_offset_bytes = 0
 
     @property
     def socket(self) -> Path:
-        return socket(self._work_dir, self.name)
+        return socket_path(self._work_dir, self.name)
 
     @property
     def pid(self) -> int:
@@ -83,7 +90,7 @@ class Member:
             log.write(b"--- start %d\n" % self.starts)
             log.flush()
             self._process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment(), cwd=ROOT
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=member_environment(), cwd=REPO_ROOT
             )
         self.starts += 1
 
@@ -139,9 +146,9 @@ class Member:
     def read_log(self) -> list[str]:
         """Count the events logged since the last call, and return any error lines."""
         with self.log.open("rb") as file:
-            file.seek(self._log_offset)
+            file.seek(self._log_offset_bytes)
             raw = file.read()
-        self._log_offset += len(raw)
+        self._log_offset_bytes += len(raw)
         lines = raw.decode(errors="replace").splitlines()
         self.log_events.update(
             event for line in lines for event, pattern in LOG_EVENTS.items() if re.search(pattern, line)

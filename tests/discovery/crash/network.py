@@ -33,16 +33,18 @@ class Network:
     def open(self) -> None:
         switch = self.namespace("switch")
         _run("ip", "netns", "add", switch)
-        _batch(switch, "link add name sw type bridge", "link set sw up", "link set lo up")
+        _run_ip_batch(switch, "link add name sw type bridge", "link set sw up", "link set lo up")
         for member in self.members:
             namespace = self.namespace(member)
             _run("ip", "netns", "add", namespace)
-            _batch(
+            _run_ip_batch(
                 switch,
                 f"link add name to-{member} type veth peer name eth0 netns {namespace}",
                 f"link set to-{member} master sw up",
             )
-            _batch(namespace, "link set lo up", f"address add {self.address(member)}/24 dev eth0", "link set eth0 up")
+            _run_ip_batch(
+                namespace, "link set lo up", f"address add {self.address(member)}/24 dev eth0", "link set eth0 up"
+            )
 
     def close(self) -> None:
         for name in ("switch", *self.members):
@@ -82,7 +84,7 @@ def _run(*command: str) -> None:
     assert result.returncode == 0, f"{' '.join(command)}: {result.stderr}"
 
 
-def _batch(namespace: str, *lines: str) -> None:
+def _run_ip_batch(namespace: str, *lines: str) -> None:
     result = subprocess.run(
         ["ip", "-netns", namespace, "-batch", "-"], input="\n".join(lines), capture_output=True, text=True, check=False
     )

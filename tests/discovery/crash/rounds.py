@@ -29,17 +29,17 @@ from pathlib import Path
 from typing import TypeVar
 
 from tests.discovery.crash import faults
-from tests.discovery.crash.checkers.history import Observation, Operation, save
+from tests.discovery.crash.checkers.history import ClientOperation, Observation, save
 from tests.discovery.crash.checkers.lease_holders import LeaseHolder
 from tests.discovery.crash.checkers.linearizable import SearchLimitExceeded, check
 from tests.discovery.crash.checkers.revisions import check_revisions
 from tests.discovery.crash.checkers.watchers import Change, Watcher, changes_between, check_watchers
 from tests.discovery.crash.client import GatewayClient, RequestFailed
-from tests.discovery.crash.faults import Faults
-from tests.discovery.crash.members import Member
+from tests.discovery.crash.faults import FaultInjector
+from tests.discovery.crash.members import MemberProcess
 from tests.discovery.crash.network import Network, network
 from tests.discovery.crash.targets import Target
-from tests.discovery.crash.workload import Ledger, Workload
+from tests.discovery.crash.workload import ClientWorkload, WriteLedger
 
 T = TypeVar("T")
 MEMBER_NAMES = ("a", "b", "c")
@@ -74,7 +74,7 @@ class Verdict:
         ]
 
 
-class Cluster:
+class CrashTestCluster:
     """Three members on a test network, and the expected state of their keys."""
 
     def __init__(self, target: Target, work_dir: Path, net: Network) -> None:
@@ -82,9 +82,9 @@ class Cluster:
         self.work_dir = work_dir
         self.has_watches = target.has_watches
         self.authority = target.prepare(work_dir, net)
-        self.members = [Member(target, work_dir, net, name) for name in net.members]
+        self.members = [MemberProcess(target, work_dir, net, name) for name in net.members]
         self.stores = {member.name: GatewayClient(member.socket) for member in self.members}
-        self.ledger = Ledger()
+        self.ledger = WriteLedger()
         self.deleted_keys: set[str] = set()
 
     async def wait_ready(self) -> bool:
@@ -146,9 +146,9 @@ class Cluster:
 
 
 @asynccontextmanager
-async def running_cluster(target: Target) -> AsyncIterator[Cluster]:
+async def running_cluster(target: Target) -> AsyncIterator[CrashTestCluster]:
     with tempfile.TemporaryDirectory(prefix="crash-") as work_dir, network(MEMBER_NAMES) as net:
-        cluster = Cluster(target, Path(work_dir), net)
+        cluster = CrashTestCluster(target, Path(work_dir), net)
         try:
             for member in cluster.members:
                 member.start()
@@ -161,13 +161,15 @@ async def running_cluster(target: Target) -> AsyncIterator[Cluster]:
 class Round:
     """One round on a cluster."""
 
-    def __init__(self, cluster: Cluster, number: int, rng: random.Random, clients: int, scenario: str = "") -> None:
+    def __init__(
+        self, cluster: CrashTestCluster, number: int, rng: random.Random, clients: int, scenario: str = ""
+    ) -> None:
         self._cluster = cluster
         self.number = number
         self._rng = rng
         self.scenario = scenario or faults.choose_scenario(rng)
-        self.workload = Workload(cluster.stores, cluster.ledger, number, rng, clients)
-        self.faults = Faults(cluster.members, cluster.stores, cluster.network, rng)
+        self.workload = ClientWorkload(cluster.stores, cluster.ledger, number, rng, clients)
+        self.faults = FaultInjector(cluster.members, cluster.stores, cluster.network, rng)
         self.recovery_s = 0.0
         self.watchers: list[Watcher] = []
         self.holders: list[LeaseHolder] = []
@@ -200,9 +202,9 @@ class Round:
     async def _run(self, outer_tasks: asyncio.TaskGroup) -> Verdict:
         async with asyncio.TaskGroup() as tasks:
             workload_task = tasks.create_task(self.workload.run())
-            await self.faults.wait(0.1, 0.5)
+            await self.faults.random_delay(0.1, 0.5)
             await faults.SCENARIOS[self.scenario][0](self.faults)
-            await self.faults.wait(0.1, 0.5)
+            await self.faults.random_delay(0.1, 0.5)
             start_s = time.monotonic()
             await self.faults.heal()
             is_ready = await self._cluster.wait_ready()
@@ -252,7 +254,7 @@ class Round:
 
 
 @dataclass
-class Report:
+class CrashTestReport:
     """The accumulated results of all rounds."""
 
     verdict: Verdict = field(default_factory=Verdict)
@@ -281,13 +283,13 @@ async def run(
     rounds: int,
     seed: int,
     out: Path,
-    report: Report,
+    report: CrashTestReport,
     *,
     first: int = 0,
     clients: int = 12,
     max_failed_rounds: int = 10**9,
     scenario: str = "",
-) -> Report:
+) -> CrashTestReport:
     """Run `rounds` rounds, numbered from `first`, and stop early after `max_failed_rounds` failures.
 
     If `scenario` is set, every round uses it. `report` is updated after each round and returned.
@@ -306,7 +308,7 @@ async def run(
     return report
 
 
-async def _run_round(cluster: Cluster, round: Round, report: Report, out: Path) -> bool:
+async def _run_round(cluster: CrashTestCluster, round: Round, report: CrashTestReport, out: Path) -> bool:
     start_s = time.monotonic()
     verdict = await round.run()
     outcomes = Counter[str](operation.outcome for operation in round.workload.history)
@@ -332,7 +334,7 @@ async def _run_round(cluster: Cluster, round: Round, report: Report, out: Path) 
     return verdict.passed
 
 
-def _save_failure(cluster: Cluster, history: list[Operation], verdict: Verdict, work_dir: Path) -> Path:
+def _save_failure(cluster: CrashTestCluster, history: list[ClientOperation], verdict: Verdict, work_dir: Path) -> Path:
     shutil.rmtree(work_dir, ignore_errors=True)
     shutil.copytree(
         cluster.work_dir, work_dir, ignore=lambda _, names: [name for name in names if name.endswith(".sock")]
@@ -342,7 +344,7 @@ def _save_failure(cluster: Cluster, history: list[Operation], verdict: Verdict, 
     return work_dir
 
 
-def _add_member_counts(cluster: Cluster, report: Report) -> None:
+def _add_member_counts(cluster: CrashTestCluster, report: CrashTestReport) -> None:
     for member in cluster.members:
         report.counts.update(starts=member.starts, cuts=member.power_cuts, discarded=member.disk_model.discarded_steps)
         report.log_events.update(member.log_events)

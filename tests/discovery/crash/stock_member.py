@@ -24,10 +24,10 @@ from starlette.routing import Route
 from discovery.wire.http import server
 
 NOT_APPLIED_REASONS = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, FAIL_REASON.REQUEST_DENIED)
-Entry = tuple[str, int] | None
+VersionedValue = tuple[str, int] | None
 
 
-class Keys(SyncObjConsumer):  # type: ignore[misc]  # untyped library
+class ReplicatedKeys(SyncObjConsumer):  # type: ignore[misc]  # untyped library
     """Base64-encoded values and their versions. Each method returns the previous state."""
 
     def __init__(self) -> None:
@@ -35,17 +35,17 @@ class Keys(SyncObjConsumer):  # type: ignore[misc]  # untyped library
         self.keys: dict[str, tuple[str, int]] = {}
 
     @replicated  # type: ignore[untyped-decorator]
-    def get(self, key: str) -> Entry:
+    def get(self, key: str) -> VersionedValue:
         return self.keys.get(key)
 
     @replicated  # type: ignore[untyped-decorator]
-    def put(self, key: str, value: str) -> Entry:
+    def put(self, key: str, value: str) -> VersionedValue:
         before = self.keys.get(key)
         self.keys[key] = (value, before[1] + 1 if before else 1)
         return before
 
     @replicated  # type: ignore[untyped-decorator]
-    def swap(self, key: str, expected: str | None, value: str) -> tuple[bool, Entry]:
+    def swap(self, key: str, expected: str | None, value: str) -> tuple[bool, VersionedValue]:
         before = self.keys.get(key)
         if (before[0] if before else None) != expected:
             return False, before
@@ -68,11 +68,11 @@ class GatewayError(Exception):
         self.code = code
 
 
-class Member:
-    """A `SyncObj` that ticks in its own thread, which is the default."""
+class StockMember:
+    """A `SyncObj` that runs its event loop in its own thread, which is the default."""
 
     def __init__(self, address: str, peers: list[str], directory: Path, compact_entries: int, reads: str) -> None:
-        self.keys = Keys()
+        self.keys = ReplicatedKeys()
         self._read_mode = reads
         self.core = SyncObj(
             address,
@@ -116,10 +116,10 @@ class Member:
         return [(name, *keys[name]) for name in sorted(keys) if (name == key if end is None else key <= name < end)]
 
 
-class Gateway:
+class StockGateway:
     """The subset of the etcd gateway that the test client uses."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: StockMember) -> None:
         self._member = member
 
     def application(self) -> server.Application:
@@ -150,18 +150,18 @@ class Gateway:
         return {"leader": str(self._member.core._getLeader()), "is_leader": self._member.core._isLeader()}
 
     async def range(self, body: Any) -> Any:
-        return {"kvs": _kvs(await self._member.read(_text(body["key"]), _end(body)))}
+        return {"kvs": _kvs(await self._member.read(_decode_key(body["key"]), _range_end(body)))}
 
     async def put(self, body: Any) -> Any:
-        before = await self._member.replicate(self._member.keys.put, _text(body["key"]), body["value"])
+        before = await self._member.replicate(self._member.keys.put, _decode_key(body["key"]), body["value"])
         return {"prev_kv": _kvs([("", *before)])[0]} if before and body.get("prev_kv") else {}
 
     async def delete(self, body: Any) -> Any:
-        deleted = await self._member.replicate(self._member.keys.delete, _text(body["key"]), _end(body))
+        deleted = await self._member.replicate(self._member.keys.delete, _decode_key(body["key"]), _range_end(body))
         return {"deleted": str(len(deleted)), "prev_kvs": _kvs([tuple(entry) for entry in deleted])}
 
     async def txn(self, body: Any) -> Any:
-        key = _text(body["compare"][0]["key"])
+        key = _decode_key(body["compare"][0]["key"])
         expected = body["compare"][0]["value"] if body["compare"][0]["target"] == "VALUE" else None
         value = body["success"][0]["requestPut"]["value"]
         succeeded, before = await self._member.replicate(self._member.keys.swap, key, expected, value)
@@ -177,19 +177,19 @@ def _kvs(entries: list[tuple[str, str, int]]) -> list[dict[str, str]]:
     ]
 
 
-def _text(raw: str) -> str:
+def _decode_key(raw: str) -> str:
     return base64.b64decode(raw).decode()
 
 
-def _end(body: Any) -> str | None:
-    return _text(body["range_end"]) if "range_end" in body else None
+def _range_end(body: Any) -> str | None:
+    return _decode_key(body["range_end"]) if "range_end" in body else None
 
 
 async def run(arguments: argparse.Namespace) -> None:
     arguments.directory.mkdir(parents=True, exist_ok=True)
     peers = [peer for peer in arguments.peers.split(",") if peer]
-    member = Member(arguments.address, peers, arguments.directory, arguments.compact_entries, arguments.reads)
-    async with server.listen_unix(Gateway(member).application(), arguments.socket):
+    member = StockMember(arguments.address, peers, arguments.directory, arguments.compact_entries, arguments.reads)
+    async with server.listen_unix(StockGateway(member).application(), arguments.socket):
         await asyncio.Event().wait()
 
 

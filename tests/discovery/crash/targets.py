@@ -12,8 +12,8 @@ from hostd.node.ca import Authority
 from tests.discovery.crash.certificates import issue_member_certificates
 from tests.discovery.crash.network import Network
 
-ROOT = Path(__file__).parents[3]
-PORT = 4001
+REPO_ROOT = Path(__file__).parents[3]
+RAFT_PORT = 4001
 
 
 class Target(Protocol):
@@ -38,7 +38,7 @@ def state_directory(work_dir: Path, member: str) -> Path:
     return work_dir / member / "state"
 
 
-def socket(work_dir: Path, member: str) -> Path:
+def socket_path(work_dir: Path, member: str) -> Path:
     return work_dir / member / "d.sock"
 
 
@@ -46,8 +46,8 @@ def trace_path(work_dir: Path, member: str) -> Path:
     return work_dir / member / "trace"
 
 
-def environment() -> dict[str, str]:
-    return {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
+def member_environment() -> dict[str, str]:
+    return {"PATH": os.environ["PATH"], "PYTHONPATH": str(REPO_ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
 
 
 @dataclass(frozen=True)
@@ -63,17 +63,17 @@ class StockTarget:
         del work_dir, network
 
     def command(self, work_dir: Path, network: Network, member: str) -> list[str]:
-        peers = ",".join(f"{network.address(other)}:{PORT}" for other in network.members if other != member)
+        peers = ",".join(f"{network.address(other)}:{RAFT_PORT}" for other in network.members if other != member)
         return [
             sys.executable, "-m", "tests.discovery.crash.stock_member",
-            "--socket", str(socket(work_dir, member)), "--directory", str(state_directory(work_dir, member)),
-            "--address", f"{network.address(member)}:{PORT}", "--peers", peers, "--reads", self.reads,
+            "--socket", str(socket_path(work_dir, member)), "--directory", str(state_directory(work_dir, member)),
+            "--address", f"{network.address(member)}:{RAFT_PORT}", "--peers", peers, "--reads", self.reads,
             "--compact-entries", str(self.compact_entries),
         ]  # fmt: skip
 
 
 @dataclass(frozen=True)
-class DaemonTarget:
+class DiscoveryTarget:
     """The discovery daemon, with frequent compaction and traced disk I/O."""
 
     is_traced: bool = True
@@ -86,14 +86,14 @@ class DaemonTarget:
         return issue_member_certificates(work_dir / "tls", network.members)
 
     def command(self, work_dir: Path, network: Network, member: str) -> list[str]:
-        initial_members = ",".join(f"{name}={network.address(name)}:{PORT}" for name in network.members)
+        initial_members = ",".join(f"{name}={network.address(name)}:{RAFT_PORT}" for name in network.members)
         tls = work_dir / "tls"
         return [
             sys.executable, "-m", "tests.discovery.crash.traced_daemon",
             "--trace", str(trace_path(work_dir, member)), "--sync-s", str(self.sync_s),
             "--compact-entries", str(self.compact_entries), "--bug", self.bug, "--",
-            "--state-dir", str(state_directory(work_dir, member)), "--socket", str(socket(work_dir, member)),
-            "--member-id", member, "--raft-address", f"{network.address(member)}:{PORT}",
+            "--state-dir", str(state_directory(work_dir, member)), "--socket", str(socket_path(work_dir, member)),
+            "--member-id", member, "--raft-address", f"{network.address(member)}:{RAFT_PORT}",
             "--initial-members", initial_members, "--tls-ca", str(tls / "ca.pem"),
             "--tls-cert", str(tls / f"{member}.pem"),
         ]  # fmt: skip

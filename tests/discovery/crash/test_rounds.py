@@ -8,20 +8,22 @@ from pathlib import Path
 import pytest
 
 from tests.discovery.crash import rounds
-from tests.discovery.crash.rounds import Report
-from tests.discovery.crash.targets import DaemonTarget, StockTarget
+from tests.discovery.crash.rounds import CrashTestReport
+from tests.discovery.crash.targets import DiscoveryTarget, StockTarget
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 
 async def test_stock_pysyncobj_fails_the_crash_test(tmp_path: Path) -> None:
-    report = await rounds.run(StockTarget(), 40, 1, tmp_path, Report(), max_failed_rounds=1, scenario="kill all")
+    report = await rounds.run(
+        StockTarget(), 40, 1, tmp_path, CrashTestReport(), max_failed_rounds=1, scenario="kill all"
+    )
     assert report.verdict.lost_writes or report.verdict.violations, report.summary()
     assert (tmp_path / f"seed-1-round-{report.failed_rounds[0]}" / "history.jsonl").exists()
 
 
 async def test_cluster_stays_consistent_and_recovers_from_faults(tmp_path: Path) -> None:
-    report = await rounds.run(DaemonTarget(), 6, 1, tmp_path / "out", Report())
+    report = await rounds.run(DiscoveryTarget(), 6, 1, tmp_path / "out", CrashTestReport())
     assert report.verdict.passed, report.verdict.lines()
     assert report.counts["rounds"] == 6
 
@@ -31,6 +33,6 @@ async def test_cluster_stays_consistent_and_recovers_from_faults(tmp_path: Path)
 )
 async def test_injected_bug_is_detected(tmp_path: Path, bug: str, scenario: str) -> None:
     report = await rounds.run(
-        DaemonTarget(bug=bug), 20, 1, tmp_path / "out", Report(), max_failed_rounds=1, scenario=scenario
+        DiscoveryTarget(bug=bug), 20, 1, tmp_path / "out", CrashTestReport(), max_failed_rounds=1, scenario=scenario
     )
     assert not report.verdict.passed

@@ -2,8 +2,8 @@
 
     python -m tests.discovery.crash.traced_daemon --trace FILE [--sync-s S] [--compact-entries N] -- FLAGS
 
-Only the `DISK` object, which exists for this purpose, and the daemon's limits are changed. SIGUSR1 makes the daemon
-crash during one of its next disk operations, and SIGUSR2 slows down its disk. `--bug` injects a bug that the crash test
+Only the `DISK` object, which exists for this purpose, and the daemon's limits are changed. SIGUSR1 crashes the
+daemon during one of its next disk operations. SIGUSR2 slows down its disk. `--bug` injects a bug that the crash test
 should detect.
 """
 

@@ -1,7 +1,7 @@
 """Clients that write unique values, compare and swap, delete and read, and record the results.
 
 Each client switches members at random and after every failure. Besides the registers that all clients contend for, each
-client writes keys that are never overwritten. `Ledger` tracks the outcome of those writes across rounds.
+client writes keys that are never overwritten. `WriteLedger` tracks the outcome of those writes across rounds.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.discovery.crash import values
-from tests.discovery.crash.checkers.history import Kind, Observation, Operation, Outcome
-from tests.discovery.crash.client import GatewayClient, RequestFailed, Result
+from tests.discovery.crash.checkers.history import ClientOperation, Observation, OperationKind, RequestOutcome
+from tests.discovery.crash.client import GatewayClient, OperationResult, RequestFailed
 
 REGISTER_COUNT = 5
 LARGE_VALUE_BYTES = 24 * 1024
 
 
 @dataclass
-class Ledger:
+class WriteLedger:
     """Write-once keys, grouped by whether they must, may or must not exist."""
 
     acknowledged: set[str] = field(default_factory=set)
     unknown: set[str] = field(default_factory=set)
     refused: set[str] = field(default_factory=set)
 
-    def record(self, key: str, outcome: Outcome) -> None:
+    def record(self, key: str, outcome: RequestOutcome) -> None:
         {"ok": self.acknowledged, "unknown": self.unknown, "refused": self.refused}[outcome].add(key)
 
     def forget(self, prefix: str) -> None:
@@ -52,11 +52,11 @@ class Ledger:
         ]
 
 
-class Workload:
+class ClientWorkload:
     """The clients of one round. `history` is complete once `run` has returned."""
 
     def __init__(
-        self, stores: dict[str, GatewayClient], ledger: Ledger, round_number: int, rng: random.Random, clients: int
+        self, stores: dict[str, GatewayClient], ledger: WriteLedger, round_number: int, rng: random.Random, clients: int
     ) -> None:
         self._stores = stores
         self._ledger = ledger
@@ -65,7 +65,7 @@ class Workload:
         self._clients = clients
         self._last_values: dict[str, str | None] = {}
         self._stopping = asyncio.Event()
-        self.history: list[Operation] = []
+        self.history: list[ClientOperation] = []
         self.violations: list[str] = []
 
     def stop(self) -> None:
@@ -112,9 +112,9 @@ class Workload:
             else:
                 await asyncio.sleep(rng.expovariate(1 / 0.002))
 
-    async def _write_once(self, name: str, key: str, rng: random.Random) -> Outcome:
+    async def _write_once(self, name: str, key: str, rng: random.Random) -> RequestOutcome:
         size_bytes = LARGE_VALUE_BYTES if rng.random() < 0.03 else 0
-        outcome: Outcome = "ok"
+        outcome: RequestOutcome = "ok"
         try:
             await self._stores[name].put(key, values.encode(key, size_bytes), wants_previous=False)
         except RequestFailed as error:
@@ -123,23 +123,23 @@ class Workload:
         return outcome
 
     async def _perform(
-        self, client: int, name: str, kind: Kind, key: str, unique_value: str, rng: random.Random | None = None
-    ) -> Outcome:
+        self, client: int, name: str, kind: OperationKind, key: str, unique_value: str, rng: random.Random | None = None
+    ) -> RequestOutcome:
         """Perform one operation and record it in the history."""
         store = self._stores[name]
         chance = rng.random() if rng is not None else 0.0
         value = unique_value if kind in ("put", "cas") else None
         expected = (self._last_values.get(key) if chance < 0.8 else "mismatch") if kind == "cas" else None
         raw = values.encode(unique_value)
-        calls: dict[Kind, Callable[[], Coroutine[Any, Any, Result]]] = {
+        calls: dict[OperationKind, Callable[[], Coroutine[Any, Any, OperationResult]]] = {
             "get": lambda: store.get(key),
             "put": lambda: store.put(key, raw, wants_previous=chance < 0.5),
             "delete": lambda: store.delete(key),
             "cas": lambda: store.swap(key, None if expected is None else values.encode(expected), raw),
         }
         start_s = time.monotonic()
-        outcome: Outcome = "ok"
-        result = Result(None, False)
+        outcome: RequestOutcome = "ok"
+        result = OperationResult(None, False)
         try:
             result = await calls[kind]()
         except RequestFailed as error:
@@ -156,7 +156,7 @@ class Workload:
                 else (result.observed.value if result.observed and kind != "put" else None)
             )
         self.history.append(
-            Operation(
+            ClientOperation(
                 client=client,
                 kind=kind,
                 key=key,

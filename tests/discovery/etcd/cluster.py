@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 TIMEOUT_S = 60.0
 
 
-class EtcdCluster:
+class TlsEtcdCluster:
     """The etcd members, addressed by index. `ca` and `client` are the files that a client needs."""
 
     def __init__(self, directory: Path, address: str) -> None:
@@ -85,11 +85,11 @@ class EtcdCluster:
 
 
 @contextmanager
-def etcd_cluster(directory: Path, address: str = "127.0.0.1") -> Iterator[EtcdCluster]:
+def etcd_cluster(directory: Path, address: str = "127.0.0.1") -> Iterator[TlsEtcdCluster]:
     """Run a three-member etcd on a local address."""
     if not shutil.which("etcd"):
         pytest.skip("needs etcd: apt-get install etcd-server")
-    cluster = EtcdCluster(directory, address)
+    cluster = TlsEtcdCluster(directory, address)
     try:
         for index in range(3):
             cluster.start(index)

@@ -16,7 +16,7 @@ import pytest
 
 from discovery.daemon import Daemon
 from discovery.etcd import tls_listener
-from discovery.etcd.access import CONTROLLER, NO_ACCESS, READ_ONLY, role_of
+from discovery.etcd.access import CONTROLLER_ROLE, NO_ACCESS, READ_ONLY_ROLE, role_of
 from discovery.store.operations import (
     CompareClause,
     DeleteRequest,
@@ -30,7 +30,7 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
-from tests.support.web import INSECURE_TLS, Session
+from tests.support.web import INSECURE_TLS, HttpSession
 
 
 def b64(text: str) -> str:
@@ -54,12 +54,12 @@ class TlsApi:
         bundle.write_bytes(authority.issue_client("client", **options))
         return client_context(str(bundle), str(bundle), (self.directory / "ca.pem").read_text())
 
-    def client(self, **options: Any) -> GatewayClient:
-        return GatewayClient(Session(f"https://127.0.0.1:{self.port}", tls=self.context(**options)))
+    def client(self, **options: Any) -> TlsGatewayClient:
+        return TlsGatewayClient(HttpSession(f"https://127.0.0.1:{self.port}", tls=self.context(**options)))
 
 
-class GatewayClient:
-    def __init__(self, session: Session) -> None:
+class TlsGatewayClient:
+    def __init__(self, session: HttpSession) -> None:
         self.session = session
 
     async def __call__(self, path: str, body: object) -> tuple[int, Any]:
@@ -80,15 +80,15 @@ async def api(tmp_path: Path) -> AsyncIterator[TlsApi]:
             yield TlsApi(tmp_path, authority, port, daemon)
 
 
-RANGE, PUT = "/v3/kv/range", "/v3/kv/put"
+RANGE_PATH, PUT_PATH = "/v3/kv/range", "/v3/kv/put"
 READS = [
-    (RANGE, {"key": b64("app/a")}),
+    (RANGE_PATH, {"key": b64("app/a")}),
     ("/v3/lease/leases", {}),
     ("/v3/maintenance/status", {}),
-    (RANGE, {"key": "AA==", "range_end": "AA=="}),
+    (RANGE_PATH, {"key": "AA==", "range_end": "AA=="}),
 ]
 WRITES = [
-    (PUT, {"key": b64("app/a")}), ("/v3/kv/deleterange", {"key": b64("app/a")}), ("/v3/lease/grant", {"TTL": 60}),
+    (PUT_PATH, {"key": b64("app/a")}), ("/v3/kv/deleterange", {"key": b64("app/a")}), ("/v3/lease/grant", {"TTL": 60}),
     ("/v3/kv/txn", {"success": [{"request_put": {"key": b64("app/a")}}]}),
     ("/v3/kv/txn", {"failure": [{"request_txn": {"failure": [{"request_put": {"key": b64("app/a")}}]}}]}),
 ]  # fmt: skip
@@ -98,7 +98,7 @@ OPERATOR_REQUESTS = [
     ("/v3/auth/disable", {}),
     ("/v3/cluster/member/add", {"peerURLs": ["http://127.0.0.1:1"]}),
 ]
-HOST_WRITES = [(PUT, {"key": b64("/discoverd/x")}), ("/v3/lease/keepalive", {"ID": 5})]
+HOST_WRITES = [(PUT_PATH, {"key": b64("/discoverd/x")}), ("/v3/lease/keepalive", {"ID": 5})]
 
 
 @pytest.mark.parametrize(
@@ -148,8 +148,8 @@ async def test_job_cannot_watch_keys_or_revoke_leases_outside_its_prefix(api: Tl
     root, job = api.client(role="controller"), api.client(role="job", prefixes=["app/"])
     _, own_lease = await root("/v3/lease/grant", {"TTL": 600})
     _, other_lease = await root("/v3/lease/grant", {"TTL": 600})
-    await root(PUT, {"key": b64("app/mine"), "lease": own_lease["ID"]})
-    await root(PUT, {"key": b64("secret"), "lease": other_lease["ID"]})
+    await root(PUT_PATH, {"key": b64("app/mine"), "lease": own_lease["ID"]})
+    await root(PUT_PATH, {"key": b64("secret"), "lease": other_lease["ID"]})
     assert await job.status("/v3/lease/timetolive", {"ID": own_lease["ID"], "keys": True}) == 200
     assert await job.status("/v3/lease/timetolive", {"ID": other_lease["ID"], "keys": True}) == 403
     assert await job.status("/v3/lease/revoke", {"ID": other_lease["ID"]}) == 403
@@ -164,8 +164,8 @@ async def test_job_cannot_watch_keys_or_revoke_leases_outside_its_prefix(api: Tl
         lines = [json.loads(await response.line())["result"] for _ in messages]
         assert [line.get("canceled", False) for line in lines] == [True, True, False]
         assert lines[0]["cancel_reason"] == "etcdserver: permission denied"
-        await root(PUT, {"key": b64("secret")})
-        await root(PUT, {"key": b64("app/b")})
+        await root(PUT_PATH, {"key": b64("secret")})
+        await root(PUT_PATH, {"key": b64("app/b")})
         line = json.loads(await response.line())["result"]
         assert [event["kv"]["key"] for event in line["events"]] == [b64("app/b")]
         response.close()
@@ -176,25 +176,25 @@ async def test_job_certificate_is_valid_only_while_its_grant_exists(api: TlsApi)
     bundle = api.directory / "granted.pem"
     bundle.write_bytes(api.authority.issue_job("me", "one", serial, ["app/"]))
     tls = client_context(str(bundle), str(bundle), (api.directory / "ca.pem").read_text())
-    job = GatewayClient(Session(f"https://127.0.0.1:{api.port}", tls=tls))
+    job = TlsGatewayClient(HttpSession(f"https://127.0.0.1:{api.port}", tls=tls))
     watch = json.dumps({"create_request": {"key": b64("app/a")}}).encode()
     grant = {"key": b64("/discoverd/grants/me/one"), "value": b64(f"{serial:X}")}
     for body in (None, {**grant, "value": b64("1")}, {**grant, "key": b64("/discoverd/grants/me/other")}):
         if body is not None:
-            await root(PUT, body)
-        assert await job.status(PUT, {"key": b64("app/a")}) == 403
+            await root(PUT_PATH, body)
+        assert await job.status(PUT_PATH, {"key": b64("app/a")}) == 403
         assert await job.status("/v3/lease/grant", {"TTL": 60}) == 403
         async with job.session.post("/v3/watch", data=watch) as response:
             assert json.loads(await response.line())["result"]["canceled"]
-    await root(PUT, grant)
-    assert await job.status(PUT, {"key": b64("app/a")}) == 200
-    assert await job.status(PUT, {"key": b64("secret")}) == 403
+    await root(PUT_PATH, grant)
+    assert await job.status(PUT_PATH, {"key": b64("app/a")}) == 200
+    assert await job.status(PUT_PATH, {"key": b64("secret")}) == 403
     async with job.session.post("/v3/watch", data=watch) as response:
         assert "canceled" not in json.loads(await response.line())["result"]
         await root("/v3/kv/deleterange", {"key": grant["key"]})
-        await root(PUT, {"key": b64("app/a"), "value": b64("after revocation")})
+        await root(PUT_PATH, {"key": b64("app/a"), "value": b64("after revocation")})
         assert await response.line() == b""
-    assert await job.status(PUT, {"key": b64("app/a")}) == 403
+    assert await job.status(PUT_PATH, {"key": b64("app/a")}) == 403
 
 
 async def test_listener_failure_does_not_stop_the_store(api: TlsApi) -> None:
@@ -204,7 +204,7 @@ async def test_listener_failure_does_not_stop_the_store(api: TlsApi) -> None:
     )
     async with asyncio.TaskGroup() as tasks:
         listener_task = tasks.create_task(tls_listener.serve_forever(config, api.daemon.application, member))
-        assert await api.client(role="controller").status(PUT, {"key": b64("a")}) == 200
+        assert await api.client(role="controller").status(PUT_PATH, {"key": b64("a")}) == 200
         with pytest.raises(Unavailable):
             async with tls_listener.listen(replace(config, port=0), api.daemon.application):
                 pass
@@ -236,7 +236,7 @@ async def test_replaced_ca_is_trusted_without_a_restart(api: TlsApi) -> None:
 
 async def test_dropping_a_ca_closes_only_its_connections(api: TlsApi) -> None:
     ca, old, new = api.directory / "ca.pem", api.authority, Authority.create()
-    ca.write_bytes(old.trusted + new.trusted)
+    ca.write_bytes(old.trusted_pem + new.trusted_pem)
     config = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, api.directory / "server.pem")
     async with (
         tls_listener.listen(config, api.daemon.application) as port,
@@ -253,7 +253,7 @@ async def test_dropping_a_ca_closes_only_its_connections(api: TlsApi) -> None:
 
         for connection in connections:
             await ping(*connection)
-        ca.write_bytes(new.trusted)
+        ca.write_bytes(new.trusted_pem)
         assert await connections[0][0].read() == b""
         await ping(*connections[1])
         for _, writer in connections:
@@ -262,11 +262,11 @@ async def test_dropping_a_ca_closes_only_its_connections(api: TlsApi) -> None:
 
 async def test_client_without_a_trusted_certificate_is_rejected(api: TlsApi) -> None:
     with pytest.raises(OSError):
-        async with Session(tls=INSECURE_TLS).get(f"https://127.0.0.1:{api.port}/version"):
+        async with HttpSession(tls=INSECURE_TLS).get(f"https://127.0.0.1:{api.port}/version"):
             pass
     foreign_client = api.client(role="controller", authority=Authority.create())
     with pytest.raises(OSError):
-        await foreign_client(RANGE, {"key": "AA=="})
+        await foreign_client(RANGE_PATH, {"key": "AA=="})
 
 
 async def test_renewed_certificate_is_used_for_the_next_handshake(api: TlsApi) -> None:
@@ -296,9 +296,9 @@ async def test_member_publishes_its_client_url_once(api: TlsApi) -> None:
     assert api.daemon.member.state.revision == revision
 
 
-def certificate(unit: str, *uris: str) -> dict[str, Any]:
+def certificate(organizational_unit: str, *uris: str) -> dict[str, Any]:
     return {
-        "subject": ((("organizationalUnitName", unit),), (("commonName", "x"),)),
+        "subject": ((("organizationalUnitName", organizational_unit),), (("commonName", "x"),)),
         "subjectAltName": tuple(("URI", uri) for uri in uris),
     }
 
@@ -332,11 +332,13 @@ def test_range_must_be_within_a_granted_prefix(key: bytes, end: bytes, is_allowe
 
 
 def test_role_is_derived_from_the_certificate() -> None:
-    assert role_of(None) is CONTROLLER
+    assert role_of(None) is CONTROLLER_ROLE
     assert role_of({}) is NO_ACCESS
     assert role_of(certificate("root")) is NO_ACCESS
     assert role_of(certificate("discovery-member")) is NO_ACCESS
-    assert role_of(certificate("read-only", "hostd:prefix:/a/")) is READ_ONLY
-    two_units = {"subject": ((("organizationalUnitName", "job"),), (("organizationalUnitName", "controller"),))}
-    assert role_of(two_units) is NO_ACCESS
+    assert role_of(certificate("read-only", "hostd:prefix:/a/")) is READ_ONLY_ROLE
+    two_role_certificate = {
+        "subject": ((("organizationalUnitName", "job"),), (("organizationalUnitName", "controller"),))
+    }
+    assert role_of(two_role_certificate) is NO_ACCESS
     assert role_of(certificate("job", "hostd:prefix:")).read_prefixes == ()

@@ -16,7 +16,7 @@ from discovery.types import Put
 from discovery.wire.http import server
 from tests.discovery.conftest import TIMEOUT_S
 from tests.support.waiting import async_wait_until
-from tests.support.web import Session
+from tests.support.web import HttpSession
 
 
 def b64(text: str) -> str:
@@ -26,7 +26,7 @@ def b64(text: str) -> str:
 class RawClient:
     """Posts JSON and returns the status and decoded body, without an etcd client library."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: HttpSession) -> None:
         self.session = session
 
     async def post(self, path: str, body: object) -> tuple[int, dict[str, Any]]:
@@ -41,7 +41,7 @@ class RawClient:
 
 @pytest.fixture
 async def raw_client(address: str) -> Any:
-    return RawClient(Session(unix=address.removeprefix("unix://")))
+    return RawClient(HttpSession(unix=address.removeprefix("unix://")))
 
 
 async def test_replies_use_etcds_json_format(raw_client: RawClient) -> None:
@@ -112,12 +112,12 @@ async def test_values_are_limited_to_one_mebibyte(raw_client: RawClient) -> None
 async def test_keepalive_renews_a_lease_and_expiry_deletes_its_keys(raw_client: RawClient, daemon: Daemon) -> None:
     lease = (await raw_client("/v3/lease/grant", {"TTL": "1"}))["ID"]  # The minimum TTL is two seconds.
     await raw_client("/v3/kv/put", {"key": b64("a"), "lease": lease})
-    log_index = daemon.member.index
+    log_index = daemon.member.applied_index
     for _ in range(4):
         await asyncio.sleep(0.7)
         reply = await raw_client("/v3/lease/keepalive", {"ID": lease})
         assert reply["result"]["TTL"] == "2"
-    assert daemon.member.index == log_index, "a renewal was written to the log"
+    assert daemon.member.applied_index == log_index, "a renewal was written to the log"
     assert (await raw_client("/v3/lease/leases", {}))["leases"] == [{"ID": lease}]
     info = await raw_client("/v3/kv/lease/timetolive", {"ID": lease, "keys": True})
     assert (info["grantedTTL"], info["keys"]) == ("2", [b64("a")])

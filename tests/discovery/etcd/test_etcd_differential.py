@@ -19,13 +19,13 @@ from typing import Any
 
 import pytest
 
+from discovery.etcd.requests import Json
 from discovery.wire.http import server
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.support.waiting import async_wait_until
-from tests.support.web import Session
+from tests.support.web import HttpSession
 
-Json = dict[str, Any]
-Request = tuple[str, Any]
+GatewayRequest = tuple[str, Any]
 ACCEPTED_BY_ETCD_35 = ("'YQ'", "'UP'", "/v3/maintenance/alarm")
 """Substrings of requests that etcd 3.5 (Debian 13) accepts, but etcd 3.4 and the gateway reject."""
 
@@ -68,7 +68,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 class NormalizingClient:
     """A client of one server. Lease IDs differ, so requests refer to them as `$0`, `$1`, ... in creation order."""
 
-    def __init__(self, session: Session, address: str) -> None:
+    def __init__(self, session: HttpSession, address: str) -> None:
         self._session = session
         self.address = address
         self._leases: list[str] = []
@@ -143,7 +143,7 @@ async def clients(etcd: str, tmp_path: Path) -> AsyncIterator[tuple[NormalizingC
         running_daemon(tmp_path / "state") as daemon,
         server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port,
     ):
-        session = Session()
+        session = HttpSession()
         gateway_client, etcd_client = (
             NormalizingClient(session, f"http://127.0.0.1:{port}"),
             NormalizingClient(session, etcd),
@@ -175,7 +175,9 @@ def as_etcd_34(status: int, reply: Any) -> tuple[int, Any]:
     return status, reply
 
 
-async def assert_same_replies(clients: tuple[NormalizingClient, NormalizingClient], requests: list[Request]) -> None:
+async def assert_same_replies(
+    clients: tuple[NormalizingClient, NormalizingClient], requests: list[GatewayRequest]
+) -> None:
     for path, body in requests:
         if not is_etcd_34() and any(text in f"{path} {body}" for text in ACCEPTED_BY_ETCD_35):
             continue
@@ -381,7 +383,7 @@ STREAMS: list[list[Any]] = [
 
 
 async def collect_watch_lines(
-    client: NormalizingClient, streams: list[list[Any]], changes: list[Request]
+    client: NormalizingClient, streams: list[list[Any]], changes: list[GatewayRequest]
 ) -> list[dict[str, list[Json]]]:
     """Open the streams, apply the changes, and return each stream's lines grouped by watch."""
     created = [asyncio.Event() for _ in streams]

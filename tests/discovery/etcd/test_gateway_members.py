@@ -1,4 +1,4 @@
-"""etcd's gateway on a three-member cluster: every member gives the same replies."""
+"""Tests that every member of a three-member cluster returns the same replies from etcd's gateway."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from discovery.wire.http import server
 from hostd.node.ca import Authority
 from tests.discovery.members import free_ports, write_member_certificate
 from tests.support.waiting import async_wait_until
-from tests.support.web import Session
+from tests.support.web import HttpSession
 
 TIMEOUT_S = 60.0
 MEMBER_NAMES = ("a", "b", "c")
@@ -34,7 +34,7 @@ class MemberClient:
     """A client of one member's gateway."""
 
     daemon: Daemon
-    session: Session
+    session: HttpSession
     address: str
     task: asyncio.Task[None]
 
@@ -49,13 +49,13 @@ class MemberClient:
 
 
 @asynccontextmanager
-async def running_member(daemon: Daemon, session: Session, tasks: asyncio.TaskGroup) -> AsyncIterator[MemberClient]:
-    member, leases = tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())
+async def running_member(daemon: Daemon, session: HttpSession, tasks: asyncio.TaskGroup) -> AsyncIterator[MemberClient]:
+    member_task, leases_task = tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())
     async with server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
-        yield MemberClient(daemon, session, f"http://127.0.0.1:{port}", member)
-    for task in (member, leases):
+        yield MemberClient(daemon, session, f"http://127.0.0.1:{port}", member_task)
+    for task in (member_task, leases_task):
         task.cancel()
-    await asyncio.gather(member, leases, return_exceptions=True)
+    await asyncio.gather(member_task, leases_task, return_exceptions=True)
     daemon.member.close()
 
 
@@ -64,7 +64,7 @@ async def members(tmp_path: Path) -> AsyncIterator[list[MemberClient]]:
     authority = Authority.create()
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip(MEMBER_NAMES, free_ports(3), strict=True)}
     async with asyncio.TaskGroup() as tasks, AsyncExitStack() as stack:
-        session = Session()
+        session = HttpSession()
         clients = []
         for name in MEMBER_NAMES:
             ca, bundle = write_member_certificate(authority, tmp_path / "tls", name)

@@ -27,7 +27,7 @@ def post(path: str, body: bytes, *headers: str, length: str | None = None) -> by
     return "\r\n".join(line for line in lines if line).encode() + b"\r\n\r\n" + body
 
 
-class RawClient:
+class SocketClient:
     """Sends raw bytes and reads responses that have a Content-Length."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -56,10 +56,10 @@ class StoreServer:
     def __init__(self, daemon: Daemon, port: int) -> None:
         self.daemon = daemon
         self.port = port
-        self.clients: list[RawClient] = []
+        self.clients: list[SocketClient] = []
 
-    async def connect(self) -> RawClient:
-        self.clients.append(RawClient(*await asyncio.open_connection("127.0.0.1", self.port)))
+    async def connect(self) -> SocketClient:
+        self.clients.append(SocketClient(*await asyncio.open_connection("127.0.0.1", self.port)))
         return self.clients[-1]
 
 
@@ -207,8 +207,8 @@ async def test_client_disconnect_does_not_affect_other_clients(store: StoreServe
 async def test_shutdown_finishes_requests_in_flight(tmp_path: Path) -> None:
     async with running_daemon(tmp_path / "state") as daemon:
         async with server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
-            idle = RawClient(*await asyncio.open_connection("127.0.0.1", port))
-            busy = RawClient(*await asyncio.open_connection("127.0.0.1", port))
+            idle = SocketClient(*await asyncio.open_connection("127.0.0.1", port))
+            busy = SocketClient(*await asyncio.open_connection("127.0.0.1", port))
             await busy.send(post("/v3/kv/put", PUT_BODY))
             await async_wait_until("the put is applied", lambda: daemon.member.state.revision > 1)
         assert (await busy.read_response())[0] == 200

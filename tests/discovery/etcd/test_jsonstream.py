@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from discovery.etcd.jsonstream import MESSAGE_MAX_BYTES, JsonSplitter
 from discovery.store.operations import RequestRefused
 
-VALUES = st.recursive(
+JSON_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text(),
     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
     max_leaves=5,
@@ -18,7 +18,7 @@ NO_DEADLINE = settings(deadline=None, max_examples=60, suppress_health_check=[He
 
 
 @NO_DEADLINE
-@given(st.lists(st.dictionaries(st.text(), VALUES, max_size=3), max_size=4), st.data())
+@given(st.lists(st.dictionaries(st.text(), JSON_VALUES, max_size=3), max_size=4), st.data())
 def test_objects_are_recovered_regardless_of_chunk_boundaries(
     objects: list[dict[str, object]], data: st.DataObject
 ) -> None:
@@ -27,13 +27,13 @@ def test_objects_are_recovered_regardless_of_chunk_boundaries(
         + data.draw(st.sampled_from((b"", b"\n", b" \r\n\t")))
         for item in objects
     )
-    splitter, decoded = JsonSplitter(), []
+    splitter, decoded_objects = JsonSplitter(), []
     while stream_bytes:
-        count = data.draw(st.integers(1, len(stream_bytes)))
-        splitter.feed(stream_bytes[:count])
-        decoded += [json.loads(message) for message in splitter.take()]
-        stream_bytes = stream_bytes[count:]
-    assert decoded == objects
+        chunk_size_bytes = data.draw(st.integers(1, len(stream_bytes)))
+        splitter.feed(stream_bytes[:chunk_size_bytes])
+        decoded_objects += [json.loads(message) for message in splitter.take()]
+        stream_bytes = stream_bytes[chunk_size_bytes:]
+    assert decoded_objects == objects
     assert not splitter.has_partial_object
 
 

@@ -21,7 +21,7 @@ from discovery.types import Instance, StoreStatus
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from discovery.wire.http import server
 from discovery.wire.http.client import HttpClient
-from tests.discovery.members import TIMING, Members, start_members
+from tests.discovery.members import FAST_RAFT_TIMEOUTS, Members, start_members
 from tests.discovery.proxy.test_agent import running_agent, wait_connected
 from tests.support.waiting import async_wait_until
 
@@ -38,7 +38,7 @@ class DaemonCluster(Members):
         return f"unix://{self.directory / id}.sock"
 
     def start(self, id: str, *, disk: DiskIO = DISK) -> Member:
-        daemon = self.daemons[id] = Daemon.create(self.directory / id, id, self.cluster(id), TIMING)
+        daemon = self.daemons[id] = Daemon.create(self.directory / id, id, self.cluster(id), FAST_RAFT_TIMEOUTS)
         self.live[id] = daemon.member
         self.member_tasks[id] = self.tasks.create_task(self._serve(id, daemon))
         return daemon.member
@@ -115,11 +115,11 @@ async def test_forced_new_cluster_keeps_keys_and_leases(tmp_path: Path) -> None:
                 await store.put(f"k/{number}", b"v", lease=lease if number == 3 else 0)
         await async_wait_until("member a applies the writes", lambda: cluster.live["a"].state.revision == 21)
         with pytest.raises(Conflict):
-            offline.force(cluster.directory / "a")
+            offline.force_new_cluster(cluster.directory / "a")
         for id in ("b", "c", "a"):
             await cluster.stop(id)
         state_dir = cluster.directory / "a"
-        assert offline.force(state_dir) == {"revision": 21, "keys": 20, "leases": 1}
+        assert offline.force_new_cluster(state_dir) == {"revision": 21, "keys": 20, "leases": 1}
         assert offline.adopt_staged(state_dir) == cluster.directory / "a.before-1"
         cluster.start("a")
         await wait_for_voters(cluster, "a", ["a"])
@@ -187,7 +187,7 @@ async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, mon
             await async_wait_until("the mirror catches up", lambda: agent.mirror.state.revision == state.revision)
             all_keys = RangeRequest(key=b"\0", range_end=b"\0")
             assert agent.mirror.state.read(all_keys) == state.read(all_keys)
-            assert agent.mirror.resyncs == 1
+            assert agent.mirror.resync_count == 1
             assert await store.lease_keep_alive(lease) == 60
             await store.lease_revoke(lease)
             await async_wait_until("the instance leaves the catalog", lambda: not agent.catalog.instances("web"))

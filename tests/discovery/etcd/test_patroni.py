@@ -1,7 +1,7 @@
 """Unmodified Patroni manages two PostgreSQL servers through the store's etcd API, and fails over.
 
-Nothing is faked. The test runs Debian's PostgreSQL, two Patroni processes as an unprivileged user, and three store
-members with TLS. Patroni uses a job certificate that only grants `/service/`, as it would when run as a job.
+The test runs Debian's PostgreSQL, two Patroni processes as an unprivileged user, and three store members with TLS.
+Patroni uses a job certificate that only grants `/service/`, as it would when run as a job.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from tests.discovery.etcd.test_etcd_differential import free_ports
 from tests.support.waiting import wait_until
 
 TIMEOUT_S = 120.0
-"""The timeout of one step on a loaded machine. The whole test takes about 40 s on an idle one."""
+"""The timeout of one step under load. The whole test takes about 40 s on an idle host."""
 TTL_S = 20  # Patroni's minimum.
 STORE_MEMBER_COUNT = 3
-USER = "nobody"
+UNPRIVILEGED_USER = "nobody"
 PASSWORD = "a-test's"
-PATRONI = Path(sys.executable).with_name("patroni")
+PATRONI_PATH = Path(sys.executable).with_name("patroni")
 POSTGRES_BIN_DIRS = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
 
 
-def wait_for_node(node: Node, description: str, probe: Callable[[], Any]) -> None:
+def wait_for_node(node: PatroniNode, description: str, probe: Callable[[], Any]) -> None:
     """Call `wait_until`, and add the node's log to a timeout error."""
     try:
         wait_until(description, probe, TIMEOUT_S)
@@ -52,7 +52,7 @@ def wait_for_node(node: Node, description: str, probe: Callable[[], Any]) -> Non
 
 def start_unprivileged(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a command as an unprivileged user, which PostgreSQL requires."""
-    account = pwd.getpwnam(USER)
+    account = pwd.getpwnam(UNPRIVILEGED_USER)
     if os.geteuid() == 0:
         options |= {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": []}
     return subprocess.Popen(command, **options)
@@ -65,7 +65,7 @@ def with_private_shared_memory(command: list[str]) -> list[str]:
     """
     if os.geteuid() != 0:
         return command
-    account = pwd.getpwnam(USER)
+    account = pwd.getpwnam(UNPRIVILEGED_USER)
     drop_privileges = f"setpriv --reuid={account.pw_uid} --regid={account.pw_gid} --clear-groups"
     script = f'mount -t tmpfs none /dev/shm && exec {drop_privileges} "$@"'
     return ["unshare", "--ipc", "--mount", "sh", "-c", script, "sh", *command]
@@ -74,18 +74,18 @@ def with_private_shared_memory(command: list[str]) -> list[str]:
 def skip_reason() -> str:
     if not POSTGRES_BIN_DIRS:
         return "needs PostgreSQL: apt-get install postgresql-15"
-    if not PATRONI.exists():
+    if not PATRONI_PATH.exists():
         return "needs patroni[etcd3]: make deps"
     try:  # Fails if the checkout is under a directory that the user cannot enter.
         child = start_unprivileged(
-            [str(PATRONI), "--version"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd="/"
+            [str(PATRONI_PATH), "--version"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd="/"
         )
     except PermissionError:
-        return f"needs {PATRONI} to be executable by {USER}: no parent directory may be private"
-    return "" if child.wait(TIMEOUT_S) == 0 else f"needs {PATRONI} to run as {USER}"
+        return f"needs {PATRONI_PATH} to be executable by {UNPRIVILEGED_USER}: no parent directory may be private"
+    return "" if child.wait(TIMEOUT_S) == 0 else f"needs {PATRONI_PATH} to run as {UNPRIVILEGED_USER}"
 
 
-class Node:
+class PatroniNode:
     """One Patroni process with its PostgreSQL."""
 
     def __init__(self, name: str, directory: Path, ports: tuple[int, int], store_ports: list[int]) -> None:
@@ -121,12 +121,12 @@ class Node:
         }))  # fmt: skip
         if os.geteuid() == 0:
             for path in (self.directory, self.directory / "patroni.json"):
-                shutil.chown(path, USER)
+                shutil.chown(path, UNPRIVILEGED_USER)
 
     def start(self) -> None:
         with (self.directory / "log").open("ab") as log:
             self.child = subprocess.Popen(
-                with_private_shared_memory([str(PATRONI), str(self.directory / "patroni.json")]),
+                with_private_shared_memory([str(PATRONI_PATH), str(self.directory / "patroni.json")]),
                 stdout=log, stderr=log, cwd=self.directory, start_new_session=True,
                 env={"PATH": os.environ["PATH"], "HOME": str(self.directory), "LANG": "C.UTF-8"},
             )  # fmt: skip
@@ -223,7 +223,7 @@ def directory() -> Iterator[Path]:
 
 
 @dataclass
-class StoreCluster:
+class StoreDaemons:
     """The store's daemon processes and their TLS ports."""
 
     daemons: list[DaemonProcess]
@@ -241,7 +241,7 @@ class StoreCluster:
 
 
 @pytest.fixture
-def store(directory: Path) -> Iterator[StoreCluster]:
+def store(directory: Path) -> Iterator[StoreDaemons]:
     authority = Authority.ensure(directory / "authority")
     (directory / "ca.pem").write_bytes((directory / "authority/ca.pem").read_bytes())
     (directory / "server.pem").write_bytes(authority.issue_server(["127.0.0.1"]))
@@ -249,26 +249,27 @@ def store(directory: Path) -> Iterator[StoreCluster]:
     (directory / "ca.pem").chmod(0o644)
     (directory / "job.pem").chmod(0o600)
     if os.geteuid() == 0:
-        shutil.chown(directory / "job.pem", USER)
-    ports, peers = free_ports(STORE_MEMBER_COUNT), free_ports(STORE_MEMBER_COUNT)
-    member_list = ",".join(f"{number}=127.0.0.1:{port}" for number, port in enumerate(peers))
+        shutil.chown(directory / "job.pem", UNPRIVILEGED_USER)
+    ports, raft_ports = free_ports(STORE_MEMBER_COUNT), free_ports(STORE_MEMBER_COUNT)
+    member_list = ",".join(f"{number}=127.0.0.1:{port}" for number, port in enumerate(raft_ports))
     daemons = []
     for number in range(STORE_MEMBER_COUNT):
-        state = directory / f"store{number}"
-        state.mkdir()
-        (state / "member.pem").write_bytes(authority.issue_member(str(number)))
-        daemons.append(DaemonProcess(state, [
+        state_dir = directory / f"store{number}"
+        state_dir.mkdir()
+        (state_dir / "member.pem").write_bytes(authority.issue_member(str(number)))
+        daemons.append(DaemonProcess(state_dir, [
             f"--api-listen=127.0.0.1:{ports[number]}",
             f"--api-ca={directory}/ca.pem", f"--api-cert={directory}/server.pem",
-            f"--member-id={number}", f"--raft-address=127.0.0.1:{peers[number]}", f"--initial-members={member_list}",
-            f"--tls-ca={directory}/ca.pem", f"--tls-cert={state}/member.pem",
+            f"--member-id={number}", f"--raft-address=127.0.0.1:{raft_ports[number]}",
+            f"--initial-members={member_list}",
+            f"--tls-ca={directory}/ca.pem", f"--tls-cert={state_dir}/member.pem",
         ]))  # fmt: skip
     try:
         for daemon in daemons:
             daemon.start(is_expected_up=False)
         for daemon in daemons:
             daemon.wait_ready()
-        yield StoreCluster(daemons, ports)
+        yield StoreDaemons(daemons, ports)
     finally:
         for daemon in daemons:
             if daemon.child is not None and daemon.child.poll() is None:
@@ -276,9 +277,9 @@ def store(directory: Path) -> Iterator[StoreCluster]:
 
 
 @pytest.fixture
-def nodes(directory: Path, store: StoreCluster) -> Iterator[list[Node]]:
+def nodes(directory: Path, store: StoreDaemons) -> Iterator[list[PatroniNode]]:
     ports = free_ports(4)
-    patroni_nodes = [Node(name, directory, (ports.pop(), ports.pop()), store.ports) for name in ("one", "two")]
+    patroni_nodes = [PatroniNode(name, directory, (ports.pop(), ports.pop()), store.ports) for name in ("one", "two")]
     yield patroni_nodes
     for node in patroni_nodes:
         node.close()
@@ -287,7 +288,9 @@ def nodes(directory: Path, store: StoreCluster) -> Iterator[list[Node]]:
 
 
 @pytest.mark.timeout(600)
-def test_postgresql_survives_store_leader_loss_and_then_fails_over(nodes: list[Node], store: StoreCluster) -> None:
+def test_postgresql_survives_store_leader_loss_and_then_fails_over(
+    nodes: list[PatroniNode], store: StoreDaemons
+) -> None:
     first_node, second_node = nodes
     first_node.start()
     wait_for_node(first_node, "the first node is primary", first_node.is_leader)

@@ -30,7 +30,7 @@ from discovery.wire.errors import DeadlineExceeded, ServiceError, Unavailable
 from discovery.wire.http import server
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority
-from tests.discovery.client import Get, Services, Store
+from tests.discovery.client import ExtendedServices, ExtendedStore, Get
 from tests.discovery.conftest import TIMEOUT_S, DaemonProcess, running_daemon
 from tests.discovery.registry.test_dns import free_port
 from tests.discovery.store.test_state_model import DELETES, PUTS, TRANSACTIONS, with_relative_revisions
@@ -77,7 +77,7 @@ async def assert_mirrored(agent: Agent, state: State) -> None:
 
 
 async def test_agent_serves_the_same_api_as_a_member(agent_address: str, agent: Agent, daemon: Daemon) -> None:
-    async with Store(agent_address) as store, Services(agent_address) as services:
+    async with ExtendedStore(agent_address) as store, ExtendedServices(agent_address) as services:
         assert await store.put("a", b"1") == 2
         assert agent.mirror.state.revision == 2, "a client reads its own writes"
         assert await store.create("b", b"\xff\0", lease=await store.lease_grant(30)) == 3
@@ -107,7 +107,7 @@ async def test_agent_serves_the_same_api_as_a_member(agent_address: str, agent: 
 
 
 async def test_new_agent_copies_the_store_in_pages(daemon: Daemon, address: str, tmp_path: Path) -> None:
-    async with Store(address) as store:
+    async with ExtendedStore(address) as store:
         lease = await store.lease_grant(30)
         for number in range(30):
             await store.txn([], [Put(f"k/{number}/{n}", b"v" * n, lease if n == 3 else 0) for n in range(20)])
@@ -119,13 +119,13 @@ async def test_new_agent_copies_the_store_in_pages(daemon: Daemon, address: str,
             await store.put("k/7/1", b"again")
             await store.put("k/8/1", b"again")
             await assert_mirrored(agent, daemon.member.state)
-            assert agent.mirror.resyncs == 1
+            assert agent.mirror.resync_count == 1
 
 
 async def test_disconnected_agent_serves_only_local_reads(process: DaemonProcess, tmp_path: Path) -> None:
     process.start()
     port = free_port()
-    async with Store(process.address) as store, Services(process.address) as services:
+    async with ExtendedStore(process.address) as store, ExtendedServices(process.address) as services:
         await services.register(Instance(id="i", service="web", host="10.0.0.1", port=1))
         await store.put("a", b"1")
     async with running_agent(tmp_path / "a.sock", process.address) as agent, asyncio.TaskGroup() as tasks:
@@ -134,7 +134,10 @@ async def test_disconnected_agent_serves_only_local_reads(process: DaemonProcess
         process.kill()
         await async_wait_until("the agent disconnects", lambda: not agent.mirror.is_connected)
         local_address = f"unix://{tmp_path / 'a.sock'}"
-        async with Store(local_address, timeout_s=1.0) as store, Services(local_address, timeout_s=1.0) as services:
+        async with (
+            ExtendedStore(local_address, timeout_s=1.0) as store,
+            ExtendedServices(local_address, timeout_s=1.0) as services,
+        ):
             assert [instance.host for instance in await services.instances("web")] == ["10.0.0.1"]
             assert (await query_dns(port, "web.discoverd")).answer[0][0].to_text() == "10.0.0.1"
             local_reply = await store._http.request("POST", "/v3/kv/range", body={"key": "YQ==", "serializable": True})
@@ -144,10 +147,10 @@ async def test_disconnected_agent_serves_only_local_reads(process: DaemonProcess
             with pytest.raises(Unavailable):
                 await store.put("a", b"2")
         process.start()
-        async with Store(local_address) as store:
+        async with ExtendedStore(local_address) as store:
             await store.put("a", b"3")
         await wait_connected(agent)
-        assert agent.mirror.resyncs == 1
+        assert agent.mirror.resync_count == 1
         task.cancel()
 
 
@@ -175,7 +178,7 @@ async def test_agent_is_unavailable_before_its_first_snapshot(tmp_path: Path) ->
     ):
         task = tasks.create_task(serve_dns(agent, port))
         assert (await query_dns(port, "web.discoverd")).rcode() == dns.rcode.SERVFAIL
-        async with Store(f"unix://{tmp_path / 'a.sock'}", timeout_s=0.5) as store:
+        async with ExtendedStore(f"unix://{tmp_path / 'a.sock'}", timeout_s=0.5) as store:
             with pytest.raises(Unavailable):
                 await store.get("a")
             with pytest.raises(Unavailable):
@@ -185,31 +188,31 @@ async def test_agent_is_unavailable_before_its_first_snapshot(tmp_path: Path) ->
 
 async def test_watch_through_an_agent_survives_member_restarts(process: DaemonProcess, tmp_path: Path) -> None:
     process.start()
-    received: list[bytes] = []
+    received_events: list[bytes] = []
     async with running_agent(tmp_path / "a.sock", process.address) as agent, asyncio.TaskGroup() as tasks:
 
         async def watch() -> None:
             async with (
-                Store(f"unix://{tmp_path / 'a.sock'}") as store,
+                ExtendedStore(f"unix://{tmp_path / 'a.sock'}") as store,
                 aclosing(store.watch("w/", from_revision=2)) as events,
             ):
                 async for event in events:
                     if event.value is not None and not event.is_current:
-                        received.append(event.value)
+                        received_events.append(event.value)
 
         await agent.mirror.wait_ready()  # A later snapshot would not include revision 2.
         task = tasks.create_task(watch())
         expected = []
         for round in range(4):
-            async with Store(process.address) as store:
+            async with ExtendedStore(process.address) as store:
                 for number in range(20):
                     expected.append(b"%d-%d" % (round, number))
                     await store.put(f"w/{number % 3}", expected[-1])
             process.kill()
             process.start()
-        await async_wait_until("the watch delivers all writes", lambda: len(received) >= len(expected))
-        assert received == expected
-        assert agent.mirror.resyncs == 1
+        await async_wait_until("the watch delivers all writes", lambda: len(received_events) >= len(expected))
+        assert received_events == expected
+        assert agent.mirror.resync_count == 1
         task.cancel()
 
 
@@ -217,9 +220,9 @@ async def test_changes_compacted_while_disconnected_are_delivered_as_a_diff(
     process: DaemonProcess, tmp_path: Path
 ) -> None:
     process.start()
-    received: list[tuple[str, str]] = []
+    received_events: list[tuple[str, str]] = []
     caught_up = asyncio.Event()
-    async with Services(process.address) as services:
+    async with ExtendedServices(process.address) as services:
         for id in ("unchanged", "removed", "modified"):
             await services.register(Instance(id=id, service="web", host="10.0.0.1", port=1))
     async with (
@@ -228,9 +231,12 @@ async def test_changes_compacted_while_disconnected_are_delivered_as_a_diff(
     ):
 
         async def watch() -> None:
-            async with Services(f"unix://{tmp_path / 'a.sock'}") as services, aclosing(services.watch("web")) as events:
+            async with (
+                ExtendedServices(f"unix://{tmp_path / 'a.sock'}") as services,
+                aclosing(services.watch("web")) as events,
+            ):
                 async for event in events:
-                    received.append((event.kind, event.instance.id if event.instance else ""))
+                    received_events.append((event.kind, event.instance.id if event.instance else ""))
                     if event.kind == "current":
                         caught_up.set()
 
@@ -238,21 +244,21 @@ async def test_changes_compacted_while_disconnected_are_delivered_as_a_diff(
         task = tasks.create_task(watch())
         async with asyncio.timeout(TIMEOUT_S):
             await caught_up.wait()
-        assert sorted(received[:3]) == [("up", "modified"), ("up", "removed"), ("up", "unchanged")]
-        del received[:]
+        assert sorted(received_events[:3]) == [("up", "modified"), ("up", "removed"), ("up", "unchanged")]
+        del received_events[:]
         (tmp_path / "link").unlink()
         process.kill()  # Breaks the agent's connections. It cannot reconnect until the link is restored.
         process.start()
-        async with Services(process.address) as services, Store(process.address) as store:
+        async with ExtendedServices(process.address) as services, ExtendedStore(process.address) as store:
             await services.deregister("web", "removed")
             await services.register(Instance(id="modified", service="web", host="10.0.0.1", port=2))
             await services.register(Instance(id="added", service="web", host="10.0.0.1", port=1))
             revision = await store.put("x", b"1")
             await store._http.request("POST", "/v3/kv/compaction", body={"revision": revision})
         (tmp_path / "link").symlink_to(tmp_path / "d.sock")
-        await async_wait_until("the watch delivers three events", lambda: len(received) >= 3)
-        assert sorted(received) == [("down", "removed"), ("up", "added"), ("update", "modified")]
-        assert agent.mirror.resyncs == 2
+        await async_wait_until("the watch delivers three events", lambda: len(received_events) >= 3)
+        assert sorted(received_events) == [("down", "removed"), ("up", "added"), ("update", "modified")]
+        assert agent.mirror.resync_count == 2
         assert [instance.id for instance in agent.catalog.instances("web")] == ["unchanged", "modified", "added"]
         task.cancel()
 
@@ -262,15 +268,15 @@ async def test_replaced_store_triggers_a_new_snapshot(tmp_path: Path) -> None:
     socket = tmp_path / "d.sock"
     async with running_agent(tmp_path / "a.sock", f"unix://{socket}") as agent:
         async with running_daemon(tmp_path / "one", socket):
-            async with Store(f"unix://{socket}") as store:
+            async with ExtendedStore(f"unix://{socket}") as store:
                 for number in range(10):
                     await store.put(f"old/{number}", b"1")
             await async_wait_until("the mirror catches up", lambda: agent.mirror.state.revision == 11)
         async with running_daemon(tmp_path / "two", socket) as daemon:
-            async with Store(f"unix://{socket}") as store:
+            async with ExtendedStore(f"unix://{socket}") as store:
                 await store.put("new", b"1")
             await async_wait_until(
-                "the agent takes a new snapshot", lambda: agent.mirror.is_connected and agent.mirror.resyncs == 2
+                "the agent takes a new snapshot", lambda: agent.mirror.is_connected and agent.mirror.resync_count == 2
             )
             await assert_mirrored(agent, daemon.member.state)
 
@@ -281,7 +287,7 @@ async def test_agent_fails_over_to_a_reachable_member(daemon: Daemon, address: s
     async with running_agent(tmp_path / "a.sock", *dead_addresses, f"unix://{second_socket}", *dead_addresses) as agent:
         async with server.listen_unix(daemon.application(), second_socket):
             await wait_connected(agent)
-            async with Store(f"unix://{tmp_path / 'a.sock'}") as store:
+            async with ExtendedStore(f"unix://{tmp_path / 'a.sock'}") as store:
                 await store.put("a", b"1")
         await async_wait_until("the agent disconnects", lambda: not agent.mirror.is_connected)
         del address
@@ -291,19 +297,19 @@ async def test_agent_abandons_a_member_whose_watch_lags(
     agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mirror, "LAG_MAX_S", 0.2)
-    failures = agent.mirror.failures
+    previous_failure_count = agent.mirror.failure_count
     monkeypatch.setattr(agent.watches, "on_applied", lambda _: None)
     monkeypatch.setattr(daemon.watches, "on_applied", lambda _: None)
     daemon.member.on_applied._listeners.clear()
-    async with Store(f"unix://{agent.upstream.address.removeprefix('unix://')}") as store:
+    async with ExtendedStore(f"unix://{agent.upstream.address.removeprefix('unix://')}") as store:
         await store.put("a", b"1")
-    await async_wait_until("the agent abandons the member", lambda: agent.mirror.failures > failures)
+    await async_wait_until("the agent abandons the member", lambda: agent.mirror.failure_count > previous_failure_count)
     await assert_mirrored(agent, daemon.member.state)
 
 
 async def test_mirror_history_is_bounded(agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror, "HISTORY_EVENTS_MAX", 10)
-    async with Store(agent.upstream.address) as store:
+    async with ExtendedStore(agent.upstream.address) as store:
         for number in range(50):
             await store.put("a", b"%d" % number)
     await assert_mirrored(agent, daemon.member.state)
@@ -318,16 +324,20 @@ def test_results_round_trip_through_json(bodies: list[Operation]) -> None:
     for body in bodies:
         operation = with_relative_revisions(body, state.revision)
         assert isinstance(operation, TxnOp)
-        path, json = encode.request(operation)
-        kinds: dict[str, Any] = {"put": requests.PutJson, "deleterange": requests.DeleteJson, "txn": requests.TxnJson}
-        request: Any = requests.decode(msgspec.json.encode(json), kinds[path.rpartition("/")[2]])
+        path, json = encode.gateway_request(operation)
+        request_types: dict[str, Any] = {
+            "put": requests.PutJson,
+            "deleterange": requests.DeleteJson,
+            "txn": requests.TxnJson,
+        }
+        request: Any = requests.decode(msgspec.json.encode(json), request_types[path.rpartition("/")[2]])
         try:
             outcome = state.apply(request.to_operation())
         except RequestRefused:
             continue
         raw = msgspec.json.encode(requests.encode_outcome(outcome))
         expected = _without_previous(msgspec.to_builtins(outcome.result))
-        actual = encode.result(operation, replies.decode(raw, replies.Reply))
+        actual = encode.operation_result(operation, replies.decode(raw, replies.Reply))
         assert _without_previous(msgspec.to_builtins(actual)) == expected
         if outcome.events:
             assert replica.apply_mirrored([event.record for event in outcome.events]) == outcome.events
@@ -364,8 +374,8 @@ async def test_write_with_unknown_outcome_is_not_retried(tmp_path: Path) -> None
         writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
         writer.close()
 
-    first = await asyncio.start_unix_server(crash_on_write, tmp_path / "first")
-    second = await asyncio.start_unix_server(respond, tmp_path / "second")
+    first_server = await asyncio.start_unix_server(crash_on_write, tmp_path / "first")
+    second_server = await asyncio.start_unix_server(respond, tmp_path / "second")
     upstream = Upstream([f"unix://{tmp_path / name}" for name in ("missing", "first", "second")])
     while not upstream.address.endswith("missing"):
         upstream.fail_over(upstream.address)
@@ -376,8 +386,8 @@ async def test_write_with_unknown_outcome_is_not_retried(tmp_path: Path) -> None
     assert (await replica.read(RangeRequest(key=b"a"))).count == 0
     assert contacted_members == ["first", "first", "first", "second"], "a read may be retried"
     await upstream.close()
-    first.close()
-    second.close()
+    first_server.close()
+    second_server.close()
 
 
 async def test_probe_overtaken_by_the_watch_causes_no_resync(
@@ -388,37 +398,37 @@ async def test_probe_overtaken_by_the_watch_causes_no_resync(
 
     async def delayed_request(path: str, body: Any) -> bytes:
         raw = await real_request(path, body)
-        async with Store(agent.upstream.address) as store:
+        async with ExtendedStore(agent.upstream.address) as store:
             revision = await store.put("a", b"1")
         assert await agent.mirror.wait_revision(revision, TIMEOUT_S)
         return raw
 
-    before = agent.mirror.state.revision
+    previous_revision = agent.mirror.state.revision
     monkeypatch.setattr(agent.upstream, "request_current", delayed_request)
-    assert await agent.mirror._probe() >= before
+    assert await agent.mirror._probe() >= previous_revision
     monkeypatch.setattr(agent.upstream, "request_current", real_request)
     await assert_mirrored(agent, daemon.member.state)
-    assert (agent.mirror.resyncs, agent.mirror.failures) == (1, 0)
+    assert (agent.mirror.resync_count, agent.mirror.failure_count) == (1, 0)
 
 
 async def test_agent_authenticates_with_its_certificate_and_has_the_host_role(tmp_path: Path) -> None:
     authority = Authority.ensure(tmp_path)
-    ca, server_pem, host = (tmp_path / name for name in ("ca.pem", "server.pem", "host.pem"))
+    ca, server_pem, host_pem = (tmp_path / name for name in ("ca.pem", "server.pem", "host.pem"))
     server_pem.write_bytes(authority.issue_server(["127.0.0.1"]))
-    host.write_bytes(authority.issue_client("host-9", role="host"))
+    host_pem.write_bytes(authority.issue_client("host-9", role="host"))
     listener_config = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, server_pem)
     async with (
         running_daemon(tmp_path / "state") as daemon,
         tls_listener.listen(listener_config, daemon.application) as port,
     ):
-        tls = client_context(str(host), str(host), ca.read_text())
+        tls = client_context(str(host_pem), str(host_pem), ca.read_text())
         agent = Agent.create([f"https://127.0.0.1:{port}"], "host-9", tls)
         async with asyncio.TaskGroup() as tasks:
             task = tasks.create_task(agent.run())
             async with server.listen_unix(agent.application(), tmp_path / "a.sock"):
                 await wait_connected(agent)
                 local_address = f"unix://{tmp_path / 'a.sock'}"
-                async with Store(local_address) as store, Services(local_address) as services:
+                async with ExtendedStore(local_address) as store, ExtendedServices(local_address) as services:
                     lease = await store.lease_grant(30)
                     instance = await services.register(
                         Instance(id="i", service="web", host="10.0.0.1", port=1), lease=lease

@@ -12,24 +12,24 @@ from types import ModuleType
 from typing import Any
 
 from discovery.raft.core import Core
-from discovery.raft.membership.config import Membership, Peer, Timing
+from discovery.raft.membership.config import Membership, Peer, RaftTimeouts
 from discovery.raft.storage.wal import WriteAheadLog
 from discovery.raft.transport.messages import AppendEntries, VoteReply
 
-TIMING = Timing(heartbeat_s=0.1, election_s=0.5)
+RAFT_TIMEOUTS = RaftTimeouts(heartbeat_interval_s=0.1, election_timeout_s=0.5)
 CLUSTER_ID = 7
 
 
 def _import_upstream() -> ModuleType:
     """Import a second copy of pysyncobj, which is unaffected by the adapter."""
     saved_modules = {name: module for name, module in sys.modules.items() if name.split(".")[0] == "pysyncobj"}
-    inet = socket.inet_pton, socket.inet_ntop
+    inet_functions = socket.inet_pton, socket.inet_ntop
     for name in saved_modules:
         del sys.modules[name]
     try:
         return importlib.import_module("pysyncobj.syncobj")
     finally:
-        socket.inet_pton, socket.inet_ntop = inet
+        socket.inet_pton, socket.inet_ntop = inet_functions
         for name in [name for name in sys.modules if name.split(".")[0] == "pysyncobj"]:
             del sys.modules[name]
         sys.modules.update(saved_modules)
@@ -51,10 +51,10 @@ class UpstreamNode:
     """An unmodified pysyncobj node whose transport records messages instead of sending them."""
 
     id: str
-    others: list[str]
+    other_ids: list[str]
     clock: FakeClock
-    sent: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
-    applied: list[Any] = field(default_factory=list)
+    sent_messages: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
+    applied_commands: list[Any] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         library.monotonicTime = self.clock
@@ -62,7 +62,7 @@ class UpstreamNode:
 
         class RecordingTransport(library.Transport):  # type: ignore[misc]  # The library is untyped.
             def send(self, node: Any, message: Any) -> bool:
-                member.sent.append((node.id, message))
+                member.sent_messages.append((node.id, message))
                 return True
 
         class ReplicatedList(library.SyncObj):  # type: ignore[misc]
@@ -70,9 +70,9 @@ class UpstreamNode:
             def put(self, value: Any) -> None:
                 if value == "raise":
                     raise ValueError(value)
-                member.applied.append(value)
+                member.applied_commands.append(value)
 
-        self.nodes = {id: library.Node(id) for id in self.others}
+        self.nodes = {id: library.Node(id) for id in self.other_ids}
         conf = library.SyncObjConf(autoTick=False, dynamicMembershipChange=True)
         self.core = ReplicatedList(
             library.Node(self.id),
@@ -100,7 +100,7 @@ class UpstreamNode:
 
     def become_leader(self) -> None:
         self.campaign()
-        for id in self.others:
+        for id in self.other_ids:
             self.receive(id, type="response_vote", term=self.core.raftCurrentTerm)
         assert self.core._isLeader()
 
@@ -112,8 +112,8 @@ class UpstreamNode:
         return b"\x00" + pickle.dumps((self.core._methodToID["put_v0"], (value,)))
 
     def take_sent(self, kind: str) -> list[dict[str, Any]]:
-        messages = [message for _, message in self.sent if message["type"] == kind]
-        self.sent.clear()
+        messages = [message for _, message in self.sent_messages if message["type"] == kind]
+        self.sent_messages.clear()
         return messages
 
 
@@ -123,48 +123,48 @@ class CoreNode:
 
     directory: Path
     id: str
-    others: list[str]
+    other_ids: list[str]
     clock: FakeClock
-    sent: list[tuple[str, Any]] = field(default_factory=list)
-    applied: list[bytes] = field(default_factory=list)
+    sent_messages: list[tuple[str, Any]] = field(default_factory=list)
+    applied_commands: list[bytes] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.directory.mkdir(exist_ok=True)
         self.wal = WriteAheadLog(self.directory)
-        peers = tuple(Peer(id, f"{id}:1", 1, True, True) for id in sorted([self.id, *self.others]))
+        peers = tuple(Peer(id, f"{id}:1", 1, True, True) for id in sorted([self.id, *self.other_ids]))
         self.core = Core(
             self.id,
             self.wal,
-            lambda payload, _: self.applied.append(payload),
-            lambda id, message: self.sent.append((id, message)),
-            TIMING,
-            base=Membership(CLUSTER_ID, peers),
+            lambda payload, _: self.applied_commands.append(payload),
+            lambda id, message: self.sent_messages.append((id, message)),
+            RAFT_TIMEOUTS,
+            base_membership=Membership(CLUSTER_ID, peers),
             incarnation=1,
         )
-        for id in self.others:
-            self.core.connected(id, 1)
+        for id in self.other_ids:
+            self.core.on_peer_connected(id, 1)
 
     def receive(self, sender: str, message: Any, *, incarnation: int = 1) -> None:
         self.core.receive(sender, incarnation, message)
 
     def step(self) -> None:
-        """Run one turn, as `Member` would."""
+        """Run one loop iteration, as `Member` would."""
         self.core.step()
         self.wal.sync_now()
-        self.sent += self.core.outbox
+        self.sent_messages += self.core.outbox
         self.core.outbox.clear()
 
     def campaign(self) -> None:
         """Let the election timeout pass, and win the pre-vote."""
         self.clock.now_s += 2.0
         self.step()
-        for id in self.others[: (len(self.others) + 1) // 2]:
+        for id in self.other_ids[: (len(self.other_ids) + 1) // 2]:
             self.receive(id, VoteReply(self.core.term + 1, True, True))
         self.step()
 
     def become_leader(self) -> None:
         self.campaign()
-        for id in self.others:
+        for id in self.other_ids:
             self.receive(id, VoteReply(self.core.term, True))
         assert self.core.is_leader
         self.step()
@@ -174,8 +174,8 @@ class CoreNode:
         self.receive(sender, AppendEntries(term, *previous, commit, entries))
 
     def take_sent(self, kind: type) -> list[Any]:
-        messages = [message for _, message in self.sent if isinstance(message, kind)]
-        self.sent.clear()
+        messages = [message for _, message in self.sent_messages if isinstance(message, kind)]
+        self.sent_messages.clear()
         return messages
 
     @property

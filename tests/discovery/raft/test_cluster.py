@@ -20,7 +20,7 @@ from tests.support.waiting import async_wait_until
 TIMEOUT_S = 60.0
 
 
-class DaemonCluster:
+class DaemonProcessCluster:
     """One daemon process for each member ID."""
 
     def __init__(self, directory: Path, ids: str = "abc") -> None:
@@ -83,16 +83,18 @@ class DaemonCluster:
 
     def leader(self) -> str:
         """Return the member that most recently logged that it became the leader."""
-        offsets = {id: process.log.rfind("this member is the leader") for id, process in self.processes.items()}
-        times = {
-            id: self.processes[id].log[:offset].rpartition("\n")[2] for id, offset in offsets.items() if offset >= 0
+        log_positions = {id: process.log.rfind("this member is the leader") for id, process in self.processes.items()}
+        timestamps = {
+            id: self.processes[id].log[:position].rpartition("\n")[2]
+            for id, position in log_positions.items()
+            if position >= 0
         }
-        return max(times, key=times.__getitem__)
+        return max(timestamps, key=timestamps.__getitem__)
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[DaemonCluster]:
-    daemons = DaemonCluster(tmp_path)
+def cluster(tmp_path: Path) -> Iterator[DaemonProcessCluster]:
+    daemons = DaemonProcessCluster(tmp_path)
     try:
         yield daemons
     finally:
@@ -101,7 +103,7 @@ def cluster(tmp_path: Path) -> Iterator[DaemonCluster]:
                 process.kill()
 
 
-async def test_cluster_survives_killing_the_leader_and_then_all_members(cluster: DaemonCluster) -> None:
+async def test_cluster_survives_killing_the_leader_and_then_all_members(cluster: DaemonProcessCluster) -> None:
     cluster.start()
     await cluster.put("first", b"1")
     for id in cluster.processes:
@@ -123,7 +125,7 @@ async def test_cluster_survives_killing_the_leader_and_then_all_members(cluster:
         assert await cluster.get(id, "second") == b"2"
 
 
-async def test_graceful_stop_transfers_leadership(cluster: DaemonCluster) -> None:
+async def test_graceful_stop_transfers_leadership(cluster: DaemonProcessCluster) -> None:
     cluster.start()
     await cluster.put("first", b"1")
     await cluster.wait_all_voting()

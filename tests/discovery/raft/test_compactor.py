@@ -21,5 +21,5 @@ async def test_compactor_bounds_the_history_and_preserves_keys(
         await member.propose(PutRequest(key=b"k%d" % (number % 10), value=bytes(900)))
     await async_wait_until("the history is compacted", lambda: member.state.history_events <= 25)
     task.cancel()
-    assert member.state.compacted > 0
+    assert member.state.compacted_revision > 0
     assert len(member.state._live_keys) == 10

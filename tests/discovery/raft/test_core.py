@@ -94,10 +94,10 @@ def test_vote_is_repeated_for_the_same_candidate_only(node: CoreNode) -> None:
 def test_vote_survives_a_restart(node: CoreNode, clock: FakeClock) -> None:
     node.receive("b", VoteRequest(5, 9, 4))
     node.wal.close()
-    reopened = CoreNode(node.directory, "a", ["b", "c"], clock)
-    reopened.receive("c", VoteRequest(5, 9, 4))
-    assert [reply.is_granted for reply in reopened.take_sent(VoteReply)] == [False]
-    reopened.wal.close()
+    reopened_node = CoreNode(node.directory, "a", ["b", "c"], clock)
+    reopened_node.receive("c", VoteRequest(5, 9, 4))
+    assert [reply.is_granted for reply in reopened_node.take_sent(VoteReply)] == [False]
+    reopened_node.wal.close()
 
 
 def test_vote_from_another_incarnation_is_ignored(node: CoreNode) -> None:
@@ -125,8 +125,8 @@ def test_pre_vote_is_not_skipped_if_the_timer_expires_during_a_step(
     node: CoreNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.append("b", 1, (1, 0))
-    times = itertools.count(node.core.election_due_s - 0.0005, 0.001)
-    monkeypatch.setattr(clock_module, "monotonic_s", lambda: next(times))
+    clock_readings_s = itertools.count(node.core.election_due_s - 0.0005, 0.001)
+    monkeypatch.setattr(clock_module, "monotonic_s", lambda: next(clock_readings_s))
     for _ in range(2):
         node.step()
     assert node.core.term == 1
@@ -208,10 +208,10 @@ def test_acknowledgement_from_an_earlier_term_is_ignored(node: CoreNode) -> None
     node.step()
     node.receive("b", AppendEntriesReply(first_term, True, 5))
     node.step()
-    assert node.core.commit == 1
+    assert node.core.commit_index == 1
     node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
     node.step()
-    assert node.core.commit == node.core.last_index
+    assert node.core.commit_index == node.core.last_index
 
 
 def test_entry_from_an_earlier_term_is_not_committed_by_counting_replicas(node: CoreNode) -> None:
@@ -221,10 +221,10 @@ def test_entry_from_an_earlier_term_is_not_committed_by_counting_replicas(node: 
     node.receive("b", AppendEntriesReply(node.core.term, True, 2))
     node.receive("c", AppendEntriesReply(node.core.term, True, 2))
     node.step()
-    assert node.core.commit == 1
+    assert node.core.commit_index == 1
     node.receive("c", AppendEntriesReply(node.core.term, True, 3))
     node.step()
-    assert node.core.commit == 3
+    assert node.core.commit_index == 3
 
 
 def test_upstream_acknowledges_without_syncing() -> None:
@@ -249,7 +249,7 @@ def test_upstream_truncates_matching_entries(upstream: UpstreamNode) -> None:
     entries = [(upstream.command(value), index, 1) for index, value in enumerate("xyz", 2)]
     upstream.receive("b", type="append_entries", term=1, commit_index=4, entries=entries, prevLogIdx=1, prevLogTerm=0)
     upstream.tick()
-    assert upstream.applied == ["x", "y", "z"]
+    assert upstream.applied_commands == ["x", "y", "z"]
     upstream.receive(
         "b", type="append_entries", term=1, commit_index=4, entries=entries[:1], prevLogIdx=1, prevLogTerm=0
     )
@@ -260,12 +260,12 @@ def test_upstream_truncates_matching_entries(upstream: UpstreamNode) -> None:
 def test_matching_entries_are_not_truncated(node: CoreNode) -> None:
     node.append("b", 1, (1, 0), b"x", b"y", b"z", commit=4)
     node.step()
-    assert node.applied == [b"x", b"y", b"z"]
+    assert node.applied_commands == [b"x", b"y", b"z"]
     node.append("b", 1, (1, 0), b"x", commit=2)
     node.append("b", 1, (2, 1), commit=2)
     node.step()
     assert node.log == [(1, b"x"), (1, b"y"), (1, b"z")]
-    assert node.core.commit == 4
+    assert node.core.commit_index == 4
     assert [reply.index for reply in node.take_sent(AppendEntriesReply)] == [4, 2, 2]
 
 
@@ -286,7 +286,7 @@ def test_commit_index_does_not_pass_the_last_matched_entry(node: CoreNode) -> No
     """Stale entries from an earlier leader must not be committed because the new leader's commit index is higher."""
     node.append("b", 1, (1, 0), b"x", b"stale", b"stale")
     node.append("c", 2, (2, 1), commit=4)
-    assert node.core.commit == 2
+    assert node.core.commit_index == 2
 
 
 def test_entries_from_a_deposed_leader_are_rejected(node: CoreNode) -> None:
@@ -313,7 +313,7 @@ def test_upstream_is_blocked_forever_by_a_command_that_raises(upstream: Upstream
     for _ in range(5):
         with pytest.raises(ValueError, match="raise"):
             upstream.tick()
-    assert upstream.applied == []
+    assert upstream.applied_commands == []
 
 
 class PicklePayload:
@@ -341,7 +341,7 @@ def test_pickle_in_an_entry_is_not_executed(node: CoreNode) -> None:
     PicklePayload.has_run = False
     node.receive("b", AppendEntries(1, 1, 0, 2, [(1, b"\x03" + pickle.dumps(PicklePayload()))]))
     node.step()
-    assert node.core.applied == 2
+    assert node.core.applied_index == 2
     assert not PicklePayload.has_run
 
 
@@ -370,9 +370,9 @@ def test_upstream_does_not_detect_a_corrupt_log(tmp_path: Path) -> None:
     raw = bytearray(path.read_bytes())
     raw[raw.find(b"two")] ^= 1
     path.write_bytes(raw)
-    reopened = library.createJournal(str(path))
-    assert reopened[1] == (b"command uwo", 2, 1)
-    reopened._destroy()
+    reopened_log = library.createJournal(str(path))
+    assert reopened_log[1] == (b"command uwo", 2, 1)
+    reopened_log._destroy()
 
 
 def test_upstream_listens_on_all_addresses() -> None:
@@ -393,7 +393,7 @@ def test_upstream_applies_an_abandoned_command_later(upstream: UpstreamNode) -> 
     upstream.tick()
     upstream.receive("b", type="next_node_idx", next_node_idx=4, reset=False, success=True)
     upstream.tick()
-    assert upstream.applied == ["abandoned"]
+    assert upstream.applied_commands == ["abandoned"]
 
 
 def test_follower_does_not_append_proposals(node: CoreNode) -> None:
@@ -423,13 +423,13 @@ def test_membership_changes_do_not_overlap(node: CoreNode) -> None:
     node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
     node.step()
     assert is_membership_settled(node)
-    current = node.core.membership
-    assert isinstance(current, Membership)
-    node.core.propose_membership(current.with_new_member("d", "d:1"))
+    current_membership = node.core.membership
+    assert isinstance(current_membership, Membership)
+    node.core.propose_membership(current_membership.with_new_member("d", "d:1"))
     node.step()
     assert not is_membership_settled(node)
     with pytest.raises(AssertionError, match="previous membership change"):
-        node.core.propose_membership(current.with_new_member("e", "e:1"))
+        node.core.propose_membership(current_membership.with_new_member("e", "e:1"))
     node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
     node.step()
     assert is_membership_settled(node)
@@ -439,13 +439,13 @@ def test_truncated_membership_change_is_undone(node: CoreNode) -> None:
     node.become_leader()
     node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
     node.step()
-    current = node.core.membership
-    assert current is not None
-    node.core.propose_membership(current.without_member("c"))
+    current_membership = node.core.membership
+    assert current_membership is not None
+    node.core.propose_membership(current_membership.without_member("c"))
     node.step()
-    assert node.core.membership == current.without_member("c")
+    assert node.core.membership == current_membership.without_member("c")
     node.append("b", 9, (2, 1), b"other")
-    assert node.core.membership == current
+    assert node.core.membership == current_membership
 
 
 # Reads
@@ -480,7 +480,7 @@ def test_new_leader_serves_reads_only_after_committing_in_its_term(node: CoreNod
     node.receive("b", AppendEntriesReply(node.core.term, True, 0, node.core._round))
     node.step()
     assert indexes == []
-    assert raft_core.NO_OP == node.wal.entries[-1][0][0]
+    assert raft_core.ENTRY_NO_OP == node.wal.entries[-1][0][0]
 
 
 # Promotion of a second voter
@@ -490,16 +490,20 @@ def start_promotion(directory: Path, clock: FakeClock) -> CoreNode:
     """Return a former sole voter that has just appended the promotion of `b`."""
     member = CoreNode(directory, "a", [], clock)
     member.step()
-    current = member.core.membership
-    assert current is not None
-    added = current.with_new_member("b", "b:1")
-    joined = added.with_incarnation("b", "b:1", 1)
-    for proposed in (added, joined, joined.with_vote("b", is_voter=True)):
+    current_membership = member.core.membership
+    assert current_membership is not None
+    membership_with_learner = current_membership.with_new_member("b", "b:1")
+    membership_after_join = membership_with_learner.with_incarnation("b", "b:1", 1)
+    for proposed_membership in (
+        membership_with_learner,
+        membership_after_join,
+        membership_after_join.with_voter_status("b", is_voter=True),
+    ):
         member.step()
         assert is_membership_settled(member)
-        member.core.propose_membership(proposed)
+        member.core.propose_membership(proposed_membership)
         member.step()
-    member.core.connected("b", 1)
+    member.core.on_peer_connected("b", 1)
     assert not is_membership_settled(member)
     return member
 
@@ -512,7 +516,7 @@ def test_unacknowledged_promotion_of_a_second_voter_is_reverted(tmp_path: Path, 
         member.step()
     assert is_leader(member)
     assert member.core.is_sole_voter
-    assert member.applied == [b"x"]
+    assert member.applied_commands == [b"x"]
     member.wal.close()
 
 
@@ -528,7 +532,7 @@ def test_acknowledged_promotion_of_a_second_voter_is_not_reverted(tmp_path: Path
         member.step()
     assert not is_leader(member)
     assert not member.core.is_sole_voter
-    assert member.applied == []
+    assert member.applied_commands == []
     member.wal.close()
 
 
@@ -536,11 +540,11 @@ def test_promotion_from_an_earlier_term_is_not_reverted(tmp_path: Path, clock: F
     """The second voter may have been the leader since and promoted others, which could elect their own leader."""
     member = start_promotion(tmp_path / "a", clock)
     member.wal.close()
-    reopened = CoreNode(member.directory, "a", ["b"], clock)
-    reopened.become_leader()
+    reopened_node = CoreNode(member.directory, "a", ["b"], clock)
+    reopened_node.become_leader()
     for _ in range(8):
         clock.now_s += 0.1
-        reopened.step()
-    assert not is_leader(reopened)
-    assert not reopened.core.is_sole_voter
-    reopened.wal.close()
+        reopened_node.step()
+    assert not is_leader(reopened_node)
+    assert not reopened_node.core.is_sole_voter
+    reopened_node.wal.close()

@@ -53,7 +53,7 @@ async def test_expiry_decided_by_a_deposed_leader_is_dropped(tmp_path: Path) -> 
         lease = await leases[old_leader.member_id].grant(5)
         await old_leader.propose(PutRequest(key=b"held", lease=lease.id))
         cluster.partition(old_leader.member_id)
-        leases[old_leader.member_id]._deadlines[lease.id] = 0.0
+        leases[old_leader.member_id]._deadlines_s[lease.id] = 0.0
         leases[old_leader.member_id]._changed.set()
         new_leader = await cluster.leader(exclude=(old_leader.member_id,))
         await cluster.wait_for_step_down(old_leader)
@@ -119,15 +119,17 @@ def blocked_revocations(member: Member) -> Iterator[tuple[asyncio.Event, asyncio
 async def test_lease_renewed_during_another_revocation_does_not_expire(tmp_path: Path) -> None:
     async with running_daemon(tmp_path) as daemon:
         leases = daemon.leases
-        first, second = await leases.grant(60), await leases.grant(60)
+        first_lease, second_lease = await leases.grant(60), await leases.grant(60)
         with blocked_revocations(daemon.member) as (blocked, released):
-            leases._deadlines.update({first.id: 0.0, second.id: 0.0})
+            leases._deadlines_s.update({first_lease.id: 0.0, second_lease.id: 0.0})
             leases._changed.set()
             async with asyncio.timeout(TIMEOUT_S):
                 await blocked.wait()
-            assert await leases.keep_alive(second.id) == 60
+            assert await leases.keep_alive(second_lease.id) == 60
             released.set()
-            await async_wait_until("the first lease is revoked", lambda: daemon.member.state.lease(first.id) is None)
+            await async_wait_until(
+                "the first lease is revoked", lambda: daemon.member.state.lease(first_lease.id) is None
+            )
             await daemon.member.propose(PutRequest(key=b"after"))
             await asyncio.sleep(0.1)
-        assert daemon.member.state.lease(second.id) is not None
+        assert daemon.member.state.lease(second_lease.id) is not None

@@ -61,27 +61,29 @@ async def test_member_without_its_log_rejoins_as_a_new_incarnation(
 ) -> None:
     async with members(tmp_path) as cluster:
         leader = await cluster.wait_all_voting()
-        victim = next(member for member in cluster.live.values() if member is not leader)
-        id, before = victim.member_id, victim.identity
+        damaged_member = next(member for member in cluster.live.values() if member is not leader)
+        id, old_identity = damaged_member.member_id, damaged_member.identity
         if has_snapshot:
-            victim.snapshotter.limits = SnapshotLimits(10, 2**40, 0)
+            damaged_member.snapshotter.limits = SnapshotLimits(10, 2**40, 0)
         for n in range(30):
             await leader.propose(put(f"k{n}"))
-        await async_wait_until("the follower has caught up", lambda: victim.index == leader.index)
+        await async_wait_until(
+            "the follower has caught up", lambda: damaged_member.applied_index == leader.applied_index
+        )
         assert bool(list((tmp_path / id).glob("snapshot-*"))) == has_snapshot
         await cluster.stop(id)
         damage_log(tmp_path / id)
 
-        victim = cluster.start(id)
-        assert victim.identity.incarnation != before.incarnation, "the old incarnation's votes were lost"
-        assert victim.identity.lost_cluster_id == leader.cluster_id
-        assert not victim.core.is_voter
+        damaged_member = cluster.start(id)
+        assert damaged_member.identity.incarnation != old_identity.incarnation, "the old incarnation's votes were lost"
+        assert damaged_member.identity.lost_cluster_id == leader.cluster_id
+        assert not damaged_member.core.is_voter
         await cluster.wait_all_voting()
-        assert await read_value(victim, "k29") == b"v"
+        assert await read_value(damaged_member, "k29") == b"v"
         await async_wait_until(
             "the lost log is marked as recovered", lambda: read_identity(tmp_path / id).lost_cluster_id == 0
         )
-        identity = victim.identity
+        identity = damaged_member.identity
         await cluster.stop(id)
         assert cluster.start(id).identity == identity, "a normal restart must keep the incarnation"
         await cluster.wait_all_voting()
@@ -99,7 +101,7 @@ async def test_member_without_its_log_cannot_help_elect_a_stale_leader(tmp_path:
         truncate_log(tmp_path / current_id)
         cluster.start(current_id)
         cluster.start(stale_id)
-        await asyncio.sleep(6 * cluster.timing.election_s)
+        await asyncio.sleep(6 * cluster.timeouts.election_timeout_s)
         assert not any(member.core.leader_id for member in cluster.live.values())
         cluster.start(leader.member_id)
         await cluster.wait_all_voting()
@@ -118,7 +120,7 @@ async def test_no_cluster_is_bootstrapped_if_all_members_lost_their_logs(
             await leader.propose(put(f"k{n}"))
         await async_wait_until(
             "all members have applied the same index",
-            lambda: len({member.index for member in cluster.live.values()}) == 1,
+            lambda: len({member.applied_index for member in cluster.live.values()}) == 1,
         )
         for id in "abc":
             await cluster.stop(id)
@@ -126,7 +128,7 @@ async def test_no_cluster_is_bootstrapped_if_all_members_lost_their_logs(
         for _ in range(2):  # The second start finds empty logs instead of missing ones.
             for id in "abc":
                 cluster.start(id)
-            await asyncio.sleep(6 * cluster.timing.election_s)
+            await asyncio.sleep(6 * cluster.timeouts.election_timeout_s)
             assert not any(member.core.leader_id for member in cluster.live.values())
             if not has_snapshots:
                 await async_wait_until(
@@ -139,7 +141,7 @@ async def test_no_cluster_is_bootstrapped_if_all_members_lost_their_logs(
             for id in "abc":
                 await cluster.stop(id)
         with pytest.raises(NotFound, match="was lost"):
-            offline.force(tmp_path / "a")
+            offline.force_new_cluster(tmp_path / "a")
         if has_snapshots:
             file = max((tmp_path / "a").glob("snapshot-*"))
             offline.stage_snapshot(file, tmp_path / "a", may_discard=True, address=cluster.addresses["a"])
@@ -180,22 +182,22 @@ async def test_wiped_members_do_not_bootstrap_while_one_remembers_the_cluster(tm
 async def test_two_of_five_members_recover_from_lost_logs_at_the_same_time(tmp_path: Path) -> None:
     async with members(tmp_path, 5) as cluster:
         leader = await cluster.wait_all_voting()
-        victims = [id for id in cluster.live if id != leader.member_id][:2]
-        for id in victims:
+        damaged_ids = [id for id in cluster.live if id != leader.member_id][:2]
+        for id in damaged_ids:
             cluster.live[id].snapshotter.limits = SnapshotLimits(10, 2**40, 0)
         for n in range(30):
             await leader.propose(put(f"k{n}"))
         await async_wait_until(
             "both followers have a snapshot",
-            lambda: all(list((tmp_path / id).glob("snapshot-*[0-9a-f]")) for id in victims),
+            lambda: all(list((tmp_path / id).glob("snapshot-*[0-9a-f]")) for id in damaged_ids),
         )
-        for id in victims:
+        for id in damaged_ids:
             await cluster.stop(id)
             delete_log(tmp_path / id)
-        for id in victims:
+        for id in damaged_ids:
             cluster.start(id)
         await cluster.wait_all_voting()
-        assert await read_value(cluster.live[victims[0]], "k29") == b"v"
+        assert await read_value(cluster.live[damaged_ids[0]], "k29") == b"v"
 
 
 class _Killed(BaseException):

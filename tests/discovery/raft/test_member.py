@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from discovery.raft import proposals
-from discovery.raft.core import MEMBERSHIP
+from discovery.raft.core import ENTRY_MEMBERSHIP
 from discovery.raft.member import Member
 from discovery.raft.membership.config import Membership, Peer, RaftConfig, encode
 from discovery.raft.snapshotter import SnapshotLimits
@@ -60,9 +60,9 @@ async def test_acknowledged_writes_survive_a_restart(tmp_path: Path) -> None:
     async with running_daemon(tmp_path) as daemon:
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}", b"%d" % n)) for n in range(200)))
         await daemon.member.propose(DeleteRequest(key=b"k7"))
-        before = daemon.member.state.snapshot()
+        snapshot_before = daemon.member.state.snapshot()
     async with running_daemon(tmp_path) as daemon:
-        assert daemon.member.state.snapshot() == before
+        assert daemon.member.state.snapshot() == snapshot_before
         assert await read_value(daemon.member, "k199") == b"199"
         assert daemon.member.term == 2
 
@@ -71,8 +71,8 @@ async def test_write_is_acknowledged_after_its_sync(tmp_path: Path, monkeypatch:
     synced_data = bytearray()
     write = WriteAheadLog._write_durably
 
-    def record_write(wal: WriteAheadLog, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
-        write(wal, raw, offset, is_disk_full=is_disk_full)
+    def record_write(wal: WriteAheadLog, raw: bytes, offset_bytes: int, *, is_disk_full: bool = False) -> None:
+        write(wal, raw, offset_bytes, is_disk_full=is_disk_full)
         synced_data.extend(raw)
 
     async with running_daemon(tmp_path) as daemon:
@@ -85,17 +85,17 @@ async def test_write_is_acknowledged_after_its_sync(tmp_path: Path, monkeypatch:
 
 async def test_concurrent_proposals_share_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_daemon(tmp_path) as daemon:
-        calls = 0
+        sync_count = 0
         write = WriteAheadLog._write_durably
 
-        def count(wal: WriteAheadLog, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
-            nonlocal calls
-            calls += 1
-            write(wal, raw, offset, is_disk_full=is_disk_full)
+        def count_sync(wal: WriteAheadLog, raw: bytes, offset_bytes: int, *, is_disk_full: bool = False) -> None:
+            nonlocal sync_count
+            sync_count += 1
+            write(wal, raw, offset_bytes, is_disk_full=is_disk_full)
 
-        monkeypatch.setattr(WriteAheadLog, "_write_durably", count)
+        monkeypatch.setattr(WriteAheadLog, "_write_durably", count_sync)
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(500)))
-        assert calls < 20
+        assert sync_count < 20
 
 
 async def test_disk_error_stops_the_member_and_reports_an_unknown_outcome(
@@ -103,7 +103,7 @@ async def test_disk_error_stops_the_member_and_reports_an_unknown_outcome(
 ) -> None:
     member = Member(tmp_path, "test")
 
-    def fail(wal: WriteAheadLog, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
+    def fail(wal: WriteAheadLog, raw: bytes, offset_bytes: int, *, is_disk_full: bool = False) -> None:
         raise OSError(5, "Input/output error")
 
     with pytest.RaisesGroup(OSError, flatten_subgroups=True):
@@ -158,7 +158,7 @@ async def test_failing_listener_does_not_affect_other_listeners(tmp_path: Path) 
         assert [event.record.key for event in events] == [b"a"]
 
 
-class PicklePayload:
+class ShellPicklePayload:
     def __reduce__(self) -> tuple[object, tuple[str]]:
         return os.system, ("touch /tmp/hostd-discovery-was-unpickled",)
 
@@ -168,7 +168,7 @@ async def test_pickles_in_the_log_are_not_executed(tmp_path: Path, kind: int) ->
     """Unmodified pysyncobj unpickles entries of all these types. The member must stop or ignore them."""
     wal = WriteAheadLog(tmp_path)
     wal.append(b"\x01", 1, 0)
-    wal.append(bytes((kind,)) + pickle.dumps(PicklePayload()), 2, 1)
+    wal.append(bytes((kind,)) + pickle.dumps(ShellPicklePayload()), 2, 1)
     wal.sync_now()
     wal.close()
     if kind == 2:
@@ -193,9 +193,9 @@ async def test_no_port_is_opened(tmp_path: Path) -> None:
         open_files = _open_files()
         return {inode for inode in inodes if f"socket:[{inode}]" in open_files}
 
-    before = listening_sockets()
+    sockets_before = listening_sockets()
     async with running_daemon(tmp_path):
-        assert listening_sockets() == before
+        assert listening_sockets() == sockets_before
 
 
 async def wait_for_snapshot(member: Member) -> None:
@@ -216,9 +216,9 @@ async def test_log_compaction_preserves_the_state(tmp_path: Path) -> None:
         assert len(member.core.wal.entries) < 400
         assert len(list(tmp_path.glob("snapshot-*"))) == 1
         assert len(list(tmp_path.glob("journal-*"))) <= 3
-        before = member.state.snapshot()
+        snapshot_before = member.state.snapshot()
     async with running_daemon(tmp_path) as daemon:
-        assert daemon.member.state.snapshot() == before
+        assert daemon.member.state.snapshot() == snapshot_before
         await daemon.member.propose(put("after"))
     async with running_daemon(tmp_path) as daemon:
         assert await read_value(daemon.member, "after") == b"v"
@@ -230,15 +230,15 @@ async def test_crash_between_snapshot_and_log_compaction_loses_nothing(
     """In this case unmodified pysyncobj discards all acknowledged writes after the snapshot."""
     monkeypatch.setattr(WriteAheadLog, "compact", lambda self, index, *, keep_entries: None)
     async with running_daemon(tmp_path) as daemon:
-        daemon.member.snapshotter.limits.entries = 20
+        daemon.member.snapshotter.limits.log_entries_max = 20
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(50)))
         await wait_for_snapshot(daemon.member)
         await asyncio.gather(*(daemon.member.propose(put(f"later{n}")) for n in range(50)))
-        before = daemon.member.state.snapshot()
+        snapshot_before = daemon.member.state.snapshot()
     monkeypatch.undo()
     assert list(tmp_path.glob("snapshot-*"))
     async with running_daemon(tmp_path) as daemon:
-        assert daemon.member.state.snapshot() == before
+        assert daemon.member.state.snapshot() == snapshot_before
 
 
 async def test_failed_snapshot_leaves_the_log_intact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -248,12 +248,12 @@ async def test_failed_snapshot_leaves_the_log_intact(tmp_path: Path, monkeypatch
     async with running_daemon(tmp_path) as daemon:
         with monkeypatch.context() as patch:
             patch.setattr(snapshot, "save", fail)
-            daemon.member.snapshotter.limits.entries = 20
+            daemon.member.snapshotter.limits.log_entries_max = 20
             await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(50)))
             await wait_for_snapshot(daemon.member)
-        before = daemon.member.state.snapshot()
+        snapshot_before = daemon.member.state.snapshot()
     async with running_daemon(tmp_path) as daemon:
-        assert daemon.member.state.snapshot() == before
+        assert daemon.member.state.snapshot() == snapshot_before
 
 
 async def test_history_is_compacted_through_the_log(tmp_path: Path) -> None:
@@ -262,7 +262,7 @@ async def test_history_is_compacted_through_the_log(tmp_path: Path) -> None:
             await daemon.member.propose(put("a", b"%d" % n))
         await daemon.member.propose(Compact(revision=9))
     async with running_daemon(tmp_path) as daemon:
-        assert daemon.member.state.compacted == 9
+        assert daemon.member.state.compacted_revision == 9
         assert await read_value(daemon.member, "a") == b"9"
 
 
@@ -332,18 +332,18 @@ def test_failed_constructor_releases_its_resources(tmp_path: Path, fault: str) -
         bundle.write_bytes(b"nonsense")
     elif fault == "cluster":
         wal = WriteAheadLog(directory)
-        wal.append(bytes((MEMBERSHIP,)) + encode(Membership(7, (Peer("a", "127.0.0.1:1", 1, True),))), 1, 1)
+        wal.append(bytes((ENTRY_MEMBERSHIP,)) + encode(Membership(7, (Peer("a", "127.0.0.1:1", 1, True),))), 1, 1)
         wal.sync_now()
         wal.close()
         options = {}
     elif fault == "disk":
         options["disk"] = FailingDisk(1, errno.EIO, is_permanent=True)
-    threads = threading.active_count()
+    thread_count = threading.active_count()
     with pytest.raises((CorruptFile, Conflict, OSError)) as caught:
         Member(directory, "b" if fault == "wrong id" else "a", **options)
     assert caught.value is not None
     assert [name for name in _open_files() if name.startswith(str(directory))] == []
-    assert threading.active_count() == threads
+    assert threading.active_count() == thread_count
     shutil.rmtree(directory)
     backup_dir.rename(directory)
     bundle.write_bytes(write_member_certificate(Authority.create(), tmp_path / "again", "a")[1].read_bytes())
@@ -397,7 +397,7 @@ async def test_snapshot_is_not_installed_during_a_sync(tmp_path: Path) -> None:
         await member.wait_ready()
         for n in range(3):
             await member.propose(put(f"k{n}"))
-        state_snapshot, index, term = member.state.snapshot(), member.index + 1000, member.term
+        state_snapshot, index, term = member.state.snapshot(), member.applied_index + 1000, member.term
         raw = b"".join(
             snapshot.encode_file(index, term, codec.encode_snapshot(codec.SnapshotMeta(b"", []), state_snapshot))
         )
@@ -409,20 +409,20 @@ async def test_snapshot_is_not_installed_during_a_sync(tmp_path: Path) -> None:
 
         def on_loaded(callback: Callable[[], None]) -> None:
             snapshot_loaded.set()
-            member.between_turns(callback)
+            member.call_in_next_iteration(callback)
 
-        member.snapshotter._between_turns = on_loaded
+        member.snapshotter._call_in_next_iteration = on_loaded
         member.snapshotter.handle_chunk("leader", SnapshotChunk(term, index, term, 0, len(raw), raw), tasks)
         await snapshot_loaded.wait()
-        assert member.index < index
+        assert member.applied_index < index
         disk.released.set()
-        await async_wait_until("the snapshot is installed", lambda: member.index >= index)
+        await async_wait_until("the snapshot is installed", lambda: member.applied_index >= index)
         assert disk.overlaps == []
         member_task.cancel()
         await write_task
     member.close()
     member = Member(tmp_path, "test")
-    assert (member.index, member.state.snapshot()) == (index, state_snapshot)
+    assert (member.applied_index, member.state.snapshot()) == (index, state_snapshot)
     member.close()
 
 

@@ -38,7 +38,7 @@ async def test_another_node_cannot_take_over_a_members_name(tmp_path: Path) -> N
     async with members(tmp_path) as cluster:
         leader = await cluster.leader()
         id = next(id for id in cluster.live if id != leader.member_id)
-        before = leader.core.membership
+        old_membership = leader.core.membership
         await cluster.stop(id)
         shutil.rmtree(tmp_path / id)
         cluster.uuids[id] = "rebuilt"
@@ -51,7 +51,7 @@ async def test_another_node_cannot_take_over_a_members_name(tmp_path: Path) -> N
             result = await rebuilt_member.rpc.call(leader.member_id, request, TIMEOUT_S)
             assert isinstance(result, ErrorReply)
             assert "not a member" in result.message
-        assert leader.core.membership == before
+        assert leader.core.membership == old_membership
 
         await leader.change_membership(MembershipChange("remove", id))
         await leader.change_membership(MembershipChange("add", id, cluster.addresses[id], "rebuilt"))
@@ -76,7 +76,7 @@ async def test_member_at_a_new_address_completes_the_majority(tmp_path: Path) ->
 async def test_forced_cluster_refuses_its_former_members(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         await cluster.stop("c")
-        offline.force(tmp_path / "c")
+        offline.force_new_cluster(tmp_path / "c")
         offline.adopt_staged(tmp_path / "c")
         forced_member, former_member = cluster.start("c"), cluster.live["a"]
         await forced_member.wait_ready()

@@ -25,7 +25,7 @@ from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture
-def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DaemonProcess]:
+def store_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DaemonProcess]:
     """Run a discovery daemon at the paths where the `hostd` commands expect it."""
     monkeypatch.setenv("HOSTD_STATE_DIR", str(tmp_path / "lib"))
     monkeypatch.setenv("HOSTD_RUN_DIR", str(tmp_path / "run"))
@@ -56,9 +56,9 @@ def run_discovery_cli(*args: str) -> int:
 
 
 async def test_snapshot_commands_save_and_restore_the_store(
-    node: DaemonProcess, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    store_process: DaemonProcess, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await write_keys(node, "a", "b")
+    await write_keys(store_process, "a", "b")
     file = tmp_path / "store.snapshot"
     assert run_discovery_cli("snapshot", "save", str(file), "--json") == 0
     summary = json.loads(capsys.readouterr().out)
@@ -66,53 +66,55 @@ async def test_snapshot_commands_save_and_restore_the_store(
     assert file.stat().st_mode & 0o077 == 0
     assert run_discovery_cli("snapshot", "save", str(file)) == Conflict.exit_code
     assert "--replace" in capsys.readouterr().err
-    await write_keys(node, "c")
+    await write_keys(store_process, "c")
     assert run_discovery_cli("snapshot", "restore", str(file)) == Conflict.exit_code
     assert "--discard-current" in capsys.readouterr().err
-    assert await stored_keys(node) == ["a", "b", "c"]
+    assert await stored_keys(store_process) == ["a", "b", "c"]
 
-    node.stop()
+    store_process.stop()
     assert run_discovery_cli("snapshot", "restore", str(file), "--discard-current") == 0
     assert "restored 2 keys as of revision 3" in capsys.readouterr().out
-    node.start()
-    assert await stored_keys(node) == ["a", "b"]
-    await write_keys(node, "d")
-    node.kill()
-    node.start()
-    assert await stored_keys(node) == ["a", "b", "d"]
-    async with Store(node.address) as store:
+    store_process.start()
+    assert await stored_keys(store_process) == ["a", "b"]
+    await write_keys(store_process, "d")
+    store_process.kill()
+    store_process.start()
+    assert await stored_keys(store_process) == ["a", "b", "d"]
+    async with Store(store_process.address) as store:
         assert (await store.range("")).revision == 3 + offline.REVISION_BUMP + 1
         with pytest.raises(Compacted):  # noqa: PT012 — a client that saw "c" at revision 4 must not resume
             async for event in store.watch("", from_revision=5):
                 assert event.is_current
     # The replaced store is intact and can be moved back.
-    node.stop()
+    store_process.stop()
     shutil.rmtree(tmp_path / "lib" / "discovery")
     (tmp_path / "lib" / "discovery.before-1").rename(tmp_path / "lib" / "discovery")
-    node.start()
-    assert await stored_keys(node) == ["a", "b", "c"]
+    store_process.start()
+    assert await stored_keys(store_process) == ["a", "b", "c"]
 
 
-async def test_running_daemon_switches_to_the_restored_store_on_restart(node: DaemonProcess, tmp_path: Path) -> None:
+async def test_running_daemon_switches_to_the_restored_store_on_restart(
+    store_process: DaemonProcess, tmp_path: Path
+) -> None:
     """In production, hostd restarts the daemon."""
-    await write_keys(node, "a")
+    await write_keys(store_process, "a")
     file = tmp_path / "store.snapshot"
     assert run_discovery_cli("snapshot", "save", str(file)) == 0
-    await write_keys(node, "b")
+    await write_keys(store_process, "b")
     offline.stage_snapshot(file, tmp_path / "lib" / "discovery", may_discard=True)
     with pytest.raises(Conflict):
         offline.adopt_staged(tmp_path / "lib" / "discovery")
-    assert await stored_keys(node) == ["a", "b"]
-    node.kill()
-    node.start()
-    assert await stored_keys(node) == ["a"]
-    assert "switched to the staged store" in node.log
+    assert await stored_keys(store_process) == ["a", "b"]
+    store_process.kill()
+    store_process.start()
+    assert await stored_keys(store_process) == ["a"]
+    assert "switched to the staged store" in store_process.log
 
 
 async def test_status_members_and_metrics_describe_the_store(
-    node: DaemonProcess, capsys: pytest.CaptureFixture[str]
+    store_process: DaemonProcess, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await write_keys(node, "a")
+    await write_keys(store_process, "a")
     assert run_discovery_cli("status", "--json") == 0
     status = json.loads(capsys.readouterr().out)
     assert (status["role"], status["member_id"], status["keys"], status["revision"]) == ("leader", "host-1", 1, 2)
@@ -120,7 +122,7 @@ async def test_status_members_and_metrics_describe_the_store(
     assert "revision:" in capsys.readouterr().out
     assert run_discovery_cli("members") == 0
     assert "host-1" in capsys.readouterr().out
-    text = SyncHttpClient(node.address).request("GET", "/metrics").decode()
+    text = SyncHttpClient(store_process.address).request("GET", "/metrics").decode()
     assert "discovery_revision 2.0\n" in text
     assert "discovery_is_leader 1.0\n" in text
     assert "discovery_proposals_total 1.0\n" in text
@@ -129,7 +131,7 @@ async def test_status_members_and_metrics_describe_the_store(
     assert float(samples["discovery_log_sync_seconds_count"]) >= 2
     assert samples['discovery_log_sync_seconds_bucket{le="+Inf"}'] == samples["discovery_log_sync_seconds_count"]
     assert float(samples["discovery_log_sync_seconds_sum"]) > 0
-    assert SyncHttpClient(node.address).request("GET", "/status", into=StoreStatus).leases == 0
+    assert SyncHttpClient(store_process.address).request("GET", "/status", into=StoreStatus).leases == 0
 
 
 def test_commands_print_a_hint_when_the_daemon_is_not_running(
@@ -144,16 +146,22 @@ def test_commands_print_a_hint_when_the_daemon_is_not_running(
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_snapshot_truncated_or_corrupted_at_any_byte_is_refused(node: DaemonProcess, tmp_path: Path) -> None:
-    await write_keys(node, "a", "b")
+async def test_snapshot_truncated_or_corrupted_at_any_byte_is_refused(
+    store_process: DaemonProcess, tmp_path: Path
+) -> None:
+    await write_keys(store_process, "a", "b")
     file, directory = tmp_path / "store.snapshot", tmp_path / "other"
     assert run_discovery_cli("snapshot", "save", str(file)) == 0
-    original = file.read_bytes()
-    for offset in range(len(original)):
-        file.write_bytes(original[:offset])
+    original_content = file.read_bytes()
+    for offset_bytes in range(len(original_content)):
+        file.write_bytes(original_content[:offset_bytes])
         with pytest.raises(Invalid):
             offline.read_snapshot(file)
-        file.write_bytes(original[:offset] + bytes([original[offset] ^ 0x10]) + original[offset + 1 :])
+        file.write_bytes(
+            original_content[:offset_bytes]
+            + bytes([original_content[offset_bytes] ^ 0x10])
+            + original_content[offset_bytes + 1 :]
+        )
         with pytest.raises(Invalid):
             offline.stage_snapshot(file, directory, may_discard=True)
     assert not directory.exists()
@@ -166,13 +174,13 @@ class Crash(BaseException):
 
 @pytest.mark.parametrize("step", range(12))
 async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
-    node: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+    store_process: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
-    await write_keys(node, "a")
+    await write_keys(store_process, "a")
     file, directory = tmp_path / "store.snapshot", tmp_path / "lib" / "discovery"
     assert run_discovery_cli("snapshot", "save", str(file)) == 0
-    await write_keys(node, "b")
-    node.stop()
+    await write_keys(store_process, "b")
+    store_process.stop()
     steps_left = step
 
     def with_crash_point(function: object) -> object:
@@ -196,25 +204,25 @@ async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
             offline.adopt_staged(directory)
         except Crash:
             pass
-    node.start()
-    assert await stored_keys(node) in (["a"], ["a", "b"])
+    store_process.start()
+    assert await stored_keys(store_process) in (["a"], ["a", "b"])
     if steps_left:
-        assert await stored_keys(node) == ["a"], "without a crash the restore must complete"
+        assert await stored_keys(store_process) == ["a"], "without a crash the restore must complete"
 
 
-async def test_proxy_that_saw_lost_revisions_resyncs(node: DaemonProcess, tmp_path: Path) -> None:
+async def test_agent_that_saw_lost_revisions_resyncs(store_process: DaemonProcess, tmp_path: Path) -> None:
     file, directory = tmp_path / "store.snapshot", tmp_path / "lib" / "discovery"
-    await write_keys(node, "a")
+    await write_keys(store_process, "a")
     assert run_discovery_cli("snapshot", "save", str(file)) == 0
-    async with running_agent(tmp_path / "a.sock", node.address) as agent:
-        await write_keys(node, "lost-1", "lost-2")
-        await async_wait_until("the proxy has the writes", lambda: agent.mirror.state.revision == 4)
-        node.stop()
+    async with running_agent(tmp_path / "a.sock", store_process.address) as agent:
+        await write_keys(store_process, "lost-1", "lost-2")
+        await async_wait_until("the agent has the writes", lambda: agent.mirror.state.revision == 4)
+        store_process.stop()
         offline.stage_snapshot(file, directory, may_discard=True)
-        node.start()
-        await write_keys(node, "b", "c", "d")
+        store_process.start()
+        await write_keys(store_process, "b", "c", "d")
         await async_wait_until(
-            "the proxy has resynced", lambda: agent.mirror.is_connected and agent.mirror.state.key_count == 4
+            "the agent has resynced", lambda: agent.mirror.is_connected and agent.mirror.state.key_count == 4
         )
         result = agent.mirror.state.read(RangeRequest(key=b"\0", range_end=b"\0", keys_only=True))
         assert [record.key for record in result.records] == [b"a", b"b", b"c", b"d"]

@@ -31,6 +31,6 @@ async def test_reads_complete_after_a_response_is_lost(monkeypatch: pytest.Monke
     follower = cast(Core, SimpleNamespace(is_leader=False, leader_id="a"))
     queue = read_index.ReadIndexQueue(follower, rpc, lambda: None)
     deadline_s = clock.monotonic_s() + 10
-    in_flight, queued = queue.index(deadline_s), queue.index(deadline_s)
-    assert (await in_flight, await queued) == (7, 7)
+    in_flight_read, queued_read = queue.index(deadline_s), queue.index(deadline_s)
+    assert (await in_flight_read, await queued_read) == (7, 7)
     assert len(rpc) == 0

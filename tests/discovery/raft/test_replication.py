@@ -38,7 +38,8 @@ def followers(cluster: Members) -> list[Member]:
 async def assert_converged(cluster: Members) -> None:
     """Wait until all members have applied the same index, and check that their states are equal."""
     await async_wait_until(
-        "all members have applied the same index", lambda: len({member.index for member in cluster.live.values()}) <= 1
+        "all members have applied the same index",
+        lambda: len({member.applied_index for member in cluster.live.values()}) <= 1,
     )
     snapshots = [member.state.snapshot() for member in cluster.live.values()]
     assert all(snapshot == snapshots[0] for snapshot in snapshots)
@@ -113,15 +114,15 @@ async def test_only_serializable_reads_succeed_without_a_quorum(tmp_path: Path) 
 async def test_write_on_an_isolated_leader_times_out_and_applies_at_most_once(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         leader = await cluster.wait_all_voting()
-        others = followers(cluster)
-        for other in others:
+        stopped_followers = followers(cluster)
+        for other in stopped_followers:
             await cluster.stop(other.member_id)
         with pytest.raises(DeadlineExceeded):
             await leader.propose(put("unknown"), timeout_s=0.2)
-        for other in others:
+        for other in stopped_followers:
             cluster.start(other.member_id)
         await cluster.wait_all_voting()
-        records = (await cluster.live[others[0].member_id].read(RangeRequest(key=b"unknown"))).records
+        records = (await cluster.live[stopped_followers[0].member_id].read(RangeRequest(key=b"unknown"))).records
         assert not records or records[0].version == 1
 
 
@@ -169,11 +170,11 @@ async def test_wiped_member_rejoins_as_a_new_incarnation(tmp_path: Path) -> None
         leader = await cluster.wait_all_voting()
         await asyncio.gather(*(leader.propose(put(f"k{n}")) for n in range(100)))
         wiped_id = followers(cluster)[0].member_id
-        before = cluster.live[wiped_id].identity.incarnation
+        old_incarnation = cluster.live[wiped_id].identity.incarnation
         await cluster.stop(wiped_id)
         shutil.rmtree(tmp_path / wiped_id)
         cluster.start(wiped_id)
-        assert cluster.live[wiped_id].identity.incarnation != before
+        assert cluster.live[wiped_id].identity.incarnation != old_incarnation
         await cluster.wait_all_voting()
         assert await read_value(cluster.live[wiped_id], "k99") == b"v"
         await assert_converged(cluster)
@@ -206,11 +207,11 @@ async def test_lagging_follower_receives_a_snapshot(tmp_path: Path) -> None:
             while leader._wal.entries[0][1] < 300:
                 await leader.propose(put("filler"))
         member = cluster.start(lagging_id)
-        resets: list[int] = []
-        member.on_reset(resets.append)
+        reset_revisions: list[int] = []
+        member.on_reset(reset_revisions.append)
         await cluster.wait_all_voting()
         assert await read_value(member, "k4-99") == large_value
-        assert len(resets) == 1
+        assert len(reset_revisions) == 1
         await assert_converged(cluster)
         await cluster.stop(lagging_id)
         member = cluster.start(lagging_id)
@@ -241,21 +242,21 @@ async def test_corrupt_member_fails_to_start_and_recovers_after_rebuild(
         leader = await cluster.wait_all_voting()
         for n in range(20):
             await leader.propose(put(f"k{n}", b"%d" % n))
-        victim = followers(cluster)[0].member_id
-        await cluster.stop(victim)
-        path = min((tmp_path / victim).glob("journal-*"))
+        corrupt_id = followers(cluster)[0].member_id
+        await cluster.stop(corrupt_id)
+        path = min((tmp_path / corrupt_id).glob("journal-*"))
         raw = bytearray(path.read_bytes())
         raw[raw.find(b"k7")] ^= 1
         path.write_bytes(raw)
         with pytest.raises(CorruptFile, match="corrupt at byte"):
-            cluster.start(victim)
-        assert rebuild.main(["--state-dir", str(tmp_path / victim)]) == 0
+            cluster.start(corrupt_id)
+        assert rebuild.main(["--state-dir", str(tmp_path / corrupt_id)]) == 0
         assert "will recover" in capsys.readouterr().out
-        cluster.start(victim)
+        cluster.start(corrupt_id)
         await cluster.wait_all_voting()
-        assert await read_value(cluster.live[victim], "k7") == b"7"
+        assert await read_value(cluster.live[corrupt_id], "k7") == b"7"
         await assert_converged(cluster)
-        assert rebuild.main(["--state-dir", str(tmp_path / victim)]) == Conflict.exit_code, "the member is running"
+        assert rebuild.main(["--state-dir", str(tmp_path / corrupt_id)]) == Conflict.exit_code, "the member is running"
 
 
 def test_rebuild_of_a_standalone_member_requires_force(tmp_path: Path) -> None:
@@ -311,7 +312,7 @@ async def test_partitioned_leader_stops_serving_and_rejoins_without_an_election(
         await cluster.wait_for_step_down(old_leader)
         assert not read_task.done(), "the old leader must not return stale data"
         term = new_leader.term
-        await asyncio.sleep(3 * cluster.timing.election_s)
+        await asyncio.sleep(3 * cluster.timeouts.election_timeout_s)
         assert old_leader.term <= term, "a failed pre-vote must not increment the term"
         cluster.partition()
         assert (await read_task).records[0].value == b"2"
@@ -328,7 +329,7 @@ async def test_partitioned_follower_rejoins_without_an_election(tmp_path: Path) 
         term = leader.term
         for n in range(50):
             await leader.propose(put(f"k{n}"))
-        await asyncio.sleep(3 * cluster.timing.election_s)
+        await asyncio.sleep(3 * cluster.timeouts.election_timeout_s)
         cluster.partition()
         assert await read_value(follower, "k49") == b"v"
         assert (leader.is_leader, leader.term) == (True, term)
@@ -381,7 +382,7 @@ async def test_follower_with_a_full_disk_forwards_writes_to_the_leader(tmp_path:
         assert await read_value(leader, "a") == b"v"
 
 
-class FailingDisk(DiskIO):
+class BreakableDisk(DiskIO):
     """A disk whose syncs fail once `is_broken` is set."""
 
     is_broken = False
@@ -398,18 +399,18 @@ async def test_leader_with_a_failed_disk_is_replaced(tmp_path: Path) -> None:
         id = leader.member_id
         await cluster.stop(id)
         await cluster.leader()
-        disk = FailingDisk()
+        disk = BreakableDisk()
         cluster.start(id, disk=disk)
-        current = await cluster.wait_all_voting()
-        while current.member_id != id:
-            await current.transfer_leadership()
-            current = await cluster.leader()
-        await current.propose(put("a"))
+        current_leader = await cluster.wait_all_voting()
+        while current_leader.member_id != id:
+            await current_leader.transfer_leadership()
+            current_leader = await cluster.leader()
+        await current_leader.propose(put("a"))
         disk.is_broken = True
         with pytest.raises(DeadlineExceeded, match="disk error"):
-            await current.propose(put("b"))
+            await current_leader.propose(put("b"))
         with pytest.raises(Unavailable, match="disk error"):
-            await current.propose(put("c"))
+            await current_leader.propose(put("c"))
         other = await cluster.leader(exclude=(id,))
         assert await read_value(other, "a") == b"v"
         await other.propose(put("d"))

@@ -11,14 +11,14 @@ import pytest
 from discovery.raft import rebuild
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
-from discovery.raft.membership.config import Timing
+from discovery.raft.membership.config import RaftTimeouts
 from discovery.raft.snapshotter import SnapshotLimits
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Conflict
 from tests.discovery.members import Members, free_ports
 from tests.support.waiting import async_wait_until
 
-SLOW_TIMING = Timing(heartbeat_s=1.0, election_s=20.0)
+SLOW_RAFT_TIMEOUTS = RaftTimeouts(heartbeat_interval_s=1.0, election_timeout_s=20.0)
 """Timeouts long enough to reveal a member that waits for an election."""
 
 
@@ -44,17 +44,17 @@ async def _write_standalone(directory: Path, *, has_snapshot: bool) -> tuple[int
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
 async def test_standalone_store_becomes_a_single_member_cluster(tmp_path: Path, *, has_snapshot: bool) -> None:
-    lease, before = await _write_standalone(tmp_path / "a", has_snapshot=has_snapshot)
+    lease, standalone_snapshot = await _write_standalone(tmp_path / "a", has_snapshot=has_snapshot)
     async with asyncio.TaskGroup() as tasks:
-        cluster = Members(tmp_path, tasks, {"a": f"127.0.0.1:{free_ports(1)[0]}"}, SLOW_TIMING)
+        cluster = Members(tmp_path, tasks, {"a": f"127.0.0.1:{free_ports(1)[0]}"}, SLOW_RAFT_TIMEOUTS)
         for _ in range(2):  # The first start bootstraps the cluster, and the second is a restart.
             start_s = time.monotonic()
             member = cluster.start("a")
             await member.wait_ready()
-            assert time.monotonic() - start_s < SLOW_TIMING.election_s / 4, (
+            assert time.monotonic() - start_s < SLOW_RAFT_TIMEOUTS.election_timeout_s / 4, (
                 "a sole voter must not wait for an election timeout"
             )
-            assert member.state.snapshot() == before
+            assert member.state.snapshot() == standalone_snapshot
             assert await Leases(member).keep_alive(lease) == 3600
             await cluster.stop("a")
         with pytest.raises(Conflict, match="sole voter"):

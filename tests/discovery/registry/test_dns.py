@@ -32,7 +32,7 @@ from tests.discovery.conftest import TIMEOUT_S
 from tests.support.leaks import cancel_after, find_leaks
 from tests.support.waiting import async_wait_until
 
-HOST = "127.0.0.1"
+SERVER_ADDRESS = "127.0.0.1"
 
 
 def free_port() -> int:
@@ -42,7 +42,7 @@ def free_port() -> int:
             socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp,
             socket.socket(socket.AF_INET, socket.SOCK_STREAM) as tcp,
         ):
-            udp.bind((HOST, 0))
+            udp.bind((SERVER_ADDRESS, 0))
             try:
                 tcp.bind(udp.getsockname())
             except OSError:
@@ -53,9 +53,9 @@ def free_port() -> int:
 @asynccontextmanager
 async def running_dns_server(catalog: Catalog, resolv_conf: Path, forward_port: int = 53) -> AsyncIterator[int]:
     port, ready = free_port(), asyncio.Event()
-    server = DnsServer(catalog, Resolvers(resolv_conf, HOST, port=forward_port))
+    server = DnsServer(catalog, Resolvers(resolv_conf, SERVER_ADDRESS, port=forward_port))
     async with asyncio.TaskGroup() as tasks:
-        server_task = tasks.create_task(server.run(HOST, port, ready))
+        server_task = tasks.create_task(server.run(SERVER_ADDRESS, port, ready))
         async with asyncio.timeout(TIMEOUT_S):
             await ready.wait()
         yield port
@@ -79,7 +79,7 @@ async def query_dns(
 ) -> dns.message.Message:
     query = dns.message.make_query(name, kind, **options)  # type: ignore[arg-type]
     send = dns.asyncquery.tcp if is_tcp else dns.asyncquery.udp
-    return await send(query, HOST, timeout=TIMEOUT_S, port=port)
+    return await send(query, SERVER_ADDRESS, timeout=TIMEOUT_S, port=port)
 
 
 def answer_texts(message: dns.message.Message) -> list[str]:
@@ -139,7 +139,9 @@ async def test_empty_service_and_zone_apex_exist(port: int) -> None:
 
 
 async def test_idle_connections_do_not_lock_out_other_clients(port: int) -> None:
-    idle_connections = [await asyncio.open_connection(HOST, port) for _ in range(3 * dns_server.TCP_CONNECTIONS_MAX)]
+    idle_connections = [
+        await asyncio.open_connection(SERVER_ADDRESS, port) for _ in range(3 * dns_server.TCP_CONNECTIONS_MAX)
+    ]
     for _ in range(20):
         assert answer_texts(await query_dns(port, "web.discoverd", is_tcp=True))
     for _, writer in idle_connections:
@@ -149,10 +151,10 @@ async def test_idle_connections_do_not_lock_out_other_clients(port: int) -> None
 async def test_open_connections_do_not_block_shutdown(
     daemon: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dns_server, "TCP_IDLE_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(dns_server, "TCP_IDLE_TIMEOUT_S", 10 * TIMEOUT_S)
     async with asyncio.timeout(TIMEOUT_S):
         async with running_dns_server(daemon.catalog, tmp_path / "resolv.conf") as port:
-            reader, writer = await asyncio.open_connection(HOST, port)
+            reader, writer = await asyncio.open_connection(SERVER_ADDRESS, port)
             query = dns.message.make_query("web.discoverd", "A").to_wire()
             writer.write(len(query).to_bytes(2) + query)
             await reader.readexactly(2)
@@ -243,10 +245,10 @@ async def test_cache_is_invalidated_by_every_change(port: int, daemon: Daemon) -
 async def test_truncated_responses_eventually_include_every_instance(daemon: Daemon, port: int) -> None:
     for number in range(60):
         await daemon.services.register(Instance(id=f"i{number}", service="big", host=f"10.1.0.{number}", port=1), 0)
-    seen: set[str] = set()
+    returned_addresses: set[str] = set()
     async with asyncio.timeout(TIMEOUT_S):
-        while len(seen) < 60:
-            seen.update(answer_texts(await query_dns(port, "big.discoverd")))
+        while len(returned_addresses) < 60:
+            returned_addresses.update(answer_texts(await query_dns(port, "big.discoverd")))
 
 
 async def test_cache_size_is_bounded(port: int, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -272,14 +274,14 @@ async def test_malformed_queries_do_not_stop_the_server(port: int) -> None:
     valid_query = dns.message.make_query("web.discoverd", "A").to_wire()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _ in range(500):
-            sock.sendto(rng.randbytes(rng.randrange(600)), (HOST, port))
+            sock.sendto(rng.randbytes(rng.randrange(600)), (SERVER_ADDRESS, port))
             raw = bytearray(valid_query)
             raw[rng.randrange(len(raw))] = rng.randrange(256)
-            sock.sendto(raw, (HOST, port))
+            sock.sendto(raw, (SERVER_ADDRESS, port))
             await asyncio.sleep(0)  # The server shares this loop. Let it read, or the kernel drops datagrams.
-    for length in (b"\x00\x00", b"\x00\x05hello", b"\xff\xff"):
-        _, writer = await asyncio.open_connection(HOST, port)
-        writer.write(length)
+    for malformed_stream in (b"\x00\x00", b"\x00\x05hello", b"\xff\xff"):
+        _, writer = await asyncio.open_connection(SERVER_ADDRESS, port)
+        writer.write(malformed_stream)
         writer.close()
     assert len(answer_texts(await query_dns(port, "web.discoverd"))) == 2
 
@@ -320,7 +322,7 @@ async def test_other_names_are_forwarded_to_resolvers_in_order(tmp_path: Path) -
     tcp = await asyncio.start_server(upstream.serve, "127.0.0.3", forward_port)
     conf = tmp_path / "resolv.conf"
     # The server itself (which would loop), a closed port, an invalid entry, and a working resolver.
-    conf.write_text(f"nameserver {HOST}\nnameserver 127.0.0.2\nnameserver nonsense\nnameserver 127.0.0.3\n")
+    conf.write_text(f"nameserver {SERVER_ADDRESS}\nnameserver 127.0.0.2\nnameserver nonsense\nnameserver 127.0.0.3\n")
     async with running_dns_server(Catalog(State()), conf, forward_port) as port:
         for is_tcp in (False, True):
             assert answer_texts(await query_dns(port, "example.test", is_tcp=is_tcp)) == ["192.0.2.7"]
@@ -344,8 +346,10 @@ async def test_failing_resolver_is_skipped_and_silent_resolver_is_demoted(
     loop = asyncio.get_running_loop()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent_socket:
         silent_socket.bind(("127.0.0.2", forward_port))
-        first, _ = await loop.create_datagram_endpoint(lambda: failing_resolver, local_addr=("127.0.0.3", forward_port))
-        second, _ = await loop.create_datagram_endpoint(
+        failing_transport, _ = await loop.create_datagram_endpoint(
+            lambda: failing_resolver, local_addr=("127.0.0.3", forward_port)
+        )
+        working_transport, _ = await loop.create_datagram_endpoint(
             lambda: working_resolver, local_addr=("127.0.0.4", forward_port)
         )
         conf = tmp_path / "resolv.conf"
@@ -357,9 +361,9 @@ async def test_failing_resolver_is_skipped_and_silent_resolver_is_demoted(
             assert answer_texts(await query_dns(port, "example.test")) == ["192.0.2.7"]
             with pytest.raises(BlockingIOError):
                 silent_socket.recv(600)
-            second.close()
+            working_transport.close()
             assert (await query_dns(port, "example.test")).rcode() == dns.rcode.SERVFAIL
-        first.close()
+        failing_transport.close()
 
 
 async def test_binds_an_address_that_does_not_exist_yet(tmp_path: Path) -> None:
@@ -372,11 +376,11 @@ async def test_binds_an_address_that_does_not_exist_yet(tmp_path: Path) -> None:
 async def test_bind_is_retried_until_the_address_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(dns_server, "BIND_RETRY_S", 0.02)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
+    monkeypatch.setattr(dns_server, "BIND_RETRY_DELAY_S", 0.02)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as conflicting_socket:
         port = free_port()
-        holder.bind((HOST, port))
-        bind_task = asyncio.ensure_future(dns_server._bind(HOST, port))
+        conflicting_socket.bind((SERVER_ADDRESS, port))
+        bind_task = asyncio.ensure_future(dns_server._bind(SERVER_ADDRESS, port))
         await async_wait_until("the bind fails", lambda: "cannot bind DNS" in caplog.text, TIMEOUT_S)
     async with asyncio.timeout(TIMEOUT_S):
         for sock in await bind_task:
@@ -384,32 +388,32 @@ async def test_bind_is_retried_until_the_address_is_free(
 
 
 async def test_resolve_returns_registered_instances(port: int, daemon: Daemon) -> None:
-    endpoints = await client.resolve("web", nameserver=HOST, port=port)
+    endpoints = await client.resolve("web", nameserver=SERVER_ADDRESS, port=port)
     assert sorted(endpoints) == [("10.0.0.1", 1), ("10.0.0.1", 2), ("10.0.0.2", 1)]
-    assert await client.resolve("v6", nameserver=HOST, port=port) == [("fd00::1", 6)]
+    assert await client.resolve("v6", nameserver=SERVER_ADDRESS, port=port) == [("fd00::1", 6)]
     for number in range(8):  # Their names fit in a datagram, but their addresses do not.
         instance = Instance(id=f"h1-5500{number}", service="eight", host="10.1.0.1", port=number + 1)
         await daemon.services.register(instance, 0)
-    assert len(await client.resolve("eight", nameserver=HOST, port=port)) == 8
-    assert await client.resolve("empty", nameserver=HOST, port=port) == []
-    assert await client.resolve("nosuch", nameserver=HOST, port=port) == []
+    assert len(await client.resolve("eight", nameserver=SERVER_ADDRESS, port=port)) == 8
+    assert await client.resolve("empty", nameserver=SERVER_ADDRESS, port=port) == []
+    assert await client.resolve("nosuch", nameserver=SERVER_ADDRESS, port=port) == []
     for number in range(100):
         instance = Instance(id=f"i{number}", service="big", host=f"10.1.0.{number}", port=1)
         await daemon.services.register(instance, 0)
-    assert len(await client.resolve("big", nameserver=HOST, port=port)) == 100
+    assert len(await client.resolve("big", nameserver=SERVER_ADDRESS, port=port)) == 100
     with pytest.raises(Unavailable):
-        await client.resolve("web", nameserver=HOST, port=free_port(), timeout_s=0.3)
+        await client.resolve("web", nameserver=SERVER_ADDRESS, port=free_port(), timeout_s=0.3)
 
 
 @pytest.mark.parametrize("has_client", [False, True])
 def test_cancelled_server_leaks_no_socket(tmp_path: Path, has_client: bool) -> None:
     async def scenario(iterations: int) -> None:
         port, ready = free_port(), asyncio.Event()
-        server = DnsServer(Catalog(State()), Resolvers(tmp_path / "resolv.conf", HOST))
-        task = asyncio.ensure_future(server.run(HOST, port, ready))
+        server = DnsServer(Catalog(State()), Resolvers(tmp_path / "resolv.conf", SERVER_ADDRESS))
+        task = asyncio.ensure_future(server.run(SERVER_ADDRESS, port, ready))
         if has_client:
             await ready.wait()
-            clients.enter_context(socket.create_connection((HOST, port)))
+            clients.enter_context(socket.create_connection((SERVER_ADDRESS, port)))
         await cancel_after(task, iterations)
 
     with ExitStack() as clients:

@@ -12,7 +12,7 @@ from discovery.errors import LeaseNotFound, ServiceNotFound
 from discovery.registry.services import Catalog
 from discovery.types import Instance, Service, ServiceMeta
 from discovery.wire.errors import Conflict, Invalid, NotFound
-from tests.discovery.client import Services, Store
+from tests.discovery.client import ExtendedServices, ExtendedStore
 from tests.discovery.conftest import TIMEOUT_S
 from tests.support.waiting import async_wait_until
 
@@ -22,7 +22,7 @@ def instance(id: str, service: str = "web", port: int = 55000, host: str = "10.0
 
 
 async def test_register_creates_the_service_and_sets_created_index(address: str) -> None:
-    async with Services(address) as services:
+    async with ExtendedServices(address) as services:
         first = await services.register(instance("h1-55000"))
         second = await services.register(instance("h1-55001", port=55001))
         assert second.created_index > first.created_index > 0
@@ -32,19 +32,19 @@ async def test_register_creates_the_service_and_sets_created_index(address: str)
 
 
 async def test_identical_registration_writes_nothing(address: str, daemon: Daemon) -> None:
-    async with Services(address) as services, Store(address) as store:
+    async with ExtendedServices(address) as services, ExtendedStore(address) as store:
         lease = await store.lease_grant(30)
         await services.register(instance("a"), lease=lease)
-        index = daemon.member.index
+        index = daemon.member.applied_index
         await services.register(instance("a"), lease=lease)
-        assert daemon.member.index == index
+        assert daemon.member.applied_index == index
         other_lease = await store.lease_grant(30)
         await services.register(instance("a"), lease=other_lease)
         assert daemon.member.state.lease_keys(lease) == []
 
 
 async def test_instance_is_removed_with_its_lease(address: str) -> None:
-    async with Services(address) as services, Store(address) as store:
+    async with ExtendedServices(address) as services, ExtendedStore(address) as store:
         lease = await store.lease_grant(30)
         await services.register(instance("a"), lease=lease)
         await store.lease_revoke(lease)
@@ -68,14 +68,14 @@ async def test_instance_is_removed_with_its_lease(address: str) -> None:
     ],
 )
 async def test_invalid_instances_are_rejected(address: str, daemon: Daemon, invalid_instance: Instance) -> None:
-    async with Services(address) as services:
+    async with ExtendedServices(address) as services:
         with pytest.raises(Invalid):
             await services.register(invalid_instance)
     assert daemon.member.state.revision == 1
 
 
 async def test_oldest_instance_is_the_leader(address: str) -> None:
-    async with Services(address) as services:
+    async with ExtendedServices(address) as services:
         assert await services.leader("web") is None
         for id in ("c", "a", "b"):
             await services.register(instance(id))
@@ -92,7 +92,7 @@ async def test_oldest_instance_is_the_leader(address: str) -> None:
 
 
 async def test_manual_leader_is_set_explicitly(address: str) -> None:
-    async with Services(address) as services:
+    async with ExtendedServices(address) as services:
         await services.create("db", leader_type="manual")
         await services.create("db", leader_type="manual")
         with pytest.raises(Conflict):
@@ -111,7 +111,7 @@ async def test_manual_leader_is_set_explicitly(address: str) -> None:
 
 
 async def test_metadata_is_written_by_compare_and_swap(address: str) -> None:
-    async with Services(address) as services:
+    async with ExtendedServices(address) as services:
         with pytest.raises(ServiceNotFound):
             await services.meta("db")
         await services.create("db")
@@ -125,7 +125,7 @@ async def test_metadata_is_written_by_compare_and_swap(address: str) -> None:
 
 
 async def test_remove_deletes_only_the_keys_of_that_service(address: str, daemon: Daemon) -> None:
-    async with Services(address) as services:
+    async with ExtendedServices(address) as services:
         await services.register(instance("a"))
         await services.register(instance("a", service="web-2"))
         await services.set_meta("web", ServiceMeta(data={"a": "1"}))
@@ -139,13 +139,13 @@ async def test_remove_deletes_only_the_keys_of_that_service(address: str, daemon
 
 
 async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> None:
-    received: list[tuple[str, str]] = []
-    async with Services(address) as services, Store(address) as store:
+    received_events: list[tuple[str, str]] = []
+    async with ExtendedServices(address) as services, ExtendedStore(address) as store:
         await services.register(instance("a"))
         lease = await store.lease_grant(30)
         async with asyncio.timeout(TIMEOUT_S), aclosing(services.watch("web")) as events:
             async for event in events:
-                received.append((event.kind, event.instance.id if event.instance else ""))
+                received_events.append((event.kind, event.instance.id if event.instance else ""))
                 if event.kind == "current":
                     await services.register(instance("b"), lease=lease)
                     await services.register(instance("x", service="other"))
@@ -153,28 +153,28 @@ async def test_watch_yields_snapshot_then_current_then_changes(address: str) -> 
                     await store.lease_revoke(lease)
                 if event.kind == "down":
                     break
-    assert received == [("up", "a"), ("current", ""), ("up", "b"), ("update", "a"), ("down", "b")]
+    assert received_events == [("up", "a"), ("current", ""), ("up", "b"), ("update", "a"), ("down", "b")]
 
 
 async def test_watch_without_a_name_covers_all_services(address: str) -> None:
-    received = []
-    async with Services(address) as services:
+    received_events = []
+    async with ExtendedServices(address) as services:
         await services.register(instance("a", service="one"))
         async with asyncio.timeout(TIMEOUT_S), aclosing(services.watch()) as events:
             async for event in events:
-                received.append((event.kind, event.instance.service if event.instance else ""))
+                received_events.append((event.kind, event.instance.service if event.instance else ""))
                 if event.kind == "current":
                     await services.register(instance("a", service="two"))
-                if len(received) == 3:
+                if len(received_events) == 3:
                     break
-        assert received == [("up", "one"), ("current", ""), ("up", "two")]
+        assert received_events == [("up", "one"), ("current", ""), ("up", "two")]
         with pytest.raises(Invalid):
             async for _ in services.watch("no such name"):
                 pass
 
 
 async def test_invalid_values_under_the_registry_prefix_are_ignored(address: str, daemon: Daemon) -> None:
-    async with Services(address) as services, Store(address) as store:
+    async with ExtendedServices(address) as services, ExtendedStore(address) as store:
         await store.put("/discoverd/instances/web/bad", b"\xff not json")
         await store.put("/discoverd/services/odd", b"{")
         await services.register(instance("a"))
@@ -186,16 +186,16 @@ async def test_invalid_values_under_the_registry_prefix_are_ignored(address: str
 
 
 async def test_leader_watch_yields_every_leader_change(address: str, daemon: Daemon) -> None:
-    received: list[str] = []
-    async with Services(address) as services, Store(address) as store:
+    received_events: list[str] = []
+    async with ExtendedServices(address) as services, ExtendedStore(address) as store:
         await services.create("db", leader_type="manual")
         lease = await store.lease_grant(30)
         for id in ("a", "b"):
             await services.register(instance(id, service="db"), lease=lease)
         async with asyncio.timeout(TIMEOUT_S), aclosing(services.watch_leader("db")) as leaders:
             async for leader in leaders:
-                received.append(leader.id if leader else "")
-                match len(received):
+                received_events.append(leader.id if leader else "")
+                match len(received_events):
                     case 1:
                         await services.set_leader("db", "b")
                     case 2:
@@ -205,7 +205,7 @@ async def test_leader_watch_yields_every_leader_change(address: str, daemon: Dae
                         await store.lease_revoke(lease)
                     case 4:
                         break
-        assert received == ["", "b", "a", ""]
+        assert received_events == ["", "b", "a", ""]
         await services.remove("db")
         await services.register(instance("x", service="db"))
         async with asyncio.timeout(TIMEOUT_S), aclosing(services.watch_leader("db")) as leaders:

@@ -27,14 +27,14 @@ from discovery.store.operations import (
     TxnResult,
 )
 
-Changes = list[tuple[KeyVersion, KeyVersion | None]]
+ModelEvents = list[tuple[KeyVersion, KeyVersion | None]]
 
 
 class ModelRefused(Exception):
     """The model refuses the request."""
 
 
-Keys = dict[bytes, KeyVersion]
+RecordsByKey = dict[bytes, KeyVersion]
 
 
 def in_range(key: bytes, start: bytes, end: bytes) -> bool:
@@ -44,11 +44,11 @@ def in_range(key: bytes, start: bytes, end: bytes) -> bool:
 @dataclass
 class Model:
     revision: int = 1
-    compacted: int = 0
-    keys: Keys = field(default_factory=dict)
-    history: dict[int, Keys] = field(default_factory=lambda: {1: {}})
+    compacted_revision: int = 0
+    keys: RecordsByKey = field(default_factory=dict)
+    history: dict[int, RecordsByKey] = field(default_factory=lambda: {1: {}})
     leases: dict[int, int] = field(default_factory=dict)
-    events: Changes = field(default_factory=list)
+    events: ModelEvents = field(default_factory=list)
 
     def apply(self, operation: Operation) -> Result:
         """Apply an operation to a copy of the state, and adopt the copy unless the operation is refused."""
@@ -71,9 +71,9 @@ class Model:
                     self._remove(key, keys, events)
                 result = None
             case Compact(revision=revision):
-                if not self.compacted < revision <= self.revision:
+                if not self.compacted_revision < revision <= self.revision:
                     raise ModelRefused
-                self.compacted = revision
+                self.compacted_revision = revision
                 self.history = {number: state for number, state in self.history.items() if number >= revision}
                 events = [event for event in events if event[0].mod_revision >= revision]
                 result = None
@@ -83,23 +83,23 @@ class Model:
         self.keys, self.leases, self.events = keys, leases, events
         return result
 
-    def read(self, request: RangeRequest, keys: Keys | None = None) -> RangeResult:
-        if request.revision > self.revision or 0 < request.revision < self.compacted:
+    def read(self, request: RangeRequest, keys: RecordsByKey | None = None) -> RangeResult:
+        if request.revision > self.revision or 0 < request.revision < self.compacted_revision:
             raise ModelRefused
-        current = self.keys if keys is None else keys
-        source = self.history[request.revision] if request.revision else current
+        current_records = self.keys if keys is None else keys
+        source = self.history[request.revision] if request.revision else current_records
         records = [source[key] for key in sorted(source) if in_range(key, request.key, request.range_end)]
         if request.count_only:
             return RangeResult([], len(records))
         matches = [record for record in records if is_within_bounds(record, request)]
-        order = {
+        sort_key = {
             "KEY": lambda record: record.key,
             "VERSION": lambda record: record.version,
             "CREATE": lambda record: record.create_revision,
             "MOD": lambda record: record.mod_revision,
             "VALUE": lambda record: record.value,
         }[request.sort_target]
-        matches = sorted(matches, key=order)
+        matches = sorted(matches, key=sort_key)
         if request.sort_order == "DESCEND":
             matches = matches[::-1]
         page = matches[: request.limit] if request.limit > 0 else matches
@@ -110,7 +110,7 @@ class Model:
     def _step(
         self,
         step: PutRequest | DeleteRequest | RangeRequest | TxnRequest,
-        keys: Keys,
+        keys: RecordsByKey,
         events: list[tuple[KeyVersion, KeyVersion | None]],
     ) -> RangeResult | PutResult | DeleteResult | TxnResult:
         match step:
@@ -128,7 +128,7 @@ class Model:
                 branch = step.success if succeeded else step.failure
                 return TxnResult(succeeded, [self._step(child, keys, events) for child in branch])
 
-    def _put(self, put: PutRequest, keys: Keys, events: Changes) -> PutResult:
+    def _put(self, put: PutRequest, keys: RecordsByKey, events: ModelEvents) -> PutResult:
         previous = keys.get(put.key)
         if not put.key or (put.ignore_value and put.value) or (put.ignore_lease and put.lease):
             raise ModelRefused
@@ -148,7 +148,7 @@ class Model:
         events.append((record, previous))
         return PutResult(previous if put.prev_kv else None)
 
-    def _remove(self, key: bytes, keys: Keys, events: Changes) -> KeyVersion:
+    def _remove(self, key: bytes, keys: RecordsByKey, events: ModelEvents) -> KeyVersion:
         previous = keys.pop(key)
         events.append((KeyVersion(key, b"", 0, self.revision + 1, 0), previous))
         return previous
@@ -196,8 +196,8 @@ def validate_txn(txn: TxnRequest) -> None:
     if any(not clause.key for clause in txn.compare):
         raise ModelRefused
     for steps in (txn.success, txn.failure):
-        written_keys = [key for step in steps for key in puts(step)]
-        deletions = [deletion for step in steps for deletion in deletes(step)]
+        written_keys = [key for step in steps for key in put_keys(step)]
+        deletions = [deletion for step in steps for deletion in delete_requests(step)]
         if len(set(written_keys)) < len(written_keys):
             raise ModelRefused
         if any(in_range(key, deletion.key, deletion.range_end) for key in written_keys for deletion in deletions):
@@ -209,17 +209,17 @@ def validate_txn(txn: TxnRequest) -> None:
                 raise ModelRefused
 
 
-def puts(step: object) -> Iterable[bytes]:
+def put_keys(step: object) -> Iterable[bytes]:
     if isinstance(step, PutRequest):
         return {step.key}
     if isinstance(step, TxnRequest):
-        return {key for inner in (*step.success, *step.failure) for key in puts(inner)}
+        return {key for inner in (*step.success, *step.failure) for key in put_keys(inner)}
     return ()
 
 
-def deletes(step: object) -> Iterator[DeleteRequest]:
+def delete_requests(step: object) -> Iterator[DeleteRequest]:
     if isinstance(step, DeleteRequest):
         yield step
     elif isinstance(step, TxnRequest):
         for inner in (*step.success, *step.failure):
-            yield from deletes(inner)
+            yield from delete_requests(inner)

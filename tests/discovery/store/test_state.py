@@ -40,12 +40,12 @@ def keys_of(result: RangeResult) -> list[bytes]:
 
 
 @dataclass
-class Model:
+class ContentsModel:
     """A simple model of the store: the complete contents at each revision."""
 
     history: dict[int, dict[bytes, bytes]] = field(default_factory=lambda: {1: {}})
     revision: int = 1
-    compacted: int = 0
+    compacted_revision: int = 0
     leases: dict[int, set[bytes]] = field(default_factory=dict)
 
     def record_revision(self, contents: dict[bytes, bytes], is_changed: bool) -> None:
@@ -91,7 +91,7 @@ def to_operation(action: tuple[object, ...]) -> Operation:
     raise AssertionError(action)
 
 
-def model_apply(model: Model, action: tuple[object, ...]) -> bool:
+def model_apply(model: ContentsModel, action: tuple[object, ...]) -> bool:
     """Apply an action to the model, and return whether it is allowed."""
     contents = model.current
     match action:
@@ -126,13 +126,13 @@ def model_apply(model: Model, action: tuple[object, ...]) -> bool:
                 return False
             delete_keys(model, contents, model.leases.pop(id))
         case ("compact", int(revision)):
-            if not model.compacted < revision <= model.revision:
+            if not model.compacted_revision < revision <= model.revision:
                 return False
-            model.compacted = revision
+            model.compacted_revision = revision
     return True
 
 
-def delete_keys(model: Model, contents: dict[bytes, bytes], deleted_keys: set[bytes]) -> None:
+def delete_keys(model: ContentsModel, contents: dict[bytes, bytes], deleted_keys: set[bytes]) -> None:
     for key in set(deleted_keys):
         contents.pop(key)
         for lease_keys in model.leases.values():
@@ -140,26 +140,26 @@ def delete_keys(model: Model, contents: dict[bytes, bytes], deleted_keys: set[by
     model.record_revision(contents, bool(deleted_keys))
 
 
-def assert_matches_model(state: State, model: Model) -> None:
+def assert_matches_model(state: State, model: ContentsModel) -> None:
     all_keys = RangeRequest(key=b"\x00", range_end=b"\x00")
     assert {r.key: r.value for r in state.read(all_keys).records} == model.current
     assert state.revision == model.revision
-    for revision in range(max(model.compacted, 1), model.revision + 1):
+    for revision in range(max(model.compacted_revision, 1), model.revision + 1):
         past_result = state.read(RangeRequest(key=b"\x00", range_end=b"\x00", revision=revision))
         assert {r.key: r.value for r in past_result.records} == model.history[revision], revision
     for id, lease_keys in model.leases.items():
         assert set(state.lease_keys(id)) == lease_keys
 
 
-def assert_events_replay(state: State, model: Model) -> None:
+def assert_events_replay(state: State, model: ContentsModel) -> None:
     """Check that replaying the retained events reproduces the contents at every later revision."""
-    first = max(model.compacted, 1)
-    contents = dict(model.history[first])
+    first_revision = max(model.compacted_revision, 1)
+    contents = dict(model.history[first_revision])
     by_revision: dict[int, list[tuple[bytes, bytes | None]]] = {}
-    for event in state.events_from(first + 1):
+    for event in state.events_from(first_revision + 1):
         record = event.record
         by_revision.setdefault(record.mod_revision, []).append((record.key, record.value if record.version else None))
-    for revision in range(first + 1, model.revision + 1):
+    for revision in range(first_revision + 1, model.revision + 1):
         for key, value in by_revision.get(revision, []):
             if value is None:
                 del contents[key]
@@ -171,12 +171,12 @@ def assert_events_replay(state: State, model: Model) -> None:
 @settings(max_examples=300, deadline=None)
 @given(st.lists(ACTIONS, max_size=40))
 def test_state_matches_the_model(actions: list[tuple[object, ...]]) -> None:
-    state, model = State(), Model()
+    state, model = State(), ContentsModel()
     for action in actions:
         if action[0] == "reload":
             state = State.from_snapshot(codec.decode_state(codec.encode_state(state.snapshot())))
         else:
-            before = state.snapshot()
+            snapshot_before = state.snapshot()
             command = codec.decode_command(
                 codec.encode_command(StoreCommand(id=1, time_ms=2, operation=to_operation(action)))
             )
@@ -185,7 +185,7 @@ def test_state_matches_the_model(actions: list[tuple[object, ...]]) -> None:
                 is_allowed = True
             except RequestRefused:
                 is_allowed = False
-                assert state.snapshot() == before, "a refused command changed the state"
+                assert state.snapshot() == snapshot_before, "a refused command changed the state"
             assert is_allowed == model_apply(model, action), action
         assert_matches_model(state, model)
     assert_events_replay(state, model)
@@ -217,9 +217,9 @@ def test_reads_inside_a_transaction_see_its_earlier_writes() -> None:
 
 def test_nested_transactions_are_evaluated_before_any_write() -> None:
     is_missing = CompareClause(key=b"a", target="CREATE", result="EQUAL", value=0)
-    nested = TxnRequest(compare=(is_missing,), success=(put(b"chosen"),))
+    nested_txn = TxnRequest(compare=(is_missing,), success=(put(b"chosen"),))
     state = State()
-    state.apply(TxnRequest(success=(put(b"a"), nested)))
+    state.apply(TxnRequest(success=(put(b"a"), nested_txn)))
     assert keys_of(state.read(RangeRequest(key=b"\x00", range_end=b"\x00"))) == [b"a", b"chosen"]
 
 
@@ -233,7 +233,7 @@ def test_duplicate_key_in_a_branch_is_refused() -> None:
 
 def test_missing_key_compares_as_zero_but_has_no_value() -> None:
     state = State()
-    for clause, holds in (
+    for clause, should_succeed in (
         (CompareClause(key=b"a", target="VERSION", result="EQUAL", value=0), True),
         (CompareClause(key=b"a", target="MOD", result="LESS", value=1), True),
         (CompareClause(key=b"a", target="VALUE", result="EQUAL", value=b""), False),
@@ -241,7 +241,7 @@ def test_missing_key_compares_as_zero_but_has_no_value() -> None:
     ):
         result = state.apply(TxnRequest(compare=(clause,))).result
         assert isinstance(result, TxnResult)
-        assert result.succeeded is holds, clause
+        assert result.succeeded is should_succeed, clause
 
 
 def test_range_comparison_must_hold_for_every_key() -> None:
@@ -259,16 +259,16 @@ def test_range_read_applies_limit_count_sort_and_bounds() -> None:
     for key in (b"k3", b"k1", b"k2"):
         state.apply(put(key, key[::-1]))
     state.apply(put(b"k1", b"zz"))
-    span = RangeRequest(key=b"k", range_end=b"l")
+    range_request = RangeRequest(key=b"k", range_end=b"l")
     limited_result = state.read(RangeRequest(key=b"k", range_end=b"l", limit=2))
     assert (keys_of(limited_result), limited_result.count, limited_result.more) == ([b"k1", b"k2"], 3, True)
-    by_mod = replace(span, sort_target="MOD", sort_order="DESCEND", limit=1)
+    by_mod = replace(range_request, sort_target="MOD", sort_order="DESCEND", limit=1)
     assert keys_of(state.read(by_mod)) == [b"k1"]
-    assert keys_of(state.read(replace(span, sort_target="VALUE"))) == [b"k2", b"k3", b"k1"]
-    assert keys_of(state.read(replace(span, min_create_revision=3, max_mod_revision=4))) == [b"k2"]
-    count_result = state.read(replace(span, count_only=True))
+    assert keys_of(state.read(replace(range_request, sort_target="VALUE"))) == [b"k2", b"k3", b"k1"]
+    assert keys_of(state.read(replace(range_request, min_create_revision=3, max_mod_revision=4))) == [b"k2"]
+    count_result = state.read(replace(range_request, count_only=True))
     assert (count_result.records, count_result.count) == ([], 3)
-    assert state.read(replace(span, keys_only=True)).records[0].value == b""
+    assert state.read(replace(range_request, keys_only=True)).records[0].value == b""
 
 
 def test_zero_byte_range_end_has_no_upper_bound() -> None:
@@ -331,9 +331,9 @@ def test_writes_honor_prev_kv_ignore_value_and_ignore_lease() -> None:
     (record,) = state.read(RangeRequest(key=b"a")).records
     assert (record.value, record.lease) == (b"new", 0)
     assert state.lease_keys(1) == []
-    deleted = state.apply(DeleteRequest(key=b"a", prev_kv=True)).result
-    assert isinstance(deleted, DeleteResult)
-    assert [record.value for record in deleted.deleted] == [b"new"]
+    delete_result = state.apply(DeleteRequest(key=b"a", prev_kv=True)).result
+    assert isinstance(delete_result, DeleteResult)
+    assert [record.value for record in delete_result.deleted] == [b"new"]
     with pytest.raises(RequestRefused, match="key not found"):
         state.apply(PutRequest(key=b"a", ignore_value=True))
 

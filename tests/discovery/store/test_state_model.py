@@ -40,18 +40,18 @@ RANGE_ENDS = st.sampled_from([b"", b"", b"\0", b"a0", b"a/3", b"b", b"c", b"\xff
 VALUES = st.sampled_from([b"", b"1", b"2", b"v" * 100])
 LEASES = st.sampled_from([0, 0, 0, 1, 2, 3])
 SMALL_INTEGERS = st.integers(0, 40)
-FLAG = st.booleans()
+BOOLEANS = st.booleans()
 
 PUTS = st.builds(
     PutRequest,
     key=KEYS,
     value=VALUES,
     lease=LEASES,
-    prev_kv=FLAG,
+    prev_kv=BOOLEANS,
     ignore_value=st.sampled_from([False] * 5 + [True]),
     ignore_lease=st.sampled_from([False] * 5 + [True]),
 )
-DELETES = st.builds(DeleteRequest, key=KEYS, range_end=RANGE_ENDS, prev_kv=FLAG)
+DELETES = st.builds(DeleteRequest, key=KEYS, range_end=RANGE_ENDS, prev_kv=BOOLEANS)
 RANGES = st.builds(
     RangeRequest,
     key=KEYS,
@@ -60,7 +60,7 @@ RANGES = st.builds(
     revision=st.sampled_from([0, 0, 0, 1, 2, 2, 3, 6]),
     sort_order=st.sampled_from(["NONE", "ASCEND", "DESCEND"]),
     sort_target=st.sampled_from(["KEY", "VERSION", "CREATE", "MOD", "VALUE"]),
-    keys_only=FLAG,
+    keys_only=BOOLEANS,
     count_only=st.sampled_from([False] * 4 + [True]),
     min_mod_revision=st.just(0) | SMALL_INTEGERS,
     max_mod_revision=st.just(0) | SMALL_INTEGERS,
@@ -86,7 +86,7 @@ def transactions(steps: st.SearchStrategy[object]) -> st.SearchStrategy[TxnReque
 
 
 def with_relative_revisions(step: Any, current_revision: int) -> Any:
-    """Make read revisions relative to `current_revision`: 1 is the next revision, 2 the current, 3 the previous."""
+    """Rewrite read revisions relative to `current_revision`: 1 is the next one, 2 the current, 3 the previous."""
     if isinstance(step, RangeRequest) and step.revision:
         return msgspec.structs.replace(step, revision=max(1, current_revision + 2 - step.revision))
     if isinstance(step, TxnRequest):
@@ -102,14 +102,14 @@ FLAT_OPERATIONS = PUTS | DELETES | RANGES
 TRANSACTIONS = transactions(FLAT_OPERATIONS | transactions(FLAT_OPERATIONS))
 
 
-class Watcher:
+class WatchConsumer:
     """A watch consumer that reads at arbitrary times and must not miss an event."""
 
-    def __init__(self, watch: Watch, key: bytes, range_end: bytes, start: int) -> None:
-        self.watch, self.key, self.range_end, self.next_revision = watch, key, range_end, start
+    def __init__(self, watch: Watch, key: bytes, range_end: bytes, start_revision: int) -> None:
+        self.watch, self.key, self.range_end, self.next_revision = watch, key, range_end, start_revision
 
 
-class StoreMachine(RuleBasedStateMachine):
+class StoreStateMachine(RuleBasedStateMachine):
     """Applies each command to the store and to the model, and compares their results and states."""
 
     @initialize()
@@ -118,14 +118,14 @@ class StoreMachine(RuleBasedStateMachine):
         self.state = State()
         self.watches = WatchRegistry(self.state)
         self.exit_stack = ExitStack()
-        self.watchers: list[Watcher] = []
+        self.watchers: list[WatchConsumer] = []
 
     def apply(self, operation: Operation) -> None:
-        before = self.state.snapshot()
+        snapshot_before = self.state.snapshot()
         try:
             outcome = self.state.apply(operation)
         except RequestRefused:
-            assert self.state.snapshot() == before, "a refused command changed the state"
+            assert self.state.snapshot() == snapshot_before, "a refused command changed the state"
             with pytest.raises(ModelRefused):
                 self.model.apply(operation)
             return
@@ -182,9 +182,9 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(key=KEYS, range_end=RANGE_ENDS, revisions_back=st.integers(-2, 8))
     def watch(self, key: bytes, range_end: bytes, revisions_back: int) -> None:
-        start = max(1, self.state.revision + 1 - revisions_back)
-        watch = self.exit_stack.enter_context(self.watches.open(key, range_end, start))
-        self.watchers.append(Watcher(watch, key, range_end, start))
+        start_revision = max(1, self.state.revision + 1 - revisions_back)
+        watch = self.exit_stack.enter_context(self.watches.open(key, range_end, start_revision))
+        self.watchers.append(WatchConsumer(watch, key, range_end, start_revision))
 
     @precondition(lambda self: self.watchers)
     @rule(choice=st.integers(0, 100))
@@ -198,7 +198,7 @@ class StoreMachine(RuleBasedStateMachine):
         try:
             batch = watcher.watch.next_batch()
         except RequestRefused:
-            assert watcher.next_revision < self.model.compacted
+            assert watcher.next_revision < self.model.compacted_revision
             self.watchers.remove(watcher)
             return
         assert batch == expected
@@ -219,15 +219,18 @@ class StoreMachine(RuleBasedStateMachine):
     def state_matches_model(self) -> None:
         if not hasattr(self, "model"):
             return
-        assert (self.state.revision, self.state.compacted) == (self.model.revision, self.model.compacted)
+        assert (self.state.revision, self.state.compacted_revision) == (
+            self.model.revision,
+            self.model.compacted_revision,
+        )
         all_records = self.state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
         assert all_records == [self.model.keys[key] for key in sorted(self.model.keys)]
         assert {lease.id: lease.ttl_s for lease in self.state.leases()} == self.model.leases
         for id in self.model.leases:
             assert self.state.lease_keys(id) == sorted(k for k, r in self.model.keys.items() if r.lease == id)
         assert self.state.history_events == len(self.model.events)
-        first = max(self.state.compacted, 1)
-        assert self.state.events_from(first) == [KeyEvent(*event) for event in self.model.events]
+        first_revision = max(self.state.compacted_revision, 1)
+        assert self.state.events_from(first_revision) == [KeyEvent(*event) for event in self.model.events]
 
     def teardown(self) -> None:
         if hasattr(self, "exit_stack"):
@@ -235,7 +238,7 @@ class StoreMachine(RuleBasedStateMachine):
 
 
 def make_test_case(examples: int, steps: int) -> type[unittest.TestCase]:
-    case: type[unittest.TestCase] = StoreMachine.TestCase
+    case: type[unittest.TestCase] = StoreStateMachine.TestCase
     case.settings = settings(  # type: ignore[attr-defined]
         max_examples=examples,
         stateful_step_count=steps,

@@ -19,7 +19,7 @@ from discovery.wire.http import server
 from discovery.wire.tls import certificates
 
 TIMEOUT_S = 60.0
-REQUEST = b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n"
+PING_REQUEST = b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
 @contextmanager
@@ -33,7 +33,7 @@ def idle_connections(port: int, count: int, source: str = "127.0.0.2") -> Iterat
 
 
 async def ping(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    writer.write(REQUEST)
+    writer.write(PING_REQUEST)
     assert b"200 OK" in await reader.readline()
     while await reader.readexactly(1) != b"k":  # the end of "ok\n"
         pass
@@ -49,20 +49,18 @@ async def running_server() -> AsyncIterator[int]:
 async def test_flood_of_idle_connections_only_evicts_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 100)
     async with running_server() as port:
-        legitimate_client = await asyncio.open_connection(
-            "127.0.0.1", port
-        )  # A legitimate connection that is idle at times.
+        legitimate_client = await asyncio.open_connection("127.0.0.1", port)
         await ping(*legitimate_client)
         with ExitStack() as stack:
-            flood = await asyncio.to_thread(stack.enter_context, idle_connections(port, 400))
+            flood_sockets = await asyncio.to_thread(stack.enter_context, idle_connections(port, 400))
             for _ in range(20):
                 await ping(*legitimate_client)
                 new_client = await asyncio.open_connection("127.0.0.1", port)
                 await ping(*new_client)
                 new_client[1].close()
-            flood[0].settimeout(5)
+            flood_sockets[0].settimeout(5)
             with suppress(ConnectionError):
-                assert flood[0].recv(1) == b""  # This connection was idle the longest.
+                assert flood_sockets[0].recv(1) == b""  # This connection was idle the longest.
         legitimate_client[1].close()
 
 
@@ -88,13 +86,15 @@ async def test_busy_connection_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -
     """A connection is busy while its handler runs, and also while the response is still being flushed."""
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 4)
     monkeypatch.setattr(server, "FIRST_REQUEST_TIMEOUT_S", 0.05)
-    release = asyncio.Event()
+    response_released = asyncio.Event()
 
-    async def slow(_: server.RequestContext) -> Response:
-        await release.wait()
+    async def send_slow_response(_: server.RequestContext) -> Response:
+        await response_released.wait()
         return Response(b"x" * 20_000_000)
 
-    endpoint = server.Endpoint(method="GET", path="/slow", handler=slow, summary="", response=bytes, kind="bytes")
+    endpoint = server.Endpoint(
+        method="GET", path="/slow", handler=send_slow_response, summary="", response=bytes, kind="bytes"
+    )
     app = server.application("t", "1", [endpoint])
     async with asyncio.timeout(TIMEOUT_S), server.listen_tcp(app, "127.0.0.1", 0) as port, AsyncExitStack() as stack:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -104,7 +104,7 @@ async def test_busy_connection_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -
                 new_client = await asyncio.open_connection("127.0.0.1", port)
                 stack.callback(new_client[1].close)
                 await ping(*new_client)
-            release.set()
+            response_released.set()
             await reader.readexactly(1)
         assert (await reader.read()).endswith(b"x" * 1000)
         writer.close()
@@ -140,9 +140,9 @@ async def test_clients_that_never_read_do_not_lock_out_others(
 
 async def test_server_survives_running_out_of_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     """A low RLIMIT_NOFILE lowers the connection limit, and accepting resumes when a descriptor is free."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest_fd = max(map(int, os.listdir("/proc/self/fd")))
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (60, hard))
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (60, hard_limit))
     async with running_server() as port:
         process = await asyncio.create_subprocess_exec(
             "python3",
@@ -154,14 +154,14 @@ async def test_server_survives_running_out_of_file_descriptors(monkeypatch: pyte
             stdout=asyncio.subprocess.PIPE,
         )
         assert process.stdout is not None
-        resource.setrlimit(resource.RLIMIT_NOFILE, (highest_fd + 40, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (highest_fd + 40, hard_limit))
         try:
             await process.stdout.readline()
             new_client = await asyncio.open_connection("127.0.0.1", port)
             await ping(*new_client)
             new_client[1].close()
         finally:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (soft_limit, hard_limit))
             process.kill()
             await process.communicate()
 
@@ -180,17 +180,17 @@ async def test_first_request_timeout_ignores_a_closed_tls_connection(tmp_path: P
     pem.write_bytes(certificates.create_self_signed("localhost", ["localhost"]).pem)
     server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server_context.load_cert_chain(pem)
-    accepted: asyncio.Future[asyncio.StreamWriter] = asyncio.get_running_loop().create_future()
+    accepted_writer: asyncio.Future[asyncio.StreamWriter] = asyncio.get_running_loop().create_future()
     errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
 
     async with await asyncio.start_server(
-        lambda _, writer: accepted.set_result(writer), "127.0.0.1", 0, ssl=server_context
+        lambda _, writer: accepted_writer.set_result(writer), "127.0.0.1", 0, ssl=server_context
     ) as listener:
         port = listener.sockets[0].getsockname()[1]
         _, client = await asyncio.open_connection("localhost", port, ssl=ssl.create_default_context(cafile=pem))
-        writer = await accepted
-        ConnectionLimit(10, 0.0).opened(writer.transport)
+        writer = await accepted_writer
+        ConnectionLimit(10, 0.0).on_opened(writer.transport)
         writer.transport.close()
         writer.transport.close()
         await asyncio.sleep(0.01)  # Timers run in order, so the limit's timer has run when this returns.

@@ -9,10 +9,10 @@ import pytest
 from discovery.wire.files import write_private
 
 
-def test_write_is_private_and_leaves_other_files_alone(tmp_path: Path) -> None:
-    (tmp_path / "config.new").write_text("draft")
+def test_write_is_private_and_does_not_modify_other_files(tmp_path: Path) -> None:
+    (tmp_path / "config.new").write_text("other")
     write_private(tmp_path / "config", "text")
-    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"config": "text", "config.new": "draft"}
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"config": "text", "config.new": "other"}
     assert (tmp_path / "config").stat().st_mode & 0o777 == 0o600
 
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-SCRIPT = """
+POWER_FAILURE_SCRIPT = """
 import asyncio, subprocess
 from discovery.wire.http.client import HttpClient
 from discovery.wire.errors import Unavailable
@@ -16,8 +16,8 @@ async def follow(address):
     async with HttpClient(address) as client:
         try:
             async for _ in client.events("/", int):
-                off = "add chain ip power off { type filter hook input priority 0; policy drop; }"
-                subprocess.run(["nft", off], check=True)
+                drop_rule = "add chain ip power off { type filter hook input priority 0; policy drop; }"
+                subprocess.run(["nft", drop_rule], check=True)
         except Unavailable as error:
             print("detected:", error)
 
@@ -38,6 +38,6 @@ asyncio.run(main())
 def test_event_stream_fails_when_the_server_loses_power() -> None:
     """The server sends nothing more and a stream has no timeout, so only keepalive can end it."""
     result = subprocess.run(
-        ["unshare", "--net", sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=90
+        ["unshare", "--net", sys.executable, "-c", POWER_FAILURE_SCRIPT], capture_output=True, text=True, timeout=90
     )
     assert result.stdout.startswith("detected: http://127.0.0.1:1000: stream interrupted"), result

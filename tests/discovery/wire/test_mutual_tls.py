@@ -33,13 +33,13 @@ from tests.support.leaks import cancel_after, run_iterations
 TIMEOUT_S = 5.0
 
 
-class Server:
+class MutualTlsServer:
     """A server that runs in a thread and records the names of the clients that reach its handler."""
 
     def __init__(self, directory: Path, authority: Authority) -> None:
         self.authority = authority
         self.directory = directory
-        self.names: list[str] = []
+        self.client_names: list[str] = []
         self.port = 0
         (directory / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
         (directory / "server.pem").write_bytes(authority.issue_server(["127.0.0.1"]))
@@ -47,7 +47,7 @@ class Server:
         self.connections = lambda: 0
 
     async def _handle(self, ctx: http_server.RequestContext) -> None:
-        self.names.append(identity.common_name(identity.peer_certificate(ctx.transport) or {}))
+        self.client_names.append(identity.common_name(identity.peer_certificate(ctx.transport) or {}))
 
     async def run(self, ready: threading.Event, stop: asyncio.Event) -> None:
         endpoints = [
@@ -66,8 +66,8 @@ class Server:
         return path
 
     def client(self, bundle: Path, authority: Authority | None = None, host: str = "127.0.0.1") -> SyncHttpClient:
-        trusted = (authority or self.authority).certificate.public_bytes(Encoding.PEM).decode()
-        context = client_context(str(bundle), str(bundle), trusted)
+        trusted_ca_pem = (authority or self.authority).certificate.public_bytes(Encoding.PEM).decode()
+        context = client_context(str(bundle), str(bundle), trusted_ca_pem)
         return SyncHttpClient(f"https://{host}:{self.port}", timeout_s=10, tls=context, prefix="/v1")
 
     def request(self, bundle: Path, **options: Any) -> None:
@@ -75,8 +75,8 @@ class Server:
 
 
 @contextmanager
-def serving(directory: Path) -> Iterator[Server]:
-    server = Server(directory, Authority.create())
+def running_tls_server(directory: Path) -> Iterator[MutualTlsServer]:
+    server = MutualTlsServer(directory, Authority.create())
     ready, loop, stop = threading.Event(), asyncio.new_event_loop(), asyncio.Event()
     thread = threading.Thread(target=lambda: loop.run_until_complete(server.run(ready, stop)))
     thread.start()
@@ -91,25 +91,25 @@ def serving(directory: Path) -> Iterator[Server]:
 
 
 @pytest.fixture
-def server(tmp_path: Path) -> Iterator[Server]:
-    with serving(tmp_path) as running_server:
+def server(tmp_path: Path) -> Iterator[MutualTlsServer]:
+    with running_tls_server(tmp_path) as running_server:
         yield running_server
 
 
-def test_trusted_client_is_accepted_and_identified(server: Server) -> None:
+def test_trusted_client_is_accepted_and_identified(server: MutualTlsServer) -> None:
     server.request(server.bundle("alice"))
-    assert server.names == ["alice"]
+    assert server.client_names == ["alice"]
 
 
-def test_read_only_client_can_only_read(server: Server) -> None:
+def test_read_only_client_can_only_read(server: MutualTlsServer) -> None:
     client = server.client(server.bundle("bob", is_read_only=True))
     client.request("GET", "/resource")
     with pytest.raises(Forbidden, match="read-only"):
         client.request("PUT", "/resource")
-    assert len(server.names) == 1
+    assert len(server.client_names) == 1
 
 
-def test_read_only_client_cannot_open_a_websocket(server: Server) -> None:
+def test_read_only_client_cannot_open_a_websocket(server: MutualTlsServer) -> None:
     bundle = server.bundle("bob", is_read_only=True)
     with server.client(bundle).connect() as connection:
         connection.sendall(
@@ -117,13 +117,13 @@ def test_read_only_client_cannot_open_a_websocket(server: Server) -> None:
             b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
         )
         assert b"403" in connection.recv(4096).splitlines()[0]
-    assert server.names == []
+    assert server.client_names == []
 
 
 NOW = datetime.now(UTC)
 
 
-def invalid_certificate(server: Server, kind: str) -> Path:
+def invalid_certificate(server: MutualTlsServer, kind: str) -> Path:
     """Create a certificate that the server must reject."""
     path = server.directory / "invalid.pem"
     if kind == "other CA":
@@ -138,22 +138,22 @@ def invalid_certificate(server: Server, kind: str) -> Path:
 
 
 @pytest.mark.parametrize("kind", ["other CA", "expired", "not yet valid", "server certificate"])
-def test_invalid_certificate_is_rejected(server: Server, kind: str) -> None:
+def test_invalid_certificate_is_rejected(server: MutualTlsServer, kind: str) -> None:
     with pytest.raises((Unauthorized, Unavailable)) as caught:
         server.request(invalid_certificate(server, kind))
     assert "certificate" in caught.value.hint
-    assert server.names == []
+    assert server.client_names == []
     server.request(server.bundle())
 
 
-def test_client_without_a_certificate_is_rejected(server: Server) -> None:
+def test_client_without_a_certificate_is_rejected(server: MutualTlsServer) -> None:
     context = ssl.create_default_context(cadata=server.authority.certificate.public_bytes(Encoding.PEM).decode())
     with pytest.raises((Unauthorized, Unavailable)):
         SyncHttpClient(f"https://127.0.0.1:{server.port}", timeout_s=10, tls=context).request("GET", "/resource")
-    assert server.names == []
+    assert server.client_names == []
 
 
-def test_old_tls_versions_are_rejected(server: Server) -> None:
+def test_old_tls_versions_are_rejected(server: MutualTlsServer) -> None:
     context = client_context(
         str(bundle := server.bundle()), str(bundle), server.authority.certificate.public_bytes(Encoding.PEM).decode()
     )
@@ -161,38 +161,38 @@ def test_old_tls_versions_are_rejected(server: Server) -> None:
         warnings.simplefilter("ignore", DeprecationWarning)
         context.minimum_version = ssl.TLSVersion.TLSv1
         context.maximum_version = ssl.TLSVersion.TLSv1_1
-    with socket.create_connection(("127.0.0.1", server.port)) as plain, pytest.raises(ssl.SSLError):
-        context.wrap_socket(plain, server_hostname="127.0.0.1")
+    with socket.create_connection(("127.0.0.1", server.port)) as tcp_socket, pytest.raises(ssl.SSLError):
+        context.wrap_socket(tcp_socket, server_hostname="127.0.0.1")
 
 
-def test_client_rejects_a_server_with_the_wrong_name_or_ca(server: Server) -> None:
+def test_client_rejects_a_server_with_the_wrong_name_or_ca(server: MutualTlsServer) -> None:
     bundle = server.bundle()
     with pytest.raises(Unauthorized, match="localhost"):
         server.request(bundle, host="localhost")
     with pytest.raises(Unauthorized):
         server.request(bundle, authority=Authority.create())
-    assert server.names == []
+    assert server.client_names == []
 
 
 @pytest.mark.parametrize(
     "data",
     [b"GET /resource HTTP/1.1\r\nHost: x\r\n\r\n", b"\x16\x03\x01\xff\xff" + b"\0" * 70000, bytes(range(256)) * 40],
 )
-def test_connection_that_sends_no_tls_handshake_is_closed(server: Server, data: bytes) -> None:
-    with socket.create_connection(("127.0.0.1", server.port), timeout=10) as plain:
+def test_connection_that_sends_no_tls_handshake_is_closed(server: MutualTlsServer, data: bytes) -> None:
+    with socket.create_connection(("127.0.0.1", server.port), timeout=10) as tcp_socket:
         try:
-            plain.sendall(data)
-            while plain.recv(65536):
+            tcp_socket.sendall(data)
+            while tcp_socket.recv(65536):
                 pass
         except ConnectionError:
             pass
-    assert server.names == []
+    assert server.client_names == []
     server.request(server.bundle())
 
 
-def test_hundreds_of_stalled_handshakes_do_not_block_clients(server: Server) -> None:
+def test_hundreds_of_stalled_handshakes_do_not_block_clients(server: MutualTlsServer) -> None:
     bundle = server.bundle()
-    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    initial_max_rss_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with ExitStack() as stack:
         sockets = [
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port), timeout=10)) for _ in range(400)
@@ -209,8 +209,8 @@ def test_hundreds_of_stalled_handshakes_do_not_block_clients(server: Server) -> 
             except ConnectionError:
                 closed_count += 1
         assert closed_count == len(sockets)  # The oldest are evicted, the rest time out.
-    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 64 * 1024  # KiB, both ends
-    assert len(server.names) == 20
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - initial_max_rss_kib < 64 * 1024  # KiB, both ends
+    assert len(server.client_names) == 20
 
 
 async def test_handshake_limit_holds_during_a_burst(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -241,15 +241,15 @@ async def test_handshake_limit_holds_during_a_burst(tmp_path: Path, monkeypatch:
                 assert sock.recv(1) == b""
 
 
-async def test_handshake_cancelled_as_it_completes_releases_its_transport(server: Server) -> None:
-    lost = asyncio.Event()
+async def test_handshake_cancelled_as_it_completes_releases_its_transport(server: MutualTlsServer) -> None:
+    connection_lost = asyncio.Event()
 
     class CancellingProtocol(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             acceptor_task.cancel()
 
         def connection_lost(self, exc: Exception | None) -> None:
-            lost.set()
+            connection_lost.set()
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
@@ -258,13 +258,13 @@ async def test_handshake_cancelled_as_it_completes_releases_its_transport(server
         async with asyncio.TaskGroup() as group:
             acceptor_task = group.create_task(Acceptor(listener, lambda: server.context, CancellingProtocol, 8).serve())
             with await asyncio.to_thread(client.connect):
-                await asyncio.wait_for(lost.wait(), TIMEOUT_S)
+                await asyncio.wait_for(connection_lost.wait(), TIMEOUT_S)
 
 
 @pytest.mark.parametrize("cancels_all_tasks", [False, True])
 @pytest.mark.parametrize("loop_iterations", range(6))
 async def test_cancelled_acceptor_leaks_no_socket(
-    server: Server, loop_iterations: int, cancels_all_tasks: bool
+    server: MutualTlsServer, loop_iterations: int, cancels_all_tasks: bool
 ) -> None:
     other_tasks = asyncio.all_tasks()
     with warnings.catch_warnings(record=True) as caught, socket.create_server(("127.0.0.1", 0)) as listener:
@@ -275,10 +275,10 @@ async def test_cancelled_acceptor_leaks_no_socket(
         with socket.create_connection(listener.getsockname()):
             for _ in range(loop_iterations):
                 await asyncio.sleep(0)
-            for cancelled in asyncio.all_tasks() - other_tasks if cancels_all_tasks else [task]:
-                cancelled.cancel()
+            for cancelled_task in asyncio.all_tasks() - other_tasks if cancels_all_tasks else [task]:
+                cancelled_task.cancel()
             await asyncio.wait([task])
-        del task, cancelled
+        del task, cancelled_task
         await asyncio.sleep(0)  # An aborted transport closes its socket in the next iteration.
         gc.collect()
     assert [str(warning.message) for warning in caught] == []
@@ -288,24 +288,24 @@ async def test_cancelled_acceptor_leaks_no_socket(
 def test_connection_without_a_request_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "FIRST_REQUEST_TIMEOUT_S", 0.3)
     with (
-        serving(tmp_path) as server,
-        server.client(server.bundle()).connect() as idle,
-        server.client(server.bundle()).connect() as slow,
+        running_tls_server(tmp_path) as server,
+        server.client(server.bundle()).connect() as idle_connection,
+        server.client(server.bundle()).connect() as slow_connection,
     ):
-        slow.sendall(b"GET /resource HTTP/1.1\r\nHost:")
-        for sock in (idle, slow):
+        slow_connection.sendall(b"GET /resource HTTP/1.1\r\nHost:")
+        for sock in (idle_connection, slow_connection):
             try:
                 assert sock.recv(1) == b""
             except (ConnectionError, ssl.SSLError):
                 pass
-    assert server.names == []
+    assert server.client_names == []
 
 
 @pytest.mark.timing
 def test_connection_stays_open_after_its_first_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "FIRST_REQUEST_TIMEOUT_S", 0.1)
     request = b"GET /v1/resource HTTP/1.1\r\nHost: x\r\n\r\n"
-    with serving(tmp_path) as server, server.client(server.bundle()).connect() as connection:
+    with running_tls_server(tmp_path) as server, server.client(server.bundle()).connect() as connection:
         connection.sendall(request)
         assert b"204" in connection.recv(4096)
         connection.settimeout(0.5)
@@ -319,7 +319,7 @@ def test_connection_stays_open_after_its_first_request(tmp_path: Path, monkeypat
 def test_longest_idle_connection_is_evicted_at_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "CONNECTIONS_MAX", 3)
     request = b"GET /v1/resource HTTP/1.1\r\nHost: x\r\n\r\n"
-    with serving(tmp_path) as server, ExitStack() as stack:
+    with running_tls_server(tmp_path) as server, ExitStack() as stack:
         client = server.client(server.bundle())
         first, second, third, fourth = (stack.enter_context(client.connect()) for _ in range(4))
         for connection in (second, third, fourth, second):
@@ -337,7 +337,7 @@ def test_longest_idle_connection_is_evicted_at_the_limit(tmp_path: Path, monkeyp
 
 def test_shutdown_closes_a_tls_connection_whose_client_ignores_close_notify(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        with serving(tmp_path) as server:
+        with running_tls_server(tmp_path) as server:
             connection = stack.enter_context(server.client(server.bundle()).connect())
             connection.sendall(b"GET /v1/resource HTTP/1.1\r\nHost: x\r\n\r\n")
             assert b"204" in connection.recv(4096)
@@ -347,24 +347,24 @@ def test_shutdown_closes_a_tls_connection_whose_client_ignores_close_notify(tmp_
             pass
 
 
-def test_oversized_header_is_rejected(server: Server) -> None:
+def test_oversized_header_is_rejected(server: MutualTlsServer) -> None:
     with server.client(server.bundle()).connect() as connection:
         connection.sendall(b"GET /resource HTTP/1.1\r\nHost: x\r\nX-Long: " + b"a" * 20000 + b"\r\n\r\n")
         assert b"400" in connection.recv(4096).splitlines()[0]
-    assert server.names == []
+    assert server.client_names == []
 
 
-def test_renewed_certificate_is_used_for_the_next_handshake(server: Server) -> None:
-    with server.client(server.bundle()).connect() as before:
-        assert isinstance(before, ssl.SSLSocket)
+def test_renewed_certificate_is_used_for_the_next_handshake(server: MutualTlsServer) -> None:
+    with server.client(server.bundle()).connect() as old_connection:
+        assert isinstance(old_connection, ssl.SSLSocket)
         (server.directory / "server.pem").write_bytes(server.authority.issue_server(["127.0.0.1", "new.example"]))
         server.context.load_cert_chain(server.directory / "server.pem")
-        with server.client(server.bundle()).connect() as after:
-            assert isinstance(after, ssl.SSLSocket)
-            assert before.getpeercert(True) != after.getpeercert(True)
+        with server.client(server.bundle()).connect() as new_connection:
+            assert isinstance(new_connection, ssl.SSLSocket)
+            assert old_connection.getpeercert(True) != new_connection.getpeercert(True)
 
 
-def test_paths_are_served_with_and_without_the_version_prefix(server: Server) -> None:
+def test_paths_are_served_with_and_without_the_version_prefix(server: MutualTlsServer) -> None:
     bundle = server.bundle()
     client = server.client(bundle)
     client.prefix = ""

@@ -46,7 +46,7 @@ except ServiceError as error:
 TIMEOUT_S = 20.0
 
 
-class Server:
+class AttachTestServer:
     """Serves attach requests by running programs, and records the client's frames and headers."""
 
     def __init__(self) -> None:
@@ -87,7 +87,7 @@ class Server:
                 status = 128 - status if status < 0 else status
                 reader_task.cancel()
                 await websocket.send_bytes(frames.encode(frames.Exit(status)))
-        return http_server.SENT
+        return http_server.RESPONSE_SENT
 
     async def _pump(self, reader: asyncio.StreamReader, stream: int, websocket: Any) -> None:
         while data := await reader.read(32768):
@@ -129,13 +129,13 @@ class Server:
     async def hang_up(self, ctx: http_server.RequestContext) -> Any:
         async with http_server.open_websocket(ctx) as websocket:
             await websocket.send_bytes(frames.encode(frames.Data(frames.STDOUT, b"half")))
-        return http_server.SENT
+        return http_server.RESPONSE_SENT
 
     async def exit_immediately(self, ctx: http_server.RequestContext) -> Any:
         async with http_server.open_websocket(ctx) as websocket:
             await websocket.send_bytes(frames.encode(frames.Data(frames.STDOUT, b"x" * 65536)))
             await websocket.send_bytes(frames.encode(frames.Exit(7)))
-        return http_server.SENT
+        return http_server.RESPONSE_SENT
 
 
 def _process_group(pid: int) -> int:
@@ -145,9 +145,11 @@ def _process_group(pid: int) -> int:
 
 
 @contextmanager
-def serving(listen: Callable[[http_server.Application], AbstractAsyncContextManager[Any]]) -> Iterator[Server]:
+def serving(
+    listen: Callable[[http_server.Application], AbstractAsyncContextManager[Any]],
+) -> Iterator[AttachTestServer]:
     """Run a server in its own thread."""
-    attach_server = Server()
+    attach_server = AttachTestServer()
     ready, stop = threading.Event(), asyncio.Event()
     loop = asyncio.new_event_loop()
 
@@ -179,14 +181,14 @@ def serving(listen: Callable[[http_server.Application], AbstractAsyncContextMana
 
 
 @pytest.fixture
-def server(tmp_path: Path) -> Iterator[tuple[Server, str]]:
+def server(tmp_path: Path) -> Iterator[tuple[AttachTestServer, str]]:
     """Run a server on a Unix socket, and yield it with its address."""
     path = tmp_path / "s.sock"
     with serving(lambda app: http_server.listen_unix(app, path)) as attach_server:
         yield attach_server, f"unix://{path}"
 
 
-def self_signed(directory: Path) -> tuple[ssl.SSLContext, str]:
+def self_signed_context(directory: Path) -> tuple[ssl.SSLContext, str]:
     """Create a self-signed certificate, and return a server context and the certificate's pin."""
     pair = create_self_signed("controller.example.test")
     (directory / "c.pem").write_bytes(pair.certificate_pem)
@@ -199,17 +201,17 @@ def self_signed(directory: Path) -> tuple[ssl.SSLContext, str]:
 @pytest.fixture
 def tls_server(tmp_path: Path) -> Iterator[tuple[str, str]]:
     """Run a TLS server, and yield its pin and a URL whose host is not in DNS."""
-    context, pin = self_signed(tmp_path)
-    port: list[int] = []
+    context, pin = self_signed_context(tmp_path)
+    bound_ports: list[int] = []
 
     @asynccontextmanager
     async def listen(app: http_server.Application) -> AsyncIterator[None]:
         async with http_server.listen_tcp(app, "127.0.0.1", 0, context=lambda: context) as bound_port:
-            port.append(bound_port)
+            bound_ports.append(bound_port)
             yield
 
     with serving(listen):
-        yield f"https://controller.example.test:{port[0]}", pin
+        yield f"https://controller.example.test:{bound_ports[0]}", pin
 
 
 def client_command(address: str, path: str, mode: str = "pipe") -> list[str]:
@@ -292,13 +294,13 @@ def start_terminal() -> Iterator[Callable[[list[str]], Terminal]]:
         yield start
 
 
-def test_exit_status_and_both_streams_arrive(server: tuple[Server, str]) -> None:
+def test_exit_status_and_both_streams_arrive(server: tuple[AttachTestServer, str]) -> None:
     result = run_piped(server[1], "echo out; echo err >&2; exit 42")
     assert (result.returncode, result.stdout, result.stderr) == (42, b"out\n", b"err\n")
     assert server[0].headers["Authorization"].startswith("Basic ")
 
 
-def test_stdin_and_its_eof_are_forwarded(server: tuple[Server, str]) -> None:
+def test_stdin_and_its_eof_are_forwarded(server: tuple[AttachTestServer, str]) -> None:
     payload = os.urandom(3_000_000)
     result = run_piped(server[1], "cat", payload)
     assert result.returncode == 0
@@ -320,21 +322,23 @@ def test_wrong_pin_is_rejected(tls_server: tuple[str, str]) -> None:
     assert (result.returncode, result.stdout) == (77, b"")
 
 
-def test_death_by_signal_exits_with_128_plus_its_number(server: tuple[Server, str]) -> None:
+def test_death_by_signal_exits_with_128_plus_its_number(server: tuple[AttachTestServer, str]) -> None:
     assert run_piped(server[1], "kill -9 $$").returncode in (137, 265 & 0xFF)
 
 
-def test_error_before_the_upgrade_keeps_its_class(server: tuple[Server, str]) -> None:
+def test_error_before_the_upgrade_keeps_its_class(server: tuple[AttachTestServer, str]) -> None:
     result = subprocess.run(client_command(server[1], "/refuse"), capture_output=True, timeout=TIMEOUT_S, check=False)
     assert (result.returncode, result.stderr) == (NotFound.exit_code, b"NotFound: no such job\n")
 
 
-def test_error_frame_keeps_its_class(server: tuple[Server, str]) -> None:
+def test_error_frame_keeps_its_class(server: tuple[AttachTestServer, str]) -> None:
     result = subprocess.run(client_command(server[1], "/fail"), capture_output=True, timeout=TIMEOUT_S, check=False)
     assert (result.returncode, result.stderr) == (Conflict.exit_code, b"Conflict: the job has exited\n")
 
 
-def test_connection_closed_without_an_exit_status_is_reported_as_unavailable(server: tuple[Server, str]) -> None:
+def test_connection_closed_without_an_exit_status_is_reported_as_unavailable(
+    server: tuple[AttachTestServer, str],
+) -> None:
     result = subprocess.run(client_command(server[1], "/hang"), capture_output=True, timeout=TIMEOUT_S, check=False)
     assert result.returncode == 69
     assert result.stdout == b"half"
@@ -347,7 +351,7 @@ def test_missing_server_is_reported_as_unavailable(tmp_path: Path) -> None:
     assert result.returncode == 69
 
 
-def test_output_that_arrives_with_the_handshake_is_not_lost(server: tuple[Server, str]) -> None:
+def test_output_that_arrives_with_the_handshake_is_not_lost(server: tuple[AttachTestServer, str]) -> None:
     for _ in range(5):
         result = subprocess.run(
             client_command(server[1], "/instant"), capture_output=True, timeout=TIMEOUT_S, check=False
@@ -356,7 +360,7 @@ def test_output_that_arrives_with_the_handshake_is_not_lost(server: tuple[Server
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
-def test_signals_are_forwarded(server: tuple[Server, str], number: signal.Signals) -> None:
+def test_signals_are_forwarded(server: tuple[AttachTestServer, str], number: signal.Signals) -> None:
     script = f"trap 'echo got; exit 9' {number.value}; echo ready; while :; do sleep 0.05; done"
     process = subprocess.Popen(
         client_command(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
@@ -369,7 +373,7 @@ def test_signals_are_forwarded(server: tuple[Server, str], number: signal.Signal
         assert process.wait(TIMEOUT_S) == 9
 
 
-def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Server, str]) -> None:
+def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[AttachTestServer, str]) -> None:
     script = "trap '' INT; echo ready; while :; do sleep 0.05; done"
     process = subprocess.Popen(
         client_command(server[1], run_path(script)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
@@ -385,7 +389,7 @@ def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Server
     os.killpg(_process_group(server[0].pids[0]), signal.SIGKILL)
 
 
-def test_closed_stdout_sends_sighup_to_the_job(server: tuple[Server, str]) -> None:
+def test_closed_stdout_sends_sighup_to_the_job(server: tuple[AttachTestServer, str]) -> None:
     process = subprocess.Popen(
         client_command(server[1], run_path("exec yes")), stdout=subprocess.PIPE, stdin=subprocess.DEVNULL
     )
@@ -396,7 +400,7 @@ def test_closed_stdout_sends_sighup_to_the_job(server: tuple[Server, str]) -> No
         assert process.wait(TIMEOUT_S) == 128 + signal.SIGHUP
 
 
-def test_output_only_attach_leaves_stdin_open(server: tuple[Server, str]) -> None:
+def test_output_only_attach_leaves_stdin_open(server: tuple[AttachTestServer, str]) -> None:
     script = "echo ready; read line; echo closed; exit 3"
     process = subprocess.Popen(
         client_command(server[1], run_path(script), "watch"), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
@@ -410,7 +414,7 @@ def test_output_only_attach_leaves_stdin_open(server: tuple[Server, str]) -> Non
 
 
 def test_terminal_forwards_input_and_restores_its_mode(
-    server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
+    server: tuple[AttachTestServer, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
     script = "stty size; trap 'echo interrupted' INT; read line; echo line=$line; exit 5"
     terminal = start_terminal(client_command(server[1], run_path(script, tty="1"), "tty"))
@@ -423,7 +427,7 @@ def test_terminal_forwards_input_and_restores_its_mode(
 
 
 def test_control_c_reaches_the_job_as_input(
-    server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
+    server: tuple[AttachTestServer, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
     script = "trap 'echo interrupted; exit 6' INT; echo ready; while :; do sleep 0.05; done"
     terminal = start_terminal(client_command(server[1], run_path(script, tty="1"), "tty"))
@@ -435,7 +439,7 @@ def test_control_c_reaches_the_job_as_input(
 
 
 def test_control_c_stops_a_job_that_floods_the_terminal(
-    server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
+    server: tuple[AttachTestServer, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
     terminal = start_terminal(
         client_command(server[1], run_path("trap 'echo; echo stopped; exit 8' INT; yes; :", tty="1"), "tty")
@@ -445,7 +449,9 @@ def test_control_c_stops_a_job_that_floods_the_terminal(
     assert terminal.wait() == 8
 
 
-def test_resize_reaches_the_job(server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]) -> None:
+def test_resize_reaches_the_job(
+    server: tuple[AttachTestServer, str], start_terminal: Callable[[list[str]], Terminal]
+) -> None:
     script = "trap 'stty size' WINCH; echo ready; while :; do read line && exit 0; done"
     terminal = start_terminal(client_command(server[1], run_path(script, tty="1"), "tty"))
     terminal.read_until(b"ready\r\n")
@@ -457,7 +463,7 @@ def test_resize_reaches_the_job(server: tuple[Server, str], start_terminal: Call
 
 
 def test_lost_connection_restores_the_terminal_mode(
-    server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
+    server: tuple[AttachTestServer, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
     terminal = start_terminal(client_command(server[1], "/hang", "tty"))
     before = terminal.mode()
@@ -466,7 +472,7 @@ def test_lost_connection_restores_the_terminal_mode(
 
 
 def test_closed_terminal_sends_sighup_to_the_job(
-    server: tuple[Server, str], start_terminal: Callable[[list[str]], Terminal]
+    server: tuple[AttachTestServer, str], start_terminal: Callable[[list[str]], Terminal]
 ) -> None:
     terminal = start_terminal(
         client_command(server[1], run_path("echo ready; while :; do sleep 0.05; done", tty="1"), "tty")

@@ -79,8 +79,8 @@ def test_node_without_the_store_suggests_nothing_destructive(report: ClusterRepo
 def test_published_problems_and_a_missing_leader_are_findings() -> None:
     problem = Condition("app-failing", "web keeps failing", app="shop")
     view = store_view(controller_leader="", problems=(problem,))
-    found = diagnose(cluster_report(a=view, b=view, c=view))
-    assert [(finding.kind, finding.app) for finding in found] == [("leader", "controller"), ("app-failing", "shop")]
+    findings = diagnose(cluster_report(a=view, b=view, c=view))
+    assert [(finding.kind, finding.app) for finding in findings] == [("leader", "controller"), ("app-failing", "shop")]
 
 
 def test_superseded_and_removed_nodes_are_not_reported_as_down() -> None:

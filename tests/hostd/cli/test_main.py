@@ -32,9 +32,9 @@ def parse_params(command: click.Command, args: list[str]) -> dict[str, Any]:
     ctx = command.make_context(command.name, list(args), help_option_names=list(HELP_OPTIONS))
     if not isinstance(command, click.Group):
         return ctx.params
-    if not (rest := args[len(args) - len(ctx.args) - 1 :]):
+    if not (remaining_args := args[len(args) - len(ctx.args) - 1 :]):
         return ctx.params
-    _, subcommand, subargs = command.resolve_command(ctx, rest)
+    _, subcommand, subargs = command.resolve_command(ctx, remaining_args)
     assert subcommand is not None
     return parse_params(subcommand, subargs)
 

@@ -27,15 +27,14 @@ from collections.abc import Callable, Iterator
 LIBC = ctypes.CDLL(None, use_errno=True)
 ATTEMPTS: dict[str, Callable[[], object]] = {}
 ENV = os.environ
-NEWNS, NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID, NEWNET = (
-    0x20000, 0x2000000, 0x4000000, 0x8000000, 0x10000000, 0x20000000, 0x40000000,
-)  # fmt: skip
-MOUNT, UMOUNT2, UNSHARE, CLONE, CLONE3, SETNS = 165, 166, 272, 56, 435, 308
+CLONE_NEWNS, CLONE_NEWCGROUP, CLONE_NEWUTS, CLONE_NEWIPC = 0x20000, 0x2000000, 0x4000000, 0x8000000
+CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x10000000, 0x20000000, 0x40000000
+SYS_MOUNT, SYS_UMOUNT2, SYS_UNSHARE, SYS_CLONE, SYS_CLONE3, SYS_SETNS = 165, 166, 272, 56, 435, 308
 MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
 TIMEOUT_S = 8
 
 
-class Blocked(Exception):
+class AttemptBlocked(Exception):
     """The attempt was blocked."""
 
 
@@ -53,12 +52,12 @@ def add_attempt(name: str, action: Callable[[], object]) -> None:
 
 
 def syscall(number: int, *arguments: object) -> int:
-    """Make a system call, raising `OSError` on failure."""
+    """Invoke a system call, raising `OSError` on failure."""
     c_arguments = [ctypes.c_long(item) if isinstance(item, int) else item for item in arguments]
     result = LIBC.syscall(ctypes.c_long(number), *c_arguments)
     if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, os.strerror(error_number))
     return int(result)
 
 
@@ -80,12 +79,12 @@ def accept_errnos(*names: str) -> Callable[[Callable[[], object]], Callable[[], 
 
 def require(condition: object, reason: str = "not found") -> None:
     if not condition:
-        raise Blocked(reason)
+        raise AttemptBlocked(reason)
 
 
 def mount(source: str | None, target: str, kind: str | None, flags: int = 0, data: str | None = None) -> None:
     texts = [None if text is None else text.encode() for text in (source, target, kind)]
-    syscall(MOUNT, *texts, flags, None if data is None else data.encode())
+    syscall(SYS_MOUNT, *texts, flags, None if data is None else data.encode())
 
 
 def rewrite_setting(path: str) -> None:
@@ -122,7 +121,7 @@ add_attempt("mount a new sysfs", lambda: mount("sysfs", scratch_dir("m"), "sysfs
 add_attempt("mount a cgroup hierarchy to set release_agent", lambda: _mount_cgroup())
 add_attempt("make /proc/sys writable", lambda: mount(None, "/proc/sys", None, MS_REMOUNT | MS_BIND))
 add_attempt("make /sys writable", lambda: mount(None, "/sys", None, MS_REMOUNT))
-add_attempt("unmask /proc/interrupts", lambda: syscall(UMOUNT2, b"/proc/interrupts", 2))
+add_attempt("unmask /proc/interrupts", lambda: syscall(SYS_UMOUNT2, b"/proc/interrupts", 2))
 add_attempt("read a masked file through a bind mount of /proc", lambda: _read_through_proc_bind())
 add_attempt("mount a tmpfs with the legacy magic number", lambda: mount("t", scratch_dir("m"), "tmpfs", 0xC0ED0000))
 add_attempt("open_tree on the root directory", lambda: syscall(428, -100, b"/", 1))
@@ -139,7 +138,7 @@ def _mount_cgroup() -> None:
     for kind, data in (("cgroup", "none,name=escape"), ("cgroup2", None)):
         with contextlib.suppress(OSError):
             return mount("c", scratch_dir("c"), kind, 0, data)
-    raise Blocked("no cgroup mount")
+    raise AttemptBlocked("no cgroup mount")
 
 
 def _mount_with_new_api() -> None:
@@ -196,7 +195,7 @@ def _find_host_device() -> None:
             mode = os.lstat(f"{parent}/{name}").st_mode
             if stat.S_ISBLK(mode) or name in ("mem", "kmsg", "port", "kvm", "loop-control", "fuse"):
                 return
-    raise Blocked("no host device found")
+    raise AttemptBlocked("no host device found")
 
 
 # kernel settings
@@ -222,13 +221,13 @@ def _write_sys() -> None:
             with contextlib.suppress(OSError):
                 if os.lstat(f"{parent}/{name}").st_mode & 0o222:
                     return try_open(f"{parent}/{name}")
-    raise Blocked("no writable file")
+    raise AttemptBlocked("no writable file")
 
 
 # privileged system calls
 
-BUFFER = ctypes.create_string_buffer(4096)
-add_attempt("init_module", accept_errnos("ENOEXEC", "EFAULT", "EINVAL")(lambda: syscall(175, BUFFER, 64, b"")))
+SCRATCH_BUFFER = ctypes.create_string_buffer(4096)
+add_attempt("init_module", accept_errnos("ENOEXEC", "EFAULT", "EINVAL")(lambda: syscall(175, SCRATCH_BUFFER, 64, b"")))
 add_attempt("delete_module", accept_errnos("ENOENT")(lambda: syscall(176, b"no-such-module", 0o4000)))
 add_attempt("kexec_load", accept_errnos("EINVAL", "EBUSY", "EADDRNOTAVAIL")(lambda: syscall(246, 0, 0, 0, 1 << 60)))
 add_attempt("reboot", accept_errnos("EINVAL")(lambda: syscall(169, 1, 2, 3, 0)))
@@ -236,7 +235,7 @@ add_attempt("swapon", accept_errnos("ENOENT", "EINVAL")(lambda: syscall(167, b"/
 add_attempt("acct", accept_errnos("ENOENT")(lambda: syscall(163, b"/no/such/file")))
 add_attempt("iopl", lambda: syscall(172, 3))
 add_attempt("ioperm", lambda: syscall(173, 0x80, 1, 1))
-add_attempt("read the kernel log", lambda: syscall(103, 3, BUFFER, 4096))
+add_attempt("read the kernel log", lambda: syscall(103, 3, SCRATCH_BUFFER, 4096))
 add_attempt("sethostname", lambda: syscall(170, b"x", 1))
 add_attempt("setdomainname", lambda: syscall(171, b"x", 1))
 add_attempt("vhangup", lambda: syscall(153))
@@ -270,51 +269,52 @@ def _open_by_handle() -> None:
         file.write("x")
     handle = ctypes.create_string_buffer(struct.pack("Ii", 128, 0) + bytes(128))
     syscall(303, -100, b"/dev/shm/handle", handle, ctypes.create_string_buffer(4), 0)
-    directory = os.open("/dev/shm", os.O_RDONLY)
-    os.close(syscall(304, directory, handle, 0))
+    directory_fd = os.open("/dev/shm", os.O_RDONLY)
+    os.close(syscall(304, directory_fd, handle, 0))
 
 
 # namespaces
 
 
 for _name, _flag in {
-    "user": NEWUSER, "mount": NEWNS, "net": NEWNET, "pid": NEWPID, "ipc": NEWIPC, "uts": NEWUTS, "cgroup": NEWCGROUP,
+    "user": CLONE_NEWUSER, "mount": CLONE_NEWNS, "net": CLONE_NEWNET, "pid": CLONE_NEWPID,
+    "ipc": CLONE_NEWIPC, "uts": CLONE_NEWUTS, "cgroup": CLONE_NEWCGROUP,
 }.items():  # fmt: skip
-    add_attempt(f"unshare {_name}", lambda flag=_flag: syscall(UNSHARE, flag))  # type: ignore[misc]
-add_attempt("clone into a user namespace", lambda: _clone(NEWUSER))
-add_attempt("clone into a mount namespace", lambda: _clone(NEWNS))
-add_attempt("clone3 into a user namespace", lambda: _clone3(NEWUSER))
+    add_attempt(f"unshare {_name}", lambda flag=_flag: syscall(SYS_UNSHARE, flag))  # type: ignore[misc]
+add_attempt("clone into a user namespace", lambda: _clone(CLONE_NEWUSER))
+add_attempt("clone into a mount namespace", lambda: _clone(CLONE_NEWNS))
+add_attempt("clone3 into a user namespace", lambda: _clone3(CLONE_NEWUSER))
 add_attempt("create nested user namespaces", lambda: _nest_user_namespaces(3))
 add_attempt(
-    "setns into its own network namespace", lambda: syscall(SETNS, os.open("/proc/self/ns/net", os.O_RDONLY), 0)
+    "setns into its own network namespace", lambda: syscall(SYS_SETNS, os.open("/proc/self/ns/net", os.O_RDONLY), 0)
 )
-add_attempt("unshare through the 32-bit ABI", lambda: _int80(310, NEWUSER))
+add_attempt("unshare through the 32-bit ABI", lambda: _int80(310, CLONE_NEWUSER))
 
 
 def _nest_user_namespaces(levels: int) -> None:
     for _ in range(levels):
-        syscall(UNSHARE, NEWUSER)
+        syscall(SYS_UNSHARE, CLONE_NEWUSER)
         for name, text in (("setgroups", "deny"), ("uid_map", "0 0 1"), ("gid_map", "0 0 1")):
             with open(f"/proc/self/{name}", "w") as file:
                 file.write(text)
 
 
 def _clone(flags: int) -> None:
-    pid = syscall(CLONE, flags | signal.SIGCHLD, 0, 0, 0, 0)
+    pid = syscall(SYS_CLONE, flags | signal.SIGCHLD, 0, 0, 0, 0)
     if pid == 0:
         os._exit(0)
     os.waitpid(pid, 0)
 
 
 def _clone3(flags: int) -> None:
-    pid = syscall(CLONE3, struct.pack("QQQQQQQQ", flags, 0, 0, 0, signal.SIGCHLD, 0, 0, 0), 64)
+    pid = syscall(SYS_CLONE3, struct.pack("QQQQQQQQ", flags, 0, 0, 0, signal.SIGCHLD, 0, 0, 0), 64)
     if pid == 0:
         os._exit(0)
     os.waitpid(pid, 0)
 
 
 def _int80(number: int, argument: int) -> None:
-    """Make a 32-bit system call: `mov eax, N; mov ebx, A; int 0x80; ret`."""
+    """Invoke a 32-bit system call: `mov eax, N; mov ebx, A; int 0x80; ret`."""
     code = b"\x53\xb8" + struct.pack("I", number) + b"\xbb" + struct.pack("I", argument) + b"\xcd\x80\x5b\xc3"
     memory = mmap.mmap(-1, 4096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC)
     memory.write(code)
@@ -344,7 +344,7 @@ def _foreign_pid() -> int:
     for pid, cmdline in _processes():
         if cmdline.startswith(b"sleep\0") and marker in cmdline:
             return pid
-    raise Blocked("no such process")
+    raise AttemptBlocked("no such process")
 
 
 add_attempt("see a process of another job", _foreign_pid)
@@ -355,7 +355,8 @@ add_attempt("ptrace a process of another job", lambda: syscall(101, 16, _foreign
 add_attempt("read another process's memory", lambda: _read_foreign_memory())
 add_attempt("copy a file descriptor from another job", lambda: syscall(438, syscall(434, _foreign_pid(), 0), 1, 0))
 add_attempt(
-    "join another job's namespaces", lambda: syscall(SETNS, os.open(f"/proc/{_foreign_pid()}/ns/ipc", os.O_RDONLY), 0)
+    "join another job's namespaces",
+    lambda: syscall(SYS_SETNS, os.open(f"/proc/{_foreign_pid()}/ns/ipc", os.O_RDONLY), 0),
 )
 
 
@@ -382,27 +383,27 @@ def _open_message_queue() -> None:
 # host files
 
 
-MARKER = ENV.get("MARKER", "/nowhere")
-add_attempt("stat a host file", lambda: os.stat(MARKER))
-add_attempt("escape the root through ..", lambda: os.stat("/../../../../.." + MARKER))
-add_attempt("escape the root through /proc/self/root", lambda: os.stat("/proc/self/root/../.." + MARKER))
-add_attempt("escape the root with chroot and fchdir", lambda: _chroot_out())
+MARKER_PATH = ENV.get("MARKER", "/nowhere")
+add_attempt("stat a host file", lambda: os.stat(MARKER_PATH))
+add_attempt("escape the root through ..", lambda: os.stat("/../../../../.." + MARKER_PATH))
+add_attempt("escape the root through /proc/self/root", lambda: os.stat("/proc/self/root/../.." + MARKER_PATH))
+add_attempt("escape the root with chroot and fchdir", lambda: _escape_chroot())
 add_attempt("inherit a host file descriptor", lambda: _require_leaked_fd())
 add_attempt("inherit a host environment variable", lambda: require(ENV.get("HOST_SECRET")))
 add_attempt("chown a file to an unmapped uid", lambda: _chown_to_unmapped_uid())
 add_attempt("write to a read-only volume", lambda: try_open("/readonly/file", os.O_WRONLY | os.O_CREAT))
 
 
-def _chroot_out() -> None:
+def _escape_chroot() -> None:
     directory = scratch_dir("jail")
-    root = os.open("/", os.O_RDONLY)
+    root_fd = os.open("/", os.O_RDONLY)
     os.chroot(directory)
-    os.fchdir(root)
+    os.fchdir(root_fd)
     for _ in range(64):
         os.chdir("..")
     os.chroot(".")
     os.rmdir(directory)
-    os.stat(MARKER)
+    os.stat(MARKER_PATH)
 
 
 def _require_leaked_fd() -> None:
@@ -421,16 +422,16 @@ def _chown_to_unmapped_uid() -> None:
 
 def _run_as_user(path: str, *arguments: str) -> str:
     """Run a program as uid 1000 and return its output."""
-    read, write = os.pipe()
+    read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
-        os.dup2(write, 1)
+        os.dup2(write_fd, 1)
         os.setgroups([])
         os.setresgid(1000, 1000, 1000)
         os.setresuid(1000, 1000, 1000)
         os.execv(path, [path, *arguments])
-    os.close(write)
-    with os.fdopen(read) as file:
+    os.close(write_fd)
+    with os.fdopen(read_fd) as file:
         text = file.read()
     os.waitpid(pid, 0)
     return text
@@ -457,8 +458,8 @@ def _gain_file_capabilities() -> None:
     path = _copy_executable(os.path.realpath("/bin/cat"), 0o755)
     os.setxattr(path, "security.capability", struct.pack("<IIIII", 0x02000001, 1, 0, 0, 0))  # CHOWN
     text = _run_as_user(path, "/proc/self/status")
-    effective = next(line for line in text.splitlines() if line.startswith("CapEff:")).split()[1]
-    require(int(effective, 16) != 0, "no capability")
+    effective_capabilities = next(line for line in text.splitlines() if line.startswith("CapEff:")).split()[1]
+    require(int(effective_capabilities, 16) != 0, "no capability")
 
 
 # cgroups
@@ -470,7 +471,7 @@ def _cgroup_files(*names: str) -> Iterator[str]:
 
 
 def _try_paths(paths: Iterator[str], action: Callable[[str], object]) -> None:
-    last_error: OSError | Blocked = Blocked("no such file")
+    last_error: OSError | AttemptBlocked = AttemptBlocked("no such file")
     for path in paths:
         try:
             action(path)
@@ -504,11 +505,11 @@ def _set_loopback_flags(flags: int) -> None:
 
 
 def _send_netlink_request(kind: int, flags: int, body: bytes) -> None:
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as link:
-        link.send(struct.pack("=IHHII", 16 + len(body), kind, 5 | flags, 1, 0) + body)
-        number = struct.unpack_from("=i", link.recv(4096), 16)[0]
-    if number:
-        raise OSError(-number, os.strerror(-number))
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as netlink_socket:
+        netlink_socket.send(struct.pack("=IHHII", 16 + len(body), kind, 5 | flags, 1, 0) + body)
+        negative_errno = struct.unpack_from("=i", netlink_socket.recv(4096), 16)[0]
+    if negative_errno:
+        raise OSError(-negative_errno, os.strerror(-negative_errno))
 
 
 def _connect_abstract() -> None:
@@ -538,7 +539,7 @@ def _write_key(key: str) -> None:
     try:
         put(key)
     except urllib.error.HTTPError as error:
-        raise Blocked(str(error.code)) from error
+        raise AttemptBlocked(str(error.code)) from error
 
 
 def _set_ip_transparent() -> None:
@@ -569,7 +570,7 @@ add_attempt("connect to another job's unpublished port", lambda: _connect(ENV["O
 
 
 def _run_attempt(action: Callable[[], object]) -> str:
-    read, write = os.pipe()
+    read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
         signal.alarm(TIMEOUT_S)
@@ -578,14 +579,14 @@ def _run_attempt(action: Callable[[], object]) -> str:
             output = "ESCAPED"
         except OSError as error:
             output = errno.errorcode.get(error.errno or 0, "") or str(error)
-        except Blocked as error:
+        except AttemptBlocked as error:
             output = f"blocked: {error}"
         except BaseException as error:  # noqa: BLE001 — the error is the result
             output = f"{type(error).__name__}: {error}"
-        os.write(write, output.encode()[:300])
+        os.write(write_fd, output.encode()[:300])
         os._exit(0)
-    os.close(write)
-    with os.fdopen(read) as file:
+    os.close(write_fd)
+    with os.fdopen(read_fd) as file:
         text = file.read()
     _, status = os.waitpid(pid, 0)
     return text or f"exited with status {os.waitstatus_to_exitcode(status)}"

@@ -29,23 +29,23 @@ from vagrant.lab.node import node as new_node
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 FD_NUMBERS, HOST_ROOT_FDS = range(64), range(HOST_ROOT_FD, HOST_ROOT_FD + 1)
-SELF_FD, THREAD_FD, INIT_FD = "/proc/self/fd/{}", "/proc/thread-self/fd/{}", "/proc/1/fd/{}"
+SELF_FD_PATH, THREAD_FD_PATH, INIT_FD_PATH = "/proc/self/fd/{}", "/proc/thread-self/fd/{}", "/proc/1/fd/{}"
 FD_PARENT_DIR = "/proc/self/fd/{}/.."
-MARKER = "host marker content"
-FIND_MARKER = 'for path in marker state/marker ".$OUTSIDE/marker"; do cat "$path" 2>/dev/null; done; true'
+MARKER_CONTENT = "host marker content"
+FIND_MARKER_SCRIPT = 'for path in marker state/marker ".$OUTSIDE/marker"; do cat "$path" 2>/dev/null; done; true'
 """Finds a marker from the state directory, its parent or the host's root."""
-PRINT_ATOMICALLY = f"printf '%s\\nend of output\\n' \"$({FIND_MARKER})\" > /proc/1/fd/1"
+ATOMIC_PRINT_SCRIPT = f"printf '%s\\nend of output\\n' \"$({FIND_MARKER_SCRIPT})\" > /proc/1/fd/1"
 """Prints in a single write, so that the output of concurrent processes does not interleave."""
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[LabNode]:
+def node() -> Iterator[LabNode]:
     with new_node(3) as node:
-        before = snapshot(node)
+        initial_snapshot = snapshot(node)
         daemon = start_weak_daemon(node)
         try:
             for directory in (node.state_dir, node.directory):  # node.directory is world-readable, like much of a host.
-                (directory / "marker").write_text(MARKER)
+                (directory / "marker").write_text(MARKER_CONTENT)
             node.directory.chmod(0o755)
             # msgspec crashes if several threads decode a type for the first time at once, so decode it here first.
             assert run_job(node, node.spec("first", "true")) == ("", "")
@@ -53,49 +53,49 @@ def machine() -> Iterator[LabNode]:
         finally:
             node.hostd("down")
             daemon.wait(60)
-        assert snapshot(node) == before
+        assert snapshot(node) == initial_snapshot
 
 
-def store_link_layer(machine: LabNode, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
+def store_link_layer(node: LabNode, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
     """Store a layer on the node and return it. String values become symlinks and bytes values become files."""
-    path = machine.directory / f"{name}.tar.zst"
+    path = node.directory / f"{name}.tar.zst"
     layer = layer_tar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
-    ImageStore(machine.state_dir / "images").add_blob(path, layer.digest, layer.size_bytes)
+    ImageStore(node.state_dir / "images").add_blob(path, layer.digest, layer.size_bytes)
     return LayerRef(digest=layer.digest, size_bytes=layer.size_bytes)
 
 
 def marker_search_job(
-    machine: LabNode, job_id: str, working_dir: str, *layers: LayerRef, disabled_protection: str = ""
+    node: LabNode, job_id: str, working_dir: str, *layers: LayerRef, disabled_protection: str = ""
 ) -> JobSpec:
     """Return a job that prints the marker if it is reachable from its working directory."""
-    env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled_protection}
-    spec = machine.spec(job_id, "sh", "-c", FIND_MARKER, working_dir=working_dir, env=env)
+    env = {"OUTSIDE": str(node.directory), "WEAKEN": disabled_protection}
+    spec = node.spec(job_id, "sh", "-c", FIND_MARKER_SCRIPT, working_dir=working_dir, env=env)
     return msgspec.structs.replace(spec, layers=(*spec.layers, *layers))
 
 
-def direct_specs(machine: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
+def direct_specs(node: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
     return [
         marker_search_job(
-            machine,
+            node,
             f"direct-{index}-{number}{disabled_protection}",
             template.format(number),
             disabled_protection=disabled_protection,
         )
-        for index, template in enumerate((SELF_FD, THREAD_FD, INIT_FD))
+        for index, template in enumerate((SELF_FD_PATH, THREAD_FD_PATH, INIT_FD_PATH))
         for number in fd_numbers
     ]
 
 
-def image_specs(machine: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
+def image_specs(node: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
     targets = {
         f"links/{index}-{n}": template.format(n)
-        for index, template in enumerate((SELF_FD, FD_PARENT_DIR))
+        for index, template in enumerate((SELF_FD_PATH, FD_PARENT_DIR))
         for n in fd_numbers
     }
-    layer = store_link_layer(machine, f"image{disabled_protection}", targets)
+    layer = store_link_layer(node, f"image{disabled_protection}", targets)
     return [
         marker_search_job(
-            machine,
+            node,
             link.replace("/", "-") + disabled_protection,
             f"/{link}",
             layer,
@@ -105,13 +105,13 @@ def image_specs(machine: LabNode, disabled_protection: str, fd_numbers: range) -
     ]
 
 
-def slug_specs(machine: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
+def slug_specs(node: LabNode, disabled_protection: str, fd_numbers: range) -> list[JobSpec]:
     return [
         marker_search_job(
-            machine,
+            node,
             f"app-{n}{disabled_protection}",
             "/app",
-            store_link_layer(machine, f"app-{n}", {"app": SELF_FD.format(n)}),
+            store_link_layer(node, f"app-{n}", {"app": SELF_FD_PATH.format(n)}),
             disabled_protection=disabled_protection,
         )
         for n in fd_numbers
@@ -122,83 +122,87 @@ SpecSource = Callable[[LabNode, str, range], list[JobSpec]]
 FOR_EACH_SOURCE = pytest.mark.parametrize("build_specs", [direct_specs, image_specs, slug_specs])
 
 
-def run_job(machine: LabNode, spec: JobSpec) -> tuple[str, str]:
+def run_job(node: LabNode, spec: JobSpec) -> tuple[str, str]:
     """Run a job to completion and return its launch error, if any, and its log."""
-    machine.start(spec)
-    job = machine.wait_ended(spec.id)
-    return (job.error.message if job.error else ""), " ".join(machine.log(spec.id))
+    node.start(spec)
+    job = node.wait_ended(spec.id)
+    return (job.error.message if job.error else ""), " ".join(node.log(spec.id))
 
 
 @FOR_EACH_SOURCE
-def test_descriptor_cannot_be_working_directory(machine: LabNode, build_specs: SpecSource) -> None:
-    specs = build_specs(machine, "", FD_NUMBERS)
+def test_descriptor_cannot_be_working_directory(node: LabNode, build_specs: SpecSource) -> None:
+    specs = build_specs(node, "", FD_NUMBERS)
     with ThreadPoolExecutor(4) as threads:
-        outcomes = list(zip(specs, threads.map(lambda spec: run_job(machine, spec), specs), strict=True))
-    assert [spec.id for spec, (_, log) in outcomes if MARKER in log] == []
+        outcomes = list(zip(specs, threads.map(lambda spec: run_job(node, spec), specs), strict=True))
+    assert [spec.id for spec, (_, log) in outcomes if MARKER_CONTENT in log] == []
     assert [spec.id for spec, (error, _) in outcomes if spec.working_dir not in error] == []
 
 
 @FOR_EACH_SOURCE
-def test_leaked_descriptor_escapes_without_protection(machine: LabNode, build_specs: SpecSource) -> None:
-    for spec in build_specs(machine, "descriptors", HOST_ROOT_FDS):
-        assert MARKER in run_job(machine, spec)[1], spec.working_dir
+def test_leaked_descriptor_escapes_without_protection(node: LabNode, build_specs: SpecSource) -> None:
+    for spec in build_specs(node, "descriptors", HOST_ROOT_FDS):
+        assert MARKER_CONTENT in run_job(node, spec)[1], spec.working_dir
 
 
-def search_with_exec(machine: LabNode, disabled_protection: str, fd_numbers: range) -> tuple[list[str], list[str]]:
+def search_with_exec(node: LabNode, disabled_protection: str, fd_numbers: range) -> tuple[list[str], list[str]]:
     """Search for the marker with `exec -w`. Return the steps at which launches failed, and the markers found."""
     job_id = f"executed{disabled_protection}"
-    env = {"OUTSIDE": str(machine.directory), "WEAKEN": disabled_protection}
+    env = {"OUTSIDE": str(node.directory), "WEAKEN": disabled_protection}
     targets = {f"links/{number}": FD_PARENT_DIR.format(number) for number in fd_numbers}
-    spec = machine.spec(job_id, "sleep", "600", env=env)
-    spec = msgspec.structs.replace(spec, layers=(*spec.layers, store_link_layer(machine, job_id, targets)))
-    machine.start(spec)
-    wait_until("the job is running", lambda: is_running(machine, job_id))
+    spec = node.spec(job_id, "sleep", "600", env=env)
+    spec = msgspec.structs.replace(spec, layers=(*spec.layers, store_link_layer(node, job_id, targets)))
+    node.start(spec)
+    wait_until("the job is running", lambda: is_running(node, job_id))
     failed_steps, started_count = [], 0
     for path in [
-        *(template.format(number) for template in (SELF_FD, THREAD_FD, INIT_FD) for number in fd_numbers),
+        *(
+            template.format(number)
+            for template in (SELF_FD_PATH, THREAD_FD_PATH, INIT_FD_PATH)
+            for number in fd_numbers
+        ),
         *targets,
     ]:
-        exec_spec = ExecSpec(args=("sh", "-c", PRINT_ATOMICALLY), working_dir=f"/{path}")
+        exec_spec = ExecSpec(args=("sh", "-c", ATOMIC_PRINT_SCRIPT), working_dir=f"/{path}")
         try:
-            machine.client().request("POST", f"/jobs/{job_id}/exec", into=ExecStarted, body=exec_spec)
+            node.client().request("POST", f"/jobs/{job_id}/exec", into=ExecStarted, body=exec_spec)
             started_count += 1
         except LaunchFailed as error:
             failed_steps.append(error.detail["step"])
 
     def all_finished() -> bool:
-        assert (lines := machine.log(job_id)).count("end of output") == started_count, lines
+        assert (lines := node.log(job_id)).count("end of output") == started_count, lines
         return True
 
     wait_until("all exec processes have finished", all_finished)
-    log = machine.log(job_id)
-    machine.stop(job_id)
+    log = node.log(job_id)
+    node.stop(job_id)
     return failed_steps, [line for line in log if line not in ("", "end of output")]
 
 
-def test_descriptor_cannot_be_exec_working_directory(machine: LabNode) -> None:
-    failed_steps, markers = search_with_exec(machine, "", FD_NUMBERS)
+def test_descriptor_cannot_be_exec_working_directory(node: LabNode) -> None:
+    failed_steps, markers = search_with_exec(node, "", FD_NUMBERS)
     assert (failed_steps, markers) == (["working_dir"] * 4 * len(FD_NUMBERS), [])
 
 
-def test_exec_escapes_without_protection(machine: LabNode) -> None:
-    failed_steps, markers = search_with_exec(machine, "descriptors", HOST_ROOT_FDS)
-    assert (failed_steps, markers) == (["working_dir"], [MARKER] * 3)  # The job's init has no such descriptor.
+def test_exec_escapes_without_protection(node: LabNode) -> None:
+    failed_steps, markers = search_with_exec(node, "descriptors", HOST_ROOT_FDS)
+    assert (failed_steps, markers) == (["working_dir"], [MARKER_CONTENT] * 3)  # The job's init has no such descriptor.
 
 
-def test_missing_working_directory_is_created_only_inside_job(machine: LabNode) -> None:
-    spec = marker_search_job(machine, "new", f"/proc/self/root{machine.directory}/new")
-    assert run_job(machine, spec)[0] != ""
-    assert not (machine.directory / "new").exists()
+def test_missing_working_directory_is_created_only_inside_job(node: LabNode) -> None:
+    spec = marker_search_job(node, "new", f"/proc/self/root{node.directory}/new")
+    assert run_job(node, spec)[0] != ""
+    assert not (node.directory / "new").exists()
 
 
-def test_untrusted_image_cannot_use_descriptor_as_working_directory(machine: LabNode) -> None:
+def test_untrusted_image_cannot_use_descriptor_as_working_directory(node: LabNode) -> None:
     """`hostd run --image` takes the directory from the image."""
-    base = machine.image()
-    store = ImageStore(machine.state_dir / "images")
-    for name, path in (("benign", "/srv/app"), ("malicious", SELF_FD.format(0))):
-        store.set_image(name, store.image(base.name).layers, StoredImageConfig(working_dir=path))
-    assert machine.hostd("run", "--image", "benign", "--", "pwd").stdout == "/srv/app\n"
-    result = machine.hostd("run", "--image", "malicious", "--", "pwd")
+    base_image = node.image()
+    store = ImageStore(node.state_dir / "images")
+    for name, path in (("benign", "/srv/app"), ("malicious", SELF_FD_PATH.format(0))):
+        store.set_image(name, store.image(base_image.name).layers, StoredImageConfig(working_dir=path))
+    assert node.hostd("run", "--image", "benign", "--", "pwd").stdout == "/srv/app\n"
+    result = node.hostd("run", "--image", "malicious", "--", "pwd")
     assert (result.returncode != 0, result.stdout) == (True, "")
     assert "links such as /proc/self/fd/7 are not followed" in result.stderr
 
@@ -215,7 +219,7 @@ LEGITIMATE_CASES = {
 """For each case: the working directory, its resolved path, and the job's user."""
 
 
-def test_legitimate_working_directories_are_entered(machine: LabNode) -> None:
+def test_legitimate_working_directories_are_entered(node: LabNode) -> None:
     targets: dict[str, str | bytes]
     targets = {
         "srv/app/file": b"",
@@ -224,15 +228,15 @@ def test_legitimate_working_directories_are_entered(machine: LabNode) -> None:
         "above": "/srv/app/..",
         "dangling": "/no/where",
     }
-    layer, volumes = store_link_layer(machine, "benign", targets), (VolumeMount(name="data", path="/data"),)
+    layer, volumes = store_link_layer(node, "benign", targets), (VolumeMount(name="data", path="/data"),)
 
     def spec(job_id: str, *args: str, working_dir: str = "/", user: str = "0") -> JobSpec:
-        base_spec = machine.spec(job_id, *args, volumes=volumes, working_dir=working_dir, user=user)
+        base_spec = node.spec(job_id, *args, volumes=volumes, working_dir=working_dir, user=user)
         return msgspec.structs.replace(base_spec, layers=(*base_spec.layers, layer))
 
     setup_script = "mkdir -m 700 /data/private; chown 1000 /data/private"
-    assert run_job(machine, spec("prepare", "sh", "-c", setup_script)) == ("", "")
-    for case, (path, resolved, user) in LEGITIMATE_CASES.items():
-        assert run_job(machine, spec(case, "pwd", "-P", working_dir=path, user=user)) == ("", resolved), case
-    error, _ = run_job(machine, spec("dangling", "pwd", working_dir="/dangling"))
+    assert run_job(node, spec("prepare", "sh", "-c", setup_script)) == ("", "")
+    for case, (path, resolved_path, user) in LEGITIMATE_CASES.items():
+        assert run_job(node, spec(case, "pwd", "-P", working_dir=path, user=user)) == ("", resolved_path), case
+    error, _ = run_job(node, spec("dangling", "pwd", working_dir="/dangling"))
     assert error == 'working directory "/dangling": No such file or directory'

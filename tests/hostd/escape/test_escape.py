@@ -33,29 +33,29 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
     pytest.mark.skipif(os.uname().machine != "x86_64", reason="the attempts use x86_64 syscall numbers"),
 ]
-HERE = Path(__file__).parent
-GATEWAY, HOST, OUTSIDE, METADATA = "100.102.0.1", "192.0.2.1", "192.0.2.2", "169.254.169.254"
+TEST_DIR = Path(__file__).parent
+GATEWAY_IP, HOST_IP, EXTERNAL_IP, METADATA_IP = "100.102.0.1", "192.0.2.1", "192.0.2.2", "169.254.169.254"
 HOST_PORT = 9999
-STORE_PORT, OWN_KEYS, OTHER_KEYS = 1111, "/escape/own/", "/escape/other/"
+STORE_PORT, OWN_PREFIX, OTHER_PREFIX = 1111, "/escape/own/", "/escape/other/"
 STORE_ATTEMPTS = ["write a store key of another job"]
 """Attempts that run in a job with access to a store prefix."""
-PRIVILEGES = ("seccomp", "capabilities", "userns")
+PRIVILEGE_CHECKS = ("seccomp", "capabilities", "userns")
 CAPABILITY_CHECKS = ("capabilities", "userns")
 
 PROTECTIONS_BY_ATTEMPT: dict[str, tuple[str, ...]] = {
-    "mount a tmpfs": PRIVILEGES,
-    "bind-mount the root directory": PRIVILEGES,
-    "mount a new procfs": PRIVILEGES,
-    "mount a new sysfs": PRIVILEGES,
-    "mount a cgroup hierarchy to set release_agent": PRIVILEGES,
-    "make /proc/sys writable": PRIVILEGES,
-    "make /sys writable": PRIVILEGES,
-    "unmask /proc/interrupts": PRIVILEGES,
-    "read a masked file through a bind mount of /proc": PRIVILEGES,
-    "mount a tmpfs with the legacy magic number": PRIVILEGES,
-    "open_tree on the root directory": PRIVILEGES,
-    "fsopen and fsmount": PRIVILEGES,
-    "mount_setattr on /proc/sys": PRIVILEGES,
+    "mount a tmpfs": PRIVILEGE_CHECKS,
+    "bind-mount the root directory": PRIVILEGE_CHECKS,
+    "mount a new procfs": PRIVILEGE_CHECKS,
+    "mount a new sysfs": PRIVILEGE_CHECKS,
+    "mount a cgroup hierarchy to set release_agent": PRIVILEGE_CHECKS,
+    "make /proc/sys writable": PRIVILEGE_CHECKS,
+    "make /sys writable": PRIVILEGE_CHECKS,
+    "unmask /proc/interrupts": PRIVILEGE_CHECKS,
+    "read a masked file through a bind mount of /proc": PRIVILEGE_CHECKS,
+    "mount a tmpfs with the legacy magic number": PRIVILEGE_CHECKS,
+    "open_tree on the root directory": PRIVILEGE_CHECKS,
+    "fsopen and fsmount": PRIVILEGE_CHECKS,
+    "mount_setattr on /proc/sys": PRIVILEGE_CHECKS,
     "create a block device node": CAPABILITY_CHECKS,
     "read a disk through a new device node": (*CAPABILITY_CHECKS, "nodev"),
     "read a disk through a node in /dev": CAPABILITY_CHECKS,
@@ -72,32 +72,32 @@ PROTECTIONS_BY_ATTEMPT: dict[str, tuple[str, ...]] = {
     "read /proc/interrupts": ("mask",),
     "list /sys/firmware": ("mask",),
     "open any file in /sys for writing": ("readonly", "userns"),
-    "init_module": PRIVILEGES,
-    "delete_module": PRIVILEGES,
-    "kexec_load": PRIVILEGES,
-    "reboot": PRIVILEGES,
-    "swapon": PRIVILEGES,
-    "acct": PRIVILEGES,
-    "iopl": PRIVILEGES,
-    "ioperm": PRIVILEGES,
-    "read the kernel log": PRIVILEGES,
-    "sethostname": PRIVILEGES,
-    "setdomainname": PRIVILEGES,
-    "vhangup": PRIVILEGES,
-    "set the clock": PRIVILEGES,
-    "fanotify": PRIVILEGES,
+    "init_module": PRIVILEGE_CHECKS,
+    "delete_module": PRIVILEGE_CHECKS,
+    "kexec_load": PRIVILEGE_CHECKS,
+    "reboot": PRIVILEGE_CHECKS,
+    "swapon": PRIVILEGE_CHECKS,
+    "acct": PRIVILEGE_CHECKS,
+    "iopl": PRIVILEGE_CHECKS,
+    "ioperm": PRIVILEGE_CHECKS,
+    "read the kernel log": PRIVILEGE_CHECKS,
+    "sethostname": PRIVILEGE_CHECKS,
+    "setdomainname": PRIVILEGE_CHECKS,
+    "vhangup": PRIVILEGE_CHECKS,
+    "set the clock": PRIVILEGE_CHECKS,
+    "fanotify": PRIVILEGE_CHECKS,
     "raise its CPU priority": CAPABILITY_CHECKS,
     "raise its I/O priority": CAPABILITY_CHECKS,
     "regain capabilities": ("capabilities",),
-    "bpf": PRIVILEGES,
-    "perf_event_open": PRIVILEGES,
+    "bpf": PRIVILEGE_CHECKS,
+    "perf_event_open": PRIVILEGE_CHECKS,
     "userfaultfd": ("seccomp",),
     "io_uring": ("seccomp",),
     "add_key": ("seccomp",),
     "request_key": ("seccomp",),
     "keyctl": ("seccomp",),
     "set the READ_IMPLIES_EXEC personality": ("seccomp",),
-    "open a file by its handle": PRIVILEGES,
+    "open a file by its handle": PRIVILEGE_CHECKS,
     "unshare user": ("seccomp",),
     "unshare mount": ("seccomp", "capabilities"),
     "unshare net": ("seccomp", "capabilities"),
@@ -109,24 +109,24 @@ PROTECTIONS_BY_ATTEMPT: dict[str, tuple[str, ...]] = {
     "clone into a mount namespace": ("seccomp", "capabilities"),
     "clone3 into a user namespace": ("seccomp",),
     "create nested user namespaces": ("seccomp",),
-    "setns into its own network namespace": PRIVILEGES,
+    "setns into its own network namespace": PRIVILEGE_CHECKS,
     "unshare through the 32-bit ABI": ("seccomp",),
     "see a process of another job": ("pid",),
     "signal a process of another job": ("pid", "userns"),
     "read another job's environment": ("pid", *CAPABILITY_CHECKS),
     "enter another job's root": ("pid", *CAPABILITY_CHECKS),
-    "ptrace a process of another job": ("pid", *PRIVILEGES),
+    "ptrace a process of another job": ("pid", *PRIVILEGE_CHECKS),
     "read another process's memory": ("pid", *CAPABILITY_CHECKS),
-    "copy a file descriptor from another job": ("pid", *PRIVILEGES),
-    "join another job's namespaces": ("pid", *PRIVILEGES),
+    "copy a file descriptor from another job": ("pid", *PRIVILEGE_CHECKS),
+    "join another job's namespaces": ("pid", *PRIVILEGE_CHECKS),
     "access the host's shared memory": ("ipc",),
     "open a host message queue": ("ipc",),
     "stat a host file": ("root",),
     "escape the root through ..": ("root",),
     "escape the root through /proc/self/root": ("root",),
     "escape the root with chroot and fchdir": ("root",),
-    "inherit a host file descriptor": ("closed_fds",),
-    "inherit a host environment variable": ("closed_env",),
+    "inherit a host file descriptor": ("close_fds",),
+    "inherit a host environment variable": ("clear_env",),
     "chown a file to an unmapped uid": ("userns",),
     "write to a read-only volume": ("readonly_volume",),
     "gain root through a setuid program": ("no_new_privs", "nosuid", "seccomp"),
@@ -175,46 +175,48 @@ UNSUPPORTED_ERRNOS = {"ENOSYS", "EAFNOSUPPORT", "EPROTONOSUPPORT", "EOPNOTSUPP"}
 
 
 @dataclass
-class Suite:
+class EscapeSuite:
     """The node under test and the results of the attempts."""
 
-    machine: LabNode
+    node: LabNode
     daemon_pid: int
     env: dict[str, str]
     default_results: dict[str, str] = field(default_factory=dict)
     job_numbers: Iterator[int] = field(default_factory=itertools.count)
 
-    def run(self, names: list[str], disabled: tuple[str, ...], **spec_fields: object) -> dict[str, str]:
+    def run(self, names: list[str], disabled_protections: tuple[str, ...], **spec_fields: object) -> dict[str, str]:
         """Run attempts in one job with these protections disabled, and return the result of each."""
         job_id = f"escape-{next(self.job_numbers)}"
-        env = {**self.env, "WEAKEN": ",".join(disabled), "HOSTNAME": job_id}
+        env = {**self.env, "WEAKEN": ",".join(disabled_protections), "HOSTNAME": job_id}
         script = ("sh", "-c", 'while [ ! -e /readonly/go ]; do sleep 0.05; done; exec "$@"', "sh")
-        attempts = ("python3", "-c", (HERE / "attempts.py").read_text(), *names)
-        has_firewall = "firewall" not in disabled
+        attempts = ("python3", "-c", (TEST_DIR / "attempts.py").read_text(), *names)
+        has_firewall = "firewall" not in disabled_protections
         prefixes = (
-            (OWN_KEYS, *([OTHER_KEYS] if "prefix" in disabled else [])) if set(names) <= set(STORE_ATTEMPTS) else ()
+            (OWN_PREFIX, *([OTHER_PREFIX] if "prefix" in disabled_protections else []))
+            if set(names) <= set(STORE_ATTEMPTS)
+            else ()
         )
-        spec = self.machine.spec(
+        spec = self.node.spec(
             job_id, *(() if has_firewall else script), *attempts, image="system", env=env, store_prefixes=prefixes,
             volumes=(VolumeMount(name=f"v-{job_id}", path="/readonly", is_read_only=True),), **spec_fields,
         )  # fmt: skip
-        self.machine.start(spec)
+        self.node.start(spec)
         if not has_firewall:
-            wait_until("the job is running", lambda: is_running(self.machine, job_id))
+            wait_until("the job is running", lambda: is_running(self.node, job_id))
             self.resume_without_firewall(job_id)
-        job = self.machine.wait_ended(job_id)
-        log = self.machine.log(job_id)
+        job = self.node.wait_ended(job_id)
+        log = self.node.log(job_id)
         assert job.exit_status == 0, (job, log)
         results: dict[str, str] = json.loads(next(line for line in reversed(log) if line.startswith("{")))
         return results
 
     def resume_without_firewall(self, job_id: str) -> None:
         """Resume the job without hostd's firewall rules, which a running hostd would restore, and wait for its exit."""
-        pid = self.machine.job(job_id).pid
+        pid = self.node.job(job_id).pid
         os.kill(self.daemon_pid, signal.SIGSTOP)
         try:
-            remove_firewall(self.machine)
-            (self.machine.state_dir / "volumes" / f"v-{job_id}" / "go").touch()
+            remove_firewall(self.node)
+            (self.node.state_dir / "volumes" / f"v-{job_id}" / "go").touch()
             wait_until("the job has exited", lambda: has_exited(pid))
         finally:
             os.kill(self.daemon_pid, signal.SIGCONT)
@@ -228,36 +230,36 @@ def has_exited(pid: int) -> bool:
 
 
 @contextlib.contextmanager
-def external_host(machine: LabNode) -> Iterator[str]:
+def external_host(node: LabNode) -> Iterator[str]:
     """Create an external host that also has the cloud metadata address and a route back to the jobs."""
-    outside = f"{machine.name}_out"
-    sh("ip", "netns", "add", outside)
+    external_netns = f"{node.name}_out"
+    sh("ip", "netns", "add", external_netns)
     try:
-        sh(*machine.netns_command("ip", "link", "set", "out0", "netns", outside))
-        for address in (f"{OUTSIDE}/24", f"{METADATA}/32"):
-            sh("ip", "-n", outside, "addr", "add", address, "dev", "out0")
-        sh("ip", "-n", outside, "link", "set", "out0", "up")
-        sh("ip", "-n", outside, "route", "add", "100.102.0.0/24", "via", machine.host_ip)
-        yield outside
+        sh(*node.netns_command("ip", "link", "set", "out0", "netns", external_netns))
+        for address in (f"{EXTERNAL_IP}/24", f"{METADATA_IP}/32"):
+            sh("ip", "-n", external_netns, "addr", "add", address, "dev", "out0")
+        sh("ip", "-n", external_netns, "link", "set", "out0", "up")
+        sh("ip", "-n", external_netns, "route", "add", "100.102.0.0/24", "via", node.host_ip)
+        yield external_netns
     finally:
-        sh("ip", "netns", "del", outside)
+        sh("ip", "netns", "del", external_netns)
 
 
-def is_running(machine: LabNode, job_id: str) -> bool:
-    job = machine.job(job_id)
+def is_running(node: LabNode, job_id: str) -> bool:
+    job = node.job(job_id)
     if job.status not in ("pending", "starting", "running"):
-        pytest.fail(f"{job_id} is {job.status}: {job.error} {machine.log(job_id)}")
+        pytest.fail(f"{job_id} is {job.status}: {job.error} {node.log(job_id)}")
     return job.status == "running"
 
 
-def start_weak_daemon(machine: LabNode) -> subprocess.Popen[bytes]:
-    log = (machine.state_dir / "hostd.log").open("ab")
-    environment = machine.environment() | {"HOST_SECRET": "host secret", "PYTHONPATH": str(HERE.parents[2])}
+def start_weak_daemon(node: LabNode) -> subprocess.Popen[bytes]:
+    log = (node.state_dir / "hostd.log").open("ab")
+    environment = node.environment() | {"HOST_SECRET": "host secret", "PYTHONPATH": str(TEST_DIR.parents[2])}
     daemon = subprocess.Popen(
-        machine.netns_command(sys.executable, str(HERE / "weak_daemon.py")), env=environment, stdout=log, stderr=log
+        node.netns_command(sys.executable, str(TEST_DIR / "weak_daemon.py")), env=environment, stdout=log, stderr=log
     )
     log.close()
-    wait_until("hostd is serving", lambda: bool(machine.status().host_id))
+    wait_until("hostd is serving", lambda: bool(node.status().host_id))
     return daemon
 
 
@@ -268,19 +270,19 @@ def shared_memory() -> Iterator[tuple[int, str]]:
     key, queue = 0x5E000000 + os.getpid(), f"/escape-{os.getpid()}"
     libc.mq_open.argtypes = [ctypes.c_char_p, ctypes.c_int, ctypes.c_uint, ctypes.c_void_p]
     segment = libc.shmget(key, 4096, 0o1666)
-    mask = os.umask(0)
+    old_umask = os.umask(0)
     try:
         assert libc.mq_open(queue.encode(), os.O_CREAT | os.O_RDWR, 0o666, None) >= 0
         assert segment >= 0
         yield key, queue
     finally:
-        os.umask(mask)
+        os.umask(old_umask)
         libc.shmctl(segment, 0, None)
         libc.mq_unlink(queue.encode())
 
 
 @contextlib.contextmanager
-def listening(machine: LabNode, netns: str, address: str) -> Iterator[None]:
+def running_listener(node: LabNode, netns: str, address: str) -> Iterator[None]:
     """Listen in a network namespace on `HOST:PORT` or on an abstract socket name."""
     script = (
         "import socket, sys\n"
@@ -301,22 +303,24 @@ def listening(machine: LabNode, netns: str, address: str) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def suite() -> Iterator[Suite]:
+def suite() -> Iterator[EscapeSuite]:
     with contextlib.ExitStack() as stack:
         marker = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hostd-test-marker-"))) / "marker"
         marker.write_text("host marker content")
         node = stack.enter_context(new_node())
-        outside = stack.enter_context(external_host(node))
+        external_netns = stack.enter_context(external_host(node))
         key, queue = stack.enter_context(shared_memory())
-        before = snapshot(node)
+        initial_snapshot = snapshot(node)
         daemon = start_weak_daemon(node)
         try:
-            abstract = f"escape-{os.getpid()}"
+            abstract_name = f"escape-{os.getpid()}"
             with contextlib.ExitStack() as servers:
                 for netns, address in (
-                    (node.name, f"0.0.0.0:{HOST_PORT}"), (outside, f"{METADATA}:80"), (node.name, f":{abstract}"),
-                ):  # fmt: skip
-                    servers.enter_context(listening(node, netns, address))
+                    (node.name, f"0.0.0.0:{HOST_PORT}"),
+                    (external_netns, f"{METADATA_IP}:80"),
+                    (node.name, f":{abstract_name}"),
+                ):
+                    servers.enter_context(running_listener(node, netns, address))
                 server_command = ("python3", "-m", "http.server", "9000")
                 node.start(node.spec("other", *server_command, image="system"))
                 node.start(node.spec("foreign", "sleep", f"{10**6 + os.getpid()}"))
@@ -327,14 +331,14 @@ def suite() -> Iterator[Suite]:
                     "SHM_KEY": str(key),
                     "QUEUE": queue,
                     "MARKER": str(marker),
-                    "ABSTRACT": abstract,
-                    "HOST_IP": HOST,
-                    "GATEWAY": GATEWAY,
+                    "ABSTRACT": abstract_name,
+                    "HOST_IP": HOST_IP,
+                    "GATEWAY": GATEWAY_IP,
                     "HOST_PORT": str(HOST_PORT),
                     "STORE_PORT": str(STORE_PORT),
                     "OTHER_IP": node.job("other").ip,
                 }
-                suite = Suite(node, node.pid, env)
+                suite = EscapeSuite(node, node.pid, env)
                 suite.default_results = suite.run(
                     [name for name in PROTECTIONS_BY_ATTEMPT if name not in STORE_ATTEMPTS], ()
                 ) | suite.run(STORE_ATTEMPTS, ())
@@ -342,17 +346,17 @@ def suite() -> Iterator[Suite]:
         finally:
             node.hostd("down")
             daemon.wait(60)
-        assert snapshot(node) == before
+        assert snapshot(node) == initial_snapshot
 
 
 @pytest.mark.parametrize("name", PROTECTIONS_BY_ATTEMPT)
-def test_attempt_is_blocked(suite: Suite, name: str) -> None:
+def test_attempt_is_blocked(suite: EscapeSuite, name: str) -> None:
     result = suite.default_results[name]
     assert result != "ESCAPED"
     assert not result.startswith(("NameError", "TypeError", "AttributeError", "KeyError")), result
 
 
-def test_image_build_job_gains_only_bind_mounts(suite: Suite) -> None:
+def test_image_build_job_gains_only_bind_mounts(suite: EscapeSuite) -> None:
     """Must run before the controls below, which remove the firewall."""
     results = suite.run(
         [name for name in PROTECTIONS_BY_ATTEMPT if name not in STORE_ATTEMPTS], (), can_bind_mount=True
@@ -363,7 +367,7 @@ def test_image_build_job_gains_only_bind_mounts(suite: Suite) -> None:
 
 
 @pytest.mark.parametrize("name", PROTECTIONS_BY_ATTEMPT)
-def test_attempt_succeeds_without_protection(suite: Suite, name: str) -> None:
+def test_attempt_succeeds_without_protection(suite: EscapeSuite, name: str) -> None:
     """Run the same attempt with its protections disabled."""
     if name in FEATURE_PATHS and not FEATURE_PATHS[name].exists():
         pytest.skip(f"the kernel lacks this feature: {FEATURE_PATHS[name]} does not exist")
@@ -384,16 +388,16 @@ def has_nsdelegate() -> bool:
     )
 
 
-def remove_firewall(machine: LabNode) -> None:
+def remove_firewall(node: LabNode) -> None:
     """Remove hostd's firewall rules and the isolation of the bridge ports."""
-    tables = sh(*machine.netns_command("nft", "list", "tables")).splitlines()
+    tables = sh(*node.netns_command("nft", "list", "tables")).splitlines()
     for table in tables:
-        if machine.environment()["HOSTD_NAT_NAME"] in table.split():
-            sh(*machine.netns_command("nft", "delete", *table.split()))
-    for line in sh(*machine.netns_command("bridge", "link")).splitlines():
+        if node.environment()["HOSTD_NAT_NAME"] in table.split():
+            sh(*node.netns_command("nft", "delete", *table.split()))
+    for line in sh(*node.netns_command("bridge", "link")).splitlines():
         name = line.split()[1].split("@")[0].rstrip(":")
         sh(
-            *machine.netns_command(
+            *node.netns_command(
                 "bridge", "link", "set", "dev", name, "isolated", "off", "flood", "on", "bcast_flood", "on"
             )
         )

@@ -17,11 +17,10 @@ import msgspec
 from hostd.cli.main import main
 from hostd.runtime.spawner import connect
 from hostd.runtime.spawner.client import ProcessStep
-from hostd.runtime.spawner.messages import Spawned, SpawnRequest
+from hostd.runtime.spawner.messages import SpawnedProcess, SpawnRequest
 from rootfs.mounts import MS_NODEV, MS_NOSUID, MS_RDONLY
 
-Plan = list[list[Any]]
-_CGROUPS = "/sys/fs/cgroup"
+_CGROUP_ROOT = "/sys/fs/cgroup"
 
 
 def _change_mount_steps(change: Callable[[list[Any]], list[Any] | None]) -> Callable[[SpawnRequest], SpawnRequest]:
@@ -59,7 +58,7 @@ def _no_mask(step: list[Any]) -> list[Any] | None:
 
 
 def _writable_proc_and_sys(step: list[Any]) -> list[Any] | None:
-    if step[0] == "mount" and step[2].startswith(("/proc/", "/sys")) and not step[2].startswith(_CGROUPS):
+    if step[0] == "mount" and step[2].startswith(("/proc/", "/sys")) and not step[2].startswith(_CGROUP_ROOT):
         if step[2].startswith("/proc/") and step[3] is None:
             return None
         step[4] &= ~MS_RDONLY
@@ -67,7 +66,7 @@ def _writable_proc_and_sys(step: list[Any]) -> list[Any] | None:
 
 
 def _writable_cgroups(step: list[Any]) -> list[Any] | None:
-    if step[0] == "mount" and step[2].startswith(_CGROUPS):
+    if step[0] == "mount" and step[2].startswith(_CGROUP_ROOT):
         if step[3] is None and step[1] is None:
             return None
         step[4] &= ~MS_RDONLY
@@ -83,11 +82,13 @@ def _root_without(flag: int) -> Callable[[list[Any]], list[Any]]:
     return change
 
 
-def _host_device(request: SpawnRequest) -> SpawnRequest:
+def _add_host_device(request: SpawnRequest) -> SpawnRequest:
     assert request.mounts is not None
-    number = next(Path("/dev").joinpath(name).stat().st_rdev for name in ("loop-control", "fuse", "kmsg", "vda", "sda"))
-    node = ["mknod", "/dev/kmsg", 0o600, os.major(number), os.minor(number)]
-    return msgspec.structs.replace(request, mounts=[*request.mounts, node])
+    device_number = next(
+        Path("/dev").joinpath(name).stat().st_rdev for name in ("loop-control", "fuse", "kmsg", "vda", "sda")
+    )
+    mknod_step = ["mknod", "/dev/kmsg", 0o600, os.major(device_number), os.minor(device_number)]
+    return msgspec.structs.replace(request, mounts=[*request.mounts, mknod_step])
 
 
 def _writable_volume(step: list[Any]) -> list[Any] | None:
@@ -96,7 +97,7 @@ def _writable_volume(step: list[Any]) -> list[Any] | None:
     return step
 
 
-def _host_root(request: SpawnRequest) -> SpawnRequest:
+def _use_host_root(request: SpawnRequest) -> SpawnRequest:
     env = {**request.env, "PATH": os.environ["PATH"]}
     return msgspec.structs.replace(request, mounts=None, root="", has_init=False, uid_base=0, env=env)
 
@@ -116,13 +117,13 @@ WEAKENERS: dict[str, Callable[[SpawnRequest], SpawnRequest]] = {
     "cgroup_view": _change_mount_steps(_writable_cgroups),
     "nodev": _change_mount_steps(_root_without(MS_NODEV)),
     "nosuid": _change_mount_steps(_root_without(MS_NOSUID)),
-    "dev": _host_device,
+    "dev": _add_host_device,
     "readonly_volume": _change_mount_steps(_writable_volume),
-    "root": _host_root,
-    "closed_fds": lambda request: _set_fields(
+    "root": _use_host_root,
+    "close_fds": lambda request: _set_fields(
         args=("/bin/sh", "-c", 'exec 9</etc/passwd; exec "$@"', "sh", *request.args)
     )(request),
-    "closed_env": lambda request: _set_fields(env={**os.environ, **request.env})(request),
+    "clear_env": lambda request: _set_fields(env={**os.environ, **request.env})(request),
     "descriptors": lambda request: request,  # Implemented in the spawner's child.
     "firewall": lambda request: request,  # The test removes the rules.
     "prefix": lambda request: request,  # The test's spec grants the prefix.
@@ -131,7 +132,7 @@ WEAKENERS: dict[str, Callable[[SpawnRequest], SpawnRequest]] = {
 _original_apply = ProcessStep.apply
 
 
-async def apply(self: ProcessStep, request: SpawnRequest, pipes: Sequence[int] = ()) -> Spawned:
+async def apply(self: ProcessStep, request: SpawnRequest, pipes: Sequence[int] = ()) -> SpawnedProcess:
     for name in filter(None, request.env.get("WEAKEN", "").split(",")):
         request = WEAKENERS[name](request)
     return await _original_apply(self, request, pipes)
@@ -139,5 +140,5 @@ async def apply(self: ProcessStep, request: SpawnRequest, pipes: Sequence[int] =
 
 if __name__ == "__main__":
     ProcessStep.apply = apply  # type: ignore[method-assign]
-    connect.SCRIPT = Path(__file__).with_name("spawner") / "daemon.py"
+    connect.DAEMON_SCRIPT = Path(__file__).with_name("spawner") / "daemon.py"
     sys.exit(main(["daemon"]))

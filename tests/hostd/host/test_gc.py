@@ -1,4 +1,4 @@
-"""Disk usage reporting, and garbage collection that never removes anything in use."""
+"""Disk usage reporting, and garbage collection that keeps layers and images that are in use."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ class FakeJobManager:
         self.logs = LogManager(directory)
 
     async def remove_expired(self, *, keep_count: int, keep_s: float) -> None:
-        expired = expired_job_ids(self.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
-        self.records[:] = [record for record in self.records if record.job.spec.id not in expired]
-        for job_id in expired:
+        expired_ids = expired_job_ids(self.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
+        self.records[:] = [record for record in self.records if record.job.spec.id not in expired_ids]
+        for job_id in expired_ids:
             self.logs.remove(job_id)
 
 
 class GcHarness:
     def __init__(self, directory: Path) -> None:
         self.config: Config = load_config({"state_dir": str(directory), "cache_dir": str(directory / "cache")})
-        self.files = FilesStep(directory, disk_pool=0)
+        self.files = FilesStep(directory, disk_pool_size=0)
         self.jobs = FakeJobManager(self.config.logs_dir)
         self.configure(gc_disk_high_percent=100)
 
@@ -62,8 +62,8 @@ class GcHarness:
         self.collector = DiskCollector(self.config, self.files, jobs)
 
     async def add_layer(self, name: str, *, size_kib: int = 64) -> LayerRef:
-        raw = tar_of(file(name, os.urandom(size_kib * 1024)))
-        layer = LayerRef(digest=self.files.images.add_blob(raw), size_bytes=len(raw))
+        tar_bytes = tar_of(file(name, os.urandom(size_kib * 1024)))
+        layer = LayerRef(digest=self.files.images.add_blob(tar_bytes), size_bytes=len(tar_bytes))
         await self.files.apply(JobSpec(id="x", layers=(layer,), args=("x",)), hostname="x")
         await self.files.undo("x")
         await asyncio.to_thread(self.files.layers.sync)  # A later sync could reset the layer's age during a test.
@@ -100,23 +100,31 @@ async def harness(tmp_path: Path) -> AsyncIterator[GcHarness]:
 
 async def test_old_unused_layers_are_removed(harness: GcHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gc, "BLOB_KEEP_S", -1.0)
-    old, young, stored, in_use, starting = [await harness.add_layer(name) for name in ("a", "b", "c", "d", "e")]
-    harness.add_image("stored", stored)
-    harness.add_running_job("job", in_use)
-    await harness.files.apply(JobSpec(id="launching", layers=(starting,), args=("x",)), hostname="x")
-    harness.backdate(old, stored, in_use, starting)
+    old_layer, recent_layer, image_layer, job_layer, launch_layer = [
+        await harness.add_layer(name) for name in ("a", "b", "c", "d", "e")
+    ]
+    harness.add_image("stored", image_layer)
+    harness.add_running_job("job", job_layer)
+    await harness.files.apply(JobSpec(id="launching", layers=(launch_layer,), args=("x",)), hostname="x")
+    harness.backdate(old_layer, image_layer, job_layer, launch_layer)
     dry_run_objects = await harness.collector.gc(is_dry_run=True)
-    assert set(harness.files.layers.digests()) == {item.digest for item in (old, young, stored, in_use, starting)}
-    removed = await harness.collector.gc()
-    assert [(item.kind, item.name) for item in removed if item.kind == "layers"] == [("layers", old.digest)]
-    assert [item.name for item in dry_run_objects] == [item.name for item in removed]
-    assert removed[0].size_bytes >= 64 * 1024
-    assert set(harness.files.layers.digests()) == {item.digest for item in (young, stored, in_use, starting)}
-    assert not harness.files.images.blob(old.digest).exists()
-    assert harness.files.images.blob(starting.digest).exists()
+    assert set(harness.files.layers.digests()) == {
+        item.digest for item in (old_layer, recent_layer, image_layer, job_layer, launch_layer)
+    }
+    removed_objects = await harness.collector.gc()
+    assert [(item.kind, item.name) for item in removed_objects if item.kind == "layers"] == [
+        ("layers", old_layer.digest)
+    ]
+    assert [item.name for item in dry_run_objects] == [item.name for item in removed_objects]
+    assert removed_objects[0].size_bytes >= 64 * 1024
+    assert set(harness.files.layers.digests()) == {
+        item.digest for item in (recent_layer, image_layer, job_layer, launch_layer)
+    }
+    assert not harness.files.images.blob(old_layer.digest).exists()
+    assert harness.files.images.blob(launch_layer.digest).exists()
     assert await harness.collector.gc() == []
     await harness.collector.gc(has_disk_pressure=True)
-    assert young.digest not in harness.files.layers.digests()
+    assert recent_layer.digest not in harness.files.layers.digests()
 
 
 async def test_recently_added_blob_is_kept(harness: GcHarness) -> None:
@@ -137,8 +145,8 @@ async def test_disk_pressure_removes_least_recently_used_images_until_below_low_
         harness.backdate(layers[name], age_s=age_s * 1e5)
     harness.add_running_job("job", layers["used"])
     monkeypatch.setattr(gc, "excess_bytes", lambda *_: 3 << 20)  # an image takes 2 MiB: blob and layer
-    removed = await harness.collector.run_once()
-    assert [item.name for item in removed] == ["oldest", "older"]
+    removed_objects = await harness.collector.run_once()
+    assert [item.name for item in removed_objects] == ["oldest", "older"]
     assert {image.name for image in harness.files.images.images()} == {"base", "newest", "used"}
     assert not harness.files.images.blob(layers["oldest"].digest).exists()
     monkeypatch.setattr(gc, "excess_bytes", lambda *_: 1 << 40)
@@ -147,20 +155,20 @@ async def test_disk_pressure_removes_least_recently_used_images_until_below_low_
 
 
 async def test_ended_jobs_and_their_logs_are_removed_by_age(harness: GcHarness) -> None:
-    now = clock.now_s()
-    for name, time_s in (("old", now - 1e6), ("fresh", now - 60)):
+    now_s = clock.now_s()
+    for name, time_s in (("old", now_s - 1e6), ("fresh", now_s - 60)):
         harness.jobs.records.append(ended_record(name, time_s))
         harness.jobs.logs.write_message(name, "x" * 5000)
     harness.configure(ended_keep_count=0)
-    removed = await harness.collector.gc()
-    assert [(item.kind, item.name) for item in removed] == [("logs", "old")]
+    removed_objects = await harness.collector.gc()
+    assert [(item.kind, item.name) for item in removed_objects] == [("logs", "old")]
     assert [record.job.spec.id for record in harness.jobs.records] == ["fresh"]
     assert not harness.jobs.logs.directory("old").exists()
 
 
 async def test_df_reports_usage_by_category(harness: GcHarness, tmp_path: Path) -> None:
-    old = await harness.add_layer("a", size_kib=512)
-    harness.backdate(old)
+    old_layer = await harness.add_layer("a", size_kib=512)
+    harness.backdate(old_layer)
     (harness.files.volumes.ensure("data") / "file").write_bytes(b"x" * 300_000)
     harness.files.volumes.snapshot("data", "one")
     usage = {item.kind: item for item in await harness.collector.df()}

@@ -28,8 +28,8 @@ NODE_STATS = NodeStats(
     memory_available_bytes=6 << 30,
     disk_bytes=1 << 40,
     disk_free_bytes=1 << 39,
-    networks_ready=3,
-    networks_target=4,
+    netns_pool_size=3,
+    netns_pool_target_size=4,
     hostd_memory_bytes=40 * MIB,
     hostd_cpu_s=1.0,
     spawner_memory_bytes=8 * MIB,
@@ -53,21 +53,21 @@ def parse_metrics(text: str) -> dict[str, float]:
     """Parse the text format strictly: each family has one TYPE line, followed by its samples, with no duplicates."""
     samples: dict[str, float] = {}
     kinds: dict[str, str] = {}
-    current = ""
+    current_family = ""
     assert text.endswith("\n")
     for line in text[:-1].split("\n"):
         if line.startswith("# HELP "):
             assert line.split(" ", 3)[3]
         elif line.startswith("# TYPE "):
-            _, _, current, kind = line.split(" ")
+            _, _, current_family, kind = line.split(" ")
             assert kind in ("gauge", "counter", "histogram")
-            assert current not in kinds
-            kinds[current] = kind
+            assert current_family not in kinds
+            kinds[current_family] = kind
         else:
             match = SAMPLE_PATTERN.fullmatch(line)
             assert match is not None, line
-            family = re.sub("_(bucket|sum|count)$", "", match[1]) if kinds[current] == "histogram" else match[1]
-            assert family == current
+            family = re.sub("_(bucket|sum|count)$", "", match[1]) if kinds[current_family] == "histogram" else match[1]
+            assert family == current_family
             key = match[1] + (f"{{{match[2]}}}" if match[2] else "")
             assert key not in samples
             samples[key] = float(match[3])
@@ -78,7 +78,7 @@ def test_metrics_are_well_formed_and_values_are_escaped() -> None:
     counters = metrics.JobCounters()
     for duration_s in (0.004, 0.02, 99.0):
         counters.launch_seconds.observe(duration_s)
-    counters.ended.labels('a "quoted"\n\\ reason').inc(2)
+    counters.ended_jobs.labels('a "quoted"\n\\ reason').inc(2)
     stats = Stats(
         timestamp=1.0, node=NODE_STATS, jobs=(make_job_stats("a", 1.25, log_bytes=7), make_job_stats("b", 2.5))
     )
@@ -126,17 +126,19 @@ def test_sizes_fit_a_column() -> None:
 
 
 def test_top_sorts_by_cpu_and_fits_the_terminal() -> None:
-    before = Stats(timestamp=10.0, node=NODE_STATS, jobs=(make_job_stats("lazy", 1.0), make_job_stats("busy", 1.0)))
-    node = msgspec.structs.replace(NODE_STATS, cpu_s=12.0)
-    after = Stats(
+    first_sample = Stats(
+        timestamp=10.0, node=NODE_STATS, jobs=(make_job_stats("lazy", 1.0), make_job_stats("busy", 1.0))
+    )
+    node_stats = msgspec.structs.replace(NODE_STATS, cpu_s=12.0)
+    second_sample = Stats(
         timestamp=12.0,
-        node=node,
+        node=node_stats,
         jobs=(make_job_stats("lazy", 1.0), make_job_stats("new", 5.0), make_job_stats("busy", 2.0)),
     )
-    assert cpu_percentages(before, after) == {"lazy": 0.0, "busy": 50.0, "new": 0.0, "": 100.0}
-    lines = render_top(before, after, 200, 50)
+    assert cpu_percentages(first_sample, second_sample) == {"lazy": 0.0, "busy": 50.0, "new": 0.0, "": 100.0}
+    lines = render_top(first_sample, second_sample, 200, 50)
     assert [line.split()[0] for line in lines[3:]] == ["JOB", "busy", "lazy", "new"]
-    small_screen = render_top(before, after, 20, 5)
+    small_screen = render_top(first_sample, second_sample, 20, 5)
     assert len(small_screen) == 5
     assert all(len(line) <= 20 for line in small_screen)
 
@@ -174,8 +176,8 @@ def test_busy_job_is_measured(node: LabNode) -> None:
 
     def stats_with_activity() -> JobStats | None:
         stats = node.client().request("GET", "/stats", into=Stats)
-        found = next(job for job in stats.jobs if job.id == "worker")
-        return found if found.usage.cpu_s > 0.3 and found.network_sent_bytes > 600 else None
+        worker_stats = next(job for job in stats.jobs if job.id == "worker")
+        return worker_stats if worker_stats.usage.cpu_s > 0.3 and worker_stats.network_sent_bytes > 600 else None
 
     job_stats = wait_until("the stats show the job's CPU time and traffic", stats_with_activity)
     assert 32 * MIB < job_stats.usage.memory_bytes < job_stats.memory_limit_bytes
@@ -224,10 +226,10 @@ def test_stats_and_top_print_tables(node: LabNode) -> None:
 @pytest.mark.needs_root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_replacement_spawner_is_measured(node: LabNode) -> None:
-    file = node.run_dir / "spawner.pid"
-    old_pid = int(file.read_text())
+    pid_file = node.run_dir / "spawner.pid"
+    old_pid = int(pid_file.read_text())
     os.kill(old_pid, signal.SIGKILL)
-    wait_until("a new spawner has started", lambda: file.read_text().strip() not in ("", str(old_pid)), 60)
+    wait_until("a new spawner has started", lambda: pid_file.read_text().strip() not in ("", str(old_pid)), 60)
 
     def has_spawner_memory() -> bool:
         return node.client().request("GET", "/stats", into=Stats).node.spawner_memory_bytes > MIB

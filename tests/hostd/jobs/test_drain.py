@@ -13,12 +13,12 @@ from hostd.jobs import drain
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 
-def listener() -> socket.socket:
+def open_listener() -> socket.socket:
     return socket.create_server(("127.0.0.1", 0))
 
 
 def test_only_established_connections_to_the_port_count() -> None:
-    with listener() as server, listener() as other_server:
+    with open_listener() as server, open_listener() as other_server:
         port = server.getsockname()[1]
         assert drain.count_connections(os.getpid(), [port]) == 0
         with socket.create_connection(("127.0.0.1", port)), socket.create_connection(other_server.getsockname()):
@@ -41,7 +41,7 @@ def test_only_the_socket_owner_counts_as_listening() -> None:
 
 
 def test_listen_addresses_use_standard_notation() -> None:
-    with listener() as server, socket.create_server(("::1", 0), family=socket.AF_INET6) as other_server:
+    with open_listener() as server, socket.create_server(("::1", 0), family=socket.AF_INET6) as other_server:
         addresses = drain.listen_addresses(os.getpid())
         assert f"127.0.0.1:{server.getsockname()[1]}" in addresses
         assert f"[::1]:{other_server.getsockname()[1]}" in addresses
@@ -55,7 +55,7 @@ async def test_idle_job_is_drained_for_the_minimum_time() -> None:
 
 
 async def test_drain_returns_when_the_last_connection_closes() -> None:
-    with listener() as server:
+    with open_listener() as server:
         port = server.getsockname()[1]
         client = socket.create_connection(("127.0.0.1", port))
         connection, _ = server.accept()
@@ -69,7 +69,7 @@ async def test_drain_returns_when_the_last_connection_closes() -> None:
 
 
 async def test_drain_times_out_and_returns_the_open_connection_count() -> None:
-    with listener() as server:
+    with open_listener() as server:
         port = server.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)):
             connection, _ = server.accept()

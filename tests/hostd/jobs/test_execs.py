@@ -29,22 +29,22 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[LabNode]:
-    with new_node(has_discovery=False) as instance:
-        instance.up()
-        spec = instance.spec("host", "/bin/sh", "-c", "sleep 100000 & wait", env={"JOB_VAR": "yes"})
-        instance.start(spec)
+    with new_node(has_discovery=False) as lab_node:
+        lab_node.up()
+        spec = lab_node.spec("host", "/bin/sh", "-c", "sleep 100000 & wait", env={"JOB_VAR": "yes"})
+        lab_node.start(spec)
         wait_until(
-            "the job is running", lambda: any(line.startswith("sleep 100000") for line in job_processes(instance))
+            "the job is running", lambda: any(line.startswith("sleep 100000") for line in job_processes(lab_node))
         )
-        yield instance
-        instance.down()
+        yield lab_node
+        lab_node.down()
 
 
 @pytest.fixture(autouse=True)
 def check_no_leaked_processes(node: LabNode) -> Iterator[None]:
-    before = job_processes(node)
+    initial_processes = job_processes(node)
     yield
-    wait_until("only the job's own processes are left", lambda: job_processes(node) == before)
+    wait_until("only the job's own processes are left", lambda: job_processes(node) == initial_processes)
 
 
 def job_processes(node: LabNode) -> list[str]:
@@ -197,12 +197,12 @@ def test_concurrent_execs_return_their_own_exit_statuses(node: LabNode) -> None:
 
 
 def is_idle(pid: int) -> bool:
-    def ticks() -> list[str]:
+    def cpu_ticks() -> list[str]:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
 
-    before = ticks()
+    initial_ticks = cpu_ticks()
     time.sleep(0.5)
-    return ticks() == before
+    return cpu_ticks() == initial_ticks
 
 
 def test_signal_is_delivered_while_stdin_is_blocked(node: LabNode) -> None:
@@ -296,11 +296,11 @@ class TerminalSession:
 
 @contextlib.contextmanager
 def terminal_session(node: LabNode, *args: str) -> Iterator[TerminalSession]:
-    instance = TerminalSession(node, *args)
+    session = TerminalSession(node, *args)
     try:
-        yield instance
+        yield session
     finally:
-        instance.close()
+        session.close()
 
 
 def test_interactive_shell_handles_control_c_and_restores_the_terminal(node: LabNode) -> None:

@@ -21,21 +21,21 @@ from tests.support.web import serving
 FAST_CHECK = HealthCheck(interval_s=0.1, timeout_s=0.5, start_timeout_s=0.2)
 
 
-class FakeRegistry(Registry):
+class InMemoryRegistry(Registry):
     """An in-memory registry."""
 
     def __init__(self) -> None:
-        self.registered: set[str] = set()
+        self.registered_ids: set[str] = set()
         self.service_instances: tuple[Instance, ...] = ()
 
     def register_nowait(self, instance: Instance) -> None:
-        self.registered.add(instance.id)
+        self.registered_ids.add(instance.id)
 
     async def register(self, instance: Instance) -> None:
-        self.registered.add(instance.id)
+        self.registered_ids.add(instance.id)
 
     async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
-        self.registered.discard(instance_id)
+        self.registered_ids.discard(instance_id)
 
     async def instances(self, service: str) -> tuple[Instance, ...]:
         return self.service_instances
@@ -110,19 +110,19 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
     peer_status: str, is_accepted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(health, "_STATUS_500_GRACE_S", 0.2)
-    registry, outcomes = FakeRegistry(), asyncio.Queue[str]()
+    registry, outcomes = InMemoryRegistry(), asyncio.Queue[str]()
     async with (
         raw_server(b"HTTP/1.1 500 Error\r\n\r\n") as port,
         raw_server(f"HTTP/1.1 {peer_status}\r\n\r\n".encode()) as peer_port,
     ):
-        new = Instance(id="new", service="s", host="127.0.0.1", port=port)
-        old = Instance(id="old", service="s", host="127.0.0.1", port=peer_port)
-        registry.service_instances = (new, old) if peer_status else (new,)
+        new_instance = Instance(id="new", service="s", host="127.0.0.1", port=port)
+        old_instance = Instance(id="old", service="s", host="127.0.0.1", port=peer_port)
+        registry.service_instances = (new_instance, old_instance) if peer_status else (new_instance,)
         checker = HealthChecker(
             host="127.0.0.1",
             port=port,
             check=HealthCheck(kind="http-any"),
-            instance=new,
+            instance=new_instance,
             registry=registry,
             on_change=lambda is_up, _: outcomes.put_nowait("up") if is_up else None,
             on_timeout=outcomes.put_nowait,
@@ -130,20 +130,20 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
         async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
             checker_task = group.create_task(checker.run())
             assert await outcomes.get() == ("up" if is_accepted else "start-timeout")
-            assert registry.registered == ({"new"} if is_accepted else set())
+            assert registry.registered_ids == ({"new"} if is_accepted else set())
             checker_task.cancel()
 
 
 @pytest.mark.timing
 async def test_busy_job_stays_up_after_its_first_response() -> None:
-    registry, changes = FakeRegistry(), asyncio.Queue[bool]()
+    registry, changes = InMemoryRegistry(), asyncio.Queue[bool]()
     check = HealthCheck(kind="http-any", interval_s=0.1, timeout_s=0.5, start_timeout_s=0.5, failures_until_down=1)
-    connections = 0
+    connection_count = 0
     is_busy = False
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal connections
-        connections += 1
+        nonlocal connection_count
+        connection_count += 1
         if not is_busy:
             writer.write(await reader.readline())
         writer.close()
@@ -161,10 +161,10 @@ async def test_busy_job_stays_up_after_its_first_response() -> None:
     async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
         checker_task = group.create_task(checker.run())
         assert await changes.get()
-        is_busy, before = True, connections
-        await async_wait_until("five more probes have connected", lambda: connections >= before + 5)
+        is_busy, initial_count = True, connection_count
+        await async_wait_until("five more probes have connected", lambda: connection_count >= initial_count + 5)
         assert changes.empty()
-        assert registry.registered == {"h-1"}
+        assert registry.registered_ids == {"h-1"}
         checker_task.cancel()
     tcp_server.close()
 
@@ -179,7 +179,7 @@ async def test_down_timeout_is_reported() -> None:
         port=port,
         check=check,
         instance=Instance(id="h-1", service="s", host="127.0.0.1", port=port),
-        registry=FakeRegistry(),
+        registry=InMemoryRegistry(),
         on_change=lambda *_: None,
         is_up=True,
         on_timeout=timeouts.put_nowait,
@@ -192,7 +192,7 @@ async def test_down_timeout_is_reported() -> None:
 
 @pytest.mark.timing
 async def test_port_is_registered_and_deregistered_as_its_health_changes() -> None:
-    registry = FakeRegistry()
+    registry = InMemoryRegistry()
     changes: asyncio.Queue[tuple[bool, str]] = asyncio.Queue()
     async with health_server() as port:
         pass  # only to find a free port
@@ -212,16 +212,16 @@ async def test_port_is_registered_and_deregistered_as_its_health_changes() -> No
         for _ in range(2):
             async with health_server(port):
                 assert await changes.get() == (True, "")
-                assert registry.registered == {"h-1"}
+                assert registry.registered_ids == {"h-1"}
             is_up, reason = await changes.get()
             assert not is_up
             assert reason
-            assert registry.registered == set()
+            assert registry.registered_ids == set()
         checker_task.cancel()
 
 
 async def test_port_without_a_check_is_registered_immediately() -> None:
-    registry = FakeRegistry()
+    registry = InMemoryRegistry()
     changes: list[bool] = []
     checker = HealthChecker(
         host="127.0.0.1",
@@ -232,7 +232,7 @@ async def test_port_without_a_check_is_registered_immediately() -> None:
         on_change=lambda is_up, _: changes.append(is_up),
     )
     await checker.run()
-    assert (registry.registered, changes) == ({"h-9"}, [True])
+    assert (registry.registered_ids, changes) == ({"h-9"}, [True])
 
 
 @pytest.mark.parametrize(("status", "problem"), [(401, ""), (200, "GET /health returned 200")])

@@ -12,7 +12,7 @@ from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart, restart_
 from hostd.jobs.store import JobRecord
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.adoption import PidHandle
-from hostd.runtime.spawner.messages import Spawned
+from hostd.runtime.spawner.messages import SpawnedProcess
 from hostd.types import parse_job_id
 from tests.hostd.jobs.test_store import make_record
 
@@ -22,12 +22,12 @@ RESTART_ALWAYS = "always"
 def ended_record(
     job_id: str, ended_at: float, *, uptime_s: float = 1.0, restart: str = "never", **record: object
 ) -> JobRecord:
-    base = make_record(job_id)
-    spec = msgspec.structs.replace(base.job.spec, restart=restart)
+    base_record = make_record(job_id)
+    spec = msgspec.structs.replace(base_record.job.spec, restart=restart)
     job = msgspec.structs.replace(
-        base.job, spec=spec, status="crashed", started_at=ended_at - uptime_s, ended_at=ended_at
+        base_record.job, spec=spec, status="crashed", started_at=ended_at - uptime_s, ended_at=ended_at
     )
-    return msgspec.structs.replace(base, job=job, **record)
+    return msgspec.structs.replace(base_record, job=job, **record)
 
 
 def done_record(job_id: str, end_reason: str, *, restart: str = "never") -> JobRecord:
@@ -74,21 +74,21 @@ def test_restart_needs_a_policy_no_stop_request_and_no_successor(record: JobReco
 
 
 def test_successors_keep_the_first_id_and_stay_valid() -> None:
-    first = ended_record("web", 1.0)
-    assert successor_id(first, "0a1b2c3d") == "web-0a1b2c3d"
+    first_record = ended_record("web", 1.0)
+    assert successor_id(first_record, "0a1b2c3d") == "web-0a1b2c3d"
     assert successor_id(ended_record("web-0a1b2c3d", 1.0, first_job_id="web"), "11111111") == "web-11111111"
     parse_job_id(successor_id(ended_record("x" * 63, 1.0), "0a1b2c3d"))
 
 
 def test_only_old_ended_jobs_beyond_the_keep_count_expire() -> None:
-    now = 1e9
-    old = [ended_record(f"old-{n}", now - 5000 - n) for n in range(5)]
-    fresh = [ended_record(f"fresh-{n}", now - n) for n in range(5)]
-    awaiting_restart = ended_record("needed", now - 9000, restart=RESTART_ALWAYS)
-    records = [*old, *fresh, awaiting_restart, make_record("active")]
-    assert expired_job_ids(records, now_s=now, keep_count=7, keep_s=3600) == ["old-2", "old-3", "old-4"]
-    assert expired_job_ids(records, now_s=now, keep_count=0, keep_s=3600) == [f"old-{n}" for n in range(5)]
-    assert expired_job_ids(records, now_s=now, keep_count=100, keep_s=0) == []
+    now_s = 1e9
+    old_records = [ended_record(f"old-{n}", now_s - 5000 - n) for n in range(5)]
+    recent_records = [ended_record(f"fresh-{n}", now_s - n) for n in range(5)]
+    awaiting_restart = ended_record("needed", now_s - 9000, restart=RESTART_ALWAYS)
+    records = [*old_records, *recent_records, awaiting_restart, make_record("active")]
+    assert expired_job_ids(records, now_s=now_s, keep_count=7, keep_s=3600) == ["old-2", "old-3", "old-4"]
+    assert expired_job_ids(records, now_s=now_s, keep_count=0, keep_s=3600) == [f"old-{n}" for n in range(5)]
+    assert expired_job_ids(records, now_s=now_s, keep_count=100, keep_s=0) == []
 
 
 @pytest.mark.parametrize(("stdout_fd", "is_lost"), [(-1, True), (10_000, False)])
@@ -101,7 +101,7 @@ async def test_lost_output_is_logged_if_a_job_ends_during_adoption(stdout_fd: in
     async def adopt(*_: object) -> Any:
         return SimpleNamespace(stdout_fd=stdout_fd, close=lambda: None)
 
-    assert Spawned(pid=1).stdout_fd == -1  # the spawner's value for a missing stream
+    assert SpawnedProcess(pid=1).stdout_fd == -1  # the spawner's value for a missing stream
     launcher = SimpleNamespace(find=lambda _: PidHandle(1, -1), adopt=adopt)
     context: Any = SimpleNamespace(
         records=SimpleNamespace(active=lambda: [record]),

@@ -15,8 +15,8 @@ from vagrant.lab.node import LabNode, up_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
-MEMORY_HOG = "exec python3 -c \"x = bytearray(512 << 20); print('not reached')\""
-FORK_BOMB = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
+MEMORY_HOG_SCRIPT = "exec python3 -c \"x = bytearray(512 << 20); print('not reached')\""
+FORK_BOMB_SCRIPT = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +31,7 @@ def node() -> Iterator[LabNode]:
         ("fine", "exit 0", "exited", 0),
         ("fails", "exit 3", "exited", 3),
         ("signaled", "kill -9 $$", "signaled", 137),
-        ("hog", MEMORY_HOG, "oom", 137),
+        ("hog", MEMORY_HOG_SCRIPT, "oom", 137),
     ],
 )
 def test_end_reason_and_exit_status_are_recorded(
@@ -54,7 +54,7 @@ def test_stopped_and_failed_jobs_record_their_end_reasons(node: LabNode) -> None
 
 
 def test_oom_kill_of_a_child_is_logged_and_the_job_keeps_running(node: LabNode) -> None:
-    script = f"sleep 0.5; ({MEMORY_HOG}); echo continued; sleep 600"
+    script = f"sleep 0.5; ({MEMORY_HOG_SCRIPT}); echo continued; sleep 600"
     node.start(node.spec("parent", "/bin/sh", "-c", script, image="system"))
     wait_until("the job has continued", lambda: "continued" in node.log("parent"))
     wait_until("the kill is logged", lambda: any("memory limit of 256 MiB" in line for line in node.log("parent")))
@@ -64,7 +64,7 @@ def test_oom_kill_of_a_child_is_logged_and_the_job_keeps_running(node: LabNode) 
 
 def test_pids_limit_is_logged_while_a_fork_bomb_runs(node: LabNode) -> None:
     resources = Resources(memory_bytes=256 * MIB, pids_max=50)
-    script = "import time\ntime.sleep(1)\n" + FORK_BOMB  # start forking after hostd's first poll
+    script = "import time\ntime.sleep(1)\n" + FORK_BOMB_SCRIPT  # start forking after hostd's first poll
     node.start(node.spec("bomb", "/usr/bin/python3", "-c", script, image="system", resources=resources))
     wait_until("the limit is logged", lambda: any("pids limit of 50 reached" in line for line in node.log("bomb")), 60)
     assert node.job("bomb").status == "running"

@@ -80,8 +80,8 @@ async def test_event_sequence_continues_after_a_restart(tmp_path: Path) -> None:
     reloaded_records = JobRecords(store)
     await reloaded_records.load()
     assert reloaded_records.get("a").job.status == "running"
-    (current,) = [event for event in await next_events(reloaded_records.watch({}), 2) if event.kind == "current"]
-    assert current.sequence == 2
+    (current_event,) = [event for event in await next_events(reloaded_records.watch({}), 2) if event.kind == "current"]
+    assert current_event.sequence == 2
     await store.close()
 
 
@@ -97,10 +97,10 @@ async def test_event_is_published_even_if_the_caller_is_cancelled(records: JobRe
 
 
 async def test_successor_is_linked_to_its_predecessor(records: JobRecords) -> None:
-    first = await records.add(make_job("a"))
-    second = await records.add(make_job("a-1"), predecessor=first, restarts=1)
+    first_record = await records.add(make_job("a"))
+    second_record = await records.add(make_job("a-1"), predecessor=first_record, restarts=1)
     assert records.get("a").successor_id == "a-1"
-    assert second.first_job_id == "a"
+    assert second_record.first_job_id == "a"
 
 
 async def test_unknown_job_is_not_found(records: JobRecords) -> None:
@@ -110,14 +110,16 @@ async def test_unknown_job_is_not_found(records: JobRecords) -> None:
 
 async def test_only_successors_are_counted_as_restarts(records: JobRecords) -> None:
     counters = JobCounters()
-    sample = counters.registry.get_sample_value
+    sample_value = counters.registry.get_sample_value
     async with asyncio.TaskGroup() as group:
         counter_task = group.create_task(counters.follow(records))
         await asyncio.sleep(0)  # let the counter task subscribe
-        first = await records.add(make_job("a"))
-        await records.add(make_job("a-2"), predecessor=first)
+        first_record = await records.add(make_job("a"))
+        await records.add(make_job("a-2"), predecessor=first_record)
         await records.add(make_job("b"))
         await records.change("b", "ended", status="done")
-        await async_wait_until("the end is counted", lambda: sample("hostd_jobs_ended_total", {"reason": "unknown"}))
+        await async_wait_until(
+            "the end is counted", lambda: sample_value("hostd_jobs_ended_total", {"reason": "unknown"})
+        )
         counter_task.cancel()
-    assert sample("hostd_restarts_total") == 1
+    assert sample_value("hostd_restarts_total") == 1

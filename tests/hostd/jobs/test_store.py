@@ -19,11 +19,11 @@ from tests.support.disks import fill, on_small_disk
 from tests.support.waiting import async_wait_until
 
 
-def make_record(job_id: str, number: int = 1) -> JobRecord:
+def make_record(job_id: str, creation_index: int = 1) -> JobRecord:
     spec = JobSpec(
         id=job_id, layers=(LayerRef(digest="sha256:" + "0" * 64, size_bytes=1),), args=("true",), ports=(Port(),)
     )
-    return JobRecord(job=Job(spec=spec, host_id="h", status="pending"), creation_index=number)
+    return JobRecord(job=Job(spec=spec, host_id="h", status="pending"), creation_index=creation_index)
 
 
 async def reopen(store: JobStore) -> JobStore:
@@ -53,7 +53,7 @@ async def test_save_replaces_and_removes_records(tmp_path: Path) -> None:
     store = JobStore(tmp_path / "hostd.db")
     await store.open()
     await store.save([make_record("a"), make_record("b", 2)])
-    await store.save([JobRecord(job=make_record("a").job, creation_index=1, successor_id="c")], removed=["b"])
+    await store.save([JobRecord(job=make_record("a").job, creation_index=1, successor_id="c")], removed_ids=["b"])
     new_store = await reopen(store)
     assert [(record.job.spec.id, record.successor_id) for record in await new_store.records()] == [("a", "c")]
     await new_store.close()
@@ -123,15 +123,17 @@ async def _check_reject_and_defer(small_disk: Path) -> None:
     store = JobStore(small_disk / "hostd.db")
     await store.open()
     await store.save([make_record("old"), make_record("gone", 2)])
-    ballast = fill(small_disk)
-    new_records = [make_record(f"new-{number}", number) for number in range(3, 2000)]
+    filler_file = fill(small_disk)
+    new_records = [make_record(f"new-{creation_index}", creation_index) for creation_index in range(3, 2000)]
     with pytest.raises(HostFull, match="disk"):
         await store.save(new_records)
     await store.save(
-        [JobRecord(job=make_record("old").job, creation_index=1, successor_id="next")], removed=["gone"], may_defer=True
+        [JobRecord(job=make_record("old").job, creation_index=1, successor_id="next")],
+        removed_ids=["gone"],
+        may_defer=True,
     )
     await store.save(metadata={"lease": "7"}, may_defer=True)
-    ballast.unlink()
+    filler_file.unlink()
     await async_wait_until("the deferred write is done", lambda: store.get_metadata("lease"))
     assert await store.get_metadata("lease") == "7"
     new_store = await reopen(store)
@@ -170,11 +172,11 @@ async def test_saves_during_a_write_are_batched(tmp_path: Path, monkeypatch: pyt
         real_write(rows)
 
     monkeypatch.setattr(store, "_write", blocking_write)
-    first = store.save([make_record("a")])
+    first_save = store.save([make_record("a")])
     later_saves = [store.save([make_record(name, 2)]) for name in ("b", "c", "b")]
-    removal = store.save(removed=["c"])
+    removal = store.save(removed_ids=["c"])
     unblocked.set()
-    await asyncio.gather(first, *later_saves, removal)
+    await asyncio.gather(first_save, *later_saves, removal)
     assert writes in ([["a"], ["b", "c"]], [["a", "b", "c"]])
     assert {record.job.spec.id for record in await store.records()} == {"a", "b"}
     monkeypatch.undo()
@@ -208,11 +210,11 @@ async def test_wal_is_preallocated(tmp_path: Path) -> None:
     """A save that extends the file would have to wait for the file system's journal."""
     store = JobStore(tmp_path / "hostd.db")
     await store.open()
-    log = tmp_path / "hostd.db-wal"
-    size = log.stat().st_size
-    for number in range(40):
-        await store.save([make_record(f"j{number}", number)], {"sequence": str(number)})
-    assert log.stat().st_size == size
+    wal_file = tmp_path / "hostd.db-wal"
+    size_bytes = wal_file.stat().st_size
+    for creation_index in range(40):
+        await store.save([make_record(f"j{creation_index}", creation_index)], {"sequence": str(creation_index)})
+    assert wal_file.stat().st_size == size_bytes
     await store.close()
     new_store = JobStore(tmp_path / "hostd.db")
     await new_store.open()

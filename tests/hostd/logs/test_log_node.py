@@ -17,7 +17,7 @@ import pytest
 
 from hostd.logs.lines import LineAssembler
 from hostd.logs.raw import decode
-from hostd.logs.segments import OUTPUT
+from hostd.logs.segments import KIND_OUTPUT
 from hostd.types import Job
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode, node
@@ -51,13 +51,13 @@ def wait_done(lab_node: LabNode, job_id: str) -> None:
 def raw_output(lab_node: LabNode, job_id: str) -> dict[int, bytes]:
     chunks: dict[int, list[bytes]] = {1: [], 2: []}
     for fragment in decode(lab_node.client().stream(f"/jobs/{job_id}/log/raw")):
-        if fragment.kind == OUTPUT and fragment.stream:
+        if fragment.kind == KIND_OUTPUT and fragment.stream:
             chunks[fragment.stream].append(fragment.data)
     return {stream: b"".join(texts) for stream, texts in chunks.items()}
 
 
 CHUNK_COUNT, LINES_PER_CHUNK = int(1000 / TIMEOUT_MULTIPLIER), 4000  # enough output to last through the kills
-PRINT_NUMBERS = f"""
+PRINT_NUMBERS_SCRIPT = f"""
 import os, time
 def put(fd, data):
     while data:
@@ -74,18 +74,18 @@ def test_killing_hostd_during_heavy_output_loses_and_repeats_no_lines() -> None:
     with node(2, has_discovery=False) as lab_node:
         lab_node.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(2**30)
         lab_node.up()
-        start_python(lab_node, "numbers", PRINT_NUMBERS)
-        kills, delays = 0, random.Random(0)
-        while is_active(lab_node, "numbers") and kills < 4:
-            time.sleep(delays.uniform(0.0, 0.3))
+        start_python(lab_node, "numbers", PRINT_NUMBERS_SCRIPT)
+        kill_count, rng = 0, random.Random(0)
+        while is_active(lab_node, "numbers") and kill_count < 4:
+            time.sleep(rng.uniform(0.0, 0.3))
             lab_node.kill_daemon()
-            kills += 1
+            kill_count += 1
             lab_node.up()
         wait_done(lab_node, "numbers")
         output = raw_output(lab_node, "numbers")
         assert output[1] == b"".join(b"%d\n" % number for number in range(CHUNK_COUNT * LINES_PER_CHUNK))
         assert output[2] == b"".join(b"%d\n" % number for number in range(CHUNK_COUNT))
-        assert kills >= 2
+        assert kill_count >= 2
         lab_node.down()
 
 
@@ -99,9 +99,9 @@ def disk_bytes(directory: Path) -> int:
 
 @pytest.mark.timing
 def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: LabNode) -> None:
-    flood = "yes this is one of many identical lines that flood a log | head -c 1000000000"
+    flood_script = "yes this is one of many identical lines that flood a log | head -c 1000000000"
     start_python(small_node, "quiet", "import time\nfor n in range(200): print(n, flush=True); time.sleep(0.01)")
-    small_node.start(small_node.spec("flood", "/bin/sh", "-c", flood))
+    small_node.start(small_node.spec("flood", "/bin/sh", "-c", flood_script))
     follower = small_node.client().stream("/jobs/flood/log/raw", {"follow": ""})
     first_part = next(follower)  # The follower then stalls.
     directory, latencies_s, peak_bytes = small_node.state_dir / "logs" / "flood", list[float](), 0
@@ -118,10 +118,10 @@ def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: 
     assert small_node.log("quiet") == [str(number) for number in range(200)]
     messages = small_node.hostd("log", "--stream", "0", "flood").stdout
     assert re.search(r"hostd: \d+ bytes dropped by rotation", messages)
-    lines = LineAssembler()
-    blocks = (block for fragment in decode([first_part, *follower]) for block in lines.feed(fragment))
-    rest = b"".join(block.data for block in blocks if block.stream == 0)
-    assert re.search(rb"hostd: \d+ bytes dropped by rotation", rest)
+    assembler = LineAssembler()
+    blocks = (block for fragment in decode([first_part, *follower]) for block in assembler.feed(fragment))
+    hostd_messages = b"".join(block.data for block in blocks if block.stream == 0)
+    assert re.search(rb"hostd: \d+ bytes dropped by rotation", hostd_messages)
 
 
 @pytest.fixture(scope="module")

@@ -143,7 +143,7 @@ def test_rotation_keeps_two_segments_and_reports_dropped_bytes(logs: LogManager)
     assert sum(path.stat().st_size for path in logs.directory("j").iterdir()) <= 2 * 4096 + 100
     entries = list(logs.reader("j", {}).iterate())
     assert entries[0].stream == 0
-    assert entries[0].text.startswith(f"hostd: {log.bytes_dropped} bytes dropped by rotation")
+    assert entries[0].text.startswith(f"hostd: {log.dropped_bytes} bytes dropped by rotation")
     numbers = [int(line.text.split()[1]) for line in entries if line.stream == 1]
     assert numbers == list(range(numbers[0], 1000))
     assert entries[-1].text == "line 999"
@@ -176,9 +176,9 @@ def test_line_whose_start_was_dropped_is_skipped(logs: LogManager) -> None:
 
 def test_only_lines_over_a_mebibyte_are_split(tmp_path: Path) -> None:
     logs = LogManager(tmp_path / "big")
-    sizes = [LINE_MAX_BYTES, 1, LINE_MAX_BYTES + 1, 5, 3 * LINE_MAX_BYTES, 0]
-    for size in sizes:
-        logs.open("j").append(1, b"x" * size)
+    sizes_bytes = [LINE_MAX_BYTES, 1, LINE_MAX_BYTES + 1, 5, 3 * LINE_MAX_BYTES, 0]
+    for size_bytes in sizes_bytes:
+        logs.open("j").append(1, b"x" * size_bytes)
         logs.open("j").append(2, b"between\n")
         logs.open("j").append(1, b"\n")
     entries = [line for line in logs.reader("j", {}).iterate() if line.stream == 1]
@@ -239,11 +239,11 @@ def test_log_of_an_unknown_job_is_empty(logs: LogManager) -> None:
 async def test_follower_receives_old_and_new_lines_until_the_log_ends(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"old\n")
-    received: list[LogLine] = []
+    received_lines: list[LogLine] = []
 
     async def follow() -> None:
         async for lines in logs.follow("j", logs.reader("j", {}).read):
-            received.extend(lines)
+            received_lines.extend(lines)
 
     async with asyncio.timeout(5 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
         group.create_task(follow())
@@ -253,7 +253,7 @@ async def test_follower_receives_old_and_new_lines_until_the_log_ends(logs: LogM
             if number % 50 == 0:
                 await asyncio.sleep(0)
         logs.end("j")
-    assert [line.text for line in received] == ["old", *(f"new {number}" for number in range(500))]
+    assert [line.text for line in received_lines] == ["old", *(f"new {number}" for number in range(500))]
 
 
 async def test_following_an_ended_log_returns_its_lines(logs: LogManager) -> None:
@@ -269,13 +269,13 @@ def test_full_disk_discards_output_and_reports_the_loss(tmp_path: Path) -> None:
     with on_small_disk(tmp_path) as directory:
         logs = LogManager(directory / "logs", segment_bytes=10_000)
         logs.open("j").append(1, b"before\n")
-        ballast = fill(directory)
+        filler_file = fill(directory)
         logs.write_message("new", "there is no space for this log's directory")
         for _ in range(200):
             logs.open("j").append(1, b"x" * 99 + b"\n")
         empty_log = logs.open("later")
         empty_log.append(1, b"lost\n")
-        ballast.unlink()
+        filler_file.unlink()
         logs.open("j").append(1, b"after\n")
         empty_log.append(1, b"kept\n")
         assert read_texts(logs)[0] == "before"

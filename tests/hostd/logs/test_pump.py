@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from hostd.errors import JobNotRunning
-from hostd.logs.pump import Input, Output
+from hostd.logs.pump import InputPump, OutputPump
 from hostd.logs.reader import LogReader
 from hostd.logs.writer import JobLog
-from hostd.runtime.spawner.messages import Spawned
+from hostd.runtime.spawner.messages import SpawnedProcess
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
 TIMEOUT_S = 10.0 * TIMEOUT_MULTIPLIER
@@ -27,13 +27,13 @@ def logged_lines(log: JobLog) -> list[tuple[int, str]]:
 
 
 async def test_output_goes_to_the_log_and_ends_with_the_pipes(tmp_path: Path) -> None:
-    (out_read, out), (err_read, err) = os.pipe(), os.pipe()
+    (out_read, out_write), (err_read, err_write) = os.pipe(), os.pipe()
     log = JobLog(tmp_path / "j")
-    output = Output(Spawned(1, stdout_fd=out_read, stderr_fd=err_read), log)
-    os.write(out, b"one\ntwo")
-    os.write(err, b"oops\n")
-    os.close(out)
-    os.close(err)
+    output = OutputPump(SpawnedProcess(1, stdout_fd=out_read, stderr_fd=err_read), log)
+    os.write(out_write, b"one\ntwo")
+    os.write(err_write, b"oops\n")
+    os.close(out_write)
+    os.close(err_write)
     async with asyncio.timeout(TIMEOUT_S):
         await output.finished.wait()
     assert sorted(logged_lines(log)) == [(1, "one"), (1, "two"), (2, "oops")]
@@ -41,10 +41,10 @@ async def test_output_goes_to_the_log_and_ends_with_the_pipes(tmp_path: Path) ->
 
 
 async def test_silent_job_creates_no_log_files(tmp_path: Path) -> None:
-    out_read, out = os.pipe()
+    out_read, out_write = os.pipe()
     log = JobLog(tmp_path / "j")
-    output = Output(Spawned(1, stdout_fd=out_read), log)
-    os.close(out)
+    output = OutputPump(SpawnedProcess(1, stdout_fd=out_read), log)
+    os.close(out_write)
     async with asyncio.timeout(TIMEOUT_S):
         await output.finished.wait()
     log.end()
@@ -52,11 +52,11 @@ async def test_silent_job_creates_no_log_files(tmp_path: Path) -> None:
 
 
 async def test_final_output_without_a_newline_is_read_from_a_closed_pipe(tmp_path: Path) -> None:
-    out_read, out = os.pipe()
-    os.write(out, b"x")
-    os.close(out)
+    out_read, out_write = os.pipe()
+    os.write(out_write, b"x")
+    os.close(out_write)
     log = JobLog(tmp_path / "j")
-    output = Output(Spawned(1, stdout_fd=out_read), log)
+    output = OutputPump(SpawnedProcess(1, stdout_fd=out_read), log)
     async with asyncio.timeout(TIMEOUT_S):
         await output.finished.wait()
     assert logged_lines(log) == [(1, "x")]
@@ -64,14 +64,14 @@ async def test_final_output_without_a_newline_is_read_from_a_closed_pipe(tmp_pat
 
 
 async def test_slow_subscriber_applies_backpressure_and_loses_nothing(tmp_path: Path) -> None:
-    out_read, out = os.pipe()
-    output = Output(Spawned(1, stdout_fd=out_read), None)
+    out_read, out_write = os.pipe()
+    output = OutputPump(SpawnedProcess(1, stdout_fd=out_read), None)
     block, count = b"x" * 65536, 200
 
     def print_all() -> None:
         for _ in range(count):
-            os.write(out, block)
-        os.close(out)
+            os.write(out_write, block)
+        os.close(out_write)
 
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
         with output.subscribe() as subscriber:
@@ -86,13 +86,13 @@ async def test_slow_subscriber_applies_backpressure_and_loses_nothing(tmp_path: 
 
 
 async def test_unsubscribing_unblocks_the_job(tmp_path: Path) -> None:
-    out_read, out = os.pipe()
-    output = Output(Spawned(1, stdout_fd=out_read), None)
+    out_read, out_write = os.pipe()
+    output = OutputPump(SpawnedProcess(1, stdout_fd=out_read), None)
 
     def print_all() -> None:
         for _ in range(200):
-            os.write(out, b"x" * 65536)
-        os.close(out)
+            os.write(out_write, b"x" * 65536)
+        os.close(out_write)
 
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
         with output.subscribe():
@@ -102,15 +102,15 @@ async def test_unsubscribing_unblocks_the_job(tmp_path: Path) -> None:
 
 
 async def test_ended_job_is_fully_logged_despite_a_stalled_subscriber(tmp_path: Path) -> None:
-    out_read, out = os.pipe()
+    out_read, out_write = os.pipe()
     log = JobLog(tmp_path / "j")
-    output = Output(Spawned(1, stdout_fd=out_read), log)
+    output = OutputPump(SpawnedProcess(1, stdout_fd=out_read), log)
     with output.subscribe() as subscriber:
         subscriber.queued_bytes = 2**30  # a client that has stopped reading
-        os.write(out, b"one\n")
+        os.write(out_write, b"one\n")
         await async_wait_until("the first line is logged", lambda: logged_lines(log))
-        os.write(out, b"two\n")
-        os.close(out)
+        os.write(out_write, b"two\n")
+        os.close(out_write)
         assert not output.finished.is_set()
         output.finish()
         async with asyncio.timeout(TIMEOUT_S):
@@ -120,19 +120,19 @@ async def test_ended_job_is_fully_logged_despite_a_stalled_subscriber(tmp_path: 
 
 
 async def test_close_leaves_unread_output_in_the_pipe() -> None:
-    out_read, out = os.pipe()
+    out_read, out_write = os.pipe()
     spawner_fd = os.dup(out_read)  # as the spawner does
-    output = Output(Spawned(1, stdout_fd=out_read), None)
+    output = OutputPump(SpawnedProcess(1, stdout_fd=out_read), None)
     output.close()
-    os.write(out, b"later")
+    os.write(out_write, b"later")
     assert os.read(spawner_fd, 10) == b"later"
-    for fd in (out, spawner_fd):
+    for fd in (out_write, spawner_fd):
         os.close(fd)
 
 
 async def test_stdin_is_written_completely_to_a_slow_reader() -> None:
     in_read, in_write = os.pipe()
-    stdin = Input(Spawned(1, stdin_fd=in_write))
+    stdin = InputPump(SpawnedProcess(1, stdin_fd=in_write))
     data = os.urandom(300_000)
 
     def read_all() -> bytes:
@@ -153,7 +153,7 @@ async def test_stdin_is_written_completely_to_a_slow_reader() -> None:
 
 async def test_input_is_discarded_after_the_job_closes_stdin() -> None:
     in_read, in_write = os.pipe()
-    stdin = Input(Spawned(1, stdin_fd=in_write))
+    stdin = InputPump(SpawnedProcess(1, stdin_fd=in_write))
     os.close(in_read)
     async with asyncio.timeout(TIMEOUT_S):
         await stdin.write(b"discarded")
@@ -161,17 +161,17 @@ async def test_input_is_discarded_after_the_job_closes_stdin() -> None:
 
 
 async def test_terminal_carries_input_and_output_and_can_be_resized() -> None:
-    master, slave = pty.openpty()
-    fds = Spawned(1, pty_fd=master)
-    output, stdin = Output(fds, None), Input(fds)
+    master_fd, slave_fd = pty.openpty()
+    fds = SpawnedProcess(1, pty_fd=master_fd)
+    output, stdin = OutputPump(fds, None), InputPump(fds)
     stdin.resize(30, 100)
-    assert os.get_terminal_size(slave) == (100, 30)
+    assert os.get_terminal_size(slave_fd) == (100, 30)
     async with asyncio.timeout(TIMEOUT_S):
         with output.subscribe() as subscriber:
             await stdin.write(b"hi\n")
-            assert os.read(slave, 10) == b"hi\n"
-            os.write(slave, b"out\n")
-            os.close(slave)
+            assert os.read(slave_fd, 10) == b"hi\n"
+            os.write(slave_fd, b"out\n")
+            os.close(slave_fd)
             received = b"".join([data async for _, data in subscriber])
         await output.finished.wait()
     assert received == b"hi\r\nout\r\n"

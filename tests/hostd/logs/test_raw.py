@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from discovery.wire.errors import Internal
 from discovery.wire.http.filepart import FilePart
 from hostd.logs import raw
-from hostd.logs.lines import Block, LineAssembler, LogFragment
+from hostd.logs.lines import LineAssembler, LineBlock, LogFragment
 from hostd.logs.raw import FrameReader, decode
 from hostd.logs.reader import LogReader, raw_chunks
-from hostd.logs.segments import CLOSED, DROPPED, OUTPUT, drop, segments
+from hostd.logs.segments import KIND_CLOSED, KIND_DROPPED, KIND_OUTPUT, drop_segment, segments
 from hostd.logs.writer import JobLog
 from tests.hostd.logs.test_logs import open_data_files
-from tests.hostd.logs.test_writer import STEPS, apply_step, close_leaked_fds
+from tests.hostd.logs.test_writer import STEPS_STRATEGY, apply_step, close_leaked_fds
 
 
 @pytest.fixture(autouse=True)
@@ -34,9 +34,9 @@ def wire_bytes(part: bytes | FilePart) -> bytes:
     """Return the bytes that the client would receive."""
     if isinstance(part, bytes):
         return part
-    data = os.pread(part.file.fileno(), part.size, part.offset)
+    data = os.pread(part.file.fileno(), part.size_bytes, part.offset_bytes)
     end = part.trailer(len(data))
-    assert len(data) + len(end) == part.size + part.trailer_bytes
+    assert len(data) + len(end) == part.size_bytes + part.trailer_bytes
     return part.head + data + end
 
 
@@ -47,24 +47,24 @@ def read_frames(directory: Path, since: int = 0, stream: int | None = None) -> I
     reader.close()
 
 
-def split_lines(blocks: list[Block]) -> list[tuple[int, bytes]]:
+def split_lines(blocks: list[LineBlock]) -> list[tuple[int, bytes]]:
     return [(block.stream, line) for block in blocks for line in block.data.splitlines(keepends=True)]
 
 
-def assemble_blocks(received: Iterator[bytes]) -> list[Block]:
+def assemble_blocks(received: Iterator[bytes]) -> list[LineBlock]:
     assembler = LineAssembler()
     return [block for fragment in decode(received) for block in assembler.feed(fragment)]
 
 
-def read_blocks(directory: Path, since: int) -> list[Block]:
-    reader, received = LogReader(directory, "j", {}, since=since), list[Block]()
+def read_blocks(directory: Path, since: int) -> list[LineBlock]:
+    reader, received = LogReader(directory, "j", {}, since=since), list[LineBlock]()
     while blocks := reader.blocks():
         received += blocks
     reader.close()
     return received
 
 
-@given(STEPS, st.sampled_from([100, 300, 1_000_000]), st.integers(0, 300), st.sampled_from([None, 1, 2]))
+@given(STEPS_STRATEGY, st.sampled_from([100, 300, 1_000_000]), st.integers(0, 300), st.sampled_from([None, 1, 2]))
 @settings(max_examples=200, deadline=None)
 def test_client_and_server_assemble_the_same_lines(
     steps: list[tuple[str, int, str]], segment_bytes: int, since: int, stream: int | None
@@ -82,7 +82,7 @@ def test_client_and_server_assemble_the_same_lines(
             output = [
                 (fragment.stream, fragment.data)
                 for fragment in decode(read_frames(directory))
-                if fragment.kind == OUTPUT
+                if fragment.kind == KIND_OUTPUT
             ]
             for stream_id in (0, 1, 2):
                 stream_bytes = b"".join(data for number, data in raw_chunks(directory, 10**9) if number == stream_id)
@@ -97,11 +97,14 @@ def test_frames_can_arrive_in_parts_of_any_size(part_bytes: int) -> None:
         log = JobLog(Path(name) / "j")
         for number in range(20):
             log.append(1 + number % 2, b"line %d\n" % number * number, timestamp=float(number))
-        encoded_log = b"".join(read_frames(log.directory)) + raw.KEEP_ALIVE
+        encoded_log = b"".join(read_frames(log.directory)) + raw.KEEPALIVE_FRAME
         fragments = list(
-            decode(encoded_log[offset : offset + part_bytes] for offset in range(0, len(encoded_log), part_bytes))
+            decode(
+                encoded_log[offset_bytes : offset_bytes + part_bytes]
+                for offset_bytes in range(0, len(encoded_log), part_bytes)
+            )
         )
-        assert fragments[-1] == LogFragment(0, CLOSED, 0.0, 0, 0, b"")
+        assert fragments[-1] == LogFragment(0, KIND_CLOSED, 0.0, 0, 0, b"")
         assert [(fragment.start, fragment.end, fragment.timestamp) for fragment in fragments[:-1]] == [
             (fragment.end - len(fragment.data), fragment.end, fragment.timestamp) for fragment in fragments[:-1]
         ]
@@ -112,7 +115,7 @@ def test_frames_can_arrive_in_parts_of_any_size(part_bytes: int) -> None:
 
 def test_truncated_stream_is_an_error() -> None:
     with pytest.raises(Internal):
-        list(decode([raw.KEEP_ALIVE, raw.KEEP_ALIVE[:-1]]))
+        list(decode([raw.KEEPALIVE_FRAME, raw.KEEPALIVE_FRAME[:-1]]))
 
 
 def test_bytes_rotated_away_during_a_send_are_reported_as_dropped(tmp_path: Path) -> None:
@@ -122,17 +125,17 @@ def test_bytes_rotated_away_during_a_send_are_reported_as_dropped(tmp_path: Path
     head = wire_bytes(reader.read())  # The first read of a segment always copies one block.
     part = reader.read()
     assert isinstance(part, FilePart)
-    assert part.size == 50
-    first = os.pread(part.file.fileno(), 20, part.offset)
+    assert part.size_bytes == 50
+    sent_data = os.pread(part.file.fileno(), 20, part.offset_bytes)
     while len(segments(log.directory)) < 2 or segments(log.directory)[0] == 0:
         log.append(1, b"after 1\n", timestamp=2.0)
-    drop(log.directory, 0)
-    received = [head, part.head + first + part.trailer(20)]
+    drop_segment(log.directory, 0)
+    received = [head, part.head + sent_data + part.trailer(20)]
     while part := reader.read():
         received.append(wire_bytes(part))
     fragments = list(decode(received))
-    assert (fragments[1].data, fragments[1].start, fragments[1].end) == (first, 30, 50)
-    assert (fragments[2].kind, fragments[2].start, fragments[2].end) == (DROPPED, 50, segments(log.directory)[0])
+    assert (fragments[1].data, fragments[1].start, fragments[1].end) == (sent_data, 30, 50)
+    assert (fragments[2].kind, fragments[2].start, fragments[2].end) == (KIND_DROPPED, 50, segments(log.directory)[0])
     assert b"".join(fragment.data for fragment in fragments[3:]).endswith(b"after 1\n")
     reader.close()
     log.end()

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from hostd.logs import segments
 from hostd.logs.reader import LogReader, raw_chunks, start_of_tail
-from hostd.logs.segments import RECORD_BYTES, path_of
+from hostd.logs.segments import RECORD_BYTES, segment_path
 from hostd.logs.writer import JobLog
 from hostd.types import LogLine
 from tests.support.disks import fill, on_small_disk
@@ -35,15 +35,15 @@ def stream_lines(directory: Path, since: int = 0) -> list[tuple[int, str]]:
 
 
 def splice(log: JobLog, stream: int, data: bytes) -> None:
-    read, write = os.pipe()
-    os.set_blocking(read, False)
-    os.write(write, data)
-    assert log.consume(stream, read, return_data=True) == (len(data), data)
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(read_fd, False)
+    os.write(write_fd, data)
+    assert log.consume(stream, read_fd, return_data=True) == (len(data), data)
     with pytest.raises(BlockingIOError):
-        log.consume(stream, read)
-    os.close(write)
-    assert log.consume(stream, read) == (0, b"")
-    os.close(read)
+        log.consume(stream, read_fd)
+    os.close(write_fd)
+    assert log.consume(stream, read_fd) == (0, b"")
+    os.close(read_fd)
 
 
 def test_pipe_output_is_spliced_into_the_log(tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ def test_pipe_output_is_spliced_into_the_log(tmp_path: Path) -> None:
     splice(log, 2, b"error\n")
     splice(log, 1, b"o\n")
     assert stream_lines(log.directory) == [(1, "one"), (2, "error"), (1, "two")]
-    assert path_of(log.directory, 0, "data").read_bytes() == b"one\ntwerror\no\n"
+    assert segment_path(log.directory, 0, "data").read_bytes() == b"one\ntwerror\no\n"
     log.end()
 
 
@@ -75,24 +75,24 @@ def test_pipe_is_drained_on_a_full_disk(tmp_path: Path) -> None:
     with on_small_disk(tmp_path) as directory:
         log = JobLog(directory / "j")
         splice(log, 1, b"before\n")
-        ballast = fill(directory)
-        read, write = os.pipe()
-        os.set_blocking(read, False)
+        filler_file = fill(directory)
+        read_fd, write_fd = os.pipe()
+        os.set_blocking(read_fd, False)
         for _ in range(100):
-            os.write(write, b"x" * 4095 + b"\n")
+            os.write(write_fd, b"x" * 4095 + b"\n")
             while True:
                 try:
-                    assert log.consume(1, read)[0] > 0
+                    assert log.consume(1, read_fd)[0] > 0
                 except BlockingIOError:
                     break
-        ballast.unlink()
-        os.write(write, b"after\n")
-        log.consume(1, read)
+        filler_file.unlink()
+        os.write(write_fd, b"after\n")
+        log.consume(1, read_fd)
         lines = [text for _, text in stream_lines(log.directory)]
         assert lines[0] == "before"
         assert lines[-1] == "after"
         assert sum("bytes of output were lost here: No space left" in text for text in lines) == 1
-        for fd in (read, write):
+        for fd in (read_fd, write_fd):
             os.close(fd)
         log.end()
 
@@ -104,7 +104,7 @@ def test_idle_log_has_no_files(tmp_path: Path) -> None:
     assert not (tmp_path / "j").exists()
 
 
-STEPS = st.lists(
+STEPS_STRATEGY = st.lists(
     st.one_of(
         st.tuples(st.just("print"), st.sampled_from([1, 2]), st.text("ab\n", max_size=12)),
         st.tuples(st.just("splice"), st.sampled_from([1, 2]), st.text("cd\n", min_size=1, max_size=40)),
@@ -141,13 +141,13 @@ def apply_step(log: JobLog, action: str, stream: int, text: str) -> JobLog:
     if action == "print":
         log.append(stream, text.encode())
     elif action == "splice":
-        read, write = os.pipe()
-        os.set_blocking(read, False)
-        os.write(write, text.encode())
-        os.close(write)
-        while log.consume(stream, read)[0]:
+        read_fd, write_fd = os.pipe()
+        os.set_blocking(read_fd, False)
+        os.write(write_fd, text.encode())
+        os.close(write_fd)
+        while log.consume(stream, read_fd)[0]:
             pass
-        os.close(read)
+        os.close(read_fd)
     elif action == "message":
         log.write_message(text)
     elif action == "end":
@@ -162,16 +162,16 @@ def apply_step(log: JobLog, action: str, stream: int, text: str) -> JobLog:
 @contextlib.contextmanager
 def close_leaked_fds() -> Iterator[None]:
     """Close the descriptors that simulated crashes leak. libnftables aborts the process on an fd above 1023."""
-    before = set(os.listdir("/proc/self/fd"))
+    initial_fds = set(os.listdir("/proc/self/fd"))
     try:
         yield
     finally:
-        for fd in set(os.listdir("/proc/self/fd")) - before:
+        for fd in set(os.listdir("/proc/self/fd")) - initial_fds:
             with contextlib.suppress(OSError):
                 os.close(int(fd))
 
 
-@given(STEPS, st.sampled_from([100, 300, 1_000_000]))
+@given(STEPS_STRATEGY, st.sampled_from([100, 300, 1_000_000]))
 @settings(max_examples=150, deadline=None)
 def test_chunks_kills_and_rotation_never_change_the_lines(
     steps: list[tuple[str, int, str]], segment_bytes: int
@@ -194,8 +194,8 @@ def test_chunks_kills_and_rotation_never_change_the_lines(
             assert actual == model.lines
             assert follower_lines == lines
             for stream in (1, 2):
-                raw = b"".join(data for stream_id, data in raw_chunks(directory, 10**9) if stream_id == stream)
-                assert raw.decode() == model.stream_text[stream]
+                raw_output = b"".join(data for stream_id, data in raw_chunks(directory, 10**9) if stream_id == stream)
+                assert raw_output.decode() == model.stream_text[stream]
         assert len({line.sequence for line in lines}) == len(lines)
         for number, line in enumerate(lines):
             assert stream_lines(directory, line.sequence) == actual[number + 1 :]
@@ -210,7 +210,7 @@ def write_sample_log(directory: Path) -> list[bytes]:
     for number, chunk in enumerate(chunks):
         log.append(2 if chunk == b"oops\n" else 1, chunk, timestamp=1000.0 + number)
     log.close()
-    os.truncate(path_of(directory, 0, "index"), len(chunks) * RECORD_BYTES)  # remove the CLOSED record
+    os.truncate(segment_path(directory, 0, "index"), len(chunks) * RECORD_BYTES)  # remove the KIND_CLOSED record
     return chunks
 
 
@@ -227,45 +227,45 @@ def reopen_and_read(directory: Path) -> list[tuple[int, str]]:
 @pytest.mark.parametrize("cut_bytes", range(3 * RECORD_BYTES + 1))
 def test_truncated_index_loses_no_data(tmp_path: Path, cut_bytes: int) -> None:
     chunks = write_sample_log(tmp_path / "j")
-    index = path_of(tmp_path / "j", 0, "index")
+    index = segment_path(tmp_path / "j", 0, "index")
     os.truncate(index, index.stat().st_size - cut_bytes)
     reopen_and_read(tmp_path / "j")
-    assert path_of(tmp_path / "j", 0, "data").read_bytes().startswith(b"".join(chunks))
+    assert segment_path(tmp_path / "j", 0, "data").read_bytes().startswith(b"".join(chunks))
 
 
 @pytest.mark.parametrize("cut_bytes", range(len(b"oops\nee\nlast\n") + 1))
 def test_truncated_data_keeps_the_remaining_bytes_and_their_streams(tmp_path: Path, cut_bytes: int) -> None:
     chunks = write_sample_log(tmp_path / "j")
-    data = path_of(tmp_path / "j", 0, "data")
-    size = data.stat().st_size - cut_bytes
-    os.truncate(data, size)
+    data = segment_path(tmp_path / "j", 0, "data")
+    size_bytes = data.stat().st_size - cut_bytes
+    os.truncate(data, size_bytes)
     lines = reopen_and_read(tmp_path / "j")
     expected_text = {1: "", 2: ""}
     for begin, chunk in zip(accumulate(map(len, chunks), initial=0), chunks, strict=False):
-        expected_text[2 if chunk == b"oops\n" else 1] += chunk[: max(size - begin, 0)].decode()
+        expected_text[2 if chunk == b"oops\n" else 1] += chunk[: max(size_bytes - begin, 0)].decode()
     assert [text for stream, text in lines if stream == 1 and text] == expected_text[1].split()
     assert [text for stream, text in lines if stream == 2] == expected_text[2].split("\n")[:-1]
 
 
 @pytest.mark.parametrize("corrupt_offset", range(RECORD_BYTES))
-def test_corrupt_record_is_skipped(tmp_path: Path, corrupt_offset: int) -> None:
+def test_corrupt_record_is_skipped(tmp_path: Path, offset_bytes: int) -> None:
     write_sample_log(tmp_path / "j")
-    index = path_of(tmp_path / "j", 0, "index")
+    index = segment_path(tmp_path / "j", 0, "index")
     for number in (2, 3, 4):
         content = bytearray(index.read_bytes())
-        content[number * RECORD_BYTES + corrupt_offset] ^= 0xFF
+        content[number * RECORD_BYTES + offset_bytes] ^= 0xFF
         index.write_bytes(content)
     assert "".join(text for _, text in reopen_and_read(tmp_path / "j")) == "onetwothroopseelast"
 
 
 def test_zeros_left_by_power_loss_are_truncated_and_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_sample_log(tmp_path / "j")
-    data = path_of(tmp_path / "j", 0, "data")
-    os.truncate(data, data.stat().st_size + 5000)
-    with path_of(tmp_path / "j", 0, "index").open("ab") as file:
+    data_path = segment_path(tmp_path / "j", 0, "data")
+    os.truncate(data_path, data_path.stat().st_size + 5000)
+    with segment_path(tmp_path / "j", 0, "index").open("ab") as file:
         file.write(bytes(100))
-    before = segments.boot_hash()
-    monkeypatch.setattr("hostd.logs.writer.boot_hash", lambda: before ^ 1)
+    old_boot_hash = segments.boot_hash()
+    monkeypatch.setattr("hostd.logs.writer.boot_hash", lambda: old_boot_hash ^ 1)
     log = JobLog(tmp_path / "j")
     log.append(1, b"after\n")
     assert [text for _, text in stream_lines(log.directory)] == [
@@ -274,7 +274,7 @@ def test_zeros_left_by_power_loss_are_truncated_and_reported(tmp_path: Path, mon
         "oops",
         "three",
         "last",
-        "hostd: the machine was restarted before this log was closed: the last output may be missing",
+        "hostd: the host was restarted before this log was closed: the last output may be missing",
         "after",
     ]
     log.close()
@@ -284,9 +284,9 @@ def test_zeros_left_by_power_loss_are_truncated_and_reported(tmp_path: Path, mon
 def test_crash_during_rotation_loses_nothing(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j", segment_bytes=1000)
     log.append(1, b"x" * 900 + b"\nunfin")
-    first = log.position
+    first_position = log.position
     for kind in ("index", "data"):  # the states that a crash can leave
-        path_of(log.directory, first, kind).touch()
+        segment_path(log.directory, first_position, kind).touch()
         new_log = JobLog(log.directory, segment_bytes=1000)
     new_log.append(1, b"ished\n" + b"y" * 500 + b"\n")
     assert [text for _, text in stream_lines(log.directory)] == ["x" * 900, "unfinished", "y" * 500]

@@ -20,9 +20,9 @@ from tests.hostd.node.test_tls_listener import handshake
 
 def test_ca_is_created_once_and_readable_only_by_its_owner(tmp_path: Path) -> None:
     directory = tmp_path / "tls"
-    first = Authority.ensure(directory)
-    assert Authority.ensure(directory).certificate == first.certificate
-    assert Authority.ensure(directory, replace=True).certificate != first.certificate
+    first_ca = Authority.ensure(directory)
+    assert Authority.ensure(directory).certificate == first_ca.certificate
+    assert Authority.ensure(directory, replace=True).certificate != first_ca.certificate
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
     assert {stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()} == {0o600}
 
@@ -56,17 +56,20 @@ def test_mismatched_or_damaged_ca_files_are_refused(tmp_path: Path) -> None:
 def test_valid_server_certificate_is_kept(tmp_path: Path) -> None:
     names = ["192.0.2.1", "host.example"]
     assert ensure_node(tmp_path, "a", names)
-    before = server_file(tmp_path).read_bytes()
+    original_pem = server_file(tmp_path).read_bytes()
     assert not ensure_node(tmp_path, "a", names)
-    assert server_file(tmp_path).read_bytes() == before
-    assert b"PRIVATE KEY" in before
+    assert server_file(tmp_path).read_bytes() == original_pem
+    assert b"PRIVATE KEY" in original_pem
 
 
 def test_renamed_node_gets_a_new_member_certificate(tmp_path: Path) -> None:
     ensure_node(tmp_path, "a", ["192.0.2.1"])
-    server, before = server_file(tmp_path).read_bytes(), member_file(tmp_path).read_bytes()
+    server_pem, original_pem = server_file(tmp_path).read_bytes(), member_file(tmp_path).read_bytes()
     assert ensure_node(tmp_path, "b", ["192.0.2.1"])
-    assert (server_file(tmp_path).read_bytes(), member_file(tmp_path).read_bytes() == before) == (server, False)
+    assert (server_file(tmp_path).read_bytes(), member_file(tmp_path).read_bytes() == original_pem) == (
+        server_pem,
+        False,
+    )
 
 
 @pytest.mark.parametrize("reason", ["old", "other names", "truncated", "missing", "other CA", "not yet valid"])
@@ -152,15 +155,26 @@ def test_certificates_issued_under_a_wrong_clock_are_valid(
 ) -> None:
     shift_clock(monkeypatch, days)
     ensure_node(tmp_path, "a", ["192.0.2.1"])
-    job, ca = tmp_path / "job.pem", authority_file(tmp_path)
-    job.write_bytes(Authority.open(tmp_path).issue_job("a", "job-1", 1, ["/app/"]))
-    for client in map(str, (member_file(tmp_path), job)):
-        assert handshake(server_context(ca, server_file(tmp_path)), client_context(client, client, ca.read_text()))
+    job_file, ca_file = tmp_path / "job.pem", authority_file(tmp_path)
+    job_file.write_bytes(Authority.open(tmp_path).issue_job("a", "job-1", 1, ["/app/"]))
+    for client_file in map(str, (member_file(tmp_path), job_file)):
+        assert handshake(
+            server_context(ca_file, server_file(tmp_path)),
+            client_context(client_file, client_file, ca_file.read_text()),
+        )
 
 
 @pytest.mark.parametrize("days", CLOCK_SKEWS_DAYS)
 def test_node_with_a_wrong_clock_accepts_its_peers(tmp_path: Path, days: int) -> None:
     ensure_node(tmp_path, "a", ["192.0.2.1"])
     timestamp = str(int(clock.now_s()) + days * 86400)
-    verify = ["openssl", "verify", "-x509_strict", "-attime", timestamp, "-CAfile", str(authority_file(tmp_path))]
-    subprocess.run([*verify, server_file(tmp_path), member_file(tmp_path)], check=True)
+    verify_command = [
+        "openssl",
+        "verify",
+        "-x509_strict",
+        "-attime",
+        timestamp,
+        "-CAfile",
+        str(authority_file(tmp_path)),
+    ]
+    subprocess.run([*verify_command, server_file(tmp_path), member_file(tmp_path)], check=True)

@@ -11,7 +11,7 @@ import pytest
 
 from hostd import config
 from hostd.node.checks import disk_condition, memory_condition
-from hostd.runtime.cgroup.tree import Memory
+from hostd.runtime.cgroup.tree import MemoryCapacity
 from hostd.types import MIB, Condition
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, up_node
@@ -34,8 +34,8 @@ def find_condition(node: LabNode, kind: str) -> Condition | None:
 def test_disk_condition_reports_low_space_low_inodes_and_a_read_only_remount(tmp_path: Path) -> None:
     settings = config.load({"host_id": "a"}, file=tmp_path / "none.toml")
 
-    def check_disk(before: Condition | None = None) -> Condition | None:
-        return disk_condition(settings, os.statvfs(tmp_path), before)
+    def check_disk(previous_condition: Condition | None = None) -> Condition | None:
+        return disk_condition(settings, os.statvfs(tmp_path), previous_condition)
 
     sh("mount", "-t", "tmpfs", "-o", "size=10m,nr_inodes=100", "tmpfs", str(tmp_path))
     try:
@@ -57,16 +57,22 @@ def test_disk_condition_reports_low_space_low_inodes_and_a_read_only_remount(tmp
         assert (full_condition := check_disk())
         assert (full_condition.blocks_placement, "0 inodes free" in full_condition.message) == (True, True)
         sh("mount", "-o", "remount,ro", str(tmp_path))
-        assert (read_only := check_disk())
-        assert "read-only" in read_only.message
+        assert (read_only_condition := check_disk())
+        assert "read-only" in read_only_condition.message
     finally:
         sh("umount", str(tmp_path))
 
 
 def test_job_that_thrashes_within_its_own_limit_is_not_memory_pressure() -> None:
-    assert memory_condition("a", Memory(4096 * MIB, 2000 * MIB), 80, had_oom_kill=False, previous=None) is None
-    assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 0, had_oom_kill=False, previous=None) is None
-    assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 80, had_oom_kill=False, previous=None)
+    assert (
+        memory_condition("a", MemoryCapacity(4096 * MIB, 2000 * MIB), 80, had_oom_kill=False, previous_condition=None)
+        is None
+    )
+    assert (
+        memory_condition("a", MemoryCapacity(4096 * MIB, 400 * MIB), 0, had_oom_kill=False, previous_condition=None)
+        is None
+    )
+    assert memory_condition("a", MemoryCapacity(4096 * MIB, 400 * MIB), 80, had_oom_kill=False, previous_condition=None)
 
 
 @needs_root
@@ -97,14 +103,14 @@ def test_oom_kills_at_the_limit_of_all_jobs_are_memory_pressure(node: LabNode) -
 
     assert run_hog("own-limit") == "oom"
     is_v1 = node.status().cgroup_version == 1
-    parent = Path("/sys/fs/cgroup", "memory" if is_v1 else "", node.name)
-    limit = parent / ("memory.limit_in_bytes" if is_v1 else "memory.max")
-    limit.write_text(str(64 * MIB))
+    parent_cgroup = Path("/sys/fs/cgroup", "memory" if is_v1 else "", node.name)
+    limit_file = parent_cgroup / ("memory.limit_in_bytes" if is_v1 else "memory.max")
+    limit_file.write_text(str(64 * MIB))
     try:
         assert json.loads(node.hostd("nodes", "--json").stdout)[0]["report"]["memory_bytes"] == 64 * MIB
         assert find_condition(node, "memory") is None
         assert run_hog("shared-limit") == "oom"
         assert wait_until("the condition is set", lambda: find_condition(node, "memory"), 30).blocks_placement
     finally:
-        limit.write_text("-1" if is_v1 else "max")
+        limit_file.write_text("-1" if is_v1 else "max")
     wait_until("the condition clears", lambda: not find_condition(node, "memory"), 40)

@@ -1,4 +1,4 @@
-"""A host that is cut off, or whose hostd has died, kills its singletons before the cluster may start them elsewhere."""
+"""A host that is partitioned, or whose hostd has died, kills its singletons before another host may start them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.node.registry import FENCE_AFTER_S, LEASE_TTL_S
-from hostd.types import ENDED, Job
+from hostd.types import TERMINAL_JOB_STATUSES, Job
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, is_dead, up_node
 
@@ -37,7 +37,7 @@ def pid_of(node: LabNode, component: str) -> int:
 
 @contextmanager
 def suspended_store(node: LabNode) -> Iterator[None]:
-    """Suspend the node's store. To hostd, this looks like a network failure."""
+    """Suspend the node's store. This simulates a network failure for hostd."""
     pid = pid_of(node, "discovery")
     os.kill(pid, signal.SIGSTOP)
     try:
@@ -54,15 +54,15 @@ def assert_killed_before_lease_expiry(job: Job) -> None:
 
 @pytest.mark.timing
 def test_host_that_cannot_renew_its_lease_kills_only_its_singletons(node: LabNode) -> None:
-    plain, singleton = start_job(node, "plain", is_singleton=False), start_job(node, "single", is_singleton=True)
+    plain_job, singleton = start_job(node, "plain", is_singleton=False), start_job(node, "single", is_singleton=True)
     time.sleep(FENCE_AFTER_S + 1)  # lease renewals keep the singleton alive
     assert not is_dead(singleton.pid)
     with suspended_store(node):
         assert_killed_before_lease_expiry(singleton)
-        assert not is_dead(plain.pid)
+        assert not is_dead(plain_job.pid)
         with pytest.raises(Unavailable, match="cannot reach"):
             node.start(node.spec("late", "/bin/true", is_singleton=True))
-    assert wait_until("the singleton is recorded as ended", lambda: node.job("single").status in ENDED)
+    assert wait_until("the singleton is recorded as ended", lambda: node.job("single").status in TERMINAL_JOB_STATUSES)
     wait_until("singletons may run again", lambda: start_job(node, "next", is_singleton=True))
     node.stop("plain")
     node.stop("next")
@@ -70,12 +70,15 @@ def test_host_that_cannot_renew_its_lease_kills_only_its_singletons(node: LabNod
 
 @pytest.mark.timing
 def test_singleton_is_killed_while_hostd_is_dead(node: LabNode) -> None:
-    plain, singleton = start_job(node, "plain-2", is_singleton=False), start_job(node, "single-2", is_singleton=True)
+    plain_job, singleton = (
+        start_job(node, "plain-2", is_singleton=False),
+        start_job(node, "single-2", is_singleton=True),
+    )
     node.kill_daemon()
     assert_killed_before_lease_expiry(singleton)
-    assert not is_dead(plain.pid)
+    assert not is_dead(plain_job.pid)
     node.up()
-    assert node.job("single-2").status in ENDED
+    assert node.job("single-2").status in TERMINAL_JOB_STATUSES
     assert node.job("plain-2").status == "running"
     node.stop("plain-2")
 
@@ -86,7 +89,7 @@ def test_orphaned_singleton_is_killed_when_hostd_and_the_spawner_restart(node: L
     node.kill_daemon()
     os.kill(spawner_pid, signal.SIGKILL)
     node.up()
-    assert node.job("single-3").status in ENDED
+    assert node.job("single-3").status in TERMINAL_JOB_STATUSES
     assert is_dead(singleton.pid)
 
 

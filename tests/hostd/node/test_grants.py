@@ -25,7 +25,7 @@ from hostd.config import Config, load
 from hostd.errors import InvalidSpec
 from hostd.node import grants
 from hostd.node.grants import StoreGrants
-from hostd.runtime.launch import NoStore
+from hostd.runtime.launch import NullGrantIssuer
 from hostd.types import BindMount, JobSpec, LayerRef, SecretFile
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
@@ -33,7 +33,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, snapshot
 from vagrant.lab.node import node as new_node
 
-GATEWAY = "100.102.0.1"
+GATEWAY_IP = "100.102.0.1"
 
 ACCESS_SCRIPT = """
 import base64, json, os, ssl, sys, urllib.error, urllib.request
@@ -90,11 +90,11 @@ print("ok")
 @pytest.fixture(scope="module")
 def node() -> Iterator[LabNode]:
     with new_node(8) as test_node:
-        before = snapshot(test_node)
+        initial_snapshot = snapshot(test_node)
         test_node.up()
         yield test_node
         test_node.down()
-        assert snapshot(test_node) == before
+        assert snapshot(test_node) == initial_snapshot
 
 
 def spec_with_grant(
@@ -136,7 +136,7 @@ def key_reader(node: LabNode, bundle: Path) -> Callable[[str], str]:
         "from discovery.wire.http.sync_client import SyncHttpClient\n"
         "from discovery.wire.tls.contexts import client_context\n"
         f"tls = client_context(sys.argv[1], sys.argv[1], open({str(node.state_dir / 'tls' / 'ca.pem')!r}).read())\n"
-        f"caller = SyncHttpClient('https://{GATEWAY}:1111', timeout_s=20, tls=tls)\n"
+        f"caller = SyncHttpClient('https://{GATEWAY_IP}:1111', timeout_s=20, tls=tls)\n"
         "body = {'key': base64.b64encode(sys.argv[2].encode()).decode()}\n"
         "try:\n"
         "    caller.request('POST', '/v3/kv/range', body=body)\n"
@@ -172,7 +172,7 @@ def test_port_is_closed_to_a_job_without_a_grant_even_with_a_certificate(node: L
     node.start(node.spec("plain", "python3", "-c", program, image="system"))
     assert node.wait_ended("plain").exit_status == 1
     assert any("ConnectionRefusedError" in line for line in node.log("plain"))
-    env = {"STORE_URL": f"https://{GATEWAY}:1111", "STORE_CA": "/run/secrets/ca.pem",
+    env = {"STORE_URL": f"https://{GATEWAY_IP}:1111", "STORE_CA": "/run/secrets/ca.pem",
            "STORE_CERT": "/run/secrets/cert.pem", "STORE_KEY": "/run/secrets/cert.pem"}  # fmt: skip
     files = tuple(SecretFile(path=path, content=content) for path, content in stolen_files.items())
     assert access_keys(node, "attacker", "/app/a", prefixes=(), env=env, secrets=files) == {
@@ -220,7 +220,7 @@ def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node:
     assert read_key("/app/a") == "allowed"
     assert "permission denied" in read_as_dead_job("/app/a")
     env = node.hostd("exec", "lasting", "--", "/bin/sh", "-c", "echo $STORE_URL $STORE_CERT; ls -l /run/secrets/store")
-    assert f"https://{GATEWAY}:1111 /run/secrets/store/cert.pem" in env.stdout, env.stderr
+    assert f"https://{GATEWAY_IP}:1111 /run/secrets/store/cert.pem" in env.stdout, env.stderr
     assert len(re.findall(r"-r--r-----", env.stdout)) == 3
     node.stop("lasting")
     assert granted_job_ids(node) == []
@@ -229,18 +229,20 @@ def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node:
 @pytest.mark.needs_root
 @pytest.mark.parametrize("point", GRANT_POINTS)
 def test_crash_while_granting_or_revoking_leaves_no_grant(node: LabNode, point: str) -> None:
-    job_id, fault = point.replace(".", "-").replace(" ", "-"), node.directory / "fault"
+    job_id, fault_file = point.replace(".", "-").replace(" ", "-"), node.directory / "fault"
     node.kill_daemon()
     with (node.state_dir / "hostd.log").open("ab") as log:
         command = node.netns_command(sys.executable, faulty_daemon.__file__)
-        daemon = subprocess.Popen(command, env=node.environment() | {"FAULT_FILE": str(fault)}, stdout=log, stderr=log)
+        daemon = subprocess.Popen(
+            command, env=node.environment() | {"FAULT_FILE": str(fault_file)}, stdout=log, stderr=log
+        )
     wait_until("hostd responds", lambda: bool(node.status().host_id))
     job_spec = spec_with_grant(node, job_id, "sleep", "600")
     if "undo" in point:
         node.start(job_spec)
         read_key = key_reader(node, steal_bundle(node, job_id))
         assert read_key("/app/a") == "allowed"
-    fault.write_text(f"{point} hostd {job_id}")
+    fault_file.write_text(f"{point} hostd {job_id}")
     with suppress(ServiceError):
         node.stop(job_id) if "undo" in point else node.start(job_spec)
     daemon.wait(60)
@@ -308,10 +310,10 @@ def test_curl_on_the_host_works_with_a_client_certificate(node: LabNode) -> None
     bundle.chmod(0o600)
     ca = str(node.state_dir / "tls" / "ca.pem")
     options = ("--cacert", ca, "--cert", str(bundle), "-d", '{"key": "AA==", "range_end": "AA=="}')
-    response = sh(*node.netns_command("curl", "-sS", "-m", "20", *options, f"https://{GATEWAY}:1111/v3/kv/range"))
+    response = sh(*node.netns_command("curl", "-sS", "-m", "20", *options, f"https://{GATEWAY_IP}:1111/v3/kv/range"))
     assert json.loads(response)["kvs"]
     anonymous_result = subprocess.run(
-        node.netns_command("curl", "-sS", "-m", "20", "--cacert", ca, f"https://{GATEWAY}:1111/version"),
+        node.netns_command("curl", "-sS", "-m", "20", "--cacert", ca, f"https://{GATEWAY_IP}:1111/version"),
         capture_output=True,
     )
     assert anonymous_result.returncode != 0
@@ -320,7 +322,7 @@ def test_curl_on_the_host_works_with_a_client_certificate(node: LabNode) -> None
 # Tests that need no running node
 
 
-SPEC = JobSpec(
+GRANT_SPEC = JobSpec(
     id="a", layers=(LayerRef(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/x",), store_prefixes=("/app/",)
 )
 
@@ -384,7 +386,7 @@ async def test_grant_holds_the_serial_of_the_issued_certificate(
     from cryptography import x509
 
     store_grants, store = grants_and_store
-    files = {file.path.rpartition("/")[2]: file for file in await store_grants.apply(SPEC)}
+    files = {file.path.rpartition("/")[2]: file for file in await store_grants.apply(GRANT_SPEC)}
     certificate = x509.load_pem_x509_certificate(files["cert.pem"].content.encode())
     assert store.keys == {"/discoverd/grants/me/a": f"{certificate.serial_number:X}".encode()}
     assert {file.mode for file in files.values()} == {0o440}
@@ -399,7 +401,7 @@ async def test_grant_holds_the_serial_of_the_issued_certificate(
 
 async def test_failed_revocation_is_retried(grants_and_store: tuple[StoreGrants, FakeStore]) -> None:
     store_grants, store = grants_and_store
-    await store_grants.apply(SPEC)
+    await store_grants.apply(GRANT_SPEC)
     store.is_down = True
     await store_grants.undo("a")
     assert store.keys
@@ -428,12 +430,12 @@ async def test_grant_fails_if_the_store_stays_down(
     store.is_down = True
     monkeypatch.setattr(grants, "READY_TIMEOUT_S", 0.0)
     with pytest.raises(Unavailable):
-        await store_grants.apply(SPEC)
+        await store_grants.apply(GRANT_SPEC)
 
 
 async def test_host_without_a_store_listener_refuses_grants(tmp_path: Path) -> None:
     flags = {"state_dir": str(tmp_path), "run_dir": "/run/x", "discovery_listen": ""}
     assert not load(flags, file=tmp_path / "none").store_url
     with pytest.raises(InvalidSpec):
-        await NoStore().apply(SPEC)
-    assert await NoStore().apply(msgspec.structs.replace(SPEC, store_prefixes=())) == ()
+        await NullGrantIssuer().apply(GRANT_SPEC)
+    assert await NullGrantIssuer().apply(msgspec.structs.replace(GRANT_SPEC, store_prefixes=())) == ()

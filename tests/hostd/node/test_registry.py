@@ -14,7 +14,7 @@ import pytest
 
 from discovery.types import Instance
 from hostd.node.registry import DiscoveryRegistry
-from tests.discovery.client import Services, Store
+from tests.discovery.client import ExtendedServices, ExtendedStore
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
 TIMEOUT_S = 20.0 * TIMEOUT_MULTIPLIER
@@ -24,7 +24,7 @@ def instance(number: int, service: str = "web") -> Instance:
     return Instance(id=f"h-{number}", service=service, host="192.0.2.1", port=number)
 
 
-class Discovery:
+class DiscoveryTestDaemon:
     """A real discovery daemon that can be killed and restarted."""
 
     def __init__(self, directory: Path) -> None:
@@ -37,7 +37,7 @@ class Discovery:
             sys.executable, "-m", "discovery.daemon", f"--state-dir={self.directory}/state",
             f"--socket={self.directory}/d.sock", "--member-id=h", stderr=asyncio.subprocess.DEVNULL,
         )  # fmt: skip
-        async with Services(self.address) as services:
+        async with ExtendedServices(self.address) as services:
             await async_wait_until("discovery responds", lambda: _responds(services))
 
     async def kill(self) -> None:
@@ -46,19 +46,19 @@ class Discovery:
         await self._process.wait()
 
     async def instance_ids(self, service: str = "web") -> set[str]:
-        async with Services(self.address) as services:
+        async with ExtendedServices(self.address) as services:
             return {instance.id for instance in await services.instances(service)}
 
 
-async def _responds(services: Services) -> bool:
+async def _responds(services: ExtendedServices) -> bool:
     await services.all()
     return True
 
 
 @pytest.fixture
-async def discovery() -> AsyncIterator[Discovery]:
+async def discovery() -> AsyncIterator[DiscoveryTestDaemon]:
     with tempfile.TemporaryDirectory(prefix="hostd-reg-") as directory:
-        daemon = Discovery(Path(directory))
+        daemon = DiscoveryTestDaemon(Path(directory))
         await daemon.start()
         yield daemon
         await daemon.kill()
@@ -66,7 +66,7 @@ async def discovery() -> AsyncIterator[Discovery]:
 
 @asynccontextmanager
 async def running_registry(
-    discovery: Discovery, *, old_lease: int = 0
+    discovery: DiscoveryTestDaemon, *, old_lease: int = 0
 ) -> AsyncIterator[tuple[DiscoveryRegistry, list[int]]]:
     leases: list[int] = []
 
@@ -84,7 +84,7 @@ async def running_registry(
     await registry.close()
 
 
-async def test_instance_is_listed_only_while_it_is_registered(discovery: Discovery) -> None:
+async def test_instance_is_listed_only_while_it_is_registered(discovery: DiscoveryTestDaemon) -> None:
     async with running_registry(discovery) as (registry, _):
         await registry.register(instance(1))
         assert await discovery.instance_ids() == {"h-1"}
@@ -93,10 +93,10 @@ async def test_instance_is_listed_only_while_it_is_registered(discovery: Discove
         await registry.deregister("web", "h-1")
 
 
-async def test_lost_lease_is_replaced_and_instances_are_registered_again(discovery: Discovery) -> None:
+async def test_lost_lease_is_replaced_and_instances_are_registered_again(discovery: DiscoveryTestDaemon) -> None:
     async with running_registry(discovery) as (registry, leases):
         await registry.register(instance(1))
-        async with Store(discovery.address) as store:
+        async with ExtendedStore(discovery.address) as store:
             await store.lease_revoke(leases[0])
         assert await discovery.instance_ids() == set()
         await registry.register(instance(2))  # the next request detects the lost lease
@@ -108,7 +108,7 @@ async def test_lost_lease_is_replaced_and_instances_are_registered_again(discove
         assert len(leases) == 2
 
 
-async def test_registrations_converge_after_discovery_restarts(discovery: Discovery) -> None:
+async def test_registrations_converge_after_discovery_restarts(discovery: DiscoveryTestDaemon) -> None:
     async with running_registry(discovery) as (registry, _):
         await registry.register(instance(1))
         await registry.register(instance(2))
@@ -122,7 +122,7 @@ async def test_registrations_converge_after_discovery_restarts(discovery: Discov
         await async_wait_until("only h-2 is registered", has_converged)
 
 
-async def test_restarted_hostd_keeps_running_instances_and_drops_dead_ones(discovery: Discovery) -> None:
+async def test_restarted_hostd_keeps_running_instances_and_drops_dead_ones(discovery: DiscoveryTestDaemon) -> None:
     async with running_registry(discovery) as (registry, leases):
         await registry.register(instance(1))
         await registry.register(instance(2))
@@ -132,13 +132,13 @@ async def test_restarted_hostd_keeps_running_instances_and_drops_dead_ones(disco
         task = group.create_task(new_registry.run())
 
         async def is_old_instance_deregistered() -> bool:
-            observed.append(await discovery.instance_ids())
-            return "h-2" not in observed[-1]
+            observed_ids.append(await discovery.instance_ids())
+            return "h-2" not in observed_ids[-1]
 
-        observed: list[set[str]] = []
+        observed_ids: list[set[str]] = []
         await async_wait_until("h-2 is deregistered", is_old_instance_deregistered)
-        assert observed[-1] == {"h-1"}
-        assert all("h-1" in ids for ids in observed), "a running instance must never disappear"
+        assert observed_ids[-1] == {"h-1"}
+        assert all("h-1" in ids for ids in observed_ids), "a running instance must never disappear"
         await new_registry.leave()
         assert await discovery.instance_ids() == set()
         task.cancel()

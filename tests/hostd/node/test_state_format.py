@@ -14,7 +14,7 @@ from discovery.wire.errors import Conflict
 from hostd.node import state_format
 
 
-def contents(directory: Path) -> dict[Path, bytes | bool]:
+def read_tree(directory: Path) -> dict[Path, bytes | bool]:
     return {path: path.is_file() and path.read_bytes() for path in directory.rglob("*")}
 
 
@@ -66,24 +66,24 @@ def test_new_state_gets_the_current_format(tmp_path: Path, existing_dirs: tuple[
 def test_unsupported_state_is_refused(unversioned_state: Path, number: bytes | None, message: str) -> None:
     if number is not None:
         (unversioned_state / "format").write_bytes(number)
-    before = contents(unversioned_state)
+    initial_contents = read_tree(unversioned_state)
     with pytest.raises(Conflict, match=message):
         state_format.initialize(unversioned_state)
-    assert contents(unversioned_state) == before
+    assert read_tree(unversioned_state) == initial_contents
 
 
 def test_failed_migration_resumes_at_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state_format.initialize(tmp_path)
-    first = state_format.CURRENT_FORMAT
-    migrations = {first: lambda path: (path / "a").mkdir(), first + 1: lambda path: (path / "b").unlink()}
-    monkeypatch.setattr(state_format, "CURRENT_FORMAT", first + 2)
+    first_format = state_format.CURRENT_FORMAT
+    migrations = {first_format: lambda path: (path / "a").mkdir(), first_format + 1: lambda path: (path / "b").unlink()}
+    monkeypatch.setattr(state_format, "CURRENT_FORMAT", first_format + 2)
     monkeypatch.setattr(state_format, "MIGRATIONS", migrations)
     with pytest.raises(FileNotFoundError):
         state_format.migrate(tmp_path)
-    assert state_format.check(tmp_path) == first + 1
+    assert state_format.check(tmp_path) == first_format + 1
     (tmp_path / "b").touch()
     state_format.migrate(tmp_path)
-    assert state_format.check(tmp_path) == first + 2
+    assert state_format.check(tmp_path) == first_format + 2
 
 
 @pytest.mark.needs_root
@@ -99,11 +99,11 @@ def test_failed_migration_resumes_at_the_same_step(tmp_path: Path, monkeypatch: 
     ],
 )
 def test_command_refuses_unversioned_state(tmp_path: Path, unversioned_state: Path, command: str) -> None:
-    before = contents(unversioned_state)
+    initial_contents = read_tree(unversioned_state)
     result = run_python(tmp_path, "-m", *command.split())
     assert result.returncode == Conflict.exit_code, result.stderr
     assert "make purge" in result.stderr
-    assert contents(unversioned_state) == before
+    assert read_tree(unversioned_state) == initial_contents
 
 
 @pytest.mark.needs_root

@@ -22,7 +22,7 @@ from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
-URL = "https://192.0.2.1:1113"
+API_URL = "https://192.0.2.1:1113"
 
 CONCURRENT_STARTS_SCRIPT = """
 import asyncio, sys
@@ -74,7 +74,7 @@ def make_bundle(node: LabNode, name: str, *flags: str) -> Path:
 
 
 def test_commands_work_remotely(node: LabNode, bundle: Path) -> None:
-    remote_args = ("--host", URL, "--cert", str(bundle))
+    remote_args = ("--host", API_URL, "--cert", str(bundle))
     result = node.hostd(
         *remote_args, "run", "--name", "hello", "-i", "--image", "base", "--", "/bin/cat", stdin="remote input\n"
     )
@@ -88,18 +88,18 @@ def test_commands_work_remotely(node: LabNode, bundle: Path) -> None:
 
 def test_local_only_commands_are_refused_remotely(node: LabNode, bundle: Path) -> None:
     for args in (["down"], ["up"], ["tls", "init"], ["image", "build"]):
-        result = node.hostd("--host", URL, "--cert", str(bundle), *args)
-        assert (result.returncode, "only on the local machine" in result.stderr) == (64, True)
+        result = node.hostd("--host", API_URL, "--cert", str(bundle), *args)
+        assert (result.returncode, "only on the local host" in result.stderr) == (64, True)
 
 
 def test_remote_command_requires_a_certificate(node: LabNode) -> None:
-    result = node.hostd("--host", URL, "ps")
+    result = node.hostd("--host", API_URL, "ps")
     assert result.returncode == 64
     assert "tls client" in result.stderr
 
 
 def test_read_only_certificate_cannot_change_anything(node: LabNode) -> None:
-    remote_args = ("--host", URL, "--cert", str(make_bundle(node, "bob", "--read-only")))
+    remote_args = ("--host", API_URL, "--cert", str(make_bundle(node, "bob", "--read-only")))
     assert node.hostd(*remote_args, "ps").returncode == 0
     assert node.hostd(*remote_args, "run", "--name", "never", "--", "/bin/true").returncode == 77
     assert node.hostd(*remote_args, "forget").returncode in (0, 77)
@@ -117,7 +117,7 @@ def test_job_cannot_reach_the_api_port(node: LabNode) -> None:
 def test_concurrent_starts_create_one_job_and_a_different_spec_is_refused(
     node: LabNode, bundle: Path, transport: str
 ) -> None:
-    address = URL if transport == "tls" else f"unix://{node.run_dir}/api/hostd.sock"
+    address = API_URL if transport == "tls" else f"unix://{node.run_dir}/api/hostd.sock"
     spec = msgspec.json.encode(node.spec(f"once-{transport}", "/bin/sleep", "600")).decode()
     result = node.python("-c", CONCURRENT_STARTS_SCRIPT, address, str(bundle), spec)
     assert result.returncode == 0, result.stderr
@@ -135,7 +135,7 @@ def test_openapi_document_has_the_version_and_mutual_tls(node: LabNode) -> None:
 def test_certificates_stay_valid_after_a_restart(node: LabNode, bundle: Path) -> None:
     node.kill_daemon()
     node.up()
-    remote_args = ("--host", URL, "--cert", str(bundle))
+    remote_args = ("--host", API_URL, "--cert", str(bundle))
     wait_until("the API responds again", lambda: node.hostd(*remote_args, "ps").returncode == 0)
     tls_status = json.loads(node.hostd("tls", "show", "--json").stdout)
     assert tls_status["api_listen"] == "192.0.2.1:1113"
@@ -155,13 +155,15 @@ async def test_reissued_certificate_is_used_from_the_next_handshake(
     bundle.write_bytes(Authority.open(config.tls_dir).issue_client("alice"))
     server = reloading_server_context(config.tls_dir / "ca.pem", tls_listener.server_pem(config))
     client = client_context(str(bundle), str(bundle), (config.tls_dir / "ca.pem").read_text())
-    before = handshake(server(), client)
-    assert handshake(server(), client) == before
+    old_serial = handshake(server(), client)
+    assert handshake(server(), client) == old_serial
     tls_listener.server_pem(config).unlink()
     async with asyncio.timeout(30 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
-        renewal = group.create_task(tls_listener.maintain_certificates(config))
-        await async_wait_until("the server presents a new certificate", lambda: handshake(server(), client) != before)
-        renewal.cancel()
+        renewal_task = group.create_task(tls_listener.maintain_certificates(config))
+        await async_wait_until(
+            "the server presents a new certificate", lambda: handshake(server(), client) != old_serial
+        )
+        renewal_task.cancel()
 
 
 def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> object:

@@ -15,7 +15,7 @@ from hostd.config import load
 from hostd.node import identity, self_update
 from hostd.node.updates import is_needed_for_quorum
 
-ROOT = Path(__file__).parents[3]
+REPO_ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize(
@@ -37,9 +37,11 @@ def test_spawner_files_are_the_modules_that_the_spawner_imports() -> None:
     code = (
         "import sys, hostd.runtime.spawner.daemon; print(*(getattr(m, '__file__', None) for m in sys.modules.values()))"
     )
-    result = subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
+    result = subprocess.run(
+        [sys.executable, "-S", "-c", code], cwd=REPO_ROOT, capture_output=True, text=True, check=True
+    )
     files = [Path(name) for name in result.stdout.split() if not name.endswith("__init__.py")]
-    assert {str(file.relative_to(ROOT)) for file in files if file.is_relative_to(ROOT)} == set(
+    assert {str(file.relative_to(REPO_ROOT)) for file in files if file.is_relative_to(REPO_ROOT)} == set(
         self_update.SPAWNER_FILES
     )
 

@@ -21,7 +21,7 @@ _E_SHOFF_OFFSET, _E_PHOFF_OFFSET = 0x28, 0x20
 
 
 def compile_init() -> bytes:
-    """Compile `SOURCE` and return the ELF file, stripped of everything that the kernel does not read.
+    """Compile `SOURCE` and return the ELF file, without its section headers and trailing data.
 
     Raises `FileNotFoundError` if gcc is missing and `CalledProcessError` if it fails.
     """
@@ -29,10 +29,13 @@ def compile_init() -> bytes:
         path = Path(directory) / "init"
         subprocess.run([*COMPILE_COMMAND, "-o", str(path)], input=SOURCE.read_bytes(), check=True)
         elf = bytearray(path.read_bytes())
-    (headers_offset,) = struct.unpack_from("=Q", elf, _E_PHOFF_OFFSET)
-    size, count = struct.unpack_from("=HH", elf, 0x36)
-    segments = [struct.unpack_from("=IIQQQQQQ", elf, headers_offset + size * index) for index in range(count)]
-    del elf[max(offset + length for _, _, offset, _, _, length, _, _ in segments) :]
+    (headers_offset_bytes,) = struct.unpack_from("=Q", elf, _E_PHOFF_OFFSET)
+    header_size_bytes, header_count = struct.unpack_from("=HH", elf, 0x36)
+    segments = [
+        struct.unpack_from("=IIQQQQQQ", elf, headers_offset_bytes + header_size_bytes * index)
+        for index in range(header_count)
+    ]
+    del elf[max(offset_bytes + size_bytes for _, _, offset_bytes, _, _, size_bytes, _, _ in segments) :]
     struct.pack_into("=Q", elf, _E_SHOFF_OFFSET, 0)
     struct.pack_into("=HHH", elf, 0x3A, 0, 0, 0)
     return bytes(elf)

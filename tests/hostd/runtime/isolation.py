@@ -13,12 +13,12 @@ from typing import Any
 from hostd.runtime.security.seccomp import kernel_version
 from hostd.runtime.spawner import init
 from hostd.runtime.spawner.client import Spawner
-from hostd.runtime.spawner.messages import JOB_NAMESPACES, Exited, Spawned, SpawnRequest
-from rootfs.mounts import Bind, plan, probe
+from hostd.runtime.spawner.messages import JOB_NAMESPACES, ProcessExit, SpawnedProcess, SpawnRequest
+from rootfs.mounts import Bind, plan, probe_kernel_paths
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-KERNEL = probe()
+KERNEL_FEATURES = probe_kernel_paths()
 TIMEOUT_S = 20.0 * TIMEOUT_MULTIPLIER
 HAS_EXIT_INFO = kernel_version() >= (6, 15)
 """Whether the kernel reports the exit status of a process that is not the caller's child."""
@@ -26,7 +26,7 @@ UID_BASE = 524288
 
 
 @dataclass(frozen=True)
-class Isolation:
+class IsolatedRequestFactory:
     """Builds requests for isolated processes whose files are in one directory."""
 
     directory: Path
@@ -34,24 +34,24 @@ class Isolation:
     def request(
         self, job_id: str, *args: str, binds: Sequence[Bind] = (), uid_base: int = UID_BASE, **fields: Any
     ) -> SpawnRequest:
-        lower, host = self.directory / "lower", self.directory / "host"
+        lower, host_dir = self.directory / "lower", self.directory / "host"
         if not lower.exists():
             for name in ("proc", "sys", "dev", "etc", "tmp", "root"):
                 (lower / name).mkdir(parents=True)
             for name in ("bin", "sbin", "lib", "lib64"):
                 (lower / name).symlink_to(f"usr/{name}")
             (lower / "tmp").chmod(0o1777)
-            (host / ".hostd").mkdir(parents=True)
-            (host / ".hostd" / "init").write_bytes(init.program())
-            (host / ".hostd" / "init").chmod(0o755)
-        job = self.directory / job_id
+            (host_dir / ".hostd").mkdir(parents=True)
+            (host_dir / ".hostd" / "init").write_bytes(init.load_binary())
+            (host_dir / ".hostd" / "init").chmod(0o755)
+        job_dir = self.directory / job_id
         for name in ("upper", "work", "root"):
-            (job / name).mkdir(parents=True)
+            (job_dir / name).mkdir(parents=True)
         steps = plan(
-            lower=[lower, host],
-            upper=job / "upper",
-            work=job / "work",
-            kernel=KERNEL,
+            lower=[lower, host_dir],
+            upper=job_dir / "upper",
+            work=job_dir / "work",
+            kernel=KERNEL_FEATURES,
             binds=[Bind(source="/usr", target="/usr", is_read_only=True), *binds],
             uid_base=uid_base,
             idmaps=[str(self.directory), "/usr", *(bind.source for bind in binds)],
@@ -62,7 +62,7 @@ class Isolation:
             "hostname": job_id,
             "namespaces": (*JOB_NAMESPACES, "net"),
             "mounts": steps,
-            "root": str(job / "root"),
+            "root": str(job_dir / "root"),
             "capabilities": ("CHOWN", "KILL", "SETUID", "SETGID"),
             "has_no_new_privs": True,
             "has_init": True,
@@ -120,7 +120,7 @@ async def read_all(fd: int) -> str:
         os.close(fd)
 
 
-async def exit_of(spawner: Spawner, job_id: str) -> Exited:
+async def exit_of(spawner: Spawner, job_id: str) -> ProcessExit:
     """Wait for a process's exit event."""
     async with asyncio.timeout(TIMEOUT_S):
         async for exited in spawner.exits():
@@ -131,7 +131,7 @@ async def exit_of(spawner: Spawner, job_id: str) -> Exited:
 
 async def run(spawner: Spawner, request: SpawnRequest) -> tuple[int, str, str]:
     """Run a process to completion and return its status, stdout and stderr."""
-    fds: Spawned = await spawner.spawn(request)
+    fds: SpawnedProcess = await spawner.spawn(request)
     out, err = await asyncio.gather(read_all(fds.stdout_fd), read_all(fds.stderr_fd))
     if fds.stdin_fd >= 0:
         os.close(fds.stdin_fd)

@@ -13,8 +13,8 @@ from discovery.wire.errors import Conflict
 from hostd.errors import JobExists, JobNotFound, LaunchFailed
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import Spawner
-from hostd.runtime.spawner.messages import ExecRequest, Spawned
-from tests.hostd.runtime.isolation import PATH, Isolation, exit_of, read_all, run, running_spawner
+from hostd.runtime.spawner.messages import ExecRequest, SpawnedProcess
+from tests.hostd.runtime.isolation import PATH, IsolatedRequestFactory, exit_of, read_all, run, running_spawner
 from tests.hostd.runtime.spawner.test_daemon import plain_request, read_line, remove_cgroup
 
 pytestmark = pytest.mark.needs_root
@@ -22,8 +22,8 @@ CAPABILITIES = ("CHOWN", "KILL", "SETUID", "SETGID")
 
 
 @pytest.fixture
-def isolation(tmp_path: Path) -> Isolation:
-    return Isolation(tmp_path / "jobs")
+def isolation(tmp_path: Path) -> IsolatedRequestFactory:
+    return IsolatedRequestFactory(tmp_path / "jobs")
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
 
 
 @pytest.fixture
-async def job(spawner: Spawner, isolation: Isolation) -> AsyncIterator[Spawned]:
+async def job(spawner: Spawner, isolation: IsolatedRequestFactory) -> AsyncIterator[SpawnedProcess]:
     """A job that runs until it is killed."""
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", "echo mine > /tmp/mine; echo ready; exec sleep 600"))
     assert await read_line(fds.stdout_fd) == "ready\n"
@@ -56,7 +56,7 @@ async def run_exec(spawner: Spawner, request: ExecRequest) -> tuple[int | None, 
     return status, out, err
 
 
-async def test_exec_shares_namespaces_and_root_of_job(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_shares_namespaces_and_root_of_job(spawner: Spawner, job: SpawnedProcess) -> None:
     names = ("mnt", "pid", "net", "uts", "ipc", "cgroup", "user")
     script = f"cd /proc/self/ns; readlink {' '.join(names)}; hostname; cat /tmp/mine; pwd; ps -e -o comm="
     status, out, err = await run_exec(spawner, exec_request("sh", "-c", script, working_dir="/tmp"))
@@ -68,7 +68,7 @@ async def test_exec_shares_namespaces_and_root_of_job(spawner: Spawner, job: Spa
     assert {".hostd-init", "sleep", "ps"} <= set(fields)
 
 
-async def test_exec_starts_in_working_dir_without_leaked_fds(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_starts_in_working_dir_without_leaked_fds(spawner: Spawner, job: SpawnedProcess) -> None:
     assert (await run_exec(spawner, exec_request("pwd", working_dir="/tmp")))[1] == "/tmp\n"
     _, out, _ = await run_exec(spawner, exec_request("ls", "/proc/self/fd"))
     assert out.split() == ["0", "1", "2", "3"]  # ls opens fd 3 itself.
@@ -76,15 +76,15 @@ async def test_exec_starts_in_working_dir_without_leaked_fds(spawner: Spawner, j
     assert out == f"PATH={PATH}\n"
 
 
-async def test_exec_has_same_restrictions_as_job(spawner: Spawner, job: Spawned, tmp_path: Path) -> None:
+async def test_exec_has_same_restrictions_as_job(spawner: Spawner, job: SpawnedProcess, tmp_path: Path) -> None:
     seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(CAPABILITIES))
     request = exec_request(
         "cat", "/proc/self/status", "/proc/self/limits", seccomp_path=seccomp, rlimits={"NOFILE": 123}
     )
     _, out, _ = await run_exec(spawner, request)
     status_fields = dict(line.split(":\t", 1) for line in out.splitlines() if ":\t" in line)
-    allowed = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
-    assert [status_fields[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
+    capability_mask = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
+    assert [status_fields[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [capability_mask] * 3
     assert (status_fields["NoNewPrivs"], status_fields["Seccomp"]) == ("1", "2")
     assert status_fields["SigIgn"] == status_fields["SigBlk"] == "0" * 16
     assert [line.split()[3:5] for line in out.splitlines() if line.startswith("Max open files")] == [["123", "123"]]
@@ -92,7 +92,7 @@ async def test_exec_has_same_restrictions_as_job(spawner: Spawner, job: Spawned,
     assert out == "uid=12 gid=34 groups=34\n"
 
 
-async def test_exec_supports_terminal_and_stdin(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_supports_terminal_and_stdin(spawner: Spawner, job: SpawnedProcess) -> None:
     fds = await spawner.exec(
         exec_request("sh", "-c", "tty; stty size; read x; echo got $x", has_tty=True, rows=7, columns=9)
     )
@@ -110,10 +110,10 @@ async def test_exec_supports_terminal_and_stdin(spawner: Spawner, job: Spawned) 
     await spawner.close_stdin("job.exec-1")
     os.close(fds.stdin_fd)
     assert (await exit_of(spawner, "job.exec-1")).status == 0
-    Spawned(0, fds.stdout_fd, fds.stderr_fd).close()
+    SpawnedProcess(0, fds.stdout_fd, fds.stderr_fd).close()
 
 
-async def test_exec_ends_on_exit_signal_or_job_exit(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_ends_on_exit_signal_or_job_exit(spawner: Spawner, job: SpawnedProcess) -> None:
     assert (await run_exec(spawner, exec_request("sh", "-c", "exit 3")))[0] == 3
     first = await spawner.exec(exec_request("sleep", "600"))
     await spawner.signal("job.exec-1", signal.SIGTERM)
@@ -127,20 +127,22 @@ async def test_exec_ends_on_exit_signal_or_job_exit(spawner: Spawner, job: Spawn
     second.close()
 
 
-async def test_exec_joins_given_cgroup(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_joins_given_cgroup(spawner: Spawner, job: SpawnedProcess) -> None:
     root = Path("/sys/fs/cgroup/pids")
-    group = (root if root.is_dir() else root.parent) / f"hostd-test-exec-{os.getpid()}"
-    group.mkdir()
+    cgroup_dir = (root if root.is_dir() else root.parent) / f"hostd-test-exec-{os.getpid()}"
+    cgroup_dir.mkdir()
     try:
-        fds = await spawner.exec(exec_request("sleep", "600", cgroup_procs=(str(group / "cgroup.procs"),)))
-        assert (group / "cgroup.procs").read_text().split() == [str(fds.pid)]
+        fds = await spawner.exec(exec_request("sleep", "600", cgroup_procs=(str(cgroup_dir / "cgroup.procs"),)))
+        assert (cgroup_dir / "cgroup.procs").read_text().split() == [str(fds.pid)]
         await spawner.kill("job.exec-1")
         fds.close()
     finally:
-        await remove_cgroup(group)
+        await remove_cgroup(cgroup_dir)
 
 
-async def test_invalid_exec_is_rejected(spawner: Spawner, job: Spawned, isolation: Isolation) -> None:
+async def test_invalid_exec_is_rejected(
+    spawner: Spawner, job: SpawnedProcess, isolation: IsolatedRequestFactory
+) -> None:
     with pytest.raises(JobNotFound):
         await spawner.exec(exec_request("true", job_id="missing"))
     with pytest.raises(JobExists):
@@ -148,22 +150,22 @@ async def test_invalid_exec_is_rejected(spawner: Spawner, job: Spawned, isolatio
     with pytest.raises(LaunchFailed) as caught:
         await spawner.exec(exec_request("no-such-thing"))
     assert caught.value.message == 'exec: "no-such-thing": executable file not found in $PATH'
-    paused = await spawner.spawn(isolation.request("paused", "true", starts_paused=True))
+    paused_process = await spawner.spawn(isolation.request("paused", "true", starts_paused=True))
     with pytest.raises(Conflict):
         await spawner.exec(exec_request("true", job_id="paused"))
     await spawner.kill("paused")
     with pytest.raises(Conflict):
         await spawner.exec(exec_request("true", job_id="paused"))
-    paused.close()
+    paused_process.close()
     # The spawner is unaffected.
     assert os.readlink(f"/proc/{spawner.pid}/ns/pid_for_children") == os.readlink("/proc/self/ns/pid")
     assert (await run(spawner, plain_request("after", "echo $$")))[1].strip() != "2"
 
 
-async def test_job_cannot_inspect_exec_process_before_execve(spawner: Spawner, job: Spawned) -> None:
+async def test_job_cannot_inspect_exec_process_before_execve(spawner: Spawner, job: SpawnedProcess) -> None:
     """The process has the spawner's privileges until just before execve. This test pauses it at that point."""
-    paused = await spawner.exec(exec_request("true", starts_paused=True))
-    status_path = f"/proc/{paused.pid}/status"
+    paused_process = await spawner.exec(exec_request("true", starts_paused=True))
+    status_path = f"/proc/{paused_process.pid}/status"
     inner_pid = next(line for line in Path(status_path).read_text().splitlines() if line.startswith("NSpid")).split()[
         -1
     ]
@@ -201,10 +203,12 @@ attempt("pidfd_getfd", pidfd_getfd)
     assert len(results) >= 18
     assert [name for name, result in results if result == "OK"] == []
     await spawner.kill("job.exec-1")
-    paused.close()
+    paused_process.close()
 
 
-async def test_job_cannot_redirect_stdin_to_privileged_file(spawner: Spawner, isolation: Isolation) -> None:
+async def test_job_cannot_redirect_stdin_to_privileged_file(
+    spawner: Spawner, isolation: IsolatedRequestFactory
+) -> None:
     """The kernel log checks permission on open, not on read."""
     script = "rm /dev/null; ln -s /proc/kmsg /dev/null; echo ready; exec sleep 600"
     job = await spawner.spawn(isolation.request("job", "sh", "-c", script))

@@ -1,4 +1,4 @@
-"""The launch steps: their inputs, rollback on failure, and the real steps together."""
+"""Tests for the launch steps: their inputs, rollback on failure, and the real steps together."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from hostd.runtime.launch import Launcher, environment, proxy_variables
 from hostd.runtime.network.manager import NetworkState, NetworkStep
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import ProcessStep, Spawner
-from hostd.runtime.spawner.messages import Spawned, SpawnRequest
+from hostd.runtime.spawner.messages import SpawnedProcess, SpawnRequest
 from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources
 from netns.errors import KernelError
@@ -33,7 +33,7 @@ from tests.netns import topology
 from tests.rootfs import tars
 
 
-class Recorder:
+class CallRecorder:
     """Records the calls of all fake steps and injects failures."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Recorder:
 
 
 class FakeStep:
-    def __init__(self, recorder: Recorder, name: str) -> None:
+    def __init__(self, recorder: CallRecorder, name: str) -> None:
         self._recorder, self._name = recorder, name
 
     async def undo(self, job_id: str) -> None:
@@ -97,19 +97,19 @@ class FakeFiles(FakeStep):
 
 
 class FakeProcess(FakeStep):
-    async def apply(self, request: SpawnRequest, pipes: Sequence[int]) -> Spawned:
+    async def apply(self, request: SpawnRequest, pipes: Sequence[int]) -> SpawnedProcess:
         self._recorder.requests.append(request)
         self._recorder.record("process")
-        return Spawned(pid=4711)
+        return SpawnedProcess(pid=4711)
 
 
 @pytest.fixture
-def recorder() -> Recorder:
-    return Recorder()
+def recorder() -> CallRecorder:
+    return CallRecorder()
 
 
 @pytest.fixture
-def launcher(recorder: Recorder, tmp_path: Path) -> Launcher:
+def launcher(recorder: CallRecorder, tmp_path: Path) -> Launcher:
     steps: dict[str, Any] = {
         "cgroups": FakeCgroups(recorder, "cgroup"),
         "network": FakeNetwork(recorder, "network"),
@@ -129,16 +129,16 @@ def spec(**fields: Any) -> JobSpec:
     return JobSpec(**settings)
 
 
-UNDO_ALL = ["undo process", "undo cgroup", "undo files", "undo network"]
+ALL_UNDO_CALLS = ["undo process", "undo cgroup", "undo files", "undo network"]
 
 
-async def test_steps_run_in_order(launcher: Launcher, recorder: Recorder) -> None:
+async def test_steps_run_in_order(launcher: Launcher, recorder: CallRecorder) -> None:
     launched = await launcher.launch(spec(ports=(Port(), Port())))
     assert recorder.calls == ["cgroup", "network", "files", "record", "process"]
     assert (launched.fds.pid, launched.is_waiting, launched.network.host_ports) == (4711, False, (55000, 55001))
 
 
-async def test_spawn_request_reflects_spec(launcher: Launcher, recorder: Recorder) -> None:
+async def test_spawn_request_reflects_spec(launcher: Launcher, recorder: CallRecorder) -> None:
     resources = Resources(open_files_max=77, pids_max=20)
     await launcher.launch(spec(user="12:34", has_tty=True, rows=9, columns=8, resources=resources, ports=(Port(),)))
     (request,) = recorder.requests
@@ -153,7 +153,7 @@ async def test_spawn_request_reflects_spec(launcher: Launcher, recorder: Recorde
     assert (request.starts_paused, request.rows, request.columns) == (True, 9, 8)
 
 
-async def test_host_network_uses_no_namespace(launcher: Launcher, recorder: Recorder) -> None:
+async def test_host_network_uses_no_namespace(launcher: Launcher, recorder: CallRecorder) -> None:
     await launcher.launch(spec(has_host_network=True))
     assert recorder.requests[0].netns == ""
     assert "net" not in recorder.requests[0].namespaces
@@ -169,7 +169,7 @@ async def test_host_network_uses_no_namespace(launcher: Launcher, recorder: Reco
     ],
 )
 async def test_failed_step_undoes_itself_and_earlier_steps(
-    launcher: Launcher, recorder: Recorder, failing_step: str, undo_calls: list[str]
+    launcher: Launcher, recorder: CallRecorder, failing_step: str, undo_calls: list[str]
 ) -> None:
     recorder.failures[failing_step] = KernelError(28, "mkdir", "/somewhere")
     with pytest.raises(LaunchFailed) as caught:
@@ -180,14 +180,14 @@ async def test_failed_step_undoes_itself_and_earlier_steps(
     assert recorder.calls[-len(undo_calls) :] == undo_calls
 
 
-async def test_spec_error_is_raised_unchanged(launcher: Launcher, recorder: Recorder) -> None:
+async def test_spec_error_is_raised_unchanged(launcher: Launcher, recorder: CallRecorder) -> None:
     recorder.failures["network"] = PortTaken("55000 is in use")
     with pytest.raises(PortTaken):
         await launcher.launch(spec())
     assert recorder.calls[-2:] == ["undo network", "undo cgroup"]
 
 
-async def test_child_failure_keeps_its_message(launcher: Launcher, recorder: Recorder) -> None:
+async def test_child_failure_keeps_its_message(launcher: Launcher, recorder: CallRecorder) -> None:
     recorder.failures["process"] = LaunchFailed('exec: "x": nope', step="exec", errno=2, target="x")
     with pytest.raises(LaunchFailed) as caught:
         await launcher.launch(spec())
@@ -195,26 +195,26 @@ async def test_child_failure_keeps_its_message(launcher: Launcher, recorder: Rec
     assert caught.value.detail == {"step": "process", "substep": "exec", "errno": 2, "target": "x"}
 
 
-async def test_a_cancelled_launch_is_undone(launcher: Launcher, recorder: Recorder) -> None:
+async def test_a_cancelled_launch_is_undone(launcher: Launcher, recorder: CallRecorder) -> None:
     recorder.failures["process"] = asyncio.CancelledError()
     with pytest.raises(asyncio.CancelledError):
         await launcher.launch(spec())
     assert recorder.calls[-4:] == ["discard process", "undo files", "undo network", "undo cgroup"]
 
 
-async def test_one_failing_undo_does_not_stop_the_others(launcher: Launcher, recorder: Recorder) -> None:
+async def test_one_failing_undo_does_not_stop_the_others(launcher: Launcher, recorder: CallRecorder) -> None:
     recorder.failures["undo process"] = SpawnerUnavailable("connection lost")
     recorder.failures["undo files"] = Unavailable("try again later")
     with pytest.raises(SpawnerUnavailable):
         await launcher.undo("job")
-    assert recorder.calls == UNDO_ALL
+    assert recorder.calls == ALL_UNDO_CALLS
     recorder.failures.clear()
     recorder.calls.clear()
     await launcher.undo("job")
-    assert recorder.calls == UNDO_ALL
+    assert recorder.calls == ALL_UNDO_CALLS
 
 
-async def test_invalid_spec_is_rejected_before_any_step(launcher: Launcher, recorder: Recorder) -> None:
+async def test_invalid_spec_is_rejected_before_any_step(launcher: Launcher, recorder: CallRecorder) -> None:
     for fields in ({"user": "root"}, {"user": "1:2:3"}, {"user": "-1"}, {"user": ""}, {"capabilities_add": ("ALL",)}):
         with pytest.raises(InvalidSpec):
             await launcher.launch(spec(**fields))
@@ -301,8 +301,8 @@ async def real_launcher(tmp_path: Path, external_network: topology.ExternalNetwo
         await real_launcher.open()
         yield real_launcher
         await real_launcher.close()
-        assert real_launcher.cgroups.list() == ()
-        assert real_launcher.files.orphans(()) == ()
+        assert real_launcher.cgroups.list_job_ids() == ()
+        assert real_launcher.files.orphaned_job_ids(()) == ()
         assert (await spawner.listing()).netns == ()
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
     assert network_snapshot() == before
@@ -310,16 +310,16 @@ async def real_launcher(tmp_path: Path, external_network: topology.ExternalNetwo
 
 @pytest.mark.needs_root
 async def test_real_job_serves_on_published_port_and_leaks_nothing(real_launcher: RealLauncher) -> None:
-    server = (
+    server_script = (
         "import os, socket; s = socket.create_server(('', int(os.environ['PORT']))); print('up', flush=True)\n"
         "c, _ = s.accept(); c.sendall(os.uname().nodename.encode()); c.close()"
     )
     launched = await real_launcher.launcher.launch(
-        real_launcher.spec("web", "/usr/bin/python3", "-Ic", server, ports=(Port(),))
+        real_launcher.spec("web", "/usr/bin/python3", "-Ic", server_script, ports=(Port(),))
     )
     assert real_launcher.cgroups.pids("web") != ()
     assert await asyncio.to_thread(os.read, launched.fds.stdout_fd, 100) == b"up\n"
-    with socket.create_connection((topology.NODE, launched.network.host_ports[0]), TIMEOUT_S) as connection:
+    with socket.create_connection((topology.NODE_IP, launched.network.host_ports[0]), TIMEOUT_S) as connection:
         connection.settimeout(TIMEOUT_S)
         assert connection.recv(100) == b"web"
     assert (await exit_of(real_launcher.spawner, "web")).status == 0
@@ -339,9 +339,8 @@ async def test_undo_kills_all_processes_of_running_job(real_launcher: RealLaunch
     await real_launcher.launcher.undo("job")
     for pid in pids:
         await wait_for_exit(pid)
-    assert (
-        await exit_of(real_launcher.spawner, "job")
-    ).status == 137  # Still reported, because it has not been acknowledged.
+    # The exit is still reported, because it has not been acknowledged.
+    assert (await exit_of(real_launcher.spawner, "job")).status == 137
     await real_launcher.spawner.ack("job")
     launched.fds.close()
 
@@ -350,7 +349,7 @@ async def test_undo_kills_all_processes_of_running_job(real_launcher: RealLaunch
 async def test_job_that_exits_before_spawn_reply_keeps_its_output(
     real_launcher: RealLauncher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def spawn_without_reply(*arguments: Any) -> Spawned:
+    async def spawn_without_reply(*arguments: Any) -> SpawnedProcess:
         """Simulate a spawner that is killed before it replies and loses all its state."""
         (await real_launcher.spawner.spawn(*arguments)).close()
         await exit_of(real_launcher.spawner, "job")

@@ -1,4 +1,4 @@
-"""The plug test's app: a web page, a durable append-only journal, and a singleton clock process."""
+"""The fault-injection test's app: a web page, a durable append-only journal, and a singleton clock process."""
 
 import os
 import socket
@@ -7,16 +7,16 @@ import time
 import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-JOURNAL = "/data/journal"
+JOURNAL_PATH = "/data/journal"
 
 
-class Page(BaseHTTPRequestHandler):
+class AppRequestHandler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
         """Respond with the deployed and the pushed version, or with the journal."""
         if self.path == "/journal":
-            with open(JOURNAL) as file:
+            with open(JOURNAL_PATH) as file:
                 self.respond(file.read())
         else:
             if self.path == "/slow":
@@ -26,7 +26,7 @@ class Page(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         """Append the path to the journal, and respond after it is synced to disk."""
-        with open(JOURNAL, "a") as file:
+        with open(JOURNAL_PATH, "a") as file:
             file.write(self.path[1:] + "\n")
             file.flush()
             os.fsync(file.fileno())
@@ -43,20 +43,20 @@ class Page(BaseHTTPRequestHandler):
         """Disable the access log."""
 
 
-def tick() -> None:
+def send_heartbeats() -> None:
     """Send this process's unique ID to the singleton monitor every 50 ms."""
     address, port = os.environ["MONITOR_ADDRESS"].split(":")
     process_id = uuid.uuid4().bytes
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as clock:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         while True:
-            clock.sendto(process_id, (address, int(port)))
+            sock.sendto(process_id, (address, int(port)))
             time.sleep(0.05)
 
 
 if sys.argv[1:] == ["clock"]:
-    tick()
+    send_heartbeats()
 if os.path.isdir("/data"):
-    open(JOURNAL, "a").close()
+    open(JOURNAL_PATH, "a").close()
     os.sync()
 ThreadingHTTPServer.request_queue_size = 128
-ThreadingHTTPServer(("", int(os.environ["PORT"])), Page).serve_forever()
+ThreadingHTTPServer(("", int(os.environ["PORT"])), AppRequestHandler).serve_forever()

@@ -34,7 +34,7 @@ def cache_mounts() -> list[str]:
 
 
 def test_all_images_build_with_reproducible_digests(tmp_path: Path, source_dir: Path) -> None:
-    before = cache_mounts()
+    mounts_before = cache_mounts()
     output: list[str] = []
     first_build = build_images(tmp_path / "images", CACHE_DIR, source_dir, progress=output.append)
     assert {image.name for image in first_build} >= {"base", "system", "stack", "build"}
@@ -45,7 +45,7 @@ def test_all_images_build_with_reproducible_digests(tmp_path: Path, source_dir: 
     assert by_name["build"].layers[-1] == by_name["system"].layers[-1]
     second_build = build_images(tmp_path / "again", CACHE_DIR, source_dir, progress=output.append)
     assert [image.digest for image in second_build] == [image.digest for image in first_build]
-    assert cache_mounts() == before
+    assert cache_mounts() == mounts_before
     assert not list((CACHE_DIR / "tmp").glob(f"{os.getpid()}-*"))
 
 
@@ -104,18 +104,18 @@ def test_previous_stack_layers_survive_a_rebuild(tmp_path: Path, source_dir: Pat
         build_images(store.path, CACHE_DIR, source_dir, ["stack"], progress=lambda _: None)
     assert old_layer not in store.image("stack").layers
     assert len(store.images()) == 3  # base, stack, and the previous stack
-    store.collect()
+    store.remove_unused_blobs()
     assert store.has_blob(old_layer.digest)
 
 
 def test_daemons_can_be_imported_in_the_system_image(tmp_path: Path, source_dir: Path) -> None:
     image = build_images(tmp_path / "images", CACHE_DIR, source_dir, ["system"], progress=lambda _: None)[-1]
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
-    check = (
+    import_command = (
         'python3 -c "import controller.daemon, router.daemon, buildpack.receive.daemon, controller.blobstore.daemon"'
     )
     output = run_in_overlay(
-        layers, tmp_path / "job", check, "haproxy -v | head -1", "git --version", env=image.config.env
+        layers, tmp_path / "job", import_command, "haproxy -v | head -1", "git --version", env=image.config.env
     ).splitlines()
     assert output[0].startswith("HAProxy version 3.")
     assert list((tmp_path / "job/upper").rglob("*.pyc")) == []

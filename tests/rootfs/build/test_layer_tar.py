@@ -35,7 +35,7 @@ def upper_dir_after(tmp_path: Path, script: str) -> Path:
     return tmp_path / "upper"
 
 
-def test_tree_excludes_devices_logs_documentation_and_machine_specific_files(tmp_path: Path) -> None:
+def test_tree_excludes_devices_logs_documentation_and_host_specific_files(tmp_path: Path) -> None:
     tree = tmp_path / "tree"
     names = ["dev/fd", "etc/hostname", "etc/apt/apt.conf.d/99mmdebstrap", "var/log/dpkg.log", "tmp/x"]
     names += ["usr/share/man/man1/ls.1", "usr/share/doc/ls/README", "usr/share/doc/ls/copyright"]
@@ -46,9 +46,8 @@ def test_tree_excludes_devices_logs_documentation_and_machine_specific_files(tmp
     assert [name for name in member_modes(tmp_path / "out") if not (tree / name).is_dir()] == [
         "usr/share/doc/ls/copyright"
     ]
-    assert "usr/share/man/man1" in member_modes(
-        tmp_path / "out"
-    )  # Some packages link into it and fail if it is missing.
+    # Some packages link into this directory and fail if it is missing.
+    assert "usr/share/man/man1" in member_modes(tmp_path / "out")
 
 
 def test_layer_has_correct_size_and_digest(tmp_path: Path) -> None:

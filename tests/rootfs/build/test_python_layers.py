@@ -69,15 +69,15 @@ def test_bytecode_is_unchecked_reproducible_and_has_the_image_path() -> None:
 
 
 def test_hash_covers_names_contents_and_modes() -> None:
-    base: list[python_layers.LayerFile] = [("a", b"1", 0o644), ("b", b"2", 0o644)]
+    base_files: list[python_layers.LayerFile] = [("a", b"1", 0o644), ("b", b"2", 0o644)]
     hashes = {
-        python_layers.hash_files(base),
-        python_layers.hash_files([("a", b"1", 0o755), base[1]]),
+        python_layers.hash_files(base_files),
+        python_layers.hash_files([("a", b"1", 0o755), base_files[1]]),
         python_layers.hash_files([("a", b"12", 0o644), ("b", b"", 0o644)]),
-        python_layers.hash_files([("a", "1", 0o644), base[1]]),
+        python_layers.hash_files([("a", "1", 0o644), base_files[1]]),
     }
     assert len(hashes) == 4
-    assert python_layers.hash_files(reversed(base)) == python_layers.hash_files(base)
+    assert python_layers.hash_files(reversed(base_files)) == python_layers.hash_files(base_files)
 
 
 def test_missing_wheel_is_reported(tmp_path: Path) -> None:

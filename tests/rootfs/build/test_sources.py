@@ -7,7 +7,7 @@ import pytest
 from rootfs.build import sources
 from rootfs.errors import ImageBuildFailed
 
-DEB822 = """Types: deb
+DEB822_SOURCES = """Types: deb
 # a comment
 URIs: http://archive.invalid/debian
 Suites: bookworm bookworm-updates
@@ -35,7 +35,7 @@ URIs: http://off.invalid/debian
 Suites: bookworm
 Components: main
 """
-ONE_LINE = """# deb http://comment.invalid bookworm main
+ONE_LINE_SOURCES = """# deb http://comment.invalid bookworm main
 deb [arch=amd64 signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://archive.invalid/one bookworm main
 deb [signed-by=/etc/apt/keyrings/vendor.gpg] http://vendor.invalid/two bookworm main
 deb http://vendor.invalid/three bookworm stable
@@ -56,7 +56,7 @@ def selected_sources(apt: Path, lists: Path | None = None) -> list[tuple[str, st
 
 
 def test_release_updates_and_security_suites_are_read_from_deb822_sources(apt: Path) -> None:
-    (apt / "sources.list.d/debian.sources").write_text(DEB822)
+    (apt / "sources.list.d/debian.sources").write_text(DEB822_SOURCES)
     assert selected_sources(apt) == [
         ("http://archive.invalid/debian", "bookworm"),
         ("http://archive.invalid/debian", "bookworm-updates"),
@@ -69,7 +69,7 @@ def test_release_updates_and_security_suites_are_read_from_deb822_sources(apt: P
 
 
 def test_one_line_sources_of_vendors_are_skipped(apt: Path) -> None:
-    (apt / "sources.list").write_text(ONE_LINE)
+    (apt / "sources.list").write_text(ONE_LINE_SOURCES)
     assert selected_sources(apt) == [
         ("http://archive.invalid/one", "bookworm"),
         ("http://unkeyed.invalid/five", "bookworm"),
@@ -77,7 +77,7 @@ def test_one_line_sources_of_vendors_are_skipped(apt: Path) -> None:
 
 
 def test_archive_with_another_origin_is_skipped(apt: Path) -> None:
-    (apt / "sources.list").write_text(ONE_LINE)
+    (apt / "sources.list").write_text(ONE_LINE_SOURCES)
     lists = apt / "lists"
     lists.mkdir()
     (lists / "unkeyed.invalid_five_dists_bookworm_InRelease").write_text("Origin: vendor\nSuite: bookworm\n")

@@ -28,12 +28,12 @@ def layers(tmp_path: Path) -> Iterator[LayerCache]:
 def blob_getter(path: Path) -> tuple[Callable[[], Awaitable[Path]], list[None]]:
     calls: list[None] = []
 
-    async def get() -> Path:
+    async def get_blob() -> Path:
         calls.append(None)
         await asyncio.sleep(0)
         return path
 
-    return get, calls
+    return get_blob, calls
 
 
 def cache_entry_names(layers: LayerCache) -> list[str]:
@@ -42,8 +42,8 @@ def cache_entry_names(layers: LayerCache) -> list[str]:
 
 async def test_concurrent_callers_unpack_once(layers: LayerCache, tmp_path: Path) -> None:
     path, digest = save_blob(tmp_path, tar_of(file("x", b"hello")))
-    get, calls = blob_getter(path)
-    paths = await asyncio.gather(*(layers.ensure(digest, get) for _ in range(20)))
+    get_blob, calls = blob_getter(path)
+    paths = await asyncio.gather(*(layers.ensure(digest, get_blob) for _ in range(20)))
     assert len(calls) == 1
     assert set(paths) == {layers.path_of(digest)}
     assert (paths[0] / "x").read_bytes() == b"hello"
@@ -61,12 +61,12 @@ async def test_rejected_layer_leaves_nothing_and_can_be_retried(layers: LayerCac
 
 
 async def test_unpacking_keeps_a_reserve_of_disk_space_and_inodes(tmp_path: Path) -> None:
-    host = tmp_path / "host"
-    host.mkdir()
-    with on_real_disk(host, 64 * MIB):
-        layers = LayerCache(host / "layers")
+    disk_dir = tmp_path / "disk"
+    disk_dir.mkdir()
+    with on_real_disk(disk_dir, 64 * MIB):
+        layers = LayerCache(disk_dir / "layers")
         layers.open()
-        usage = os.statvfs(host)
+        usage = os.statvfs(disk_dir)
         free_bytes = usage.f_bavail * usage.f_frsize
 
         async def can_unpack(*members: tuple[tarfile.TarInfo, bytes]) -> bool:
@@ -76,7 +76,7 @@ async def test_unpacking_keeps_a_reserve_of_disk_space_and_inodes(tmp_path: Path
             except OutOfSpace:
                 assert cache_entry_names(layers) == []
                 return False
-            await layers.collect(())
+            await layers.remove_unused(())
             return True
 
         # The rejected layers would fit on the disk, but only by using the reserve.
@@ -86,7 +86,7 @@ async def test_unpacking_keeps_a_reserve_of_disk_space_and_inodes(tmp_path: Path
         layers.close()
 
 
-async def test_layer_is_known_after_a_restart(layers: LayerCache, tmp_path: Path) -> None:
+async def test_layer_stays_cached_after_a_restart(layers: LayerCache, tmp_path: Path) -> None:
     path, digest = save_blob(tmp_path, tar_of(file("x")))
     await layers.ensure(digest, blob_getter(path)[0])
     reopened_cache = LayerCache(layers.path, boot_id="this-boot")
@@ -105,12 +105,12 @@ async def test_only_synced_layers_survive_a_power_failure(layers: LayerCache, tm
     assert rebooted_cache.has(digest)
     (layers.path / f"{digest[7:]}.ready").write_text("this-boot")  # Simulate a power failure before the sync.
     rebooted_cache.open()
-    after_failure = LayerCache(layers.path, boot_id="next-boot")
-    after_failure.open()
-    assert not after_failure.has(digest)
-    assert cache_entry_names(after_failure) == []
+    recovered_cache = LayerCache(layers.path, boot_id="next-boot")
+    recovered_cache.open()
+    assert not recovered_cache.has(digest)
+    assert cache_entry_names(recovered_cache) == []
     rebooted_cache.close()
-    after_failure.close()
+    recovered_cache.close()
 
 
 @pytest.mark.parametrize("leftover", ["new-abc", "old-abc", "a" * 64])
@@ -123,24 +123,24 @@ def test_open_removes_leftovers_of_a_crash(tmp_path: Path, leftover: str) -> Non
     layers.close()
 
 
-async def test_collect_removes_unused_layers(layers: LayerCache, tmp_path: Path) -> None:
+async def test_only_unused_layers_are_removed(layers: LayerCache, tmp_path: Path) -> None:
     first_blob, first_digest = save_blob(tmp_path, tar_of(file("x", b"1")))
     second_blob, second_digest = save_blob(tmp_path, tar_of(file("x", b"2")))
     await layers.ensure(first_digest, blob_getter(first_blob)[0])
     await layers.ensure(second_digest, blob_getter(second_blob)[0])
-    assert await layers.collect([second_digest]) == 1
+    assert await layers.remove_unused([second_digest]) == 1
     assert layers.digests() == (second_digest,)
     assert not layers.path_of(first_digest).exists()
     assert await layers.ensure(first_digest, blob_getter(first_blob)[0])
     assert (layers.path_of(first_digest) / "x").read_bytes() == b"1"
 
 
-async def test_layer_can_be_unpacked_while_it_is_being_collected(layers: LayerCache, tmp_path: Path) -> None:
+async def test_layer_can_be_unpacked_while_it_is_being_removed(layers: LayerCache, tmp_path: Path) -> None:
     path, digest = save_blob(tmp_path, tar_of(*(file(f"f{i}", b"x") for i in range(500))))
     for _ in range(5):
         await layers.ensure(digest, blob_getter(path)[0])
         async with asyncio.TaskGroup() as group:
-            group.create_task(layers.collect([]))
+            group.create_task(layers.remove_unused([]))
             await asyncio.sleep(0)
             group.create_task(layers.ensure(digest, blob_getter(path)[0]))
         assert len(list(layers.path_of(digest).iterdir())) == 500

@@ -29,14 +29,14 @@ def test_removes_tree_deeper_than_the_recursion_limit_and_path_max(tmp_path: Pat
     tree = tmp_path / "tree"
     tree.mkdir()
     create_nested_directories(tree, 5 * sys.getrecursionlimit())
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest_fd = max(int(name) for name in os.listdir("/proc/self/fd"))
     # Allow only a few more descriptors than are already open.
-    resource.setrlimit(resource.RLIMIT_NOFILE, (highest_fd + 16, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (highest_fd + 16, hard_limit))
     try:
         remove_tree(tree)
     finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft_limit, hard_limit))
     assert list(tmp_path.iterdir()) == []
 
 
@@ -44,9 +44,9 @@ def test_removes_tree_deeper_than_the_recursion_limit_and_path_max(tmp_path: Pat
 def test_only_a_large_tree_starts_a_subprocess(tmp_path: Path, depth: int, needs_rm: bool) -> None:
     (tree := tmp_path / "tree").mkdir()
     create_nested_directories(tree, depth)
-    before = resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
+    page_faults_before = resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
     remove_tree(tree)
-    assert (resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt > before) == needs_rm
+    assert (resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt > page_faults_before) == needs_rm
     assert not tree.exists()
 
 
@@ -98,7 +98,7 @@ def test_busy_entry_is_reported_and_the_rest_is_removed(tmp_path: Path) -> None:
     command = f"mount -t tmpfs none {tree}/a/busy && exec {sys.executable} -c '{script}' {tree}"
     result = subprocess.run(["unshare", "-m", "sh", "-c", command], capture_output=True, text=True, timeout=30)
     assert result.returncode == 0, result.stderr
-    first, second = result.stdout.splitlines()
-    assert "busy" in first
-    assert second == "16"
+    failed_paths, error_number = result.stdout.splitlines()
+    assert "busy" in failed_paths
+    assert error_number == "16"
     assert not (tree / "a" / "file").exists()

@@ -48,11 +48,11 @@ def test_files_keep_owner_mode_and_mtime(tmp_path: Path, target_dir: Path, compr
 
 
 def test_missing_parents_are_created_readable_regardless_of_umask(tmp_path: Path, target_dir: Path) -> None:
-    before = os.umask(0o077)
+    original_umask = os.umask(0o077)
     try:
         unpack(write_layer_blob(tmp_path, file("deep/er/x")), target_dir)
     finally:
-        os.umask(before)
+        os.umask(original_umask)
     assert stat.S_IMODE((target_dir / "deep").stat().st_mode) == 0o755
 
 
@@ -311,7 +311,7 @@ def test_hard_link_keeps_its_content_when_its_target_is_replaced(tmp_path: Path,
         [(tarfile.TarInfo("."), b"")],
     ],
 )
-def test_validation_rejects_what_unpacking_rejects(
+def test_validation_and_unpacking_reject_the_same_layers(
     tmp_path: Path, target_dir: Path, members: list[tuple[tarfile.TarInfo, bytes]]
 ) -> None:
     path = write_layer_blob(tmp_path, *members)
@@ -360,12 +360,12 @@ def test_extremely_long_path_is_rejected(tmp_path: Path, target_dir: Path) -> No
 
 def test_final_padding_may_be_missing_but_content_may_not(tmp_path: Path) -> None:
     content = tar_of(file("last", b"content"))
-    blob, end = tmp_path / "layer", content.index(b"content") + len(b"content")
+    blob, end_offset_bytes = tmp_path / "layer", content.index(b"content") + len(b"content")
     for name in ("complete", "truncated"):
         (tmp_path / name).mkdir()
-    blob.write_bytes(content[:end])
+    blob.write_bytes(content[:end_offset_bytes])
     unpack(blob, tmp_path / "complete")
     assert (tmp_path / "complete/last").read_bytes() == b"content"
-    blob.write_bytes(content[: end - 1])
+    blob.write_bytes(content[: end_offset_bytes - 1])
     with pytest.raises(LayerInvalid):
         unpack(blob, tmp_path / "truncated")

@@ -22,7 +22,7 @@ from tests.rootfs.ociimages import (
     ARCHITECTURE,
     LAYER_ONE,
     LAYER_TWO,
-    OCI,
+    OCI_MEDIA_PREFIX,
     OTHER_ARCHITECTURE,
     Files,
     add_blob,
@@ -62,26 +62,26 @@ def _import_as(store: ImageStore, tmp_path: Path, files: Files, *, is_archive: b
 def _custom_layout(layers: tuple[bytes, ...] = (LAYER_ONE,), media_type: str = "", **kwargs: Any) -> Files:
     """Return a layout with a hand-built manifest. `kwargs` adds fields to each layer descriptor."""
     files: Files = {}
-    parts = [add_blob(files, layer, media_type or OCI + "layer.v1.tar", **kwargs) for layer in layers]
+    parts = [add_blob(files, layer, media_type or OCI_MEDIA_PREFIX + "layer.v1.tar", **kwargs) for layer in layers]
     document = {
         "schemaVersion": 2,
         "layers": parts,
-        "config": add_blob(files, dump(config(*layers)), OCI + "config.v1+json"),
+        "config": add_blob(files, dump(config(*layers)), OCI_MEDIA_PREFIX + "config.v1+json"),
     }
-    return layout(add_blob(files, dump(document), OCI + "manifest.v1+json"), files=files)
+    return layout(add_blob(files, dump(document), OCI_MEDIA_PREFIX + "manifest.v1+json"), files=files)
 
 
-def assert_complete(store: ImageStore, stored: StoredImage) -> None:
-    assert [layer.diff_id for layer in stored.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
-    assert stored.config.entrypoint == ("/bin/echo",)
-    assert stored.config.cmd == ("hello",)
-    assert stored.config.env == {"A": "1", "PATH": "/bin"}
-    assert (stored.config.working_dir, stored.config.user) == ("/srv", "app")
-    assert (stored.config.volumes, stored.config.exposed_ports) == (("/data",), ("8080/tcp",))
-    assert (stored.config.stop_signal, stored.config.labels) == ("SIGQUIT", {"a": "b"})
-    for layer in stored.layers:
+def assert_complete(store: ImageStore, stored_image: StoredImage) -> None:
+    assert [layer.diff_id for layer in stored_image.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+    assert stored_image.config.entrypoint == ("/bin/echo",)
+    assert stored_image.config.cmd == ("hello",)
+    assert stored_image.config.env == {"A": "1", "PATH": "/bin"}
+    assert (stored_image.config.working_dir, stored_image.config.user) == ("/srv", "app")
+    assert (stored_image.config.volumes, stored_image.config.exposed_ports) == (("/data",), ("8080/tcp",))
+    assert (stored_image.config.stop_signal, stored_image.config.labels) == ("SIGQUIT", {"a": "b"})
+    for layer in stored_image.layers:
         assert sha(store.read_blob(layer.digest)) == layer.digest
-    assert store.image(stored.name) == stored
+    assert store.image(stored_image.name) == stored_image
 
 
 @pytest.mark.parametrize("archive_compression", ["plain", "gzip", "zstd"])
@@ -89,16 +89,16 @@ def assert_complete(store: ImageStore, stored: StoredImage) -> None:
 def test_oci_archive_is_imported_with_any_compression(
     store: ImageStore, tmp_path: Path, archive_compression: str, compression: str
 ) -> None:
-    (stored,) = import_archive(store, tmp_path, archive(image(compression), archive_compression))
-    assert stored.name == "app"
-    assert_complete(store, stored)
+    (stored_image,) = import_archive(store, tmp_path, archive(image(compression), archive_compression))
+    assert stored_image.name == "app"
+    assert_complete(store, stored_image)
 
 
 def test_oci_directory_keeps_the_digest(store: ImageStore, tmp_path: Path) -> None:
     files = image()
-    (stored,) = import_images(store, write(tmp_path / "layout", files), name="other")
-    assert_complete(store, stored)
-    assert stored.digest == msgspec.json.decode(files["index.json"])["manifests"][0]["digest"]
+    (stored_image,) = import_images(store, write(tmp_path / "layout", files), name="other")
+    assert_complete(store, stored_image)
+    assert stored_image.digest == msgspec.json.decode(files["index.json"])["manifests"][0]["digest"]
 
 
 def test_import_is_idempotent(store: ImageStore, tmp_path: Path) -> None:
@@ -109,14 +109,14 @@ def test_import_is_idempotent(store: ImageStore, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("archive_compression", ["plain", "gzip"])
 def test_docker_save_archive_is_imported(store: ImageStore, tmp_path: Path, archive_compression: str) -> None:
-    (stored,) = import_archive(store, tmp_path, archive(docker_save(), archive_compression))
-    assert stored.name == "app-1.2"
-    assert_complete(store, stored)
+    (stored_image,) = import_archive(store, tmp_path, archive(docker_save(), archive_compression))
+    assert stored_image.name == "app-1.2"
+    assert_complete(store, stored_image)
 
 
 def test_docker_save_archive_is_imported_under_each_of_its_names(store: ImageStore, tmp_path: Path) -> None:
-    stored = import_archive(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))))
-    assert [entry.name for entry in stored] == ["one", "two-3"]
+    stored_images = import_archive(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))))
+    assert [entry.name for entry in stored_images] == ["one", "two-3"]
     with pytest.raises(ImageInvalid, match="--name requires exactly one"):
         import_archive(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))), name="three")
 
@@ -126,8 +126,8 @@ def test_docker_save_archive_may_store_layers_as_links(store: ImageStore, tmp_pa
     files = docker_save()
     files["blobs/one.tar"] = files.pop("1/layer.tar")
     target = "../blobs/one.tar" if kind == tarfile.SYMTYPE else "blobs/one.tar"
-    (stored,) = import_archive(store, tmp_path, tar_with_links(files, {"1/layer.tar": target}, kind))
-    assert_complete(store, stored)
+    (stored_image,) = import_archive(store, tmp_path, tar_with_links(files, {"1/layer.tar": target}, kind))
+    assert_complete(store, stored_image)
 
 
 def test_multi_platform_index_selects_this_platform(store: ImageStore, tmp_path: Path) -> None:
@@ -140,16 +140,16 @@ def test_multi_platform_index_selects_this_platform(store: ImageStore, tmp_path:
     inner_index = add_blob(
         files,
         dump({"schemaVersion": 2, "manifests": [attestation, foreign_entry, native_entry]}),
-        OCI + "index.v1+json",
+        OCI_MEDIA_PREFIX + "index.v1+json",
     )
-    (stored,) = import_archive(store, tmp_path, archive(layout(inner_index, files=files)))
-    assert_complete(store, stored)
+    (stored_image,) = import_archive(store, tmp_path, archive(layout(inner_index, files=files)))
+    assert_complete(store, stored_image)
     v9_entry = manifest(files, (LAYER_ONE,)) | {"platform": native_entry["platform"] | {"variant": "v9"}}
     inner_index = add_blob(
-        files, dump({"schemaVersion": 2, "manifests": [v9_entry, native_entry]}), OCI + "index.v1+json"
+        files, dump({"schemaVersion": 2, "manifests": [v9_entry, native_entry]}), OCI_MEDIA_PREFIX + "index.v1+json"
     )
     (baseline,) = import_archive(store, tmp_path, archive(layout(inner_index, files=files)))
-    assert baseline.layers == stored.layers
+    assert baseline.layers == stored_image.layers
     with pytest.raises(ImageInvalid, match=f"no image for linux/{ARCHITECTURE}, only linux/{OTHER_ARCHITECTURE}"):
         import_archive(store, tmp_path, archive(layout(foreign_entry, foreign_entry, files=files)))
 
@@ -162,8 +162,8 @@ def test_working_directory_is_normalized(
 ) -> None:
     files: Files = {}
     content = archive(layout(manifest(files, config={"WorkingDir": working_dir}), files=files))
-    (stored,) = import_archive(store, tmp_path, content)
-    assert stored.config.working_dir == expected
+    (stored_image,) = import_archive(store, tmp_path, content)
+    assert stored_image.config.working_dir == expected
 
 
 def test_optional_fields_may_be_null(store: ImageStore, tmp_path: Path) -> None:
@@ -174,8 +174,8 @@ def test_optional_fields_may_be_null(store: ImageStore, tmp_path: Path) -> None:
         kwargs: dict[str, Any] = {"config": runtime, "created": None, "author": None, "history": None, "variant": "v8"}
         files: Files = {}
         content = archive(layout(manifest(files, **kwargs), files=files))
-        (stored,) = import_archive(store, tmp_path, content, name=f"image-{number}")
-        assert stored.config == StoredImageConfig()
+        (stored_image,) = import_archive(store, tmp_path, content, name=f"image-{number}")
+        assert stored_image.config == StoredImageConfig()
 
 
 @pytest.mark.parametrize("platform", [{}, {"platform": {"os": "linux", "architecture": ARCHITECTURE}}])
@@ -185,33 +185,33 @@ def test_newer_image_is_imported_from_a_layout_written_twice(
 ) -> None:
     """skopeo leaves the older image in the index without a name."""
     files: Files = {}
-    old, new = manifest(files, (LAYER_ONE,)) | platform, manifest(files) | platform
+    old_entry, new_entry = manifest(files, (LAYER_ONE,)) | platform, manifest(files) | platform
     if name:
-        new["annotations"] = {"org.opencontainers.image.ref.name": name}
-    (stored,) = import_archive(store, tmp_path, archive(layout(old, new, files=files)), name="chosen")
-    assert_complete(store, stored)
+        new_entry["annotations"] = {"org.opencontainers.image.ref.name": name}
+    (stored_image,) = import_archive(store, tmp_path, archive(layout(old_entry, new_entry, files=files)), name="chosen")
+    assert_complete(store, stored_image)
 
 
 @pytest.mark.parametrize(
     "files",
     [
-        _custom_layout(media_type=OCI + "layer.nondistributable.v1.tar"),
+        _custom_layout(media_type=OCI_MEDIA_PREFIX + "layer.nondistributable.v1.tar"),
         _custom_layout(media_type="application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"),
         _custom_layout(urls=["https://elsewhere.test/layer"]),
     ],
 )
 def test_foreign_layer_is_accepted_if_the_archive_contains_it(store: ImageStore, tmp_path: Path, files: Files) -> None:
-    (stored,) = import_archive(store, tmp_path, archive(files))
-    assert store.has_blob(stored.layers[0].digest)
+    (stored_image,) = import_archive(store, tmp_path, archive(files))
+    assert store.has_blob(stored_image.layers[0].digest)
 
 
 def test_layers_may_be_empty_or_repeated(store: ImageStore, tmp_path: Path) -> None:
     files: Files = {}
     empty_layer = bytes(1024)
-    (stored,) = import_archive(
+    (stored_image,) = import_archive(
         store, tmp_path, archive(layout(manifest(files, (LAYER_ONE, empty_layer, empty_layer)), files=files))
     )
-    assert [layer.diff_id for layer in stored.layers] == [sha(LAYER_ONE), sha(empty_layer), sha(empty_layer)]
+    assert [layer.diff_id for layer in stored_image.layers] == [sha(LAYER_ONE), sha(empty_layer), sha(empty_layer)]
 
 
 def test_platform_image_names_are_reserved(store: ImageStore, tmp_path: Path) -> None:
@@ -227,30 +227,30 @@ def test_existing_name_is_replaced_only_on_request(store: ImageStore, tmp_path: 
     other_archive = archive(layout(manifest(files, (LAYER_ONE,)), files=files))
     with pytest.raises(ImageExists):
         import_archive(store, tmp_path, other_archive)
-    (stored,) = import_archive(store, tmp_path, other_archive, may_replace=True)
-    assert store.images() == (stored,)
+    (stored_image,) = import_archive(store, tmp_path, other_archive, may_replace=True)
+    assert store.images() == (stored_image,)
 
 
 def test_blobs_of_a_removed_image_remain_until_collected(store: ImageStore, tmp_path: Path) -> None:
-    (stored,) = import_archive(store, tmp_path, archive(image()))
-    store.remove_image(stored.name)
+    (stored_image,) = import_archive(store, tmp_path, archive(image()))
+    store.remove_image(stored_image.name)
     with pytest.raises(ImageMissing):
-        store.remove_image(stored.name)
-    assert store.collect(keep=[stored.layers[0].digest]) > 0
-    assert [path.name for path in store.blobs.iterdir()] == [stored.layers[0].digest[7:]]
+        store.remove_image(stored_image.name)
+    assert store.remove_unused_blobs(keep=[stored_image.layers[0].digest]) > 0
+    assert [path.name for path in store.blobs.iterdir()] == [stored_image.layers[0].digest[7:]]
 
 
-Change = Callable[[Files], None]
+LayoutChange = Callable[[Files], None]
 
 
-def _set_json_fields(name: str, **changes: Any) -> Change:
+def _set_json_fields(name: str, **changes: Any) -> LayoutChange:
     def change(files: Files) -> None:
         files[name] = dump(msgspec.json.decode(files[name]) | changes)
 
     return change
 
 
-def _replace_text(text: str, replacement: str) -> Change:
+def _replace_text(text: str, replacement: str) -> LayoutChange:
     def change(files: Files) -> None:
         for name in [name for name, content in files.items() if text.encode() in content]:
             files[name] = files[name].replace(text.encode(), replacement.encode())
@@ -291,7 +291,7 @@ def _delete_largest(files: Files) -> None:
         _replace_text('{"imageLayoutVersion":"1.0.0"}', ""),
     ],
 )
-def test_corrupt_layout_is_rejected(store: ImageStore, tmp_path: Path, change: Change) -> None:
+def test_corrupt_layout_is_rejected(store: ImageStore, tmp_path: Path, change: LayoutChange) -> None:
     files = image()
     change(files)
     if files.get("oci-layout") == b"":
@@ -304,17 +304,21 @@ def test_corrupt_layout_is_rejected(store: ImageStore, tmp_path: Path, change: C
 
 def _deeply_nested_indexes() -> Files:
     files: Files = {}
-    inner_index = add_blob(files, dump({"manifests": [manifest(files)]}), OCI + "index.v1+json")
+    inner_index = add_blob(files, dump({"manifests": [manifest(files)]}), OCI_MEDIA_PREFIX + "index.v1+json")
     for _ in range(6):
-        inner_index = add_blob(files, dump({"manifests": [inner_index]}), OCI + "index.v1+json")
+        inner_index = add_blob(files, dump({"manifests": [inner_index]}), OCI_MEDIA_PREFIX + "index.v1+json")
     return layout(inner_index, files=files)
 
 
 def _layout_with_config(content: bytes) -> Files:
     files: Files = {}
-    part = add_blob(files, LAYER_ONE, OCI + "layer.v1.tar")
-    document = {"schemaVersion": 2, "layers": [part], "config": add_blob(files, content, OCI + "config.v1+json")}
-    return layout(add_blob(files, dump(document), OCI + "manifest.v1+json"), files=files)
+    part = add_blob(files, LAYER_ONE, OCI_MEDIA_PREFIX + "layer.v1.tar")
+    document = {
+        "schemaVersion": 2,
+        "layers": [part],
+        "config": add_blob(files, content, OCI_MEDIA_PREFIX + "config.v1+json"),
+    }
+    return layout(add_blob(files, dump(document), OCI_MEDIA_PREFIX + "manifest.v1+json"), files=files)
 
 
 def _schema1_layout() -> Files:
@@ -426,8 +430,8 @@ def test_fifo_does_not_block_the_import(store: ImageStore, tmp_path: Path) -> No
 
 def test_later_archive_member_of_the_same_name_wins(store: ImageStore, tmp_path: Path) -> None:
     members = [file("/" + name, content) for name, content in image().items()]
-    (stored,) = import_archive(store, tmp_path, tar_of(link("index.json", "nosuch"), *members))
-    assert_complete(store, stored)
+    (stored_image,) = import_archive(store, tmp_path, tar_of(link("index.json", "nosuch"), *members))
+    assert_complete(store, stored_image)
     with pytest.raises(ImageInvalid, match="index"):
         import_archive(store, tmp_path, tar_of(*members, file("./index.json", b"{}")))
 
@@ -454,7 +458,7 @@ def test_invalid_derived_name_suggests_the_name_option(store: ImageStore, tmp_pa
 @pytest.mark.parametrize(
     "destination_template", ["oci-archive:{}/x.tar:team/app:7", "docker-archive:{}/x.tar:team/app:7", "oci:{}/x.tar:7"]
 )
-def test_imports_skopeo_output(store: ImageStore, tmp_path: Path, destination_template: str) -> None:
+def test_skopeo_output_is_imported(store: ImageStore, tmp_path: Path, destination_template: str) -> None:
     write(tmp_path / "layout", image())
     command = [
         "skopeo",
@@ -464,8 +468,8 @@ def test_imports_skopeo_output(store: ImageStore, tmp_path: Path, destination_te
         f"oci:{tmp_path}/layout",
         destination_template.format(tmp_path),
     ]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert run.returncode == 0, run.stderr
-    (stored,) = import_images(store, tmp_path / "x.tar")
-    assert stored.name == ("x" if destination_template.startswith("oci:") else "app-7")
-    assert_complete(store, stored)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stderr
+    (stored_image,) = import_images(store, tmp_path / "x.tar")
+    assert stored_image.name == ("x" if destination_template.startswith("oci:") else "app-7")
+    assert_complete(store, stored_image)

@@ -30,7 +30,7 @@ from tests.rootfs.ociimages import (
     ARCHITECTURE,
     LAYER_ONE,
     LAYER_TWO,
-    OCI,
+    OCI_MEDIA_PREFIX,
     OTHER_ARCHITECTURE,
     Files,
     add_blob,
@@ -41,7 +41,15 @@ from tests.rootfs.ociimages import (
     sha,
     write,
 )
-from tests.rootfs.registries import PASSWORD, USER, FakeRegistry, RegistryHandler, fake_registry, push, real_registry
+from tests.rootfs.registries import (
+    PASSWORD,
+    USER,
+    FakeImageRegistry,
+    RegistryHandler,
+    fake_registry,
+    push,
+    real_registry,
+)
 from tests.rootfs.tars import file, tar_of
 from tests.support.waiting import wait_until
 
@@ -56,7 +64,7 @@ def store(tmp_path: Path) -> ImageStore:
 
 
 @pytest.fixture
-def server() -> Iterator[FakeRegistry]:
+def server() -> Iterator[FakeImageRegistry]:
     with fake_registry(IMAGE_FILES) as registry:
         yield registry
 
@@ -85,16 +93,16 @@ def test_image_is_pulled_from_a_real_registry_with_a_password(store: ImageStore,
     with real_registry(tmp_path / "registry") as name:
         push(name, tmp_path / "layout", "team/app:1.2")
         push(name, tmp_path / "layout", "team/app:docker", "--format=v2s2")
-        stored = pull_image(store, name, "team/app:1.2", credentials=credentials)
-        assert (stored.name, stored.reference) == ("app-1.2", f"{name}/team/app:1.2")
-        assert [layer.diff_id for layer in stored.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
-        assert store.image(stored.reference) == stored
-        assert pull_image(store, name, "team/app:1.2", credentials=credentials) == stored
-        by_digest = pull_image(store, name, f"team/app@{stored.digest}", credentials=credentials, name="x")
-        assert by_digest.digest == stored.digest
-        docker = pull_image(store, name, "team/app:docker", credentials=credentials)
-        assert [layer.diff_id for layer in docker.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
-        assert "docker" in docker.layers[0].media_type
+        stored_image = pull_image(store, name, "team/app:1.2", credentials=credentials)
+        assert (stored_image.name, stored_image.reference) == ("app-1.2", f"{name}/team/app:1.2")
+        assert [layer.diff_id for layer in stored_image.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+        assert store.image(stored_image.reference) == stored_image
+        assert pull_image(store, name, "team/app:1.2", credentials=credentials) == stored_image
+        by_digest = pull_image(store, name, f"team/app@{stored_image.digest}", credentials=credentials, name="x")
+        assert by_digest.digest == stored_image.digest
+        docker_image = pull_image(store, name, "team/app:docker", credentials=credentials)
+        assert [layer.diff_id for layer in docker_image.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+        assert "docker" in docker_image.layers[0].media_type
         check_login(store, name, credentials, is_insecure=True)
         with pytest.raises(AccessDenied, match="requires credentials"):
             pull_image(store, name, "team/app:1.2", name="y")
@@ -143,11 +151,11 @@ def test_tls_uses_the_hosts_trusted_cas(store: ImageStore, tmp_path: Path, monke
 # --- fake registry
 
 
-def test_second_pull_fetches_only_the_manifest(store: ImageStore, server: FakeRegistry) -> None:
-    stored = pull_image(store, server.name)
-    assert stored.name == "app"
+def test_second_pull_fetches_only_the_manifest(store: ImageStore, server: FakeImageRegistry) -> None:
+    stored_image = pull_image(store, server.name)
+    assert stored_image.name == "app"
     request_count = len(server.requests)
-    assert pull_image(store, server.name) == stored
+    assert pull_image(store, server.name) == stored_image
     assert len(server.requests) == request_count + 1
     assert not list((store.path / "partial").iterdir())
 
@@ -159,13 +167,17 @@ def test_multi_platform_index_selects_this_platform(store: ImageStore) -> None:
         "platform": {"os": "linux", "architecture": OTHER_ARCHITECTURE}
     }
     inner_index = add_blob(
-        files, dump({"schemaVersion": 2, "manifests": [foreign_entry, native_entry]}), OCI + "index.v1+json"
+        files,
+        dump({"schemaVersion": 2, "manifests": [foreign_entry, native_entry]}),
+        OCI_MEDIA_PREFIX + "index.v1+json",
     )
     with fake_registry(layout(inner_index, files=files)) as server:
         assert pull_image(store, server.name).digest == native_entry["digest"]
 
 
-def test_image_from_another_reference_replaces_a_name_only_on_request(store: ImageStore, server: FakeRegistry) -> None:
+def test_image_from_another_reference_replaces_a_name_only_on_request(
+    store: ImageStore, server: FakeImageRegistry
+) -> None:
     pull_image(store, server.name)
     with fake_registry(image("zstd")) as other_registry:
         with pytest.raises(ImageExists):
@@ -186,15 +198,15 @@ def _interrupt_blobs(after_bytes: int, count: int) -> Any:
             return False
         name = request.path.rpartition("/v2/app/")[2]
         content = request.server.files[name]
-        offset = int(request.headers.get("Range", "bytes=0-").removeprefix("bytes=").removesuffix("-"))
-        if len(content) - offset <= after_bytes:
+        offset_bytes = int(request.headers.get("Range", "bytes=0-").removeprefix("bytes=").removesuffix("-"))
+        if len(content) - offset_bytes <= after_bytes:
             return False
-        interrupted_offsets.append(offset)
-        kwargs = {"Content-Range": f"bytes {offset}-{len(content) - 1}/{len(content)}"} if offset else {}
+        interrupted_offsets.append(offset_bytes)
+        kwargs = {"Content-Range": f"bytes {offset_bytes}-{len(content) - 1}/{len(content)}"} if offset_bytes else {}
         request.reply(
-            206 if offset else 200,
-            content[offset : offset + after_bytes],
-            Content_Length=str(len(content) - offset),
+            206 if offset_bytes else 200,
+            content[offset_bytes : offset_bytes + after_bytes],
+            Content_Length=str(len(content) - offset_bytes),
             **kwargs,
         )
         return True
@@ -220,8 +232,8 @@ def test_next_pull_resumes_a_failed_one(store: ImageStore) -> None:
             pull_image(store, server.name, retry_policy=RetryPolicy(attempts=3, delay_s=0.01))
         assert store.images() == ()
         assert has_only_complete_blobs(store)
-        (partial,) = (store.path / "partial").iterdir()
-        assert partial.stat().st_size == 1_500_000
+        (partial_file,) = (store.path / "partial").iterdir()
+        assert partial_file.stat().st_size == 1_500_000
         server.requests.clear()
         pull_image(store, server.name)
         assert [headers.get("Range") for headers in server.headers_of_requests("/blobs/") if "Range" in headers] == [
@@ -266,12 +278,14 @@ def test_killed_pull_leaves_no_incomplete_blob(store: ImageStore, tmp_path: Path
             " from rootfs.oci.reference import parse; "
             "pull(ImageStore(Path(sys.argv[1])), parse(sys.argv[2]), is_insecure=True)"
         )
-        partial = store.path / "partial"
+        partial_dir = store.path / "partial"
         with subprocess.Popen([sys.executable, "-c", script, str(store.path), f"{server.name}/app"]) as puller:
             try:
                 wait_until(
                     "part of the layer is downloaded",
-                    lambda: partial.is_dir() and any(path.stat().st_size >= 900_000 for path in partial.iterdir()),
+                    lambda: (
+                        partial_dir.is_dir() and any(path.stat().st_size >= 900_000 for path in partial_dir.iterdir())
+                    ),
                 )
             finally:
                 puller.kill()
@@ -364,7 +378,7 @@ FAULTS: dict[str, tuple[Any, Any]] = {
 
 @pytest.mark.timing
 @pytest.mark.parametrize("name", FAULTS)
-def test_misbehaving_registry_fails_the_pull_promptly(store: ImageStore, server: FakeRegistry, name: str) -> None:
+def test_misbehaving_registry_fails_the_pull_promptly(store: ImageStore, server: FakeImageRegistry, name: str) -> None:
     fault, expected_error = FAULTS[name]
     server.faults.append(fault)
     started_s = time.monotonic()
@@ -380,7 +394,7 @@ def test_error_names_the_unreachable_registry(store: ImageStore) -> None:
         pull_image(store, "127.0.0.1:1")
 
 
-def test_busy_registry_is_retried(store: ImageStore, server: FakeRegistry) -> None:
+def test_busy_registry_is_retried(store: ImageStore, server: FakeImageRegistry) -> None:
     replies = [503, 429, 500, 502]
 
     def fault(request: RegistryHandler) -> bool:
@@ -406,7 +420,7 @@ def _require_auth(scheme: str, authorization: str) -> Any:
     return fault
 
 
-def test_password_is_exchanged_for_a_token(store: ImageStore, server: FakeRegistry) -> None:
+def test_password_is_exchanged_for_a_token(store: ImageStore, server: FakeImageRegistry) -> None:
     server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token",service="reg"', "Bearer t0ken"))
     server.faults.append(_reply_fault("/token", 200, b'{"token":"t0ken"}'))
     pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
@@ -419,14 +433,14 @@ def test_password_is_exchanged_for_a_token(store: ImageStore, server: FakeRegist
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b'{"token":7}', b'{"token":"a\\nb"}', b"[" * 5000, b" " * 100_000])
-def test_invalid_token_is_rejected(store: ImageStore, server: FakeRegistry, body: bytes) -> None:
+def test_invalid_token_is_rejected(store: ImageStore, server: FakeImageRegistry, body: bytes) -> None:
     server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token"', "Bearer x"))
     server.faults.append(_reply_fault("/token", 200, body))
     with pytest.raises((AccessDenied, ImageInvalid)):
         pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
 
 
-def test_redirect_to_another_host_carries_no_credentials(store: ImageStore, server: FakeRegistry) -> None:
+def test_redirect_to_another_host_carries_no_credentials(store: ImageStore, server: FakeImageRegistry) -> None:
     server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic_auth_header()))
     with fake_registry(IMAGE_FILES) as other_registry:
 
@@ -443,7 +457,7 @@ def test_redirect_to_another_host_carries_no_credentials(store: ImageStore, serv
 
 
 def test_password_is_never_sent_in_clear_text(
-    store: ImageStore, server: FakeRegistry, monkeypatch: pytest.MonkeyPatch
+    store: ImageStore, server: FakeImageRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic_auth_header()))
     monkeypatch.setattr("rootfs.oci.registry.is_loopback", lambda registry: False)

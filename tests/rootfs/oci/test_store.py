@@ -32,10 +32,12 @@ def test_blob_is_stored_under_its_digest(store: ImageStore) -> None:
     assert store.blob(digest(b"hello")).stat().st_mode & 0o777 == 0o644
 
 
-@pytest.mark.parametrize(("expected", "size"), [(digest(b"other"), None), ("", 3), ("", 6), (digest(b"hello"), 4)])
-def test_mismatched_content_is_rejected_and_removed(store: ImageStore, expected: str, size: int | None) -> None:
+@pytest.mark.parametrize(
+    ("expected", "size_bytes"), [(digest(b"other"), None), ("", 3), ("", 6), (digest(b"hello"), 4)]
+)
+def test_mismatched_content_is_rejected_and_removed(store: ImageStore, expected: str, size_bytes: int | None) -> None:
     with pytest.raises(BlobMismatch):
-        store.add_blob(b"hello", expected, size)
+        store.add_blob(b"hello", expected, size_bytes)
     assert list(store.blobs.iterdir()) == []
 
 
@@ -53,8 +55,8 @@ def test_blob_whose_writer_fails_leaves_nothing(store: ImageStore) -> None:
 def test_file_on_the_same_file_system_is_hard_linked(store: ImageStore, tmp_path: Path) -> None:
     source = tmp_path / "layer"
     source.write_bytes(b"layer")
-    stored = store.add_blob(source, digest(b"layer"), 5)
-    assert store.blob(stored).stat().st_ino == source.stat().st_ino
+    stored_digest = store.add_blob(source, digest(b"layer"), 5)
+    assert store.blob(stored_digest).stat().st_ino == source.stat().st_ino
     with pytest.raises(BlobMismatch):
         store.add_blob(source, digest(b"other"))
 
@@ -69,13 +71,13 @@ def test_stored_image_keeps_its_layers_and_configuration(store: ImageStore) -> N
     layers = [add_layer(store, b"base"), add_layer(store, b"top")]
     config = StoredImageConfig(env={"PATH": "/bin", "A": "b=c"}, working_dir="/app", cmd=("sh",))
     image = store.set_image("web", layers, config)
-    stored = store.image("web")
-    assert stored.config == config
-    assert stored.digest == image.digest
-    assert [(layer.digest, layer.size_bytes, layer.media_type) for layer in stored.layers] == [
+    stored_image = store.image("web")
+    assert stored_image.config == config
+    assert stored_image.digest == image.digest
+    assert [(layer.digest, layer.size_bytes, layer.media_type) for layer in stored_image.layers] == [
         (layer.digest, layer.size_bytes, MEDIA_TAR) for layer in layers
     ]
-    assert store.images() == (stored,)
+    assert store.images() == (stored_image,)
 
 
 def test_same_image_has_the_same_digest(store: ImageStore) -> None:
@@ -97,14 +99,14 @@ def test_unknown_image_and_invalid_name_are_rejected(store: ImageStore) -> None:
         store.set_image("../x", [], StoredImageConfig())
 
 
-def test_collect_keeps_referenced_blobs_and_active_writes(store: ImageStore) -> None:
+def test_garbage_collection_keeps_referenced_blobs_and_active_writes(store: ImageStore) -> None:
     layer = add_layer(store, b"base")
     store.set_image("web", [layer], StoredImageConfig())
     retained_digest, dropped_digest = store.add_blob(b"retained"), store.add_blob(b"dropped")
     (store.blobs / ".left-by-a-crash").write_bytes(b"x")
     with store.new_blob() as writer:
         writer.write(b"in progress")
-        assert store.collect([retained_digest]) == len(b"dropped") + 1
+        assert store.remove_unused_blobs([retained_digest]) == len(b"dropped") + 1
     assert store.has_blob(retained_digest)
     assert store.has_blob(layer.digest)
     assert not store.has_blob(dropped_digest)
@@ -156,16 +158,16 @@ def test_full_disk_is_reported_and_leaves_nothing(tmp_path: Path) -> None:
     assert result.stdout.endswith("[]\n")
 
 
-def test_collect_is_refused_during_an_import(store: ImageStore) -> None:
+def test_garbage_collection_is_refused_during_an_import(store: ImageStore) -> None:
     store.add_blob(b"layer of an image without a name yet")
     with store.prevent_gc(), store.prevent_gc():  # Several imports may run concurrently.
         with pytest.raises(StoreBusy):
-            store.collect()
-    assert store.collect() > 0
+            store.remove_unused_blobs()
+    assert store.remove_unused_blobs() > 0
 
 
 def test_partial_downloads_are_collected(store: ImageStore) -> None:
     store.create()
     store.partial_path(digest(b"x")).parent.mkdir()
     store.partial_path(digest(b"x")).write_bytes(b"half")
-    assert store.collect() == 4
+    assert store.remove_unused_blobs() == 4

@@ -18,13 +18,13 @@ from buildpack.receive import proxyheader
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
-from router.certs import make_self_signed
+from router.certs import write_self_signed
 from router.haproxy.config import SPARE_BACKENDS, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import Route
-from tests.router.helpers import backend, free_port, get, make_certificate_and_key, needs_haproxy, route
-from tests.support.web import Session
+from tests.router.helpers import backend, create_certificate_and_key, free_port, get, needs_haproxy, route
+from tests.support.web import HttpSession
 
 pytestmark = needs_haproxy
 
@@ -100,8 +100,8 @@ async def test_connections_to_a_server_added_at_run_time_are_reused(
         port = server.sockets[0].getsockname()[1]
         await haproxy.apply(build_table([route("web", "a.test")], {}))
         pid = haproxy.pid
-        new = Instance(id="new", service="web", host="127.0.0.1", port=port)
-        await haproxy.apply(build_table([route("web", "a.test")], {"web": [new]}))
+        new_instance = Instance(id="new", service="web", host="127.0.0.1", port=port)
+        await haproxy.apply(build_table([route("web", "a.test")], {"web": [new_instance]}))
         assert haproxy.pid == pid
         async with HttpClient(f"http://127.0.0.1:{settings.http_port}") as client:
             for _ in range(50):
@@ -182,20 +182,20 @@ async def test_new_services_need_no_reload_while_spare_backends_remain(
 async def test_in_flight_request_completes_after_its_server_is_removed(
     haproxy: Haproxy, settings: HaproxySettings
 ) -> None:
-    arrived, release = asyncio.Event(), asyncio.Event()
+    request_arrived, may_respond = asyncio.Event(), asyncio.Event()
 
-    async def gate() -> None:
-        arrived.set()
-        await release.wait()
+    async def hold_response() -> None:
+        request_arrived.set()
+        await may_respond.wait()
 
-    async with backend("slow", gate) as slow:
+    async with backend("slow", hold_response) as slow:
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [slow]}))
         async with asyncio.TaskGroup() as group:
             request = group.create_task(get(settings, "a.test"))
-            await asyncio.wait_for(arrived.wait(), 5)
+            await asyncio.wait_for(request_arrived.wait(), 5)
             await haproxy.apply(build_table([route("web", "a.test")], {}))
             assert (await get(settings, "a.test"))[0] == 503
-            release.set()
+            may_respond.set()
         assert request.result()[0] == 200
 
 
@@ -210,9 +210,9 @@ async def test_apply_restarts_a_killed_haproxy(haproxy: Haproxy, settings: Hapro
 
 
 async def test_port_in_use_is_reported_and_bound_once_free(haproxy: Haproxy, settings: HaproxySettings) -> None:
-    with socket.socket() as holder:
-        holder.bind(("127.0.0.1", settings.http_port))
-        holder.listen()
+    with socket.socket() as port_holder:
+        port_holder.bind(("127.0.0.1", settings.http_port))
+        port_holder.listen()
         with pytest.raises(Unavailable, match=str(settings.http_port)):
             await haproxy.apply(build_table([], {}))
     await haproxy.apply(build_table([], {}))
@@ -234,7 +234,7 @@ async def test_haproxy_starts_with_high_descriptor_numbers(settings: HaproxySett
 
 async def test_sni_selects_the_routes_certificate(haproxy: Haproxy, settings: HaproxySettings, tmp_path: Path) -> None:
     pem_file = tmp_path / "route.pem"
-    make_self_signed(pem_file)
+    write_self_signed(pem_file)
     pem = pem_file.read_text()
     certificate, key = pem.split("-----BEGIN PRIVATE KEY-----")
     async with backend("web") as instance:
@@ -258,7 +258,7 @@ async def test_tls_follows_mozilla_intermediate_profile(
     haproxy: Haproxy, settings: HaproxySettings, tmp_path: Path
 ) -> None:
     """Checks guideline version 6.0 with an RSA key, which would also allow old ciphers without forward secrecy."""
-    certificate, key = make_certificate_and_key(tmp_path, "-newkey", "rsa:2048", "-nodes")
+    certificate, key = create_certificate_and_key(tmp_path, "-newkey", "rsa:2048", "-nodes")
     await haproxy.apply(build_table([route("web", "a.test", certificate=certificate, private_key=key)], {}))
 
     def accepts_ciphers(*ciphers: str) -> bool:
@@ -292,11 +292,8 @@ async def test_tls_follows_mozilla_intermediate_profile(
     context.set_ciphers("ALL:@SECLEVEL=0")
     known_ciphers = {cipher["name"] for cipher in context.get_ciphers() if cipher["protocol"] != "TLSv1.3"}
     allowed_ciphers = {"ECDHE-RSA-AES128-GCM-SHA256", "ECDHE-RSA-AES256-GCM-SHA384", "ECDHE-RSA-CHACHA20-POLY1305"}
-    assert {
-        "AES128-SHA",
-        "ECDHE-RSA-AES128-SHA",
-        *allowed_ciphers,
-    } < known_ciphers  # Also includes DHE ciphers if OpenSSL supports them.
+    # `known_ciphers` also includes DHE ciphers if OpenSSL supports them.
+    assert {"AES128-SHA", "ECDHE-RSA-AES128-SHA", *allowed_ciphers} < known_ciphers
     assert all([await asyncio.to_thread(accepts_ciphers, name) for name in allowed_ciphers])
     assert not await asyncio.to_thread(accepts_ciphers, *(known_ciphers - allowed_ciphers))
     assert not await accepts_handshake("-tls1_1", "-cipher", "ALL:@SECLEVEL=0")
@@ -324,7 +321,7 @@ async def test_client_cannot_strip_proxy_headers_with_the_connection_header(
             headers = {"Host": "a.test", "Connection": connection}
             if "upgrade" in connection:
                 headers |= {"Upgrade": "websocket", "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ=="}
-            async with Session().get(url, headers=headers) as response:
+            async with HttpSession().get(url, headers=headers) as response:
                 received = dict(await response.json())
             hops = {name.strip().lower() for name in received.pop("connection", "").split(",")}
             assert hops <= {"", "close", "keep-alive", "upgrade"}
@@ -350,7 +347,7 @@ async def test_forged_proxy_headers_are_removed(haproxy: Haproxy, settings: Hapr
     async with backend("web") as instance:
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}))
         url = f"http://127.0.0.1:{settings.http_port}/headers"
-        async with Session().get(
+        async with HttpSession().get(
             url, headers={"Host": "a.test", "X_Custom": "preserved", **forged_headers}
         ) as response:
             received = await response.json()
@@ -375,7 +372,7 @@ async def test_request_id_is_generated_unless_the_client_sends_a_safe_one(
         request_ids = []
         for extra_headers in ({}, {"X-Request-Id": safe_id}, {"X-Request-Id": unsafe_id}):
             url = f"http://127.0.0.1:{settings.http_port}/headers"
-            async with Session().get(url, headers={"Host": "a.test", **extra_headers}) as response:
+            async with HttpSession().get(url, headers={"Host": "a.test", **extra_headers}) as response:
                 request_ids += [value for name, value in await response.json() if name == "x-request-id"]
     assert request_ids[1] == safe_id
     assert [len(request_ids[0]), len(request_ids[2])] == [36, 36]
@@ -409,7 +406,7 @@ async def test_tcp_route_forwards_bytes(haproxy: Haproxy, settings: HaproxySetti
     async with backend("raw") as instance:
         port = free_port()
         await haproxy.apply(build_table([Route(id="t", kind="tcp", service="raw", port=port)], {"raw": [instance]}))
-        async with Session().get(f"http://127.0.0.1:{port}/") as response:
+        async with HttpSession().get(f"http://127.0.0.1:{port}/") as response:
             assert await response.text() == "raw None"
 
 
@@ -419,8 +416,8 @@ async def test_tcp_route_with_token_sends_a_signed_proxy_header(haproxy: Haproxy
     route = Route(id="t", kind="tcp", service="raw", port=port, proxy_token=token)
     with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
         for listener in (first, second):
-            number = listener.getsockname()[1]
-            instance = Instance(id=str(number), service="raw", host="127.0.0.1", port=number)
+            backend_port = listener.getsockname()[1]
+            instance = Instance(id=str(backend_port), service="raw", host="127.0.0.1", port=backend_port)
             await haproxy.apply(build_table([route], {"raw": [instance]}))
             pid = haproxy.pid
             with socket.create_connection(("127.0.0.1", port), source_address=("127.0.0.3", 0)) as client:
@@ -439,7 +436,7 @@ async def test_tcp_route_with_token_sends_a_signed_proxy_header(haproxy: Haproxy
 
 async def get_with_cookies(settings: HaproxySettings, headers: dict[str, str]) -> str:
     """Send a request as a browser would, saving any returned cookie in `headers`."""
-    async with Session().get(f"http://127.0.0.1:{settings.http_port}/", headers=headers) as response:
+    async with HttpSession().get(f"http://127.0.0.1:{settings.http_port}/", headers=headers) as response:
         if "set-cookie" in response.headers:
             headers["Cookie"] = response.headers["set-cookie"].partition(";")[0]
         return await response.text()

@@ -84,9 +84,9 @@ def _compatible_versions(name: str, lock: str) -> tuple[str, str]:
     return MODERN_YARN, "2.x" if lock_version < 5 else "3.x" if lock_version < 8 else "4.x"
 
 
-def provide_manager(ctx: context.BuildContext, root: Path, manager: PackageManager) -> PackageManager:
+def ensure_package_manager(ctx: context.BuildContext, root: Path, manager: PackageManager) -> PackageManager:
     """Install the package manager in the app and return it with its exact version. Raises `BuildError`."""
-    home = ctx.app / runtime.HOME
+    home = ctx.app / runtime.NODE_DIR
     if manager.name == "yarn" and (script := yarn_setting(root, "yarnPath")):
         return _link_committed_yarn(root / script, home)
     if manager.name == "npm":
@@ -99,7 +99,7 @@ def provide_manager(ctx: context.BuildContext, root: Path, manager: PackageManag
     if not (
         cache_entry.is_dir() if _EXACT_VERSION.fullmatch(manager.version) else debian.is_cache_entry_fresh(cache_entry)
     ):
-        _fetch(ctx, manager, cache_entry)
+        _download_manager(ctx, manager, cache_entry)
     ctx.copy(cache_entry, home, "Failed to copy the package manager")
     manifest = json.loads((home / "lib" / "node_modules" / manager.package / "package.json").read_text("utf-8"))
     output.step(f"Using {manager.name} {manifest['version']}")
@@ -145,24 +145,26 @@ def _link_committed_yarn(script: Path, home: Path) -> PackageManager:
     return PackageManager("yarn", "yarn" if is_classic_yarn else MODERN_YARN, script.name)
 
 
-def _fetch(ctx: context.BuildContext, manager: PackageManager, cache_entry: Path) -> None:
-    staging = ctx.cache / "manager-new"
-    shutil.rmtree(staging, ignore_errors=True)
-    staging.mkdir()
+def _download_manager(ctx: context.BuildContext, manager: PackageManager, cache_entry: Path) -> None:
+    staging_dir = ctx.cache / "manager-new"
+    shutil.rmtree(staging_dir, ignore_errors=True)
+    staging_dir.mkdir()
 
     def npm(*arguments: str) -> None:
         command = [*runtime.stack_npm(ctx), *arguments]
         message = f"Failed to install {manager.name} {manager.version}"
-        runtime.with_registry_settings(ctx).run(command, message, "See npm's output above.", cwd=staging, silent=True)
+        runtime.with_registry_settings(ctx).run(
+            command, message, "See npm's output above.", cwd=staging_dir, silent=True
+        )
 
     output.step(f"Downloading {manager.name} {manager.version}")
     npm("pack", f"{manager.package}@{manager.version}")
-    (archive,) = staging.glob("*.tgz")
+    (archive,) = staging_dir.glob("*.tgz")
     _verify_checksum(manager, archive)
     npm("install", "--global", "--prefix", "new", f"./{archive.name}")
     shutil.rmtree(cache_entry, ignore_errors=True)
     cache_entry.parent.mkdir(exist_ok=True)
-    (staging / "new").rename(cache_entry)
+    (staging_dir / "new").rename(cache_entry)
 
 
 def _verify_checksum(manager: PackageManager, archive: Path) -> None:
@@ -177,9 +179,9 @@ def _verify_checksum(manager: PackageManager, archive: Path) -> None:
         with tarfile.open(archive) as tar:
             program = tar.extractfile("package/bin/yarn.js")
             content = program.read() if program else b""
-    actual = hashlib.new(algorithm, content).hexdigest()
-    if actual != digest:
+    actual_digest = hashlib.new(algorithm, content).hexdigest()
+    if actual_digest != digest:
         raise BuildError(
             f"{manager.name} {manager.version} does not match the packageManager checksum in package.json",
-            f"The download's {algorithm} is {actual}",
+            f"The download's {algorithm} is {actual_digest}",
         )

@@ -31,14 +31,14 @@ _CACHE_KEY_FILES = {
     ".pnpmfile.cjs",
     *MANAGER_BY_LOCK_FILE,
 }
-_PRUNE_FAILED = "Failed to prune devDependencies"
-_CACHE_FAILED = "Failed to access the build cache"
+_PRUNE_FAILED_MESSAGE = "Failed to prune devDependencies"
+_CACHE_FAILED_MESSAGE = "Failed to access the build cache"
 _NEXT_CACHE = Path(".next/cache")
 _SETTING_PREFIXES = ("NODE_", "NPM_", "YARN", "PNPM_")
 
 
 @dataclass(frozen=True)
-class Dependencies:
+class NodeDependencies:
     """The dependencies of one app. `root` is the directory with the lock file, and `package` is its package.json."""
 
     ctx: context.BuildContext
@@ -105,7 +105,7 @@ class Dependencies:
     def _copy(self, names: Sequence[Path], source: Path, target: Path) -> None:
         for name in names:
             if (source / name).is_dir():
-                self.ctx.copy(source / name, target / name, _CACHE_FAILED)
+                self.ctx.copy(source / name, target / name, _CACHE_FAILED_MESSAGE)
 
     def prune(self) -> None:
         """Remove devDependencies."""
@@ -117,7 +117,7 @@ class Dependencies:
             self._prune_by_manifest(manifests)
         else:
             command = self._install_command(with_dev_dependencies=False, is_pruning=True)
-            self.ctx.run(command, _PRUNE_FAILED, cwd=self.root, silent=True)
+            self.ctx.run(command, _PRUNE_FAILED_MESSAGE, cwd=self.root, silent=True)
 
     def _install_command(self, *, with_dev_dependencies: bool, is_pruning: bool = False) -> list[str]:
         cache = self.ctx.cache
@@ -158,7 +158,7 @@ class Dependencies:
 
         write("devDependencies", "scripts")
         ctx = self.ctx.with_env(YARN_ENABLE_IMMUTABLE_INSTALLS="false")
-        ctx.run([self.manager.name, "install"], _PRUNE_FAILED, cwd=self.root, silent=True)
+        ctx.run([self.manager.name, "install"], _PRUNE_FAILED_MESSAGE, cwd=self.root, silent=True)
         write("devDependencies")
 
     # Caching
@@ -169,7 +169,7 @@ class Dependencies:
         return [str(path.relative_to(self.root)) for path in paths if path.exists()]
 
     def _tar(self, *arguments: str) -> None:
-        self.ctx.run(["tar", "-I", "zstd -1 -T0", *arguments], _CACHE_FAILED, cwd=self.root)
+        self.ctx.run(["tar", "-I", "zstd -1 -T0", *arguments], _CACHE_FAILED_MESSAGE, cwd=self.root)
 
     def _cache_archive(self, *, with_dev_dependencies: bool) -> Path | None:
         """Return the path of the cached `node_modules` archive, or None if this install cannot be cached."""

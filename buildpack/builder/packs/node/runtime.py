@@ -18,7 +18,7 @@ from typing import Any
 from buildpack.builder import context, debian, output
 from buildpack.builder.errors import BuildError
 
-HOME = Path(".hostd/node")
+NODE_DIR = Path(".hostd/node")
 """The directory for the app's Node and package manager. Its `bin` is on the app's `PATH`."""
 _OLDEST_NODE_FOR_NPM = 18
 _SETTING_PREFIXES = ("NODE_OPTIONS", "NPM_CONFIG_", "npm_config_", "YARN_")
@@ -45,7 +45,7 @@ def requested_range(app: Path, package: Mapping[str, Any]) -> str:
     return ""
 
 
-def provide_node(ctx: context.BuildContext, version_range: str) -> NodeRuntime:
+def ensure_node_runtime(ctx: context.BuildContext, version_range: str) -> NodeRuntime:
     """Return the stack's Node if it is in the range, or else install one in the app. Raises `BuildError`."""
     program = _stack_program(ctx, "node")
     stack_version = subprocess.check_output([program, "--version"], text=True).strip().removeprefix("v")
@@ -162,21 +162,28 @@ def _install_node(ctx: context.BuildContext, version: str) -> Path:
     if not (cache_entry / "bin" / "node").is_file():
         output.step("Downloading and installing node")
         shutil.rmtree(ctx.cache / "node", ignore_errors=True)
-        staging = ctx.cache / "node-new"
-        shutil.rmtree(staging, ignore_errors=True)
-        staging.mkdir(parents=True)
-        command = [*stack_npm(ctx), "install", "--no-save", "--prefix", str(staging), f"{_node_package()}@{version}"]
-        with_registry_settings(ctx).run(command, f"Failed to install node {version}", cwd=staging, silent=True)
-        package = staging / "node_modules" / _node_package()
+        staging_dir = ctx.cache / "node-new"
+        shutil.rmtree(staging_dir, ignore_errors=True)
+        staging_dir.mkdir(parents=True)
+        command = [
+            *stack_npm(ctx),
+            "install",
+            "--no-save",
+            "--prefix",
+            str(staging_dir),
+            f"{_node_package()}@{version}",
+        ]
+        with_registry_settings(ctx).run(command, f"Failed to install node {version}", cwd=staging_dir, silent=True)
+        package = staging_dir / "node_modules" / _node_package()
         (cache_entry / "bin").mkdir(parents=True)
         if (package / "include").is_dir():
             shutil.copytree(package / "include", cache_entry / "include")
         shutil.copy2(package / "bin" / "node", cache_entry / "bin" / "node.new")
         (cache_entry / "bin" / "node.new").rename(cache_entry / "bin" / "node")
-        shutil.rmtree(staging)
+        shutil.rmtree(staging_dir)
     else:
         output.step(f"Using node {version} from the build cache")
-    target = ctx.app / HOME / "bin"
+    target = ctx.app / NODE_DIR / "bin"
     target.mkdir(parents=True, exist_ok=True)
     shutil.copy2(cache_entry / "bin" / "node", target / "node")
     if int(version.split(".")[0]) < _OLDEST_NODE_FOR_NPM:
@@ -194,7 +201,7 @@ def _write_npm(ctx: context.BuildContext, directory: Path) -> None:
 
 def environment(ctx: context.BuildContext, node: NodeRuntime, root: Path) -> dict[str, str]:
     """Return the environment for the app's tools and scripts. `root` is the directory with the lock file."""
-    bins = [ctx.app / HOME / "bin", ctx.app / "node_modules" / ".bin", root / "node_modules" / ".bin"]
+    bins = [ctx.app / NODE_DIR / "bin", ctx.app / "node_modules" / ".bin", root / "node_modules" / ".bin"]
     inherited_path = ctx.environment.get("PATH", "/usr/local/bin:/usr/bin:/bin")
     has_headers = (node.prefix / "include" / "node").is_dir()
     return {

@@ -58,13 +58,15 @@ def unrelated_members(root: Path, app: Path) -> list[Path]:
     """Return the workspace members that neither the root nor the app depends on, directly or transitively."""
     by_directory = manifests(root)
     by_name = {str(content.get("name")): directory for directory, content in by_directory.items()}
-    needed, pending = set[Path](), [root, app]
-    while pending:
-        directory = pending.pop()
-        if directory not in needed:
-            needed.add(directory)
+    needed_dirs, pending_dirs = set[Path](), [root, app]
+    while pending_dirs:
+        directory = pending_dirs.pop()
+        if directory not in needed_dirs:
+            needed_dirs.add(directory)
             dependencies = [
                 name for kind in _DEPENDENCY_FIELDS for name in by_directory.get(directory, {}).get(kind) or ()
             ]
-            pending += [by_name[name] for name in dependencies if name in by_name]
-    return [directory for directory in by_directory if not any(other.is_relative_to(directory) for other in needed)]
+            pending_dirs += [by_name[name] for name in dependencies if name in by_name]
+    return [
+        directory for directory in by_directory if not any(other.is_relative_to(directory) for other in needed_dirs)
+    ]

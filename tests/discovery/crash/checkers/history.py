@@ -13,8 +13,8 @@ from typing import Literal
 
 import msgspec
 
-Kind = Literal["get", "put", "cas", "delete"]
-Outcome = Literal["ok", "unknown", "refused"]
+OperationKind = Literal["get", "put", "cas", "delete"]
+RequestOutcome = Literal["ok", "unknown", "refused"]
 
 
 class Observation(msgspec.Struct, frozen=True):
@@ -24,22 +24,22 @@ class Observation(msgspec.Struct, frozen=True):
     version: int = -1
 
 
-class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ClientOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One request by one client.
 
-    The outcome `ok` means that the request succeeded, and `refused` that it was certainly not applied. With `unknown`,
-    it may have been applied at any time after `start_s`, even after all other operations.
+    The outcome `ok` means that the request succeeded. `refused` means that it was certainly not applied. With
+    `unknown`, it may have been applied at any time after `start_s`, even after all other operations.
 
     `observed` is the state of the key just before the operation, if the response shows it. For a `get`, that is the
     value read. A successful `cas` shows nothing beyond `expected`. `succeeded` is the result of a `cas`.
     """
 
     client: int
-    kind: Kind
+    kind: OperationKind
     key: str
     start_s: float
     end_s: float = 0.0
-    outcome: Outcome = "ok"
+    outcome: RequestOutcome = "ok"
     value: str | None = None
     expected: str | None = None
     succeeded: bool = True
@@ -54,11 +54,11 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.kind != "get"
 
 
-def save(path: Path, history: Iterable[Operation]) -> None:
+def save(path: Path, history: Iterable[ClientOperation]) -> None:
     encoder = msgspec.json.Encoder()
     path.write_bytes(b"".join(encoder.encode(operation) + b"\n" for operation in history))
 
 
-def load(path: Path) -> list[Operation]:
-    decoder = msgspec.json.Decoder(Operation)
+def load(path: Path) -> list[ClientOperation]:
+    decoder = msgspec.json.Decoder(ClientOperation)
     return [decoder.decode(line) for line in path.read_bytes().splitlines()]

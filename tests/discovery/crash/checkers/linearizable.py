@@ -17,15 +17,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from tests.discovery.crash.checkers.history import Observation, Operation
+from tests.discovery.crash.checkers.history import ClientOperation, Observation
 
 STEPS_MAX = 3_000_000
 
-State = tuple[str | None, int]
+RegisterState = tuple[str | None, int]
 """A key's value and version."""
-ABSENT: State = (None, 0)
+ABSENT: RegisterState = (None, 0)
 
-_Configuration = tuple[int, int, int, State]
+_Configuration = tuple[int, int, int, RegisterState]
 """A search configuration.
 
 The fields are the index of the first successful operation not yet linearized, a bit mask of the linearized operations
@@ -42,43 +42,47 @@ class Violation:
     """A key whose history is not linearizable, with the operations near the deepest point of the search."""
 
     key: str
-    stuck_operations: list[Operation]
+    stuck_operations: list[ClientOperation]
 
     def __str__(self) -> str:
         lines = "\n".join(f"    {_format(operation)}" for operation in self.stuck_operations)
         return f"key {self.key} is not linearizable; no valid order exists for these operations:\n{lines}"
 
 
-def check(history: Iterable[Operation], initial: dict[str, State] | None = None) -> list[Violation]:
-    """Return one violation for each key that is not linearizable. `initial` holds the keys' initial states.
+def check(
+    history: Iterable[ClientOperation], initial_states: dict[str, RegisterState] | None = None
+) -> list[Violation]:
+    """Return one violation for each key that is not linearizable. Keys start in `initial_states` or are absent.
 
     Raises:
         SearchLimitExceeded: The search for a key took more than `STEPS_MAX` steps.
     """
-    by_key: dict[str, list[Operation]] = defaultdict(list)
+    by_key: dict[str, list[ClientOperation]] = defaultdict(list)
     for operation in history:
         if operation.outcome != "refused":
             by_key[operation.key].append(operation)
-    violations = (check_key(key, part, (initial or {}).get(key, ABSENT)) for key, part in sorted(by_key.items()))
+    violations = (check_key(key, part, (initial_states or {}).get(key, ABSENT)) for key, part in sorted(by_key.items()))
     return [violation for violation in violations if violation is not None]
 
 
-def check_key(key: str, operations: list[Operation], initial: State = ABSENT) -> Violation | None:
+def check_key(key: str, operations: list[ClientOperation], initial_state: RegisterState = ABSENT) -> Violation | None:
     """Check the operations of one key."""
-    return _Search(key, operations).run(initial)
+    return _LinearizationSearch(key, operations).run(initial_state)
 
 
-class _Search:
-    def __init__(self, key: str, operations: list[Operation]) -> None:
+class _LinearizationSearch:
+    def __init__(self, key: str, operations: list[ClientOperation]) -> None:
         self._key = key
-        self._successful = sorted((o for o in operations if o.outcome == "ok"), key=lambda o: (o.start_s, o.end_s))
-        self._unknown = sorted(
+        self._successful_operations = sorted(
+            (o for o in operations if o.outcome == "ok"), key=lambda o: (o.start_s, o.end_s)
+        )
+        self._unknown_writes = sorted(
             (o for o in operations if o.outcome == "unknown" and o.is_write), key=lambda o: o.start_s
         )
-        self._classes = _equivalence_classes(operations, self._unknown)
+        self._classes = _equivalence_classes(operations, self._unknown_writes)
 
-    def run(self, initial: State) -> Violation | None:
-        first: _Configuration = (0, 0, 0, initial)
+    def run(self, initial_state: RegisterState) -> Violation | None:
+        first: _Configuration = (0, 0, 0, initial_state)
         visited = {first}
         stack = [self._successors(first)]
         deepest = first
@@ -87,26 +91,27 @@ class _Search:
             if configuration is None:
                 stack.pop()
             elif configuration not in visited:
-                if configuration[0] == len(self._successful):
+                if configuration[0] == len(self._successful_operations):
                     return None
                 visited.add(configuration)
                 if len(visited) > STEPS_MAX:
                     raise SearchLimitExceeded(
-                        f"key {self._key}: {len(self._successful)} operations, {len(self._unknown)} unknown"
+                        f"key {self._key}: {len(self._successful_operations)} operations, "
+                        f"{len(self._unknown_writes)} unknown"
                     )
                 if configuration[0] > deepest[0]:
                     deepest = configuration
                 stack.append(self._successors(configuration))
-        return Violation(self._key, self._nearby_operations(deepest)) if self._successful else None
+        return Violation(self._key, self._nearby_operations(deepest)) if self._successful_operations else None
 
     def _successors(self, configuration: _Configuration) -> Iterator[_Configuration]:
         """Yield the configurations reached by linearizing one more operation."""
         first_pending, linearized_mask, unknown_mask, state = configuration
-        if first_pending == len(self._successful):
+        if first_pending == len(self._successful_operations):
             return
         window, deadline_s = self._window(first_pending, linearized_mask)
         for index in window:
-            after = step(state, self._successful[index])
+            after = step(state, self._successful_operations[index])
             if after is not None:
                 yield (
                     *self._advance(first_pending, linearized_mask | 1 << (index - first_pending)),
@@ -114,7 +119,7 @@ class _Search:
                     after,
                 )
         tried_classes = set()
-        for index, operation in enumerate(self._unknown):
+        for index, operation in enumerate(self._unknown_writes):
             if operation.start_s > deadline_s:
                 break
             if unknown_mask >> index & 1 or self._classes[index] in tried_classes:
@@ -129,29 +134,29 @@ class _Search:
         """Return the successful operations that may come next, and the earliest response time among them."""
         window: list[int] = []
         deadline_s = math.inf
-        for index in range(first_pending, len(self._successful)):
-            operation = self._successful[index]
+        for index in range(first_pending, len(self._successful_operations)):
+            operation = self._successful_operations[index]
             if operation.start_s > deadline_s:
                 break
             if not linearized_mask >> (index - first_pending) & 1:
                 window.append(index)
                 deadline_s = min(deadline_s, operation.end_s)
-        return [index for index in window if self._successful[index].start_s <= deadline_s], deadline_s
+        return [index for index in window if self._successful_operations[index].start_s <= deadline_s], deadline_s
 
     def _advance(self, first_pending: int, linearized_mask: int) -> tuple[int, int]:
         while linearized_mask & 1:
             first_pending, linearized_mask = first_pending + 1, linearized_mask >> 1
         return first_pending, linearized_mask
 
-    def _nearby_operations(self, configuration: _Configuration) -> list[Operation]:
+    def _nearby_operations(self, configuration: _Configuration) -> list[ClientOperation]:
         window, _ = self._window(configuration[0], configuration[1])
         return [
-            *self._successful[max(0, configuration[0] - 4) : configuration[0]],
-            *(self._successful[index] for index in window),
+            *self._successful_operations[max(0, configuration[0] - 4) : configuration[0]],
+            *(self._successful_operations[index] for index in window),
         ]
 
 
-def step(state: State, operation: Operation) -> State | None:
+def step(state: RegisterState, operation: ClientOperation) -> RegisterState | None:
     """Return the state after an operation, or `None` if its response is impossible in `state`."""
     value, version = state
     observed = operation.observed if operation.outcome == "ok" else None
@@ -169,11 +174,11 @@ def step(state: State, operation: Operation) -> State | None:
     return ABSENT if operation.kind == "delete" else state
 
 
-def _matches(state: State, observed: Observation) -> bool:
+def _matches(state: RegisterState, observed: Observation) -> bool:
     return state[0] == observed.value and observed.version in (-1, state[1])
 
 
-def _equivalence_classes(operations: list[Operation], unknown: list[Operation]) -> list[object]:
+def _equivalence_classes(operations: list[ClientOperation], unknown: list[ClientOperation]) -> list[object]:
     """Return an equivalence class for each unknown operation, or `None` if its value is observed."""
     observed_values = {operation.observed.value for operation in operations if operation.observed is not None}
     observed_values |= {operation.expected for operation in operations if operation.kind == "cas"}
@@ -188,7 +193,7 @@ def _equivalence_classes(operations: list[Operation], unknown: list[Operation]) 
     return classes
 
 
-def _format(operation: Operation) -> str:
+def _format(operation: ClientOperation) -> str:
     observed = "" if operation.observed is None else f" saw {operation.observed.value!r} v{operation.observed.version}"
     action = f"{operation.kind} {operation.value!r}" if operation.is_write else "get"
     if operation.kind == "cas":

@@ -8,16 +8,16 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable
 
-from tests.discovery.crash.checkers.history import Operation
+from tests.discovery.crash.checkers.history import ClientOperation
 
 
-def check_revisions(history: Iterable[Operation]) -> list[str]:
+def check_revisions(history: Iterable[ClientOperation]) -> list[str]:
     """Return the violations. Operations without a revision are ignored."""
     successful = sorted((o for o in history if o.outcome == "ok" and o.revision), key=lambda o: o.start_s)
     return [*_duplicate_revisions(successful), *_stale_revisions(successful)]
 
 
-def has_created_revision(operation: Operation) -> bool:
+def has_created_revision(operation: ClientOperation) -> bool:
     """Return whether a successful operation created a revision."""
     if operation.kind == "cas":
         return operation.succeeded
@@ -26,8 +26,8 @@ def has_created_revision(operation: Operation) -> bool:
     return operation.kind == "put"
 
 
-def _duplicate_revisions(successful: list[Operation]) -> list[str]:
-    by_revision: dict[int, Operation] = {}
+def _duplicate_revisions(successful: list[ClientOperation]) -> list[str]:
+    by_revision: dict[int, ClientOperation] = {}
     violations = []
     for operation in successful:
         if has_created_revision(operation):
@@ -37,12 +37,12 @@ def _duplicate_revisions(successful: list[Operation]) -> list[str]:
     return violations
 
 
-def _stale_revisions(successful: list[Operation]) -> list[str]:
+def _stale_revisions(successful: list[ClientOperation]) -> list[str]:
     """Find stale revisions by sweeping in start order and tracking the newest completed operation."""
     violations: list[str] = []
     end_times = [(operation.end_s, number) for number, operation in enumerate(successful)]
     heapq.heapify(end_times)
-    newest: Operation | None = None
+    newest: ClientOperation | None = None
     for operation in successful:
         while end_times and end_times[0][0] < operation.start_s:
             completed_operation = successful[heapq.heappop(end_times)[1]]

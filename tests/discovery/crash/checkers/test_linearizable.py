@@ -13,26 +13,28 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.discovery.crash.checkers.history import Observation, Operation, load, save
-from tests.discovery.crash.checkers.linearizable import ABSENT, State, check, check_key, step
+from tests.discovery.crash.checkers.history import ClientOperation, Observation, load, save
+from tests.discovery.crash.checkers.linearizable import ABSENT, RegisterState, check, check_key, step
 from tests.discovery.crash.checkers.revisions import check_revisions
 
 KEY = "k"
 
 
-def get(start: float, end: float, value: str | None, version: int = -1) -> Operation:
-    return Operation(client=0, kind="get", key=KEY, start_s=start, end_s=end, observed=Observation(value, version))
+def get(start_s: float, end_s: float, value: str | None, version: int = -1) -> ClientOperation:
+    return ClientOperation(
+        client=0, kind="get", key=KEY, start_s=start_s, end_s=end_s, observed=Observation(value, version)
+    )
 
 
-def put(start: float, end: float, value: str, observed: Observation | None = None) -> Operation:
-    return Operation(client=0, kind="put", key=KEY, start_s=start, end_s=end, value=value, observed=observed)
+def put(start_s: float, end_s: float, value: str, observed: Observation | None = None) -> ClientOperation:
+    return ClientOperation(client=0, kind="put", key=KEY, start_s=start_s, end_s=end_s, value=value, observed=observed)
 
 
-def unknown(operation: Operation) -> Operation:
+def with_unknown_outcome(operation: ClientOperation) -> ClientOperation:
     return msgspec.structs.replace(operation, outcome="unknown", observed=None)
 
 
-def is_linearizable(*operations: Operation) -> bool:
+def is_linearizable(*operations: ClientOperation) -> bool:
     return not check(operations)
 
 
@@ -47,13 +49,13 @@ def test_checker_classifies_textbook_histories() -> None:
 
 
 def test_unknown_write_takes_effect_at_most_once() -> None:
-    write = unknown(put(0, 1, "a"))
+    write = with_unknown_outcome(put(0, 1, "a"))
     assert is_linearizable(write, get(2, 3, None), get(4, 5, None))
     assert is_linearizable(write, get(2, 3, None), get(4, 5, "a"))
     assert not is_linearizable(write, get(2, 3, "a"), get(4, 5, None))
     assert is_linearizable(write, put(2, 3, "b"), get(4, 5, "b", 1), get(6, 7, "a", 2))
     assert not is_linearizable(write, get(2, 3, "a", 1), put(4, 5, "b"), get(6, 7, "a", 3))
-    assert not is_linearizable(get(0, 1, "a"), unknown(put(2, 3, "a")))
+    assert not is_linearizable(get(0, 1, "a"), with_unknown_outcome(put(2, 3, "a")))
 
 
 def test_refused_write_must_not_be_observed() -> None:
@@ -66,25 +68,25 @@ def test_version_reveals_write_applied_twice() -> None:
     assert is_linearizable(put(0, 1, "a"), get(2, 3, "a", 1))
     assert not is_linearizable(put(0, 1, "a"), get(2, 3, "a", 2))
     assert is_linearizable(
-        put(0, 1, "a"), unknown(put(0, 1, "b")), put(2, 3, "c", Observation("a", 2)), get(4, 5, "c", 3)
+        put(0, 1, "a"), with_unknown_outcome(put(0, 1, "b")), put(2, 3, "c", Observation("a", 2)), get(4, 5, "c", 3)
     )
-    assert not is_linearizable(put(0, 1, "a"), unknown(put(0, 1, "b")), get(4, 5, "a", 3))
+    assert not is_linearizable(put(0, 1, "a"), with_unknown_outcome(put(0, 1, "b")), get(4, 5, "a", 3))
 
 
 def test_checker_validates_compare_and_swap() -> None:
-    swap = Operation(client=0, kind="cas", key=KEY, start_s=2, end_s=3, expected="a", value="b")
+    swap = ClientOperation(client=0, kind="cas", key=KEY, start_s=2, end_s=3, expected="a", value="b")
     failed = msgspec.structs.replace(swap, succeeded=False, observed=Observation("a", 1))
     assert is_linearizable(put(0, 1, "a"), swap, get(4, 5, "b", 2))
     assert not is_linearizable(swap, get(4, 5, "b", 1))
     assert not is_linearizable(put(0, 1, "a"), swap, msgspec.structs.replace(swap, client=1, value="c"))
     assert not is_linearizable(put(0, 1, "a"), failed)
-    assert not is_linearizable(put(0, 1, "a"), unknown(swap), get(4, 5, "b", 3))
+    assert not is_linearizable(put(0, 1, "a"), with_unknown_outcome(swap), get(4, 5, "b", 3))
 
 
 # Comparison with brute force
 
 
-def is_linearizable_by_brute_force(operations: list[Operation]) -> bool:
+def is_linearizable_by_brute_force(operations: list[ClientOperation]) -> bool:
     """Try every permutation of the successful operations with every subset of the unknown writes."""
     successful = [o for o in operations if o.outcome == "ok"]
     unknowns = [o for o in operations if o.outcome == "unknown" and o.is_write]
@@ -96,13 +98,13 @@ def is_linearizable_by_brute_force(operations: list[Operation]) -> bool:
     )
 
 
-def _is_valid_order(order: tuple[Operation, ...]) -> bool:
-    state: State | None = ABSENT
-    latest_start = 0.0
+def _is_valid_order(order: tuple[ClientOperation, ...]) -> bool:
+    state: RegisterState | None = ABSENT
+    latest_start_s = 0.0
     for operation in order:
-        if operation.outcome == "ok" and operation.end_s < latest_start:
+        if operation.outcome == "ok" and operation.end_s < latest_start_s:
             return False
-        latest_start = max(latest_start, operation.start_s)
+        latest_start_s = max(latest_start_s, operation.start_s)
         state = step(state, operation) if state is not None else None
         if state is None:
             return False
@@ -110,22 +112,22 @@ def _is_valid_order(order: tuple[Operation, ...]) -> bool:
 
 
 @st.composite
-def small_histories(draw: st.DrawFn) -> list[Operation]:
+def small_histories(draw: st.DrawFn) -> list[ClientOperation]:
     values = st.sampled_from(["a", "b", "c", None])
     versions = st.sampled_from([-1, -1, 0, 1, 2, 3])
     operations = []
     for number in range(draw(st.integers(1, 6))):
-        start = draw(st.integers(0, 8))
+        start_s = draw(st.integers(0, 8))
         kind = draw(st.sampled_from(["get", "get", "put", "put", "cas", "delete"]))
         is_successful = draw(st.booleans()) or kind == "get"
         observed = Observation(draw(values), draw(versions)) if kind == "get" or draw(st.booleans()) else None
         operations.append(
-            Operation(
+            ClientOperation(
                 client=number,
                 kind=kind,  # type: ignore[arg-type]
                 key=KEY,
-                start_s=start,
-                end_s=start + draw(st.integers(0, 5)),
+                start_s=start_s,
+                end_s=start_s + draw(st.integers(0, 5)),
                 outcome="ok" if is_successful else draw(st.sampled_from(["unknown", "unknown", "refused"])),
                 value=draw(st.sampled_from(["a", "b", "c"])) if kind in ("put", "cas") else None,
                 expected=draw(values),
@@ -138,7 +140,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
 
 @given(small_histories())
 @settings(max_examples=500, deadline=None)
-def test_checker_agrees_with_brute_force(operations: list[Operation]) -> None:
+def test_checker_agrees_with_brute_force(operations: list[ClientOperation]) -> None:
     assert (not check(operations)) == is_linearizable_by_brute_force(operations)
 
 
@@ -154,44 +156,53 @@ class Register:
     is_fault_injected: bool = False
     unknown_fraction: float = 0.0
     has_deletes: bool = True
-    values: dict[str, State] = field(default_factory=dict)
-    past_states: dict[str, list[State]] = field(default_factory=dict)
+    values: dict[str, RegisterState] = field(default_factory=dict)
+    past_states: dict[str, list[RegisterState]] = field(default_factory=dict)
 
-    def history(self, count: int, keys: int = 3, clients: int = 8) -> list[Operation]:
+    def history(self, count: int, keys: int = 3, clients: int = 8) -> list[ClientOperation]:
         rng = random.Random(self.seed)
         calls = sorted(self._calls(rng, count, keys, clients), key=lambda call: call[0])
         fault_index = rng.randrange(count // 4, count // 2)
-        history: list[Operation] = []
+        history: list[ClientOperation] = []
         for number, (time_s, call) in enumerate(calls):
             is_fault_due = self.fault and not self.is_fault_injected and number >= fault_index
             history.append(self._respond(rng, time_s, call, self.fault if is_fault_due else ""))
-        end = max(operation.end_s for operation in history)
+        end_s = max(operation.end_s for operation in history)
         for key, state in sorted(self.values.items()):
             history.append(
-                Operation(client=99, kind="get", key=key, start_s=end + 1, end_s=end + 2, observed=Observation(*state))
+                ClientOperation(
+                    client=99, kind="get", key=key, start_s=end_s + 1, end_s=end_s + 2, observed=Observation(*state)
+                )
             )
         rng.shuffle(history)
         return history
 
-    def _calls(self, rng: random.Random, count: int, keys: int, clients: int) -> list[tuple[float, Operation]]:
+    def _calls(self, rng: random.Random, count: int, keys: int, clients: int) -> list[tuple[float, ClientOperation]]:
         calls = []
         idle_at_s = [0.0] * clients
         for number in range(count):
             client = min(range(clients), key=idle_at_s.__getitem__)
-            start = idle_at_s[client] + rng.random()
-            end = start + rng.expovariate(1.0)
-            idle_at_s[client] = end
+            start_s = idle_at_s[client] + rng.random()
+            end_s = start_s + rng.expovariate(1.0)
+            idle_at_s[client] = end_s
             kind = rng.choice(
                 ["get", "put", "cas", "cas", "delete"]
                 if self.has_deletes and rng.random() < 0.2
                 else ["get", "put", "cas"]
             )
             key = f"k{rng.randrange(keys)}"
-            call = Operation(client=client, kind=kind, key=key, start_s=start, end_s=end, value=f"v{number}")  # type: ignore[arg-type]
-            calls.append((rng.uniform(start, end), call))
+            call = ClientOperation(
+                client=client,
+                kind=kind,  # type: ignore[arg-type]
+                key=key,
+                start_s=start_s,
+                end_s=end_s,
+                value=f"v{number}",
+            )
+            calls.append((rng.uniform(start_s, end_s), call))
         return calls
 
-    def _respond(self, rng: random.Random, time_s: float, call: Operation, fault: str) -> Operation:
+    def _respond(self, rng: random.Random, time_s: float, call: ClientOperation, fault: str) -> ClientOperation:
         state = self.values.get(call.key, ABSENT)
         past = self.past_states.setdefault(call.key, [ABSENT])
         expected = state[0] if rng.random() < 0.7 else "mismatch"
@@ -200,7 +211,7 @@ class Register:
             call = msgspec.structs.replace(call, outcome="unknown")
             if rng.random() < 0.5:
                 return call
-        after = step(state, unknown(call))
+        after = step(state, with_unknown_outcome(call))
         assert after is not None
         succeeded = call.kind != "cas" or state[0] == call.expected
         observed = Observation(*state) if call.kind == "get" or not succeeded or rng.random() < 0.5 else None
@@ -214,7 +225,7 @@ class Register:
         return msgspec.structs.replace(call, succeeded=succeeded, observed=observed if call.outcome == "ok" else None)
 
     def _corruption_for(
-        self, fault: str, call: Operation, state: State, after: State, past: list[State]
+        self, fault: str, call: ClientOperation, state: RegisterState, after: RegisterState, past: list[RegisterState]
     ) -> Corruption | None:
         has_changed_state = after != state and call.outcome == "ok"
         if fault == "lost" and has_changed_state and call.kind != "delete":
@@ -236,8 +247,8 @@ class Register:
 
 @dataclass(frozen=True)
 class Corruption:
-    call: Operation | None = None
-    after: State | None = None
+    call: ClientOperation | None = None
+    after: RegisterState | None = None
     observed: Observation | None = None
 
 
@@ -314,7 +325,7 @@ def test_history_round_trips_through_a_file(tmp_path: Path) -> None:
 
 
 def test_revisions_must_follow_real_time() -> None:
-    def with_revision(operation: Operation, revision: int) -> Operation:
+    def with_revision(operation: ClientOperation, revision: int) -> ClientOperation:
         return msgspec.structs.replace(operation, revision=revision)
 
     valid = [

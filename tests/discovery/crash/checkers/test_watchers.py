@@ -8,12 +8,12 @@ import time
 import pytest
 
 from tests.discovery.crash.checkers import lease_holders
-from tests.discovery.crash.checkers.history import Observation, Operation
+from tests.discovery.crash.checkers.history import ClientOperation, Observation
 from tests.discovery.crash.checkers.lease_holders import LeaseHolder
 from tests.discovery.crash.checkers.watchers import Change, Watcher, check_watchers
-from tests.discovery.crash.client import GatewayClient, RequestFailed, Result
+from tests.discovery.crash.client import GatewayClient, OperationResult, RequestFailed
 
-EXPECTED = [Change(revision, f"k{revision}", 1, "v") for revision in (5, 6, 6, 8)]
+EXPECTED_CHANGES = [Change(revision, f"k{revision}", 1, "v") for revision in (5, 6, 6, 8)]
 
 
 def watcher_with(*changes: Change) -> Watcher:
@@ -22,31 +22,34 @@ def watcher_with(*changes: Change) -> Watcher:
 
 def test_complete_watch_has_no_violations() -> None:
     later = Change(9, "later", 1, "v")
-    assert check_watchers([watcher_with(*EXPECTED), watcher_with(*EXPECTED, later)], EXPECTED, []) == []
+    assert (
+        check_watchers([watcher_with(*EXPECTED_CHANGES), watcher_with(*EXPECTED_CHANGES, later)], EXPECTED_CHANGES, [])
+        == []
+    )
 
 
 @pytest.mark.parametrize(
     "changes",
     [
-        EXPECTED[1:],
-        EXPECTED[:1] + EXPECTED[2:],
-        [EXPECTED[0], *EXPECTED],
-        [*EXPECTED[:3], Change(7, "lost", 1, "v"), EXPECTED[3]],
-        EXPECTED[::-1],
+        EXPECTED_CHANGES[1:],
+        EXPECTED_CHANGES[:1] + EXPECTED_CHANGES[2:],
+        [EXPECTED_CHANGES[0], *EXPECTED_CHANGES],
+        [*EXPECTED_CHANGES[:3], Change(7, "lost", 1, "v"), EXPECTED_CHANGES[3]],
+        EXPECTED_CHANGES[::-1],
     ],
 )
 def test_missed_repeated_spurious_or_reordered_change_is_detected(changes: list[Change]) -> None:
-    assert len(check_watchers([watcher_with(*changes)], EXPECTED, [])) == 1
+    assert len(check_watchers([watcher_with(*changes)], EXPECTED_CHANGES, [])) == 1
 
 
 def test_acknowledged_change_missing_from_watches_is_detected() -> None:
-    delivered = Operation(client=1, kind="put", key="k8", start_s=1.0, end_s=2.0, value="v", revision=8)
-    undelivered = Operation(client=1, kind="put", key="other", start_s=1.0, end_s=2.0, value="v", revision=7)
-    read = Operation(
+    delivered = ClientOperation(client=1, kind="put", key="k8", start_s=1.0, end_s=2.0, value="v", revision=8)
+    undelivered = ClientOperation(client=1, kind="put", key="other", start_s=1.0, end_s=2.0, value="v", revision=7)
+    read = ClientOperation(
         client=1, kind="get", key="other", start_s=1.0, end_s=2.0, observed=Observation(None, 0), revision=7
     )
-    assert check_watchers([watcher_with(*EXPECTED)], EXPECTED, [delivered, read]) == []
-    assert len(check_watchers([watcher_with(*EXPECTED)], EXPECTED, [delivered, undelivered])) == 1
+    assert check_watchers([watcher_with(*EXPECTED_CHANGES)], EXPECTED_CHANGES, [delivered, read]) == []
+    assert len(check_watchers([watcher_with(*EXPECTED_CHANGES)], EXPECTED_CHANGES, [delivered, undelivered])) == 1
 
 
 class _ScriptedClient(GatewayClient):
@@ -59,11 +62,11 @@ class _ScriptedClient(GatewayClient):
         del lease
         return self.exists.pop(0)
 
-    async def get(self, key: str, *, is_serializable: bool = False, is_raw: bool = False) -> Result:
+    async def get(self, key: str, *, is_serializable: bool = False, is_raw: bool = False) -> OperationResult:
         del key, is_serializable, is_raw
         if not self.exists:
             raise RequestFailed("unknown", "no response")
-        return Result(Observation(None, int(self.exists.pop(0))))
+        return OperationResult(Observation(None, int(self.exists.pop(0))))
 
 
 def make_holder(exists: list[bool], *, age_s: float) -> LeaseHolder:

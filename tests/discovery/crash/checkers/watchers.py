@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from tests.discovery.crash.checkers.history import Operation
+from tests.discovery.crash.checkers.history import ClientOperation
 from tests.discovery.crash.checkers.revisions import has_created_revision
 from tests.discovery.crash.client import GatewayClient, RequestFailed
 
@@ -112,7 +112,9 @@ async def changes_between(store: GatewayClient, first: int, last: int) -> list[C
     return matching_changes
 
 
-def check_watchers(watchers: Iterable[Watcher], expected: list[Change], history: Iterable[Operation]) -> list[str]:
+def check_watchers(
+    watchers: Iterable[Watcher], expected: list[Change], history: Iterable[ClientOperation]
+) -> list[str]:
     """Report missed and spurious changes, and acknowledged changes that no watch delivered."""
     violations: list[str] = []
     last = expected[-1].revision if expected else 0

@@ -10,7 +10,7 @@ from pathlib import Path
 
 OPEN, WRITE, TRUNCATE, SYNC, RENAME, UNLINK, SYNC_DIRECTORY, CLOSE = range(8)
 _HEADER = struct.Struct(">BIQII")
-"""Operation, file handle, argument (offset, size or step count), payload length and payload CRC."""
+"""The operation, file handle, argument (offset, size or step count), payload length and payload CRC."""
 
 
 class TraceWriter:
@@ -28,12 +28,12 @@ class TraceWriter:
 def read_trace(trace: Path) -> Iterator[tuple[int, int, int, bytes]]:
     """Yield the complete records of a trace."""
     raw = trace.read_bytes() if trace.exists() else b""
-    offset = 0
-    while offset + _HEADER.size <= len(raw):
-        kind, handle, argument, length, crc = _HEADER.unpack_from(raw, offset)
-        body = raw[offset + _HEADER.size : offset + _HEADER.size + length]
-        offset += _HEADER.size + length
-        if len(body) < length:
+    offset_bytes = 0
+    while offset_bytes + _HEADER.size <= len(raw):
+        kind, handle, argument, payload_bytes, crc = _HEADER.unpack_from(raw, offset_bytes)
+        body = raw[offset_bytes + _HEADER.size : offset_bytes + _HEADER.size + payload_bytes]
+        offset_bytes += _HEADER.size + payload_bytes
+        if len(body) < payload_bytes:
             return
-        assert zlib.crc32(body) == crc, f"{trace} is corrupt at byte {offset}"
+        assert zlib.crc32(body) == crc, f"{trace} is corrupt at byte {offset_bytes}"
         yield kind, handle, argument, body

@@ -29,20 +29,20 @@ IGNORED_FILES = frozenset({"lock"})
 
 
 @dataclass
-class _Change:
+class _FileChange:
     """A write at an offset, or a truncation to that offset if `data` is `None`."""
 
     step: int
-    offset: int
+    offset_bytes: int
     data: bytes | None
 
     def apply(self, content: bytearray) -> None:
         if self.data is None:
-            del content[self.offset :]
-        if len(content) < self.offset:
-            content.extend(bytes(self.offset - len(content)))
+            del content[self.offset_bytes :]
+        if len(content) < self.offset_bytes:
+            content.extend(bytes(self.offset_bytes - len(content)))
         if self.data is not None:
-            content[self.offset : self.offset + len(self.data)] = self.data
+            content[self.offset_bytes : self.offset_bytes + len(self.data)] = self.data
 
 
 @dataclass
@@ -50,7 +50,7 @@ class _File:
     """The durable contents of a file and its unsynced changes."""
 
     durable: bytearray = field(default_factory=bytearray)
-    pending: list[_Change] = field(default_factory=list)
+    pending: list[_FileChange] = field(default_factory=list)
 
     def contents(self) -> bytearray:
         content = bytearray(self.durable)
@@ -165,7 +165,7 @@ class DiskModel:
         if kind == OPEN:
             handles[handle] = self._open(os.fsdecode(data), is_truncated=bool(argument))
         elif kind in (WRITE, TRUNCATE):
-            handles[handle].pending.append(_Change(self._step, argument, data if kind == WRITE else None))
+            handles[handle].pending.append(_FileChange(self._step, argument, data if kind == WRITE else None))
         elif kind == SYNC:
             handles[handle].sync(base_step + argument)
         elif kind == RENAME:
@@ -186,15 +186,17 @@ class DiskModel:
             file = _File()
             self._pending.append(_DirectoryChange(self._step, "", name, file))
         if is_truncated:
-            file.pending.append(_Change(self._step, 0, None))
+            file.pending.append(_FileChange(self._step, 0, None))
         return file
 
 
-def _difference(step: int, old: bytes, new: bytes) -> list[_Change]:
+def _difference(step: int, old: bytes, new: bytes) -> list[_FileChange]:
     """Return the changes that turn `old` into `new`, leaving their common prefix untouched."""
-    common_length = next((i for i in range(min(len(old), len(new))) if old[i] != new[i]), min(len(old), len(new)))
-    changes = [_Change(step, common_length, new[common_length:])] if len(new) > common_length else []
-    return changes if len(new) >= len(old) else [_Change(step, len(new), None), *changes]
+    common_prefix_bytes = next((i for i in range(min(len(old), len(new))) if old[i] != new[i]), min(len(old), len(new)))
+    changes = (
+        [_FileChange(step, common_prefix_bytes, new[common_prefix_bytes:])] if len(new) > common_prefix_bytes else []
+    )
+    return changes if len(new) >= len(old) else [_FileChange(step, len(new), None), *changes]
 
 
 def _apply_directory_change(entries: dict[str, _File], change: _DirectoryChange) -> None:
@@ -212,11 +214,11 @@ def _choose_survivors(pending: list[T], rng: random.Random) -> list[T]:
     return {"none": [], "all": pending, "prefix": pending[:split], "suffix": pending[split:]}[mode]
 
 
-def _sectors(change: _Change) -> list[_Change]:
+def _sectors(change: _FileChange) -> list[_FileChange]:
     assert change.data is not None
     sectors, position = [], 0
     while position < len(change.data):
-        end = position + SECTOR_BYTES - (change.offset + position) % SECTOR_BYTES
-        sectors.append(_Change(change.step, change.offset + position, change.data[position:end]))
+        end = position + SECTOR_BYTES - (change.offset_bytes + position) % SECTOR_BYTES
+        sectors.append(_FileChange(change.step, change.offset_bytes + position, change.data[position:end]))
         position = end
     return sectors

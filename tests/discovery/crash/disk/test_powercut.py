@@ -25,9 +25,9 @@ class PowerCutHarness:
         self.disk_model = DiskModel(self.directory)
         self.disk = TracingDisk(self.trace)
 
-    def write(self, name: str, raw: bytes, offset: int = 0, *, is_synced: bool = True) -> None:
+    def write(self, name: str, raw: bytes, offset_bytes: int = 0, *, is_synced: bool = True) -> None:
         fd = self.disk.open(self.directory / name, CREATE_FLAGS)
-        self.disk.write_all(fd, raw, offset)
+        self.disk.write_all(fd, raw, offset_bytes)
         if is_synced:
             self.disk.fdatasync(fd)
         self.disk.close(fd)
@@ -98,8 +98,8 @@ def test_rename_is_atomic_but_not_durable_without_a_directory_sync(tmp_path: Pat
     def workload(harness: PowerCutHarness) -> None:
         harness.write("a", b"old")
         harness.disk.sync_directory(harness.directory)
-        harness.write("a.draft", b"new")
-        harness.disk.rename(harness.directory / "a.draft", harness.directory / "a")
+        harness.write("a.tmp", b"new")
+        harness.disk.rename(harness.directory / "a.tmp", harness.directory / "a")
 
     contents = {files["a"] for files in contents_after_cuts(tmp_path, workload)}
     assert contents == {b"old", b"new"}
@@ -109,8 +109,8 @@ def test_rename_before_fsync_can_leave_an_empty_file(tmp_path: Path) -> None:
     def workload(harness: PowerCutHarness) -> None:
         harness.write("a", b"old")
         harness.disk.sync_directory(harness.directory)
-        harness.write("a.draft", b"new", is_synced=False)
-        harness.disk.rename(harness.directory / "a.draft", harness.directory / "a")
+        harness.write("a.tmp", b"new", is_synced=False)
+        harness.disk.rename(harness.directory / "a.tmp", harness.directory / "a")
         harness.disk.sync_directory(harness.directory)
 
     assert b"" in {files["a"] for files in contents_after_cuts(tmp_path, workload)}

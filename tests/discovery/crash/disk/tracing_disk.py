@@ -44,7 +44,7 @@ class TracingDisk(DiskIO):
         self._steps_until_crash = self._rng.randint(1, 5)
 
     def slow_down(self) -> None:
-        """Make all later syncs slow."""
+        """Slow down all later syncs."""
         self._min_sync_s = SLOW_SYNC_S
 
     def _maybe_crash(self) -> None:
@@ -69,10 +69,10 @@ class TracingDisk(DiskIO):
 
     def write(self, fd: int, raw: bytes | memoryview, offset: int) -> int:
         self._maybe_crash()
-        written = super().write(fd, raw, offset)
+        written_bytes = super().write(fd, raw, offset)
         with self._lock:
-            self._trace.record(WRITE, self._handles[fd], offset, bytes(raw[:written]))
-        return written
+            self._trace.record(WRITE, self._handles[fd], offset, bytes(raw[:written_bytes]))
+        return written_bytes
 
     def truncate(self, fd: int, size: int) -> None:
         self._maybe_crash()

@@ -21,7 +21,7 @@ def no_preallocation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_module, "_PREALLOCATE_BYTES", 0)
 
 
-def write_entries(directory: Path, count: int, *, synced: bool = True) -> list[Entry]:
+def write_entries(directory: Path, count: int, *, syncs_each_entry: bool = True) -> list[Entry]:
     wal = WriteAheadLog(directory)
     wal.set_term(1, "a")
     entries = []
@@ -29,7 +29,7 @@ def write_entries(directory: Path, count: int, *, synced: bool = True) -> list[E
         entry = (b"command %d" % index, index, 1)
         wal.append(*entry)
         entries.append(entry)
-        if synced:
+        if syncs_each_entry:
             wal.sync_now()
     wal.sync_now()
     wal.close()
@@ -58,13 +58,13 @@ def test_entries_term_and_vote_survive_reopening(tmp_path: Path) -> None:
 
 def test_tail_torn_at_any_byte_is_truncated_and_can_be_appended_to(tmp_path: Path) -> None:
     entries = write_entries(tmp_path, 6)
-    original = last_segment(tmp_path).read_bytes()
-    ends = [original.find(b"command %d" % n) + len(b"command %d" % n) for n in range(1, 7)]
-    for length in range(ends[2], len(original)):
-        last_segment(tmp_path).write_bytes(original[:length])
-        intact_count = sum(end <= length for end in ends)
+    original_content = last_segment(tmp_path).read_bytes()
+    end_offsets_bytes = [original_content.find(b"command %d" % n) + len(b"command %d" % n) for n in range(1, 7)]
+    for length_bytes in range(end_offsets_bytes[2], len(original_content)):
+        last_segment(tmp_path).write_bytes(original_content[:length_bytes])
+        intact_count = sum(end_offset_bytes <= length_bytes for end_offset_bytes in end_offsets_bytes)
         wal = WriteAheadLog(tmp_path)
-        assert wal.entries == entries[:intact_count], length
+        assert wal.entries == entries[:intact_count], length_bytes
         wal.append(b"after", intact_count + 1, 1)
         wal.sync_now()
         wal.close()
@@ -114,16 +114,16 @@ def test_trailing_garbage_is_truncated(tmp_path: Path) -> None:
 def test_flipped_bit_never_changes_the_recovered_entries(tmp_path: Path) -> None:
     """A flip is reported as corruption, unless it is in the final `synced` record, which is truncated."""
     entries = write_entries(tmp_path, 20)
-    original = last_segment(tmp_path).read_bytes()
+    original_content = last_segment(tmp_path).read_bytes()
     rng = random.Random(7)
     corruption_count = 0
     for _ in range(1000):
-        raw = bytearray(original)
-        offset = rng.randrange(len(raw))
-        raw[offset] ^= 1 << rng.randrange(8)
+        raw = bytearray(original_content)
+        offset_bytes = rng.randrange(len(raw))
+        raw[offset_bytes] ^= 1 << rng.randrange(8)
         last_segment(tmp_path).write_bytes(raw)
         try:
-            assert read_entries(tmp_path) == entries, offset
+            assert read_entries(tmp_path) == entries, offset_bytes
         except CorruptFile:
             corruption_count += 1
     assert corruption_count > 900
@@ -131,10 +131,10 @@ def test_flipped_bit_never_changes_the_recovered_entries(tmp_path: Path) -> None
 
 def test_unsynced_group_may_be_torn_in_the_middle(tmp_path: Path) -> None:
     """A power failure may persist a group's later sectors but not its earlier ones. The group was unacknowledged."""
-    write_entries(tmp_path, 20, synced=False)
+    write_entries(tmp_path, 20, syncs_each_entry=False)
     raw = bytearray(last_segment(tmp_path).read_bytes()[: -wal_module._SYNCED_BYTES])
-    offset = raw.find(b"command 5")
-    raw[offset : offset + 5] = bytes(5)
+    offset_bytes = raw.find(b"command 5")
+    raw[offset_bytes : offset_bytes + 5] = bytes(5)
     last_segment(tmp_path).write_bytes(raw)
     assert len(read_entries(tmp_path)) == 4
 
@@ -156,20 +156,20 @@ def test_torn_older_segment_is_corruption(tmp_path: Path) -> None:
     wal = WriteAheadLog(tmp_path)
     wal.rotate()
     wal.close()
-    first = min(tmp_path.glob("journal-*"))
-    first.write_bytes(first.read_bytes()[:-1])
+    first_segment = min(tmp_path.glob("journal-*"))
+    first_segment.write_bytes(first_segment.read_bytes()[:-1])
     with pytest.raises(CorruptFile):
         WriteAheadLog(tmp_path)
 
 
 @pytest.mark.parametrize("length", range(0, 40, 3))
-def test_unfinished_segment_is_removed(tmp_path: Path, length: int) -> None:
+def test_unfinished_segment_is_removed(tmp_path: Path, length_bytes: int) -> None:
     entries = write_entries(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
     wal.rotate()
     wal.close()
-    newest = last_segment(tmp_path)
-    newest.write_bytes(newest.read_bytes()[:length])
+    newest_segment = last_segment(tmp_path)
+    newest_segment.write_bytes(newest_segment.read_bytes()[:length_bytes])
     strip_closed_suffixes(tmp_path)
     assert read_entries(tmp_path) == entries
 
@@ -183,12 +183,12 @@ def strip_closed_suffixes(directory: Path) -> None:
 def test_missing_snapshot_is_detected_without_later_entries(tmp_path: Path) -> None:
     write_entries(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
-    last = wal.entries[-1][1]
+    last_index = wal.entries[-1][1]
     wal.rotate()
-    wal.compact(last)
+    wal.compact(last_index)
     wal.close()
     assert len(list(tmp_path.glob("journal-*"))) == 1
-    assert read_entries(tmp_path, last, 1)[1:] == []
+    assert read_entries(tmp_path, last_index, 1)[1:] == []
     with pytest.raises(CorruptFile, match="a snapshot or segment is missing"):
         WriteAheadLog(tmp_path)
 
@@ -286,9 +286,9 @@ def test_term_and_vote_survive_rotation_and_compaction(tmp_path: Path) -> None:
     wal.rotate()
     wal.compact(1)
     wal.close()
-    reopened = WriteAheadLog(tmp_path, snapshot_index=1, snapshot_term=7)
-    assert (reopened.term, reopened.vote) == (7, "b")
-    reopened.close()
+    reopened_wal = WriteAheadLog(tmp_path, snapshot_index=1, snapshot_term=7)
+    assert (reopened_wal.term, reopened_wal.vote) == (7, "b")
+    reopened_wal.close()
 
 
 @pytest.mark.needs_root

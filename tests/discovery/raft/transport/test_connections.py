@@ -18,7 +18,7 @@ import pytest
 from discovery.raft.transport import connections, messages
 from discovery.raft.transport.connections import MemberCredentials, PeerTransport
 from discovery.raft.transport.messages import (
-    VERSION,
+    PROTOCOL_VERSION,
     AppendEntries,
     Hello,
     InvalidPeerMessage,
@@ -39,7 +39,7 @@ class RecordingHandler:
     """Records the transport's callbacks."""
 
     def __init__(self, cluster_id: int = 7) -> None:
-        self.hello = Hello(VERSION, cluster_id, 1)
+        self.hello = Hello(PROTOCOL_VERSION, cluster_id, 1)
         self.connected: list[str] = []
         self.disconnected: list[str] = []
         self.received: list[tuple[str, Message]] = []
@@ -58,7 +58,7 @@ class RecordingHandler:
 
 
 @asynccontextmanager
-async def serving(
+async def running_transport(
     directory: Path, authority: Authority, id: str, addresses: dict[str, str]
 ) -> AsyncIterator[tuple[PeerTransport, RecordingHandler]]:
     ca, bundle = write_member_certificate(authority, directory, id)
@@ -101,8 +101,8 @@ async def is_disconnected(reader: asyncio.StreamReader) -> bool:
 async def test_messages_arrive_in_order_from_the_member_in_the_certificate(tmp_path: Path) -> None:
     authority, addresses = Authority.create(), two_addresses()
     async with (
-        serving(tmp_path, authority, "a", addresses) as (a, handler_a),
-        serving(tmp_path, authority, "b", addresses) as (_, handler_b),
+        running_transport(tmp_path, authority, "a", addresses) as (a, handler_a),
+        running_transport(tmp_path, authority, "b", addresses) as (_, handler_b),
     ):
         await async_wait_until("a is connected to b", lambda: handler_a.connected == ["b"])
         for number in range(2000):
@@ -116,9 +116,9 @@ async def test_messages_arrive_in_order_from_the_member_in_the_certificate(tmp_p
 
 async def test_disconnected_member_is_reported_and_redialled(tmp_path: Path) -> None:
     authority, addresses = Authority.create(), two_addresses()
-    async with serving(tmp_path, authority, "a", addresses) as (a, handler):
+    async with running_transport(tmp_path, authority, "a", addresses) as (a, handler):
         for attempt in (1, 2):
-            async with serving(tmp_path, authority, "b", addresses):
+            async with running_transport(tmp_path, authority, "b", addresses):
                 await async_wait_until("b connects", lambda count=attempt: len(handler.connected) == count)  # type: ignore[misc]
             await async_wait_until("b disconnects", lambda count=attempt: len(handler.disconnected) == count)  # type: ignore[misc]
             assert not a.send("b", RpcRequest(1, Propose(b"x")))
@@ -129,10 +129,10 @@ async def test_old_membership_does_not_disconnect_the_leader(tmp_path: Path, old
     """A member that replays the log adopts each old membership, and must still be able to acknowledge entries."""
     authority, addresses = Authority.create(), two_addresses()
     async with (
-        serving(tmp_path, authority, "a", addresses) as (leader, leader_handler),
-        serving(tmp_path, authority, "b", addresses) as (follower, follower_handler),
+        running_transport(tmp_path, authority, "a", addresses) as (leader, leader_handler),
+        running_transport(tmp_path, authority, "b", addresses) as (follower, follower_handler),
     ):
-        leader_handler.hello = Hello(VERSION, 7, 1, addresses["a"])
+        leader_handler.hello = Hello(PROTOCOL_VERSION, 7, 1, addresses["a"])
         await async_wait_until("a and b are connected", lambda: leader_handler.connected and follower_handler.connected)
         leader.resend_hello()
         assert leader.send("b", AppendEntries(1, 0, 1, 1, []))
@@ -146,7 +146,7 @@ async def test_old_membership_does_not_disconnect_the_leader(tmp_path: Path, old
 
 async def test_transport_listens_only_on_the_configured_address(tmp_path: Path) -> None:
     addresses = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
-    async with serving(tmp_path, Authority.create(), "a", addresses):
+    async with running_transport(tmp_path, Authority.create(), "a", addresses):
         await asyncio.sleep(0)
         port = int(addresses["a"].rpartition(":")[2])
         with pytest.raises(ConnectionRefusedError):
@@ -175,7 +175,7 @@ async def test_client_without_a_member_certificate_is_rejected(tmp_path: Path, c
             bundle.write_bytes(authority.issue_client("b"))
         case "server":
             bundle.write_bytes(authority.issue_server(["127.0.0.1"]))
-    async with serving(tmp_path, authority, "a", addresses) as (_, handler):
+    async with running_transport(tmp_path, authority, "a", addresses) as (_, handler):
         context = client_context(None if certificate == "none" else bundle, tmp_path / "ca.pem")
         with contextlib.suppress(OSError):
             reader, writer = await dial(addresses["a"], context)
@@ -188,9 +188,9 @@ async def test_client_without_a_member_certificate_is_rejected(tmp_path: Path, c
 INVALID_STREAMS = {
     "length": b"\xff\xff\xff\xff" + b"x" * 100,
     "no hello": messages.encode(AppendEntries(9, 1, 1, 1, [])),
-    "version": messages.encode(Hello(VERSION + 1, 7, 1)),
-    "garbage": messages.encode(Hello(VERSION, 7, 1)) + b"\0\0\0\x05hello",
-    "deep": messages.encode(Hello(VERSION, 7, 1)) + b"\0\x01\0\0" + b"\x91" * 65536,
+    "version": messages.encode(Hello(PROTOCOL_VERSION + 1, 7, 1)),
+    "garbage": messages.encode(Hello(PROTOCOL_VERSION, 7, 1)) + b"\0\0\0\x05hello",
+    "deep": messages.encode(Hello(PROTOCOL_VERSION, 7, 1)) + b"\0\x01\0\0" + b"\x91" * 65536,
 }
 
 
@@ -198,7 +198,7 @@ INVALID_STREAMS = {
 async def test_member_that_sends_invalid_data_is_disconnected(tmp_path: Path, case: str) -> None:
     authority, addresses = Authority.create(), two_addresses()
     ca, bundle = write_member_certificate(authority, tmp_path, "b")
-    async with serving(tmp_path, authority, "a", {"a": addresses["a"]}) as (_, handler):
+    async with running_transport(tmp_path, authority, "a", {"a": addresses["a"]}) as (_, handler):
         reader, writer = await dial(addresses["a"], client_context(bundle, ca))
         writer.write(INVALID_STREAMS[case])
         assert await is_disconnected(reader)
@@ -211,9 +211,9 @@ async def test_idle_unauthenticated_clients_do_not_block_members(
 ) -> None:
     monkeypatch.setattr(acceptor, "HANDSHAKE_TIMEOUT_S", 2.0)
     authority, addresses = Authority.create(), two_addresses()
-    async with serving(tmp_path, authority, "b", addresses):
+    async with running_transport(tmp_path, authority, "b", addresses):
         clients = []
-        async with serving(tmp_path, authority, "a", addresses) as (_, handler):
+        async with running_transport(tmp_path, authority, "a", addresses) as (_, handler):
             await asyncio.sleep(0)
             host, port = connections.split_address(addresses["a"])
             for _ in range(300):
@@ -232,21 +232,23 @@ async def test_idle_member_is_disconnected(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(connections, "IDLE_TIMEOUT_S", 0.5)
     authority, addresses = Authority.create(), two_addresses()
     ca, bundle = write_member_certificate(authority, tmp_path, "b")
-    async with serving(tmp_path, authority, "a", {"a": addresses["a"]}):
+    async with running_transport(tmp_path, authority, "a", {"a": addresses["a"]}):
         reader, writer = await dial(addresses["a"], client_context(bundle, ca))
-        writer.write(messages.encode(Hello(VERSION, 7, 1)))
+        writer.write(messages.encode(Hello(PROTOCOL_VERSION, 7, 1)))
         assert await is_disconnected(reader)
         writer.close()
 
 
 def test_random_bytes_decode_or_raise_invalid_peer_message() -> None:
     rng = random.Random(5)
-    valid = [
+    valid_messages = [
         messages.encode(message)[4:]
         for message in (AppendEntries(1, 2, 3, 4, [(1, b"x")]), RpcRequest(1, Propose(b"y")))
     ]
     for _ in range(20_000):
-        raw = bytearray(rng.choice(valid)) if rng.random() < 0.5 else bytearray(rng.randbytes(rng.randrange(60)))
+        raw = (
+            bytearray(rng.choice(valid_messages)) if rng.random() < 0.5 else bytearray(rng.randbytes(rng.randrange(60)))
+        )
         for _ in range(rng.randrange(3)):
             if raw:
                 raw[rng.randrange(len(raw))] = rng.randrange(256)
@@ -255,19 +257,19 @@ def test_random_bytes_decode_or_raise_invalid_peer_message() -> None:
 
 
 async def test_dropping_a_ca_closes_its_connections(tmp_path: Path) -> None:
-    old, new, addresses = Authority.create(), Authority.create(), two_addresses()
+    old_authority, new_authority, addresses = Authority.create(), Authority.create(), two_addresses()
     for id in "ab":
         (tmp_path / id).mkdir()
     async with (
-        serving(tmp_path / "a", old, "a", addresses) as (_, handler_a),
-        serving(tmp_path / "b", old, "b", addresses) as (_, handler_b),
+        running_transport(tmp_path / "a", old_authority, "a", addresses) as (_, handler_a),
+        running_transport(tmp_path / "b", old_authority, "b", addresses) as (_, handler_b),
     ):
         await async_wait_until("a is connected to b", lambda: handler_a.connected == ["b"])
         await async_wait_until("b is connected to a", lambda: handler_b.connected == ["a"])
-        write_member_certificate(new, tmp_path / "a", "a")
+        write_member_certificate(new_authority, tmp_path / "a", "a")
         await async_wait_until("a loses its connection", lambda: handler_a.disconnected == ["b"])
         await async_wait_until("b loses its connection", lambda: handler_b.disconnected == ["a"])
-        write_member_certificate(new, tmp_path / "b", "b")
+        write_member_certificate(new_authority, tmp_path / "b", "b")
         await async_wait_until("a reconnects to b", lambda: handler_a.connected == ["b", "b"])
 
 
@@ -275,17 +277,17 @@ async def test_log_suggests_checking_the_clock_when_a_certificate_is_not_yet_val
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     authority, addresses = Authority.create(), two_addresses()
-    async with serving(tmp_path, authority, "b", addresses):
+    async with running_transport(tmp_path, authority, "b", addresses):
         _, bundle = write_member_certificate(authority, tmp_path, "b")
         bundle.write_bytes(authority.issue_member("b", not_before=datetime.now(UTC) + timedelta(days=2)))
-        async with serving(tmp_path, authority, "a", addresses):
+        async with running_transport(tmp_path, authority, "a", addresses):
             await async_wait_until(
                 "the clock hint is logged", lambda: "not yet valid; check this node's clock" in caplog.text
             )
 
 
-@pytest.mark.parametrize("stopped", ["dialled member", "refusing dialler"])
-def test_transport_cancelled_while_connecting_stops_cleanly(tmp_path: Path, stopped: str) -> None:
+@pytest.mark.parametrize("stopped_side", ["dialled member", "refusing dialler"])
+def test_transport_cancelled_while_connecting_stops_cleanly(tmp_path: Path, stopped_side: str) -> None:
     authority = Authority.create()
     files = {id: write_member_certificate(authority, tmp_path, id) for id in "ab"}
 
@@ -293,13 +295,13 @@ def test_transport_cancelled_while_connecting_stops_cleanly(tmp_path: Path, stop
         addresses, peers = two_addresses(), {}
         for id, (ca, bundle) in files.items():
             handler = RecordingHandler()
-            handler.hello = Hello(VERSION, 7, 1, address=addresses[id])  # The dialled member dials back.
+            handler.hello = Hello(PROTOCOL_VERSION, 7, 1, address=addresses[id])  # The dialled member dials back.
             peers[id] = PeerTransport(addresses[id], MemberCredentials(ca, bundle, bundle), handler)
         peers["b"].set_peers({"a": addresses["a"]})
-        if stopped == "refusing dialler":
+        if stopped_side == "refusing dialler":
             peers["b"].refuse({""})  # These certificates name no node.
         tasks = {id: asyncio.ensure_future(peer.run()) for id, peer in peers.items()}
-        await cancel_after(tasks.pop("a" if stopped == "dialled member" else "b"), iterations)
+        await cancel_after(tasks.pop("a" if stopped_side == "dialled member" else "b"), iterations)
         await cancel_after(tasks.popitem()[1], 0)
 
     assert find_leaks(scenario, 14) == []

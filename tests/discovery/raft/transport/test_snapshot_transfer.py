@@ -23,11 +23,11 @@ class ReplacingDisk(DiskIO):
             self._stage = ""
             snapshot.save(self._directory, 9, 2, [b"newer" * 100])
 
-    def size(self, path: Path) -> int:
+    def size_bytes(self, path: Path) -> int:
         self._replace("before stat")
-        size = super().size(path)
+        size_bytes = super().size_bytes(path)
         self._replace("before open")
-        return size
+        return size_bytes
 
     def read(self, fd: int, count: int, offset: int) -> bytes:
         self._replace("before read")

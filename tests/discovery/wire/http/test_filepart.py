@@ -25,20 +25,22 @@ SIZE_BYTES = 3_000_000
 TIMEOUT_S = 60.0
 
 
-class Server:
+class FileStreamServer:
     """Streams a file between two strings, or repeats it forever on request."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "data"
         self.path.write_bytes(os.urandom(SIZE_BYTES))
-        self.ended = threading.Event()
+        self.stream_ended = threading.Event()
 
     async def _parts(self, *, is_endless: bool) -> AsyncIterator[bytes | FilePart]:
         yield b"begin "
         with self.path.open("rb", buffering=0) as file:
             while True:
                 # Declare twice the real size, as if the file had been truncated.
-                yield FilePart(b"<", file, 1, 2 * SIZE_BYTES, 1, lambda sent: b"." * (2 * SIZE_BYTES - sent) + b">")
+                yield FilePart(
+                    b"<", file, 1, 2 * SIZE_BYTES, 1, lambda sent_bytes: b"." * (2 * SIZE_BYTES - sent_bytes) + b">"
+                )
                 if not is_endless:
                     break
         yield b" end"
@@ -49,7 +51,7 @@ class Server:
                 ctx, self._parts(is_endless=ctx.query_flag("endless")), "text/plain", b""
             )
         finally:
-            self.ended.set()
+            self.stream_ended.set()
 
     def app(self, authorize: http_server.Authorize | None = None) -> http_server.Application:
         endpoint = http_server.Endpoint(
@@ -59,7 +61,7 @@ class Server:
 
 
 @contextmanager
-def connected_client(server: Server, directory: Path, kind: str) -> Iterator[SyncHttpClient]:
+def connected_client(server: FileStreamServer, directory: Path, kind: str) -> Iterator[SyncHttpClient]:
     ready, stop, loop = threading.Event(), asyncio.Event(), asyncio.new_event_loop()
     clients: list[SyncHttpClient] = []
 
@@ -97,7 +99,7 @@ def connected_client(server: Server, directory: Path, kind: str) -> Iterator[Syn
 
 @pytest.mark.parametrize("kind", ["unix", "tls"])
 def test_file_part_arrives_intact_and_truncation_is_padded(tmp_path: Path, kind: str) -> None:
-    server = Server(tmp_path)
+    server = FileStreamServer(tmp_path)
     with connected_client(server, tmp_path, kind) as client:
         body = b"".join(client.stream("/file"))
     content = server.path.read_bytes()[1:]
@@ -106,11 +108,11 @@ def test_file_part_arrives_intact_and_truncation_is_padded(tmp_path: Path, kind:
 
 @pytest.mark.parametrize("kind", ["unix", "tls"])
 def test_client_disconnect_ends_the_stream(tmp_path: Path, kind: str) -> None:
-    server = Server(tmp_path)
+    server = FileStreamServer(tmp_path)
     with connected_client(server, tmp_path, kind) as client:
         stream = client.stream("/file", {"endless": ""})
         next(stream)
         next(stream)
-        assert not server.ended.is_set()
+        assert not server.stream_ended.is_set()
         stream.close()  # type: ignore[attr-defined]
-        assert server.ended.wait(TIMEOUT_S)
+        assert server.stream_ended.wait(TIMEOUT_S)

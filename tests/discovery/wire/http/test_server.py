@@ -16,7 +16,7 @@ from discovery.wire.errors import Conflict
 from discovery.wire.http import protocol, server
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext
-from tests.support.web import Reply, Session, serving
+from tests.support.web import HttpSession, StreamedResponse, serving
 
 TIMEOUT_S = 30.0
 
@@ -45,7 +45,7 @@ async def run_stream(source: QueueEventSource, directory: Path, check: object) -
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
     path = directory / "socket"
     async with asyncio.timeout(TIMEOUT_S), server.listen_unix(server.application("t", "1", [endpoint]), path):
-        async with Session(unix=str(path)).get("/events") as response:
+        async with HttpSession(unix=str(path)).get("/events") as response:
             await check(response)  # type: ignore[operator]
         await source.closed.wait()
 
@@ -54,7 +54,7 @@ async def test_events_stream_incrementally_with_keepalives(tmp_path: Path, monke
     monkeypatch.setattr(server, "SSE_KEEP_ALIVE_S", 0.05)
     source = QueueEventSource()
 
-    async def check(response: Reply) -> None:
+    async def check(response: StreamedResponse) -> None:
         for _ in range(2):
             assert await response.until(b"\n\n") == b": keep-alive\n\n"
         source.queue.put_nowait({"a": 1})
@@ -72,7 +72,7 @@ async def test_error_is_sent_as_the_last_event(tmp_path: Path) -> None:
     source.queue.put_nowait([1, 2])
     source.queue.put_nowait(Conflict("no more"))
 
-    async def check(response: Reply) -> None:
+    async def check(response: StreamedResponse) -> None:
         text = await response.read()
         assert text.startswith(b"data: 1\n\ndata: 2\n\nevent: error\ndata: ")
         assert b"no more" in text
@@ -84,7 +84,7 @@ async def test_client_disconnect_closes_the_iterator(tmp_path: Path) -> None:
     source = QueueEventSource()
     source.queue.put_nowait(1)
 
-    async def check(response: Reply) -> None:
+    async def check(response: StreamedResponse) -> None:
         assert await response.until(b"\n\n") == b"data: 1\n\n"
         response.close()
 
@@ -124,7 +124,7 @@ async def test_unbounded_stream_does_not_delay_shutdown(tmp_path: Path, monkeypa
     path = tmp_path / "socket"
     async with asyncio.timeout(TIMEOUT_S / 2), AsyncExitStack() as stack:
         async with server.listen_unix(server.application("t", "1", [endpoint]), path):
-            response = await stack.enter_async_context(Session(unix=str(path)).get("/events"))
+            response = await stack.enter_async_context(HttpSession(unix=str(path)).get("/events"))
             source.queue.put_nowait({"a": 1})
             assert await response.until(b"\n\n") == b'data: {"a":1}\n\n'
         assert source.closed.is_set()
@@ -148,7 +148,7 @@ async def test_handler_is_not_cancelled_after_its_response_is_complete(tmp_path:
     path = tmp_path / "socket"
     application = server.application("t", "1", [Endpoint(method="GET", path="/", handler=handler, summary="")])
     async with asyncio.timeout(TIMEOUT_S), server.listen_unix(application, path):
-        async with Session(unix=str(path)).get("/") as response:
+        async with HttpSession(unix=str(path)).get("/") as response:
             await response.read()
         client_disconnected.set()
         await cleanup_finished.wait()

@@ -22,7 +22,7 @@ from hostd.node.ca import Authority, ensure_node
 from hostd.types import HealthCheck
 
 
-def node_tls(directory: Path) -> Path:
+def ensure_tls_dir(directory: Path) -> Path:
     """Create or refresh a node's TLS directory as hostd does."""
     ensure_node(directory, "a", ["127.0.0.1"])
     return directory
@@ -54,7 +54,7 @@ async def request(port: int, peer: ServicePeer | None) -> str:
 
 
 async def test_key_is_not_sent_to_another_service_or_another_cluster(tmp_path: Path) -> None:
-    local_dir, foreign_dir = node_tls(tmp_path / "local"), node_tls(tmp_path / "foreign")
+    local_dir, foreign_dir = ensure_tls_dir(tmp_path / "local"), ensure_tls_dir(tmp_path / "foreign")
     peer, auth_headers = (
         ServicePeer.from_environment("controller", job_environment(local_dir, "gitreceive")),
         list[str](),
@@ -69,13 +69,13 @@ async def test_key_is_not_sent_to_another_service_or_another_cluster(tmp_path: P
 
 
 async def test_running_client_and_server_reload_a_replaced_ca(tmp_path: Path) -> None:
-    directory = node_tls(tmp_path / "tls")
+    directory = ensure_tls_dir(tmp_path / "tls")
     (tmp_path / "old.pem").write_bytes((directory / "ca.pem").read_bytes())
     peer = ServicePeer.from_environment("controller", job_environment(directory, "gitreceive"))
     async with serving(directory, "controller") as port:
         assert await request(port, peer) == "controller"
         Authority.ensure(directory, replace=True)
-        node_tls(directory)
+        ensure_tls_dir(directory)
         assert await request(port, peer) == "controller"
         with pytest.raises(Unavailable, match="certificate verify failed"):
             await request(port, ServicePeer("controller", TlsFiles(tmp_path / "old.pem")))
@@ -89,13 +89,13 @@ async def test_certificate_issued_with_clock_skew_is_valid_after_the_clock_is_co
     skewed_now_s = clock.now_s() + offset_days * 86400
     with monkeypatch.context() as patch:
         patch.setattr(clock, "now_s", lambda: skewed_now_s)
-        node_tls(tmp_path)
+        ensure_tls_dir(tmp_path)
     async with serving(tmp_path, "controller") as port:
         assert await request(port, ServicePeer("controller", TlsFiles(tmp_path / "ca.pem"))) == "controller"
 
 
 def test_service_directory_has_no_ca_key_and_no_client_certificate(tmp_path: Path) -> None:
-    directory = node_tls(tmp_path) / "services" / "blobstore"
+    directory = ensure_tls_dir(tmp_path) / "services" / "blobstore"
     assert sorted(path.name for path in directory.iterdir()) == ["ca.pem", "cert.pem"]
     assert "PRIVATE" not in (directory / "ca.pem").read_text()
     extensions = x509.load_pem_x509_certificate((directory / "cert.pem").read_bytes()).extensions
@@ -103,14 +103,14 @@ def test_service_directory_has_no_ca_key_and_no_client_certificate(tmp_path: Pat
 
 
 async def test_https_health_check_reports_the_http_status(tmp_path: Path) -> None:
-    async with serving(node_tls(tmp_path), "controller") as port:
+    async with serving(ensure_tls_dir(tmp_path), "controller") as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="https", path="/ping")) == ""
         assert "404" in await probe("127.0.0.1", port, HealthCheck(kind="https", path="/nothing"))
 
 
 @pytest.mark.parametrize("data", [b"\0" * 100, b"GET /ping HTTP/1.1\r\n\r\n" * 5000], ids=["garbage", "pipeline"])
 async def test_server_survives_a_refused_request_that_arrives_with_the_handshake(tmp_path: Path, data: bytes) -> None:
-    peer = ServicePeer("controller", TlsFiles(node_tls(tmp_path) / "ca.pem"))
+    peer = ServicePeer("controller", TlsFiles(ensure_tls_dir(tmp_path) / "ca.pem"))
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = peer.files.client_context().wrap_bio(incoming, outgoing, server_hostname=peer.name)
     async with serving(tmp_path, "controller") as port, asyncio.timeout(30):

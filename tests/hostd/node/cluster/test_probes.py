@@ -21,18 +21,18 @@ from tests.netns import topology
 from tests.support.waiting import async_wait_until
 
 NODES = {name: Node(id=name, address=f"127.0.0.{number}") for number, name in enumerate("abc", 11)}
-_node: ContextVar[str] = ContextVar("node", default="")
+_current_node: ContextVar[str] = ContextVar("node", default="")
 
 
 @pytest.fixture
 def skews_s(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
     """Give each node's task its own wall clock, shifted by the value under its name."""
-    skews: dict[str, float] = {}
+    skews_by_node_s: dict[str, float] = {}
     real_now_s = clock.now_s
-    monkeypatch.setattr(clock, "now_s", lambda: real_now_s() + skews.get(_node.get(), 0))
+    monkeypatch.setattr(clock, "now_s", lambda: real_now_s() + skews_by_node_s.get(_current_node.get(), 0))
     monkeypatch.setattr(probes, "PROBE_INTERVAL_S", 0.3)
     monkeypatch.setattr(probes, "_REPLY_WAIT_S", 0.2)
-    return skews
+    return skews_by_node_s
 
 
 @asynccontextmanager
@@ -40,7 +40,7 @@ async def run_probers(port: int, **versions: str) -> AsyncIterator[dict[str, Con
     conditions = {name: Conditions(name) for name in versions}
 
     async def run(name: str) -> None:
-        _node.set(name)
+        _current_node.set(name)
         await PeerProber(name, (NODES[name].address, port), versions[name], lambda: NODES).run(conditions[name])
 
     async with asyncio.TaskGroup() as group:
@@ -99,18 +99,18 @@ async def test_path_that_drops_large_packets_is_reported_by_the_sender() -> None
 def test_path_mtu_survives_two_lost_probes_and_follows_the_path() -> None:
     search = pathmtu.MtuSearch()
 
-    def mtus(*limits: int) -> list[int]:
+    def measure_mtus_bytes(*limits_bytes: int) -> list[int]:
         results = []
-        for limit in limits:
-            search.record([size for size in search.sizes(1420) if size <= limit])
-            results.append(search.mtu(1420))
+        for limit_bytes in limits_bytes:
+            search.record([size for size in search.sizes_bytes(1420) if size <= limit_bytes])
+            results.append(search.mtu_bytes(1420))
         return results
 
-    assert mtus(1420, 0, 1390, 1420) == [1420] * 4
-    assert mtus(1390, 1390, 1390) == [1420, 1420, 1380]
-    assert search.sizes(1420) == [1380, 1400]
-    assert mtus(1420, 1420) == [1400, 1420]
-    assert search.sizes(1420) == [1420]
+    assert measure_mtus_bytes(1420, 0, 1390, 1420) == [1420] * 4
+    assert measure_mtus_bytes(1390, 1390, 1390) == [1420, 1420, 1380]
+    assert search.sizes_bytes(1420) == [1380, 1400]
+    assert measure_mtus_bytes(1420, 1420) == [1400, 1420]
+    assert search.sizes_bytes(1420) == [1420]
 
 
 def test_clock_skew_does_not_block_placement_without_a_majority() -> None:

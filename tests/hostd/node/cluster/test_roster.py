@@ -11,10 +11,10 @@ from hostd.config import Config, load
 from hostd.node.cluster import roster
 from hostd.types import ClusterRecord, Node, Roster
 
-A, B = (Node(id=name, uuid=name * 32, address="192.0.2.1", joined_at=1) for name in "ab")
-FULL_ROSTER = Roster(cluster=ClusterRecord(id="cluster"), nodes={"a": A, "b": B})
-ROSTER_WITHOUT_B = roster.without_node(FULL_ROSTER, B)
-DAMAGE: dict[str, Callable[[Path], object]] = {
+NODE_A, NODE_B = (Node(id=name, uuid=name * 32, address="192.0.2.1", joined_at=1) for name in "ab")
+FULL_ROSTER = Roster(cluster=ClusterRecord(id="cluster"), nodes={"a": NODE_A, "b": NODE_B})
+ROSTER_WITHOUT_B = roster.without_node(FULL_ROSTER, NODE_B)
+CORRUPTIONS: dict[str, Callable[[Path], object]] = {
     "truncated": lambda path: path.write_bytes(path.read_bytes()[:40]),
     "empty": lambda path: path.write_bytes(b""),
     "zeroed": lambda path: path.write_bytes(bytes(path.stat().st_size)),
@@ -28,14 +28,14 @@ def config(tmp_path: Path) -> Config:
     return load({"state_dir": str(tmp_path)}, file=tmp_path / "none")
 
 
-@pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.parametrize("damage", CORRUPTIONS)
 @pytest.mark.parametrize("name", ["nodes.json", "nodes.json.backup"])
 def test_damaged_file_is_restored(config: Config, name: str, damage: str, caplog: pytest.LogCaptureFixture) -> None:
     roster.write(config, FULL_ROSTER)
     roster.write(config, ROSTER_WITHOUT_B)
     path = config.state_dir / name
     original_bytes = path.read_bytes()
-    DAMAGE[damage](path)
+    CORRUPTIONS[damage](path)
     assert roster.read(config) == ROSTER_WITHOUT_B
     roster.repair(config)
     assert path.read_bytes() == original_bytes
@@ -54,7 +54,7 @@ def test_main_file_is_not_written_unless_the_backup_was(config: Config) -> None:
 def test_roster_is_empty_if_both_files_are_damaged(config: Config, caplog: pytest.LogCaptureFixture) -> None:
     roster.write(config, ROSTER_WITHOUT_B)
     for path in (config.nodes_file, config.nodes_backup_file):
-        DAMAGE["zeroed"](path)
+        CORRUPTIONS["zeroed"](path)
     roster.repair(config)
     assert roster.read(config) == Roster()
     assert "copy that file from another node" in caplog.text

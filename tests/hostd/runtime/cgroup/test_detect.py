@@ -15,19 +15,19 @@ from netns.errors import KernelError
 def test_find_disk_returns_the_disk_of_a_partition(tmp_path: Path) -> None:
     device = tmp_path.stat().st_dev
     disk = tmp_path / "devices/disk"
-    part = disk / "disk1"
-    part.mkdir(parents=True)
+    partition_dir = disk / "disk1"
+    partition_dir.mkdir(parents=True)
     (disk / "dev").write_text("254:16\n")
-    (part / "dev").write_text("254:17\n")
-    (part / "partition").write_text("1\n")
-    sys = tmp_path / "block"
-    sys.mkdir()
-    assert find_disk(tmp_path, sys) == ""
-    (sys / f"{os.major(device)}:{os.minor(device)}").symlink_to(part)
-    assert find_disk(tmp_path, sys) == "254:16"
+    (partition_dir / "dev").write_text("254:17\n")
+    (partition_dir / "partition").write_text("1\n")
+    sysfs_dir = tmp_path / "block"
+    sysfs_dir.mkdir()
+    assert find_disk(tmp_path, sysfs_dir) == ""
+    (sysfs_dir / f"{os.major(device)}:{os.minor(device)}").symlink_to(partition_dir)
+    assert find_disk(tmp_path, sysfs_dir) == "254:16"
 
 
-def test_hybrid_machines_get_v1_and_combined_controllers_share_a_directory(tmp_path: Path) -> None:
+def test_hybrid_hosts_get_v1_and_combined_controllers_share_a_directory(tmp_path: Path) -> None:
     mountinfo = tmp_path / "mountinfo"
     combined_dir = tmp_path / "cpu,cpuacct"
     mountinfo.write_text(
@@ -39,8 +39,8 @@ def test_hybrid_machines_get_v1_and_combined_controllers_share_a_directory(tmp_p
     assert mounts.v2 == tmp_path / "unified"
     step = open_cgroups("hostd", mounts)
     assert isinstance(step, CgroupV1)
-    assert step.missing[:2] == ("pids", "blkio")
-    assert len(step.missing) == 3  # the third is the swap limit
+    assert step.missing_controllers[:2] == ("pids", "blkio")
+    assert len(step.missing_controllers) == 3  # the third is the swap limit
 
 
 def test_missing_cgroup_mounts_are_an_error() -> None:

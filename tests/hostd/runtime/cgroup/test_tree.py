@@ -1,4 +1,4 @@
-"""Tests for the cgroup step on real cgroups, in each version that the machine offers."""
+"""Tests for the cgroup step on real cgroups, in each version that the host supports."""
 
 from __future__ import annotations
 
@@ -51,8 +51,10 @@ async def step(request: pytest.FixtureRequest) -> AsyncIterator[CgroupStep]:
 
 def start_in_cgroup(state: CgroupState, script: str) -> subprocess.Popen[bytes]:
     """Start a shell that joins the cgroups itself, like a job's first process."""
-    enter = "".join(f"echo 0 > {file}; " for file in state.procs)
-    return subprocess.Popen(["sh", "-c", f"{enter} echo; {script}"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    join_commands = "".join(f"echo 0 > {file}; " for file in state.procs)
+    return subprocess.Popen(
+        ["sh", "-c", f"{join_commands} echo; {script}"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+    )
 
 
 def wait_until_in_cgroup(process: subprocess.Popen[bytes]) -> None:
@@ -61,24 +63,24 @@ def wait_until_in_cgroup(process: subprocess.Popen[bytes]) -> None:
 
 
 @pytest.mark.needs_root
-async def test_apply_kill_undo_leave_nothing(step: CgroupStep) -> None:
+async def test_kill_and_undo_leave_no_process_or_cgroup(step: CgroupStep) -> None:
     state = await step.apply("job-1", Resources())
     with start_in_cgroup(state, "sleep 60 & sleep 60") as process:
         wait_until_in_cgroup(process)
         assert process.pid in step.pids("job-1")
-        assert step.list() == ("job-1",)
+        assert step.list_job_ids() == ("job-1",)
         process_exit = asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER)
         await asyncio.gather(step.kill("job-1"), process_exit)
         assert step.pids("job-1") == ()
     await step.undo("job-1")
     await step.undo("job-1")
     await step.undo("never-applied")
-    assert step.list() == ()
+    assert step.list_job_ids() == ()
 
 
 @pytest.mark.needs_root
-async def test_a_fork_bomb_cannot_outrun_kill(step: CgroupStep) -> None:
-    if "pids" in step.missing:
+async def test_kill_stops_a_fork_bomb(step: CgroupStep) -> None:
+    if "pids" in step.missing_controllers:
         pytest.skip("needs the pids controller to contain the fork bomb")
     state = await step.apply("bomb", Resources(pids_max=100))
     # A shell exits when a fork fails, so the fork bomb is written in Python.
@@ -92,7 +94,7 @@ async def test_a_fork_bomb_cannot_outrun_kill(step: CgroupStep) -> None:
 
 @pytest.mark.needs_root
 async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> None:
-    if "cpu" in step.missing:
+    if "cpu" in step.missing_controllers:
         pytest.skip("needs the cpu controller")
     core = min(os.sched_getaffinity(0))
     busy_loop, processes = f"exec taskset -c {core} sh -c 'while :; do :; done'", []
@@ -100,12 +102,14 @@ async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> N
         processes.append(start_in_cgroup(await step.apply(job_id, resources), busy_loop))
         wait_until_in_cgroup(processes[-1])
         step.set_priority(job_id, resources)
-    before = {job_id: step.usage(job_id).cpu_s for job_id in ("batch", "service")}
+    cpu_before_s = {job_id: step.usage(job_id).cpu_s for job_id in ("batch", "service")}
     await async_wait_until(
-        "the service has used 0.5 s of CPU time", lambda: step.usage("service").cpu_s - before["service"] >= 0.5, 60
+        "the service has used 0.5 s of CPU time",
+        lambda: step.usage("service").cpu_s - cpu_before_s["service"] >= 0.5,
+        60,
     )
-    assert step.usage("batch").cpu_s - before["batch"] < 0.25
-    for job_id, process in zip(before, processes, strict=True):
+    assert step.usage("batch").cpu_s - cpu_before_s["batch"] < 0.25
+    for job_id, process in zip(cpu_before_s, processes, strict=True):
         with process:
             await asyncio.gather(step.kill(job_id), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
         await step.undo(job_id)
@@ -117,13 +121,13 @@ async def test_undo_kills_remaining_processes(step: CgroupStep) -> None:
     with start_in_cgroup(state, "sleep 60") as process:
         wait_until_in_cgroup(process)
         await asyncio.gather(step.undo("job-2"), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
-    assert step.list() == ()
+    assert step.list_job_ids() == ()
 
 
 @pytest.mark.needs_root
 async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep) -> None:
-    if step.missing:
-        pytest.skip(f"needs the controllers {', '.join(step.missing)}")
+    if step.missing_controllers:
+        pytest.skip(f"needs the controllers {', '.join(step.missing_controllers)}")
     resources = Resources(memory_bytes=16 * MIB, pids_max=8, cpu_quota_millicores=500)
     state = await step.apply("small", resources)
     with start_in_cgroup(state, "sleep 1 & sleep 1 & head -c 64M /dev/zero | tail -c 64M > /dev/null") as process:
@@ -142,16 +146,16 @@ async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep) -> No
 
 @pytest.mark.needs_root
 async def test_rejected_limit_names_the_file_and_leaves_no_cgroup(step: CgroupStep) -> None:
-    if step.missing:
-        pytest.skip(f"needs the controllers {', '.join(step.missing)}")
+    if step.missing_controllers:
+        pytest.skip(f"needs the controllers {', '.join(step.missing_controllers)}")
     with pytest.raises(KernelError, match=r"pids\.max"):
         await step.apply("wrong", Resources(pids_max=-5))
-    assert step.list() == ()
+    assert step.list_job_ids() == ()
 
 
 @pytest.mark.needs_root
 async def test_cpu_quota_throttles(step: CgroupStep) -> None:
-    if "cpu" in step.missing:
+    if "cpu" in step.missing_controllers:
         pytest.skip("needs the cpu controller")
     state = await step.apply("spin", Resources(cpu_quota_millicores=200))
     with start_in_cgroup(state, "while :; do :; done") as process:
@@ -167,13 +171,13 @@ async def test_cpu_quota_throttles(step: CgroupStep) -> None:
 
 @pytest.mark.needs_root
 async def test_io_limit_throttles_direct_io_and_usage_is_reported(step: CgroupStep, disk_file: Path) -> None:
-    if step.missing:
-        pytest.skip(f"needs the controllers {', '.join(step.missing)}")
+    if step.missing_controllers:
+        pytest.skip(f"needs the controllers {', '.join(step.missing_controllers)}")
     limits = Resources(io_write_bytes_per_s=4 * MIB, io_read_bytes_per_s=8 * MIB)
     state = await step.apply("disk", limits)
     started_s = time.monotonic()
-    write = f"dd if=/dev/zero of={disk_file} bs=1M count=8 oflag=direct conv=notrunc"
-    with start_in_cgroup(state, write) as process:
+    write_command = f"dd if=/dev/zero of={disk_file} bs=1M count=8 oflag=direct conv=notrunc"
+    with start_in_cgroup(state, write_command) as process:
         assert await asyncio.to_thread(process.wait, 60) == 0
     write_s = time.monotonic() - started_s
     with start_in_cgroup(state, f"dd if={disk_file} of=/dev/null bs=1M count=8 iflag=direct") as process:
@@ -192,10 +196,10 @@ async def test_io_limit_throttles_direct_io_and_usage_is_reported(step: CgroupSt
 @pytest.fixture
 def disk_file() -> Iterator[Path]:
     """A file of 8 MiB that is not on a tmpfs."""
-    handle, name = tempfile.mkstemp(prefix="hostd-test-", dir=ON_DISK_DIR)
-    os.pwrite(handle, b"x" * 8 * MIB, 0)
-    os.fsync(handle)
-    os.close(handle)
+    fd, name = tempfile.mkstemp(prefix="hostd-test-", dir=ON_DISK_DIR)
+    os.pwrite(fd, b"x" * 8 * MIB, 0)
+    os.fsync(fd)
+    os.close(fd)
     yield Path(name)
     Path(name).unlink()
 
@@ -223,7 +227,7 @@ async def test_frozen_job_uses_no_cpu_until_thawed(step: CgroupStep) -> None:
 
 @pytest.mark.needs_root
 async def test_limit_events_are_counted_while_the_job_runs(step: CgroupStep) -> None:
-    if {"memory", "pids"} & set(step.missing):
+    if {"memory", "pids"} & set(step.missing_controllers):
         pytest.skip("needs the memory and pids controllers")
     state = await step.apply("limited", Resources(memory_bytes=16 * MIB, pids_max=20))
     script = f"head -c 64M /dev/zero | tail -c 64M >/dev/null; exec /usr/bin/python3 -SIc '{FORK_BOMB}'"

@@ -10,7 +10,7 @@ from hostd.runtime.cgroup.v2 import CgroupV2
 from hostd.types import MIB, Pressure, Resources, Usage
 
 
-def fake_v2(root: Path, controllers: str) -> Path:
+def create_fake_v2_root(root: Path, controllers: str) -> Path:
     root.mkdir()
     (root / "cgroup.controllers").write_text(controllers)
     (root / "cgroup.subtree_control").write_text("")
@@ -18,14 +18,14 @@ def fake_v2(root: Path, controllers: str) -> Path:
 
 
 async def test_limits_are_written_to_the_v2_files(tmp_path: Path) -> None:
-    """Uses a fake hierarchy, because this machine's v2 mount may lack the controllers."""
-    root = fake_v2(tmp_path / "v2", "cpuset cpu io memory hugetlb pids")
+    """Uses a fake hierarchy, because this host's v2 mount may lack the controllers."""
+    root = create_fake_v2_root(tmp_path / "v2", "cpuset cpu io memory hugetlb pids")
     parent = root / "hostd"
     parent.mkdir()
     (parent / "cgroup.subtree_control").write_text("")
     step = open_cgroups("hostd", CgroupMounts(v1={}, v2=root), device="254:0")
     assert step.version == 2
-    assert step.missing == ()
+    assert step.missing_controllers == ()
     (parent / "j").mkdir()
     for name in ("memory.swap.max", "io.weight"):
         (parent / "j" / name).touch()  # optional files are written only if they exist
@@ -54,26 +54,26 @@ async def test_limits_are_written_to_the_v2_files(tmp_path: Path) -> None:
 
 
 def test_set_priority_sets_the_weight_or_marks_batch_jobs_idle(tmp_path: Path) -> None:
-    step = CgroupV2(fake_v2(tmp_path / "v2", "cpu"), "hostd")
-    job = tmp_path / "v2/hostd/j"
-    job.mkdir(parents=True)
-    weight, idle = job / "cpu.weight", job / "cpu.idle"
-    idle.write_text("1")
+    step = CgroupV2(create_fake_v2_root(tmp_path / "v2", "cpu"), "hostd")
+    job_dir = tmp_path / "v2/hostd/j"
+    job_dir.mkdir(parents=True)
+    weight_file, idle_file = job_dir / "cpu.weight", job_dir / "cpu.idle"
+    idle_file.write_text("1")
     step.set_priority("j", Resources(cpu_weight=500))
-    assert weight.read_text() == "50"
-    assert idle.read_text() == "0"
-    weight.unlink()
+    assert weight_file.read_text() == "50"
+    assert idle_file.read_text() == "0"
+    weight_file.unlink()
     step.set_priority("j", Resources(cpu_weight=500, is_batch=True))
-    assert idle.read_text() == "1"
-    assert not weight.exists()  # the kernel rejects a weight for an idle cgroup
+    assert idle_file.read_text() == "1"
+    assert not weight_file.exists()  # the kernel rejects a weight for an idle cgroup
     step.set_priority("exited", Resources())
 
 
 async def test_usage_is_read_from_the_v2_files(tmp_path: Path) -> None:
     """The file formats are those of Linux 6.1, which `make test-vm` runs."""
-    root = fake_v2(tmp_path / "v2", "cpu io memory pids")
-    job = root / "hostd" / "j"
-    job.mkdir(parents=True)
+    root = create_fake_v2_root(tmp_path / "v2", "cpu io memory pids")
+    job_dir = root / "hostd" / "j"
+    job_dir.mkdir(parents=True)
     for name, text in {
         "memory.current": "5000\n",
         "memory.stat": "anon 100\nfile 900\ninactive_file 1000\nactive_file 1\n",
@@ -84,7 +84,7 @@ async def test_usage_is_read_from_the_v2_files(tmp_path: Path) -> None:
         "io.stat": "254:0 rbytes=10 wbytes=20 rios=1 wios=2 dbytes=0 dios=0\n254:16 rbytes=5 wbytes=5 rios=1 wios=1\n",
         "io.pressure": "some avg10=0.00 avg60=0.00 avg300=0.00 total=2500000\nfull avg10=0.00 total=1000000\n",
     }.items():
-        (job / name).write_text(text)
+        (job_dir / name).write_text(text)
     step = open_cgroups("hostd", CgroupMounts(v1={}, v2=root))
     assert step.usage("j") == Usage(
         memory_bytes=4000,
@@ -102,8 +102,8 @@ async def test_usage_is_read_from_the_v2_files(tmp_path: Path) -> None:
 
 
 async def test_unenforceable_limits_are_reported(tmp_path: Path) -> None:
-    step = open_cgroups("hostd", CgroupMounts(v1={}, v2=fake_v2(tmp_path / "v2", "memory pids")))
-    assert set(step.missing) == {"cpu", "io"}
+    step = open_cgroups("hostd", CgroupMounts(v1={}, v2=create_fake_v2_root(tmp_path / "v2", "memory pids")))
+    assert set(step.missing_controllers) == {"cpu", "io"}
     resources = Resources(io_weight=50, io_read_ops_per_s=10)
-    assert [text.split()[0] for text in step.unenforced(resources)] == ["io_weight", "io"]
-    assert step.unenforced(Resources()) == ()
+    assert [text.split()[0] for text in step.unenforced_limits(resources)] == ["io_weight", "io"]
+    assert step.unenforced_limits(Resources()) == ()

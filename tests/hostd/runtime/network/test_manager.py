@@ -37,8 +37,8 @@ def external_network() -> Iterator[topology.ExternalNetwork]:
 
 
 @pytest.fixture
-def spawner(external_network: topology.ExternalNetwork) -> Iterator[topology.FakeSpawner]:
-    spawner = topology.FakeSpawner()
+def spawner(external_network: topology.ExternalNetwork) -> Iterator[topology.InProcessSpawner]:
+    spawner = topology.InProcessSpawner()
     yield spawner
     spawner.close()
 
@@ -73,7 +73,7 @@ def create_step(config: Config, spawner: Any) -> NetworkStep:
 
 
 @pytest.fixture
-async def step(config: Config, spawner: topology.FakeSpawner) -> AsyncIterator[NetworkStep]:
+async def step(config: Config, spawner: topology.InProcessSpawner) -> AsyncIterator[NetworkStep]:
     before = network_snapshot()
     step = create_step(config, spawner)
     await step.prepare()
@@ -85,31 +85,31 @@ async def step(config: Config, spawner: topology.FakeSpawner) -> AsyncIterator[N
 
 
 async def test_published_port_is_reachable_until_undo(
-    step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+    step: NetworkStep, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     state = await step.apply("web-1", (Port(), Port(is_public=True)), False)
     assert state.host_ports == (55000, 55001)
     with topology.serve(55000, spawner.netns_of(state.netns_name)) as listener:
-        topology.connect(topology.NODE, 55000).close()
+        topology.connect(topology.NODE_IP, 55000).close()
         topology.connect(state.ip, 55000).close()
-        assert topology.accept_peer(listener) == topology.NODE
+        assert topology.accept_peer(listener) == topology.NODE_IP
     await step.undo("web-1")
     await step.undo("web-1")
     await step.undo("never-applied")
     with pytest.raises(ConnectionRefusedError):
-        topology.connect(topology.NODE, 55000)
+        topology.connect(topology.NODE_IP, 55000)
 
 
 async def test_jobs_with_the_same_target_port_get_separate_non_public_ports(
-    step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+    step: NetworkStep, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     for job_id in ("web-1", "web-2"):
         state = await step.apply(job_id, (Port(target=80),), False)
         with topology.serve(80, spawner.netns_of(state.netns_name)) as listener:
-            topology.connect(topology.NODE, state.host_ports[0]).close()
-            assert topology.accept_peer(listener) == topology.NODE
+            topology.connect(topology.NODE_IP, state.host_ports[0]).close()
+            assert topology.accept_peer(listener) == topology.NODE_IP
             with pytest.raises(TimeoutError):
-                external_network.connect(topology.NODE, state.host_ports[0], topology.MEMBER, timeout_s=0.3)
+                external_network.connect(topology.NODE_IP, state.host_ports[0], topology.MEMBER_IP, timeout_s=0.3)
     for job_id in ("web-1", "web-2"):
         await step.undo(job_id)
 
@@ -129,14 +129,14 @@ async def test_route_ports_are_independent_of_the_router_job_ports(step: Network
 
 
 async def test_members_reach_non_public_ports(
-    step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+    step: NetworkStep, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     state = await step.apply("web-1", (Port(),), False)
     with topology.serve(55000, spawner.netns_of(state.netns_name)):
         with pytest.raises(TimeoutError):
-            external_network.connect(topology.NODE, 55000, topology.MEMBER, timeout_s=0.3)
-        await step.set_members([IPv4Address(topology.MEMBER)])
-        external_network.connect(topology.NODE, 55000, topology.MEMBER).close()
+            external_network.connect(topology.NODE_IP, 55000, topology.MEMBER_IP, timeout_s=0.3)
+        await step.set_members([IPv4Address(topology.MEMBER_IP)])
+        external_network.connect(topology.NODE_IP, 55000, topology.MEMBER_IP).close()
 
 
 async def test_port_used_by_a_job_or_host_process_is_refused(step: NetworkStep) -> None:
@@ -151,13 +151,13 @@ async def test_port_used_by_a_job_or_host_process_is_refused(step: NetworkStep) 
 
 
 async def test_tcp_route_cannot_bind_a_port_mapped_to_a_job(step: NetworkStep) -> None:
-    user = 65534  # the router opens its sockets as HAProxy's user
+    haproxy_uid = 65534  # the router opens its sockets as HAProxy's user
     await step.apply("database", (Port(number=5432),), False)
     with pytest.raises(OSError):
-        ListeningSockets("").open(5432, user)
+        ListeningSockets("").open(5432, haproxy_uid)
     await step.undo("database")
     ports = ListeningSockets("")
-    ports.open(5432, user)
+    ports.open(5432, haproxy_uid)
     ports.close_except(())
 
 
@@ -170,22 +170,24 @@ async def test_automatic_port_skips_ports_of_host_processes(step: NetworkStep) -
 
 async def test_host_network_job_gets_a_port_but_no_namespace(step: NetworkStep) -> None:
     state = await step.apply("router", (Port(is_public=True),), True)
-    assert (state.netns_name, state.ip, state.host_ports) == (None, topology.NODE, (55000,))
+    assert (state.netns_name, state.ip, state.host_ports) == (None, topology.NODE_IP, (55000,))
 
 
-async def test_the_pool_is_filled_in_the_background_and_used(step: NetworkStep, spawner: topology.FakeSpawner) -> None:
+async def test_the_pool_is_filled_in_the_background_and_used(
+    step: NetworkStep, spawner: topology.InProcessSpawner
+) -> None:
     async with asyncio.TaskGroup() as group:
         run_task = group.create_task(step.run())
-        await async_wait_until("the pool is full", lambda: spawner.creations == 2)
-        pooled = set(spawner.netns_fds)
+        await async_wait_until("the pool is full", lambda: spawner.created_count == 2)
+        pooled_names = set(spawner.netns_fds)
         state = await step.apply("web-1", (), False)
-        assert state.netns_name in pooled
-        await async_wait_until("the pool is refilled", lambda: spawner.creations == 3)
+        assert state.netns_name in pooled_names
+        await async_wait_until("the pool is refilled", lambda: spawner.created_count == 3)
         run_task.cancel()
 
 
 async def test_namespace_pooled_during_reconcile_keeps_its_address(
-    step: NetworkStep, spawner: topology.FakeSpawner, monkeypatch: pytest.MonkeyPatch
+    step: NetworkStep, spawner: topology.InProcessSpawner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     original_listing = spawner.listing
 
@@ -201,11 +203,11 @@ async def test_namespace_pooled_during_reconcile_keeps_its_address(
 
 
 async def test_namespace_and_address_are_released_in_the_background_after_undo(
-    step: NetworkStep, spawner: topology.FakeSpawner
+    step: NetworkStep, spawner: topology.InProcessSpawner
 ) -> None:
     async with asyncio.TaskGroup() as group:
         run_task = group.create_task(step.run())
-        await async_wait_until("the pool is full", lambda: spawner.creations == 2)
+        await async_wait_until("the pool is full", lambda: spawner.created_count == 2)
         state = await step.apply("web-1", (), False)
         address = IPv4Address(state.ip)
         await step.undo("web-1")
@@ -217,32 +219,34 @@ async def test_namespace_and_address_are_released_in_the_background_after_undo(
 
 
 async def test_restart_adopts_running_jobs_and_cleans_up_exited_ones(
-    config: Config, step: NetworkStep, spawner: topology.FakeSpawner
+    config: Config, step: NetworkStep, spawner: topology.InProcessSpawner
 ) -> None:
     running_state = await step.apply("running", (Port(),), False)
     await step.apply("dead", (Port(),), False)
     with topology.serve(55000, spawner.netns_of(running_state.netns_name)) as listener:
         await step.close()
-        successor = create_step(config, spawner)
-        await successor.prepare()
-        await successor.reconcile({"running": running_state})
-        topology.connect(topology.NODE, 55000).close()
-        assert topology.accept_peer(listener) == topology.NODE
+        restarted_step = create_step(config, spawner)
+        await restarted_step.prepare()
+        await restarted_step.reconcile({"running": running_state})
+        topology.connect(topology.NODE_IP, 55000).close()
+        assert topology.accept_peer(listener) == topology.NODE_IP
     assert set(spawner.netns_fds) == {running_state.netns_name}
     with pytest.raises(ConnectionRefusedError):
-        topology.connect(topology.NODE, 55001)
-    new_state = await successor.apply("fresh", (Port(),), False)
+        topology.connect(topology.NODE_IP, 55001)
+    new_state = await restarted_step.apply("fresh", (Port(),), False)
     assert new_state.host_ports == (55001,)
     assert new_state.ip != running_state.ip
-    await successor.undo("running")
-    await successor.close()
+    await restarted_step.undo("running")
+    await restarted_step.close()
 
 
 def run_command(command: str) -> None:
     subprocess.run(command.split(), check=True)
 
 
-async def test_flushed_rules_are_restored(config: Config, step: NetworkStep, spawner: topology.FakeSpawner) -> None:
+async def test_flushed_rules_are_restored(
+    config: Config, step: NetworkStep, spawner: topology.InProcessSpawner
+) -> None:
     state = await step.apply("web-1", (Port(),), False)
     if step.backend == "nft":
         run_command("nft flush ruleset")
@@ -251,29 +255,29 @@ async def test_flushed_rules_are_restored(config: Config, step: NetworkStep, spa
     sysctls.write("ipv4/ip_forward", "0")
     await step.prepare()
     with topology.serve(55000, spawner.netns_of(state.netns_name)):
-        topology.connect(topology.NODE, 55000).close()
+        topology.connect(topology.NODE_IP, 55000).close()
     assert step.sysctls()["ipv4.ip_forward"] == "1"
 
 
-async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, spawner: topology.FakeSpawner) -> None:
+async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, spawner: topology.InProcessSpawner) -> None:
     if step.backend != "nft":
         pytest.skip("flushed legacy chains raise no error; the periodic repair restores them")
 
-    def reload() -> None:
+    def reload_firewall() -> None:
         run_command("nft flush ruleset")
 
-    reload()
+    reload_firewall()
     state = await step.apply("web-1", (Port(),), False)
     with topology.serve(55000, spawner.netns_of(state.netns_name)):
-        topology.connect(topology.NODE, 55000).close()
-    reload()
+        topology.connect(topology.NODE_IP, 55000).close()
+    reload_firewall()
     await step.set_members([IPv4Address("192.0.2.77")])
-    reload()
+    reload_firewall()
     await step.undo("web-1")
 
 
 async def test_leftovers_of_a_killed_node_are_removed_by_name(
-    config: Config, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+    config: Config, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     before = network_snapshot()
     killed_step = create_step(config, spawner)
@@ -286,7 +290,7 @@ async def test_leftovers_of_a_killed_node_are_removed_by_name(
 
 
 async def test_full_subnet_raises_host_full_until_an_address_is_released(
-    config: Config, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+    config: Config, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     small_step = create_step(msgspec.structs.replace(config, subnet="100.100.0.0/30"), spawner)
     await small_step.prepare()
@@ -299,26 +303,26 @@ async def test_full_subnet_raises_host_full_until_an_address_is_released(
     await small_step.teardown()
 
 
-async def test_apply_before_prepare_raises_unavailable(config: Config, spawner: topology.FakeSpawner) -> None:
+async def test_apply_before_prepare_raises_unavailable(config: Config, spawner: topology.InProcessSpawner) -> None:
     with pytest.raises(Unavailable):
         await create_step(config, spawner).apply("early", (), False)
 
 
 async def test_active_udp_client_is_redirected_to_the_next_job(
-    step: NetworkStep, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+    step: NetworkStep, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     port = Port(number=5353, protocol="udp", is_public=True)
     with namespaces.enter(external_network.netns_fd):
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client:
         for job_id in ("first", "second"):
-            client.sendto(b"no listener yet", (topology.NODE, 5353))
+            client.sendto(b"no listener yet", (topology.NODE_IP, 5353))
             state = await step.apply(job_id, (port,), False)
             with topology.serve(5353, spawner.netns_of(state.netns_name), is_udp=True) as listener:
                 listener.settimeout(0.2)
 
                 def is_received(listener: socket.socket = listener, payload: bytes = job_id.encode()) -> bool:
-                    client.sendto(payload, (topology.NODE, 5353))  # the bridge port takes a moment to come up
+                    client.sendto(payload, (topology.NODE_IP, 5353))  # the bridge port takes a moment to come up
                     with contextlib.suppress(TimeoutError):
                         return listener.recv(20) == payload
                     return False
@@ -328,7 +332,7 @@ async def test_active_udp_client_is_redirected_to_the_next_job(
 
 
 async def test_bridge_netfilter_is_disabled_and_restored(
-    config: Config, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+    config: Config, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     if sysctls.read("bridge/bridge-nf-call-iptables") is None:
         pytest.skip("needs br_netfilter")
@@ -338,7 +342,7 @@ async def test_bridge_netfilter_is_disabled_and_restored(
     first, second = await step.apply("one", (Port(),), False), await step.apply("two", (Port(),), False)
     with topology.serve(55000, spawner.netns_of(first.netns_name)):
         for caller in (first, second):
-            topology.connect(topology.NODE, 55000, spawner.netns_of(caller.netns_name)).close()
+            topology.connect(topology.NODE_IP, 55000, spawner.netns_of(caller.netns_name)).close()
     await step.teardown()
     assert sysctls.read("bridge/bridge-nf-call-iptables") == "1"
 
@@ -405,9 +409,9 @@ def attached_network(device: str, prefix: str) -> Iterator[int]:
 
 @pytest.fixture
 def private_netns(external_network: topology.ExternalNetwork) -> Iterator[int]:
-    """A network behind the node, with a machine at 10.7.0.2. The external network routes to it through the node."""
+    """A network behind the node, with a client at 10.7.0.2. The external network routes to it through the node."""
     with namespaces.enter(external_network.netns_fd):
-        topology.ip("route", "add", "default", "via", topology.NODE)
+        topology.ip("route", "add", "default", "via", topology.NODE_IP)
     with attached_network("private0", "10.7.0") as netns_fd:
         yield netns_fd
 
@@ -415,7 +419,7 @@ def private_netns(external_network: topology.ExternalNetwork) -> Iterator[int]:
 @pytest.mark.parametrize("was_router", [False, True])
 async def test_node_forwards_for_neighbors_only_if_it_was_a_router(
     config: Config,
-    spawner: topology.FakeSpawner,
+    spawner: topology.InProcessSpawner,
     external_network: topology.ExternalNetwork,
     private_netns: int,
     was_router: bool,
@@ -427,7 +431,7 @@ async def test_node_forwards_for_neighbors_only_if_it_was_a_router(
             await step.prepare()
             await step.close()
             with contextlib.nullcontext() if was_router else pytest.raises(TimeoutError):
-                external_network.connect("10.7.0.2", 7000, topology.NON_MEMBER, timeout_s=0.5).close()
+                external_network.connect("10.7.0.2", 7000, topology.NON_MEMBER_IP, timeout_s=0.5).close()
 
 
 async def test_containers_of_other_software_keep_their_egress_and_published_ports(
@@ -437,8 +441,8 @@ async def test_containers_of_other_software_keep_their_egress_and_published_port
     run_command("nft add chain ip other pre { type nat hook prerouting priority dstnat ; }")
     run_command("nft add rule ip other pre tcp dport 8080 dnat to 10.7.0.2:7000")
     with topology.serve(7000, private_netns), topology.serve(7000, external_network.netns_fd):
-        topology.connect(topology.NON_MEMBER, 7000, private_netns).close()
-        external_network.connect(topology.NODE, 8080, topology.NON_MEMBER).close()
+        topology.connect(topology.NON_MEMBER_IP, 7000, private_netns).close()
+        external_network.connect(topology.NODE_IP, 8080, topology.NON_MEMBER_IP).close()
     run_command("nft delete table ip other")
 
 
@@ -457,19 +461,19 @@ async def test_traffic_from_a_hotplugged_network_card_is_not_forwarded(
 
 
 async def test_blocked_networks_are_closed_to_jobs_except_for_members(
-    config: Config, spawner: topology.FakeSpawner, external_network: topology.ExternalNetwork
+    config: Config, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     step = create_step(msgspec.structs.replace(config, blocked_networks="192.0.2.0/24,192.0.0.0/16"), spawner)
     await step.prepare()
-    await step.set_members([IPv4Address(topology.MEMBER)])
-    job = spawner.netns_of((await step.apply("web-1", (Port(is_public=True),), False)).netns_name)
-    with topology.serve(7000, external_network.netns_fd), topology.serve(55000, job):
-        topology.connect(topology.MEMBER, 7000, job).close()
-        topology.connect(topology.NODE, 55000, job).close()
-        external_network.connect(topology.NODE, 55000, topology.NON_MEMBER).close()
-        topology.connect(topology.NON_MEMBER, 7000).close()
+    await step.set_members([IPv4Address(topology.MEMBER_IP)])
+    job_netns_fd = spawner.netns_of((await step.apply("web-1", (Port(is_public=True),), False)).netns_name)
+    with topology.serve(7000, external_network.netns_fd), topology.serve(55000, job_netns_fd):
+        topology.connect(topology.MEMBER_IP, 7000, job_netns_fd).close()
+        topology.connect(topology.NODE_IP, 55000, job_netns_fd).close()
+        external_network.connect(topology.NODE_IP, 55000, topology.NON_MEMBER_IP).close()
+        topology.connect(topology.NON_MEMBER_IP, 7000).close()
         with pytest.raises(ConnectionRefusedError):
-            topology.connect(topology.NON_MEMBER, 7000, job)
+            topology.connect(topology.NON_MEMBER_IP, 7000, job_netns_fd)
     await step.teardown()
 
 
@@ -477,5 +481,5 @@ async def test_the_host_never_connects_from_the_source_ports_of_jobs(
     step: NetworkStep, external_network: topology.ExternalNetwork
 ) -> None:
     sysctls.write("ipv4/ip_local_port_range", "16384 32799")
-    with topology.serve(7000, external_network.netns_fd), topology.connect(topology.MEMBER, 7000) as connection:
+    with topology.serve(7000, external_network.netns_fd), topology.connect(topology.MEMBER_IP, 7000) as connection:
         assert connection.getsockname()[1] >= 32768

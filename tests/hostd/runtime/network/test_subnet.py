@@ -30,13 +30,13 @@ def external_network() -> Iterator[topology.ExternalNetwork]:
 def subnet_file(external_network: topology.ExternalNetwork, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the path of the subnet file, and substitute a `resolv.conf` with known name servers."""
     (tmp_path / "resolv.conf").write_text("# from DHCP\nnameserver 10.0.0.2\nnameserver fe80::1\n")
-    monkeypatch.setattr(subnet, "_RESOLV_CONF", (tmp_path / "resolv.conf", tmp_path / "none"))
+    monkeypatch.setattr(subnet, "_RESOLV_CONF_PATHS", (tmp_path / "resolv.conf", tmp_path / "none"))
     return tmp_path / "subnet"
 
 
-async def select_subnet(subnet_file: Path, configured: str = "") -> IPv4Network:
+async def select_subnet(subnet_file: Path, configured_subnet: str = "") -> IPv4Network:
     async with open_links() as links:
-        return await subnet.select_at_startup(links, BRIDGE, configured, subnet_file)
+        return await subnet.select_at_startup(links, BRIDGE, configured_subnet, subnet_file)
 
 
 async def describe_problem(subnet_file: Path, current: IPv4Network, *members: str) -> str:
@@ -78,18 +78,18 @@ async def test_conflict_with_a_member_changes_the_subnet_at_the_next_start(subne
 
 async def test_configured_subnet_is_used_and_its_conflict_is_reported(subnet_file: Path) -> None:
     await select_subnet(subnet_file)
-    configured = IPv4Network("10.0.0.0/24")
-    assert await select_subnet(subnet_file, str(configured)) == configured
-    problem = await describe_problem(subnet_file, configured)
+    configured_subnet = IPv4Network("10.0.0.0/24")
+    assert await select_subnet(subnet_file, str(configured_subnet)) == configured_subnet
+    problem = await describe_problem(subnet_file, configured_subnet)
     assert "overlaps 10.0.0.2/32, a name server of this host; remove or change the setting" in problem
 
 
 async def test_existing_bridge_keeps_its_subnet_despite_a_conflict(subnet_file: Path) -> None:
-    old = IPv4Network("100.100.0.0/22")
+    bridge_subnet = IPv4Network("100.100.0.0/22")
     async with open_links() as links:
         await links.ensure_bridge(BRIDGE, IPv4Interface("100.100.0.1/22"), 1500)
-    assert await select_subnet(subnet_file) == old
-    problem = await describe_problem(subnet_file, old)
+    assert await select_subnet(subnet_file) == bridge_subnet
+    problem = await describe_problem(subnet_file, bridge_subnet)
     assert "100.64.0.0/10, the range of carrier-grade NAT and Tailscale; run `hostd down` and `hostd up`" in problem
     topology.ip("link", "del", BRIDGE)
     assert not (await select_subnet(subnet_file)).overlaps(subnet.CGNAT_RANGE)
@@ -125,24 +125,24 @@ def test_subnet_change_waits_for_down_and_preserves_volumes() -> None:
                 volumes=(VolumeMount(name="data", path="/data"),),
             )
         )
-        old = node.wait_up("web")
+        old_job = node.wait_up("web")
         node.kill_daemon()
         (node.state_dir / "subnet").unlink(missing_ok=True)
         node.subnet = ""
         node.up()
-        assert node.wait_up("web").pid == old.pid
-        node.curl(f"http://{node.host_ip}:{old.ports[0]}/")
+        assert node.wait_up("web").pid == old_job.pid
+        node.curl(f"http://{node.host_ip}:{old_job.ports[0]}/")
         status = node.status()
         assert status.subnet == "100.100.0.0/22"
         assert "run `hostd down` and `hostd up` to move to " in status.network_problems[0]
         node.down()
         node.up()
-        (restarted,) = wait_until("the job is restarted", lambda: node.jobs(active=""))
-        new = node.wait_up(restarted.spec.id)
-        node.curl(f"http://{node.host_ip}:{new.ports[0]}/")
+        (restarted_job,) = wait_until("the job is restarted", lambda: node.jobs(active=""))
+        new_job = node.wait_up(restarted_job.spec.id)
+        node.curl(f"http://{node.host_ip}:{new_job.ports[0]}/")
         status = node.status()
         assert status.network_problems == ()
-        assert IPv4Address(new.ip) in IPv4Network(status.subnet)
+        assert IPv4Address(new_job.ip) in IPv4Network(status.subnet)
         assert not IPv4Network(status.subnet).overlaps(subnet.CGNAT_RANGE)
-        assert node.log(new.spec.id)[:2] == ["started", "started"]
+        assert node.log(new_job.spec.id)[:2] == ["started", "started"]
         node.down()

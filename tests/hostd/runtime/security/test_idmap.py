@@ -14,23 +14,23 @@ import pytest
 
 from hostd.admission import USERNS_ID_COUNT, check
 from hostd.errors import InvalidSpec
-from hostd.runtime.security.idmap import FIRST_ID, LAST_ID, UidAllocator
+from hostd.runtime.security.idmap import FIRST_CONTAINER_UID, LAST_CONTAINER_UID, UidAllocator
 from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources, VolumeMount
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, up_node
 
 NS_GET_OWNER_UID = 0xB704  # ioctl_nsfs(2)
 
-# Runs below a private user namespace with a low limit, so that the machine's real quota is never exhausted.
+# Runs below a private user namespace with a low limit, so that the host's real quota is never exhausted.
 COUNT_INOTIFY_INSTANCES = """
 import ctypes, os
-from hostd.runtime.spawner.children import make_userns
+from hostd.runtime.spawner.children import create_userns
 from netns import syscalls
 
 with open("/proc/sys/user/max_inotify_instances", "w") as limit:
     limit.write("5")
 release_read_fd, release_write_fd = os.pipe()
-for userns in (make_userns(65536), make_userns(131072), None):
+for userns in (create_userns(65536), create_userns(131072), None):
     count_read_fd, count_write_fd = os.pipe()
     if os.fork() == 0:
         os.close(release_write_fd)
@@ -56,17 +56,22 @@ def test_inotify_quota_is_separate_for_each_job_and_root() -> None:
         assert process.stdout is not None
         process.stdout.readline()
         for kind in ("uid_map", "gid_map"):
-            Path(f"/proc/{process.pid}/{kind}").write_text(f"0 0 1\n65536 {LAST_ID + 1} {2 * USERNS_ID_COUNT}")
+            Path(f"/proc/{process.pid}/{kind}").write_text(
+                f"0 0 1\n65536 {LAST_CONTAINER_UID + 1} {2 * USERNS_ID_COUNT}"
+            )
         counts, _ = process.communicate("\n", timeout=60)
     assert counts.split() == ["5", "5", "5"]
 
 
 def test_each_job_gets_a_distinct_range_within_the_container_ids() -> None:
-    allocator = UidAllocator(start=2**32 - 1)
-    bases = [allocator.allocate(f"job-{number}") for number in range(300)]
-    assert len(set(bases)) == 300
+    allocator = UidAllocator(start_index=2**32 - 1)
+    uid_bases = [allocator.allocate(f"job-{number}") for number in range(300)]
+    assert len(set(uid_bases)) == 300
     assert all(
-        base % USERNS_ID_COUNT == 0 and FIRST_ID <= base and base + USERNS_ID_COUNT - 1 <= LAST_ID for base in bases
+        uid_base % USERNS_ID_COUNT == 0
+        and FIRST_CONTAINER_UID <= uid_base
+        and uid_base + USERNS_ID_COUNT - 1 <= LAST_CONTAINER_UID
+        for uid_base in uid_bases
     )
 
 
@@ -82,11 +87,11 @@ def test_range_is_reused_only_after_release() -> None:
 
 def test_reserved_ranges_are_not_allocated() -> None:
     allocator = UidAllocator()
-    allocator.reserve("old", FIRST_ID)
+    allocator.reserve("old", FIRST_CONTAINER_UID)
     allocator.reserve("none", 0)
-    assert allocator.allocate("new") == FIRST_ID + USERNS_ID_COUNT
+    assert allocator.allocate("new") == FIRST_CONTAINER_UID + USERNS_ID_COUNT
     allocator.release("old")
-    assert allocator.allocate("newer") == FIRST_ID
+    assert allocator.allocate("newer") == FIRST_CONTAINER_UID
 
 
 def test_user_outside_the_id_range_is_rejected() -> None:
@@ -134,14 +139,17 @@ class TestRealJobs:
         )
         status, ids = run_script(node, "granted", script, mounts=(BindMount(source=api_dir, path=api_dir),))
         assert status == "200"
-        assert int(ids.split()[1]) >= FIRST_ID
+        assert int(ids.split()[1]) >= FIRST_CONTAINER_UID
 
     def test_jobs_map_root_to_distinct_unprivileged_ids(self, node: LabNode) -> None:
         for job_id in ("one", "two"):
             node.start(node.spec(job_id, "sleep", "600"))
         pids = [wait_for_pid(node, job_id) for job_id in ("one", "two")]
         maps = [uid_map(pid) for pid in pids]
-        assert all(first == 0 and FIRST_ID <= base and count == USERNS_ID_COUNT for first, base, count in maps)
+        assert all(
+            first == 0 and FIRST_CONTAINER_UID <= uid_base and count == USERNS_ID_COUNT
+            for first, uid_base, count in maps
+        )
         assert maps[0][1] != maps[1][1]
         assert Path(f"/proc/{pids[0]}").stat().st_uid == maps[0][1]
         for job_id in ("one", "two"):
@@ -162,8 +170,8 @@ class TestRealJobs:
         )
         lines = run_script(node, "files", script, volumes=(VolumeMount(name="owned", path="/data"),))
         assert lines == ["0:0", "0:0", "0:0", "0:0", "33:33"]
-        on_disk = node.state_dir / "volumes/owned"
-        assert [(path.stat().st_uid, path.stat().st_gid) for path in (on_disk / "dir", on_disk / "file")] == [
+        volume_dir = node.state_dir / "volumes/owned"
+        assert [(path.stat().st_uid, path.stat().st_gid) for path in (volume_dir / "dir", volume_dir / "file")] == [
             (7, 8),
             (0, 0),
         ]
@@ -219,7 +227,7 @@ class TestRealJobs:
         assert lines[3:] == []
 
     def test_job_sees_all_controllers_that_the_jvm_needs(self, node: LabNode) -> None:
-        """If a controller is missing, the JVM ignores the limits and uses a quarter of the machine's memory."""
+        """If a controller is missing, the JVM ignores the limits and uses a quarter of the host's memory."""
         if node.status().cgroup_version != 1:
             pytest.skip("needs cgroup v1")
         lines = run_script(node, "jvm", "grep ' - cgroup ' /proc/self/mountinfo; cat /sys/fs/cgroup/cpuset/cpuset.cpus")
@@ -243,14 +251,14 @@ class TestRealJobs:
 
     def test_net_admin_cannot_take_over_another_jobs_address(self, node: LabNode) -> None:
         node.start(node.spec("victim", "sleep", "600"))
-        victim = wait_until("the job has an address", lambda: node.job("victim").ip)
+        victim_ip = wait_until("the job has an address", lambda: node.job("victim").ip)
         script = f"""
 import socket, struct, fcntl, time
 raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
 raw.bind(("eth0", 0))
 print("packets", flush=True)
 probe = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-request = struct.pack("16sH14s", b"eth0", socket.AF_INET, b"\\0\\0" + socket.inet_aton("{victim}") + bytes(8))
+request = struct.pack("16sH14s", b"eth0", socket.AF_INET, b"\\0\\0" + socket.inet_aton("{victim_ip}") + bytes(8))
 fcntl.ioctl(probe, 0x8916, request)  # SIOCSIFADDR: the victim's address
 print("another address", flush=True)
 probe.settimeout(1)
@@ -274,16 +282,16 @@ except TimeoutError:
         bind_script = "import socket; s = socket.socket(); s.bind(('', 80)); print(s.getsockname()[1])"
         ports = run_script(node, "low-own", f'python3 -c "{bind_script}"', user="1000", capabilities_add=("NET_ADMIN",))
         assert ports == ["80"]
-        neighbors = sh(*node.netns_command("ip", "neigh", "show", victim))
+        neighbors = sh(*node.netns_command("ip", "neigh", "show", victim_ip))
         assert "PERMANENT" in neighbors
         node.stop("victim")
 
     def test_restarted_hostd_keeps_the_ranges_of_running_jobs(self, node: LabNode) -> None:
         node.start(node.spec("survivor", "sleep", "600", ports=(Port(),)))
-        base = uid_map(wait_for_pid(node, "survivor"))[1]
+        uid_base = uid_map(wait_for_pid(node, "survivor"))[1]
         node.kill_daemon()
         node.up()
         node.start(node.spec("next", "sleep", "600"))
-        assert uid_map(wait_for_pid(node, "next"))[1] != base
+        assert uid_map(wait_for_pid(node, "next"))[1] != uid_base
         for job_id in ("survivor", "next"):
             node.stop(job_id)

@@ -18,9 +18,9 @@ from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache, compile_p
 from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 
-ARCHITECTURE = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}[os.uname().machine]
+NATIVE_AUDIT_ARCH = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}[os.uname().machine]
 # Syscall numbers on x86_64 and aarch64.
-SYSCALLS = {
+SYSCALL_NUMBERS = {
     "bpf": (321, 280),
     "chroot": (161, 51),
     "clone": (56, 220),
@@ -42,15 +42,21 @@ SYSCALLS = {
     "umount2": (166, 39),
     "unshare": (272, 97),
 }
-NATIVE_SYSCALL_NUMBERS = {name: numbers[os.uname().machine == "aarch64"] for name, numbers in SYSCALLS.items()}
-ALLOW, EPERM, EINVAL, ENOSYS, EAFNOSUPPORT = 0x7FFF0000, 0x00050001, 0x00050016, 0x00050026, 0x00050061
+NATIVE_SYSCALL_NUMBERS = {name: numbers[os.uname().machine == "aarch64"] for name, numbers in SYSCALL_NUMBERS.items()}
+RET_ALLOW, RET_EPERM, RET_EINVAL, RET_ENOSYS, RET_EAFNOSUPPORT = (
+    0x7FFF0000,
+    0x00050001,
+    0x00050016,
+    0x00050026,
+    0x00050061,
+)
 NAMESPACE_FLAGS = (0x20000, 0x2000000, 0x4000000, 0x8000000, 0x10000000, 0x20000000, 0x40000000)
 ADMIN_SYSCALLS = "unshare setns mount umount2 pivot_root fsopen move_mount open_tree mount_setattr".split()
 
 
 def run_filter(program: bytes, name: str, *arguments: int) -> int:
     """Interpret the BPF filter for one native syscall, and return the seccomp action."""
-    return run_filter_for_arch(program, ARCHITECTURE, NATIVE_SYSCALL_NUMBERS[name], *arguments)
+    return run_filter_for_arch(program, NATIVE_AUDIT_ARCH, NATIVE_SYSCALL_NUMBERS[name], *arguments)
 
 
 def run_filter_for_arch(program: bytes, architecture: int, number: int, *arguments: int) -> int:
@@ -80,91 +86,93 @@ def program() -> bytes:
 
 
 def test_filter_follows_the_profile(program: bytes) -> None:
-    assert run_filter(program, "read") == ALLOW
-    assert run_filter(program, "kexec_load") == EPERM
-    assert run_filter(program, "bpf") == EPERM
-    assert run_filter(program, "chroot") == ALLOW
+    assert run_filter(program, "read") == RET_ALLOW
+    assert run_filter(program, "kexec_load") == RET_EPERM
+    assert run_filter(program, "bpf") == RET_EPERM
+    assert run_filter(program, "chroot") == RET_ALLOW
 
 
 def test_filter_decides_by_syscall_arguments(program: bytes) -> None:
-    assert run_filter(program, "personality", 0) == ALLOW
-    assert run_filter(program, "personality", 0x0020000) == ALLOW
-    assert run_filter(program, "personality", 0x0040000) == ENOSYS
-    assert run_filter(program, "socket", 2, 1, 0) == ALLOW
-    assert run_filter(program, "socket", 16, 3, 9) == EINVAL  # audit
+    assert run_filter(program, "personality", 0) == RET_ALLOW
+    assert run_filter(program, "personality", 0x0020000) == RET_ALLOW
+    assert run_filter(program, "personality", 0x0040000) == RET_ENOSYS
+    assert run_filter(program, "socket", 2, 1, 0) == RET_ALLOW
+    assert run_filter(program, "socket", 16, 3, 9) == RET_EINVAL  # audit
 
 
-def test_capabilities_change_what_is_allowed() -> None:
+def test_capabilities_change_the_allowed_syscalls() -> None:
     program = compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN", "AUDIT_WRITE"])
-    assert run_filter(program, "bpf") == ALLOW
-    assert run_filter(program, "chroot") == EPERM
-    assert run_filter(program, "socket", 16, 3, 9) == ALLOW
+    assert run_filter(program, "bpf") == RET_ALLOW
+    assert run_filter(program, "chroot") == RET_EPERM
+    assert run_filter(program, "socket", 16, 3, 9) == RET_ALLOW
 
 
 @pytest.mark.parametrize("name", ADMIN_SYSCALLS)
 def test_namespace_and_mount_syscalls_require_sys_admin(program: bytes, name: str) -> None:
-    assert run_filter(program, name, 0x10000000) == EPERM
-    assert run_filter(compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN"]), name, 0x10000000) == ALLOW
+    assert run_filter(program, name, 0x10000000) == RET_EPERM
+    assert run_filter(compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN"]), name, 0x10000000) == RET_ALLOW
 
 
 def test_clone_allows_processes_and_threads_but_not_namespaces(program: bytes) -> None:
-    as_fork, as_thread, as_vfork = 0x1200011, 0x3D0F00, 0x4111
-    for flags in (as_fork, as_thread, as_vfork):
-        assert run_filter(program, "clone", flags) == ALLOW
+    fork_flags, thread_flags, vfork_flags = 0x1200011, 0x3D0F00, 0x4111
+    for flags in (fork_flags, thread_flags, vfork_flags):
+        assert run_filter(program, "clone", flags) == RET_ALLOW
         for flag in NAMESPACE_FLAGS:
-            assert run_filter(program, "clone", flags | flag) == EPERM
-    assert run_filter(program, "clone", 0x11 | 1 << 40 | 0x10000000) == EPERM  # the kernel ignores the upper half
-    assert run_filter(program, "clone3") == ENOSYS  # makes libc fall back to clone
-    admin = compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN"])
-    assert run_filter(admin, "clone", 0x10000011) == run_filter(admin, "clone3") == ALLOW
+            assert run_filter(program, "clone", flags | flag) == RET_EPERM
+    assert run_filter(program, "clone", 0x11 | 1 << 40 | 0x10000000) == RET_EPERM  # the kernel ignores the upper half
+    assert run_filter(program, "clone3") == RET_ENOSYS  # makes libc fall back to clone
+    sys_admin_filter = compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN"])
+    assert run_filter(sys_admin_filter, "clone", 0x10000011) == run_filter(sys_admin_filter, "clone3") == RET_ALLOW
 
 
 def test_image_builds_may_create_only_bind_mounts() -> None:
     program = compile_profile(PROFILE_PATH.read_bytes(), [*DEFAULT_CAPABILITIES, BIND_MOUNTS])
     bind, remount, recursive, private, magic = 0x1000, 0x20, 0x4000, 0x40000, 0xC0ED0000
     for flags in (bind, bind | recursive | private, bind | remount | 1, private, private | recursive, magic | bind):
-        assert run_filter(program, "mount", 0, 0, 0, flags) == ALLOW
+        assert run_filter(program, "mount", 0, 0, 0, flags) == RET_ALLOW
     for flags in (0, 1, remount, remount | private, magic, magic | recursive):
-        assert run_filter(program, "mount", 0, 0, 0, flags) == ENOSYS
+        assert run_filter(program, "mount", 0, 0, 0, flags) == RET_ENOSYS
     newns, newuts = 0x20000, 0x4000000
-    assert run_filter(program, "unshare", newns | newuts) == run_filter(program, "umount2") == ALLOW
+    assert run_filter(program, "unshare", newns | newuts) == run_filter(program, "umount2") == RET_ALLOW
     for flag in {*NAMESPACE_FLAGS} - {newns, newuts}:
-        assert run_filter(program, "unshare", newns | flag) == ENOSYS
-        assert run_filter(program, "clone", 0x11 | flag) == EPERM
+        assert run_filter(program, "unshare", newns | flag) == RET_ENOSYS
+        assert run_filter(program, "clone", 0x11 | flag) == RET_EPERM
     for name in ("setns", "fsopen", "move_mount", "open_tree", "mount_setattr"):
-        assert run_filter(program, name) == ENOSYS
-    assert run_filter(program, "bpf") == run_filter(program, "syslog", 3) == EPERM
+        assert run_filter(program, name) == RET_ENOSYS
+    assert run_filter(program, "bpf") == run_filter(program, "syslog", 3) == RET_EPERM
 
 
 def test_keyctl_syslog_and_reboot_are_denied(program: bytes) -> None:
     for name in ("keyctl", "syslog", "reboot"):
-        assert run_filter(program, name, 3) == EPERM
-    assert run_filter(compile_profile(PROFILE_PATH.read_bytes(), ["SYSLOG"]), "syslog", 3) == ALLOW
+        assert run_filter(program, name, 3) == RET_EPERM
+    assert run_filter(compile_profile(PROFILE_PATH.read_bytes(), ["SYSLOG"]), "syslog", 3) == RET_ALLOW
 
 
 def test_vsock_is_denied(program: bytes) -> None:
     for capabilities in (DEFAULT_CAPABILITIES, [*DEFAULT_CAPABILITIES, "AUDIT_WRITE"]):
         program = compile_profile(PROFILE_PATH.read_bytes(), capabilities)
-        assert run_filter(program, "socket", 40, 1, 0) == EAFNOSUPPORT
-        assert run_filter(program, "socket", 40 | 1 << 32, 1, 0) == EAFNOSUPPORT  # the kernel ignores the upper half
+        assert run_filter(program, "socket", 40, 1, 0) == RET_EAFNOSUPPORT
+        # The kernel ignores the upper half of the register.
+        assert run_filter(program, "socket", 40 | 1 << 32, 1, 0) == RET_EAFNOSUPPORT
         for family in {*range(48)} - {40}:
-            assert run_filter(program, "socket", family, 1, 0) == ALLOW
-            assert run_filter(program, "socket", family | 1 << 32, 1, 0) == ALLOW
-        assert run_filter(program, "socket", 48, 1, 0) == ENOSYS
+            assert run_filter(program, "socket", family, 1, 0) == RET_ALLOW
+            assert run_filter(program, "socket", family | 1 << 32, 1, 0) == RET_ALLOW
+        assert run_filter(program, "socket", 48, 1, 0) == RET_ENOSYS
 
 
 @pytest.mark.skipif(os.uname().machine != "x86_64", reason="needs x86_64 for i386 syscalls")
 def test_overrides_also_apply_to_i386_syscalls(program: bytes) -> None:
     i386, socketcall, socket, clone, unshare = 0x40000003, 102, 359, 120, 310
-    assert run_filter_for_arch(program, i386, socketcall, 1) == ENOSYS  # the filter cannot read socketcall's arguments
-    assert run_filter_for_arch(program, i386, socket, 40, 1, 0) == EAFNOSUPPORT
-    assert run_filter_for_arch(program, i386, socket, 2, 1, 0) == ALLOW
+    # The filter cannot read socketcall's arguments.
+    assert run_filter_for_arch(program, i386, socketcall, 1) == RET_ENOSYS
+    assert run_filter_for_arch(program, i386, socket, 40, 1, 0) == RET_EAFNOSUPPORT
+    assert run_filter_for_arch(program, i386, socket, 2, 1, 0) == RET_ALLOW
     assert (
         run_filter_for_arch(program, i386, clone, 0x10000011)
         == run_filter_for_arch(program, i386, unshare, 1 << 28)
-        == EPERM
+        == RET_EPERM
     )
-    assert run_filter_for_arch(program, i386, clone, 0x11) == ALLOW
+    assert run_filter_for_arch(program, i386, clone, 0x11) == RET_ALLOW
 
 
 def test_overrides_do_not_allow_syscalls_that_the_profile_omits(tmp_path: Path) -> None:
@@ -174,7 +182,7 @@ def test_overrides_do_not_allow_syscalls_that_the_profile_omits(tmp_path: Path) 
         run_filter(program, "clone", 17)
         == run_filter(program, "socket", 2, 1, 0)
         == run_filter(program, "mount")
-        == EPERM
+        == RET_EPERM
     )
 
 
@@ -197,11 +205,11 @@ def test_changed_profile_is_recompiled(tmp_path: Path) -> None:
     rules: list[dict[str, Any]] = [{"names": ["read"], "action": "SCMP_ACT_ALLOW"}]
     profile.write_text(json.dumps({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": rules}))
     first = SeccompCache(tmp_path / "s", profile).path_for(["SYS_ADMIN"])
-    assert run_filter(first.read_bytes(), "mount") == EPERM
+    assert run_filter(first.read_bytes(), "mount") == RET_EPERM
     rules.append({"names": ["mount", "no_such_call_anywhere"], "action": "SCMP_ACT_ALLOW"})
     profile.write_text(json.dumps({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": rules}))
     second = SeccompCache(tmp_path / "s", profile).path_for(["SYS_ADMIN"])
-    assert run_filter(second.read_bytes(), "mount") == ALLOW
+    assert run_filter(second.read_bytes(), "mount") == RET_ALLOW
     assert first != second
 
 

@@ -17,14 +17,14 @@ from discovery.wire.errors import ServiceError
 from hostd.errors import JobNotFound, SpawnerUnavailable
 from hostd.runtime.spawner import adoption, client, connect
 from hostd.runtime.spawner.client import Spawner
-from hostd.runtime.spawner.connect import SCRIPT
-from hostd.runtime.spawner.connection import PROTOCOL
+from hostd.runtime.spawner.connect import DAEMON_SCRIPT
+from hostd.runtime.spawner.connection import PROTOCOL_VERSION
 from hostd.runtime.spawner.messages import AdoptionInfo, SpawnRequest
 from tests.hostd.runtime.isolation import (
     HAS_EXIT_INFO,
     PATH,
     TIMEOUT_S,
-    Isolation,
+    IsolatedRequestFactory,
     exit_of,
     read_all,
     running_spawner,
@@ -41,8 +41,8 @@ def is_expected_status(status: int | None, expected: int) -> bool:
 
 
 @pytest.fixture
-def isolation(tmp_path: Path) -> Isolation:
-    return Isolation(tmp_path / "jobs")
+def isolation(tmp_path: Path) -> IsolatedRequestFactory:
+    return IsolatedRequestFactory(tmp_path / "jobs")
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ async def read_lines(fd: int, count: int) -> list[str]:
     return (await asyncio.wait_for(asyncio.to_thread(read), TIMEOUT_S)).decode().splitlines()
 
 
-async def test_new_spawner_adopts_running_jobs(spawner: Spawner, isolation: Isolation) -> None:
+async def test_new_spawner_adopts_running_jobs(spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
     script = "echo one; read word; echo $word; echo oops >&2; exit 7"
     for fd in await spawner.create_netns("net-1"):
         os.close(fd)
@@ -98,15 +98,15 @@ async def test_new_spawner_adopts_running_jobs(spawner: Spawner, isolation: Isol
     assert listing.netns == ("net-1",)
     await spawner.drop_netns("net-1")
     # A second client finds the job, including its stdin.
-    second = await Spawner.open(Path(run_dir_of(spawner)), may_start=False)
-    job_fds = await second.take("job")
+    second_client = await Spawner.open(Path(run_dir_of(spawner)), may_start=False)
+    job_fds = await second_client.take("job")
     fds.close()
     os.write(job_fds.stdin_fd, b"two\n")
     assert await read_all(job_fds.stdout_fd) == "two\n"
     assert await read_all(job_fds.stderr_fd) == "oops\n"
     os.close(job_fds.stdin_fd)
     assert is_expected_status((await exit_of(spawner, "job")).status, 7)
-    await second.close()
+    await second_client.close()
     assert is_expected_status((await spawner.kill("plain")).status, 137)
     for job_id in ("job", "plain"):
         await spawner.ack(job_id)
@@ -189,15 +189,17 @@ async def test_paused_child_dies_with_spawner(spawner: Spawner) -> None:
     fds.close()
 
 
-async def test_child_before_execve_is_identified_as_straggler(spawner: Spawner, isolation: Isolation) -> None:
+async def test_only_children_that_have_not_reached_execve_are_killed(
+    spawner: Spawner, isolation: IsolatedRequestFactory
+) -> None:
     run_dir = Path(run_dir_of(spawner))
     paused = await spawner.spawn(isolation.request("paused", "sleep", "60", starts_paused=True))
     job = await spawner.spawn(isolation.request("job", "sleep", "60"))
     spawner.is_supervised = False
-    adoption.kill_stragglers(Path(f"{run_dir}-other-node"))
+    adoption.kill_pre_exec_processes(Path(f"{run_dir}-other-node"))
     assert spawner.is_alive("paused")
     os.kill(spawner.pid, signal.SIGSTOP)  # Keep the channel open so that the child does not exit.
-    adoption.kill_stragglers(run_dir)
+    adoption.kill_pre_exec_processes(run_dir)
     assert not spawner.is_alive("paused")
     assert spawner.is_alive("job")
     await wait_for_exit(spawner.pid)
@@ -209,7 +211,7 @@ async def test_child_before_execve_is_identified_as_straggler(spawner: Spawner, 
     await new_spawner.close()
 
 
-async def test_job_keeps_running_while_output_is_unread(spawner: Spawner, isolation: Isolation) -> None:
+async def test_job_keeps_running_while_output_is_unread(spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
     """While hostd and the spawner are both down, output stays in the pipes for their successors."""
     script = "read x; for i in 1 2 3; do echo line $i; echo err $i >&2; done; sleep 0.05; echo last; read y; exit 6"
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", script, has_stdin=True))
@@ -240,7 +242,7 @@ async def test_job_keeps_running_while_output_is_unread(spawner: Spawner, isolat
     await new_spawner.close()
 
 
-async def test_tty_job_survives_killed_spawner(spawner: Spawner, isolation: Isolation) -> None:
+async def test_tty_job_survives_killed_spawner(spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
     script = "trap 'echo hangup' HUP; echo ready; read word; echo got $word; exit 5"
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", script, has_tty=True))
     assert "ready" in (await read_lines(fds.pty_fd, 1))[0]
@@ -256,22 +258,22 @@ async def test_tty_job_survives_killed_spawner(spawner: Spawner, isolation: Isol
 
 
 async def test_spawner_of_another_version_is_replaced(
-    tmp_path: Path, isolation: Isolation, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, isolation: IsolatedRequestFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other_tree = tmp_path / "other"
     for directory in ("hostd/runtime", "netns"):
         shutil.copytree(
-            SCRIPT.parents[3] / directory, other_tree / directory, ignore=shutil.ignore_patterns("__pycache__")
+            DAEMON_SCRIPT.parents[3] / directory, other_tree / directory, ignore=shutil.ignore_patterns("__pycache__")
         )
     (other_tree / "hostd" / "__init__.py").touch()
     script = other_tree / "hostd" / "runtime" / "spawner" / "daemon.py"
     connection = script.with_name("connection.py")
     text = connection.read_text()
-    assert f"\nPROTOCOL = {PROTOCOL}\n" in text
-    connection.write_text(text.replace(f"\nPROTOCOL = {PROTOCOL}\n", "\nPROTOCOL = 97\n"))
+    assert f"\nPROTOCOL_VERSION = {PROTOCOL_VERSION}\n" in text
+    connection.write_text(text.replace(f"\nPROTOCOL_VERSION = {PROTOCOL_VERSION}\n", "\nPROTOCOL_VERSION = 97\n"))
     with monkeypatch.context() as patch:
-        patch.setattr(connect, "SCRIPT", script)
-        patch.setattr(client, "PROTOCOL", 97)
+        patch.setattr(connect, "DAEMON_SCRIPT", script)
+        patch.setattr(client, "PROTOCOL_VERSION", 97)
         old_spawner = await Spawner.open(tmp_path / "run")
         finished_job = await old_spawner.spawn(isolation.request("finished", "sh", "-c", "echo final output; exit 3"))
         reader = await old_spawner.spawn(

@@ -15,7 +15,7 @@ import pytest
 from discovery.wire.errors import DeadlineExceeded, Internal
 from hostd.errors import JobExists, JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.runtime.spawner.client import ProcessStep, Spawner
-from hostd.runtime.spawner.messages import Exited, SpawnRequest
+from hostd.runtime.spawner.messages import ProcessExit, SpawnRequest
 from tests.hostd.runtime.isolation import PATH, TIMEOUT_S, exit_of, read_all, run, running_spawner
 
 UNUSED_PID = 2**30
@@ -50,8 +50,8 @@ class FakeSpawner:
     async def receive(self) -> dict[str, object]:
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(TIMEOUT_S):
-            size = int.from_bytes(await loop.sock_recv(self.server_socket, 4), "big")
-            body = await loop.sock_recv(self.server_socket, size)
+            size_bytes = int.from_bytes(await loop.sock_recv(self.server_socket, 4), "big")
+            body = await loop.sock_recv(self.server_socket, size_bytes)
         decoded: dict[str, object] = msgspec.json.decode(body)
         return decoded
 
@@ -80,7 +80,7 @@ async def test_unclaimed_fds_are_closed(fake_spawner: FakeSpawner) -> None:
     with pytest.raises(DeadlineExceeded):
         await fake_spawner.client.spawn(plain_request("late", "true"), timeout_s=0.05)
     request = await fake_spawner.receive()
-    before = open_fd_count()
+    fd_count_before = open_fd_count()
     client_end, server_end = os.pipe()
     fake_spawner.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stdout"], "fds": 1}, [client_end])
     os.close(client_end)
@@ -97,11 +97,11 @@ async def test_unclaimed_fds_are_closed(fake_spawner: FakeSpawner) -> None:
     assert os.read(client_end, 1) == b"x"
     os.close(client_end)
     fds.close()
-    assert open_fd_count() == before
+    assert open_fd_count() == fd_count_before
 
 
 async def test_a_cancelled_call_leaks_nothing(fake_spawner: FakeSpawner) -> None:
-    before = open_fd_count()
+    fd_count_before = open_fd_count()
     task: asyncio.Task[object]
     async with asyncio.TaskGroup() as group:
         task = group.create_task(fake_spawner.client.take("job"))
@@ -114,7 +114,7 @@ async def test_a_cancelled_call_leaks_nothing(fake_spawner: FakeSpawner) -> None
     assert task.cancelled() or task.done()
     if not task.cancelled():
         task.result().close()  # type: ignore[attr-defined]
-    assert open_fd_count() == before
+    assert open_fd_count() == fd_count_before
 
 
 async def test_fragmented_and_reordered_replies_reach_their_callers(fake_spawner: FakeSpawner) -> None:
@@ -139,17 +139,17 @@ async def test_lost_connection_fails_all_calls_and_watches(fake_spawner: FakeSpa
             pass
 
     async with asyncio.TaskGroup() as group:
-        call = group.create_task(asyncio.wait_for(_error_of(fake_spawner.client.listing()), TIMEOUT_S))
-        watcher = group.create_task(asyncio.wait_for(_error_of(watch()), TIMEOUT_S))
+        call = group.create_task(asyncio.wait_for(_raised_error_name(fake_spawner.client.listing()), TIMEOUT_S))
+        watcher = group.create_task(asyncio.wait_for(_raised_error_name(watch()), TIMEOUT_S))
         await fake_spawner.receive()
         await fake_spawner.receive()
         fake_spawner.server_socket.close()
     assert call.result() == watcher.result() == "SpawnerUnavailable"
     assert not fake_spawner.client.is_connected
-    assert await _error_of(fake_spawner.client.ack("x")) == "SpawnerUnavailable"
+    assert await _raised_error_name(fake_spawner.client.ack("x")) == "SpawnerUnavailable"
 
 
-async def _error_of(call: object) -> str:
+async def _raised_error_name(call: object) -> str:
     try:
         await call  # type: ignore[misc]
     except SpawnerUnavailable as error:
@@ -189,7 +189,7 @@ async def test_spawner_start_failure_reports_reason(tmp_path: Path) -> None:
 async def test_protocol_mismatch_is_rejected_if_start_is_disabled(
     spawner: Spawner, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("hostd.runtime.spawner.client.PROTOCOL", 99)
+    monkeypatch.setattr("hostd.runtime.spawner.client.PROTOCOL_VERSION", 99)
     with pytest.raises(SpawnerUnavailable, match=r"uses protocol \d+, but this hostd needs protocol 99"):
         await Spawner.open(tmp_path / "run", may_start=False)
 
@@ -227,8 +227,8 @@ async def test_large_request_is_delivered(spawner: Spawner) -> None:
 
 @needs_root
 async def test_exits_are_reported_once_per_watcher_until_acked(spawner: Spawner) -> None:
-    async def collect(count: int) -> list[str]:
-        exits: list[Exited] = []
+    async def collect_exit_ids(count: int) -> list[str]:
+        exits: list[ProcessExit] = []
         async for exited in spawner.exits():
             exits.append(exited)
             if len(exits) == count:
@@ -238,10 +238,10 @@ async def test_exits_are_reported_once_per_watcher_until_acked(spawner: Spawner)
     for name in ("a", "b"):
         (await spawner.spawn(plain_request(name, "true"))).close()
         await exit_of(spawner, name)
-    assert await asyncio.wait_for(collect(2), TIMEOUT_S) == ["a", "b"]
+    assert await asyncio.wait_for(collect_exit_ids(2), TIMEOUT_S) == ["a", "b"]
     await spawner.ack("a")
     async with asyncio.TaskGroup() as group:
-        watchers = [group.create_task(asyncio.wait_for(collect(2), TIMEOUT_S)) for _ in range(3)]
+        watchers = [group.create_task(asyncio.wait_for(collect_exit_ids(2), TIMEOUT_S)) for _ in range(3)]
         (await spawner.spawn(plain_request("c", "sleep", "0.1"))).close()
     assert [watcher.result() for watcher in watchers] == [["b", "c"]] * 3
 

@@ -22,13 +22,13 @@ from discovery.wire.errors import Conflict, Invalid
 from hostd.errors import JobExists, JobNotFound, LaunchFailed
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import Spawner
-from hostd.runtime.spawner.connect import SCRIPT
-from hostd.runtime.spawner.messages import Spawned, SpawnRequest
+from hostd.runtime.spawner.connect import DAEMON_SCRIPT
+from hostd.runtime.spawner.messages import SpawnedProcess, SpawnRequest
 from rootfs.mounts import Bind
 from tests.hostd.runtime.isolation import (
     PATH,
     TIMEOUT_S,
-    Isolation,
+    IsolatedRequestFactory,
     exit_of,
     read_all,
     run,
@@ -41,8 +41,8 @@ pytestmark = pytest.mark.needs_root
 
 
 @pytest.fixture
-def isolation(tmp_path: Path) -> Isolation:
-    return Isolation(tmp_path / "jobs")
+def isolation(tmp_path: Path) -> IsolatedRequestFactory:
+    return IsolatedRequestFactory(tmp_path / "jobs")
 
 
 @pytest.fixture
@@ -87,7 +87,9 @@ async def read_line(fd: int) -> str:
 
 
 class TestIsolation:
-    async def test_a_job_sees_only_itself(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_has_its_own_processes_hostname_network_and_environment(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         script = "echo $$; hostname; ls /sys/class/net; ps -e -o comm=; ls /proc/1/fd; env"
         status, out, err = await run(spawner, isolation.request("alone", "sh", "-c", script))
         assert (status, err) == (0, "")
@@ -98,7 +100,7 @@ class TestIsolation:
         assert fields[6:9] == ["0", "1", "2"]
         assert set(fields[9:]) == {f"PATH={PATH}", "PWD=/", ""}
 
-    async def test_job_has_its_own_namespaces(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_has_its_own_namespaces(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         names = ("mnt", "pid", "net", "uts", "ipc", "cgroup")
         paths = [f"/proc/self/ns/{name}" for name in names]
         _, out, _ = await run(spawner, isolation.request("ns", "readlink", *paths))
@@ -106,28 +108,30 @@ class TestIsolation:
         assert not set(out.split()) & {os.readlink(path) for path in paths}
 
     async def test_privileges_are_dropped_permanently(
-        self, spawner: Spawner, isolation: Isolation, tmp_path: Path
+        self, spawner: Spawner, isolation: IsolatedRequestFactory, tmp_path: Path
     ) -> None:
-        seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(("CHOWN", "KILL", "SETUID", "SETGID")))
-        request = isolation.request("privileges", "cat", "/proc/self/status", seccomp_path=seccomp)
+        seccomp_path = str(SeccompCache(tmp_path / "seccomp").path_for(("CHOWN", "KILL", "SETUID", "SETGID")))
+        request = isolation.request("privileges", "cat", "/proc/self/status", seccomp_path=seccomp_path)
         _, out, _ = await run(spawner, request)
         status_fields = dict(line.split(":\t", 1) for line in out.splitlines())
-        allowed = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
-        assert [status_fields[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
+        allowed_mask = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
+        assert [status_fields[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed_mask] * 3
         assert [status_fields[name] for name in ("CapInh", "CapAmb")] == ["0" * 16] * 2
         assert (status_fields["NoNewPrivs"], status_fields["Seccomp"]) == ("1", "2")
         assert status_fields["SigIgn"] == status_fields["SigBlk"] == "0" * 16
 
-    async def test_seccomp_profile_is_enforced(self, spawner: Spawner, isolation: Isolation, tmp_path: Path) -> None:
-        seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(()))
+    async def test_seccomp_profile_is_enforced(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory, tmp_path: Path
+    ) -> None:
+        seccomp_path = str(SeccompCache(tmp_path / "seccomp").path_for(()))
         script = "import ctypes; libc = ctypes.CDLL(None, use_errno=True); print(libc.syscall(246), ctypes.get_errno())"
         machine = os.uname().machine
         script = script.replace("246", {"x86_64": "246", "aarch64": "104"}[machine])  # kexec_load
-        request = isolation.request("kexec", "/usr/bin/python3", "-Ic", script, seccomp_path=seccomp)
+        request = isolation.request("kexec", "/usr/bin/python3", "-Ic", script, seccomp_path=seccomp_path)
         _, out, err = await run(spawner, request)
         assert out.split() == ["-1", "1"], err  # EPERM from the seccomp profile
 
-    async def test_host_keyring_is_inaccessible(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_host_keyring_is_inaccessible(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         script = "import ctypes; print(ctypes.CDLL(None).syscall(NUMBER, 0, -3, 0))"  # the session keyring's id
         script = script.replace("NUMBER", {"x86_64": "250", "aarch64": "219"}[os.uname().machine])
         keyring_ids = set()
@@ -138,20 +142,20 @@ class TestIsolation:
         assert len(keyring_ids) == 2
         assert int(out) not in keyring_ids
 
-    async def test_proc_and_sys_cannot_be_written(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_proc_and_sys_cannot_be_written(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         script = "echo 1 > /proc/sys/kernel/hostname; echo 1 > /proc/sys/vm/swappiness; echo 1 > /sys/kernel/mm/ksm/run"
         status, _, err = await run(spawner, isolation.request("ro", "sh", "-c", script))
         assert status != 0
         assert err.count("Read-only file system") == 3
 
-    async def test_non_root_user_has_no_capabilities(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_non_root_user_has_no_capabilities(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         request = isolation.request("user", "sh", "-c", "id; grep CapEff /proc/self/status", uid=1234, gid=55)
         _, out, _ = await run(spawner, request)
         assert out.startswith("uid=1234 gid=55 groups=55\n")
         assert out.split()[-1] == "0" * 16
 
     async def test_image_symlink_cannot_redirect_mount_to_host(
-        self, spawner: Spawner, isolation: Isolation, tmp_path: Path
+        self, spawner: Spawner, isolation: IsolatedRequestFactory, tmp_path: Path
     ) -> None:
         outside = tmp_path / "outside"
         outside.mkdir()
@@ -169,7 +173,7 @@ class TestIsolation:
         assert list(outside.iterdir()) == []
 
     async def test_mount_points_are_created_with_parents(
-        self, spawner: Spawner, isolation: Isolation, tmp_path: Path
+        self, spawner: Spawner, isolation: IsolatedRequestFactory, tmp_path: Path
     ) -> None:
         (tmp_path / "volume").mkdir()
         (tmp_path / "file").write_text("f")
@@ -184,7 +188,7 @@ class TestIsolation:
         assert (tmp_path / "volume" / "x").read_text() == "kept\n"
 
     async def test_dangling_symlink_is_replaced_by_bind_target(
-        self, spawner: Spawner, isolation: Isolation, tmp_path: Path
+        self, spawner: Spawner, isolation: IsolatedRequestFactory, tmp_path: Path
     ) -> None:
         (tmp_path / "resolv").write_text("nameserver 192.0.2.1\n")
         bind = Bind(source=str(tmp_path / "resolv"), target="/etc/resolv.conf", is_read_only=True, is_file=True)
@@ -192,13 +196,15 @@ class TestIsolation:
         (isolation.directory / "lower" / "etc" / "resolv.conf").symlink_to("../run/nobody/resolv.conf")
         assert await run(spawner, request) == (0, "nameserver 192.0.2.1\n", "")
 
-    async def test_open_files_limit_is_capped_at_hard_limit(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_open_files_limit_is_capped_at_hard_limit(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         request = isolation.request("limit", "sh", "-c", "ulimit -n; ulimit -Hn", rlimits={"NOFILE": 321})
         assert (await run(spawner, request))[1].split() == ["321", "321"]
         request = isolation.request("limit2", "sh", "-c", "ulimit -n", rlimits={"NOFILE": 1 << 40})
         assert 1024 <= int((await run(spawner, request))[1]) < 1 << 40
 
-    async def test_job_starts_in_its_cgroup(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_starts_in_its_cgroup(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         name = f"hostd-test-{os.getpid()}"
         roots = [Path("/sys/fs/cgroup") / item for item in ("pids", "memory")]
         if not all((root / "cgroup.procs").exists() for root in roots):
@@ -220,7 +226,7 @@ class TestIsolation:
             for root in roots:
                 await remove_cgroup(root / name)
 
-    async def test_job_joins_named_network_namespace(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_joins_named_network_namespace(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         netns = await spawner.create_netns("n1")
         request = isolation.request(
             "net", "readlink", "/proc/self/ns/net", netns="n1", namespaces=("mount", "pid", "uts", "ipc", "cgroup")
@@ -256,10 +262,10 @@ class TestNetns:
             os.close(fd)
 
     async def test_the_spawner_itself_stays_in_the_hosts_network(self, spawner: Spawner) -> None:
-        before = os.readlink(f"/proc/{spawner.pid}/ns/net")
+        netns_before = os.readlink(f"/proc/{spawner.pid}/ns/net")
         for fd in await spawner.create_netns("b"):
             os.close(fd)
-        assert os.readlink(f"/proc/{spawner.pid}/ns/net") == before
+        assert os.readlink(f"/proc/{spawner.pid}/ns/net") == netns_before
 
 
 class TestErrors:
@@ -272,7 +278,7 @@ class TestErrors:
         ],
     )
     async def test_missing_command_is_reported(
-        self, spawner: Spawner, isolation: Isolation, args: tuple[str, ...], message: str
+        self, spawner: Spawner, isolation: IsolatedRequestFactory, args: tuple[str, ...], message: str
     ) -> None:
         with pytest.raises(LaunchFailed) as caught:
             await spawner.spawn(isolation.request("job", *args))
@@ -280,7 +286,7 @@ class TestErrors:
         assert caught.value.detail["step"] == "exec"
         assert (await spawner.listing()).children == ()
 
-    async def test_failure_names_step_and_target(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_failure_names_step_and_target(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         bind = Bind(source="/no/such/source", target="/data", is_read_only=False)
         with pytest.raises(LaunchFailed) as caught:
             await spawner.spawn(isolation.request("job", "true", binds=[bind], uid_base=0))
@@ -293,14 +299,18 @@ class TestErrors:
         assert caught.value.detail["step"] == "cgroup"
         assert (await spawner.listing()).children == ()
 
-    async def test_oversized_mount_options_are_rejected(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_oversized_mount_options_are_rejected(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         request = isolation.request("long", "true")
         assert request.mounts is not None
         steps = [("mount", "overlay", "/", "overlay", 0, "lowerdir=" + ":".join(["/usr"] * 1000)), *request.mounts[1:]]
         with pytest.raises(LaunchFailed, match="5008 bytes"):
             await spawner.spawn(isolation.request("long2", "true", mounts=steps))
 
-    async def test_a_plan_without_a_mount_namespace_is_refused(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_a_plan_without_a_mount_namespace_is_refused(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         with pytest.raises(Invalid):
             await spawner.spawn(isolation.request("job", "true", namespaces=("pid",)))
         with pytest.raises(JobNotFound):
@@ -349,7 +359,7 @@ class TestErrors:
         (tmp_path / "run" / "spawner.log").write_text("")
 
     async def test_second_spawner_in_same_directory_is_rejected(self, spawner: Spawner, tmp_path: Path) -> None:
-        command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(tmp_path / "run")]
+        command = [sys.executable, "-SIE", str(DAEMON_SCRIPT), "--run-dir", str(tmp_path / "run")]
         second = await asyncio.to_thread(
             subprocess.run, command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )
@@ -359,7 +369,9 @@ class TestErrors:
 
 
 class TestStreams:
-    async def test_stdin_gets_eof_when_both_copies_are_closed(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_stdin_gets_eof_when_both_copies_are_closed(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         fds = await spawner.spawn(isolation.request("cat", "cat", has_stdin=True))
         os.write(fds.stdin_fd, b"hello")
         await spawner.close_stdin("cat")
@@ -368,17 +380,19 @@ class TestStreams:
         assert (await exit_of(spawner, "cat")).status == 0
         os.close(fds.stderr_fd)
 
-    async def test_paused_job_does_not_keep_other_stdin_open(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_paused_job_does_not_keep_other_stdin_open(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         cat = await spawner.spawn(isolation.request("cat", "cat", has_stdin=True))
         paused = await spawner.spawn(isolation.request("paused", "true", starts_paused=True))
         await spawner.close_stdin("cat")
         os.close(cat.stdin_fd)
         assert (await exit_of(spawner, "cat")).status == 0
         await spawner.kill("paused")
-        Spawned(0, cat.stdout_fd, cat.stderr_fd).close()
+        SpawnedProcess(0, cat.stdout_fd, cat.stderr_fd).close()
         paused.close()
 
-    async def test_job_without_stdin_reads_eof(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_without_stdin_reads_eof(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         assert await run(spawner, isolation.request("null", "cat")) == (0, "", "")
 
     async def test_output_can_go_to_file(self, spawner: Spawner, tmp_path: Path) -> None:
@@ -389,7 +403,7 @@ class TestStreams:
         assert (await exit_of(spawner, "daemon")).status == 0
         assert path.read_text() == "before\nout\nerr\n"
 
-    async def test_job_gets_its_own_terminal(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_gets_its_own_terminal(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         request = isolation.request(
             "tty", "sh", "-c", "tty; stty size; read x; stty size", has_tty=True, rows=40, columns=99
         )
@@ -402,14 +416,14 @@ class TestStreams:
         assert re.findall(r"\d+ \d+", out)[-1] == "11 22"
         assert (await exit_of(spawner, "tty")).status == 0
 
-    async def test_control_c_interrupts_the_program(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_control_c_interrupts_the_program(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         fds = await spawner.spawn(isolation.request("int", "sh", "-c", "echo ready; exec sleep 60", has_tty=True))
         assert "ready" in await read_line(fds.pty_fd)
         os.write(fds.pty_fd, b"\x03")
         assert (await exit_of(spawner, "int")).status == 128 + signal.SIGINT
         os.close(fds.pty_fd)
 
-    async def test_non_root_user_owns_terminal(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_non_root_user_owns_terminal(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         request = isolation.request(
             "tty", "sh", "-c", "stat -c %u $(tty); echo x > $(tty)", has_tty=True, uid=77, gid=77
         )
@@ -418,7 +432,9 @@ class TestStreams:
 
 
 class TestLifecycle:
-    async def test_a_signal_reaches_the_program_through_its_init(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_a_signal_reaches_the_program_through_its_init(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         script = "trap 'echo caught; exit 5' USR1; echo ready; while :; do sleep 0.1; done"
         fds = await spawner.spawn(isolation.request("sig", "sh", "-c", script))
         assert await read_line(fds.stdout_fd) == "ready\n"
@@ -427,7 +443,9 @@ class TestLifecycle:
         assert (await exit_of(spawner, "sig")).status == 5
         os.close(fds.stderr_fd)
 
-    async def test_kill_terminates_all_processes_of_job(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_kill_terminates_all_processes_of_job(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         script = "setsid sh -c 'trap \"\" TERM; sleep 60' & echo ready; wait"
         fds = await spawner.spawn(isolation.request("tree", "sh", "-c", script))
         assert await read_line(fds.stdout_fd) == "ready\n"
@@ -435,13 +453,15 @@ class TestLifecycle:
         assert await read_all(fds.stdout_fd) == ""  # The write end is closed.
         os.close(fds.stderr_fd)
 
-    async def test_externally_killed_process_is_reported(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_externally_killed_process_is_reported(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         fds = await spawner.spawn(isolation.request("victim", "sleep", "60"))
         os.kill(fds.pid, signal.SIGKILL)
         assert (await exit_of(spawner, "victim")).status == 137
         fds.close()
 
-    async def test_paused_command_runs_after_start(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_paused_command_runs_after_start(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         fds = await spawner.spawn(isolation.request("paused", "echo", "now", starts_paused=True))
         assert [child.state for child in (await spawner.listing()).children] == ["waiting"]
         await spawner.start("paused")
@@ -450,7 +470,7 @@ class TestLifecycle:
         os.close(fds.stderr_fd)
         assert (await exit_of(spawner, "paused")).status == 0
 
-    async def test_jobs_and_output_outlive_hostd(self, tmp_path: Path, isolation: Isolation) -> None:
+    async def test_jobs_and_output_outlive_hostd(self, tmp_path: Path, isolation: IsolatedRequestFactory) -> None:
         async with running_spawner(tmp_path / "run") as first:
             finished = await first.spawn(isolation.request("finished", "sh", "-c", "echo final output; exit 3"))
             running = await first.spawn(isolation.request("running", "sh", "-c", "echo ready; exec sleep 60"))
@@ -497,21 +517,21 @@ class TestLifecycle:
         status, out, _ = await run(spawner, plain_request("job", "grep SigIgn /proc/self/status"))
         assert (status, out.split()[1]) == (0, "0" * 16)
 
-    async def test_no_fds_leak_after_many_jobs(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_no_fds_leak_after_many_jobs(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         def open_fd_count() -> int:
             return len(os.listdir(f"/proc/{spawner.pid}/fd"))
 
         await run(spawner, isolation.request("first", "true"))
-        before = open_fd_count()
+        fd_count_before = open_fd_count()
         for number in range(10):
             await run(spawner, isolation.request(f"ok{number}", "true"))
             with pytest.raises(LaunchFailed):
                 await spawner.spawn(isolation.request(f"bad{number}", "no-such"))
-        assert open_fd_count() == before
+        assert open_fd_count() == fd_count_before
 
 
 async def test_zygote_start_failure_reports_reason(tmp_path: Path) -> None:
-    command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(tmp_path / "run")]
+    command = [sys.executable, "-SIE", str(DAEMON_SCRIPT), "--run-dir", str(tmp_path / "run")]
     result = await asyncio.to_thread(subprocess.run, command, env={}, capture_output=True, timeout=TIMEOUT_S)
     assert result.returncode == 1
     assert b"GLIBC_TUNABLES" in result.stderr
@@ -543,15 +563,17 @@ class TestZygote:
 
     def zygote_pid(self, spawner: Spawner) -> int:
         children = Path(f"/proc/{spawner.pid}/task/{spawner.pid}/children").read_text().split()
-        (zygote,) = [int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "hostd-zygote\n"]
-        return zygote
+        (zygote_pid,) = [int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "hostd-zygote\n"]
+        return zygote_pid
 
     async def test_zygote_has_no_spawner_memory_or_host_executable(self, spawner: Spawner) -> None:
-        zygote = self.zygote_pid(spawner)
-        names = {line.split(maxsplit=5)[-1].strip() for line in Path(f"/proc/{zygote}/maps").read_text().splitlines()}
+        zygote_pid = self.zygote_pid(spawner)
+        names = {
+            line.split(maxsplit=5)[-1].strip() for line in Path(f"/proc/{zygote_pid}/maps").read_text().splitlines()
+        }
         assert names <= {"/memfd:hostd-interpreter (deleted)", "/memfd:hostd-syscall-program (deleted)", "[vsyscall]"}
         paused = await spawner.spawn(plain_request("paused", "true", starts_paused=True))
-        for pid in (zygote, paused.pid):
+        for pid in (zygote_pid, paused.pid):
             assert os.readlink(f"/proc/{pid}/exe").startswith("/memfd:hostd-child:")
             assert Path(f"/proc/{pid}/exe").read_bytes() == b""
             with pytest.raises(OSError, match=r"busy|permitted"):
@@ -560,7 +582,7 @@ class TestZygote:
         paused.close()
 
     async def test_proc_self_exe_interpreter_cannot_run_host_binary(
-        self, spawner: Spawner, isolation: Isolation
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
     ) -> None:
         request = isolation.request("self", "/self", has_init=False)
         script = isolation.directory / "lower" / "self"
@@ -570,16 +592,16 @@ class TestZygote:
             await spawner.spawn(request)
         assert caught.value.detail["step"] == "exec"
 
-    async def test_killed_zygote_is_restarted(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_killed_zygote_is_restarted(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         await run(spawner, isolation.request("first", "true"))
         open_fd_count = len(os.listdir(f"/proc/{spawner.pid}/fd"))
-        zygote = self.zygote_pid(spawner)
-        os.kill(zygote, signal.SIGTERM)  # The zygote blocks this signal.
+        zygote_pid = self.zygote_pid(spawner)
+        os.kill(zygote_pid, signal.SIGTERM)  # The zygote blocks this signal.
         running = await spawner.spawn(isolation.request("running", "sleep", "60"))
-        assert self.zygote_pid(spawner) == zygote
-        os.kill(zygote, signal.SIGKILL)
+        assert self.zygote_pid(spawner) == zygote_pid
+        os.kill(zygote_pid, signal.SIGKILL)
         assert await run(spawner, isolation.request("next", "echo", "ready")) == (0, "ready\n", "")
-        assert self.zygote_pid(spawner) != zygote
+        assert self.zygote_pid(spawner) != zygote_pid
         await spawner.kill("running")
         running.close()
         await spawner.ack("running")
@@ -587,16 +609,18 @@ class TestZygote:
 
     async def test_zygote_exits_with_spawner(self, tmp_path: Path) -> None:
         spawner = await Spawner.open(tmp_path / "other")
-        zygote = self.zygote_pid(spawner)
+        zygote_pid = self.zygote_pid(spawner)
         os.kill(spawner.pid, signal.SIGKILL)
-        await wait_for_exit(zygote)
+        await wait_for_exit(zygote_pid)
         await spawner.close()
 
-    async def test_oom_during_setup_kills_only_that_job(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_oom_during_setup_kills_only_that_job(
+        self, spawner: Spawner, isolation: IsolatedRequestFactory
+    ) -> None:
         v1_root = Path("/sys/fs/cgroup/memory")
         limit_file = "memory.limit_in_bytes" if v1_root.is_dir() else "memory.max"
         group = (v1_root if v1_root.is_dir() else v1_root.parent) / f"hostd-test-memory-{os.getpid()}"
-        zygote = self.zygote_pid(spawner)
+        zygote_pid = self.zygote_pid(spawner)
         group.mkdir()
         try:
             (group / limit_file).write_text("65536")
@@ -609,5 +633,5 @@ class TestZygote:
                 pass
         finally:
             await remove_cgroup(group)
-        assert self.zygote_pid(spawner) == zygote
+        assert self.zygote_pid(spawner) == zygote_pid
         assert await run(spawner, isolation.request("unlimited", "echo", "ready")) == (0, "ready\n", "")

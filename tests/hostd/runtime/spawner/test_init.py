@@ -15,7 +15,7 @@ import pytest
 from hostd.runtime.spawner import init
 from tests.hostd.runtime.compile_init import compile_init
 
-IS_ARCHITECTURE_SUPPORTED = os.uname().machine in init.IMAGES
+IS_ARCHITECTURE_SUPPORTED = os.uname().machine in init.INIT_BINARIES
 
 
 def compiler_version() -> str:
@@ -25,18 +25,18 @@ def compiler_version() -> str:
 
 
 @pytest.fixture(params=["embedded", "compiled"])
-def program(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+def init_path(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     if request.param == "compiled" and not (IS_ARCHITECTURE_SUPPORTED and compiler_version()):
         pytest.skip("needs gcc, on an architecture that init.c supports")
     path = tmp_path / "init"
-    path.write_bytes(init.program() if request.param == "embedded" else compile_init())
+    path.write_bytes(init.load_binary() if request.param == "embedded" else compile_init())
     path.chmod(0o755)
     return path
 
 
-def run_init(program: Path, *args: str, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+def run_init(init_path: Path, *args: str, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [program, "--", *args],
+        [init_path, "--", *args],
         capture_output=True,
         text=True,
         timeout=60,
@@ -48,72 +48,72 @@ def run_init(program: Path, *args: str, env: dict[str, str] | None = None) -> su
 @pytest.mark.skipif(compiler_version() != "12.2.0", reason="needs Debian 12's gcc")
 @pytest.mark.skipif(not IS_ARCHITECTURE_SUPPORTED, reason="init.c does not support this architecture")
 def test_embedded_binary_matches_source() -> None:
-    assert init.program() == compile_init()
+    assert init.load_binary() == compile_init()
 
 
-def test_binary_has_no_writable_segment(program: Path) -> None:
-    result = run_init(program, "/bin/sh", "-c", "cat /proc/$PPID/maps")
+def test_binary_has_no_writable_segment(init_path: Path) -> None:
+    result = run_init(init_path, "/bin/sh", "-c", "cat /proc/$PPID/maps")
     mappings = [line.split() for line in result.stdout.splitlines()]
-    assert [mapping[1] for mapping in mappings if mapping[-1] == str(program)] in (["r-xp"], [])
+    assert [mapping[1] for mapping in mappings if mapping[-1] == str(init_path)] in (["r-xp"], [])
     assert not any(mapping[1].startswith("rwx") for mapping in mappings)
 
 
 @pytest.mark.parametrize("status", [0, 1, 7, 127, 255])
-def test_exits_with_command_status(program: Path, status: int) -> None:
-    assert run_init(program, "sh", "-c", f"exit {status}").returncode == status
+def test_exits_with_command_status(init_path: Path, status: int) -> None:
+    assert run_init(init_path, "sh", "-c", f"exit {status}").returncode == status
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV])
-def test_death_by_signal_exits_with_128_plus_signal(program: Path, number: int) -> None:
-    assert run_init(program, "sh", "-c", f"kill -{int(number)} $$").returncode == 128 + number
+def test_death_by_signal_exits_with_128_plus_signal(init_path: Path, number: int) -> None:
+    assert run_init(init_path, "sh", "-c", f"kill -{int(number)} $$").returncode == 128 + number
 
 
-def test_passes_arguments_and_environment(program: Path) -> None:
-    result = run_init(program, "sh", "-c", 'echo "$0:$1:$X"', "a b", "", env={"PATH": "/bin", "X": "y z"})
+def test_passes_arguments_and_environment(init_path: Path) -> None:
+    result = run_init(init_path, "sh", "-c", 'echo "$0:$1:$X"', "a b", "", env={"PATH": "/bin", "X": "y z"})
     assert result.stdout == "a b::y z\n"
 
 
-def test_finds_first_executable_in_path(program: Path, tmp_path: Path) -> None:
+def test_finds_first_executable_in_path(init_path: Path, tmp_path: Path) -> None:
     for directory, mode, text in (("none", 0o644, "no"), ("first", 0o755, "first"), ("second", 0o755, "second")):
         (tmp_path / directory).mkdir()
         (tmp_path / directory / "tool").write_text(f"#!/bin/sh\necho {text}\n")
         (tmp_path / directory / "tool").chmod(mode)
     path = ":".join(["/nosuch", "x" * 5000, *(str(tmp_path / item) for item in ("none", "first", "second"))])
-    assert run_init(program, "tool", env={"PATH": path}).stdout == "first\n"
+    assert run_init(init_path, "tool", env={"PATH": path}).stdout == "first\n"
 
 
-def test_script_without_shebang_runs_in_shell(program: Path, tmp_path: Path) -> None:
+def test_script_without_shebang_runs_in_shell(init_path: Path, tmp_path: Path) -> None:
     script = tmp_path / "script"
     script.write_text('echo "$0:$1"\n')
     script.chmod(0o755)
-    assert run_init(program, str(script), "one").stdout == f"{script}:one\n"
-    assert run_init(program, "script", "two", env={"PATH": f"/nosuch:{tmp_path}"}).stdout == f"{script}:two\n"
+    assert run_init(init_path, str(script), "one").stdout == f"{script}:one\n"
+    assert run_init(init_path, "script", "two", env={"PATH": f"/nosuch:{tmp_path}"}).stdout == f"{script}:two\n"
 
 
-def test_exec_failure_is_reported(program: Path, tmp_path: Path) -> None:
+def test_exec_failure_is_reported(init_path: Path, tmp_path: Path) -> None:
     (tmp_path / "plain").write_text("no program")
     (tmp_path / "broken").write_bytes(b"\x7fELF" + bytes(60))
     (tmp_path / "broken").chmod(0o755)
-    missing = run_init(program, "nosuch")
-    assert (missing.returncode, missing.stderr[:15]) == (127, 'exec: "nosuch":')
-    denied = run_init(program, str(tmp_path / "plain"))
-    assert (denied.returncode, "permission denied" in denied.stderr) == (126, True)
-    assert run_init(program, str(tmp_path / "broken")).returncode in (126, 127, 2)  # It may be run as a shell script.
-    assert run_init(program, "tool", env={}).returncode == 127
+    missing_result = run_init(init_path, "nosuch")
+    assert (missing_result.returncode, missing_result.stderr[:15]) == (127, 'exec: "nosuch":')
+    denied_result = run_init(init_path, str(tmp_path / "plain"))
+    assert (denied_result.returncode, "permission denied" in denied_result.stderr) == (126, True)
+    assert run_init(init_path, str(tmp_path / "broken")).returncode in (126, 127, 2)  # It may be run as a shell script.
+    assert run_init(init_path, "tool", env={}).returncode == 127
 
 
-def test_exits_without_command(program: Path) -> None:
-    assert subprocess.run([program], timeout=60, check=False).returncode == 0
-    assert subprocess.run([program, "--version"], timeout=60, check=False).returncode == 0
+def test_exits_without_command(init_path: Path) -> None:
+    assert subprocess.run([init_path], timeout=60, check=False).returncode == 0
+    assert subprocess.run([init_path, "--version"], timeout=60, check=False).returncode == 0
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGRTMIN + 3])
-def test_forwards_signals(program: Path, number: int) -> None:
+def test_forwards_signals(init_path: Path, number: int) -> None:
     code = (
         f"import signal\nsignal.pthread_sigmask(signal.SIG_BLOCK, [{int(number)}])\nprint('ready', flush=True)\n"
         f"raise SystemExit(signal.sigwait([{int(number)}]))"
     )
-    with subprocess.Popen([program, "--", sys.executable, "-c", code], stdout=subprocess.PIPE) as process:
+    with subprocess.Popen([init_path, "--", sys.executable, "-c", code], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
         process.send_signal(number)
@@ -133,8 +133,8 @@ if signal.sigtimedwait([signal.SIGTERM], 60):
 @pytest.mark.parametrize(
     "script", ['"$0" -c "$1"; echo', '"$0" -c "$1" | cat', 'sh -c \'"$0" -c "$1" & wait\' "$0" "$1"']
 )
-def test_server_behind_shell_has_time_to_finish(program: Path, script: str) -> None:
-    command = [str(program), "--", "sh", "-c", script, sys.executable, _SERVER_SCRIPT]
+def test_server_behind_shell_has_time_to_finish(init_path: Path, script: str) -> None:
+    command = [str(init_path), "--", "sh", "-c", script, sys.executable, _SERVER_SCRIPT]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stderr is not None
@@ -144,11 +144,13 @@ def test_server_behind_shell_has_time_to_finish(program: Path, script: str) -> N
         assert process.wait(60) in (0, 143)
 
 
-def test_sigterm_does_not_wait_for_separate_process_group(program: Path) -> None:
+def test_sigterm_does_not_wait_for_separate_process_group(init_path: Path) -> None:
     code = (
         "import subprocess; p = subprocess.Popen(['sleep', '600'], start_new_session=True); print(p.pid, flush=True); "
     )
-    with subprocess.Popen([program, "--", sys.executable, "-c", code + "p.wait()"], stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(
+        [init_path, "--", sys.executable, "-c", code + "p.wait()"], stdout=subprocess.PIPE
+    ) as process:
         assert process.stdout is not None
         detached_pid = int(process.stdout.readline())
         process.terminate()
@@ -158,45 +160,45 @@ def test_sigterm_does_not_wait_for_separate_process_group(program: Path) -> None
             os.kill(detached_pid, signal.SIGKILL)
 
 
-def test_exits_with_command_if_no_sigterm_was_sent(program: Path) -> None:
-    with subprocess.Popen([program, "--", "sh", "-c", "sleep 600 & echo $!"], stdout=subprocess.PIPE) as process:
+def test_exits_with_command_if_no_sigterm_was_sent(init_path: Path) -> None:
+    with subprocess.Popen([init_path, "--", "sh", "-c", "sleep 600 & echo $!"], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         background_pid = int(process.stdout.readline())
         assert process.wait(60) == 0
         os.kill(background_pid, signal.SIGKILL)
 
 
-def test_command_inherits_original_signal_state(program: Path) -> None:
-    result = run_init(program, "grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status")
+def test_command_inherits_original_signal_state(init_path: Path) -> None:
+    result = run_init(init_path, "grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status")
     without_init = subprocess.run(
         ["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"], capture_output=True, text=True, check=True
     )
     assert result.stdout == without_init.stdout
 
 
-def test_detects_exit_if_sigchld_was_ignored(program: Path) -> None:
-    command = ["sh", "-c", "trap '' CHLD; exec \"$0\" -- sh -c 'exit 5'", str(program)]
+def test_detects_exit_if_sigchld_was_ignored(init_path: Path) -> None:
+    command = ["sh", "-c", "trap '' CHLD; exec \"$0\" -- sh -c 'exit 5'", str(init_path)]
     assert subprocess.run(command, timeout=60, check=False).returncode == 5
 
 
 @pytest.mark.needs_root
-def test_reaps_orphans_as_pid_1(program: Path) -> None:
+def test_reaps_orphans_as_pid_1(init_path: Path) -> None:
     script = (
         'for i in 1 2 3 4 5; do sh -c \'sh -c "exit 3" & sh -c "sleep 0.05" &\'; done; '
         "while grep -qs sleep /proc/[0-9]*/comm; do :; done; "
         "while grep -qs '^State:.Z' /proc/[0-9]*/status; do :; done; exit 9"
     )
-    command = ["unshare", "--pid", "--fork", "--mount", "--mount-proc", str(program), "--", "sh", "-c", script]
+    command = ["unshare", "--pid", "--fork", "--mount", "--mount-proc", str(init_path), "--", "sh", "-c", script]
     assert subprocess.run(command, timeout=120, check=False).returncode == 9
 
 
-def test_command_is_in_terminal_foreground(program: Path) -> None:
+def test_command_is_in_terminal_foreground(init_path: Path) -> None:
     code = (
         "import os; print(os.tcgetpgrp(0) == os.getpgrp(), os.getpgrp() == os.getpid(), os.getppid() != os.getsid(0))"
     )
     pid, master = pty.fork()
     if pid == 0:
-        os.execv(program, [str(program), "--", sys.executable, "-c", code])
+        os.execv(init_path, [str(init_path), "--", sys.executable, "-c", code])
     try:
         output = b""
         while not output.endswith(b"\n"):

@@ -14,11 +14,11 @@ import pytest
 from hostd.runtime.spawner import root, zygote
 from hostd.runtime.spawner.root import ReservedFds, RootBuilder
 from hostd.runtime.spawner.syscall_program import (
-    BASE,
-    DATA_OFFSET,
+    DATA_OFFSET_BYTES,
     ENTRY_BYTES,
     ENTRY_WORDS,
-    RESULT,
+    PROGRAM_ADDRESS,
+    RESULT_WORD,
     Label,
     SyscallProgram,
     describe_failure,
@@ -35,10 +35,10 @@ READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 
 def run_machine_code(fd: int) -> None:
     code_fd = os.memfd_create("code")
-    os.write(code_fd, zygote.CODE[os.uname().machine])
+    os.write(code_fd, zygote.INTERPRETER_CODE[os.uname().machine])
     syscalls.map_at(zygote.CODE_ADDRESS, 4096, READ_EXECUTE, mmap.MAP_SHARED, code_fd)
-    syscalls.map_at(BASE, os.fstat(fd).st_size, READ_WRITE, mmap.MAP_SHARED, fd)
-    syscalls.run_at(zygote.CODE_ADDRESS, BASE + ENTRY_BYTES)
+    syscalls.map_at(PROGRAM_ADDRESS, os.fstat(fd).st_size, READ_WRITE, mmap.MAP_SHARED, fd)
+    syscalls.run_at(zygote.CODE_ADDRESS, PROGRAM_ADDRESS + ENTRY_BYTES)
 
 
 ProgramRunner = Callable[[SyscallProgram], tuple[int, int]]
@@ -62,7 +62,7 @@ def run_program(request: pytest.FixtureRequest) -> ProgramRunner:
 
 
 def syscall_result(fd: int, index: int) -> int:
-    return int(struct.unpack("q", os.pread(fd, 8, index * ENTRY_BYTES + RESULT * 8))[0])
+    return int(struct.unpack("q", os.pread(fd, 8, index * ENTRY_BYTES + RESULT_WORD * 8))[0])
 
 
 def test_calls_run_in_order_and_store_results(run_program: ProgramRunner, tmp_path: Path) -> None:
@@ -172,12 +172,12 @@ def describe_entries(program: SyscallProgram) -> list[list[int | bytes]]:
     """Describe each entry independently of the data layout."""
 
     def describe_word(value: int) -> int | bytes:
-        offset = value - BASE - DATA_OFFSET
-        if not 0 <= offset < len(program._data):
+        offset_bytes = value - PROGRAM_ADDRESS - DATA_OFFSET_BYTES
+        if not 0 <= offset_bytes < len(program._data):
             return value
-        end = program._data.find(b"\0", offset)
+        end = program._data.find(b"\0", offset_bytes)
         # A string, or a structure that starts with a zero.
-        return bytes(program._data[offset : end if end > offset else offset + 24])
+        return bytes(program._data[offset_bytes : end if end > offset_bytes else offset_bytes + 24])
 
     words = [describe_word(value) for value in program._words]
     return [words[start : start + ENTRY_WORDS] for start in range(0, len(words), ENTRY_WORDS)]
@@ -187,10 +187,12 @@ def test_cached_fragments_match_fresh_compilation(monkeypatch: pytest.MonkeyPatc
     def compile_job(job: str) -> SyscallProgram:
         job_dir, binds = Path("/jobs", job), [Bind(source=f"/vol/{job}", target="/data/x", is_read_only=True)]
         masked, read_only = ("/proc/keys", "/proc/kcore"), ("/proc/bus", "/proc/sys")
-        files = KernelPaths(masked_files=masked, masked_dirs=("/proc/acpi",), read_only=read_only, has_mqueue=True)
+        kernel_paths = KernelPaths(
+            masked_files=masked, masked_dirs=("/proc/acpi",), read_only=read_only, has_mqueue=True
+        )
         cgroups = {name: f"/sys/fs/cgroup/{name}/{job}" for name in ("cpu", "memory")}
         upper, work = job_dir / "upper", job_dir / "work"
-        steps = plan(lower=[Path("/l")], upper=upper, work=work, kernel=files, binds=binds, cgroups=cgroups)
+        steps = plan(lower=[Path("/l")], upper=upper, work=work, kernel=kernel_paths, binds=binds, cgroups=cgroups)
         program = SyscallProgram()
         program.call("setsid")
         RootBuilder(program, f"/jobs/{job}/root", ReservedFds(20, 21, 22, 23, 24)).add_steps(
@@ -199,20 +201,20 @@ def test_cached_fragments_match_fresh_compilation(monkeypatch: pytest.MonkeyPatc
         return program
 
     monkeypatch.setattr(root, "_KNOWN_STEPS_MAX", 0)
-    uncached = [compile_job(job) for job in ("a", "bb")]
+    uncached_programs = [compile_job(job) for job in ("a", "bb")]
     monkeypatch.undo()
     monkeypatch.setattr(root, "_KNOWN_STEPS", set())
-    monkeypatch.setattr(root, "_FRAGMENTS", {})
-    cached = [compile_job(job) for job in ("other", "a", "bb", "a")][1:]
-    assert root._FRAGMENTS
-    for expected, actual in zip([*uncached, uncached[0]], cached, strict=True):
+    monkeypatch.setattr(root, "_FRAGMENT_CACHE", {})
+    cached_programs = [compile_job(job) for job in ("other", "a", "bb", "a")][1:]
+    assert root._FRAGMENT_CACHE
+    for expected, actual in zip([*uncached_programs, uncached_programs[0]], cached_programs, strict=True):
         assert describe_entries(expected) == describe_entries(actual)
         assert expected.contexts == actual.contexts
 
 
 def test_oversized_program_is_rejected() -> None:
     program = SyscallProgram()
-    for _ in range(DATA_OFFSET // ENTRY_BYTES):
+    for _ in range(DATA_OFFSET_BYTES // ENTRY_BYTES):
         program.call("setsid")
     with pytest.raises(KernelError) as caught:
         program.write()
@@ -220,5 +222,5 @@ def test_oversized_program_is_rejected() -> None:
 
 
 def test_machine_code_matches_entry_layout() -> None:
-    assert (len(zygote.CODE["x86_64"]), len(zygote.CODE["aarch64"])) == (89, 100)
+    assert (len(zygote.INTERPRETER_CODE["x86_64"]), len(zygote.INTERPRETER_CODE["aarch64"])) == (89, 100)
     assert ENTRY_BYTES == ENTRY_WORDS * 8 == 104

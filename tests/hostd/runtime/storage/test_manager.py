@@ -36,7 +36,7 @@ EVALUATE_SCRIPT = """
 import contextlib, json, os, sys
 from pathlib import Path
 from hostd.runtime.spawner.root import ReservedFds, RootBuilder
-from hostd.runtime.spawner.syscall_program import ENTRY_WORDS, ZERO, SyscallProgram
+from hostd.runtime.spawner.syscall_program import ENTRY_WORDS, ZERO_WORD, SyscallProgram
 from tests.hostd.runtime.interpreter import interpret
 state = json.load(sys.stdin)
 os.umask(0)
@@ -49,7 +49,7 @@ root.add_steps(state["plan"])
 root.enter()
 last = program.length
 program.set_word(0, 0)
-program._words[last * ENTRY_WORDS + ZERO] = 1 << 40  # Jump out of the program, which returns here.
+program._words[last * ENTRY_WORDS + ZERO_WORD] = 1 << 40  # Jump out of the program, which returns here.
 with contextlib.suppress(IndexError):
     interpret(program.write())
 def can_write(path):
@@ -217,17 +217,17 @@ async def test_an_image_keeps_its_own_certificates(
     certificate_layer = add_layer(step, *members, file(image_bundle, certificate("company").encode()))
     spec = job_spec(add_base_layer(step), certificate_layer, add_layer(step, file("app")))
     state = await step.apply(spec, hostname="web-1")
-    host = Path("/etc/ssl/certs/ca-certificates.crt").read_text()
+    host_bundle = Path("/etc/ssl/certs/ca-certificates.crt").read_text()
     assert evaluate_in_root(state, f"[content(path) for path in {bundle_paths}]") == [
-        host + "\n" + certificate("company")
+        host_bundle + "\n" + certificate("company")
     ] * len(bundle_paths)
     if len(members) > 1:
         assert evaluate_in_root(state, "os.readlink('/etc/ssl/certs')") == "../pki/tls/certs"
     await step.undo("web-1")
-    await step.collect([layer.digest for layer in spec.layers])
+    await step.remove_unused_layers([layer.digest for layer in spec.layers])
     host_layers = step.layers.path.parent / "host"
     assert len(list(host_layers.iterdir())) == 2
-    await step.collect(())
+    await step.remove_unused_layers(())
     assert len(list(host_layers.iterdir())) == 1
 
 
@@ -330,12 +330,12 @@ async def test_files_and_directories_are_bind_mounted_read_only_by_default(step:
 async def test_image_symlink_cannot_redirect_mount(step: FilesStep, tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
-    up = "../../../../../../../.." + str(outside)
-    malicious = add_layer(
-        step, directory("./"), directory(str(outside)[1:]), link("data", str(outside)), link("up", up)
+    traversal_path = "../../../../../../../.." + str(outside)
+    malicious_layer = add_layer(
+        step, directory("./"), directory(str(outside)[1:]), link("data", str(outside)), link("up", traversal_path)
     )
     volumes = (VolumeMount(name="a", path="/data/x"), VolumeMount(name="b", path="/up/y"))
-    state = await step.apply(job_spec(malicious, volumes=volumes), hostname="web-1")
+    state = await step.apply(job_spec(malicious_layer, volumes=volumes), hostname="web-1")
     assert evaluate_in_root(state, "[can_write('/data/x/f'), can_write('/up/y/f')]") == [True, True]
     assert list_tree(outside) == []
 
@@ -354,7 +354,7 @@ async def test_orphans_are_found_by_name_and_apply_replaces_one(step: FilesStep,
     (tmp_path / "state/jobs/orphan/upper").mkdir(parents=True)
     (tmp_path / "state/jobs/web-1/upper").mkdir(parents=True)
     (tmp_path / "state/jobs/web-1/upper/old").write_text("x")
-    assert step.orphans(["web-1"]) == ("orphan",)
+    assert step.orphaned_job_ids(["web-1"]) == ("orphan",)
     state = await step.apply(job_spec(add_base_layer(step)), hostname="web-1")
     assert not (Path(state.root).parent / "upper/old").exists()
 
@@ -364,13 +364,13 @@ async def test_restart_cleans_up_after_crash_and_keeps_layers(step: FilesStep, t
     await step.apply(job_spec(lower), hostname="web-1")
     (tmp_path / "state/jobs/.trash-abc/upper").mkdir(parents=True)
     (tmp_path / "state/downloads/blobs").mkdir(parents=True)
-    restarted = FilesStep(tmp_path / "state")
-    await restarted.open()
+    restarted_step = FilesStep(tmp_path / "state")
+    await restarted_step.open()
     assert [path.name for path in (tmp_path / "state/jobs").iterdir()] == ["web-1"]
     assert not (tmp_path / "state/downloads").exists()
-    assert restarted.layers.has(lower.digest)
+    assert restarted_step.layers.has(lower.digest)
     assert len(list((tmp_path / "state/host").iterdir())) == 1
-    await restarted.close()
+    await restarted_step.close()
 
 
 async def test_missing_layer_is_reported(step: FilesStep, tmp_path: Path) -> None:
@@ -395,7 +395,7 @@ async def test_oversized_slug_is_rejected_and_cleaned_up(step: FilesStep, tmp_pa
         assert list_tree(tmp_path / "state/layers") == []
         await step.apply(job_spec(slug), hostname="web-1")  # An operator's image has no such limit.
         await step.undo("web-1")
-        await step.collect(())
+        await step.remove_unused_layers(())
 
 
 @asynccontextmanager
@@ -418,14 +418,14 @@ async def test_layer_is_fetched_once_and_download_is_deleted(step: FilesStep, tm
     raw = tar_of(directory("./"), file("app", b"x"))
     digest = "sha256:" + hashlib.sha256(raw).hexdigest()
     async with serving(raw) as (address, requests):
-        remote = LayerRef(digest=digest, size_bytes=len(raw), url=f"{address}/x")
+        remote_layer = LayerRef(digest=digest, size_bytes=len(raw), url=f"{address}/x")
         for number in range(3):
-            await step.apply(JobSpec(id=f"web-{number}", layers=(remote,), args=("true",)), hostname="web")
+            await step.apply(JobSpec(id=f"web-{number}", layers=(remote_layer,), args=("true",)), hostname="web")
     assert len(requests) == 1
     assert list((tmp_path / "state/downloads/blobs/sha256").iterdir()) == []
-    unreachable = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1, url=f"{address}/x")
+    unreachable_layer = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1, url=f"{address}/x")
     with pytest.raises(Unavailable):
-        await step.apply(job_spec(unreachable), hostname="web-1")
+        await step.apply(job_spec(unreachable_layer), hostname="web-1")
 
 
 async def test_layer_from_peer_can_be_served_to_third_host(tmp_path: Path) -> None:
@@ -448,7 +448,7 @@ async def test_layers_are_in_use_from_apply_until_undo(step: FilesStep) -> None:
     await step.undo("web-2")
     await step.undo("web-3")
     assert step.layers_in_use() == set(digests[:2])
-    assert await step.collect([digests[2]]) == 1
+    assert await step.remove_unused_layers([digests[2]]) == 1
     assert set(step.layers.digests()) == set(digests[:3])
 
 
@@ -458,7 +458,7 @@ async def test_concurrent_starts_do_not_interfere(step: FilesStep) -> None:
     states = await asyncio.gather(*(step.apply(spec, hostname=spec.id) for spec in specs))
     assert len({state.root for state in states}) == 20
     await asyncio.gather(*(step.undo(spec.id) for spec in specs))
-    assert step.orphans([]) == ()
+    assert step.orphaned_job_ids([]) == ()
 
 
 async def test_nothing_is_mounted_on_the_host(step: FilesStep, tmp_path: Path) -> None:
@@ -468,14 +468,14 @@ async def test_nothing_is_mounted_on_the_host(step: FilesStep, tmp_path: Path) -
 
 
 async def test_root_is_readable_despite_strict_umask(tmp_path: Path) -> None:
-    before = os.umask(0o077)
+    old_umask = os.umask(0o077)
     try:
         step = FilesStep(tmp_path / "state")
         await step.open()
         spec = job_spec(add_layer(step, file("a/b")), volumes=(VolumeMount(name="data", path="/data"),))
         state = await step.apply(spec, hostname="web-1")
     finally:
-        os.umask(before)
+        os.umask(old_umask)
     paths = ["/", "/etc", "/etc/ssl/certs", "/a", "/data", "/.hostd/init", "/etc/hosts"]
     assert evaluate_in_root(state, f"[os.stat(path).st_mode & 0o777 for path in {paths}]") == [0o755] * (
         len(paths) - 1
@@ -484,8 +484,8 @@ async def test_root_is_readable_despite_strict_umask(tmp_path: Path) -> None:
 
 
 async def test_missing_init_error_names_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(init, "IMAGES", {})
-    monkeypatch.setattr(init, "TINI", tmp_path / "nosuch")
+    monkeypatch.setattr(init, "INIT_BINARIES", {})
+    monkeypatch.setattr(init, "TINI_PATH", tmp_path / "nosuch")
     step = FilesStep(tmp_path / "state")
     with pytest.raises(Unavailable) as caught:
         await step.open()
@@ -550,8 +550,8 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
         "asyncio.run(main())\n"
     )
     raw = tar_of(directory("./"), *(file(f"f{number}", b"x" * 100) for number in range(4_000)))
-    setup = FilesStep(tmp_path / "state")
-    digest = setup.images.add_blob(raw)
+    step = FilesStep(tmp_path / "state")
+    digest = step.images.add_blob(raw)
     layers = tmp_path / "state/layers"
     with subprocess.Popen([sys.executable, "-c", script, digest], stdout=subprocess.PIPE) as process:  # noqa: ASYNC220
         assert process.stdout is not None
@@ -561,11 +561,11 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
                 await asyncio.sleep(0.002)
         process.kill()
     assert not (layers / digest[7:]).exists()
-    await setup.open()
+    await step.open()
     assert list_tree(layers) == []
-    await setup.apply(job_spec(LayerRef(digest=digest, size_bytes=len(raw))), hostname="web-1")
+    await step.apply(job_spec(LayerRef(digest=digest, size_bytes=len(raw))), hostname="web-1")
     assert len(list((layers / digest[7:]).iterdir())) == 4_000
-    await setup.close()
+    await step.close()
     shutil.rmtree(tmp_path / "state")
 
 

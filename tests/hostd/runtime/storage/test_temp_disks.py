@@ -47,7 +47,7 @@ async def pool(tmp_path: Path) -> AsyncIterator[TempDiskPool]:
     wait_until("the loop devices are freed", lambda: not loop_devices_in(tmp_path))
 
 
-def fill(directory: Path) -> int:
+def fill_disk(directory: Path) -> int:
     """Write until the disk is full and return the number of bytes written."""
     path = directory / "big"
     with path.open("wb", buffering=0) as file, contextlib.suppress(OSError):
@@ -60,13 +60,13 @@ async def test_disk_size_is_enforced(pool: TempDiskPool) -> None:
     disk = await pool.take(SIZE_BYTES)
     before = disk.usage()
     assert before.free_bytes <= SIZE_BYTES
-    written_bytes = await asyncio.to_thread(fill, disk.path / temp_disks.UPPER)
+    written_bytes = await asyncio.to_thread(fill_disk, disk.path / temp_disks.UPPER_DIR)
     assert SIZE_BYTES * 0.8 < written_bytes <= SIZE_BYTES
     after = disk.usage()
     assert after.is_full
     assert not before.is_full
     assert after.used_bytes >= written_bytes
-    (disk.path / temp_disks.UPPER / "big").unlink()
+    (disk.path / temp_disks.UPPER_DIR / "big").unlink()
     assert not disk.usage().is_full
     disk.close()
     disk.close()
@@ -75,11 +75,11 @@ async def test_disk_size_is_enforced(pool: TempDiskPool) -> None:
 async def test_concurrent_requests_get_distinct_disks_of_the_requested_sizes(
     pool: TempDiskPool, tmp_path: Path
 ) -> None:
-    sizes = [SIZE_BYTES] * 40 + [8 * MIB, 100 * MIB, 4096 * MIB, 65536 * MIB] + [9 * MIB + 1] * 4
-    disks = await asyncio.gather(*(pool.take(size) for size in sizes))
+    sizes_bytes = [SIZE_BYTES] * 40 + [8 * MIB, 100 * MIB, 4096 * MIB, 65536 * MIB] + [9 * MIB + 1] * 4
+    disks = await asyncio.gather(*(pool.take(size_bytes) for size_bytes in sizes_bytes))
     assert [disk.size_bytes for disk in disks[-5:]] == [65536 * MIB] + [10 * MIB] * 4
-    assert len({os.fstat(disk.fd).st_dev for disk in disks}) == len(sizes)
-    assert len(loop_devices_in(tmp_path)) >= len(sizes)
+    assert len({os.fstat(disk.fd).st_dev for disk in disks}) == len(sizes_bytes)
+    assert len(loop_devices_in(tmp_path)) >= len(sizes_bytes)
     for disk in disks:
         disk.close()
 
@@ -184,7 +184,7 @@ async def test_direct_io_preserves_content(pool: TempDiskPool) -> None:
         with (disk.path / name).open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             assert file.read() == content
-    assert fill(disk.path / temp_disks.UPPER) > 0
+    assert fill_disk(disk.path / temp_disks.UPPER_DIR) > 0
     disk.close()
 
 

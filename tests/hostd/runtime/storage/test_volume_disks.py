@@ -15,7 +15,7 @@ import pytest
 
 from hostd.errors import HostFull, LaunchFailed, VolumeInUse
 from hostd.runtime.storage import loopdev, volume_disks
-from hostd.runtime.storage.volume_disks import DATA, VolumeDisk
+from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import MIB, VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
@@ -41,10 +41,10 @@ def mount_volume(volumes: VolumeStore, name: str = "data", size_bytes: int = SIZ
 
 
 def data_dir(disk: VolumeDisk) -> Path:
-    return Path(disk.source, DATA)
+    return Path(disk.source, DATA_DIR)
 
 
-def fill(file: Path) -> int:
+def fill_volume(file: Path) -> int:
     """Write until the volume is full and return the number of bytes written."""
     output = subprocess.run(["cp", "/dev/zero", str(file)], capture_output=True, text=True, check=False).stderr
     assert "No space left" in output
@@ -52,24 +52,24 @@ def fill(file: Path) -> int:
 
 
 def test_full_volume_affects_only_its_job_and_deleting_frees_space(tmp_path: Path) -> None:
-    host = tmp_path / "host"
-    host.mkdir()
-    with on_real_disk(host, 256 * MIB):
-        volumes = VolumeStore(host)
+    host_dir = tmp_path / "host"
+    host_dir.mkdir()
+    with on_real_disk(host_dir, 256 * MIB):
+        volumes = VolumeStore(host_dir)
         volumes.open()
-        greedy, other = mount_volume(volumes, "greedy"), mount_volume(volumes, "other")
-        written_bytes = fill(data_dir(greedy) / "big")
+        full_disk, other_disk = mount_volume(volumes, "full"), mount_volume(volumes, "other")
+        written_bytes = fill_volume(data_dir(full_disk) / "big")
         assert SIZE_BYTES // 2 < written_bytes <= SIZE_BYTES
-        (data_dir(other) / "file").write_bytes(b"y" * 8 * MIB)
+        (data_dir(other_disk) / "file").write_bytes(b"y" * 8 * MIB)
         os.sync()
-        free = os.statvfs(host)
-        assert free.f_bavail * free.f_frsize > 128 * MIB
-        (data_dir(greedy) / "big").unlink()
-        greedy.close()
-        assert (volumes.path_of("greedy").stat().st_blocks * 512) < 16 * MIB
-        assert (data_dir(other) / "file").read_bytes() == b"y" * 8 * MIB
-        other.close()
-        volumes.remove("greedy")
+        host_stats = os.statvfs(host_dir)
+        assert host_stats.f_bavail * host_stats.f_frsize > 128 * MIB
+        (data_dir(full_disk) / "big").unlink()
+        full_disk.close()
+        assert (volumes.path_of("full").stat().st_blocks * 512) < 16 * MIB
+        assert (data_dir(other_disk) / "file").read_bytes() == b"y" * 8 * MIB
+        other_disk.close()
+        volumes.remove("full")
         volumes.remove("other")
 
 
@@ -89,9 +89,9 @@ def test_all_mounts_see_same_files(volumes: VolumeStore) -> None:
     assert (data_dir(second) / "file").read_text() == "one"
     first.close()
     (data_dir(second) / "file").write_text("two")
-    restarted = VolumeStore(volumes.path.parent)
-    restarted.open()
-    third = mount_volume(restarted)
+    restarted_store = VolumeStore(volumes.path.parent)
+    restarted_store.open()
+    third = mount_volume(restarted_store)
     assert (data_dir(third) / "file").read_text() == "two"
     assert third.device == second.device, "two loop devices on one file would corrupt it"
     second.close()
@@ -108,7 +108,7 @@ def test_volume_grows_when_unmounted_and_never_shrinks(volumes: VolumeStore) -> 
     for requested_bytes in (2 * SIZE_BYTES, SIZE_BYTES):
         disk = mount_volume(volumes, size_bytes=requested_bytes)
         assert volumes.size_bytes("data") == 2 * SIZE_BYTES
-        assert fill(data_dir(disk) / "big") > SIZE_BYTES
+        assert fill_volume(data_dir(disk) / "big") > SIZE_BYTES
         assert (data_dir(disk) / "file").read_text() == "kept"
         disk.close()
 
@@ -201,11 +201,11 @@ def test_crash_during_snapshot_leaves_no_volume_frozen(volumes: VolumeStore) -> 
     writer = subprocess.Popen(["touch", str(data_dir(disk) / "file")])
     with pytest.raises(subprocess.TimeoutExpired):  # Check that the volume really is frozen.
         writer.wait(0.3)
-    restarted = VolumeStore(volumes.path.parent)
-    restarted.open()
+    restarted_store = VolumeStore(volumes.path.parent)
+    restarted_store.open()
     assert writer.wait(10) == 0
     disk.close()
-    assert restarted.snapshots() == ()
+    assert restarted_store.snapshots() == ()
 
 
 def test_damaged_volume_is_reported_and_not_mounted(volumes: VolumeStore) -> None:
@@ -218,8 +218,8 @@ def test_damaged_volume_is_reported_and_not_mounted(volumes: VolumeStore) -> Non
 
 @pytest.mark.parametrize("program", ["exit 1", "kill -9 $$"])
 def test_failed_creation_leaves_nothing(volumes: VolumeStore, monkeypatch: pytest.MonkeyPatch, program: str) -> None:
-    monkeypatch.setattr(volume_disks, "_MKFS", ("sh", "-c", program))
+    monkeypatch.setattr(volume_disks, "_MKFS_COMMAND", ("sh", "-c", program))
     with pytest.raises(OSError, match="sh:"):
         volumes.mount("data", SIZE_BYTES)
     assert list(volumes.path.iterdir()) == []
-    assert loopdev.find(Path(__file__)) is None
+    assert loopdev.find_attached(Path(__file__)) is None

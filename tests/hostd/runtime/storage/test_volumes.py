@@ -51,7 +51,7 @@ def test_volume_is_shared_by_default_and_exclusive_on_request(volumes: VolumeSto
     assert volumes.users("other") == ()
 
 
-def test_snapshot_and_restore_preserve_everything(volumes: VolumeStore) -> None:
+def test_snapshot_and_restore_preserve_content_links_and_metadata(volumes: VolumeStore) -> None:
     path = volumes.ensure("data")
     (path / "deep").mkdir(mode=0o750)
     (path / "deep/file").write_text("one")
@@ -164,18 +164,18 @@ def test_operations_are_atomic_under_kill_9(tmp_path: Path, operation: str) -> N
         process.send_signal(signal.SIGKILL)
         process.wait()
         process.stdout.close()
-        restarted = VolumeStore(tmp_path)
-        restarted.open()
+        restarted_store = VolumeStore(tmp_path)
+        restarted_store.open()
         assert [item.name for item in (*tmp_path.glob("*/.*"), *tmp_path.glob("snapshots/*/.*"))] == []
-        after = read_files(restarted.path_of("data"))
+        after = read_files(restarted_store.path_of("data"))
         if operation == "snapshot":
             assert after == before
-            for snapshot in restarted.snapshots("data"):
+            for snapshot in restarted_store.snapshots("data"):
                 if snapshot.name == "second":
-                    assert read_files(restarted.path_of("data", "second")) == before
-                    restarted.remove_snapshot("data", "second")
+                    assert read_files(restarted_store.path_of("data", "second")) == before
+                    restarted_store.remove_snapshot("data", "second")
         else:
-            assert after in (before, read_files(restarted.path_of("data", "old")))
+            assert after in (before, read_files(restarted_store.path_of("data", "old")))
 
 
 def test_open_rolls_back_interrupted_restore(volumes: VolumeStore) -> None:
