@@ -442,10 +442,12 @@ down() {
 
 # Delete files and directories. A mount point, such as a separate disk for the state, is only emptied.
 delete_paths() {
-    local path
+    local path failed_paths=()
     for path; do
-        if [ ! -L "$path" ] && mountpoint -q "$path"; then find "$path" -mindepth 1 -delete; else rm -rf -- "$path"; fi
+        if [ ! -L "$path" ] && mountpoint -q "$path"; then find "$path" -mindepth 1 -delete; else rm -rf -- "$path"; fi ||
+            failed_paths+=("$path")
     done
+    [ ${#failed_paths[@]} = 0 ] || die "cannot delete some files in ${failed_paths[*]}. Fix the errors above, then delete those files."
 }
 
 purge() {

@@ -160,7 +160,7 @@ def test_old_majority_stops_its_jobs_after_force_new_cluster(lab: Lab) -> None:
 def test_purge_works_on_a_joined_node(lab: Lab) -> None:
     b = lab["b"]
     b.run("mkdir", "-p", VOLUME_DIR)
-    result = b.try_run("hostd", "purge", "--yes")  # exits nonzero, because a lab's state directory is a mount point
+    result = b.try_run("hostd", "purge", "--yes")  # exits nonzero, because a lab mounts the layers read-only
     assert "marker" in result.out
     assert [path for path in (VOLUME_DIR, "/opt/hostd/venv") if (b.root / path[1:]).exists()] == [], result.text
     assert "hostd0" not in b.run("ip", "link")
