@@ -94,7 +94,7 @@ class SpawnerConnection:
             message["fds"] = len(fds)
         body = self._encode(message)
         self._backlog.append((_LENGTH_HEADER.pack(len(body)) + body, [os.dup(fd) for fd in fds]))
-        self._backlog_bytes += len(body)
+        self._backlog_bytes += _LENGTH_HEADER.size + len(body)
         self.flush()
         if self._backlog_bytes > BACKLOG_MAX_BYTES:
             self.is_open = False
