@@ -86,7 +86,7 @@ def check(spec: JobSpec) -> None:
     for field in ("stop_grace_s", "drain_timeout_s", "attach_timeout_s"):
         _check_duration(field, getattr(spec, field))
     _check_terminal(spec.rows, spec.columns)
-    if sum(len(key) + len(value) for key, value in spec.labels.items()) > _LABEL_MAX_BYTES:
+    if sum(len((key + value).encode(errors="replace")) for key, value in spec.labels.items()) > _LABEL_MAX_BYTES:
         raise _invalid_field("labels", f"{len(spec.labels)} labels", f"at most {_LABEL_MAX_BYTES} bytes in total")
     capabilities_of(spec)
 

@@ -74,6 +74,7 @@ def test_valid_spec_is_accepted() -> None:
         {"drain_timeout_s": float("inf")},
         {"rows": 0},
         {"labels": {"k": "v" * 5000}},
+        {"labels": {"k": "é" * 2500}},
         {"capabilities_add": ("EVERYTHING",)},
         {"store_prefixes": ("",)},
         {"store_prefixes": ("/",)},
