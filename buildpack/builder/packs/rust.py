@@ -24,6 +24,9 @@ def compile(ctx: context.BuildContext) -> None:
     else:
         debian.install(("cargo",), ctx)
     lock_options = ["--locked"] if (ctx.app / "Cargo.lock").is_file() else []
+    # Cargo keeps the executables of renamed or removed targets. It restores the current ones without recompiling.
+    for path in _executables(ctx.cache / "target" / "release"):
+        path.unlink()
     output.step("Running: cargo build --release")
     ctx.with_app_env(
         PATH=f"{home}/bin:{ctx.environment['PATH']}",
@@ -33,12 +36,17 @@ def compile(ctx: context.BuildContext) -> None:
         ["cargo", "build", "--release", *lock_options], "Failed to compile the app", "See the compiler's output above."
     )
     (ctx.app / "bin").mkdir(exist_ok=True)
-    for path in (ctx.cache / "target" / "release").iterdir():
-        if path.is_file() and os.access(path, os.X_OK) and path.suffix != ".so":
-            shutil.copy2(path, ctx.app / "bin")
+    for path in _executables(ctx.cache / "target" / "release"):
+        shutil.copy2(path, ctx.app / "bin")
     if not (ctx.app / "target").exists():  # Procfiles usually refer to target/release
         (ctx.app / "target").mkdir()
         (ctx.app / "target/release").symlink_to("../bin")
+
+
+def _executables(directory: Path) -> list[Path]:
+    return [
+        path for path in directory.glob("*") if path.is_file() and os.access(path, os.X_OK) and path.suffix != ".so"
+    ]
 
 
 def requested_version(app: Path) -> str:

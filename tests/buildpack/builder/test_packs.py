@@ -1,7 +1,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
+import shutil
 import subprocess
 import zipfile
 from collections.abc import Callable
@@ -9,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.builder import conda, context, detect
+from buildpack.builder import conda, context, debian, detect
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import dockerfile, java, nodejs, php, python, pythondeps, ruby, rust, static
 from buildpack.builder.packs.dockerfile import web_port
@@ -459,3 +461,17 @@ def test_build_reports_substituted_java_version(
         (tmp_path / name).write_text(text)
     java.compile(context.BuildContext(tmp_path, tmp_path, {}, {"PATH": "/usr/bin:/bin"}))
     assert "Building with Maven and Java 17" in capsys.readouterr().out
+
+
+@pytest.mark.skipif(not shutil.which("cargo"), reason="cargo is not installed")
+def test_rust_slug_omits_programs_of_earlier_builds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(debian, "install", lambda *_: None)  # use the host's cargo
+    app = tmp_path / "app"
+    (app / "src").mkdir(parents=True)
+    (app / "src/main.rs").write_text("fn main() {}\n")
+    for name in ("old", "new", "new"):
+        shutil.rmtree(app / "bin", ignore_errors=True)
+        (app / "Cargo.lock").unlink(missing_ok=True)
+        (app / "Cargo.toml").write_text(f'[package]\nname = "{name}"\nversion = "0.1.0"\n')
+        rust.compile(context.BuildContext(app, tmp_path / "cache", {}, {**os.environ, "TMPDIR": str(tmp_path)}))
+        assert [path.name for path in (app / "bin").iterdir()] == [name]
