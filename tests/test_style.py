@@ -72,12 +72,21 @@ def test_tree_uses_standard_vocabulary() -> None:
     assert not findings, "\n".join(findings)
 
 
+def public_type_names(path: Path) -> list[str]:
+    """Return the names of a module's public classes and type aliases."""
+    statements = ast.parse(path.read_text()).body
+    targets = [target for node in statements if isinstance(node, ast.Assign) for target in node.targets]
+    aliases = [target.id for target in targets if isinstance(target, ast.Name) and re.match("[A-Z][a-z]", target.id)]
+    return [node.name for node in statements if isinstance(node, ast.ClassDef) and node.name[0] != "_"] + aliases
+
+
 def test_public_class_names_are_unique() -> None:
     modules_by_name = defaultdict(list)
-    for path in product_modules():
-        for node in ast.parse(path.read_text()).body:
-            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-                modules_by_name[node.name].append(str(path.relative_to(ROOT)))
+    for package in (*PACKAGES, "bench", "tests", "vagrant"):
+        for path in (ROOT / package).rglob("*.py"):
+            if not path.is_relative_to(ROOT / "tests/apps"):
+                for name in public_type_names(path):
+                    modules_by_name[name].append(str(path.relative_to(ROOT)))
     assert not {name: modules for name, modules in modules_by_name.items() if len(modules) > 1}
 
 
