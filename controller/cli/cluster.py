@@ -133,7 +133,7 @@ def _verify(cluster: config.ClusterProfile, *, has_explicit_git_address: bool) -
         with output.Spinner(cluster.url):
             info = SyncControllerClient(cluster, VERIFY_TIMEOUT_S).request("GET", "/cluster", into=ClusterInfo)
     except Unavailable as error:
-        output.print_notice(f"flynn: warning: {error.message}; the key was not verified")
+        output.print_notice(f"flynn: warning: the key was not verified, because {error.message}")
         return cluster
     if has_explicit_git_address or cluster.address or not info.git_address:
         return cluster

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from controller.cli.output import print_notice
+from discovery.wire.cli import WriteFailed
 from discovery.wire.errors import AlreadyExists, Invalid, NotFound
 from discovery.wire.files import write_private
 
@@ -98,12 +99,12 @@ def load() -> ClientConfig:
 
 
 def save(config: ClientConfig) -> None:
-    """Write the configuration atomically, with mode 0600. Raises `Invalid` if the file cannot be written."""
+    """Write the configuration atomically, with mode 0600. Raises `WriteFailed`."""
     file = path().resolve()
     try:
         write_private(file, _toml(config), sync=True)
     except OSError as error:
-        raise Invalid(f"cannot write {file}: {error.strerror}") from error
+        raise WriteFailed(file, error) from error
 
 
 def _toml(config: ClientConfig) -> str:

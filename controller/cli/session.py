@@ -24,7 +24,7 @@ from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile, load, save
 from controller.cli.output import Spinner
 from discovery.wire import clock
-from discovery.wire.cli import parse_url
+from discovery.wire.cli import WriteFailed, parse_url
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.services import CA_FILE, TlsFiles, server_name
@@ -163,7 +163,7 @@ class _Endpoints(msgspec.Struct, frozen=True):
 
 def refresh_cluster_profile(cluster: ClusterProfile, client: SyncControllerClient) -> None:
     """Fetch and store the node addresses and host keys, and configure ssh. On failure, keep the stored values."""
-    with contextlib.suppress(ServiceError, msgspec.MsgspecError):
+    with contextlib.suppress(ServiceError, WriteFailed, msgspec.MsgspecError):
         endpoints = client.request("GET", "/cluster", into=_Endpoints, timeout_s=SLOW_CONNECT_TIMEOUT_S)
         # The address that the user gave may be the only one that is reachable from here, behind NAT for example.
         addresses = endpoints.addresses

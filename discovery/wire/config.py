@@ -87,7 +87,7 @@ def _read_file(file: Path, settings: Mapping[str, Setting]) -> dict[str, Any]:
     try:
         content = tomllib.loads(file.read_text())
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise Invalid(f"{file} is not valid TOML: {error}") from error
+        raise Invalid(f"{file} is not valid TOML: {error}", hint="fix or remove the file") from error
     if unknown_keys := sorted(content.keys() - settings.keys()):
         raise Invalid(
             f"{file}: unknown setting {unknown_keys[0]!r}", hint="known settings: " + ", ".join(sorted(settings))

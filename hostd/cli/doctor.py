@@ -149,7 +149,7 @@ def doctor(target: DaemonTarget, as_json: bool) -> int:
             raise
         config = target.local_config()
         hint = f"Start it with `hostd up`, and see {config.daemon_log}. Also run `hostd doctor` on another node."
-        findings = [Condition("node-down", f"hostd does not respond: {error.message}.", hint, node=config.host_id)]
+        findings = [Condition("node-down", f"{error.message}.", hint, node=config.host_id)]
     if as_json:
         print_json(findings)
     elif findings:

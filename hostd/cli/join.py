@@ -152,7 +152,7 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     join_url = parse_url(url, hint="use the URL that `hostd token` printed")
     tls = ssl.create_default_context(cadata=read_ca_file(ca_file))
     state_format.initialize(config.state_dir)
-    # The new identity is staged in its own directory, so that a refused join leaves the machine unchanged.
+    # The new identity is staged in its own directory, so that a refused join keeps the current one.
     staging_config = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
     client = SyncHttpClient(f"https://{join_url.netloc}", key=token, tls=tls)
     response = client.request("POST", join_url.path, into=JoinResponse, body=_join_request(config, staging_config))

@@ -168,8 +168,9 @@ def test_unwritable_config_is_reported(
 ) -> None:
     monkeypatch.setenv("FLYNNRC", str(home / "no/such/directory"))
     result = bare_flynn("cluster", "add", "x", url, KEY)
-    assert result.code == 64
+    assert result.code == 74
     assert "cannot write" in result.err
+    assert "writable directory" in result.err
 
 
 def test_request_is_retried_while_the_controller_is_unavailable(
