@@ -1,7 +1,7 @@
 """Compare the spawner with a lower bound: a small C program that issues the same system calls (`floor.c`).
 
-The program is compiled for each run and gets the same mount plan, seccomp filter, capabilities and limits. It does in
-one process what hostd, the spawner and the spawner's child do in three.
+The program is compiled for each run and gets the same mount plan, seccomp filter, capabilities and limits. Its single
+process does the work of hostd, the spawner and the spawner's child.
 """
 
 from __future__ import annotations

@@ -96,7 +96,7 @@ def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
     )
 
 
-class Controller:
+class ControllerDaemon:
     """Create and run the components of one controller."""
 
     def __init__(self, settings: ControllerSettings, store: FencedStore, services: Services) -> None:
@@ -178,7 +178,7 @@ async def serve(settings: ControllerSettings) -> None:
     loop = asyncio.get_running_loop()
     async with FencedStore(settings.discoverd) as store, Services(settings.discoverd) as services:
         async with asyncio.TaskGroup() as group:
-            task = group.create_task(Controller(settings, store, services).run(), name="controller")
+            task = group.create_task(ControllerDaemon(settings, store, services).run(), name="controller")
             for signum in (signal.SIGTERM, signal.SIGINT):
                 loop.add_signal_handler(signum, task.cancel)
 

@@ -47,7 +47,7 @@ TRANSFER_TIMEOUT_S = 24 * 3600.0
 
 if TYPE_CHECKING:
     from discovery.client import Store
-    from discovery.wire.attach.websocket import WebSocket
+    from discovery.wire.attach.websocket import ClientWebSocket
 
 
 def labels_query(labels: Mapping[str, str] | None) -> str:
@@ -136,7 +136,7 @@ class HostClient:
         path = _path(_job_path(job_id) + "/stop", "wait" if wait else "")
         return await self._http.request("POST", path, into=Job, query=self._fencing_query(), timeout_s=timeout_s)
 
-    def attach(self, job_id: str, *, replay_log: bool = False) -> AbstractAsyncContextManager[WebSocket]:
+    def attach(self, job_id: str, *, replay_log: bool = False) -> AbstractAsyncContextManager[ClientWebSocket]:
         """Open a WebSocket that carries `wire.attach` frames. This starts a job that waits for its first client."""
         return self._http.websocket(_job_path(job_id) + "/attach", {"logs": "true"} if replay_log else None)
 

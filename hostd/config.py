@@ -1,6 +1,6 @@
 """hostd's settings, and the paths derived from them.
 
-The settings are read once at startup and passed down as a `Config`. Several nodes on one machine must differ in
+The settings are read once at startup and passed down as a `HostdConfig`. Several nodes on one machine must differ in
 `state_dir`, `run_dir`, `bridge`, `subnet`, `nat_name`, `cgroup_parent` and `host_id`.
 """
 
@@ -209,16 +209,16 @@ SETTINGS: tuple[Setting, ...] = (
 
 
 class _Subpath:
-    """A descriptor for a path relative to the `Config` attribute that `parent` names."""
+    """A descriptor for a path relative to the `HostdConfig` attribute that `parent` names."""
 
     def __init__(self, parent: str, name: str) -> None:
         self._parent, self._name = parent, name
 
-    def __get__(self, settings: Config, _: type) -> Path:
+    def __get__(self, settings: HostdConfig, _: type) -> Path:
         return Path(getattr(settings, self._parent), self._name)
 
 
-class Config(msgspec.Struct, frozen=True, kw_only=True):
+class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The validated settings. `SETTINGS` describes each of them."""
 
     state_dir: Path
@@ -290,7 +290,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     nodes_file = _Subpath("state_dir", "nodes.json")
     """The last known nodes of the cluster, which a cold start needs."""
     nodes_backup_file = _Subpath("state_dir", "nodes.json.backup")
-    """A second copy of `nodes_file`, used when that file is missing or damaged."""
+    """A second copy of `nodes_file`, used when that file is missing or corrupt."""
     registry_credentials = _Subpath("state_dir", "registries.json")
     """The credentials saved by `hostd image login`."""
 
@@ -359,7 +359,7 @@ def settings_file() -> Path:
     return Path(os.environ.get("HOSTD_CONFIG", DEFAULT_FILE))
 
 
-def load(flags: Mapping[str, Any] | None = None, *, file: Path | None = None) -> Config:
+def load(flags: Mapping[str, Any] | None = None, *, file: Path | None = None) -> HostdConfig:
     """Read the settings from the file, the environment (`HOSTD_…`) and flags. Later sources take precedence.
 
     `host_ip` may be empty until the daemon calls `with_host_ip`.
@@ -372,7 +372,7 @@ def load(flags: Mapping[str, Any] | None = None, *, file: Path | None = None) ->
         values[name] = Path(values[name]).absolute()
     values["host_id"] = values["host_id"] or stored_host_id(values["state_dir"]) or host_id_from_hostname()
     try:
-        settings = msgspec.convert(values, Config, strict=False)
+        settings = msgspec.convert(values, HostdConfig, strict=False)
     except msgspec.ValidationError as error:
         raise Invalid(f"invalid settings: {error}") from error
     if settings.store and not (settings.store_ca and settings.store_cert):
@@ -412,7 +412,7 @@ def host_id_from_hostname() -> str:
     return re.sub(r"[^a-z0-9]", "", socket.gethostname().split(".")[0].lower())[:32] or "host"
 
 
-def with_host_ip(settings: Config) -> Config:
+def with_host_ip(settings: HostdConfig) -> HostdConfig:
     """Return the settings with `host_ip` and `external_ip` filled in.
 
     `external_ip` is the configured `host_ip`, or else the source address of the default route. `host_ip` is the same,

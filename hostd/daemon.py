@@ -32,7 +32,7 @@ from discovery.wire.tls.services import CA_FILE, TlsFiles
 from discovery.wire.version import VERSION
 from hostd.api import HostApi
 from hostd.conditions import Conditions
-from hostd.config import Config, stored_mesh_address, with_host_ip
+from hostd.config import HostdConfig, stored_mesh_address, with_host_ip
 from hostd.fencing import Fence
 from hostd.host.canary import Canary
 from hostd.host.service import HostService
@@ -162,7 +162,7 @@ class _DiscoveryClients(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def open_context(config: Config) -> AsyncIterator[HostContext]:
+async def open_context(config: HostdConfig) -> AsyncIterator[HostContext]:
     """Open the node's components. Closing them leaves the jobs running."""
     async with contextlib.AsyncExitStack() as stack:
         conditions = Conditions(config.host_id)
@@ -212,7 +212,7 @@ async def open_context(config: Config) -> AsyncIterator[HostContext]:
 
 
 def _open_clients(
-    stack: contextlib.AsyncExitStack, config: Config, registry: DiscoveryRegistry, network: NetworkStep
+    stack: contextlib.AsyncExitStack, config: HostdConfig, registry: DiscoveryRegistry, network: NetworkStep
 ) -> _DiscoveryClients:
     stack.push_async_callback(registry.close)
     services = Services(f"unix://{config.discovery_socket}")
@@ -224,7 +224,7 @@ def _open_clients(
     return _DiscoveryClients(registry, services, cluster, join_server)
 
 
-def _create_files_step(config: Config, clients: _DiscoveryClients) -> FilesStep:
+def _create_files_step(config: HostdConfig, clients: _DiscoveryClients) -> FilesStep:
     return FilesStep(
         config.state_dir,
         resolve=_resolver(clients.services),
@@ -235,7 +235,7 @@ def _create_files_step(config: Config, clients: _DiscoveryClients) -> FilesStep:
 
 
 def _create_launcher(
-    config: Config,
+    config: HostdConfig,
     cgroups: CgroupStep,
     network: NetworkStep,
     files: FilesStep,
@@ -255,7 +255,9 @@ def _create_launcher(
     )
 
 
-async def _open_registry(config: Config, store: JobStore, records: JobRecords, spawner: Spawner) -> DiscoveryRegistry:
+async def _open_registry(
+    config: HostdConfig, store: JobStore, records: JobRecords, spawner: Spawner
+) -> DiscoveryRegistry:
     async def save_lease(lease: int) -> None:
         await store.save(metadata={"lease": str(lease)}, may_defer=True)
 
@@ -268,7 +270,7 @@ async def _open_registry(config: Config, store: JobStore, records: JobRecords, s
     return DiscoveryRegistry(address, old_lease=old_lease, save_lease=save_lease, kill_after=kill_after)
 
 
-def _create_prober(config: Config, cluster: ClusterView | None) -> PeerProber | None:
+def _create_prober(config: HostdConfig, cluster: ClusterView | None) -> PeerProber | None:
     port = tls_listener.split_address(config.api_listen)[1]
     if cluster is None or not port:
         return None
@@ -290,7 +292,7 @@ class _Shutdown(Exception):
 
 
 async def serve_node(
-    config: Config, stop: asyncio.Event, on_ready: Callable[[], None], must_reopen: Callable[[], bool]
+    config: HostdConfig, stop: asyncio.Event, on_ready: Callable[[], None], must_reopen: Callable[[], bool]
 ) -> bool:
     """Open the node and serve until shutdown. Return whether the jobs were stopped as well.
 
@@ -337,7 +339,7 @@ async def _stop_when(host: HostService, must_reopen: Callable[[], bool]) -> None
     host.shut_down(stop_jobs=False)
 
 
-def _reopen_check(settings: Config, config: Config) -> Callable[[], bool]:
+def _reopen_check(settings: HostdConfig, config: HostdConfig) -> Callable[[], bool]:
     """Return a predicate that is true once hostd must reopen: the node was retired, or its address changed."""
     was_retired = config.retired_file.is_symlink()
 
@@ -355,7 +357,7 @@ def _reopen_check(settings: Config, config: Config) -> Callable[[], bool]:
     return must_reopen
 
 
-async def resolve_network_config(settings: Config) -> Config:
+async def resolve_network_config(settings: HostdConfig) -> HostdConfig:
     """Fill in the host's address and the jobs' subnet, and set up the mesh if there is one.
 
     Raises `Unavailable`.
@@ -367,7 +369,7 @@ async def resolve_network_config(settings: Config) -> Config:
     return msgspec.structs.replace(config, subnet=str(selected_subnet))
 
 
-async def run(settings: Config) -> None:
+async def run(settings: HostdConfig) -> None:
     """Serve until a signal or a shutdown request. After a failure, reopen the node with exponential backoff.
 
     Raises `ServiceError` or `OSError` if the node cannot be opened the first time.
@@ -415,7 +417,7 @@ def _first_leaf(error: BaseException) -> BaseException:
     return error
 
 
-def main(config: Config) -> int:
+def main(config: HostdConfig) -> int:
     """Run the daemon and return its exit status."""
     wire_logging.configure()
     os.umask(0o077)

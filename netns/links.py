@@ -4,9 +4,9 @@ Each job gets a veth pair whose inner end is created directly in the job's names
 in hairpin mode, locked to the job's MAC address. The port is isolated, so jobs communicate only through the host, where
 the firewall filters their packets.
 
-Deleting a veth waits about 28 ms for an RCU grace period, so jobs leave that to the kernel, which deletes the pair
-together with the namespace. Netlink requests block on the kernel's lock during that cleanup. `Links.connect` therefore
-runs in a worker thread.
+Deleting a veth waits about 28 ms for an RCU grace period. Jobs therefore do not delete their pairs. The kernel deletes
+each pair together with its namespace. Netlink requests block on the kernel's lock during that cleanup. `Links.connect`
+therefore runs in a worker thread.
 """
 
 from __future__ import annotations
@@ -80,15 +80,15 @@ def mac_address(address: IPv4Address) -> str:
 class Links:
     """The links of the network namespace in which `open_links` was entered."""
 
-    def __init__(self, route: Any, thread: ThreadPoolExecutor) -> None:
-        self._route = route
+    def __init__(self, iproute: Any, thread: ThreadPoolExecutor) -> None:
+        self._iproute = iproute
         self._thread = thread
         self._dump_lock = asyncio.Lock()
 
     async def _dump(self, kind: str, **filters: Any) -> list[Any]:
         """Return all entries of a kind. Dumps are serialized, because a second one on a socket fails with EBUSY."""
         async with self._dump_lock:
-            return [entry async for entry in await getattr(self._route, kind)("dump", **filters)]
+            return [entry async for entry in await getattr(self._iproute, kind)("dump", **filters)]
 
     async def ensure_bridge(self, name: str, gateway: IPv4Interface, mtu: int) -> None:
         """Create the bridge with its address, or update an existing bridge to match.
@@ -97,23 +97,25 @@ class Links:
         """
         with _kernel_errors("RTM_NEWLINK", name):
             if not link_index(name):
-                await self._route.link("add", ifname=name, kind="bridge", br_stp_state=0, br_mcast_snooping=0)
+                await self._iproute.link("add", ifname=name, kind="bridge", br_stp_state=0, br_mcast_snooping=0)
             index = link_index(name)
             _disable_ipv6(name)
             # Without a fixed MAC address, a bridge adopts the lowest one of its ports, and the jobs' neighbour entries
             # become stale.
-            (link,) = await self._route.link("get", index=index)
+            (link,) = await self._iproute.link("get", index=index)
             if link.get("address") != mac_address(gateway.ip):  # setting the MAC flushes all neighbour entries
-                await self._route.link("set", index=index, address=mac_address(gateway.ip))
+                await self._iproute.link("set", index=index, address=mac_address(gateway.ip))
             if (link.get("mtu"), link.get("state")) != (mtu, "up"):
-                await self._route.link("set", index=index, mtu=mtu, state="up")
+                await self._iproute.link("set", index=index, mtu=mtu, state="up")
         with _kernel_errors("RTM_NEWADDR", f"{gateway} on {name}"):
             if await self._addresses(index) == [gateway]:
                 return
-            await self._route.addr("replace", index=index, address=str(gateway.ip), prefixlen=gateway.network.prefixlen)
+            await self._iproute.addr(
+                "replace", index=index, address=str(gateway.ip), prefixlen=gateway.network.prefixlen
+            )
             for address in await self._addresses(index):
                 if address != gateway:
-                    await self._route.addr(
+                    await self._iproute.addr(
                         "del", index=index, address=str(address.ip), prefixlen=address.network.prefixlen
                     )
 
@@ -193,7 +195,7 @@ class Links:
         if not (index := link_index(name)):
             return
         try:
-            await self._route.link("del", index=index)
+            await self._iproute.link("del", index=index)
         except NetlinkError as error:
             if error.code not in (ENODEV, ENXIO):
                 raise KernelError(int(error.code), "RTM_DELLINK", name) from error
@@ -228,7 +230,7 @@ class Links:
 
     async def _is_external_device(self, index: int, name: str) -> bool:
         try:
-            links = await self._route.link("get", index=index)
+            links = await self._iproute.link("get", index=index)
         except NetlinkError as error:
             if error.code == ENODEV:  # deleted since it was listed
                 return False
@@ -236,16 +238,16 @@ class Links:
         return links[0].get(("linkinfo", "kind")) not in _INTERNAL_LINK_KINDS
 
     async def _mtu(self, index: int) -> int:
-        links = await self._route.link("get", index=index)
+        links = await self._iproute.link("get", index=index)
         return int(links[0].get("mtu"))
 
 
 @asynccontextmanager
 async def open_links() -> AsyncIterator[Links]:
     """Open a netlink connection to the network namespace of the calling thread."""
-    async with AsyncIPRoute() as route:
+    async with AsyncIPRoute() as iproute:
         with ThreadPoolExecutor(1, thread_name_prefix="netns-links") as thread:
-            yield Links(route, thread)
+            yield Links(iproute, thread)
 
 
 def _add_veth(name: str, bridge: str, netns_fd: int, address: IPv4Address, mtu: int) -> None:
@@ -257,28 +259,28 @@ def _add_veth(name: str, bridge: str, netns_fd: int, address: IPv4Address, mtu: 
         raise KernelError(ENODEV, "RTM_NEWLINK", f"{name} on {bridge}")
     mac = mac_address(address)
     peer = {"ifname": JOB_INTERFACE_NAME, "address": mac, "mtu": mtu, "net_ns_fd": netns_fd}
-    with IPRoute() as route:
+    with IPRoute() as iproute:
         with _kernel_errors("RTM_NEWLINK", name):
-            route.link("add", ifname=name, kind="veth", peer=peer, mtu=mtu, master=bridge_index, state="up")
+            iproute.link("add", ifname=name, kind="veth", peer=peer, mtu=mtu, master=bridge_index, state="up")
             index = link_index(name)
-            route.brport("set", index=index, **_JOB_PORT_OPTIONS)
+            iproute.brport("set", index=index, **_JOB_PORT_OPTIONS)
         with _kernel_errors("RTM_NEWNEIGH", f"{address} at {mac}"):
-            route.fdb("replace", ifindex=index, lladdr=mac, state=NUD_NOARP, flags=NTF_MASTER)
-            route.neigh("replace", ifindex=bridge_index, dst=str(address), lladdr=mac, state=NUD_PERMANENT)
+            iproute.fdb("replace", ifindex=index, lladdr=mac, state=NUD_NOARP, flags=NTF_MASTER)
+            iproute.neigh("replace", ifindex=bridge_index, dst=str(address), lladdr=mac, state=NUD_PERMANENT)
 
 
 def _configure_namespace(netlink: socket.socket, address: IPv4Interface) -> None:
     """Bring up `lo` and `eth0`, and add the address and the default route, in the namespace of `netlink`."""
     gateway = address.network[1]
-    with IPRoute(use_socket=netlink) as route:
+    with IPRoute(use_socket=netlink) as iproute:
         with _kernel_errors("RTM_NEWLINK", JOB_INTERFACE_NAME):
-            route.link("set", ifname="lo", state="up")
-            route.link("set", ifname=JOB_INTERFACE_NAME, state="up")
-            index = route.link("get", ifname=JOB_INTERFACE_NAME)[0]["index"]
+            iproute.link("set", ifname="lo", state="up")
+            iproute.link("set", ifname=JOB_INTERFACE_NAME, state="up")
+            index = iproute.link("get", ifname=JOB_INTERFACE_NAME)[0]["index"]
         with _kernel_errors("RTM_NEWADDR", str(address)):
-            route.addr("add", index=index, address=str(address.ip), prefixlen=address.network.prefixlen)
+            iproute.addr("add", index=index, address=str(address.ip), prefixlen=address.network.prefixlen)
         with _kernel_errors("RTM_NEWROUTE", f"default via {gateway}"):
-            route.route("add", dst="default", gateway=str(gateway), oif=index)
+            iproute.route("add", dst="default", gateway=str(gateway), oif=index)
 
 
 def _disable_ipv6(device: str) -> None:

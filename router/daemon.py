@@ -60,7 +60,7 @@ DRAIN_TIMEOUT_S = 25.0
 """How long in-flight requests may take after the job is asked to stop. Its stop timeout is a little longer."""
 
 
-class Router:
+class RouterDaemon:
     """Tracks the desired state (routes and instances) and reconciles HAProxy with it."""
 
     def __init__(
@@ -325,7 +325,7 @@ async def main() -> None:
             async with Store(address) as store, Services(address) as services:
                 tls = TlsFiles.from_environment(os.environ)
                 ca_file = tls.ca_file if tls else None
-                await Router(settings, store, services, os.environ.get("HOST_IP", ""), ca_file).run()
+                await RouterDaemon(settings, store, services, os.environ.get("HOST_IP", ""), ca_file).run()
 
 
 if __name__ == "__main__":

@@ -14,8 +14,8 @@ from pathlib import Path
 from bench.main import BENCHMARKS, ROOT, UNSHARE_COMMAND
 from bench.measure import Row, format_table, row
 
-# Runs in both checkouts, so it uses only what every version of `bench.measure` provides. It prints `null` and waits for
-# a line before each measurement, and prints all samples at the end.
+# Runs in both checkouts, so it uses only the API common to all versions of `bench.measure`. It prints `null` and waits
+# for a line before each measurement, and prints all samples at the end.
 _WORKER_SCRIPT = """
 import functools, importlib, json, os, sys
 from bench import measure

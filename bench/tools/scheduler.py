@@ -49,7 +49,7 @@ class SchedulerSimulation:
             jobs = self.fleet.jobs_of(app_id)
             for start in diff(self.desired[app_id], jobs, evicted=self.fleet.evicted_job_ids(jobs)).starts:
                 for _ in range(start.count):
-                    host_id = place(PlacementConstraints(workload_of(start.group)), self.fleet.by_load())
+                    host_id = place(PlacementConstraints(workload_of(start.group)), self.fleet.hosts_by_load())
                     assert host_id is not None
                     self.fleet.put(ObservedJob(str(next(self._numbers)), start.group, host_id, "up"))
                     start_count += 1

@@ -278,7 +278,7 @@ class BundleStore:
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def restore_from_copy(self, app_id: str, lost_chain: BundleChain | None) -> None:
-        """Store a full bundle from the local copy if the stored chain is still `lost_chain` (damaged or absent)."""
+        """Store a full bundle from the local copy if the stored chain is still `lost_chain` (corrupt or absent)."""
         stored_chain = await self.update(app_id)
         repository = self._repositories.path(app_id)
         refs = await self._repositories.refs(repository)

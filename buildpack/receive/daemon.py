@@ -15,7 +15,10 @@ Environment (defaults in parentheses):
     STORE_URL, STORE_CERT, STORE_KEY, STORE_CA: access to `/buildpack/` in the discovery store.
     BUILD_ARTIFACT, STACK_ARTIFACT: the artifact IDs of the `build` and `stack` images.
     GIT_DATA (/data/repos), GIT_RESERVE_MIB (256): where repositories are stored, and the free space to keep.
-    BUILD_MEMORY_MIB (2048), BUILD_DISK_MIB (16384), BUILD_CACHE_MIB (4096 per app), SLUG_UNPACKED_MIB (4096).
+    BUILD_MEMORY_MIB: the memory limit of a build (2048).
+    BUILD_DISK_MIB: the disk limit of a build (16384).
+    BUILD_CACHE_MIB: the size limit of each app's build cache (4096).
+    SLUG_UNPACKED_MIB: the size limit of an unpacked slug (4096).
     BUILDS_MAX: the number of concurrent builds (derived from the node's cores and memory).
     ROUTER_TOKEN: the route's `proxy_token`.
     TLS_DIR: the CA bundle that verifies the controller and the blob store.

@@ -1,7 +1,7 @@
 """The pre-receive hook: send git's ref updates to the daemon and print its output.
 
-`git receive-pack` runs this file by path. Every push waits for it, so it avoids importing `json` and `socket`, which
-would take most of its run time.
+`git receive-pack` runs this file by path. Every push waits for it, so it does not import `json` or `socket`. Those
+imports would take most of its run time.
 
 The request, sent to `HOSTD_PUSH_SOCKET`, is the environment (`NAME=VALUE`) and then the ref updates, separated by NUL
 bytes and followed by `REQUEST_TERMINATOR`. The response is lines to print, then a NUL byte and the exit status. If the

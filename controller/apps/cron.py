@@ -137,13 +137,13 @@ class ScheduleStore:
     def __init__(self, store: ControllerStore) -> None:
         self._store = store
 
-    async def of_app(self, app: App) -> list[Schedule]:
+    async def list_schedules(self, app: App) -> list[Schedule]:
         return await self._store.list_of(keyspace.schedules(app.id), Schedule)
 
     async def add(self, app: App, new: NewSchedule) -> Schedule:
         """Add a schedule. Raises `Invalid` or `ScheduleExists`."""
         schedule = build_schedule(new, app, clock.now_s())
-        if len(await self.of_app(app)) >= SCHEDULES_MAX:
+        if len(await self.list_schedules(app)) >= SCHEDULES_MAX:
             raise Invalid(
                 f"{app.name} already has {SCHEDULES_MAX} schedules", hint="remove one with `flynn cron remove NAME`"
             )

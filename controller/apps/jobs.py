@@ -64,7 +64,7 @@ class AppJobs:
             lambda: any(h.is_current for h in self._hosts.by_id.values()), HOSTS_TIMEOUT_S
         )
 
-    async def of_app(self, app: App, *, include_ended: bool) -> list[AppJob]:
+    async def list_jobs(self, app: App, *, include_ended: bool) -> list[AppJob]:
         """List an app's jobs, oldest first."""
         await self.wait_for_hosts()
         jobs = [job for job in self._hosts.jobs() if job.spec.labels.get("app") == app.id]
@@ -142,13 +142,14 @@ class AppJobs:
         avoids_cache_host = cache_host is not None and (
             cache_host.info.is_draining or is_last_resort(constraints, cache_host)
         )
-        host_id = place(constraints, self._hosts.fleet.by_load())
+        host_id = place(constraints, self._hosts.fleet.hosts_by_load())
         if (host_id is None or avoids_cache_host) and volume_hosts.pop(f"{app.id}.{BUILD_CACHE_VOLUME}", ""):
             # The build cache is optional, so retry without it. `constraints` shares the `volume_hosts` dictionary.
-            host_id = place(constraints, self._hosts.fleet.by_load()) or host_id
+            host_id = place(constraints, self._hosts.fleet.hosts_by_load()) or host_id
         if host_id is None:
             raise NoHosts(
-                explain_unplaceable(constraints, self._hosts.fleet.by_load()), hint="run `hostd status` on each node"
+                explain_unplaceable(constraints, self._hosts.fleet.hosts_by_load()),
+                hint="run `hostd status` on each node",
             )
         spec = translate.one_off_spec(
             app=app,

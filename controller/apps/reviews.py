@@ -64,7 +64,7 @@ class ReviewApps:
         self._store = store
         self._create_app = create_app
 
-    async def of_app(self, parent: App) -> list[App]:
+    async def list_reviews(self, parent: App) -> list[App]:
         return [app for app in await self._store.apps() if app.meta.get(REVIEW_PARENT_META_KEY) == parent.id]
 
     async def ensure(self, parent: App, branch: str) -> App:
@@ -76,7 +76,7 @@ class ReviewApps:
         """
         if REVIEW_TEMPLATE_META_KEY not in parent.meta:
             raise Conflict(f"review apps are not enabled for {parent.name}", hint="run `flynn review enable`")
-        reviews = await self.of_app(parent)
+        reviews = await self.list_reviews(parent)
         app = next((review for review in reviews if review.meta.get(REVIEW_BRANCH_META_KEY) == branch), None)
         if app is not None and app.release_id:
             return app

@@ -196,7 +196,7 @@ class BlobStore:
     async def _transfer(self, request: RequestContext, ticket: Ticket | None) -> AsyncIterator[Callable[[], None]]:
         """Hold a slot for a transfer, and yield the function to call after each chunk.
 
-        Build jobs run untrusted code, so they have a separate pool, which a single ticket cannot fill.
+        Build jobs run untrusted code, so they have a separate pool. A single ticket cannot fill that pool.
         """
         if ticket is None:
             pool = self._uploads if request.method == "PUT" else self._downloads

@@ -17,7 +17,7 @@ group = CliGroup("repository", help="Manage an app's git repository.")
 def reset(session: Session, is_confirmed: bool) -> None:
     """Delete all branches, tags and LFS files of the repository.
 
-    Use it when the repository is lost, damaged or too large. The app keeps running, and the next push recreates it.
+    Use it when the repository is lost, corrupt or too large. The app keeps running, and the next push recreates it.
     """
     app = session.request("GET", session.app_path(), App)
     if not is_confirmed and not output.confirm(f"Empty the git repository of {app.name}?"):

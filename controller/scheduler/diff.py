@@ -116,7 +116,7 @@ def diff(
     for group in sorted(desired.keys() | active_jobs.keys()):
         jobs = active_jobs[group]
         if group.app_id in deleted_apps:
-            stops.extend(StopAction(job.id, job.host_id, "app deleted") for job in _in_stop_order(jobs))
+            stops.extend(StopAction(job.id, job.host_id, "app deleted") for job in _sort_for_stopping(jobs))
             continue
         if not group.type:
             continue
@@ -146,10 +146,10 @@ def _diff_replicated(
     needed_count = 0 if is_singleton else count - sum(job.state == "up" for job in retained_jobs)
     surplus_count = sum(job.state in ACTIVE_STATES for job in retained_jobs) - count
     stops: SurplusJobs = [
-        (job, "surplus" if count else "unwanted") for job in _in_stop_order(retained_jobs)[: max(0, surplus_count)]
+        (job, "surplus" if count else "unwanted") for job in _sort_for_stopping(retained_jobs)[: max(0, surplus_count)]
     ]
     stops += [
-        (job, "moved") for job in _in_stop_order(evicted_jobs)[: max(0, len(evicted_jobs) - max(0, needed_count))]
+        (job, "moved") for job in _sort_for_stopping(evicted_jobs)[: max(0, len(evicted_jobs) - max(0, needed_count))]
     ]
     return ([StartAction(group, shortfall)] if shortfall > 0 else []), stops
 
@@ -164,12 +164,12 @@ def _diff_global(
     starts = [StartAction(group, 1, host_id) for host_id in sorted(hosts) if host_id not in by_host]
     stops: SurplusJobs = []
     for host_id in sorted(by_host):
-        host_jobs = _in_stop_order(by_host[host_id])
+        host_jobs = _sort_for_stopping(by_host[host_id])
         stops += [(job, "surplus") for job in (host_jobs[:-1] if host_id in hosts else host_jobs)]
     return starts, stops
 
 
-def _in_stop_order(jobs: Iterable[ObservedJob]) -> list[ObservedJob]:
+def _sort_for_stopping(jobs: Iterable[ObservedJob]) -> list[ObservedJob]:
     order = {"pending": 0, "starting": 1, "up": 2}
     return sorted(
         (job for job in jobs if job.state in order), key=lambda job: (order[job.state], -job.created_at, job.id)

@@ -30,17 +30,17 @@ META_INACTIVE_SLUGS = "gc.max_inactive_slug_releases"
 
 
 def stale_releases(
-    releases: Sequence[Release], slugs: Collection[str], active_ids: Collection[str], max_idle_slugs: int
+    releases: Sequence[Release], slugs: Collection[str], active_ids: Collection[str], max_inactive_slugs: int
 ) -> list[Release]:
-    """Return the releases whose slug is idle and not among the `max_idle_slugs` newest idle slugs.
+    """Return the releases whose slug is inactive and not among the `max_inactive_slugs` newest inactive slugs.
 
     `releases` are those of one app, newest first. `slugs` holds the IDs of all slugs, and `active_ids` the IDs of
     the releases that must be kept.
     """
     slug_of = {release.id: next((id for id in release.artifact_ids if id in slugs), "") for release in releases}
     active_slugs = {slug_of[release.id] for release in releases if release.id in active_ids}
-    idle_slugs = list(dict.fromkeys(slug for slug in slug_of.values() if slug and slug not in active_slugs))
-    return [release for release in releases if slug_of[release.id] in idle_slugs[max_idle_slugs:]]
+    inactive_slugs = list(dict.fromkeys(slug for slug in slug_of.values() if slug and slug not in active_slugs))
+    return [release for release in releases if slug_of[release.id] in inactive_slugs[max_inactive_slugs:]]
 
 
 class AgeTracker:
@@ -117,7 +117,7 @@ class GarbageCollector:
                 if release.id == app.release_id
             ]
             protected_ids = self._active_release_ids(app) | {release.id for release in rollback_targets if release}
-            for release in stale_releases(releases, slugs, protected_ids, _max_idle_slugs(app)):
+            for release in stale_releases(releases, slugs, protected_ids, _max_inactive_slugs(app)):
                 if release.id in old_release_ids and await self._store.remove_release(app, release.id):
                     log.info("removed old release v%d of %s", release.number, app.name)
         await self._store.delete_unused_slugs(self._slug_ages.older_than(SLUG_MIN_AGE_S, slugs))
@@ -150,6 +150,6 @@ class GarbageCollector:
         return is_done
 
 
-def _max_idle_slugs(app: App) -> int:
+def _max_inactive_slugs(app: App) -> int:
     text = app.meta.get(META_INACTIVE_SLUGS, "")
     return int(text) if text.isdecimal() else INACTIVE_SLUGS_MAX

@@ -165,7 +165,7 @@ class HostTracker:
         )
 
     def node_state(self, host_id: str) -> NodeState:
-        """Return whether a node is reachable (`up`), an unreachable member (`down`) or not a member (`removed`)."""
+        """Return `up` for a reachable node, `down` for an unreachable member and `removed` for a non-member."""
         if host_id in self.by_id and self.by_id[host_id].is_current:
             return "up"
         node = self._node_records.get(host_id)

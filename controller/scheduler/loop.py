@@ -238,7 +238,7 @@ class Scheduler:
                 continue
             process = await self._process_type(group)
             constraints = constraints_of(group, process, {}, self._hosts) if process else None
-            if constraints and (candidate := job_to_spread(jobs, constraints, self._fleet.by_load())):
+            if constraints and (candidate := job_to_spread(jobs, constraints, self._fleet.hosts_by_load())):
                 log.info("moving %s from %s to a node with fewer jobs of its type", candidate.id, candidate.host_id)
                 self._moving_job_ids.add(candidate.id)
                 self._requeue(app_id, now_s)
@@ -286,7 +286,7 @@ class Scheduler:
             if process is None or process.is_global or job.id not in fleet.jobs:
                 continue
             constraints = constraints_of(job.group, process, {}, self._hosts)
-            target = fleet.hosts.get(place(constraints, fleet.by_load()) or "")
+            target = fleet.hosts.get(place(constraints, fleet.hosts_by_load()) or "")
             is_eligible = target is not None and target.id in stable_hosts and not is_last_resort(constraints, target)
             if target and is_eligible and improves_balance(job, fleet.hosts[job.host_id], target, load):
                 return job
@@ -370,9 +370,9 @@ class Scheduler:
             return "it may still be running on a recently lost node"
         for _ in range(start.count):
             constraints = constraints_of(group, process, self._new_volume_hosts | volume_hosts_of(records), self._hosts)
-            host_id = place(constraints, fleet.by_load(start.host_id))
+            host_id = place(constraints, fleet.hosts_by_load(start.host_id))
             if host_id is None:
-                return explain_unplaceable(constraints, fleet.by_load(start.host_id))
+                return explain_unplaceable(constraints, fleet.hosts_by_load(start.host_id))
             self._new_volume_hosts.update(dict.fromkeys(names, host_id))
             spec = translate.job_spec(
                 app=template.app,

@@ -106,7 +106,7 @@ class Fleet:
 
     # Queries
 
-    def by_load(self, only_id: str = "") -> Iterator[HostLoad]:
+    def hosts_by_load(self, only_id: str = "") -> Iterator[HostLoad]:
         """Yield the hosts by ascending load. If `only_id` is set, yield only the host with that ID."""
         return (self.hosts[id] for _, id in self._sorted_ranks if only_id in ("", id))
 

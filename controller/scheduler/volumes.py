@@ -87,7 +87,7 @@ class AppVolumes:
             return f"its volumes are on different nodes ({locations}). Move them to one node with `flynn volume move`"
         return ""
 
-    async def of_app(self, app: App) -> list[AppVolume]:
+    async def list_volumes(self, app: App) -> list[AppVolume]:
         """List an app's volumes, without its build cache."""
         return [
             self._to_app_volume(record)

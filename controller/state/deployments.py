@@ -29,7 +29,7 @@ class DeploymentStore:
     def __init__(self, store: ControllerStore) -> None:
         self._store = store
 
-    async def of_app(self, app_id: str) -> list[Deployment]:
+    async def list_deployments(self, app_id: str) -> list[Deployment]:
         """List an app's deployments, newest first."""
         deployments = [
             deployment
@@ -74,7 +74,9 @@ class DeploymentStore:
             Put(keyspace.deployment(deployment.id), encode(deployment)),
             self.event(deployment, status=deployment.status),
             event_put("deployment", app.id, deployment.id, deployment),
-            *deployment_deletes([old for old in await self.of_app(app.id) if old.finished_at][RETAINED_PER_APP_MAX:]),
+            *deployment_deletes(
+                [old for old in await self.list_deployments(app.id) if old.finished_at][RETAINED_PER_APP_MAX:]
+            ),
         ]
         result = await self._store.raw.txn(guards, writes)
         if not result.succeeded:

@@ -347,10 +347,10 @@ class Core(Consensus):
     def _revert_stalled_promotion(self) -> None:
         """Revert an uncommitted change from one voter to two if the new voter has stopped responding.
 
-        A membership takes effect when it is appended. If the leader L promotes the learner F and F crashes before it
-        acknowledges that entry, the quorum is {L, F} and nothing can be committed until F returns, not even the
-        demotion of F. So L appends the previous membership again. This is the only exception to the rule that a change
-        must be committed before the next one starts (thesis §4.1).
+        A membership takes effect when it is appended. Suppose that the leader L promotes the learner F, and F crashes
+        before it acknowledges that entry. The quorum is then {L, F}. Nothing can be committed until F returns, not even
+        the demotion of F. So L appends the previous membership again. This is the only exception to the rule that a
+        change must be committed before the next one starts (thesis §4.1).
 
         That rule exists to ensure that any two quorums in use overlap. Here they overlap anyway. The voters are {L},
         then {L, F}, then {L} again, and L belongs to every quorum of all three. No entry is committed and no leader is

@@ -8,8 +8,8 @@ These paths are siblings of the state directory D:
     D.force       a request to convert the member in D into a new single-member cluster
 
 A new store is written to `D.tmp`, synced and renamed to `D.next`. The next process to open the store (the daemon, or
-this program if the daemon is stopped) moves D aside and renames `D.next` to D. Each step is a single rename, so a crash
-leaves either the old store or the new one. The next start completes the swap.
+this program if the daemon is stopped) renames D to `D.before-N` and `D.next` to D. Each step is a single rename, so a
+crash leaves either the old store or the new one. The next start completes the swap.
 
 The new store skips far ahead in revisions and has no history. Clients may have seen the skipped revisions on changes
 that are now lost, and must not confuse those with later changes.

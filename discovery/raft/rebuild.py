@@ -1,4 +1,4 @@
-"""Move a member's files aside so that it recovers its data from its peers.
+"""Quarantine a member's files so that it recovers its data from its peers.
 
 Usage: `python -m discovery.raft.rebuild --state-dir DIR`, while the daemon is stopped.
 
@@ -21,7 +21,7 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 
 
-def move_aside(directory: Path, *, force: bool = False) -> Path:
+def quarantine(directory: Path, *, force: bool = False) -> Path:
     """Move the files in `directory` to a new sibling directory, and return its path.
 
     Raises:
@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--force", action="store_true", help="proceed even if no other member has the data")
     options = parser.parse_args(arguments)
     try:
-        destination = move_aside(options.state_dir, force=options.force)
+        destination = quarantine(options.state_dir, force=options.force)
     except ServiceError as error:
         print(f"{error.message}{f' ({error.hint})' if error.hint else ''}", file=sys.stderr)  # noqa: T201 — command output
         return error.exit_code

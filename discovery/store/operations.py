@@ -192,7 +192,7 @@ def prefix_end(prefix: bytes) -> bytes:
     return trimmed[:-1] + bytes((trimmed[-1] + 1,)) if trimmed else b"\x00"
 
 
-def in_range(key: bytes, start: bytes, end: bytes) -> bool:
+def is_in_range(key: bytes, start: bytes, end: bytes) -> bool:
     """Return whether `key` is in the range given by a request's `key` (`start`) and `range_end` (`end`)."""
     if not end:
         return key == start

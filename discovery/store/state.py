@@ -44,7 +44,7 @@ from discovery.store.operations import (
     TxnOp,
     TxnRequest,
     TxnResult,
-    in_range,
+    is_in_range,
 )
 from discovery.types import COMPARE_FIELDS
 
@@ -511,7 +511,9 @@ def _check_transaction(txn: TxnRequest, depth: int = 1) -> None:
 def _check_no_overlap(steps: Iterable[TxnOp]) -> None:
     puts, deletes = list(_put_keys(steps)), list(_delete_requests(steps))
     has_duplicates = len(set(puts)) < len(puts)
-    if has_duplicates or any(in_range(key, deletion.key, deletion.range_end) for key in puts for deletion in deletes):
+    if has_duplicates or any(
+        is_in_range(key, deletion.key, deletion.range_end) for key in puts for deletion in deletes
+    ):
         raise RequestRefused(INVALID_ARGUMENT, "duplicate key given in txn request")
 
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 
-from discovery.store.operations import UNAVAILABLE, KeyEvent, RequestRefused, in_range
+from discovery.store.operations import UNAVAILABLE, KeyEvent, RequestRefused, is_in_range
 from discovery.store.state import State
 
 BATCH_BYTES = 1024 * 1024
@@ -54,7 +54,7 @@ class Watch:
             if size_bytes > BATCH_BYTES and event.record.mod_revision != batch[-1].record.mod_revision:
                 self.notify(event.record.mod_revision)
                 break
-            if in_range(event.record.key, self.key, self.range_end):
+            if is_in_range(event.record.key, self.key, self.range_end):
                 batch.append(event)
                 size_bytes += len(event.record.key) + len(event.record.value) + 100
         return batch
@@ -124,7 +124,7 @@ class WatchRegistry:
             for watch in self._by_key.get(key, ()):
                 watch.notify(revision)
             for watch in self._ranges:
-                if in_range(key, watch.key, watch.range_end):
+                if is_in_range(key, watch.key, watch.range_end):
                     watch.notify(revision)
 
     def on_reset(self, revision: int) -> None:

@@ -13,7 +13,10 @@ from typing import TextIO
 
 _SGR_RESET = "\x1b[0m"
 _CONTROL_PATTERN = re.compile(r"(\x1b\[[0-9;:]*m|\r(?=\n))|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-"""Group 1 matches what is allowed: SGR (colours) and CR before LF. The rest is C0 and C1 (ECMA-48) except HT and LF."""
+"""Matches the C0 and C1 control characters of ECMA-48, except HT and LF.
+
+Group 1 matches the allowed sequences: SGR (colours) and CR before LF.
+"""
 
 
 def escape_controls(text: str) -> str:

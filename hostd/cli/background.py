@@ -22,7 +22,7 @@ from pathlib import Path
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.node import state_format
 from hostd.types import HostStatus
 from rootfs.files import try_lock
@@ -45,7 +45,7 @@ done
 """
 
 
-def _api_client(config: Config, *, timeout_s: float = 30.0) -> SyncHttpClient:
+def _api_client(config: HostdConfig, *, timeout_s: float = 30.0) -> SyncHttpClient:
     return SyncHttpClient(f"unix://{config.api_socket}", timeout_s=timeout_s)
 
 
@@ -55,7 +55,7 @@ def require_root() -> None:
         raise Unauthorized("this command must be run as root", hint="try again with sudo")
 
 
-def is_running(config: Config) -> bool:
+def is_running(config: HostdConfig) -> bool:
     """Return whether a daemon holds this node's lock."""
     try:
         with (config.state_dir / "hostd.lock").open("r+") as file:
@@ -64,7 +64,7 @@ def is_running(config: Config) -> bool:
         return False
 
 
-def up(config: Config) -> HostStatus:
+def up(config: HostdConfig) -> HostStatus:
     """Start the daemon unless it is running, and return its status once it is ready.
 
     Raises:
@@ -91,7 +91,7 @@ def up(config: Config) -> HostStatus:
     raise DeadlineExceeded(f"hostd is not ready after {START_TIMEOUT_S:g} s", hint=hint)
 
 
-def _start(config: Config) -> tuple[subprocess.Popen[bytes], int]:
+def _start(config: HostdConfig) -> tuple[subprocess.Popen[bytes], int]:
     """Start the daemon, and return its process and the offset of its first line in the log."""
     config.state_dir.mkdir(parents=True, exist_ok=True)
     config.state_dir.chmod(0o700)
@@ -116,7 +116,7 @@ def _log_tail(path: Path, offset_bytes: int) -> str:
     return text or "it logged nothing"
 
 
-def down(config: Config, progress: Callable[[str], None]) -> None:
+def down(config: HostdConfig, progress: Callable[[str], None]) -> None:
     """Stop the daemon and all of its jobs. It is not an error if nothing is running.
 
     Raises:
@@ -142,7 +142,7 @@ def down(config: Config, progress: Callable[[str], None]) -> None:
     asyncio.run(remove_leftovers(config))
 
 
-def _supervisor_pid(config: Config) -> int | None:
+def _supervisor_pid(config: HostdConfig) -> int | None:
     with contextlib.suppress(OSError, ValueError):
         pid = int(config.supervisor_pid_file.read_text())
         if f"\0{_SUPERVISOR_NAME}\0".encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
@@ -150,7 +150,7 @@ def _supervisor_pid(config: Config) -> int | None:
     return None
 
 
-def _stop_supervisor(config: Config) -> None:
+def _stop_supervisor(config: HostdConfig) -> None:
     """Stop only the supervisor, so that it cannot restart the daemon.
 
     If it has just started a daemon, wait until that daemon holds its lock, so that `is_running` detects it.
@@ -164,7 +164,7 @@ def _stop_supervisor(config: Config) -> None:
     config.supervisor_pid_file.unlink(missing_ok=True)
 
 
-def daemon_pid(config: Config) -> int:
+def daemon_pid(config: HostdConfig) -> int:
     """Return the pid of the running daemon, or 0 if there is none."""
     with contextlib.suppress(OSError, ValueError):
         if is_running(config):
@@ -172,7 +172,7 @@ def daemon_pid(config: Config) -> int:
     return 0
 
 
-def stop_daemon(config: Config, grace_s: float) -> None:
+def stop_daemon(config: HostdConfig, grace_s: float) -> None:
     """Stop the daemon and its supervisor, and leave the jobs running.
 
     The supervisor's pid file is kept, because it also records that the node should be running.
@@ -209,7 +209,7 @@ def _daemon_in_session(session_id: int) -> int:
     return 0
 
 
-def _request_shutdown(config: Config, progress: Callable[[str], None]) -> None:
+def _request_shutdown(config: HostdConfig, progress: Callable[[str], None]) -> None:
     deadline_s = clock.monotonic_s() + START_TIMEOUT_S
     while is_running(config):
         try:
@@ -225,7 +225,7 @@ def _request_shutdown(config: Config, progress: Callable[[str], None]) -> None:
             time.sleep(1.0)
 
 
-def _shutdown_progress(config: Config) -> str:
+def _shutdown_progress(config: HostdConfig) -> str:
     with contextlib.suppress(ServiceError):
         status = _api_client(config, timeout_s=2.0).request("GET", "/status", into=HostStatus)
         return f"stopping: {status.jobs_running} jobs left"

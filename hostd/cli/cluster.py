@@ -17,13 +17,13 @@ from hostd.cli.external import require_program
 from hostd.cli.options import KeyValuePairs, parse_key_value
 from hostd.cli.output import print_table
 from hostd.cli.target import DaemonTarget
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.types import Job, JobSpec, Node, NodeStatus
 
 _node_argument = click.argument("node_id", metavar="NODE")
 
 
-def _update_node(config: Config, node_id: str, change: Callable[[Node], Node]) -> Node:
+def _update_node(config: HostdConfig, node_id: str, change: Callable[[Node], Node]) -> Node:
     """Apply `change` to a node's record in the store. Raises `NotFound`, `Unauthorized` or `Unavailable`."""
     import asyncio
 
@@ -64,7 +64,7 @@ def _pin_reason(spec: JobSpec) -> str:
     return f"has the fixed port {fixed_ports[0]}" if fixed_ports else ""
 
 
-def _print_pinned_jobs(config: Config, node_id: str) -> None:
+def _print_pinned_jobs(config: HostdConfig, node_id: str) -> None:
     client = SyncHttpClient(f"unix://{config.api_socket.parent}/nodes/{node_id}.sock")
     try:
         jobs = client.request("GET", "/jobs?active", into=list[Job])

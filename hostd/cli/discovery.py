@@ -23,7 +23,7 @@ from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, NotFou
 from hostd.cli.options import json_option
 from hostd.cli.output import format_mib, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, local_client
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.types import HostStatus
 
 _RESTART_TIMEOUT_S = 30.0
@@ -44,7 +44,7 @@ def member_role(member: StoreMember) -> str:
     return "leader" if member.is_leader else "voter" if member.is_voter else "learner"
 
 
-def _store_status(config: Config) -> StoreStatus:
+def _store_status(config: HostdConfig) -> StoreStatus:
     return local_client("discovery", config.discovery_socket).request("GET", "/status", into=StoreStatus)
 
 
@@ -157,7 +157,7 @@ def force_new_cluster(target: DaemonTarget, accept_data_loss: bool, ignore_leade
         print("Run `hostd remove NODE` for each. To add a node again, run the join command from `hostd token` on it.")
 
 
-def _wait_for_new_generation(config: Config, old_generation: str) -> None:
+def _wait_for_new_generation(config: HostdConfig, old_generation: str) -> None:
     """Wait until hostd has fenced off the other nodes. Raises `Unavailable` on timeout."""
     deadline_s = clock.monotonic_s() + _RESTART_TIMEOUT_S
     while clock.monotonic_s() < deadline_s:
@@ -260,7 +260,7 @@ def _run_tool(module: str, *args: str) -> _SnapshotSummary:
     return msgspec.json.decode(result.stdout, type=_SnapshotSummary)
 
 
-def _discovery_pid(config: Config) -> int:
+def _discovery_pid(config: HostdConfig) -> int:
     """Return the pid of the process that listens on discovery's socket, or 0 if there is none."""
     with socket.socket(socket.AF_UNIX) as sock:
         try:
@@ -270,7 +270,7 @@ def _discovery_pid(config: Config) -> int:
         return int(_UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0])
 
 
-def _restart_discovery(config: Config, pid: int) -> None:
+def _restart_discovery(config: HostdConfig, pid: int) -> None:
     """Stop the discovery daemon, and wait until hostd has started a new one that responds."""
     os.kill(pid, signal.SIGTERM)
     deadline_s = clock.monotonic_s() + _RESTART_TIMEOUT_S

@@ -26,7 +26,7 @@ from discovery.wire.tls.contexts import read_ca_file
 from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
-from hostd.config import Config, settings_file, with_host_ip
+from hostd.config import HostdConfig, settings_file, with_host_ip
 from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRequest, NodeStatus
 
 _MESH_TIMEOUT_S = 60.0
@@ -101,7 +101,7 @@ def _enable_mesh(hostd: SyncHttpClient, store: SyncHttpClient) -> None:
     raise Unavailable(f"the store is not on the mesh after {_MESH_TIMEOUT_S:g} s", hint="run `hostd doctor`")
 
 
-def _public_key_pin(config: Config) -> str:
+def _public_key_pin(config: HostdConfig) -> str:
     """Return the server key's pin for `curl --pinnedpubkey`: the base64 SHA-256 of the DER-encoded public key."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -165,7 +165,7 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     print(f"this machine is node {response.host_id} of a cluster of {len(response.roster.members)}")
 
 
-def _join_request(config: Config, staging_config: Config) -> JoinRequest:
+def _join_request(config: HostdConfig, staging_config: HostdConfig) -> JoinRequest:
     """Build the join request. Its ID, keys and secret are staged on disk, so that a retry sends the same ones."""
     from hostd.node import identity
     from hostd.node.cluster import mesh
@@ -187,7 +187,7 @@ def _join_request(config: Config, staging_config: Config) -> JoinRequest:
     )
 
 
-def _install_identity(config: Config, staging_config: Config, response: JoinResponse) -> None:
+def _install_identity(config: HostdConfig, staging_config: HostdConfig, response: JoinResponse) -> None:
     """Write the staged keys, the cluster's credentials and its roster to the state directory."""
     from hostd.node.cluster import mesh, roster
     from rootfs.files import write_durably
@@ -212,7 +212,7 @@ def _install_identity(config: Config, staging_config: Config, response: JoinResp
     roster.write(config, response.roster)
 
 
-def _discard_previous_cluster(config: Config) -> None:
+def _discard_previous_cluster(config: HostdConfig) -> None:
     """Stop a retired node and delete its jobs and certificates. Keep its volumes, and rename the old store."""
     from hostd.cli import background
     from hostd.node import identity
@@ -229,7 +229,7 @@ def _discard_previous_cluster(config: Config) -> None:
             path.unlink(missing_ok=True)
 
 
-def _configure_external_store(store_urls: str, config: Config) -> None:
+def _configure_external_store(store_urls: str, config: HostdConfig) -> None:
     """Append the cluster's external etcd to the settings file."""
     from rootfs.files import write_durably
 

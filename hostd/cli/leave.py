@@ -13,12 +13,12 @@ from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.target import DaemonTarget
-from hostd.config import Config
+from hostd.config import HostdConfig
 
 _yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
-def _confirm(config: Config) -> None:
+def _confirm(config: HostdConfig) -> None:
     """Prompt for the node's name. Raises `Invalid` for any other input, or without a terminal."""
     with contextlib.suppress(EOFError):
         if sys.stdin.isatty() and input(f"Type the node's name ({config.host_id}) to continue: ") == config.host_id:

@@ -16,7 +16,7 @@ from discovery.wire.version import VERSION
 from hostd.cli.options import SETTINGS_EPILOG, hidden_setting_options, json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
-from hostd.config import MALLOC_ENV, SETTINGS, Config
+from hostd.config import MALLOC_ENV, SETTINGS, HostdConfig
 from hostd.types import HostStatus
 
 
@@ -32,7 +32,7 @@ def run_daemon(target: DaemonTarget, /, **settings: str | None) -> int:
     return _run_in_foreground(target.local_config(settings))
 
 
-def _run_in_foreground(config: Config) -> int:
+def _run_in_foreground(config: HostdConfig) -> int:
     if not MALLOC_ENV.items() <= os.environ.items():
         # glibc reads its malloc variables only when a process starts.
         os.execve(sys.executable, sys.orig_argv, os.environ | MALLOC_ENV)  # noqa: S606 — no shell is needed

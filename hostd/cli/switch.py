@@ -26,7 +26,7 @@ from discovery.wire.errors import Conflict, Internal, NotFound, ServiceError, Un
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.contexts import client_context
 from hostd.cli import background
-from hostd.config import SETTINGS, Config, load
+from hostd.config import SETTINGS, HostdConfig, load
 from hostd.node import discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.types import HostStatus
@@ -127,7 +127,7 @@ def _log_since(path: Path, log_offset_bytes: int) -> str:
 class VersionSwitch:
     """One update of this node."""
 
-    def __init__(self, config: Config, store: Store) -> None:
+    def __init__(self, config: HostdConfig, store: Store) -> None:
         self._config, self._store = config, store
         self._attempt = updates.last_attempt(config)
         self._target_version, self._boot_version = self._attempt.version_id, self_update.boot_version()
@@ -412,7 +412,7 @@ class VersionSwitch:
             await updates.check_store(self._config)
 
 
-async def _main(config: Config) -> None:
+async def _main(config: HostdConfig) -> None:
     async with updates.open_store(config) as store:
         await VersionSwitch(config, store).run()
 

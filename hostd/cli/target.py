@@ -13,7 +13,7 @@ from discovery.wire.cli import parse_url, require_socket_access
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
-from hostd.config import Config, load
+from hostd.config import HostdConfig, load
 from hostd.types import API_VERSION
 
 DEFAULT_TIMEOUT_S = 30.0
@@ -45,7 +45,7 @@ class DaemonTarget:
                 hint="run it on that host, without --host and HOSTD_HOST",
             )
 
-    def local_config(self, settings: Mapping[str, str | None] | None = None) -> Config:
+    def local_config(self, settings: Mapping[str, str | None] | None = None) -> HostdConfig:
         """Load this host's configuration. `settings` are the values of a command's setting options.
 
         Raises `Invalid` if a setting is invalid or another host is selected.

@@ -19,7 +19,7 @@ from discovery.wire.errors import Internal, Invalid, NotFound, ServiceError, Una
 from discovery.wire.http.client import HttpClient
 from hostd.cli import background, switch
 from hostd.cli.target import DaemonTarget
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.node import discovery_process, self_update, state_format, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
@@ -40,7 +40,7 @@ def _print_progress(text: str) -> None:
 class ClusterUpdate:
     """One run of `hostd update`."""
 
-    def __init__(self, config: Config, store: Store) -> None:
+    def __init__(self, config: HostdConfig, store: Store) -> None:
         self._config, self._store = config, store
         self._local_id = config.host_id
         self._uuids = {node_id: node.uuid for node_id, node in read_nodes(config).items()} | {

@@ -24,7 +24,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from discovery.wire import clock
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
 from hostd.runtime.storage.manager import FilesStep
 from hostd.types import TERMINAL_JOB_STATUSES, DiskUse, RemovedObject
@@ -45,7 +45,7 @@ _BLOCK_BYTES = 512
 class DiskCollector:
     """Reports and reclaims the disk space of one node."""
 
-    def __init__(self, config: Config, files: FilesStep, jobs: JobManager) -> None:
+    def __init__(self, config: HostdConfig, files: FilesStep, jobs: JobManager) -> None:
         self._config = config
         self._files = files
         self._jobs = jobs

@@ -49,7 +49,7 @@ def _job_stats(
 ) -> JobStats:
     spec = record.job.spec
     netns_name = record.network.netns_name if record.network is not None else None
-    sent_bytes, received_bytes = links.get(netns_name or "", (0, 0))  # The host's end receives what the job sends.
+    sent_bytes, received_bytes = links.get(netns_name or "", (0, 0))  # The host's end receives the job's traffic.
     log, disk = context.logs.get_open(spec.id), context.files.usage(spec.id)
     usage = context.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millicores > 0)
     return JobStats(

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass
 
 from hostd.conditions import Conditions
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.jobs.records import JobRecords
 from hostd.jobs.store import JobStore
 from hostd.logs.logs import LogManager
@@ -31,7 +31,7 @@ class HostContext:
     `launch_slots` limits concurrent launches. The last four fields are `None` on a host without discovery.
     """
 
-    config: Config
+    config: HostdConfig
     conditions: Conditions
     checks: NodeChecks
     retirement: Condition | None

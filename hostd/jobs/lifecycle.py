@@ -106,7 +106,7 @@ class JobRun:
         if self._starts_paused and not self._is_released:
             self._needs_relaunch.set()
             return None
-        streams = self._fds.by_name()
+        streams = self._fds.stream_fds()
         if self.output is not None and self.input is not None:
             streams = self.output.fds() | self.input.fds()
         netns = "" if self._network is None else self._network.netns_name or ""

@@ -107,7 +107,7 @@ class JobStore:
         self._retry_timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
-        """Open or create the file. A corrupt file is set aside and replaced by an empty one. Raises `Unavailable`."""
+        """Open or create the file. A corrupt file is renamed and replaced by an empty one. Raises `Unavailable`."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         await self._call_in_thread(self._connect)
 
@@ -118,11 +118,11 @@ class JobStore:
             if not _is_corruption(error):
                 raise
             # Volumes are not recorded here, and hostd stops any running job that has no record.
-            damaged_path = _set_aside(self.path)
+            quarantine_path = _quarantine(self.path)
             log.error(
                 "%s is corrupt (%s): moved it to %s and started with no jobs. Volumes are kept. "
                 "If no other node runs the controller, run `hostd bootstrap`",
-                self.path, error, damaged_path,
+                self.path, error, quarantine_path,
             )  # fmt: skip
             database = _open_checked(self.path)
         self._database = database
@@ -304,13 +304,13 @@ def _open_checked(path: Path) -> sqlite3.Connection:
     return database
 
 
-def _set_aside(path: Path) -> Path:
-    """Rename a database and its WAL, replacing any that were set aside earlier. Return the new path."""
-    damaged_path = path.with_name(f"{path.name}.damaged")
+def _quarantine(path: Path) -> Path:
+    """Rename a database and its WAL, replacing any that were quarantined earlier. Return the new path."""
+    quarantine_path = path.with_name(f"{path.name}.damaged")
     with contextlib.suppress(FileNotFoundError):  # first, so that a new database never sees the old WAL
-        Path(f"{path}-wal").replace(f"{damaged_path}-wal")
+        Path(f"{path}-wal").replace(f"{quarantine_path}-wal")
     path.chmod(0o600)
-    return path.replace(damaged_path)
+    return path.replace(quarantine_path)
 
 
 def _complete_saves(results: list[tuple[_PendingSave, BaseException | None]]) -> None:

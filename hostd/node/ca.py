@@ -9,9 +9,9 @@ Every node has these files in `state_dir/tls`:
 
 The first node creates the CA key. Other nodes receive it when they join.
 
-The CA and the certificates of nodes and jobs are valid at any date, so a wrong clock cannot cause an invalid one to be
-issued or a valid one to be rejected. Expiry would protect nothing, because each of them is stored on a node that also
-has the CA key.
+The CA and the certificates of nodes and jobs are valid at any date. A wrong clock therefore cannot cause an invalid one
+to be issued or a valid one to be rejected. Expiry would protect nothing, because each of them is stored on a node that
+also has the CA key.
 
 Client certificates do expire. They are printed and not stored. Each grants root on all nodes, unless its organizational
 unit is `read-only`. There is no revocation list: replacing the CA revokes all certificates.

@@ -12,7 +12,7 @@ from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.conditions import Conditions
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.runtime.cgroup.tree import CgroupStep, MemoryCapacity, read_file, stat_value
 from hostd.types import MIB, Condition
 
@@ -31,7 +31,9 @@ _INODES_RESERVE = 10_000
 _HYSTERESIS_PERCENT = 2
 
 
-def disk_condition(config: Config, disk: os.statvfs_result, previous_condition: Condition | None) -> Condition | None:
+def disk_condition(
+    config: HostdConfig, disk: os.statvfs_result, previous_condition: Condition | None
+) -> Condition | None:
     """Return the condition of the state directory's file system, given the previous condition.
 
     Usage above `gc_disk_high_percent` is a warning. Placement is blocked when less than 5 % and less than 2 GiB (or
@@ -92,7 +94,7 @@ def memory_condition(
 class NodeChecks:
     """Runs the checks of one node."""
 
-    def __init__(self, config: Config, cgroups: CgroupStep, conditions: Conditions) -> None:
+    def __init__(self, config: HostdConfig, cgroups: CgroupStep, conditions: Conditions) -> None:
         self._config = config
         self._cgroups = cgroups
         self._conditions = conditions

@@ -8,7 +8,7 @@ import logging
 import msgspec
 
 from discovery.wire.errors import ServiceError
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.node.dirs import remove_run_dirs
 from hostd.node.discovery_process import command_prefix
 from hostd.runtime.cgroup.detect import open_cgroups
@@ -20,7 +20,7 @@ from rootfs.layers.removal import remove_tree
 log = logging.getLogger(__name__)
 
 
-async def remove_leftovers(config: Config) -> None:
+async def remove_leftovers(config: HostdConfig) -> None:
     """Remove this node's processes, kernel objects and runtime files. The daemon must not be running."""
     try:
         spawner = await Spawner.open(config.run_dir, may_start=False)
@@ -37,7 +37,7 @@ async def remove_leftovers(config: Config) -> None:
     remove_run_dirs(config)
 
 
-def _kill_orphans(config: Config) -> None:
+def _kill_orphans(config: HostdConfig) -> None:
     """Kill the processes that a dead spawner left running outside the jobs' cgroups."""
     adoption.kill_pre_exec_processes(config.run_dir)
     while process := adoption.find_command(command_prefix(config), any_executable=True):

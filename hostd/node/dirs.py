@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from discovery.wire.errors import AlreadyExists
-from hostd.config import Config, stored_host_id
+from hostd.config import HostdConfig, stored_host_id
 from hostd.node.discovery_process import log_path
 from rootfs.files import try_lock
 from rootfs.layers.removal import remove_tree
@@ -22,7 +22,7 @@ _LOG_CHECK_INTERVAL_S = 600.0
 _LOG_MAX_BYTES = 16 * 1024 * 1024
 
 
-def create_dirs(config: Config) -> None:
+def create_dirs(config: HostdConfig) -> None:
     """Create the node's directories, accessible to root only.
 
     Directories that jobs may mount are stored below the state directory and linked from the run directory. Jobs see
@@ -46,19 +46,19 @@ def create_dirs(config: Config) -> None:
         tls_link.symlink_to(config.tls_dir)
 
 
-def sockets_root(config: Config) -> Path:
+def sockets_root(config: HostdConfig) -> Path:
     """Return the parent of the socket directories that jobs may mount."""
     return config.state_dir / "run"
 
 
-def remove_run_dirs(config: Config) -> None:
+def remove_run_dirs(config: HostdConfig) -> None:
     """Remove the directories that are needed only while the node is up, if they exist."""
     for path in (config.run_dir, sockets_root(config)):
         remove_tree(path, lambda name, error: log.warning("cannot remove %s: %s", name, error))
 
 
 @contextlib.contextmanager
-def locked(config: Config) -> Iterator[None]:
+def locked(config: HostdConfig) -> Iterator[None]:
     """Hold the lock of the state directory. Raises `AlreadyExists` if another hostd holds it."""
     with (config.state_dir / "hostd.lock").open("a+") as file:
         if not try_lock(file):
@@ -79,7 +79,7 @@ def locked(config: Config) -> Iterator[None]:
             config.pid_file.unlink(missing_ok=True)
 
 
-async def rotate_logs(config: Config) -> None:
+async def rotate_logs(config: HostdConfig) -> None:
     """Rotate the daemons' logs periodically until cancelled."""
     while True:
         await asyncio.sleep(_LOG_CHECK_INTERVAL_S)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.config import ANY_ADDRESS, MALLOC_ENV, Config
+from hostd.config import ANY_ADDRESS, MALLOC_ENV, HostdConfig
 from hostd.errors import JobNotFound
 from hostd.node import self_update
 from hostd.node.cluster.roster import read_nodes
@@ -31,14 +31,14 @@ _BACKOFF_MIN_S, _BACKOFF_MAX_S, _BACKOFF_RESET_S = 0.2, 5.0, 60.0
 _STOP_TIMEOUT_S = 10.0
 
 
-def command_prefix(config: Config) -> tuple[str, ...]:
+def command_prefix(config: HostdConfig) -> tuple[str, ...]:
     """Return the start of the daemon's command line, which identifies it regardless of its other settings."""
     version_id = self_update.store_version(config)
     python = str(self_update.directory(version_id) / "bin/python3") if version_id else sys.executable
     return (python, "-I", "-m", "discovery.daemon", f"--state-dir={config.discovery_state_dir}")
 
 
-def find_pid(config: Config) -> int:
+def find_pid(config: HostdConfig) -> int:
     """Return the pid of this node's discovery daemon, whichever version it runs, or 0 if there is none."""
     process = adoption.find_command(command_prefix(config), any_executable=True)
     if process is None:
@@ -47,7 +47,7 @@ def find_pid(config: Config) -> int:
     return process.pid
 
 
-def command(config: Config) -> tuple[str, ...]:
+def command(config: HostdConfig) -> tuple[str, ...]:
     """Return the command line of the daemon."""
     return (
         *command_prefix(config),
@@ -61,14 +61,14 @@ def command(config: Config) -> tuple[str, ...]:
     )
 
 
-def _member_flags(config: Config) -> tuple[str, ...]:
+def _member_flags(config: HostdConfig) -> tuple[str, ...]:
     """Return the flags that configure the daemon as a Raft member, or as a proxy for the external store."""
     if not config.store:
         return (f"--tls-ca={config.tls_dir / 'ca.pem'}", f"--tls-cert={config.member_pem}")
     return (f"--members={config.store}", f"--tls-ca={config.store_ca}", f"--tls-cert={config.store_cert}")
 
 
-def _api_flags(config: Config) -> tuple[str, ...]:
+def _api_flags(config: HostdConfig) -> tuple[str, ...]:
     """Return the flags that enable the daemon's API over TCP."""
     if not config.discovery_api:
         return ()
@@ -81,7 +81,7 @@ def _api_flags(config: Config) -> tuple[str, ...]:
     )
 
 
-def _initial_members(config: Config) -> str:
+def _initial_members(config: HostdConfig) -> str:
     """Return the last known addresses of the other members. A member with an empty log contacts them."""
     port = config.raft_address.rpartition(":")[2]
     return ",".join(
@@ -89,7 +89,7 @@ def _initial_members(config: Config) -> str:
     )
 
 
-def log_path(config: Config) -> Path:
+def log_path(config: HostdConfig) -> Path:
     """Return the path of the daemon's log."""
     return config.state_dir / "discovery.log"
 
@@ -97,7 +97,7 @@ def log_path(config: Config) -> Path:
 class DiscoveryProcess:
     """The supervisor of this node's discovery daemon."""
 
-    def __init__(self, config: Config, spawner: Spawner) -> None:
+    def __init__(self, config: HostdConfig, spawner: Spawner) -> None:
         self._config = config
         self._spawner = spawner
         self._exited = asyncio.Event()

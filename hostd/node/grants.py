@@ -19,7 +19,7 @@ from discovery.wire import clock
 from discovery.wire.errors import Internal, ServiceError, Unavailable
 from discovery.wire.tls import identity as tls_identity
 from hostd.admission import STORE_FILES, user_of
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.node.tls_listener import run_ca, split_address
 from hostd.types import JobSpec, SecretFile
 
@@ -36,7 +36,7 @@ _PEM_BLOCK_PATTERN = re.compile(rb"-----BEGIN [A-Z ]+-----.*?-----END [A-Z ]+---
 class StoreGrants:
     """The launch step that grants and revokes the store access of this host's jobs."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: HostdConfig) -> None:
         self.url = config.store_url
         self._address = split_address(config.store_address)
         self._tls_dir = str(config.tls_dir)

@@ -15,7 +15,7 @@ import sys
 import tempfile
 
 from discovery.wire.errors import Unavailable
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.types import Condition
 from rootfs.files import sync_dir, write_durably
 
@@ -32,7 +32,7 @@ def new_id() -> str:
     return secrets.token_hex(16)
 
 
-def node_uuid(config: Config) -> str:
+def node_uuid(config: HostdConfig) -> str:
     """Return this node's ID, creating it on first use. Raises `OSError`."""
     if not config.uuid_file.exists():
         config.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -45,7 +45,7 @@ def node_uuid(config: Config) -> str:
     return config.uuid_file.read_text().strip()
 
 
-def retire(config: Config, reason: str) -> None:
+def retire(config: HostdConfig, reason: str) -> None:
     """Record that this node must stop serving. The daemon detects this within a second.
 
     `reason` is `removed`, `superseded`, `replaced` or `left`. Raises `OSError`.
@@ -55,7 +55,7 @@ def retire(config: Config, reason: str) -> None:
     sync_dir(config.state_dir)
 
 
-def retirement(config: Config) -> Condition | None:
+def retirement(config: HostdConfig) -> Condition | None:
     """Return the `removed` condition of a retired node, or `None` while it is a member."""
     try:
         reason = str(config.retired_file.readlink())
@@ -71,7 +71,7 @@ def retirement(config: Config) -> Condition | None:
     return Condition(kind="removed", message=message, hint=hint, blocks_placement=True)
 
 
-async def ensure_key(config: Config) -> str:
+async def ensure_key(config: HostdConfig) -> str:
     """Return the PEM certificate of this node's own key, creating the pair on first use. Raises `Unavailable`.
 
     Every node holds the key of the cluster's CA, and a removed node keeps it. A certificate from the CA therefore

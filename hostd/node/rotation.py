@@ -25,7 +25,7 @@ import msgspec
 
 from discovery.client import Store
 from discovery.wire.errors import Conflict, NotFound, Unavailable
-from hostd.config import ANY_ADDRESS, Config
+from hostd.config import ANY_ADDRESS, HostdConfig
 from hostd.node.cluster.join import JOIN_TOKENS_PREFIX
 from hostd.node.tls_listener import certificate_names, run_ca, split_address
 from hostd.types import NewAuthority
@@ -37,12 +37,12 @@ _CLI_TIMEOUT_S = 120.0
 _PING_REQUEST = b"GET /ping HTTP/1.1\r\nHost: probe\r\n\r\n"
 
 
-async def generate(config: Config) -> NewAuthority:
+async def generate(config: HostdConfig) -> NewAuthority:
     """Return a new CA without storing it. Raises `Unavailable`."""
     return msgspec.json.decode(await run_ca("generate", str(config.tls_dir)), type=NewAuthority)
 
 
-async def run_step(config: Config, step: str, authority: NewAuthority) -> None:
+async def run_step(config: HostdConfig, step: str, authority: NewAuthority) -> None:
     """Run one step on this node.
 
     Raises:
@@ -61,13 +61,13 @@ async def run_step(config: Config, step: str, authority: NewAuthority) -> None:
         await _revoke_tokens(config)  # A join token can be exchanged for the CA key.
 
 
-async def _revoke_tokens(config: Config) -> None:
+async def _revoke_tokens(config: HostdConfig) -> None:
     async with Store(f"unix://{config.discovery_socket}") as store:
         for item in (await store.range(JOIN_TOKENS_PREFIX)).items:
             await store.delete(item.key)
 
 
-async def _verify(config: Config, authority: NewAuthority) -> None:
+async def _verify(config: HostdConfig, authority: NewAuthority) -> None:
     if (config.tls_dir / "ca.pem").read_text() != authority.certificate:
         raise Conflict("the new CA is not the only CA that this node trusts")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -115,7 +115,7 @@ async def check_refused(name: str, host: str, port: int, context: ssl.SSLContext
         raise Conflict(f"{name} still accepts a certificate from the old CA")
 
 
-async def configure_cli(config: Config) -> None:
+async def configure_cli(config: HostdConfig) -> None:
     """Write the cluster's current key and pin to root's `flynn` configuration. Raises `Unavailable`."""
     program = Path(sys.executable).with_name("hostd-bootstrap")
     command = (program, f"--run-dir={config.run_dir}", "--no-steps", "--configure-cli")

@@ -23,7 +23,7 @@ from starlette.responses import Response
 from discovery.wire.errors import Invalid, NotFound, Unavailable
 from discovery.wire.http.server import RequestContext
 from discovery.wire.version import VERSION
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.node import tarstream
 
 _VERSION_DIR = Path(sys.prefix).resolve()
@@ -82,12 +82,12 @@ def version_of_process(pid: int) -> str:
     return match[1] if match else ""
 
 
-def store_trial_file(config: Config) -> Path:
+def store_trial_file(config: HostdConfig) -> Path:
     """Return the file that names a version whose store may run although it is not the boot version."""
     return config.run_dir / "store-trial"
 
 
-def store_version(config: Config) -> str:
+def store_version(config: HostdConfig) -> str:
     """Return the ID of the version that the store must run from.
 
     That is the boot version until an update is ready to check the new store. An update therefore restarts hostd

@@ -34,7 +34,7 @@ def check(state_dir: Path) -> int | None:
     """Return the format of a state directory, or `None` if it holds no state yet.
 
     Raises:
-        Conflict: the format number is missing, damaged or newer than `CURRENT_FORMAT`.
+        Conflict: the format number is missing, corrupt or newer than `CURRENT_FORMAT`.
     """
     # Test for state first. In the other order, a concurrent first start would be mistaken for unversioned state.
     has_state = any((state_dir / name).exists() for name in _STATE_ENTRIES)

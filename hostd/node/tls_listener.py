@@ -21,7 +21,7 @@ from discovery.wire.http.server import Application, Authorize, listen_tcp, trans
 from discovery.wire.tls import identity as tls_identity
 from discovery.wire.tls.contexts import ReloadingContext, reloading_server_context
 from discovery.wire.tls.services import CERTIFICATE_FILE, PLATFORM_SERVICES, SERVICES_DIR
-from hostd.config import ANY_ADDRESS, Config
+from hostd.config import ANY_ADDRESS, HostdConfig
 from hostd.node import identity
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ def split_address(listen_address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port or 0)
 
 
-def certificate_names(config: Config) -> list[str]:
+def certificate_names(config: HostdConfig) -> list[str]:
     """Return the alternative names for the node's certificate: its addresses, its host name and its ID."""
     listen_addresses = (config.resolve_listen_address(config.api_listen), config.discovery_api)
     hosts = [split_address(listen_address)[0] for listen_address in listen_addresses if listen_address]
@@ -114,7 +114,7 @@ async def run_ca(*args: str, stdin: bytes = b"") -> bytes:
     return stdout
 
 
-async def ensure_certificate(config: Config) -> bool:
+async def ensure_certificate(config: HostdConfig) -> bool:
     """Ensure that the node has a CA and its certificates, and return whether any was issued. Raises `Unavailable`."""
     stdout = await run_ca("node", str(config.tls_dir), config.host_id, *certificate_names(config))
     if stdout:
@@ -122,7 +122,7 @@ async def ensure_certificate(config: Config) -> bool:
     return bool(stdout)
 
 
-async def maintain_certificates(config: Config) -> None:
+async def maintain_certificates(config: HostdConfig) -> None:
     """Reissue certificates that are missing or have the wrong names, immediately and then periodically."""
     while True:
         try:
@@ -134,17 +134,17 @@ async def maintain_certificates(config: Config) -> None:
         await asyncio.sleep(delay_s)
 
 
-def server_pem(config: Config) -> Path:
+def server_pem(config: HostdConfig) -> Path:
     """Return the path of the certificate and key that the node presents to clients."""
     return config.tls_dir / "server.pem"
 
 
-def is_rotating(config: Config) -> bool:
+def is_rotating(config: HostdConfig) -> bool:
     """Return whether this node trusts several CAs, as it does while `hostd rotate` replaces the CA."""
     return (config.tls_dir / "ca.pem").read_text().count("BEGIN CERTIFICATE") > 1
 
 
-async def load_server_context(config: Config) -> ReloadingContext:
+async def load_server_context(config: HostdConfig) -> ReloadingContext:
     """Return the API's TLS context, issuing the certificates first if necessary. Raises `Unavailable`."""
     ca_file = config.tls_dir / "ca.pem"
     service_files = (config.tls_dir / SERVICES_DIR / name / CERTIFICATE_FILE for name in PLATFORM_SERVICES)
@@ -157,7 +157,7 @@ async def load_server_context(config: Config) -> ReloadingContext:
 
 @contextlib.asynccontextmanager
 async def listen(
-    config: Config, make_app: Callable[[Authorize], Application], is_node: Callable[[asyncio.Transport], bool]
+    config: HostdConfig, make_app: Callable[[Authorize], Application], is_node: Callable[[asyncio.Transport], bool]
 ) -> AsyncIterator[int]:
     """Serve the API on `api_listen` and yield the port, or yield 0 if that setting is empty.
 

@@ -20,7 +20,7 @@ from discovery.errors import TransactionFailed
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.http.client import HttpClient
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.node import self_update
 from hostd.node.identity import node_uuid
 from hostd.types import UPDATES_PREFIX, StrictStruct
@@ -71,21 +71,21 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_attempt: UpdateAttempt
 
 
-def _lock_file(config: Config) -> Path:
+def _lock_file(config: HostdConfig) -> Path:
     return config.run_dir / "update.lock"
 
 
-def log_path(config: Config) -> Path:
+def log_path(config: HostdConfig) -> Path:
     """Return the log of the last update."""
     return config.state_dir / "update.log"
 
 
-def save_attempt(config: Config, attempt: UpdateAttempt) -> None:
+def save_attempt(config: HostdConfig, attempt: UpdateAttempt) -> None:
     """Publish the progress of an update."""
     write_durably(config.run_dir / "update.json", msgspec.json.encode(attempt))
 
 
-def last_attempt(config: Config) -> UpdateAttempt:
+def last_attempt(config: HostdConfig) -> UpdateAttempt:
     """Return the last update since boot, or an empty `UpdateAttempt` if there was none."""
     try:
         # Test the lock first. In the other order, an update that ends in between would be reported as killed.
@@ -99,7 +99,7 @@ def last_attempt(config: Config) -> UpdateAttempt:
     return attempt
 
 
-async def status(config: Config) -> UpdateStatus:
+async def status(config: HostdConfig) -> UpdateStatus:
     """Return this node's running and boot versions and its last update."""
     return UpdateStatus(
         running_version=self_update.current_version(),
@@ -108,7 +108,7 @@ async def status(config: Config) -> UpdateStatus:
     )
 
 
-async def start(config: Config, request: UpdateRequest) -> None:
+async def start(config: HostdConfig, request: UpdateRequest) -> None:
     """Start an update in a process that runs the boot version and outlives both hostd and the caller.
 
     Raises `Conflict` (another update is running), `Invalid` or `Unavailable` (hostd runs from a checkout).
@@ -129,17 +129,17 @@ async def start(config: Config, request: UpdateRequest) -> None:
             )  # fmt: skip
 
 
-def open_store(config: Config) -> Store:
+def open_store(config: HostdConfig) -> Store:
     """Return a client of this node's store with a short timeout."""
     return Store(f"unix://{config.discovery_socket}", timeout_s=PROBE_TIMEOUT_S)
 
 
-def node_address(config: Config, node_id: str) -> str:
+def node_address(config: HostdConfig, node_id: str) -> str:
     """Return the address of any node's API."""
     return f"unix://{config.api_socket.parent}/nodes/{node_id}.sock"
 
 
-async def check_store(config: Config) -> None:
+async def check_store(config: HostdConfig) -> None:
     """Read through this node's store. Reads are linearizable, so success means that it has caught up with a leader.
 
     Raises `ServiceError`.
@@ -171,7 +171,7 @@ def is_needed_for_quorum(node_id: str, voters: set[str], healthy_ids: set[str]) 
     return len(voters) > 1 and node_id in voters and len(healthy_ids & voters - {node_id}) <= len(voters) // 2
 
 
-async def quorum_blockers(config: Config) -> list[str]:
+async def quorum_blockers(config: HostdConfig) -> list[str]:
     """Return the voters that must recover before this node's store may restart, if there are any."""
     try:
         await check_store(config)
@@ -192,7 +192,7 @@ async def quorum_blockers(config: Config) -> list[str]:
     return sorted(voters - healthy_ids) if is_needed_for_quorum(config.host_id, voters, healthy_ids) else []
 
 
-async def catch_up(config: Config) -> None:
+async def catch_up(config: HostdConfig) -> None:
     """Apply each update that is recorded for this node under `PENDING_UPDATES_PREFIX`, until cancelled."""
     if not self_update.current_version():
         return
@@ -211,7 +211,7 @@ async def catch_up(config: Config) -> None:
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-async def _advance_pending_update(config: Config, store: Store, key: str) -> bool:
+async def _advance_pending_update(config: HostdConfig, store: Store, key: str) -> bool:
     """Take the next step of the pending update, and return whether one is still pending."""
     pending_item = await store.get(key)
     if pending_item is None:

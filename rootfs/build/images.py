@@ -190,7 +190,7 @@ class _ImageBuild:
         self._ignore_cache = ignore_cache
         self._recipes = recipes.load()
         self._debian = DebianInstaller(
-            suite, [source.line() for source in sources.for_suite(suite)], sources.apt_options()
+            suite, [source.line() for source in sources.suite_sources(suite)], sources.apt_options()
         )
         self._keys_by_digest: dict[str, str] = {}
         self._finished_labels: list[str] = []
@@ -273,7 +273,7 @@ class _ImageBuild:
             tree = self._debian.build_tree(
                 recipe.packages, trees, scratch, lambda text: self._report(f"{recipe.name}: {text}")
             )
-            layer = layer_tar.from_tree(tree, target)
+            layer = layer_tar.pack_tree(tree, target)
             if not layers:
                 self._cache.add_tree(layer, tree)
             return layer
@@ -298,7 +298,7 @@ class _ImageBuild:
         def build(target: Path) -> StoredLayer:
             self._report(f"{label}: fetching {', '.join(wheel.requirement for wheel in recipe.wheels)}")
             files_per_wheel = [python_layers.wheel_files(wheel, self._cache.scratch) for wheel in recipe.wheels]
-            return layer_tar.from_files((file for files in files_per_wheel for file in files), target)
+            return layer_tar.pack_files((file for files in files_per_wheel for file in files), target)
 
         return self._layer(label, key, build)
 
@@ -310,8 +310,10 @@ class _ImageBuild:
         def build(target: Path) -> StoredLayer:
             self._report(f"deps: compiling {len(versions)} Python distributions")
             tree = self._cache.tree(self._keys_by_digest[base_layer.digest], base_layer)
-            files = python_layers.deps_files(python_layers.for_python_in(tree, distributions, self._cache.scratch))
-            return layer_tar.from_files(python_layers.with_bytecode(files, tree), target)
+            files = python_layers.deps_files(
+                python_layers.compatible_distributions(tree, distributions, self._cache.scratch)
+            )
+            return layer_tar.pack_files(python_layers.with_bytecode(files, tree), target)
 
         return self._layer("deps", key, build)
 
@@ -321,6 +323,6 @@ class _ImageBuild:
 
         def build(target: Path) -> StoredLayer:
             tree = self._cache.tree(self._keys_by_digest[base_layer.digest], base_layer)
-            return layer_tar.from_files(python_layers.with_bytecode(files, tree), target)
+            return layer_tar.pack_files(python_layers.with_bytecode(files, tree), target)
 
         return self._layer("code", key, build, can_be_outdated=False)

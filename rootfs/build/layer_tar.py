@@ -1,6 +1,6 @@
 """Write zstd-compressed layer tars from a directory tree or a list of files.
 
-For reproducible output, owners are numeric and times are whole seconds (zero in `from_files`). Devices, logs,
+For reproducible output, owners are numeric and times are whole seconds (zero in `pack_files`). Devices, logs,
 caches and host-specific files are excluded.
 
 Source: OCI image-spec `layer.md` (whiteouts), tar(5).
@@ -78,7 +78,7 @@ class LayerWriter:
         )
 
 
-def from_tree(tree: Path, target: Path) -> StoredLayer:
+def pack_tree(tree: Path, target: Path) -> StoredLayer:
     """Write an overlayfs upper directory as a layer, preserving its whiteouts and opaque directories."""
     with target.open("wb") as file:
         writer = LayerWriter(file)
@@ -91,7 +91,7 @@ def from_tree(tree: Path, target: Path) -> StoredLayer:
         return writer.finish()
 
 
-def from_files(files: Iterable[tuple[str, bytes | str, int]], target: Path) -> StoredLayer:
+def pack_files(files: Iterable[tuple[str, bytes | str, int]], target: Path) -> StoredLayer:
     """Write (path, content, mode) tuples as a layer, owned by root with mtime 0. `str` content is a symlink target."""
     sorted_files = sorted(files)
     directories = sorted({parent for name, _, _ in sorted_files for parent in _ancestors(name)})

@@ -102,7 +102,7 @@ def _canonical_name(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def for_python_in(
+def compatible_distributions(
     tree: Path, distributions: Sequence[metadata.Distribution], scratch: Path
 ) -> list[metadata.Distribution]:
     """Return distributions that work with the Python in `tree`.

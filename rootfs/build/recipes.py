@@ -1,8 +1,13 @@
 """Load the recipes in `rootfs/recipes`, which define the packages and layers of each platform image.
 
-A recipe is a TOML file with the keys `description`, `extends` (the parent image), `packages` (Debian packages),
-`layers` (any of `tools`, `deps` and `code`, stacked in the listed order), `wheels` (the content of the `tools` layer)
-and `env`. Unknown keys are errors.
+A recipe is a TOML file with the following keys. Unknown keys are errors.
+
+- `description`: a summary of the image.
+- `extends`: the parent image.
+- `packages`: Debian packages.
+- `layers`: any of `tools`, `deps` and `code`, stacked in the listed order.
+- `wheels`: the content of the `tools` layer.
+- `env`: environment variables.
 """
 
 from __future__ import annotations

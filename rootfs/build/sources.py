@@ -64,7 +64,7 @@ def debian_sources(
     return official_sources
 
 
-def for_suite(suite: str) -> list[AptSource]:
+def suite_sources(suite: str) -> list[AptSource]:
     """Return this host's Debian sources, rewritten for the release `suite`.
 
     Raises:

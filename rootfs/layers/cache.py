@@ -2,7 +2,7 @@
 
 A layer is valid only with its marker. The marker first holds the ID of the boot in which the layer was unpacked, and
 then `synced` once the data is on disk. A job can therefore start before the sync, and a layer that a power failure
-may have damaged is unpacked again.
+may have corrupted is unpacked again.
 """
 
 from __future__ import annotations

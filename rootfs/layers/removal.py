@@ -1,7 +1,7 @@
 """Remove directory trees of any depth without following symlinks.
 
-In Python 3.11, `shutil.rmtree` needs a stack frame and a file descriptor per level, so a job that nests a thousand
-directories would break the daemon that cleans up after it. rm(1) has no such limit.
+In Python 3.11, `shutil.rmtree` needs a stack frame and a file descriptor per level. A job that nests a thousand
+directories would therefore break the daemon that cleans up after it. rm(1) has no such limit.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ class UnpackLimits:
     ratio_exempt_bytes: int = _GIB
 
     @classmethod
-    def for_disk_space(cls, max_bytes: int) -> UnpackLimits:
+    def from_disk_space(cls, max_bytes: int) -> UnpackLimits:
         """Return limits for `max_bytes` of disk space, allowing as many entries as ext4 would have inodes."""
         return cls(max_bytes=max_bytes, entries_max=max_bytes // _BYTES_PER_INODE, ratio_exempt_bytes=max_bytes)
 

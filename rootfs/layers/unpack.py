@@ -4,8 +4,8 @@ OCI whiteouts are converted for overlayfs. `.wh.x` becomes a 0/0 character devic
 the xattr `trusted.overlay.opaque`. A later member replaces an earlier one. Only the xattrs `user.*` (except
 `user.overlay.*`) and `security.capability` are kept. Device nodes are skipped, because no job can open them.
 
-A layer is rejected if a path escapes the layer, passes through a file or is too long, or if a hard link points to
-anything but an earlier file of the same layer. `rootfs.layers.stream` applies further checks.
+A layer is rejected if a path escapes the layer, passes through a file or is too long. It is also rejected if a hard
+link points to anything but an earlier file of the same layer. `rootfs.layers.stream` applies further checks.
 
 The directory is new and only this code writes to it. Paths are therefore resolved in an in-memory copy of the tree,
 and the kernel never follows a symlink.

@@ -87,7 +87,7 @@ def pull(
             return verify_content(registry.manifest(entry.digest)[0], entry)
 
         manifest = resolve_manifest(content, read, media_type)
-        BlobImporter(store, progress=progress).import_blobs(manifest, registry.fetch, registry.for_each)
+        BlobImporter(store, progress=progress).import_blobs(manifest, registry.fetch, registry.run_concurrently)
         return store.add_image(image_name, manifest, reference=str(reference), may_replace=may_replace)
 
 
@@ -165,7 +165,7 @@ class _RegistryClient:
 
         return self._with_retries(attempt)
 
-    def for_each(self, action: Callable[[Descriptor], None], blobs: list[Descriptor]) -> None:
+    def run_concurrently(self, action: Callable[[Descriptor], None], blobs: list[Descriptor]) -> None:
         """Run `action` for several descriptors concurrently. The first failure cancels the rest."""
         pool = ThreadPoolExecutor(_DOWNLOAD_THREADS, thread_name_prefix="pull")
         futures = [pool.submit(action, blob) for blob in blobs]

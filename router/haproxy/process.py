@@ -2,7 +2,7 @@
 
 The router acts as HAProxy's master process. A reload starts a new process on the same listening sockets. The old
 process is asked to finish only once the new one is serving, so a failed reload does not affect it. The configuration
-on disk is updated after every run-time change, so that it always describes what is running.
+on disk is updated after every run-time change, so that it always describes the running state.
 
 Source: HAProxy 2.6 management manual, sections 3 and 4.
 """

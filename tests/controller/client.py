@@ -31,7 +31,7 @@ from hostd.types import LogLine
 from router.types import Route, RouteStatus
 
 if TYPE_CHECKING:
-    from discovery.wire.attach.websocket import WebSocket
+    from discovery.wire.attach.websocket import ClientWebSocket
 
 
 class FullControllerClient(client.ControllerClient):
@@ -97,7 +97,7 @@ class FullControllerClient(client.ControllerClient):
         return await self._request("GET", f"/apps/{app}/jobs/{job}", AppJob)
 
     @asynccontextmanager
-    async def attach(self, app: str, job: str, *, has_logs: bool = False) -> AsyncIterator[WebSocket]:
+    async def attach(self, app: str, job: str, *, has_logs: bool = False) -> AsyncIterator[ClientWebSocket]:
         """Attach to a job. `discovery.wire.attach.frames` defines the protocol."""
         query = {"logs": "1"} if has_logs else {}
         async with self._connection() as http, http.websocket(f"/apps/{app}/jobs/{job}/attach", query) as websocket:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from controller.apps import rollout
-from controller.daemon import Controller, ControllerSettings
+from controller.daemon import ControllerDaemon, ControllerSettings
 from controller.state.leader import FencedStore
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType, Release, Scale
@@ -98,7 +98,9 @@ async def host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
 
 
 @asynccontextmanager
-async def running_controller(discovery: DiscoveryDaemon, controller_id: str = "test") -> AsyncIterator[Controller]:
+async def running_controller(
+    discovery: DiscoveryDaemon, controller_id: str = "test"
+) -> AsyncIterator[ControllerDaemon]:
     """Run a controller until the block ends."""
     settings = ControllerSettings(
         keys=(KEY,),
@@ -111,7 +113,7 @@ async def running_controller(discovery: DiscoveryDaemon, controller_id: str = "t
         controller_id=controller_id,
     )
     async with FencedStore(discovery.address) as store, Services(discovery.address) as services:
-        controller = Controller(settings, store, services)
+        controller = ControllerDaemon(settings, store, services)
         started = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             task = group.create_task(controller.run(started=started))
@@ -122,13 +124,13 @@ async def running_controller(discovery: DiscoveryDaemon, controller_id: str = "t
 
 
 @pytest.fixture
-async def controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[Controller]:
+async def controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
     async with running_controller(discovery) as controller:
         yield controller
 
 
 @pytest.fixture
-async def client(controller: Controller) -> AsyncIterator[FullControllerClient]:
+async def client(controller: ControllerDaemon) -> AsyncIterator[FullControllerClient]:
     async with FullControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as client:
         yield client
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from controller.apps import logs
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.errors import AppJobNotFound
 from controller.scheduler import gc, problems
 from controller.types import NewRoute
@@ -50,7 +50,11 @@ async def test_failing_and_waiting_apps_are_published_as_conditions(
 
 
 async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_returns(
-    client: FullControllerClient, controller: Controller, host: FakeHost, discovery: DiscoveryDaemon, raw_store: Store
+    client: FullControllerClient,
+    controller: ControllerDaemon,
+    host: FakeHost,
+    discovery: DiscoveryDaemon,
+    raw_store: Store,
 ) -> None:
     for id in ("one", "two"):
         await NodeRecords(raw_store).add(Node(id=id, address="127.0.0.1"))
@@ -63,9 +67,9 @@ async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_ret
             app = await deploy_app(client, "example", 2)
             await async_wait_until("each host runs a job", lambda: host.up_jobs() and other_host.up_jobs())
             job_id = other_host.up_jobs()[0].spec.id
-        await async_wait_until("the controller has dropped host two", lambda: "two" not in controller.hosts.by_id)
+        await async_wait_until("the controller has removed host two", lambda: "two" not in controller.hosts.by_id)
         assert [line.text async for line in client.log("example")] == [logs.missing_node_warning("two").text]
-        states = {job.id: job.state for job in await controller.jobs.of_app(app, include_ended=True)}
+        states = {job.id: job.state for job in await controller.jobs.list_jobs(app, include_ended=True)}
         assert states[job_id] == "lost"
         with pytest.raises(AppJobNotFound, match="node two"):
             await anext(client.log("example", job=job_id))

@@ -59,7 +59,7 @@ def rootfs_archive() -> Path:
             sh(
                 "mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", f"--include={','.join(PACKAGES)}",
                 *(f"--aptopt={line}" for line in sources.apt_options()),
-                SUITE, str(new_archive), *(source.line() for source in sources.for_suite(SUITE)),
+                SUITE, str(new_archive), *(source.line() for source in sources.suite_sources(SUITE)),
                 timeout_s=1200,
             )  # fmt: skip
             new_archive.rename(archive)

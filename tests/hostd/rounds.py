@@ -31,7 +31,7 @@ from pathlib import Path
 from discovery.wire.errors import ServiceError
 from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec, LogLine, Port, Resources, VolumeMount
 from tests.support.waiting import wait_until
-from vagrant.lab.node import TIMEOUT_S, LabNode, node, sh, snapshot
+from vagrant.lab.node import TIMEOUT_S, LabNode, kernel_state, node, sh
 
 JOBS_PER_ROUND = 3
 KILL_DELAY_MAX_S = 0.7
@@ -315,7 +315,7 @@ def run(
 ) -> list[str]:
     """Run all rounds on a new node, and return the failures."""
     with node(7, has_discovery=has_discovery) as lab_node:
-        before = snapshot(lab_node)
+        before = kernel_state(lab_node)
         test = CrashTest(lab_node, seed)
         test.start_daemon()
         test.wait_ready()
@@ -342,7 +342,7 @@ def run(
         lab_node.down()
         if test.daemon is not None:
             test.daemon.wait()
-        after = snapshot(lab_node)
+        after = kernel_state(lab_node)
         if after != before:
             test.record_failure(f"after hostd down: {after} instead of {before}")
         print(

@@ -14,7 +14,7 @@ import pytest
 from hostd.types import Port
 from tests.netns import namespaces
 from tests.support.waiting import wait_until
-from vagrant.lab.node import LabNode, sh, snapshot
+from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
 
 pytestmark = [
@@ -39,11 +39,11 @@ def node() -> Iterator[LabNode]:
             for address in (f"{OUTSIDE_IP}/24", *(f"{ip}/32" for ip in METADATA_IPS)):
                 sh("ip", "-n", outside_netns, "addr", "add", address, "dev", "out0")
             sh("ip", "-n", outside_netns, "link", "set", "out0", "up")
-            before = snapshot(node)
+            before = kernel_state(node)
             node.up()
             yield node
             node.down()
-            assert snapshot(node) == before
+            assert kernel_state(node) == before
         finally:
             sh("ip", "netns", "del", outside_netns)
 

@@ -17,7 +17,7 @@ from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import LAUNCH_POINTS, STOP_POINTS, UNDO_POINTS
 from tests.hostd.rounds import CrashTest
 from tests.support.waiting import wait_until
-from vagrant.lab.node import node, snapshot
+from vagrant.lab.node import kernel_state, node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 VICTIMS = ("hostd", "spawner", "both")
@@ -95,7 +95,7 @@ class FaultyNode(CrashTest):
 @pytest.fixture(scope="module")
 def faulty_node() -> Iterator[FaultyNode]:
     with node(8, has_discovery=False) as test_node:
-        before = snapshot(test_node)
+        before = kernel_state(test_node)
         faulty_node = FaultyNode(test_node, 1)
         faulty_node.start_daemon()
         faulty_node.wait_ready()
@@ -103,7 +103,7 @@ def faulty_node() -> Iterator[FaultyNode]:
         test_node.down()
         assert faulty_node.daemon is not None
         faulty_node.daemon.wait(30)
-        assert snapshot(test_node) == before
+        assert kernel_state(test_node) == before
 
 
 def check_nothing_left(faulty_node: FaultyNode) -> None:

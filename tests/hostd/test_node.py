@@ -26,7 +26,7 @@ from hostd.jobs.store import JobRecord
 from hostd.types import HealthCheck, Job, LayerRef, Port, VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
-from vagrant.lab.node import LabNode, sh, snapshot, up_node
+from vagrant.lab.node import LabNode, kernel_state, sh, up_node
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -612,7 +612,7 @@ def test_unobserved_exit_has_an_unknown_status(node: LabNode) -> None:
 def test_supervisor_restarts_a_killed_hostd_until_down() -> None:
     with new_node(3, has_discovery=False) as node:
         node.is_supervised = True
-        before = snapshot(node)
+        before = kernel_state(node)
         node.up()
         job = node.start(node.spec("steady", "/bin/sleep", "600"))
         job = wait_until("the job is running", lambda: running_job(node, "steady"))
@@ -624,13 +624,13 @@ def test_supervisor_restarts_a_killed_hostd_until_down() -> None:
         assert "(not up)" not in node.hostd("ps").stdout
         node.kill_daemon()
         node.down()
-        assert snapshot(node) == before
+        assert kernel_state(node) == before
 
 
 def test_down_waits_for_a_daemon_that_is_restarting() -> None:
     with new_node(6, has_discovery=False) as node:
         node.is_supervised = True
-        before = snapshot(node)
+        before = kernel_state(node)
         node.up()
         supervisor_pid = int((node.state_dir / "supervisor.pid").read_text())
         killed_pid = node.pid
@@ -647,7 +647,7 @@ def test_down_waits_for_a_daemon_that_is_restarting() -> None:
         os.kill(new_pid, signal.SIGCONT)
         assert down_process.wait(60 * TIMEOUT_MULTIPLIER) == 0
         wait_until("the daemon has exited", lambda: not is_alive(new_pid))
-        assert snapshot(node) == before
+        assert kernel_state(node) == before
 
 
 def daemon_pid_of(supervisor_pid: int) -> int | None:
@@ -715,14 +715,14 @@ def test_unhealthy_job_is_replaced_after_its_down_timeout(node: LabNode) -> None
 
 def test_down_cleans_up_and_up_restarts_jobs_with_restart_always() -> None:
     with new_node(1) as node:
-        before = snapshot(node)
+        before = kernel_state(node)
         node.up()
         node.up()  # idempotent
         node.start(node.spec("persistent", "/bin/sleep", "600", restart="always"))
         node.start(node.spec("once", "/bin/sleep", "600"))
         wait_until("both jobs are running", lambda: running_job(node, "persistent") and running_job(node, "once"))
         node.down()
-        assert snapshot(node) == before
+        assert kernel_state(node) == before
         node.down()  # idempotent
         node.up()
         (restarted_job,) = wait_until("the job is restarted", lambda: node.jobs(active=""))
@@ -731,4 +731,4 @@ def test_down_cleans_up_and_up_restarts_jobs_with_restart_always() -> None:
         wait_until("the job is running", lambda: running_job(node, restarted_job.spec.id))
         node.kill_daemon()
         node.down()
-        assert snapshot(node) == before
+        assert kernel_state(node) == before

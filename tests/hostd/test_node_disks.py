@@ -20,7 +20,7 @@ from hostd.types import MIB, Resources, SignalRequest, VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support.disks import fill
 from tests.support.waiting import wait_until
-from vagrant.lab.node import LabNode, sh, snapshot
+from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
 
 pytestmark = pytest.mark.needs_root
@@ -31,11 +31,11 @@ SMALL_LIMITS = Resources(memory_bytes=128 * MIB, temp_disk_bytes=64 * MIB, shm_b
 @pytest.fixture(scope="module")
 def module_node() -> Iterator[LabNode]:
     with new_node(7, has_discovery=False) as node:
-        before = snapshot(node)
+        before = kernel_state(node)
         node.up()
         yield node
         node.down()
-        assert snapshot(node) == before
+        assert kernel_state(node) == before
         wait_until("no loop device remains", lambda: not loop_devices_in(node.state_dir))
 
 

@@ -58,7 +58,7 @@ def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Serv
     wait_until("both nodes serve while S3 is down", lambda: is_serving(node) and is_serving(other_node), 120)
     wait_until("a push reports the S3 outage", lambda: "cannot be used: no response" in push(node).text, 300)
     s3.resume()
-    wait_until("a push works again", lambda: push(node).status == 0, 300)
+    wait_until("a push succeeds again", lambda: push(node).status == 0, 300)
 
     node.run("hostd", "blobstore", "disks")
     assert s3.objects() == {}

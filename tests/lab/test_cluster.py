@@ -89,7 +89,7 @@ def test_push_survives_loss_of_the_receiving_node(nodes: Sequence[Machine]) -> N
         60,
     )
     git("git commit --allow-empty -qm next")
-    wait_until("the next push works", lambda: git("git push flynn main").status == 0, 120)
+    wait_until("the next push succeeds", lambda: git("git push flynn main").status == 0, 120)
     lost_node.power_on()
     wait_until("every node accepts pushes", all_nodes_accept_pushes, 180)
 

@@ -157,7 +157,7 @@ def test_old_majority_stops_its_jobs_after_force_new_cluster(lab: Lab) -> None:
     assert status(b).generation == status(c).generation
 
 
-def test_purge_works_on_a_joined_node(lab: Lab) -> None:
+def test_purge_removes_volumes_program_and_bridge_from_a_joined_node(lab: Lab) -> None:
     b = lab["b"]
     b.run("mkdir", "-p", VOLUME_DIR)
     result = b.try_run("hostd", "purge", "--yes")  # exits nonzero, because a lab mounts the layers read-only

@@ -54,11 +54,11 @@ async def test_ensure_bridge_is_idempotent_and_corrects_settings() -> None:
         assert not link_index("tbr0")
 
 
-@pytest.mark.parametrize("damage", ["link set tbr0 down", "addr flush dev tbr0", "addr add 10.9.9.1/24 dev tbr0"])
-async def test_ensure_bridge_repairs_a_single_change(damage: str) -> None:
+@pytest.mark.parametrize("change", ["link set tbr0 down", "addr flush dev tbr0", "addr add 10.9.9.1/24 dev tbr0"])
+async def test_ensure_bridge_repairs_a_single_change(change: str) -> None:
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        topology.ip(*damage.split())
+        topology.ip(*change.split())
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
         (link,) = ip_json("addr", "show", "dev", "tbr0")
         assert "UP" in link["flags"]

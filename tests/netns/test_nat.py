@@ -158,9 +158,9 @@ async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat,
     else:
         run_command("iptables-legacy -w -A FORWARD -s 198.51.100.1 -j DROP")
         run_command("iptables-legacy -w -F TESTNAT-FORWARD")
-    damaged_rules = list_rules()
+    remaining_rules = list_rules()
     await nat.ensure_base()
-    assert len(list_rules()) > len(damaged_rules)
+    assert len(list_rules()) > len(remaining_rules)
     await nat.remove_all()
     assert ("table ip foreign" if backend == "nft" else "198.51.100.1") in list_rules()
 

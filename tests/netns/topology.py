@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from hostd.config import Config, load
+from hostd.config import HostdConfig, load
 from netns import sysctls
 from netns.links import Links
 from tests.netns import namespaces
@@ -22,7 +22,7 @@ from tests.netns import namespaces
 NODE_IP, MEMBER_IP, NON_MEMBER_IP = "192.0.2.1", "192.0.2.2", "192.0.2.3"
 
 
-def config(directory: Path, name: str, **settings: object) -> Config:
+def config(directory: Path, name: str, **settings: object) -> HostdConfig:
     """Return the network settings of a node in this topology."""
     defaults = {
         "nat_name": name,

@@ -20,7 +20,7 @@ from discovery.types import Instance
 from hostd.conditions import Conditions
 from hostd.types import Condition
 from router.client import ROUTES_PREFIX, Routes
-from router.daemon import Router
+from router.daemon import RouterDaemon
 from router.errors import RouteExists, RouteNotFound
 from router.haproxy.config import HaproxySettings
 from router.table import RoutingTable, build_table
@@ -48,10 +48,10 @@ def short_dir() -> Iterator[Path]:
 
 
 @asynccontextmanager
-async def running_router(short_dir: Path, settings: HaproxySettings) -> AsyncIterator[Router]:
+async def running_router(short_dir: Path, settings: HaproxySettings) -> AsyncIterator[RouterDaemon]:
     address = f"unix://{short_dir}/d.sock"
     async with Store(address) as store, Services(address) as services:
-        router = Router(settings, store, services)
+        router = RouterDaemon(settings, store, services)
         async with asyncio.TaskGroup() as group:
             task = group.create_task(router.run())
             try:
@@ -60,7 +60,7 @@ async def running_router(short_dir: Path, settings: HaproxySettings) -> AsyncIte
                 task.cancel()
 
 
-async def wait_for_server_hosts(router: Router, expected: list[list[str]]) -> None:
+async def wait_for_server_hosts(router: RouterDaemon, expected: list[list[str]]) -> None:
     """Wait until the router's backends have servers on these hosts, one list per backend."""
     await async_wait_until(
         f"the backends use {expected}",

@@ -10,7 +10,7 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from hostd.node.ca import Authority
 from router.client import Routes
-from router.daemon import Router
+from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
@@ -60,7 +60,7 @@ async def test_router_reloads_a_replaced_ca(settings: HaproxySettings, tmp_path:
         ):
             await Routes(store).add(ROUTE)
             ca_file = tls_dir / "services/router/ca.pem"
-            router_task = group.create_task(Router(settings, store, services, ca_file=ca_file).run())
+            router_task = group.create_task(RouterDaemon(settings, store, services, ca_file=ca_file).run())
             for _ in range(2):
                 async with serving(tls_dir, "controller") as port:
                     await services.register(instance(port), lease=await store.lease_grant(60))

@@ -12,7 +12,7 @@ import pytest
 
 
 @contextlib.contextmanager
-def on_small_disk(directory: Path) -> Iterator[Path]:
+def mount_small_disk(directory: Path) -> Iterator[Path]:
     """Mount a tmpfs of 512 KiB on `directory`."""
     if os.geteuid() != 0:
         pytest.skip("needs root to mount a file system")
@@ -33,7 +33,7 @@ def fill(directory: Path, *, overwrite: bool = True) -> Path:
 
 
 @contextlib.contextmanager
-def on_real_disk(directory: Path, size_bytes: int) -> Iterator[Path]:
+def mount_real_disk(directory: Path, size_bytes: int) -> Iterator[Path]:
     """Mount a loop-backed ext4 file system of `size_bytes` on `directory`."""
     if os.geteuid() != 0:
         pytest.skip("needs root to mount a file system")

@@ -160,7 +160,7 @@ def is_dead(pid: int) -> bool:
         return True
 
 
-def snapshot(node: LabNode) -> dict[str, object]:
+def kernel_state(node: LabNode) -> dict[str, object]:
     """Return the kernel state that belongs to this node."""
     netns_state = {
         "links": sh(*node.netns_command("ip", "-br", "link")),
@@ -272,10 +272,10 @@ def node(index: int = 0, *, has_discovery: bool = True) -> Iterator[LabNode]:
 def up_node(index: int = 0, *, has_discovery: bool = True) -> Iterator[LabNode]:
     """Start a node. On exit, assert that hostd never failed and that `hostd down` restored the kernel state."""
     with node(index, has_discovery=has_discovery) as lab_node:
-        before = snapshot(lab_node)
+        before = kernel_state(lab_node)
         lab_node.up()
         yield lab_node
         lab_node.down()
-        assert snapshot(lab_node) == before
+        assert kernel_state(lab_node) == before
         _, failure, traceback = (lab_node.state_dir / "hostd.log").read_text().partition("a component failed")
         assert not failure, traceback[:8000]

@@ -26,7 +26,7 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/apps/{app}/deployments", Permission.DEPLOYMENT_READ)
 async def list_deployments(request: ApiRequest[None]) -> list[Deployment]:
     """List an app's deployments, newest first."""
-    return await request.backend.deployments.of_app(request.app.id)
+    return await request.backend.deployments.list_deployments(request.app.id)
 
 
 @endpoints.add("POST", "/apps/{app}/deployments", Permission.DEPLOYMENT_CREATE)

@@ -21,7 +21,7 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/apps/{app}/jobs", Permission.JOB_LIST, query={"all": "include jobs that have ended"})
 async def list_jobs(request: ApiRequest[None]) -> list[AppJob]:
     """List an app's jobs, oldest first."""
-    return await request.backend.jobs.of_app(request.app, include_ended=request.http.query_flag("all"))
+    return await request.backend.jobs.list_jobs(request.app, include_ended=request.http.query_flag("all"))
 
 
 @endpoints.add("POST", "/apps/{app}/jobs", Permission.JOB_RUN)

@@ -15,7 +15,7 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/apps/{app}/reviews", Permission.REVIEW_READ)
 async def list_reviews(request: ApiRequest[None]) -> list[App]:
     """List an app's review apps."""
-    return await request.backend.reviews.of_app(request.app)
+    return await request.backend.reviews.list_reviews(request.app)
 
 
 @endpoints.add("PUT", "/apps/{app}/reviews", Permission.REVIEW_CREATE)

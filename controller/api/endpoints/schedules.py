@@ -15,7 +15,7 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/apps/{app}/schedules", Permission.SCHEDULE_READ)
 async def list_schedules(request: ApiRequest[None]) -> list[Schedule]:
     """List an app's schedules with their recent runs."""
-    return await request.backend.schedules.of_app(request.app)
+    return await request.backend.schedules.list_schedules(request.app)
 
 
 @endpoints.add("POST", "/apps/{app}/schedules", Permission.SCHEDULE_WRITE)

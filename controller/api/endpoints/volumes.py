@@ -16,7 +16,7 @@ endpoints = EndpointGroup()
 async def list_volumes(request: ApiRequest[None]) -> list[AppVolume]:
     """List an app's volumes."""
     await request.backend.jobs.wait_for_hosts()
-    return await request.backend.volumes.of_app(request.app)
+    return await request.backend.volumes.list_volumes(request.app)
 
 
 @endpoints.add("POST", "/apps/{app}/volumes/{volume}/reset", Permission.VOLUME_WRITE)

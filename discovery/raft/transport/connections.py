@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Protocol
 
 from discovery.raft.transport import messages
-from discovery.raft.transport.messages import LENGTH_PREFIX, Hello, InvalidPeerMessage, Message, Ping
+from discovery.raft.transport.messages import LENGTH_PREFIX, Hello, InvalidPeerMessage, Message, PeerPing
 from discovery.wire import acceptor, clock
 from discovery.wire.acceptor import Acceptor
 from discovery.wire.errors import Unavailable
@@ -137,7 +137,7 @@ class WriteBatch:
     """
 
     def __init__(self) -> None:
-        self._pending_connections: list[_Connection] = []
+        self._pending_connections: list[_PeerConnection] = []
         self._is_open = False
 
     def __enter__(self) -> None:
@@ -147,7 +147,7 @@ class WriteBatch:
         self._is_open = False
         self._flush()
 
-    def add(self, connection: _Connection) -> None:
+    def add(self, connection: _PeerConnection) -> None:
         if not self._pending_connections and not self._is_open:
             asyncio.get_running_loop().call_soon(self._flush)
         self._pending_connections.append(connection)
@@ -157,7 +157,7 @@ class WriteBatch:
             self._pending_connections.pop(0).flush()
 
 
-class _Connection(asyncio.Protocol):
+class _PeerConnection(asyncio.Protocol):
     """One end of a peer connection. `expected_id` is the dialled member, or `None` for an accepted connection."""
 
     def __init__(self, peers: PeerTransport, expected_id: str | None) -> None:
@@ -227,7 +227,7 @@ class _Connection(asyncio.Protocol):
             self.peers.on_hello(self)
         elif self.hello is None:
             raise InvalidPeerMessage("the first message is not a Hello")
-        elif not isinstance(message, Ping) and self.expected_id is None:
+        elif not isinstance(message, PeerPing) and self.expected_id is None:
             self.peers.handler.message_received(self.id, self.hello, message)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -276,8 +276,8 @@ class PeerTransport:
         self._unlisted_addresses: dict[str, str] = {}
         self._last_warning_s = 0.0
         self._dial_tasks: dict[str, asyncio.Task[None]] = {}
-        self._outgoing_connections: dict[str, _Connection] = {}
-        self._incoming_connections: dict[str, _Connection] = {}
+        self._outgoing_connections: dict[str, _PeerConnection] = {}
+        self._incoming_connections: dict[str, _PeerConnection] = {}
         self._tasks: asyncio.TaskGroup | None = None
 
     # Interface for the member
@@ -382,14 +382,14 @@ class PeerTransport:
             self._last_warning_s = clock.monotonic_s()
             log.warning("%s", text)
 
-    def on_accepted(self, connection: _Connection) -> None:
+    def on_accepted(self, connection: _PeerConnection) -> None:
         """Register an incoming connection, and close any earlier one from the same member."""
         previous_connection = self._incoming_connections.get(connection.id)
         self._incoming_connections[connection.id] = connection
         if previous_connection is not None:
             previous_connection.close()
 
-    def on_hello(self, connection: _Connection) -> None:
+    def on_hello(self, connection: _PeerConnection) -> None:
         """Handle a `Hello`: report an outgoing connection, or dial back a member that is unlisted or has moved."""
         id, hello = connection.id, connection.hello
         if hello is None:
@@ -399,7 +399,7 @@ class PeerTransport:
         elif connection.expected_id is None:
             self.set_peers(self._member_addresses)
 
-    def on_closed(self, connection: _Connection) -> None:
+    def on_closed(self, connection: _PeerConnection) -> None:
         if self._incoming_connections.get(connection.id) is connection:
             del self._incoming_connections[connection.id]
         if self._outgoing_connections.get(connection.id) is connection:
@@ -410,7 +410,7 @@ class PeerTransport:
     # Tasks
 
     def _acceptor(self, listener: socket.socket) -> Acceptor:
-        protocol_factory = partial(_Connection, self, None)
+        protocol_factory = partial(_PeerConnection, self, None)
         return Acceptor(
             listener,
             self._server_context,
@@ -438,7 +438,7 @@ class PeerTransport:
     async def _connect(self, id: str, address: str) -> None:
         """Connect, and return when the connection is lost."""
         loop = asyncio.get_running_loop()
-        connection = _Connection(self, id)
+        connection = _PeerConnection(self, id)
         sock = await self._open_socket(address)
         try:
             async with asyncio.timeout(acceptor.HANDSHAKE_TIMEOUT_S):
@@ -494,6 +494,6 @@ class PeerTransport:
                 if connection.hello is None and now_s - connection.start_s > acceptor.HANDSHAKE_TIMEOUT_S:
                     connection.close()
                 elif now_s - connection.last_sent_s > PING_INTERVAL_S:
-                    connection.send(Ping())
+                    connection.send(PeerPing())
             self._server_context.close_distrusted()
             self._client_context.close_distrusted()

@@ -42,7 +42,7 @@ class Hello(_Message, frozen=True, tag=0):
     uuid: str = ""
 
 
-class Ping(_Message, frozen=True, tag=1):
+class PeerPing(_Message, frozen=True, tag=1):
     """Keeps an idle connection open."""
 
 
@@ -204,7 +204,7 @@ class RpcResponse(_Message, frozen=True, tag=31):
 RaftMessage = (
     AppendEntries | AppendEntriesReply | VoteRequest | VoteReply | TimeoutNow | SnapshotChunk | SnapshotChunkReply
 )
-Message = Hello | Ping | RaftMessage | RpcRequest | RpcResponse
+Message = Hello | PeerPing | RaftMessage | RpcRequest | RpcResponse
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Message)

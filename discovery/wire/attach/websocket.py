@@ -14,7 +14,7 @@ READ_TIMEOUT_S = 90.0
 _READ_BYTES = 64 * 1024
 
 
-class WebSocket:
+class ClientWebSocket:
     """A client WebSocket. Its methods raise `OSError` if the connection is lost."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, protocol: WebSocketProtocol) -> None:

@@ -27,7 +27,7 @@ from discovery.wire.tls.services import ServicePeer
 if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
 
-    from discovery.wire.attach.websocket import WebSocket
+    from discovery.wire.attach.websocket import ClientWebSocket
 
 T = TypeVar("T")
 LINE_MAX_BYTES = 8 * 1024 * 1024
@@ -61,7 +61,7 @@ class _CloseOnEofProtocol(asyncio.StreamReaderProtocol):
         return False
 
 
-class _Connection:
+class _HttpConnection:
     """A pooled connection to the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -178,8 +178,8 @@ class HttpClient:
         self._headers = {"Host": self._url.netloc.rpartition("@")[2] or "unix"}
         if key:
             self._headers["Authorization"] = "Basic " + base64.b64encode(f":{key}".encode()).decode()
-        self._open_connections: set[_Connection] = set()
-        self._idle_connections: list[_Connection] = []
+        self._open_connections: set[_HttpConnection] = set()
+        self._idle_connections: list[_HttpConnection] = []
 
     async def close(self) -> None:
         """Close all connections."""
@@ -324,15 +324,15 @@ class HttpClient:
                         yield self._decode(line[6:], into, path)
 
     @asynccontextmanager
-    async def websocket(self, path: str, query: dict[str, str] | None = None) -> AsyncIterator[WebSocket]:
+    async def websocket(self, path: str, query: dict[str, str] | None = None) -> AsyncIterator[ClientWebSocket]:
         """Open an attach connection. See `discovery.wire.attach.frames` for the messages."""
-        from discovery.wire.attach.websocket import WebSocket  # Only attaching needs wsproto.
+        from discovery.wire.attach.websocket import ClientWebSocket  # Only attaching needs wsproto.
         from discovery.wire.attach.wsclient import WebSocketProtocol
 
         connection = await self._connect()
         try:
             client = WebSocketProtocol(self.address, self._target(path, query), self._headers)
-            websocket = WebSocket(connection.reader, connection.writer, client)
+            websocket = ClientWebSocket(connection.reader, connection.writer, client)
             async with asyncio.timeout(self.timeout_s):
                 await websocket.open()
             yield websocket
@@ -382,7 +382,7 @@ class HttpClient:
         suffix = ("&" if "?" in path else "?") + urlencode(query) if query else ""
         return quote(self._prefix + path, safe=string.punctuation) + suffix
 
-    def _take_idle(self) -> _Connection | None:
+    def _take_idle(self) -> _HttpConnection | None:
         while self._idle_connections:
             connection = self._idle_connections.pop()
             if connection.is_usable():
@@ -390,7 +390,7 @@ class HttpClient:
             self._close_connection(connection)
         return None
 
-    async def _connect(self) -> _Connection:
+    async def _connect(self) -> _HttpConnection:
         """Open a connection. Raises `Unavailable`."""
         url, loop = self._url, asyncio.get_running_loop()
         reader = asyncio.StreamReader(_READ_BYTES, loop)
@@ -416,11 +416,11 @@ class HttpClient:
             protocol.abandon()
             raise Unavailable(f"{self.address} cannot be reached: {str(error) or 'timed out'}") from error
         enable_keepalive(transport.get_extra_info("socket"))
-        connection = _Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
+        connection = _HttpConnection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
         self._open_connections.add(connection)
         return connection
 
-    def _close_connection(self, connection: _Connection) -> None:
+    def _close_connection(self, connection: _HttpConnection) -> None:
         self._open_connections.discard(connection)
         if not connection.writer.is_closing():
             connection.writer.transport.abort()

@@ -67,8 +67,8 @@ class _HttpProtocol(HttpToolsProtocol):
         self.app_state = {"transport": transport}  # Handlers receive this as `scope["state"]`.
 
     def data_received(self, data: bytes) -> None:
-        # The parser callbacks reset the count at body data and at the end of a request. What remains is an
-        # incomplete head, which httptools would buffer without limit.
+        # The parser callbacks reset the count at body data and at the end of a request. The remainder is an incomplete
+        # head, which httptools would buffer without limit.
         self._head_bytes += len(data)
         super().data_received(data)
         if self._head_bytes > HEAD_MAX_BYTES and not self.transport.is_closing():

@@ -1,8 +1,8 @@
 """The identity and permissions encoded in the cluster's certificates.
 
 A subject has a common name (a user, host, member or job) and at most one organizational unit, which is the role. A
-job's store prefixes and grant are URIs among the subject alternative names. Each server decides what a certificate
-without a role may do.
+job's store prefixes and grant are URIs among the subject alternative names. Each server decides the permissions of a
+certificate without a role.
 
 The functions work on the dictionaries of `ssl.SSLSocket.getpeercert`, so they do not need `cryptography`.
 """

@@ -28,7 +28,7 @@ from discovery.wire.errors import AlreadyExists, Conflict, Invalid, Unauthorized
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, listen_tcp, password_of
 from discovery.wire.version import VERSION
-from hostd.config import Config, stored_mesh_address
+from hostd.config import HostdConfig, stored_mesh_address
 from hostd.node import self_update
 from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
@@ -71,7 +71,7 @@ def _token_of(request: HTTPConnection) -> str:
 class JoinServer:
     """Issues join tokens and serves the machines that present them."""
 
-    def __init__(self, config: Config, cluster: ClusterView) -> None:
+    def __init__(self, config: HostdConfig, cluster: ClusterView) -> None:
         self._config = config
         self._cluster = cluster
         self._is_listening = asyncio.Event()

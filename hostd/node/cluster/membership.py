@@ -22,7 +22,7 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import identity as tls_identity
 from hostd.client import NodeRecords, next_generation
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.node import identity
 from hostd.node.cluster import mesh, roster_exchange
 from hostd.node.cluster import roster as rosters
@@ -41,7 +41,7 @@ _HOST_INSTANCES_PREFIX = "/discoverd/instances/hostd/"
 class NodeMembership:
     """The local copy of the roster. `on_change` is called with the members by name whenever they change."""
 
-    def __init__(self, config: Config, on_change: Callable[[dict[str, Node]], Awaitable[None]]) -> None:
+    def __init__(self, config: HostdConfig, on_change: Callable[[dict[str, Node]], Awaitable[None]]) -> None:
         address = f"unix://{config.discovery_socket}"
         self._config = config
         self._on_change = on_change

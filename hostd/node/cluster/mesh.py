@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from discovery.wire.errors import Conflict, Unavailable
-from hostd.config import Config, stored_mesh_address
+from hostd.config import HostdConfig, stored_mesh_address
 from hostd.runtime.network import subnet
 from hostd.types import Node
 from netns.addresses import free_subnet
@@ -26,12 +26,12 @@ _OVERHEAD_BYTES = 80
 """The encapsulation overhead, which wg-quick(8) subtracts from the MTU of the default route."""
 
 
-def is_up(config: Config) -> bool:
+def is_up(config: HostdConfig) -> bool:
     """Return whether the mesh device exists, or the cluster has no mesh."""
     return stored_mesh_address(config.state_dir) is None or bool(link_index(config.mesh_device))
 
 
-async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
+async def ensure(config: HostdConfig, nodes: Mapping[str, Node]) -> None:
     """Ensure that the device exists with exactly these peers, if there is a mesh. Raises `Unavailable`."""
     interface = stored_mesh_address(config.state_dir)
     if interface is None:
@@ -64,14 +64,14 @@ async def set_route_mtu(device: str, address: str, mtu_bytes: int) -> None:
     await _run("ip", "route", "replace", str(IPv4Address(address)), "dev", device, *limit)
 
 
-async def _ensure_device(config: Config, address: IPv4Interface) -> None:
+async def _ensure_device(config: HostdConfig, address: IPv4Interface) -> None:
     if not link_index(config.mesh_device):
         file = config.run_dir / f"{config.mesh_device}.conf"
         file.write_text(f"[Interface]\nAddress = {address}\n")
         await _run("wg-quick", "up", str(file))
 
 
-async def create(config: Config, nodes: Mapping[str, Node]) -> bool:
+async def create(config: HostdConfig, nodes: Mapping[str, Node]) -> bool:
     """Choose the mesh's permanent address range and this node's address. Return `False` if a mesh already exists.
 
     Raises:
@@ -94,7 +94,7 @@ async def create(config: Config, nodes: Mapping[str, Node]) -> bool:
     return True
 
 
-def save_address(config: Config, address: IPv4Address, network: IPv4Network) -> None:
+def save_address(config: HostdConfig, address: IPv4Address, network: IPv4Network) -> None:
     """Save this node's mesh address and the mesh's range. They take effect at the next start."""
     write_durably(config.mesh_file, f"{address}/{network.prefixlen}\n".encode())
 
@@ -121,12 +121,12 @@ def _is_private(address: str) -> bool:
     return IPv4Address(address.partition(":")[0]).is_private
 
 
-async def public_key_if_enabled(config: Config) -> str:
+async def public_key_if_enabled(config: HostdConfig) -> str:
     """Return this node's public key, or an empty string without a mesh. Raises `Unavailable`."""
     return await public_key(config) if stored_mesh_address(config.state_dir) else ""
 
 
-async def public_key(config: Config) -> str:
+async def public_key(config: HostdConfig) -> str:
     """Return this node's public key, creating the private key on first use. Raises `Unavailable`."""
     if not config.mesh_key.exists():
         write_durably(config.mesh_key, (await _run("wg", "genkey")).encode(), mode=0o600)

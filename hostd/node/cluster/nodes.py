@@ -31,7 +31,7 @@ from discovery.wire.keepalive import DEAD_PEER_TIMEOUT_S, enable_keepalive
 from discovery.wire.tls import identity as tls_identity
 from discovery.wire.tls.contexts import ReloadingContext, client_context
 from hostd.client import NodeRecords
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.node.cluster import mesh
 from hostd.node.cluster.membership import NodeMembership
 from hostd.node.cluster.roster import read_nodes
@@ -49,7 +49,7 @@ SetMembers = Callable[[set[IPv4Address]], Awaitable[None]]
 class ClusterView:
     """Tracks the members, and keeps the firewall, the mesh and the API proxies in sync with them."""
 
-    def __init__(self, config: Config, set_members: SetMembers) -> None:
+    def __init__(self, config: HostdConfig, set_members: SetMembers) -> None:
         self._config = config
         self._set_members = set_members
         self._store = Store(f"unix://{config.discovery_socket}")

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.types import ClusterRecord, MembershipStatus, Node, Roster
 from rootfs.files import write_durably
 
@@ -21,7 +21,7 @@ REMOVED_NODES_MAX = 64
 
 
 def _load(path: Path) -> Roster | None:
-    """Return the roster in a file, or `None` if the file is missing or damaged."""
+    """Return the roster in a file, or `None` if the file is missing or corrupt."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Roster)
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -32,12 +32,12 @@ def _load(path: Path) -> Roster | None:
         raise
 
 
-def read(config: Config) -> Roster:
+def read(config: HostdConfig) -> Roster:
     """Return the saved roster, from the backup if necessary. It is empty if neither file is usable."""
     return _load(config.nodes_file) or _load(config.nodes_backup_file) or Roster()
 
 
-def write(config: Config, roster: Roster) -> None:
+def write(config: HostdConfig, roster: Roster) -> None:
     """Replace the roster file and its backup, each atomically. Raises `OSError`.
 
     The backup is written first, so it is never older than the main file, even after a crash. Falling back to it
@@ -47,7 +47,7 @@ def write(config: Config, roster: Roster) -> None:
         write_durably(path, msgspec.json.encode(roster))
 
 
-def repair(config: Config) -> None:
+def repair(config: HostdConfig) -> None:
     """Restore the roster file from its backup or vice versa. Failures are logged, because `read` needs only one."""
     main_file, backup_file = config.nodes_file, config.nodes_backup_file
     main_roster, backup_roster = _load(main_file), _load(backup_file)
@@ -69,7 +69,7 @@ def repair(config: Config) -> None:
         log.warning("%s was missing, damaged or out of date; restored it from %s", target, source)
 
 
-def read_nodes(config: Config) -> dict[str, Node]:
+def read_nodes(config: HostdConfig) -> dict[str, Node]:
     """Return the members in the saved roster, by name."""
     return read(config).members
 

@@ -24,7 +24,7 @@ from discovery.wire.errors import ServiceError, Unauthorized
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp
 from discovery.wire.version import VERSION
-from hostd.config import ANY_ADDRESS, Config
+from hostd.config import ANY_ADDRESS, HostdConfig
 from hostd.node.cluster import roster as rosters
 from hostd.types import Greeting, GreetingReply, Node, Roster
 
@@ -49,7 +49,7 @@ def _tls_context(node_pem: Path, trusted_certificates: tuple[str, ...], *, is_se
     return context
 
 
-async def greet(config: Config, local_node: Node, peer: Node) -> GreetingReply | None:
+async def greet(config: HostdConfig, local_node: Node, peer: Node) -> GreetingReply | None:
     """Send this node's address to a peer and return its reply, or `None` if that node does not respond."""
     tls = _tls_context(config.node_pem, (peer.certificate,), is_server=False)
     greeting = Greeting(address=local_node.address, address_serial=local_node.address_serial)
@@ -68,7 +68,7 @@ def _known_nodes(roster: Roster) -> list[Node]:
 
 
 async def serve(
-    config: Config, get_roster: Callable[[], Roster], on_greeting: Callable[[Node], Awaitable[None]]
+    config: HostdConfig, get_roster: Callable[[], Roster], on_greeting: Callable[[Node], Awaitable[None]]
 ) -> None:
     """Serve greetings until cancelled. `on_greeting` gets a member's record with the address that it announced."""
 

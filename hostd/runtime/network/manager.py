@@ -21,7 +21,7 @@ import msgspec
 
 from discovery.wire.clock import monotonic_s
 from discovery.wire.errors import Unavailable
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.errors import HostFull
 from hostd.runtime.network import subnet
 from hostd.runtime.network.ports import PortAllocator
@@ -97,7 +97,7 @@ class _NetworkNamespace:
 class NetworkStep:
     """Manages the networking of this node's jobs."""
 
-    def __init__(self, config: Config, spawner: Spawner, members: Iterable[IPv4Address] = ()) -> None:
+    def __init__(self, config: HostdConfig, spawner: Spawner, members: Iterable[IPv4Address] = ()) -> None:
         """Create the step. `config` must contain the host's address and the subnet that was selected at startup."""
         self._spawner = spawner
         self._config = config
@@ -511,7 +511,7 @@ class NetworkStep:
             await remove_leftovers(self._config)
 
 
-async def remove_leftovers(config: Config) -> None:
+async def remove_leftovers(config: HostdConfig) -> None:
     """Remove the rules and links of the node with this configuration, and restore the sysctls.
 
     This is idempotent and needs no spawner. It waits briefly for the kernel to delete the veths of dying namespaces,
@@ -536,7 +536,7 @@ async def remove_leftovers(config: Config) -> None:
     sysctls.restore(_sysctl_backup_file(config))
 
 
-def _nat_config(config: Config) -> NatConfig:
+def _nat_config(config: HostdConfig) -> NatConfig:
     store, _, store_port = config.store_address.rpartition(":")
     return NatConfig(
         name=config.nat_name,
@@ -549,12 +549,12 @@ def _nat_config(config: Config) -> NatConfig:
     )
 
 
-def _sysctl_backup_file(config: Config) -> Path:
+def _sysctl_backup_file(config: HostdConfig) -> Path:
     """Return the file that holds the original sysctl values. It does not survive a reboot."""
     return config.run_dir / "network.json"
 
 
-def _desired_sysctls(config: Config) -> dict[str, sysctls.Transform]:
+def _desired_sysctls(config: HostdConfig) -> dict[str, sysctls.Transform]:
     """Return the sysctls that the node needs.
 
     - `ip_local_reserved_ports` prevents the host from using these ranges as source ports.

@@ -1,7 +1,7 @@
 """Compile the seccomp profile of containers-common to BPF, and cache the result.
 
-libseccomp needs about 80 ms per filter, so each filter is stored in a file that is named after a hash of its inputs:
-the profile, the capabilities, the CPU architecture and the kernel release.
+libseccomp needs about 80 ms per filter, so each filter is stored in a file. The file is named after a hash of the
+profile, the capabilities, the CPU architecture and the kernel release.
 `seccomp_overrides` adds restrictions to the profile.
 
 A profile with an unknown field or action is rejected, because ignoring a rule could weaken the filter. Only syscall

@@ -207,11 +207,11 @@ class Spawner:
     async def _adopt_child(self, child: ProcessEntry, fds: SpawnedProcess) -> None:
         """Register a process from the previous spawner's listing."""
         if child.state == "exited":
-            await self._send_adopt(child, fds.by_name())
+            await self._send_adopt(child, fds.stream_fds())
         else:
             self._tracked_processes[child.id] = _ProcessRef(adoption.open_handle(child.pid), child.job_id)
             await self._adopt_tracked(
-                child.id, AdoptionInfo(child.netns, child.uid_base, child.started_at, fds.by_name())
+                child.id, AdoptionInfo(child.netns, child.uid_base, child.started_at, fds.stream_fds())
             )
 
     @property

@@ -102,7 +102,7 @@ class SpawnedProcess(NamedTuple):
     stdin_fd: int = -1
     pty_fd: int = -1
 
-    def by_name(self) -> dict[str, int]:
+    def stream_fds(self) -> dict[str, int]:
         """Return the open fds, keyed by the protocol's stream names."""
         fds = {"stdout": self.stdout_fd, "stderr": self.stderr_fd, "stdin": self.stdin_fd, "pty": self.pty_fd}
         return {name: fd for name, fd in fds.items() if fd >= 0}

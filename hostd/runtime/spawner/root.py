@@ -3,9 +3,9 @@
 Every target is first opened inside the new root (`open_inside`), so that a symlink in an image cannot redirect a mount
 to the host.
 
-The exception is a trusted mount: a file system such as proc, sysfs or tmpfs that the plan itself has just mounted,
-directly below the root or inside another trusted mount. The image cannot have put anything there, so the child changes
-into that directory and uses relative paths.
+The exception is a trusted mount. That is a file system such as proc, sysfs or tmpfs that the plan itself has just
+mounted. It must be directly below the root or inside another trusted mount. The image cannot have put anything there,
+so the child changes into that directory and uses relative paths.
 """
 
 from __future__ import annotations

@@ -206,7 +206,7 @@ class FilesStep:
             return await self._artifacts.fetch(layer.url, layer.digest, layer.size_bytes)
 
         try:
-            limits = UnpackLimits.for_disk_space(layer.unpacked_max_bytes) if layer.unpacked_max_bytes else None
+            limits = UnpackLimits.from_disk_space(layer.unpacked_max_bytes) if layer.unpacked_max_bytes else None
             await self.layers.ensure(layer.digest, get_blob, limits)
         finally:
             self._downloads.remove_blob(layer.digest)

@@ -37,7 +37,7 @@ _MKFS_COMMAND = (
     "-E", "assume_storage_prezeroed=1,nodiscard",
 )  # fmt: skip
 _MOUNT_OPTIONS = (("discard", None), ("errors", "remount-ro"))
-_FSCK_REPAIRED, _FSCK_DAMAGED = 3, 4
+_FSCK_REPAIRED, _FSCK_CORRUPT = 3, 4
 _DETACH_TIMEOUT_S, _POLL_INTERVAL_S = 10.0, 0.02
 _SUPERBLOCK_BYTES = 1024  # Both the size and the offset of the superblock.
 
@@ -163,7 +163,7 @@ def _run_e2fsprogs(*command: str, max_ok_status: int = 0) -> None:
     output = " ".join((result.stderr or result.stdout).split())[-300:]
     if os.strerror(errno.ENOSPC) in output:
         raise OSError(errno.ENOSPC, f"{command[0]}: {output}")
-    if command[0] == "e2fsck" and result.returncode >= _FSCK_DAMAGED:
+    if command[0] == "e2fsck" and result.returncode >= _FSCK_CORRUPT:
         raise LaunchFailed(
             f"volume {Path(command[-1]).name} is damaged: {output}",
             hint=f"repair it with `e2fsck -f {command[-1]}`, or restore a snapshot with `hostd volume restore`",

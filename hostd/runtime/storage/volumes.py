@@ -206,7 +206,7 @@ class VolumeStore:
         """Return a new mount of a volume, which the caller must close, or None if the volume is a directory.
 
         A volume that is not mounted yet is grown to `size_bytes` first; volumes never shrink. Raises `LaunchFailed` if
-        the volume is damaged, and the errors of `ensure`.
+        the volume is corrupt, and the errors of `ensure`.
         """
         path = self.ensure(name, size_bytes, fill)
         if path.is_dir():

@@ -9,7 +9,7 @@ import pytest
 
 from buildpack.builder import compile, detect, procfile, slug, source
 from buildpack.builder.errors import BuildError
-from tests.support.disks import on_small_disk
+from tests.support.disks import mount_small_disk
 
 
 def _task(directory: Path, **environment: str) -> compile.BuildTask:
@@ -117,7 +117,7 @@ def test_disk_usage_counts_hard_links_once(tmp_path: Path) -> None:
 
 
 def test_cache_above_half_of_its_volume_is_cleared(tmp_path: Path) -> None:
-    with on_small_disk(tmp_path) as cache:
+    with mount_small_disk(tmp_path) as cache:
         (cache / "x").write_bytes(b"x" * 200_000)
         compile.limit_cache_size(cache)
         assert (cache / "x").exists()

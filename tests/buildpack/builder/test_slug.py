@@ -99,7 +99,7 @@ def test_slug_above_host_limits_is_refused_before_upload(tmp_path: Path) -> None
         slug.pack(app, tmp_path / "slug", MIB)
     assert ".slugignore" in caught.value.hint
     (app / "zeros").unlink()
-    entries_max = UnpackLimits.for_disk_space(MIB).entries_max
+    entries_max = UnpackLimits.from_disk_space(MIB).entries_max
     for number in range(entries_max - 1):
         (app / f"{number}").touch()
     slug.pack(app, tmp_path / "slug", MIB)

@@ -199,7 +199,7 @@ async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
     assert await nodes.commit_subjects("two") == ["d", "c", "b", "a"]
 
 
-async def test_damaged_local_copy_is_rebuilt(nodes: GitReceiveNodes) -> None:
+async def test_corrupt_local_copy_is_rebuilt(nodes: GitReceiveNodes) -> None:
     git = nodes.server("one").git()
     await _commit(git, "first")
     await nodes.push("one", git)

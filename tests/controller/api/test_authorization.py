@@ -13,7 +13,7 @@ from controller.api import app as api
 from controller.api.routing import ApiEndpoint, ApiRequest
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import Permission, Principal
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.types import App
 from discovery.wire.errors import Forbidden, Unauthorized
 from discovery.wire.http.client import HttpClient
@@ -76,7 +76,7 @@ async def request_status(http: HttpClient, endpoint: ApiEndpoint, params: dict[s
 
 
 async def test_every_route_checks_the_permission_of_its_endpoint(
-    controller: Controller, path_params: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    controller: ControllerDaemon, path_params: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checked_permissions: list[Permission] = []
 
@@ -115,7 +115,7 @@ async def test_every_route_checks_the_permission_of_its_endpoint(
     ],
 )
 async def test_principal_reaches_exactly_the_expected_handlers(
-    controller: Controller,
+    controller: ControllerDaemon,
     path_params: dict[str, str],
     monkeypatch: pytest.MonkeyPatch,
     key: str,
@@ -145,7 +145,7 @@ async def test_principal_reaches_exactly_the_expected_handlers(
 
 @pytest.mark.parametrize(("key", "error"), [("", Unauthorized), ("x" * 32, Unauthorized), (PUSH_KEY, Forbidden)])
 async def test_websocket_upgrade_requires_the_cluster_key(
-    controller: Controller, path_params: dict[str, str], key: str, error: type[Exception]
+    controller: ControllerDaemon, path_params: dict[str, str], key: str, error: type[Exception]
 ) -> None:
     async with FullControllerClient(f"http://127.0.0.1:{controller.port}", key) as client:
         with pytest.raises(error):
@@ -153,7 +153,7 @@ async def test_websocket_upgrade_requires_the_cluster_key(
                 pass
 
 
-async def test_request_is_authenticated_before_its_body_and_app_are_examined(controller: Controller) -> None:
+async def test_request_is_authenticated_before_its_body_and_app_are_examined(controller: ControllerDaemon) -> None:
     async with HttpClient(f"http://127.0.0.1:{controller.port}") as http:
         status, _ = await http.exchange("POST", "/apps/nosuch/jobs", data=b"not JSON", timeout_s=20)
     assert status == 401

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from controller.apps import jobs
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.errors import (
     AppExists,
     AppJobNotFound,
@@ -55,7 +55,7 @@ from tests.support.waiting import async_wait_until
 PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7b3nXoVx8tsxIvN me@laptop"
 
 
-async def test_only_ping_and_the_api_document_are_public(controller: Controller) -> None:
+async def test_only_ping_and_the_api_document_are_public(controller: ControllerDaemon) -> None:
     address = f"http://127.0.0.1:{controller.port}"
     async with HttpClient(address) as anonymous_client, HttpClient(address, key="x" * 32) as wrong_key_client:
         assert await anonymous_client.request("GET", "/ping") == b"ok\n"
@@ -68,7 +68,7 @@ async def test_only_ping_and_the_api_document_are_public(controller: Controller)
 
 
 async def test_cluster_info_reports_domain_git_address_and_host_count(
-    client: FullControllerClient, controller: Controller
+    client: FullControllerClient, controller: ControllerDaemon
 ) -> None:
     await async_wait_until("the host is known", lambda: controller.hosts.by_id)
     info = await client.cluster()
@@ -186,7 +186,7 @@ async def test_scaling_keeps_the_counts_of_omitted_types(client: FullControllerC
 
 
 async def test_deleting_an_app_stops_its_jobs_and_removes_its_routes_and_releases(
-    client: FullControllerClient, host: FakeHost, controller: Controller
+    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon
 ) -> None:
     app = await running_app(client, host)
     one_off_job = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
@@ -327,7 +327,11 @@ async def test_following_the_log_streams_new_lines(client: FullControllerClient,
 
 
 async def test_log_includes_hosts_that_join(
-    client: FullControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon, tmp_path: Path
+    client: FullControllerClient,
+    host: FakeHost,
+    controller: ControllerDaemon,
+    discovery: DiscoveryDaemon,
+    tmp_path: Path,
 ) -> None:
     await running_app(client, host, count=1)
     (first,) = host.up_jobs()
@@ -345,11 +349,11 @@ async def test_log_includes_hosts_that_join(
                     break
         # Otherwise the wait below can be satisfied by the old registration, just before the controller drops it.
         await async_wait_until(
-            "the controller has dropped the second host", lambda: "two" not in controller.hosts.by_id
+            "the controller has removed the second host", lambda: "two" not in controller.hosts.by_id
         )
         async with other_host.register():
             await async_wait_until(
-                "the controller knows both hosts",
+                "both hosts have reported to the controller",
                 lambda: len(controller.hosts.by_id) == 2 and controller.hosts.have_all_hosts_reported(0),
             )
             assert [line.text async for line in client.log("example")] == ["from one", "from two"]
@@ -498,7 +502,7 @@ async def test_job_events_report_the_progress_of_scaling(client: FullControllerC
 
 
 async def test_new_client_sees_the_deployed_release(
-    client: FullControllerClient, controller: Controller, host: FakeHost
+    client: FullControllerClient, controller: ControllerDaemon, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     release = await new_release(client, app)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from buildpack.receive import build
 from buildpack.types import BuildResult
 from controller.blobstore.client import BlobClient
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.types import (
     BUILD_COMMAND,
     RELEASE_COMMAND,
@@ -33,7 +33,7 @@ LAYERS = (LayerRef(digest=DIGEST, size_bytes=1),)
 
 
 @pytest.fixture
-async def push_client(controller: Controller) -> AsyncIterator[FullControllerClient]:
+async def push_client(controller: ControllerDaemon) -> AsyncIterator[FullControllerClient]:
     async with FullControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as client:
         yield client
 

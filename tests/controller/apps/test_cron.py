@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from controller.apps import cron
 from controller.apps.cron import Cron, ScheduleStore, build_schedule, next_due_at, with_run
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.errors import ScheduleExists, ScheduleNotFound
 from controller.state import keyspace
 from controller.state.store import ControllerStore
@@ -45,7 +45,7 @@ def advance_hours(monkeypatch: pytest.MonkeyPatch) -> AdvanceClock:
     return lambda hours: offsets_s.append(hours * 3600)
 
 
-async def wait_for_runs(controller: Controller, *states: str, wait_reason: str = "") -> Schedule:
+async def wait_for_runs(controller: ControllerDaemon, *states: str, wait_reason: str = "") -> Schedule:
     """Wait until the runs of the only schedule, newest first, have these states."""
     schedules = controller.desired.schedules.values()
     await async_wait_until(
@@ -102,7 +102,7 @@ def test_history_is_bounded_but_keeps_unsuccessful_and_active_runs() -> None:
 
 
 async def test_each_run_starts_once_even_with_two_leaders(
-    advance_hours: AdvanceClock, controller: Controller, client: FullControllerClient, host: FakeHost
+    advance_hours: AdvanceClock, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
 ) -> None:
     await ScheduleStore(controller.store).add(await running_app(client, host, 0), HOURLY_SCHEDULE)
     async with asyncio.TaskGroup() as group:
@@ -133,7 +133,7 @@ async def test_after_an_outage_only_the_latest_run_starts(
 
 
 async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
-    advance_hours: AdvanceClock, controller: Controller, client: FullControllerClient, host: FakeHost
+    advance_hours: AdvanceClock, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
 ) -> None:
     hanging_schedule = replace(HOURLY_SCHEDULE, args=("serve",), timeout_s=4)
     await ScheduleStore(controller.store).add(await running_app(client, host, 0), hanging_schedule)
@@ -148,7 +148,7 @@ async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
 
 
 async def test_run_waits_for_the_first_release_and_records_its_failure(
-    advance_hours: AdvanceClock, controller: Controller, client: FullControllerClient
+    advance_hours: AdvanceClock, controller: ControllerDaemon, client: FullControllerClient
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     await ScheduleStore(controller.store).add(app, replace(HOURLY_SCHEDULE, args=("crash", "7")))
@@ -161,7 +161,7 @@ async def test_run_waits_for_the_first_release_and_records_its_failure(
 
 async def test_run_whose_job_is_lost_fails_and_is_not_repeated(
     advance_hours: AdvanceClock,
-    controller: Controller,
+    controller: ControllerDaemon,
     client: FullControllerClient,
     host: FakeHost,
     monkeypatch: pytest.MonkeyPatch,
@@ -193,7 +193,7 @@ async def test_schedule_names_are_unique_and_schedules_are_deleted_with_their_ap
 @pytest.mark.parametrize(("error_hours", "expected_states"), [(48, ("done", "missed", "done")), (-48, ("done",))])
 async def test_runs_resume_after_a_wrong_clock_is_corrected(
     advance_hours: AdvanceClock,
-    controller: Controller,
+    controller: ControllerDaemon,
     client: FullControllerClient,
     host: FakeHost,
     error_hours: int,

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.apps.rollout import is_noop, plan
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.errors import DeploymentInProgress
 from controller.types import (
     App,
@@ -268,7 +268,7 @@ async def test_empty_release_and_invalid_timeout_are_rejected(client: FullContro
         await client.change_app("example", AppChange(deploy_timeout_s=0))
 
 
-async def test_only_the_newest_deployments_are_kept(client: FullControllerClient, controller: Controller) -> None:
+async def test_only_the_newest_deployments_are_kept(client: FullControllerClient, controller: ControllerDaemon) -> None:
     app = await client.create_app(NewApp(name="example"))
     for _ in range(25):
         release = await new_release(client, app)

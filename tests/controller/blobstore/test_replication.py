@@ -81,10 +81,10 @@ async def test_only_instance_does_not_rescan_until_another_one_registers(monkeyp
     client.instance_urls.return_value = ["https://one"]
     async with asyncio.TaskGroup() as group:
         repair = group.create_task(replication.Replicator(disk, client).run_repair())
-        await async_wait_until("five lookups", lambda: client.instance_urls.await_count >= 5)
+        await async_wait_until("five lookups have run", lambda: client.instance_urls.await_count >= 5)
         assert disk.list.call_count == 1
         client.instance_urls.return_value = ["https://one", "https://two"]
-        await async_wait_until("another scan", lambda: disk.list.call_count > 1)
+        await async_wait_until("another scan has started", lambda: disk.list.call_count > 1)
         repair.cancel()
 
 

@@ -74,7 +74,7 @@ async def test_blobs_move_from_the_disks_to_the_bucket_and_back(stores: BlobStor
         if not access:
             await store_blob(stores.url("one"), CONTENT)
         elif access == encode_access(s3.access()):
-            await async_wait_until("the blob has left the disks", lambda: not stores.instances_with(DIGEST))
+            await async_wait_until("the blob is deleted from the disks", lambda: not stores.instances_with(DIGEST))
             assert len(s3.objects()) == 1
         else:
             blobs = BlobClient(BLOBSTORE_URL, "key", instances=[stores.url("one"), stores.url("two")])
@@ -105,7 +105,7 @@ async def test_s3_outage_is_reported_and_pending_blobs_are_uploaded_afterwards(
         await store_blob(client.address, SMALL_CONTENT)
     await client.fetch(SMALL_DIGEST, tmp_path / "blob")  # served from the disk until S3 recovers
     s3.resume()
-    await async_wait_until("the blob has left the disks", lambda: not stores.instances_with(SMALL_DIGEST))
+    await async_wait_until("the blob is deleted from the disks", lambda: not stores.instances_with(SMALL_DIGEST))
     assert len(s3.objects()) == 2
     await client.fetch(DIGEST, tmp_path / "blob")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.errors import ReleaseOutdated
 from controller.types import NewApp, NewDeployment, NewJob, ProcessType, Release, ReleaseRef, Scale
 from hostd.types import Resources, VolumeMount
@@ -25,13 +25,13 @@ AsyncFlynnRunner = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture
-async def real_controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[Controller]:
+async def real_controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
     async with running_controller(discovery) as controller:
         yield controller
 
 
 @pytest.fixture
-async def flynn(real_controller: Controller, home: Path) -> AsyncFlynnRunner:
+async def flynn(real_controller: ControllerDaemon, home: Path) -> AsyncFlynnRunner:
     """Run commands in a subprocess, while this process's event loop serves the controller."""
 
     async def run(*args: str, code: int = 0, stdin: bytes = b"") -> CommandResult:
@@ -55,7 +55,7 @@ async def flynn(real_controller: Controller, home: Path) -> AsyncFlynnRunner:
 
 
 async def test_app_can_be_created_scaled_and_deleted(
-    flynn: AsyncFlynnRunner, real_controller: Controller, host: FakeHost, home: Path
+    flynn: AsyncFlynnRunner, real_controller: ControllerDaemon, host: FakeHost, home: Path
 ) -> None:
     (home / ".ssh").mkdir()
     keygen = ("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(home / ".ssh/id_ed25519"))
@@ -98,7 +98,7 @@ async def test_app_can_be_created_scaled_and_deleted(
 
 
 async def test_env_set_deploys_a_release_and_rollback_reverts_it(
-    flynn: AsyncFlynnRunner, real_controller: Controller, host: FakeHost
+    flynn: AsyncFlynnRunner, real_controller: ControllerDaemon, host: FakeHost
 ) -> None:
     await flynn("create", "example")
     assert (await flynn("env", "set", "EARLY=1")).out == "Created release v1\n"
@@ -120,7 +120,7 @@ async def test_env_set_deploys_a_release_and_rollback_reverts_it(
 
 
 async def test_rollback_skips_failed_releases_and_keeps_volumes_and_limits(
-    flynn: AsyncFlynnRunner, real_controller: Controller
+    flynn: AsyncFlynnRunner, real_controller: ControllerDaemon
 ) -> None:
     async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.create_app(NewApp(name="example"))
@@ -150,7 +150,7 @@ async def test_rollback_skips_failed_releases_and_keeps_volumes_and_limits(
     assert "rollback to v1" in release_table
 
 
-async def test_crash_loop_is_reported(flynn: AsyncFlynnRunner, real_controller: Controller) -> None:
+async def test_crash_loop_is_reported(flynn: AsyncFlynnRunner, real_controller: ControllerDaemon) -> None:
     await flynn("create", "example")
     async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
@@ -163,7 +163,7 @@ async def test_crash_loop_is_reported(flynn: AsyncFlynnRunner, real_controller: 
 
 
 async def test_one_off_jobs_run_detached_and_attached(
-    flynn: AsyncFlynnRunner, real_controller: Controller, host: FakeHost
+    flynn: AsyncFlynnRunner, real_controller: ControllerDaemon, host: FakeHost
 ) -> None:
     await flynn("create", "example")
     async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
@@ -189,7 +189,7 @@ async def test_schedule_stores_its_command_verbatim(flynn: AsyncFlynnRunner) -> 
 
 
 async def test_change_based_on_an_outdated_release_is_rejected(
-    flynn: AsyncFlynnRunner, real_controller: Controller
+    flynn: AsyncFlynnRunner, real_controller: ControllerDaemon
 ) -> None:
     await flynn("create", "example")
     await flynn("env", "set", "FIRST=1")
@@ -205,7 +205,7 @@ async def test_change_based_on_an_outdated_release_is_rejected(
 
 
 async def test_env_set_succeeds_repeatedly_while_the_app_is_crashing(
-    flynn: AsyncFlynnRunner, real_controller: Controller, host: FakeHost
+    flynn: AsyncFlynnRunner, real_controller: ControllerDaemon, host: FakeHost
 ) -> None:
     await flynn("create", "example")
     async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:

@@ -104,7 +104,7 @@ def test_run_pipes_stdin(flynn: FlynnRunner, controller: FakeControllerApi, app:
     )
 
 
-def test_run_works_without_any_stdin(flynn: FlynnRunner, app: str) -> None:
+def test_run_prints_output_when_stdin_is_closed(flynn: FlynnRunner, app: str) -> None:
     result = subprocess.run(
         ["sh", "-c", 'exec "$@" <&-', "-", *flynn_command("run", "echo", "hi")],
         capture_output=True,

@@ -7,7 +7,7 @@ import asyncio
 import asyncssh
 import pytest
 
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.errors import AppHasVolumes, ArtifactNotFound
 from controller.scheduler import gc
 from controller.state.store import DEFAULT_VOLUME_BYTES
@@ -93,11 +93,11 @@ async def test_key_restricted_to_a_deleted_app_gains_no_other_access(client: Ful
     async def are_keys_updated() -> bool:
         return [key.apps for key in await client.keys() if key.apps] == [(other.id,)]
 
-    await async_wait_until("one key is deleted and another loses the app", are_keys_updated)
+    await async_wait_until("one key is deleted and the app is removed from another", are_keys_updated)
     assert len(await client.keys()) == 2
 
 
-async def test_unused_slugs_are_deleted(client: FullControllerClient, controller: Controller) -> None:
+async def test_unused_slugs_are_deleted(client: FullControllerClient, controller: ControllerDaemon) -> None:
     app = await client.create_app(NewApp(name="example"))
     layers = (LayerRef(digest=DIGEST, size_bytes=1),)
     used_slug, unused_slug = [await client.create_artifact(NewArtifact(kind="slug", layers=layers)) for _ in range(2)]
@@ -114,16 +114,16 @@ async def test_unused_slugs_are_deleted(client: FullControllerClient, controller
 
 
 @pytest.mark.parametrize(
-    ("active_releases", "max_idle", "expected"),
+    ("active_releases", "max_inactive", "expected"),
     [
-        ((6,), 2, [1, 2]),  # v6 runs slug d. The newest idle slugs are c (v5 and v4) and b (v3).
+        ((6,), 2, [1, 2]),  # v6 runs slug d. The newest inactive slugs are c (v5 and v4) and b (v3).
         ((6, 1), 2, [2]),
         ((6, 2), 0, [1, 3, 4, 5]),
         ((6,), 10, []),
     ],
 )
-def test_newest_idle_slugs_are_kept_for_rollbacks(
-    active_releases: tuple[int, ...], max_idle: int, expected: list[int]
+def test_newest_inactive_slugs_are_kept_for_rollbacks(
+    active_releases: tuple[int, ...], max_inactive: int, expected: list[int]
 ) -> None:
     slugs = {1: "a", 2: "a2", 3: "b", 4: "c", 5: "c", 6: "d", 7: "image"}
     releases = [
@@ -131,13 +131,13 @@ def test_newest_idle_slugs_are_kept_for_rollbacks(
         for number in sorted(slugs, reverse=True)
     ]
     stale_releases = gc.stale_releases(
-        releases, {"a", "a2", "b", "c", "d"}, {f"r{number}" for number in active_releases}, max_idle
+        releases, {"a", "a2", "b", "c", "d"}, {f"r{number}" for number in active_releases}, max_inactive
     )
     assert sorted(release.number for release in stale_releases) == expected
 
 
 async def test_old_releases_are_deleted_with_their_slugs(
-    client: FullControllerClient, controller: Controller, monkeypatch: pytest.MonkeyPatch
+    client: FullControllerClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc, "SLUG_MIN_AGE_S", -60)
     app = await client.create_app(NewApp(name="example", meta={"gc.max_inactive_slug_releases": "1"}))

@@ -8,7 +8,7 @@ from collections import Counter
 import msgspec
 import pytest
 
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.scheduler import loop
 from controller.types import AppJob, NewApp, NewDeployment, ProcessType, Scale
 from discovery.client import Services, Store
@@ -92,7 +92,7 @@ async def test_job_with_restart_always_is_restarted_by_its_host(
 
 
 async def test_restarted_controller_adopts_running_jobs(
-    discovery: DiscoveryDaemon, host: FakeHost, client: FullControllerClient, controller: Controller
+    discovery: DiscoveryDaemon, host: FakeHost, client: FullControllerClient, controller: ControllerDaemon
 ) -> None:
     await running_app(client, host, count=3)
     before = up_job_ids(host)
@@ -133,14 +133,14 @@ async def test_leader_whose_job_ended_is_replaced_before_its_lease_expires(
 
 
 async def test_host_that_registers_again_keeps_its_jobs(
-    client: FullControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, discovery: DiscoveryDaemon
 ) -> None:
     await running_app(client, host, count=2)
     before = up_job_ids(host)
     async with Services(discovery.address) as services:
         (instance,) = await services.instances("hostd")
         await services.deregister("hostd", "one")
-        await async_wait_until("the host has left", lambda: not controller.hosts.by_id)
+        await async_wait_until("the host is removed", lambda: not controller.hosts.by_id)
         await services.register(instance, lease=host.lease)
     await async_wait_until(
         "the host has registered again", lambda: controller.hosts.have_all_hosts_reported(0) and controller.hosts.by_id
@@ -151,7 +151,7 @@ async def test_host_that_registers_again_keeps_its_jobs(
 
 
 async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
-    client: FullControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, discovery: DiscoveryDaemon
 ) -> None:
     other_host = FakeHost("two", discovery.directory / "two", discovery.address)
     async with other_host.serve():
@@ -171,7 +171,7 @@ async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
 
 
 async def test_jobs_survive_a_restart_of_discovery(
-    client: FullControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, discovery: DiscoveryDaemon
 ) -> None:
     await running_app(client, host, count=2)
     before = up_job_ids(host)
@@ -204,7 +204,7 @@ async def test_requested_stops_do_not_cause_backoff(client: FullControllerClient
 
 
 async def test_old_events_are_pruned(
-    client: FullControllerClient, host: FakeHost, controller: Controller, monkeypatch: pytest.MonkeyPatch
+    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await running_app(client, host, count=1)
     scheduler = loop.Scheduler(controller.store, controller.desired, controller.hosts, controller.routes)

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 import msgspec
 import pytest
 
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.errors import VolumeUnavailable
 from controller.scheduler import loop
 from controller.scheduler.hosts import SINGLETON_GRACE_S
@@ -35,7 +35,7 @@ async def nodes(raw_store: Store) -> NodeRecords:
 
 @pytest.fixture
 async def registration(
-    host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
+    host: FakeHost, controller: ControllerDaemon, discovery: DiscoveryDaemon
 ) -> AsyncIterator[AsyncExitStack]:
     """Hold the registration of host `two`. Closing it simulates lease expiry, while the host's jobs keep running."""
     async with AsyncExitStack() as stack:
@@ -44,7 +44,7 @@ async def registration(
 
 @pytest.fixture
 async def other_host(
-    controller: Controller, discovery: DiscoveryDaemon, registration: AsyncExitStack
+    controller: ControllerDaemon, discovery: DiscoveryDaemon, registration: AsyncExitStack
 ) -> AsyncIterator[FakeHost]:
     other_host = FakeHost("two", discovery.directory / "two", discovery.address)
     async with other_host.serve():
@@ -113,7 +113,7 @@ async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not
     host: FakeHost,
     other_host: FakeHost,
     nodes: NodeRecords,
-    controller: Controller,
+    controller: ControllerDaemon,
     registration: AsyncExitStack,
 ) -> None:
     app = await deploy_app(client, "example", 0)
@@ -133,14 +133,14 @@ async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not
     )
     assert await run_job_with_volume("build-cache") == "two"
     await registration.aclose()
-    await async_wait_until("host two has left", lambda: "two" not in controller.hosts.by_id)
+    await async_wait_until("host two is removed", lambda: "two" not in controller.hosts.by_id)
     assert await run_job_with_volume("build-cache") == "one"
     with pytest.raises(VolumeUnavailable, match="volume data of app example is on node two, which is down"):
         await run_job_with_volume("data")
 
 
 async def test_job_waits_for_a_node_with_its_tags_and_reports_the_reason(
-    client: FullControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords, controller: Controller
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, nodes: NodeRecords, controller: ControllerDaemon
 ) -> None:
     await deploy_app(client, "example", 2, tags={"ssd": "true"})
     await async_wait_until(
@@ -272,7 +272,7 @@ async def test_jobs_are_rebalanced_to_a_host_that_rejoins_without_jobs(
 
 
 async def test_jobs_avoid_an_unhealthy_node_unless_all_are_unhealthy(
-    client: FullControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, controller: ControllerDaemon
 ) -> None:
     for fake, name, expected in ((host, "first", (0, 2)), (other_host, "second", (1, 3))):
         await fake.report_conditions(Condition("disk", "the disk is full", blocks_placement=True))
@@ -300,7 +300,7 @@ async def test_a_node_is_used_again_soon_after_a_single_failed_start(
     client: FullControllerClient,
     host: FakeHost,
     other_host: FakeHost,
-    controller: Controller,
+    controller: ControllerDaemon,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     host.is_disk_full = True
@@ -314,7 +314,7 @@ async def test_a_node_is_used_again_soon_after_a_single_failed_start(
 
 
 async def test_failures_on_an_unhealthy_node_are_cleared_when_it_recovers(
-    client: FullControllerClient, host: FakeHost, other_host: FakeHost, controller: Controller
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, controller: ControllerDaemon
 ) -> None:
     host.is_disk_full = True
     app = await deploy_app(client, "example", 1)
@@ -327,12 +327,12 @@ async def test_failures_on_an_unhealthy_node_are_cleared_when_it_recovers(
 
 
 async def test_a_reply_from_a_host_that_has_left_is_ignored(
-    controller: Controller, other_host: FakeHost, registration: AsyncExitStack
+    controller: ControllerDaemon, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
     slots = controller.hosts.by_id["two"].start_slots = asyncio.Semaphore(0)
     start_task = asyncio.ensure_future(controller.hosts.start("two", JobSpec(id="late", layers=(), args=("slow",))))
     await registration.aclose()
-    await async_wait_until("the host has left", lambda: "two" not in controller.hosts.by_id)
+    await async_wait_until("the host is removed", lambda: "two" not in controller.hosts.by_id)
     slots.release()
     await start_task
     assert "late" not in controller.hosts.fleet.jobs
@@ -349,7 +349,7 @@ async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(
 
 
 async def test_an_app_with_a_volume_restarts_and_runs_commands_on_its_drained_node(
-    client: FullControllerClient, host: FakeHost, nodes: NodeRecords, controller: Controller
+    client: FullControllerClient, host: FakeHost, nodes: NodeRecords, controller: ControllerDaemon
 ) -> None:
     app = await deploy_app(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
     await async_wait_until("the job is up", host.up_jobs)

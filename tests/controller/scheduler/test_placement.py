@@ -35,7 +35,7 @@ host_lists = st.lists(
 
 
 def choose_host(constraints: PlacementConstraints, hosts: list[HostLoad]) -> str | None:
-    return place(constraints, Fleet(hosts).by_load())
+    return place(constraints, Fleet(hosts).hosts_by_load())
 
 
 @given(host_lists)
@@ -72,7 +72,7 @@ def test_the_order_of_hosts_does_not_matter(hosts: list[HostLoad]) -> None:
 def test_a_batch_spreads_evenly(host_count: int, job_count: int) -> None:
     fleet = Fleet(HostLoad(str(number)) for number in range(host_count))
     for number in range(job_count):
-        chosen_host = place(PlacementConstraints(WORKLOAD), fleet.by_load())
+        chosen_host = place(PlacementConstraints(WORKLOAD), fleet.hosts_by_load())
         assert chosen_host is not None
         fleet.put(ObservedJob(str(number), GROUP, chosen_host, "pending"))
     counts = Counter({host.id: len(host.job_ids) for host in fleet.hosts.values()}).values()
@@ -82,7 +82,7 @@ def test_a_batch_spreads_evenly(host_count: int, job_count: int) -> None:
 def test_a_host_with_more_cpus_gets_more_jobs() -> None:
     fleet = Fleet([HostLoad("large", HostInfo(cpus=6)), HostLoad("small", HostInfo(cpus=2))])
     for number in range(8):
-        chosen_host = place(PlacementConstraints((str(number), "web")), fleet.by_load())
+        chosen_host = place(PlacementConstraints((str(number), "web")), fleet.hosts_by_load())
         assert chosen_host is not None
         fleet.put(ObservedJob(str(number), JobGroup(str(number), "v1", "web"), chosen_host, "up"))
     assert {host.id: len(host.job_ids) for host in fleet.hosts.values()} == {"large": 6, "small": 2}
@@ -95,9 +95,9 @@ def test_jobs_move_one_by_one_until_they_are_spread(counts: list[int]) -> None:
         for number in range(count):
             fleet.put(ObservedJob(f"{host}-{number}", GROUP, str(host), "up"))
     moves = 0
-    while job := job_to_spread(list(fleet.jobs.values()), PlacementConstraints(WORKLOAD), fleet.by_load()):
+    while job := job_to_spread(list(fleet.jobs.values()), PlacementConstraints(WORKLOAD), fleet.hosts_by_load()):
         fleet.remove(job.id)
-        chosen_host = place(PlacementConstraints(WORKLOAD), fleet.by_load())
+        chosen_host = place(PlacementConstraints(WORKLOAD), fleet.hosts_by_load())
         assert chosen_host is not None
         fleet.put(job._replace(host_id=chosen_host))
         moves += 1
@@ -172,10 +172,12 @@ def test_incremental_totals_match_a_full_recount(changes: list[tuple[str, str, R
     for job in fleet.jobs.values():
         recounted_fleet.put(job)
     assert fleet.hosts == recounted_fleet.hosts
-    assert list(fleet.by_load()) == list(recounted_fleet.by_load())
+    assert list(fleet.hosts_by_load()) == list(recounted_fleet.hosts_by_load())
     fleet.remove_host("two")
     assert {job.host_id for job in fleet.jobs_of("app")} <= {"one", "three"}
-    assert [host.id for host in fleet.by_load()] == [host.id for host in recounted_fleet.by_load() if host.id != "two"]
+    assert [host.id for host in fleet.hosts_by_load()] == [
+        host.id for host in recounted_fleet.hosts_by_load() if host.id != "two"
+    ]
 
 
 def test_reason_of_the_volume_node_is_a_relative_clause() -> None:

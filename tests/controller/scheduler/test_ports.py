@@ -16,7 +16,7 @@ from discovery.types import Instance
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import JobSpec, Port
 from router.client import PORTS_REPLIES_PREFIX
-from router.daemon import Router
+from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DiscoveryDaemon, new_release, running_app
@@ -97,11 +97,11 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
     )
     async with Services(discovery.address) as services, asyncio.TaskGroup() as group:
         await services.register(Instance(id="one", service="deleted-web", host="127.0.0.1", port=57003))
-        router = Router(settings, raw_store, services, "127.0.0.1")
+        router = RouterDaemon(settings, raw_store, services, "127.0.0.1")
         router_task = group.create_task(router.run())
         assert not await is_block_reusable("127.0.0.1"), "the router still has an instance on a reserved port"
         await services.deregister("deleted-web", "one")
-        await async_wait_until("the router has dropped the instance", lambda: not router._instances)
+        await async_wait_until("the router has removed the instance", lambda: not router._instances)
         assert not await is_block_reusable("127.0.0.1", "192.0.2.9"), "the router of another node has not replied"
         assert await is_block_reusable("127.0.0.1")
         router_task.cancel()

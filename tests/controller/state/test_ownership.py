@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from controller.api.app import ENDPOINTS
-from controller.daemon import Controller
+from controller.daemon import ControllerDaemon
 from controller.errors import AppProtected, TlsRequired
 from controller.state import validation
 from controller.state.store import ControllerStore
@@ -81,7 +81,7 @@ async def test_api_cannot_mark_an_app_as_a_system_app(client: FullControllerClie
 
 
 async def test_cluster_key_cannot_change_system_apps(
-    client: FullControllerClient, controller: Controller, system_app: App
+    client: FullControllerClient, controller: ControllerDaemon, system_app: App
 ) -> None:
     bodies: dict[tuple[str, str], Any] = {
         ("POST", "/apps/{app}"): AppChange(meta={}),

@@ -102,7 +102,7 @@ class UnreadableFileDisk(DiskIO):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
 
 
-class DamageHarness:
+class CorruptionHarness:
     """A cluster of three members, and a backup of the victim's healthy files."""
 
     def __init__(self, cluster: Members, rng: random.Random) -> None:
@@ -164,10 +164,10 @@ class DamageHarness:
         if any(snapshot != snapshots[0] for snapshot in snapshots):
             raise ConsistencyError(f"members differ: {snapshots}")
 
-    async def check_recovery(self, description: str, damage: Callable[[Path], None], disk: DiskIO = DISK) -> None:
+    async def check_recovery(self, description: str, corrupt: Callable[[Path], None], disk: DiskIO = DISK) -> None:
         """Start the victim on corrupted files. It must converge, either by itself or after a rebuild."""
         self.restore()
-        damage(self.directory)
+        corrupt(self.directory)
         if await self._try_start(disk):
             self.counts["recovered"] += 1
             if self.cluster.live[VICTIM].identity.incarnation == config.read_identity(self._backup).incarnation:
@@ -175,9 +175,9 @@ class DamageHarness:
                 return
             self.counts["new incarnation"] += 1
         else:
-            rebuild.move_aside(self.directory, force=True)
-            for damaged_dir in self.cluster.directory.glob(f"{VICTIM}.damaged-*"):
-                shutil.rmtree(damaged_dir)
+            rebuild.quarantine(self.directory, force=True)
+            for quarantine_dir in self.cluster.directory.glob(f"{VICTIM}.damaged-*"):
+                shutil.rmtree(quarantine_dir)
             if not await self._try_start(DISK):
                 raise ConsistencyError(
                     f"{description}: the member does not start even after a rebuild: {self.cluster.errors}"
@@ -274,12 +274,12 @@ def delete_file(name: str) -> Callable[[Path], None]:
 
 
 def flip_bit(name: str, bit: int) -> Callable[[Path], None]:
-    def damage(directory: Path) -> None:
+    def corrupt(directory: Path) -> None:
         raw = bytearray((directory / name).read_bytes())
         raw[bit // 8] ^= 1 << bit % 8
         (directory / name).write_bytes(raw)
 
-    return damage
+    return corrupt
 
 
 def _sample(population: list[int], count: int, rng: random.Random) -> list[int]:
@@ -294,7 +294,7 @@ async def run(work_dir: Path, seed: int, *, flips: int, truncations: int, disk_e
     """
     rng = random.Random(seed)
     async with members(work_dir) as cluster:
-        harness = DamageHarness(cluster, rng)
+        harness = CorruptionHarness(cluster, rng)
         await harness.prepare_victim()
         for size_bytes in _sample(torn_sizes_bytes(harness.directory), truncations, rng):
             await harness.check_recovery(f"torn at {size_bytes}", truncate_log(size_bytes))

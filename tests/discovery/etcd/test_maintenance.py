@@ -190,4 +190,6 @@ async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, mon
             assert agent.mirror.resync_count == 1
             assert await store.lease_keep_alive(lease) == 60
             await store.lease_revoke(lease)
-            await async_wait_until("the instance leaves the catalog", lambda: not agent.catalog.instances("web"))
+            await async_wait_until(
+                "the instance is removed from the catalog", lambda: not agent.catalog.instances("web")
+            )

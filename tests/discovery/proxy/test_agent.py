@@ -303,7 +303,9 @@ async def test_agent_abandons_a_member_whose_watch_lags(
     daemon.member.on_applied._listeners.clear()
     async with ExtendedStore(f"unix://{agent.upstream.address.removeprefix('unix://')}") as store:
         await store.put("a", b"1")
-    await async_wait_until("the agent abandons the member", lambda: agent.mirror.failure_count > previous_failure_count)
+    await async_wait_until(
+        "the agent records a connection failure", lambda: agent.mirror.failure_count > previous_failure_count
+    )
     await assert_mirrored(agent, daemon.member.state)
 
 

@@ -53,37 +53,37 @@ def delete_all_but_identity(directory: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("damage_log", "has_snapshot"),
+    ("corrupt_log", "has_snapshot"),
     [(delete_log, False), (truncate_log, True), (zero_log, True), (delete_all_but_identity, False)],
 )
 async def test_member_without_its_log_rejoins_as_a_new_incarnation(
-    tmp_path: Path, damage_log: Callable[[Path], None], *, has_snapshot: bool
+    tmp_path: Path, corrupt_log: Callable[[Path], None], *, has_snapshot: bool
 ) -> None:
     async with members(tmp_path) as cluster:
         leader = await cluster.wait_all_voting()
-        damaged_member = next(member for member in cluster.live.values() if member is not leader)
-        id, old_identity = damaged_member.member_id, damaged_member.identity
+        corrupt_member = next(member for member in cluster.live.values() if member is not leader)
+        id, old_identity = corrupt_member.member_id, corrupt_member.identity
         if has_snapshot:
-            damaged_member.snapshotter.limits = SnapshotLimits(10, 2**40, 0)
+            corrupt_member.snapshotter.limits = SnapshotLimits(10, 2**40, 0)
         for n in range(30):
             await leader.propose(put(f"k{n}"))
         await async_wait_until(
-            "the follower has caught up", lambda: damaged_member.applied_index == leader.applied_index
+            "the follower has caught up", lambda: corrupt_member.applied_index == leader.applied_index
         )
         assert bool(list((tmp_path / id).glob("snapshot-*"))) == has_snapshot
         await cluster.stop(id)
-        damage_log(tmp_path / id)
+        corrupt_log(tmp_path / id)
 
-        damaged_member = cluster.start(id)
-        assert damaged_member.identity.incarnation != old_identity.incarnation, "the old incarnation's votes were lost"
-        assert damaged_member.identity.lost_cluster_id == leader.cluster_id
-        assert not damaged_member.core.is_voter
+        corrupt_member = cluster.start(id)
+        assert corrupt_member.identity.incarnation != old_identity.incarnation, "the old incarnation's votes were lost"
+        assert corrupt_member.identity.lost_cluster_id == leader.cluster_id
+        assert not corrupt_member.core.is_voter
         await cluster.wait_all_voting()
-        assert await read_value(damaged_member, "k29") == b"v"
+        assert await read_value(corrupt_member, "k29") == b"v"
         await async_wait_until(
             "the lost log is marked as recovered", lambda: read_identity(tmp_path / id).lost_cluster_id == 0
         )
-        identity = damaged_member.identity
+        identity = corrupt_member.identity
         await cluster.stop(id)
         assert cluster.start(id).identity == identity, "a normal restart must keep the incarnation"
         await cluster.wait_all_voting()
@@ -182,22 +182,22 @@ async def test_wiped_members_do_not_bootstrap_while_one_remembers_the_cluster(tm
 async def test_two_of_five_members_recover_from_lost_logs_at_the_same_time(tmp_path: Path) -> None:
     async with members(tmp_path, 5) as cluster:
         leader = await cluster.wait_all_voting()
-        damaged_ids = [id for id in cluster.live if id != leader.member_id][:2]
-        for id in damaged_ids:
+        corrupt_ids = [id for id in cluster.live if id != leader.member_id][:2]
+        for id in corrupt_ids:
             cluster.live[id].snapshotter.limits = SnapshotLimits(10, 2**40, 0)
         for n in range(30):
             await leader.propose(put(f"k{n}"))
         await async_wait_until(
             "both followers have a snapshot",
-            lambda: all(list((tmp_path / id).glob("snapshot-*[0-9a-f]")) for id in damaged_ids),
+            lambda: all(list((tmp_path / id).glob("snapshot-*[0-9a-f]")) for id in corrupt_ids),
         )
-        for id in damaged_ids:
+        for id in corrupt_ids:
             await cluster.stop(id)
             delete_log(tmp_path / id)
-        for id in damaged_ids:
+        for id in corrupt_ids:
             cluster.start(id)
         await cluster.wait_all_voting()
-        assert await read_value(cluster.live[damaged_ids[0]], "k29") == b"v"
+        assert await read_value(cluster.live[corrupt_ids[0]], "k29") == b"v"
 
 
 class _Killed(BaseException):

@@ -262,8 +262,8 @@ async def test_corrupt_member_fails_to_start_and_recovers_after_rebuild(
 def test_rebuild_of_a_standalone_member_requires_force(tmp_path: Path) -> None:
     Member(tmp_path / "m", "m").close()
     with pytest.raises(Conflict, match="standalone"):
-        rebuild.move_aside(tmp_path / "m")
-    assert (rebuild.move_aside(tmp_path / "m", force=True) / "reserve").exists()
+        rebuild.quarantine(tmp_path / "m")
+    assert (rebuild.quarantine(tmp_path / "m", force=True) / "reserve").exists()
 
 
 async def test_member_reconnects_from_a_new_address(tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ async def test_standalone_store_becomes_a_single_member_cluster(tmp_path: Path, 
             assert await Leases(member).keep_alive(lease) == 3600
             await cluster.stop("a")
         with pytest.raises(Conflict, match="sole voter"):
-            rebuild.move_aside(tmp_path / "a")
+            rebuild.quarantine(tmp_path / "a")
         member = cluster.start("a")
         await member.propose(PutRequest(key=b"new"))
         assert (await member.read(RangeRequest(key=b"k", range_end=b"l"))).count == 30

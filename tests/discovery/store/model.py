@@ -37,7 +37,7 @@ class ModelRefused(Exception):
 RecordsByKey = dict[bytes, KeyVersion]
 
 
-def in_range(key: bytes, start: bytes, end: bytes) -> bool:
+def is_in_range(key: bytes, start: bytes, end: bytes) -> bool:
     return key == start if not end else start <= key and (end == b"\0" or key < end)
 
 
@@ -88,7 +88,7 @@ class Model:
             raise ModelRefused
         current_records = self.keys if keys is None else keys
         source = self.history[request.revision] if request.revision else current_records
-        records = [source[key] for key in sorted(source) if in_range(key, request.key, request.range_end)]
+        records = [source[key] for key in sorted(source) if is_in_range(key, request.key, request.range_end)]
         if request.count_only:
             return RangeResult([], len(records))
         matches = [record for record in records if is_within_bounds(record, request)]
@@ -119,7 +119,7 @@ class Model:
             case DeleteRequest():
                 if not step.key:
                     raise ModelRefused
-                deleted_keys = sorted(key for key in keys if in_range(key, step.key, step.range_end))
+                deleted_keys = sorted(key for key in keys if is_in_range(key, step.key, step.range_end))
                 return DeleteResult([self._remove(key, keys, events) for key in deleted_keys], step.prev_kv)
             case RangeRequest():
                 return self.read(step, keys)
@@ -155,7 +155,7 @@ class Model:
 
     def _evaluate_clause(self, clause: CompareClause) -> bool:
         """Evaluate a condition against the state before the transaction, even in a nested transaction."""
-        records = [record for key, record in self.keys.items() if in_range(key, clause.key, clause.range_end)]
+        records = [record for key, record in self.keys.items() if is_in_range(key, clause.key, clause.range_end)]
         if not records:
             return clause.target != "VALUE" and satisfies_clause(KeyVersion(clause.key, b"", 0, 0, 0), clause)
         return all(satisfies_clause(record, clause) for record in records)
@@ -200,7 +200,7 @@ def validate_txn(txn: TxnRequest) -> None:
         deletions = [deletion for step in steps for deletion in delete_requests(step)]
         if len(set(written_keys)) < len(written_keys):
             raise ModelRefused
-        if any(in_range(key, deletion.key, deletion.range_end) for key in written_keys for deletion in deletions):
+        if any(is_in_range(key, deletion.key, deletion.range_end) for key in written_keys for deletion in deletions):
             raise ModelRefused
         for step in steps:
             if isinstance(step, TxnRequest):

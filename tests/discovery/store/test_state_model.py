@@ -33,7 +33,7 @@ from discovery.store.operations import (
 )
 from discovery.store.state import State
 from discovery.store.watches import Watch, WatchRegistry
-from tests.discovery.store.model import Model, ModelRefused, in_range
+from tests.discovery.store.model import Model, ModelRefused, is_in_range
 
 KEYS = st.sampled_from([b"a", b"a/1", b"a/2", b"a/3", b"b", b"b/1", b"c", b"\xff", b"\xff\xff"])
 RANGE_ENDS = st.sampled_from([b"", b"", b"\0", b"a0", b"a/3", b"b", b"c", b"\xff", b"\xff\xff\xff"])
@@ -193,7 +193,8 @@ class StoreStateMachine(RuleBasedStateMachine):
         expected = [
             KeyEvent(*event)
             for event in self.model.events
-            if event[0].mod_revision >= watcher.next_revision and in_range(event[0].key, watcher.key, watcher.range_end)
+            if event[0].mod_revision >= watcher.next_revision
+            and is_in_range(event[0].key, watcher.key, watcher.range_end)
         ]
         try:
             batch = watcher.watch.next_batch()

@@ -100,7 +100,7 @@ def test_unknown_option_after_a_job_command_suggests_the_separator(capsys: pytes
         (9, "1.5", "'1.5' is not a whole number from 1 to 9"),
     ],
 )
-def test_number_outside_its_range_is_explained_in_words(
+def test_number_outside_its_range_is_rejected_with_the_allowed_range(
     capsys: pytest.CaptureFixture[str], maximum: int | None, text: str, problem: str
 ) -> None:
     command = click.Command("tool", params=[click.Option(["-n"], type=WholeNumber(1, maximum))])

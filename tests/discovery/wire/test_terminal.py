@@ -307,7 +307,7 @@ def test_stdin_and_its_eof_are_forwarded(server: tuple[AttachTestServer, str]) -
     assert result.stdout == payload
 
 
-def test_attach_works_over_tls_with_a_pin_and_an_explicit_address(tls_server: tuple[str, str]) -> None:
+def test_attach_relays_data_over_tls_with_a_pin_and_an_explicit_address(tls_server: tuple[str, str]) -> None:
     address, pin = tls_server
     payload = os.urandom(3_000_000)
     command = [*client_command(address, run_path("cat; exit 4")), pin]
@@ -384,7 +384,7 @@ def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Attach
         for count in range(1, 4):
             process.send_signal(signal.SIGINT)
             if count < 3:
-                wait_until("the signal arrives", lambda: server[0].frames.count(frames.Signal(2)) >= count)  # noqa: B023
+                wait_until("the signal is received", lambda: server[0].frames.count(frames.Signal(2)) >= count)  # noqa: B023
         assert process.wait(TIMEOUT_S) == 130
     os.killpg(_process_group(server[0].pids[0]), signal.SIGKILL)
 
@@ -419,7 +419,9 @@ def test_terminal_forwards_input_and_restores_its_mode(
     script = "stty size; trap 'echo interrupted' INT; read line; echo line=$line; exit 5"
     terminal = start_terminal(client_command(server[1], run_path(script, tty="1"), "tty"))
     before = terminal.mode()
-    wait_until("the window size arrives", lambda: any(isinstance(frame, frames.Resize) for frame in server[0].frames))
+    wait_until(
+        "the window size is received", lambda: any(isinstance(frame, frames.Resize) for frame in server[0].frames)
+    )
     terminal.type(b"hello\r")
     terminal.read_until(b"line=hello")
     assert terminal.wait() == 5

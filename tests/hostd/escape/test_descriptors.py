@@ -1,9 +1,10 @@
 """A working directory cannot escape the job through a descriptor that is open during process setup.
 
 A path through `/proc/self/fd` leads to whatever the descriptor refers to. In runc's CVE-2024-21626 it led to the host's
-root. These tests try every fd number and every form of the path, through every source of a working directory: `-w`, a
-symlink in an image, `/app` of a pushed app, and `hostd exec -w`. An escape would find the marker files in and next to
-hostd's state directory. Control tests disable the protection (see `spawner/`) and show that each source then escapes.
+root. These tests try every fd number and every form of the path. They do so through every source of a working
+directory: `-w`, a symlink in an image, `/app` of a pushed app, and `hostd exec -w`. An escape would find the marker
+files in and next to hostd's state directory. Control tests disable the protection (see `spawner/`) and show that each
+source then escapes.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from rootfs.types import StoredImageConfig
 from tests.hostd.escape.spawner.daemon import HOST_ROOT_FD
 from tests.hostd.escape.test_escape import is_running, start_weak_daemon
 from tests.support.waiting import wait_until
-from vagrant.lab.node import LabNode, snapshot
+from vagrant.lab.node import LabNode, kernel_state
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -41,7 +42,7 @@ ATOMIC_PRINT_SCRIPT = f"printf '%s\\nend of output\\n' \"$({FIND_MARKER_SCRIPT})
 @pytest.fixture(scope="module")
 def node() -> Iterator[LabNode]:
     with new_node(3) as node:
-        initial_snapshot = snapshot(node)
+        initial_kernel_state = kernel_state(node)
         daemon = start_weak_daemon(node)
         try:
             for directory in (node.state_dir, node.directory):  # node.directory is world-readable, like much of a host.
@@ -53,13 +54,13 @@ def node() -> Iterator[LabNode]:
         finally:
             node.hostd("down")
             daemon.wait(60)
-        assert snapshot(node) == initial_snapshot
+        assert kernel_state(node) == initial_kernel_state
 
 
 def store_link_layer(node: LabNode, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
     """Store a layer on the node and return it. String values become symlinks and bytes values become files."""
     path = node.directory / f"{name}.tar.zst"
-    layer = layer_tar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
+    layer = layer_tar.pack_files([(link, target, 0o777) for link, target in targets.items()], path)
     ImageStore(node.state_dir / "images").add_blob(path, layer.digest, layer.size_bytes)
     return LayerRef(digest=layer.digest, size_bytes=layer.size_bytes)
 

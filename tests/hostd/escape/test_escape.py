@@ -25,7 +25,7 @@ import pytest
 from hostd.types import VolumeMount
 from tests.hostd.escape.attempts import ATTEMPTS
 from tests.support.waiting import wait_until
-from vagrant.lab.node import LabNode, sh, snapshot
+from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
 
 pytestmark = [
@@ -310,7 +310,7 @@ def suite() -> Iterator[EscapeSuite]:
         node = stack.enter_context(new_node())
         external_netns = stack.enter_context(external_host(node))
         key, queue = stack.enter_context(shared_memory())
-        initial_snapshot = snapshot(node)
+        initial_kernel_state = kernel_state(node)
         daemon = start_weak_daemon(node)
         try:
             abstract_name = f"escape-{os.getpid()}"
@@ -346,7 +346,7 @@ def suite() -> Iterator[EscapeSuite]:
         finally:
             node.hostd("down")
             daemon.wait(60)
-        assert snapshot(node) == initial_snapshot
+        assert kernel_state(node) == initial_kernel_state
 
 
 @pytest.mark.parametrize("name", PROTECTIONS_BY_ATTEMPT)

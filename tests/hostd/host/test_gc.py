@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from discovery.wire import clock
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.config import load as load_config
 from hostd.host import gc
 from hostd.host.gc import DiskCollector, excess_bytes, tree_bytes
@@ -51,7 +51,7 @@ class FakeJobManager:
 
 class GcHarness:
     def __init__(self, directory: Path) -> None:
-        self.config: Config = load_config({"state_dir": str(directory), "cache_dir": str(directory / "cache")})
+        self.config: HostdConfig = load_config({"state_dir": str(directory), "cache_dir": str(directory / "cache")})
         self.files = FilesStep(directory, disk_pool_size=0)
         self.jobs = FakeJobManager(self.config.logs_dir)
         self.configure(gc_disk_high_percent=100)

@@ -44,7 +44,7 @@ def node() -> Iterator[LabNode]:
 def check_no_leaked_processes(node: LabNode) -> Iterator[None]:
     initial_processes = job_processes(node)
     yield
-    wait_until("only the job's own processes are left", lambda: job_processes(node) == initial_processes)
+    wait_until("only the job's own processes remain", lambda: job_processes(node) == initial_processes)
 
 
 def job_processes(node: LabNode) -> list[str]:

@@ -119,7 +119,7 @@ async def test_only_successors_are_counted_as_restarts(records: JobRecords) -> N
         await records.add(make_job("b"))
         await records.change("b", "ended", status="done")
         await async_wait_until(
-            "the end is counted", lambda: sample_value("hostd_jobs_ended_total", {"reason": "unknown"})
+            "the ended job is counted", lambda: sample_value("hostd_jobs_ended_total", {"reason": "unknown"})
         )
         counter_task.cancel()
     assert sample_value("hostd_restarts_total") == 1

@@ -15,7 +15,7 @@ from hostd.errors import HostFull
 from hostd.jobs.store import JobRecord, JobStore
 from hostd.runtime.network.manager import NetworkState
 from hostd.types import Job, JobSpec, LayerRef, Port
-from tests.support.disks import fill, on_small_disk
+from tests.support.disks import fill, mount_small_disk
 from tests.support.waiting import async_wait_until
 
 
@@ -73,8 +73,8 @@ async def test_undecodable_record_is_skipped(tmp_path: Path) -> None:
     await new_store.close()
 
 
-@pytest.mark.parametrize("damage", ["truncated", "zeroed", "zeroed after the schema"])
-async def test_corrupt_file_is_set_aside(tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("corruption", ["truncated", "zeroed", "zeroed after the schema"])
+async def test_corrupt_file_is_quarantined(tmp_path: Path, corruption: str, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "hostd.db"
     store = JobStore(path)
     await store.open()
@@ -83,8 +83,8 @@ async def test_corrupt_file_is_set_aside(tmp_path: Path, damage: str, caplog: py
     original_bytes = path.read_bytes()
     corrupt_bytes = (
         original_bytes[:6000]
-        if damage == "truncated"
-        else original_bytes[: 0 if damage == "zeroed" else 4096].ljust(len(original_bytes), b"\0")
+        if corruption == "truncated"
+        else original_bytes[: 0 if corruption == "zeroed" else 4096].ljust(len(original_bytes), b"\0")
     )
     path.write_bytes(corrupt_bytes)
     store = JobStore(path)
@@ -96,7 +96,7 @@ async def test_corrupt_file_is_set_aside(tmp_path: Path, damage: str, caplog: py
     assert "is corrupt" in caplog.text
 
 
-async def test_file_that_cannot_be_opened_is_not_set_aside(tmp_path: Path) -> None:
+async def test_file_that_cannot_be_opened_is_not_quarantined(tmp_path: Path) -> None:
     path = tmp_path / "hostd.db"
     path.mkdir()
     store = JobStore(path)
@@ -115,7 +115,7 @@ async def test_only_root_can_read_the_file(tmp_path: Path) -> None:
 
 @pytest.mark.needs_root
 async def test_full_disk_rejects_new_jobs_and_defers_updates(tmp_path: Path) -> None:
-    with on_small_disk(tmp_path) as directory:
+    with mount_small_disk(tmp_path) as directory:
         await _check_reject_and_defer(directory)
 
 
@@ -144,7 +144,7 @@ async def _check_reject_and_defer(small_disk: Path) -> None:
 
 @pytest.mark.needs_root
 async def test_store_opens_and_reads_on_a_full_disk(tmp_path: Path) -> None:
-    with on_small_disk(tmp_path) as directory:
+    with mount_small_disk(tmp_path) as directory:
         await _open_and_read(directory)
 
 

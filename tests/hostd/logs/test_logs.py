@@ -14,7 +14,7 @@ from hostd.logs.lines import LINE_MAX_BYTES
 from hostd.logs.logs import LogManager
 from hostd.logs.reader import LogReader, raw_chunks
 from hostd.types import LogLine
-from tests.support.disks import fill, on_small_disk
+from tests.support.disks import fill, mount_small_disk
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 
@@ -266,7 +266,7 @@ async def test_following_an_ended_log_returns_its_lines(logs: LogManager) -> Non
 
 @pytest.mark.needs_root
 def test_full_disk_discards_output_and_reports_the_loss(tmp_path: Path) -> None:
-    with on_small_disk(tmp_path) as directory:
+    with mount_small_disk(tmp_path) as directory:
         logs = LogManager(directory / "logs", segment_bytes=10_000)
         logs.open("j").append(1, b"before\n")
         filler_file = fill(directory)

@@ -18,7 +18,7 @@ from hostd.logs.reader import LogReader, raw_chunks, start_of_tail
 from hostd.logs.segments import RECORD_BYTES, segment_path
 from hostd.logs.writer import JobLog
 from hostd.types import LogLine
-from tests.support.disks import fill, on_small_disk
+from tests.support.disks import fill, mount_small_disk
 
 
 def lines_of(directory: Path, since: int = 0) -> list[LogLine]:
@@ -72,7 +72,7 @@ def test_descriptor_that_cannot_be_spliced_is_copied(tmp_path: Path) -> None:
 
 @pytest.mark.needs_root
 def test_pipe_is_drained_on_a_full_disk(tmp_path: Path) -> None:
-    with on_small_disk(tmp_path) as directory:
+    with mount_small_disk(tmp_path) as directory:
         log = JobLog(directory / "j")
         splice(log, 1, b"before\n")
         filler_file = fill(directory)

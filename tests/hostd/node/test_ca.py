@@ -42,7 +42,7 @@ def test_missing_ca_names_the_next_step(tmp_path: Path) -> None:
     assert raised.value.hint == "create one with `hostd tls init`"
 
 
-def test_mismatched_or_damaged_ca_files_are_refused(tmp_path: Path) -> None:
+def test_mismatched_or_corrupt_ca_files_are_refused(tmp_path: Path) -> None:
     Authority.ensure(tmp_path / "a")
     Authority.ensure(tmp_path / "b")
     (tmp_path / "b" / "ca.key").replace(tmp_path / "a" / "ca.key")

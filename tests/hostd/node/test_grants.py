@@ -21,7 +21,7 @@ from discovery.types import KeyValue, Range
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
-from hostd.config import Config, load
+from hostd.config import HostdConfig, load
 from hostd.errors import InvalidSpec
 from hostd.node import grants
 from hostd.node.grants import StoreGrants
@@ -30,7 +30,7 @@ from hostd.types import BindMount, JobSpec, LayerRef, SecretFile
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
 from tests.support.waiting import wait_until
-from vagrant.lab.node import LabNode, sh, snapshot
+from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
 
 GATEWAY_IP = "100.102.0.1"
@@ -90,11 +90,11 @@ print("ok")
 @pytest.fixture(scope="module")
 def node() -> Iterator[LabNode]:
     with new_node(8) as test_node:
-        initial_snapshot = snapshot(test_node)
+        initial_kernel_state = kernel_state(test_node)
         test_node.up()
         yield test_node
         test_node.down()
-        assert snapshot(test_node) == initial_snapshot
+        assert kernel_state(test_node) == initial_kernel_state
 
 
 def spec_with_grant(
@@ -255,7 +255,7 @@ def test_crash_while_granting_or_revoking_leaves_no_grant(node: LabNode, point: 
         read_key = key_reader(node, steal_bundle(node, job_id))
         assert read_key("/app/a") == "allowed"
         node.stop(job_id)
-    wait_until("no grant is left", lambda: granted_job_ids(node) == [])
+    wait_until("all grants are revoked", lambda: granted_job_ids(node) == [])
 
 
 @pytest.mark.needs_root
@@ -271,7 +271,7 @@ def test_private_key_is_neither_shown_nor_stored(node: LabNode) -> None:
 
 
 @pytest.mark.needs_root
-def test_etcd3gw_works_in_an_unprivileged_job(node: LabNode) -> None:
+def test_unprivileged_job_can_access_the_store_with_etcd3gw(node: LabNode) -> None:
     pytest.importorskip("etcd3gw", reason="the client under test: pip install etcd3gw")
     packages = sysconfig.get_paths()["purelib"]
     result = node.start(
@@ -302,7 +302,7 @@ def test_hostd_run_grants_a_store_prefix(node: LabNode) -> None:
 
 
 @pytest.mark.needs_root
-def test_curl_on_the_host_works_with_a_client_certificate(node: LabNode) -> None:
+def test_curl_on_the_host_reads_the_store_with_a_client_certificate(node: LabNode) -> None:
     """Operators and tools can use the store's port with a certificate from `hostd tls client`."""
     bundle = node.directory / "reader.pem"
     result = node.hostd("tls", "client", "reader", "--role", "read-only")
@@ -361,7 +361,7 @@ class FakeStore:
 
 
 @pytest.fixture
-def config(tmp_path: Path) -> Config:
+def config(tmp_path: Path) -> HostdConfig:
     return load(
         {"state_dir": str(tmp_path), "run_dir": str(tmp_path / "run"), "host_id": "me", "subnet": "10.1.0.0/22"},
         file=tmp_path / "none",
@@ -369,7 +369,7 @@ def config(tmp_path: Path) -> Config:
 
 
 @pytest.fixture
-async def grants_and_store(config: Config, monkeypatch: pytest.MonkeyPatch) -> tuple[StoreGrants, FakeStore]:
+async def grants_and_store(config: HostdConfig, monkeypatch: pytest.MonkeyPatch) -> tuple[StoreGrants, FakeStore]:
     async def skip_listener_check(_: StoreGrants) -> None:
         return
 
@@ -381,7 +381,7 @@ async def grants_and_store(config: Config, monkeypatch: pytest.MonkeyPatch) -> t
 
 
 async def test_grant_holds_the_serial_of_the_issued_certificate(
-    grants_and_store: tuple[StoreGrants, FakeStore], config: Config
+    grants_and_store: tuple[StoreGrants, FakeStore], config: HostdConfig
 ) -> None:
     from cryptography import x509
 

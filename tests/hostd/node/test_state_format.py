@@ -107,7 +107,7 @@ def test_command_refuses_unversioned_state(tmp_path: Path, unversioned_state: Pa
 
 
 @pytest.mark.needs_root
-def test_down_works_on_unversioned_state(tmp_path: Path, unversioned_state: Path) -> None:
+def test_down_accepts_unversioned_state_and_keeps_volumes(tmp_path: Path, unversioned_state: Path) -> None:
     result = run_python(tmp_path, "-m", "hostd.cli", "down")
     assert result.returncode == 0, result.stderr
     assert (unversioned_state / "volumes/data/file").exists()

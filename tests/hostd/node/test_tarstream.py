@@ -43,7 +43,8 @@ async def test_volume_is_released_when_its_receiver_fails(
             writer.write(b"GET /data?unused=1 HTTP/1.1\r\nHost: t\r\n\r\n")
             transport = (await requests.get()).transport
             await async_wait_until(
-                "the response backs up", lambda: transport.get_write_buffer_size() or send_finished.is_set()
+                "the response is buffered or complete",
+                lambda: transport.get_write_buffer_size() or send_finished.is_set(),
             )
             if receiver == "disconnects":
                 await asyncio.sleep(0.5)  # let tar fill its pipe; there is no event to wait for

@@ -358,7 +358,7 @@ async def test_job_that_exits_before_spawn_reply_keeps_its_output(
 
     monkeypatch.setattr(real_launcher.launcher.process, "apply", spawn_without_reply)
     fds = (await real_launcher.launcher.launch(real_launcher.spec("job", "sh", "-c", "echo out; echo err >&2"))).fds
-    assert [await read_all(fd) for fd in fds.by_name().values()] == ["out\n", "err\n"]
+    assert [await read_all(fd) for fd in fds.stream_fds().values()] == ["out\n", "err\n"]
     await real_launcher.launcher.undo("job")
     await real_launcher.spawner.ack("job")
 

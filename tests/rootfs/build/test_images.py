@@ -162,9 +162,9 @@ def test_low_disk_space_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_prune_evicts_the_oldest_unused_layers_of_each_kind(tmp_path: Path) -> None:
     with images._BuildCache.open(tmp_path, lambda _: None) as cache:
         for number in range(12):
-            layer = cache.put(f"code-{number}", lambda target: layer_tar.from_files([], target))
+            layer = cache.put(f"code-{number}", lambda target: layer_tar.pack_files([], target))
             os.utime(tmp_path / f"code-{number}.json", (number, number))
-        cache.put("base-1", lambda target: layer_tar.from_files([], target))
+        cache.put("base-1", lambda target: layer_tar.pack_files([], target))
         cache.used_keys.add("code-0")
         cache.prune()
         assert cache.get("code-0") == cache.get("code-11") == cache.get("base-1") == layer

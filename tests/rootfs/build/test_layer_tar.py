@@ -42,7 +42,7 @@ def test_tree_excludes_devices_logs_documentation_and_host_specific_files(tmp_pa
     for name in names:
         (tree / name).parent.mkdir(parents=True, exist_ok=True)
         (tree / name).touch()
-    layer_tar.from_tree(tree, tmp_path / "out")
+    layer_tar.pack_tree(tree, tmp_path / "out")
     assert [name for name in member_modes(tmp_path / "out") if not (tree / name).is_dir()] == [
         "usr/share/doc/ls/copyright"
     ]
@@ -51,7 +51,7 @@ def test_tree_excludes_devices_logs_documentation_and_host_specific_files(tmp_pa
 
 
 def test_layer_has_correct_size_and_digest(tmp_path: Path) -> None:
-    layer = layer_tar.from_files([("a/b", b"x", 0o644)], tmp_path / "out")
+    layer = layer_tar.pack_files([("a/b", b"x", 0o644)], tmp_path / "out")
     assert layer.size_bytes == (tmp_path / "out").stat().st_size
     (tmp_path / "unpacked").mkdir()
     unpack(tmp_path / "out", tmp_path / "unpacked", digest=layer.digest)
@@ -60,15 +60,15 @@ def test_layer_has_correct_size_and_digest(tmp_path: Path) -> None:
 
 def test_digest_is_independent_of_file_order(tmp_path: Path) -> None:
     files: list[tuple[str, bytes | str, int]] = [("a", b"1", 0o644), ("b/c", b"2", 0o755), ("b/l", "c", 0o777)]
-    first = layer_tar.from_files(files, tmp_path / "1")
-    assert layer_tar.from_files(reversed(files), tmp_path / "2") == first
-    assert layer_tar.from_files([("a", b"1", 0o755), *files[1:]], tmp_path / "3").digest != first.digest
+    first = layer_tar.pack_files(files, tmp_path / "1")
+    assert layer_tar.pack_files(reversed(files), tmp_path / "2") == first
+    assert layer_tar.pack_files([("a", b"1", 0o755), *files[1:]], tmp_path / "3").digest != first.digest
 
 
 @pytest.mark.needs_root
 def test_layer_from_an_upper_directory_contains_changed_files_and_whiteouts(tmp_path: Path) -> None:
     script = "rm -r removed; echo new >etc/changed; chmod 600 etc/mode; echo n >etc/new; echo n >bin/new; rm bin/perl5"
-    layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
+    layer_tar.pack_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
     modes = member_modes(tmp_path / "out")
     assert modes.pop(".wh.removed") == modes.pop("bin/.wh.perl5") == 0o600
     files = {"etc/changed": 0o644, "etc/mode": 0o600, "etc/new": 0o644, "bin/new": 0o644}
@@ -78,7 +78,7 @@ def test_layer_from_an_upper_directory_contains_changed_files_and_whiteouts(tmp_
 @pytest.mark.needs_root
 def test_replaced_directory_is_opaque(tmp_path: Path) -> None:
     script = "rm -r removed etc/same; mkdir removed etc/same; echo c >removed/c; rm -r bin; echo file >bin"
-    layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
+    layer_tar.pack_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
     assert sorted(member_modes(tmp_path / "out")) == [
         ".",
         "bin",
@@ -97,7 +97,7 @@ def test_replaced_directory_is_opaque(tmp_path: Path) -> None:
 @pytest.mark.needs_root
 def test_hard_links_stay_linked(tmp_path: Path) -> None:
     script = "ln bin/perl bin/perl6; echo x >bin/x; ln bin/x bin/y"
-    layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
+    layer_tar.pack_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
     (tmp_path / "unpacked").mkdir()
     unpack(tmp_path / "out", tmp_path / "unpacked")
     assert (tmp_path / "unpacked/bin/perl6").read_text() == "old\n"

@@ -102,7 +102,7 @@ def test_codename_needs_debian(tmp_path: Path) -> None:
 
 def test_another_release_uses_the_same_archives() -> None:
     host_suite = sources.codename()
-    forky_sources = {(source.uri, source.suite) for source in sources.for_suite("forky")}
+    forky_sources = {(source.uri, source.suite) for source in sources.suite_sources("forky")}
     assert forky_sources == {
         (source.uri, source.suite.replace(host_suite, "forky")) for source in sources.debian_sources(host_suite)
     }

@@ -11,7 +11,7 @@ import pytest
 from rootfs.errors import LayerInvalid, NameInvalid, OutOfSpace
 from rootfs.layers.cache import LayerCache
 from tests.rootfs.tars import file, link, save_blob, tar_of
-from tests.support.disks import on_real_disk
+from tests.support.disks import mount_real_disk
 
 pytestmark = pytest.mark.needs_root
 MIB = 2**20
@@ -63,7 +63,7 @@ async def test_rejected_layer_leaves_nothing_and_can_be_retried(layers: LayerCac
 async def test_unpacking_keeps_a_reserve_of_disk_space_and_inodes(tmp_path: Path) -> None:
     disk_dir = tmp_path / "disk"
     disk_dir.mkdir()
-    with on_real_disk(disk_dir, 64 * MIB):
+    with mount_real_disk(disk_dir, 64 * MIB):
         layers = LayerCache(disk_dir / "layers")
         layers.open()
         usage = os.statvfs(disk_dir)

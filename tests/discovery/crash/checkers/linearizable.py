@@ -28,8 +28,9 @@ ABSENT: RegisterState = (None, 0)
 _Configuration = tuple[int, int, int, RegisterState]
 """A search configuration.
 
-The fields are the index of the first successful operation not yet linearized, a bit mask of the linearized operations
-after it, a bit mask of the linearized unknown operations, and the register's state.
+The first field is the index of the first successful operation not yet linearized. The second is a bit mask of the
+linearized operations after it. The third is a bit mask of the linearized unknown operations. The last is the register's
+state.
 """
 
 

@@ -3,7 +3,7 @@
 In the member's process, `TracingDisk` replaces `DiskIO`. It performs each operation and records it in a trace outside
 the state directory. A sync is recorded before it returns.
 
-In the driver's process, `DiskModel` replays the trace to determine what is durable: the contents of each file and the
+In the driver's process, `DiskModel` replays the trace to determine the durable state: the contents of each file and the
 entries of the directory as of their last syncs. `cut_power` decides the rest at random. Each later write is kept, lost
 or torn at a sector boundary. Each later create, rename or unlink is kept or lost independently of the others. POSIX
 guarantees no more than this, although ext4 does.

@@ -107,7 +107,7 @@ async def test_messages_arrive_in_order_from_the_member_in_the_certificate(tmp_p
         await async_wait_until("a is connected to b", lambda: handler_a.connected == ["b"])
         for number in range(2000):
             assert a.send("b", AppendEntries(1, number, 1, 1, [(1, b"x" * 500)]))
-        await async_wait_until("b has all messages", lambda: len(handler_b.received) == 2000)
+        await async_wait_until("b has received all messages", lambda: len(handler_b.received) == 2000)
         assert [message.prev_index for _, message in handler_b.received if isinstance(message, AppendEntries)] == list(
             range(2000)
         )
@@ -141,7 +141,7 @@ async def test_old_membership_does_not_disconnect_the_leader(tmp_path: Path, old
         follower.set_peers(old_membership)
         await asyncio.sleep(0)  # A cancelled connection closes in the next iteration of the event loop.
         assert follower.send("a", RpcRequest(1, Propose(b"x")))
-        await async_wait_until("a has the message", lambda: leader_handler.received)
+        await async_wait_until("a has received the message", lambda: leader_handler.received)
 
 
 async def test_transport_listens_only_on_the_configured_address(tmp_path: Path) -> None:
@@ -267,8 +267,8 @@ async def test_dropping_a_ca_closes_its_connections(tmp_path: Path) -> None:
         await async_wait_until("a is connected to b", lambda: handler_a.connected == ["b"])
         await async_wait_until("b is connected to a", lambda: handler_b.connected == ["a"])
         write_member_certificate(new_authority, tmp_path / "a", "a")
-        await async_wait_until("a loses its connection", lambda: handler_a.disconnected == ["b"])
-        await async_wait_until("b loses its connection", lambda: handler_b.disconnected == ["a"])
+        await async_wait_until("a is disconnected", lambda: handler_a.disconnected == ["b"])
+        await async_wait_until("b is disconnected", lambda: handler_b.disconnected == ["a"])
         write_member_certificate(new_authority, tmp_path / "b", "b")
         await async_wait_until("a reconnects to b", lambda: handler_a.connected == ["b", "b"])
 

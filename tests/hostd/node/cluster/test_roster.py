@@ -1,4 +1,4 @@
-"""The saved roster survives damage to either of its files."""
+"""The saved roster survives corruption of either of its files."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hostd.config import Config, load
+from hostd.config import HostdConfig, load
 from hostd.node.cluster import roster
 from hostd.types import ClusterRecord, Node, Roster
 
@@ -24,25 +24,27 @@ CORRUPTIONS: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.fixture
-def config(tmp_path: Path) -> Config:
+def config(tmp_path: Path) -> HostdConfig:
     return load({"state_dir": str(tmp_path)}, file=tmp_path / "none")
 
 
-@pytest.mark.parametrize("damage", CORRUPTIONS)
+@pytest.mark.parametrize("corruption", CORRUPTIONS)
 @pytest.mark.parametrize("name", ["nodes.json", "nodes.json.backup"])
-def test_damaged_file_is_restored(config: Config, name: str, damage: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_file_is_restored(
+    config: HostdConfig, name: str, corruption: str, caplog: pytest.LogCaptureFixture
+) -> None:
     roster.write(config, FULL_ROSTER)
     roster.write(config, ROSTER_WITHOUT_B)
     path = config.state_dir / name
     original_bytes = path.read_bytes()
-    CORRUPTIONS[damage](path)
+    CORRUPTIONS[corruption](path)
     assert roster.read(config) == ROSTER_WITHOUT_B
     roster.repair(config)
     assert path.read_bytes() == original_bytes
     assert "restored" in caplog.text
 
 
-def test_main_file_is_not_written_unless_the_backup_was(config: Config) -> None:
+def test_main_file_is_not_written_unless_the_backup_was(config: HostdConfig) -> None:
     roster.write(config, FULL_ROSTER)
     config.nodes_backup_file.unlink()
     config.nodes_backup_file.mkdir()
@@ -51,7 +53,7 @@ def test_main_file_is_not_written_unless_the_backup_was(config: Config) -> None:
     assert roster.read(config) == FULL_ROSTER
 
 
-def test_roster_is_empty_if_both_files_are_damaged(config: Config, caplog: pytest.LogCaptureFixture) -> None:
+def test_roster_is_empty_if_both_files_are_corrupt(config: HostdConfig, caplog: pytest.LogCaptureFixture) -> None:
     roster.write(config, ROSTER_WITHOUT_B)
     for path in (config.nodes_file, config.nodes_backup_file):
         CORRUPTIONS["zeroed"](path)
@@ -60,6 +62,6 @@ def test_roster_is_empty_if_both_files_are_damaged(config: Config, caplog: pytes
     assert "copy that file from another node" in caplog.text
 
 
-def test_new_node_has_nothing_to_repair(config: Config, caplog: pytest.LogCaptureFixture) -> None:
+def test_new_node_has_nothing_to_repair(config: HostdConfig, caplog: pytest.LogCaptureFixture) -> None:
     roster.repair(config)
     assert (list(config.state_dir.iterdir()), caplog.text) == ([], "")

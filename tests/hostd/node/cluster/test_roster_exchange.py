@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hostd.config import Config, load
+from hostd.config import HostdConfig, load
 from hostd.node import identity
 from hostd.node.cluster import roster, roster_exchange
 from hostd.types import GreetingReply, Node, Roster
@@ -15,7 +15,7 @@ from tests.discovery.members import TIMEOUT_S, free_ports
 from tests.support.waiting import async_wait_until
 
 
-async def make_node(directory: Path, name: str, port: int, uuid: str = "") -> tuple[Config, Node]:
+async def make_node(directory: Path, name: str, port: int, uuid: str = "") -> tuple[HostdConfig, Node]:
     config = load({"state_dir": str(directory), "run_dir": "/run/x", "peer_port": str(port)}, file=directory / "none")
     uuid = uuid or identity.new_id()
     directory.mkdir()

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from discovery.wire.errors import Unavailable
-from hostd.config import Config
+from hostd.config import HostdConfig
 from hostd.errors import HostFull, PortTaken
 from hostd.runtime.network.manager import NetworkState, NetworkStep, remove_leftovers
 from hostd.types import Port
@@ -44,7 +44,7 @@ def spawner(external_network: topology.ExternalNetwork) -> Iterator[topology.InP
 
 
 @pytest.fixture(params=["nft", "legacy"])
-def config(request: pytest.FixtureRequest, tmp_path: Path) -> Config:
+def config(request: pytest.FixtureRequest, tmp_path: Path) -> HostdConfig:
     if request.param == "legacy" and not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
     return topology.config(tmp_path, "testnet", nat_backend=request.param, netns_pool=2)
@@ -67,13 +67,13 @@ def network_snapshot() -> dict[str, str]:
     }
 
 
-def create_step(config: Config, spawner: Any) -> NetworkStep:
+def create_step(config: HostdConfig, spawner: Any) -> NetworkStep:
     """Create the step with a fake spawner."""
     return NetworkStep(config, spawner)
 
 
 @pytest.fixture
-async def step(config: Config, spawner: topology.InProcessSpawner) -> AsyncIterator[NetworkStep]:
+async def step(config: HostdConfig, spawner: topology.InProcessSpawner) -> AsyncIterator[NetworkStep]:
     before = network_snapshot()
     step = create_step(config, spawner)
     await step.prepare()
@@ -219,7 +219,7 @@ async def test_namespace_and_address_are_released_in_the_background_after_undo(
 
 
 async def test_restart_adopts_running_jobs_and_cleans_up_exited_ones(
-    config: Config, step: NetworkStep, spawner: topology.InProcessSpawner
+    config: HostdConfig, step: NetworkStep, spawner: topology.InProcessSpawner
 ) -> None:
     running_state = await step.apply("running", (Port(),), False)
     await step.apply("dead", (Port(),), False)
@@ -245,7 +245,7 @@ def run_command(command: str) -> None:
 
 
 async def test_flushed_rules_are_restored(
-    config: Config, step: NetworkStep, spawner: topology.InProcessSpawner
+    config: HostdConfig, step: NetworkStep, spawner: topology.InProcessSpawner
 ) -> None:
     state = await step.apply("web-1", (Port(),), False)
     if step.backend == "nft":
@@ -277,7 +277,7 @@ async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, spawn
 
 
 async def test_leftovers_of_a_killed_node_are_removed_by_name(
-    config: Config, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
+    config: HostdConfig, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     before = network_snapshot()
     killed_step = create_step(config, spawner)
@@ -290,7 +290,7 @@ async def test_leftovers_of_a_killed_node_are_removed_by_name(
 
 
 async def test_full_subnet_raises_host_full_until_an_address_is_released(
-    config: Config, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
+    config: HostdConfig, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     small_step = create_step(msgspec.structs.replace(config, subnet="100.100.0.0/30"), spawner)
     await small_step.prepare()
@@ -303,7 +303,7 @@ async def test_full_subnet_raises_host_full_until_an_address_is_released(
     await small_step.teardown()
 
 
-async def test_apply_before_prepare_raises_unavailable(config: Config, spawner: topology.InProcessSpawner) -> None:
+async def test_apply_before_prepare_raises_unavailable(config: HostdConfig, spawner: topology.InProcessSpawner) -> None:
     with pytest.raises(Unavailable):
         await create_step(config, spawner).apply("early", (), False)
 
@@ -332,7 +332,7 @@ async def test_active_udp_client_is_redirected_to_the_next_job(
 
 
 async def test_bridge_netfilter_is_disabled_and_restored(
-    config: Config, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
+    config: HostdConfig, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     if sysctls.read("bridge/bridge-nf-call-iptables") is None:
         pytest.skip("needs br_netfilter")
@@ -418,7 +418,7 @@ def private_netns(external_network: topology.ExternalNetwork) -> Iterator[int]:
 
 @pytest.mark.parametrize("was_router", [False, True])
 async def test_node_forwards_for_neighbors_only_if_it_was_a_router(
-    config: Config,
+    config: HostdConfig,
     spawner: topology.InProcessSpawner,
     external_network: topology.ExternalNetwork,
     private_netns: int,
@@ -461,7 +461,7 @@ async def test_traffic_from_a_hotplugged_network_card_is_not_forwarded(
 
 
 async def test_blocked_networks_are_closed_to_jobs_except_for_members(
-    config: Config, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
+    config: HostdConfig, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
     step = create_step(msgspec.structs.replace(config, blocked_networks="192.0.2.0/24,192.0.0.0/16"), spawner)
     await step.prepare()

@@ -87,7 +87,7 @@ async def test_new_spawner_adopts_running_jobs(spawner: Spawner, isolation: Isol
     old_pid = await kill_spawner(spawner)
     assert spawner.is_alive("job")
     assert spawner.is_alive("plain")
-    streams = fds.by_name()
+    streams = fds.stream_fds()
     await spawner.reopen(lambda id: AdoptionInfo("net-1", 0, 5.0, streams) if id == "job" else AdoptionInfo())
     assert spawner.pid != old_pid
     listing = await spawner.listing()
@@ -127,7 +127,7 @@ async def test_exit_while_no_spawner_is_running_is_reported_after_adoption(
     await kill_spawner(spawner)
     os.write(fds.stdin_fd, b"go\n")
     await wait_for_exit(fds.pid)
-    await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
+    await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.stream_fds()))
     exited = await exit_of(spawner, "job")
     assert is_expected_status(exited.status, status)
     fds.close()
@@ -147,7 +147,7 @@ async def test_pending_calls_are_retried_but_spawn_is_not(spawner: Spawner) -> N
         await kill_spawner(spawner)
         await asyncio.sleep(0)
         listing_task = group.create_task(spawner.listing())
-        await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
+        await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.stream_fds()))
         assert isinstance(await kill_task, JobNotFound)
         assert isinstance(await spawn_task, SpawnerUnavailable)
         assert [child.id for child in (await listing_task).children] == ["job"]
@@ -247,7 +247,7 @@ async def test_tty_job_survives_killed_spawner(spawner: Spawner, isolation: Isol
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", script, has_tty=True))
     assert "ready" in (await read_lines(fds.pty_fd, 1))[0]
     await kill_spawner(spawner)
-    await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
+    await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.stream_fds()))
     job_fds = await spawner.take("job")
     fds.close()
     os.write(job_fds.pty_fd, b"ready\n")

@@ -272,7 +272,7 @@ async def test_stalled_client_does_not_block_others(spawner: Spawner, tmp_path: 
 
 
 @needs_root
-async def test_undo_is_idempotent_and_works_without_apply(spawner: Spawner) -> None:
+async def test_undo_is_idempotent_and_succeeds_without_apply(spawner: Spawner) -> None:
     step = ProcessStep(spawner)
     await step.undo("never")
     await step.discard("never")

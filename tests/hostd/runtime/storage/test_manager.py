@@ -340,7 +340,7 @@ async def test_image_symlink_cannot_redirect_mount(step: FilesStep, tmp_path: Pa
     assert list_tree(outside) == []
 
 
-async def test_undo_works_twice_and_without_apply(step: FilesStep, tmp_path: Path) -> None:
+async def test_undo_succeeds_twice_and_without_apply(step: FilesStep, tmp_path: Path) -> None:
     await step.undo("never-applied")
     await step.apply(job_spec(add_base_layer(step)), hostname="web-1")
     await step.undo("web-1")

@@ -188,7 +188,7 @@ async def test_direct_io_preserves_content(pool: TempDiskPool) -> None:
     disk.close()
 
 
-async def test_disk_works_without_direct_io_support(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_is_usable_without_direct_io_support(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def reject(_: int) -> None:
         raise KernelError(errno.EINVAL, "ioctl", "LOOP_SET_DIRECT_IO")
 

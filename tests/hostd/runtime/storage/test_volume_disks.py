@@ -19,7 +19,7 @@ from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import MIB, VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
-from tests.support.disks import on_real_disk
+from tests.support.disks import mount_real_disk
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs_root
@@ -54,7 +54,7 @@ def fill_volume(file: Path) -> int:
 def test_full_volume_affects_only_its_job_and_deleting_frees_space(tmp_path: Path) -> None:
     host_dir = tmp_path / "host"
     host_dir.mkdir()
-    with on_real_disk(host_dir, 256 * MIB):
+    with mount_real_disk(host_dir, 256 * MIB):
         volumes = VolumeStore(host_dir)
         volumes.open()
         full_disk, other_disk = mount_volume(volumes, "full"), mount_volume(volumes, "other")
@@ -208,7 +208,7 @@ def test_crash_during_snapshot_leaves_no_volume_frozen(volumes: VolumeStore) -> 
     assert restarted_store.snapshots() == ()
 
 
-def test_damaged_volume_is_reported_and_not_mounted(volumes: VolumeStore) -> None:
+def test_corrupt_volume_is_reported_and_not_mounted(volumes: VolumeStore) -> None:
     mount_volume(volumes).close()
     with volumes.path_of("data").open("r+b") as file:
         file.write(b"\xff" * 8 * MIB)

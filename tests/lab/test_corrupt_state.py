@@ -1,4 +1,4 @@
-"""A node recovers from damaged state files (nomad#2560)."""
+"""A node recovers from corrupt state files (nomad#2560)."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ def volume_names(machine: Machine) -> set[str]:
 
 
 def corrupt_and_reboot(machine: Machine, *names: str) -> None:
-    """Replace each file with zeros. The daemon keeps the old inode, so it cannot overwrite the damage."""
+    """Replace each file with zeros. The daemon keeps the old inode, so it cannot overwrite the zeros."""
     for name in names:
         machine.run("sh", "-c", f"rm -f {name} {name}-wal; head -c 8192 /dev/zero >{name}; sync {name}", cwd=STATE_DIR)
     cut_power([machine])
     machine.power_on()
 
 
-def test_single_node_replaces_its_damaged_database(node: Machine) -> None:
+def test_single_node_replaces_its_corrupt_database(node: Machine) -> None:
     volumes_before = volume_names(node)
     corrupt_and_reboot(node, "hostd.db")
-    wait_until("the damaged database is renamed", lambda: "hostd.db.damaged" in node.run("ls", STATE_DIR), 60)
+    wait_until("the corrupt database is renamed", lambda: "hostd.db.damaged" in node.run("ls", STATE_DIR), 60)
     node.run("hostd", "up")  # waits for the daemon
     node.run("hostd", "bootstrap", timeout_s=90)
     wait_until("node a serves", partial(is_serving, node), 90)
@@ -54,7 +54,7 @@ def test_member_recovers_without_an_operator(lab: Lab, node: Machine) -> None:
     assert volume_names(b) >= volumes_before
 
 
-def test_roster_from_another_node_replaces_two_damaged_files(lab: Lab, node: Machine) -> None:
+def test_roster_from_another_node_replaces_two_corrupt_files(lab: Lab, node: Machine) -> None:
     b = lab["b"]
     corrupt_and_reboot(b, "nodes.json", "nodes.json.backup")
     wait_until("node b logs the error", lambda: "both unusable" in b.run("cat", f"{STATE_DIR}/hostd.log"), 60)
