@@ -72,20 +72,20 @@ def test_tree_uses_standard_vocabulary() -> None:
     assert not findings, "\n".join(findings)
 
 
-def public_type_names(path: Path) -> list[str]:
-    """Return the names of a module's public classes and type aliases."""
+def type_names(path: Path) -> list[str]:
+    """Return the names of a module's classes and type aliases, without leading underscores."""
     statements = ast.parse(path.read_text()).body
     targets = [target for node in statements if isinstance(node, ast.Assign) for target in node.targets]
     aliases = [target.id for target in targets if isinstance(target, ast.Name) and re.match("[A-Z][a-z]", target.id)]
-    return [node.name for node in statements if isinstance(node, ast.ClassDef) and node.name[0] != "_"] + aliases
+    return [node.name.lstrip("_") for node in statements if isinstance(node, ast.ClassDef)] + aliases
 
 
-def test_public_class_names_are_unique() -> None:
+def test_class_names_are_unique() -> None:
     modules_by_name = defaultdict(list)
     for package in (*PACKAGES, "bench", "tests", "vagrant"):
         for path in (ROOT / package).rglob("*.py"):
             if not path.is_relative_to(ROOT / "tests/apps"):
-                for name in public_type_names(path):
+                for name in type_names(path):
                     modules_by_name[name].append(str(path.relative_to(ROOT)))
     assert not {name: modules for name, modules in modules_by_name.items() if len(modules) > 1}
 

@@ -127,10 +127,10 @@ def draw_line_chart(results: dict[int, dict[str, float]]) -> str:
     for name, text in sorted(SERIES_LABELS.items(), key=lambda entry: -results[max(results)][entry[0]]):
         points = " ".join(f"{x(jobs)},{y(cpu_s[name])}" for jobs, cpu_s in results.items())
         full_size_s = results[max(results)][name]
-        ms_text = f"{full_size_s * 1000:.0f}" if full_size_s > 0.001 else f"{full_size_s * 1000:.2f}"
+        formatted_time_ms = f"{full_size_s * 1000:.0f}" if full_size_s > 0.001 else f"{full_size_s * 1000:.2f}"
         elements.append(f'<polyline points="{points}"/>')
         label_y = max(label_y + 18, y(full_size_s) + 4)
-        elements.append(f'<text x="{right + 10}" y="{label_y}">{ms_text} ms: {text}</text>')
+        elements.append(f'<text x="{right + 10}" y="{label_y}">{formatted_time_ms} ms: {text}</text>')
     return "\n".join([*elements, "</svg>", ""])
 
 

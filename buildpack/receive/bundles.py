@@ -227,7 +227,7 @@ class BundleStore:
             except Internal as error:
                 log.warning("discarding the local copy of %s: %s", repository.name, error.message)
                 await self._repositories.remove(app_id)
-                raise Unavailable("this copy of the repository was damaged", hint="try again") from error
+                raise Unavailable("this copy of the repository was corrupt", hint="try again") from error
 
     # From this node to the cluster
 

@@ -53,7 +53,7 @@ class BlobLocation:
         size = f"{len(bucket_sizes_bytes)} blobs, {sum(bucket_sizes_bytes.values()) / MIB:.1f} MiB"
         if access.is_draining:
             return f"Blobs are being moved out of {access.url}: {size} remain. Resume with `hostd blobstore disks`."
-        text = f"Blobs are in {access.url}, prefix {access.prefix}: {size}."
+        text = f"Blobs are stored in {access.url}, prefix {access.prefix}: {size}."
         disk_blob_count = blob_count - len(bucket_sizes_bytes)
         return text + (
             f" Another {disk_blob_count} on the nodes' disks will be moved automatically." if disk_blob_count else ""

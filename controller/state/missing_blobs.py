@@ -35,12 +35,12 @@ _HINTS = {
 }
 
 
-class _Bundle(msgspec.Struct):
+class _BundleReference(msgspec.Struct):
     digest: str
 
 
 class _Repository(msgspec.Struct):
-    bundles: list[_Bundle]
+    bundles: list[_BundleReference]
     lfs_digests: list[str] = []
 
 

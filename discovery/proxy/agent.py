@@ -131,7 +131,9 @@ class Agent:
         mirror = self.mirror
         return [
             CounterMetricFamily("discovery_agent_snapshots_total", "Full copies of the store.", mirror.resync_count),
-            CounterMetricFamily("discovery_agent_failures_total", "Failures to follow a member.", mirror.failure_count),
+            CounterMetricFamily(
+                "discovery_agent_failures_total", "Failed attempts to mirror a member.", mirror.failure_count
+            ),
         ]
 
     async def run(self) -> None:

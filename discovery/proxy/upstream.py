@@ -32,7 +32,7 @@ _UNKNOWN_OUTCOME_PATTERN = re.compile("timed out|leader changed|server stopped|t
 _PROBE_BODY = msgspec.json.encode({"key": b"\0"})
 
 
-class _GatewayError(msgspec.Struct):
+class _GatewayErrorBody(msgspec.Struct):
     code: int = INTERNAL
     message: str = ""
 
@@ -128,7 +128,7 @@ class Upstream:
         if status < 400:
             return raw
         try:
-            error = msgspec.json.decode(raw, type=_GatewayError)
+            error = msgspec.json.decode(raw, type=_GatewayErrorBody)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             raise Internal(f"{client.address}{path} returned {status}: {raw[:200]!r}") from None
         if error.code == DEADLINE_EXCEEDED or (status >= 500 and _UNKNOWN_OUTCOME_PATTERN.search(error.message)):

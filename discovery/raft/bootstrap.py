@@ -211,7 +211,7 @@ class MembershipManager:
         if member.core.membership is None and member.core.last_index > 1 and member.identity.cluster_id != cluster_id:
             raise Conflict(
                 f"{id} is in a cluster, but this member has data of its own",
-                hint="run `python -m discovery.raft.rebuild` to move this member's data aside",
+                hint="run `python -m discovery.raft.rebuild` to quarantine this member's data",
             )
         self._update_identity(cluster_id=cluster_id)
         result = await member.rpc.call(id, self._join_request(), 2 * _RPC_TIMEOUT_S)

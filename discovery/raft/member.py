@@ -39,12 +39,12 @@ from discovery.raft.transport.messages import (
     PROTOCOL_VERSION,
     ErrorReply,
     GetLeaseTtls,
-    Hello,
     Join,
     LeaseTtls,
     MembershipChange,
     Message,
     OkReply,
+    PeerHello,
     Probe,
     ProbeReply,
     Propose,
@@ -96,8 +96,8 @@ class Member:
         self._directory = directory
         self._disk = disk
         self._cluster = cluster
-        self._inbox: list[tuple[str, Hello, Message]] = []
-        self._hellos: dict[str, Hello] = {}
+        self._inbox: list[tuple[str, PeerHello, Message]] = []
+        self._hellos: dict[str, PeerHello] = {}
         self._deferred_callbacks: list[Callable[[], None]] = []
         self._lease_handlers: dict[type, LeaseHandler] = {}
         self.on_leader = Listeners[MemberStatus]()
@@ -510,12 +510,12 @@ class Member:
 
     # Messages
 
-    def local_hello(self) -> Hello:
-        """Return this member's `Hello`."""
+    def local_hello(self) -> PeerHello:
+        """Return this member's `PeerHello`."""
         address, uuid = (self._cluster.address, self._cluster.uuid) if self._cluster else ("", "")
-        return Hello(PROTOCOL_VERSION, self.cluster_id, self.identity.incarnation, address, uuid)
+        return PeerHello(PROTOCOL_VERSION, self.cluster_id, self.identity.incarnation, address, uuid)
 
-    def peer_connected(self, id: str, hello: Hello) -> None:
+    def peer_connected(self, id: str, hello: PeerHello) -> None:
         """Handle a new connection to a peer."""
         self._hellos[id] = hello
         self._register_peer(id, hello)
@@ -524,7 +524,7 @@ class Member:
             self._reads.resend()
         self.wake()
 
-    def _register_peer(self, id: str, hello: Hello) -> None:
+    def _register_peer(self, id: str, hello: PeerHello) -> None:
         if hello.cluster_id == self.cluster_id != 0:
             self.core.on_peer_connected(id, hello.incarnation)
 
@@ -535,7 +535,7 @@ class Member:
         self.snapshotter.retain_transfers(self.core.ids_needing_snapshot)
         self.rpc.on_disconnected(id)
 
-    def message_received(self, id: str, hello: Hello, message: Message) -> None:
+    def message_received(self, id: str, hello: PeerHello, message: Message) -> None:
         """Queue a message for the next iteration."""
         self._inbox.append((id, hello, message))
         self._wakeup.set()
@@ -559,7 +559,7 @@ class Member:
         for id, hello in self._hellos.items():
             self._register_peer(id, hello)
 
-    def _dispatch(self, id: str, hello: Hello, message: Message) -> None:
+    def _dispatch(self, id: str, hello: PeerHello, message: Message) -> None:
         match message:
             case RpcRequest():
                 self._handle_request(id, hello, message)
@@ -585,7 +585,7 @@ class Member:
             raise Unavailable(f"the lease request to the leader failed: {reason}", hint="try again in a moment")
         return result.values
 
-    def _is_member(self, id: str, hello: Hello) -> bool:
+    def _is_member(self, id: str, hello: PeerHello) -> bool:
         """Return whether a peer is authorized to read, write and renew leases through this member.
 
         Raft messages are exempt, because a lagging member must accept a leader that is not yet in its membership.
@@ -597,7 +597,7 @@ class Member:
             and current_membership.has_node(id, hello.uuid)
         )
 
-    def _handle_request(self, id: str, hello: Hello, envelope: RpcRequest) -> None:
+    def _handle_request(self, id: str, hello: PeerHello, envelope: RpcRequest) -> None:
         def reply(result: RpcResult) -> None:
             self.post(id, RpcResponse(envelope.id, result))
 

@@ -36,7 +36,7 @@ def quarantine(directory: Path, *, force: bool = False) -> Path:
             hint="use --force to discard the data",
         )
     with lock_directory(directory):
-        destination = directory.with_name(f"{directory.name}.damaged-{int(clock.now_s())}")
+        destination = directory.with_name(f"{directory.name}.corrupt-{int(clock.now_s())}")
         destination.mkdir(mode=0o700)
         for path in directory.iterdir():
             if path.name != "lock":

@@ -90,7 +90,7 @@ def attach(
             on_open()
         if first_message:
             websocket.send_message(first_message)
-        session = _Session(websocket, has_tty, stdin, _DetachScanner(detach_keys))
+        session = _AttachSession(websocket, has_tty, stdin, _DetachScanner(detach_keys))
         if signal_path:
             session.post_signal = lambda number: _post_signal(client, signal_path, number)
         session.signal_fd = stack.enter_context(_signal_pipe())
@@ -196,7 +196,7 @@ class _DetachScanner:
         return bytes(forwarded_input)
 
 
-class _Session:
+class _AttachSession:
     """The event loop that connects the standard streams and signals to the WebSocket."""
 
     def __init__(

@@ -113,7 +113,7 @@ def _store_unavailable(cluster: ClusterReport) -> Condition:
     elif len(cluster.nodes) == 1:
         hint = (
             "See discovery.log in the state directory. This node lists no peers. If its cluster has other nodes, "
-            "nodes.json and its backup in that directory are both damaged. Run `hostd down`, copy nodes.json from "
+            "nodes.json and its backup in that directory are both corrupt. Run `hostd down`, copy nodes.json from "
             "another node, and run `hostd up`."
         )
     else:

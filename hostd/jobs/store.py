@@ -306,7 +306,7 @@ def _open_checked(path: Path) -> sqlite3.Connection:
 
 def _quarantine(path: Path) -> Path:
     """Rename a database and its WAL, replacing any that were quarantined earlier. Return the new path."""
-    quarantine_path = path.with_name(f"{path.name}.damaged")
+    quarantine_path = path.with_name(f"{path.name}.corrupt")
     with contextlib.suppress(FileNotFoundError):  # first, so that a new database never sees the old WAL
         Path(f"{path}-wal").replace(f"{quarantine_path}-wal")
     path.chmod(0o600)

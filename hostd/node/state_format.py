@@ -51,7 +51,7 @@ def check(state_dir: Path) -> int | None:
         ) from None
     if not text.isdigit() or int(text) < 1:
         raise Conflict(
-            f"{path} is damaged: it does not contain a format number",
+            f"{path} is corrupt: it does not contain a format number",
             hint=f"if this version of hostd was the last to run on this node, run `echo {CURRENT_FORMAT} > {path}`",
         )
     if (format_number := int(text)) > CURRENT_FORMAT:

@@ -51,7 +51,7 @@ Retry-After: 2\r
 Connection: close\r
 \r
 The app is routed here, but no instance of it is up.\r
-See: flynn ps, flynn log, and flynn scale web=1 if it was never scaled.\r
+Check the app with `flynn ps` and `flynn log`. If the app was never scaled, run `flynn scale web=1`.\r
 """
 
 
@@ -233,15 +233,15 @@ def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mappi
         for labels in range(1, WILDCARD_LABELS_MAX + 1):
             wildcard_key = r"var(txn.host),regsub('^([^.]+\.){" + str(labels) + "}','*.'),concat(,txn.path)"
             lines += [
-                f"    http-request set-var(txn.wild) {_quote(wildcard_key)} if {has_no_backend}",
-                f"    http-request set-var(txn.backend) var(txn.wild),{lookup} if {has_no_backend}",
+                f"    http-request set-var(txn.wildcard_key) {_quote(wildcard_key)} if {has_no_backend}",
+                f"    http-request set-var(txn.backend) var(txn.wildcard_key),{lookup} if {has_no_backend}",
             ]
     return [
         *lines,
         # The health check, for local clients only. It also works if an app uses the host's address as its domain.
-        "    acl is_check path /ping",
-        "    acl is_by_address req.hdr(host),field(1,:),strcmp(sess.local_addr) eq 0",
-        "    use_backend unknown-host if is_check is_local is_by_address",
+        "    acl is_health_check path /ping",
+        "    acl is_addressed_by_ip req.hdr(host),field(1,:),strcmp(sess.local_addr) eq 0",
+        "    use_backend unknown-host if is_health_check is_local is_addressed_by_ip",
         "    use_backend %[var(txn.backend)]",
         "    default_backend unknown-host",
         "",
@@ -254,10 +254,10 @@ def _unknown_host_backend(settings: HaproxySettings) -> list[str]:
     return [
         "backend unknown-host",
         # The health check is forwarded from the HTTP port to the TLS port, so it tests both ports.
-        "    acl is_check path /ping",
+        "    acl is_health_check path /ping",
         "    acl is_local src,strcmp(sess.local_addr) eq 0",
         f'    http-request return status 404 content-type text/plain string "{NOT_FOUND_BODY}" '
-        "unless is_check is_local",
+        "unless is_health_check is_local",
         "    http-request return status 200 if { ssl_fc }",
         f"    http-request set-header Host {address}",
         "    http-reuse never",

@@ -49,7 +49,7 @@ async def test_failing_and_waiting_apps_are_published_as_conditions(
     await wait_for_conditions(set())
 
 
-async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_returns(
+async def test_down_node_is_reported_and_drops_deleted_app_logs_after_rejoining(
     client: FullControllerClient,
     controller: ControllerDaemon,
     host: FakeHost,

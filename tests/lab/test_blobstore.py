@@ -44,7 +44,7 @@ def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Serv
     assert s3.objects() == {}
 
     result = switch_to_s3(other_node, s3, s3.secret)
-    assert (result.status, "Blobs are in" in result.out) == (0, True), result.text
+    assert (result.status, "Blobs are stored in" in result.out) == (0, True), result.text
     wait_until("all blobs have moved", lambda: node.try_run("hostd", "blobstore").out.endswith("MiB.\n"), 120)
     assert push(node).status == 0
     node.run("flynn", "-a", "hello", "scale", "web=4")

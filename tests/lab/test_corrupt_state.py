@@ -36,7 +36,7 @@ def corrupt_and_reboot(machine: Machine, *names: str) -> None:
 def test_single_node_replaces_its_corrupt_database(node: Machine) -> None:
     volumes_before = volume_names(node)
     corrupt_and_reboot(node, "hostd.db")
-    wait_until("the corrupt database is renamed", lambda: "hostd.db.damaged" in node.run("ls", STATE_DIR), 60)
+    wait_until("the corrupt database is renamed", lambda: "hostd.db.corrupt" in node.run("ls", STATE_DIR), 60)
     node.run("hostd", "up")  # waits for the daemon
     node.run("hostd", "bootstrap", timeout_s=90)
     wait_until("node a serves", partial(is_serving, node), 90)

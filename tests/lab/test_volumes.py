@@ -42,7 +42,7 @@ def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) ->
 
     node.run(*FLYNN_COMMAND, "scale", "web=0")
     (path,) = volume_copies(other_node)
-    path.rename(path.with_name(".aside"))
+    path.rename(path.with_name(".moved"))
     node.run(*FLYNN_COMMAND, "scale", "-n", "web=1")
     wait_until(
         "the job waits for its volume",
@@ -50,7 +50,7 @@ def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) ->
         30,
     )
     assert not volume_copies(other_node)
-    path.with_name(".aside").rename(path)
+    path.with_name(".moved").rename(path)
     wait_until("the app serves", lambda: is_serving(node), 60)
     node.run("hostd", "backup", "/root/whole")
 

@@ -77,7 +77,7 @@ Entry = tuple[bytes, int, int]
 
 
 @dataclass
-class _Segment:
+class _WalSegment:
     path: Path
     last_index: int = 0
 
@@ -138,7 +138,7 @@ class WriteAheadLog:
         self._disk = disk
         self._writer = ThreadPoolExecutor(1, "wal")
         self._reserve_path = directory / RESERVE_FILE
-        self._segments: list[_Segment] = []
+        self._segments: list[_WalSegment] = []
         self._pending_records: list[bytes] = []
         self._fd = -1
         self._size_bytes = 0
@@ -394,7 +394,7 @@ class WriteAheadLog:
             self._disk.unlink(path)
             raise
         self._size_bytes, self._durable_bytes = len(raw) + _SYNCED_BYTES, len(raw)
-        self._segments.append(_Segment(path, last_index))
+        self._segments.append(_WalSegment(path, last_index))
 
     def _open_last_segment(self) -> None:
         """Open the last segment for writing. Sync it first, because recovered data may only be in the page cache."""
@@ -425,7 +425,7 @@ class WriteAheadLog:
             return
         frames.check_header(raw, _FILE_TYPE, str(path))
         end_offset_bytes = frames.HEADER_BYTES
-        segment = _Segment(path)
+        segment = _WalSegment(path)
         for record in frames.decode_all(raw, str(path), may_be_torn=may_be_torn):
             segment.last_index = max(segment.last_index, _replay(record.payload, recovered_state, path))
             end_offset_bytes = record.end_offset_bytes

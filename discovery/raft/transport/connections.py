@@ -8,9 +8,9 @@ Both ends need a certificate from the cluster CA with the organizational unit `d
 member ID, which identifies the sender of every message. The certificate also names the member's node, and both ends
 refuse nodes that were removed.
 
-A connection starts with a `Hello` in each direction. A frame's length is checked before its body is buffered. A peer
-that sends an invalid message or stays idle for too long is disconnected. TLS handshakes are limited in duration and
-number, and the oldest is dropped first.
+A connection starts with a `PeerHello` in each direction. A frame's length is checked before its body is buffered. A
+peer that sends an invalid message or stays idle for too long is disconnected. TLS handshakes are limited in duration
+and number, and the oldest is dropped first.
 
 The address that a connected member announces takes precedence over the membership, for two reasons. The membership
 cannot record a new address until a quorum can communicate. Also, a member that is replaying the log adopts old
@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Protocol
 
 from discovery.raft.transport import messages
-from discovery.raft.transport.messages import LENGTH_PREFIX, Hello, InvalidPeerMessage, Message, PeerPing
+from discovery.raft.transport.messages import LENGTH_PREFIX, InvalidPeerMessage, Message, PeerHello, PeerPing
 from discovery.wire import acceptor, clock
 from discovery.wire.acceptor import Acceptor
 from discovery.wire.errors import Unavailable
@@ -55,13 +55,13 @@ _LISTEN_BACKLOG = 64
 class PeerHandler(Protocol):
     """The callbacks through which `PeerTransport` reports connections and messages."""
 
-    def peer_connected(self, id: str, hello: Hello) -> None: ...
+    def peer_connected(self, id: str, hello: PeerHello) -> None: ...
 
     def peer_disconnected(self, id: str) -> None: ...
 
-    def message_received(self, id: str, hello: Hello, message: Message) -> None: ...
+    def message_received(self, id: str, hello: PeerHello, message: Message) -> None: ...
 
-    def local_hello(self) -> Hello: ...
+    def local_hello(self) -> PeerHello: ...
 
 
 @dataclass(frozen=True)
@@ -164,7 +164,7 @@ class _PeerConnection(asyncio.Protocol):
         self.peers = peers
         self.expected_id = expected_id
         self.id = self.uuid = ""
-        self.hello: Hello | None = None
+        self.hello: PeerHello | None = None
         self.transport: asyncio.Transport | None = None
         self.start_s = self.last_received_s = self.last_sent_s = clock.monotonic_s()
         self.closed = asyncio.get_running_loop().create_future()
@@ -216,17 +216,17 @@ class _PeerConnection(asyncio.Protocol):
             self.close()
 
     def _handle(self, message: Message) -> None:
-        if isinstance(message, Hello):
+        if isinstance(message, PeerHello):
             if message.version != messages.PROTOCOL_VERSION:
                 raise InvalidPeerMessage(
                     f"protocol version {message.version} is not the supported {messages.PROTOCOL_VERSION}"
                 )
             if message.uuid != self.uuid:
-                raise InvalidPeerMessage("its Hello and its certificate name different nodes")
+                raise InvalidPeerMessage("its PeerHello and its certificate name different nodes")
             self.hello = message
             self.peers.on_hello(self)
         elif self.hello is None:
-            raise InvalidPeerMessage("the first message is not a Hello")
+            raise InvalidPeerMessage("the first message is not a PeerHello")
         elif not isinstance(message, PeerPing) and self.expected_id is None:
             self.peers.handler.message_received(self.id, self.hello, message)
 
@@ -288,7 +288,7 @@ class PeerTransport:
         return connection is not None and connection.hello is not None and connection.send(message)
 
     def resend_hello(self) -> None:
-        """Send this member's current `Hello` on every connection."""
+        """Send this member's current `PeerHello` on every connection."""
         for connection in [*self._outgoing_connections.values(), *self._incoming_connections.values()]:
             connection.send(self.handler.local_hello())
 
@@ -318,7 +318,7 @@ class PeerTransport:
             if id not in self._dial_addresses:
                 self._start_dialing(id, address)
 
-    def _use_announced_address(self, id: str, hello: Hello) -> None:
+    def _use_announced_address(self, id: str, hello: PeerHello) -> None:
         """Dial back a connected member of this cluster that the membership omits or lists at another address."""
         cluster_id = self.handler.local_hello().cluster_id
         if id not in self._member_addresses:
@@ -369,7 +369,7 @@ class PeerTransport:
                     try:
                         await self._check_connections()
                     finally:
-                        self._tasks = None  # A `Hello` may still arrive, but the group accepts no more tasks.
+                        self._tasks = None  # A `PeerHello` may still arrive, but the group accepts no more tasks.
             finally:
                 for connection in [*self._outgoing_connections.values(), *self._incoming_connections.values()]:
                     connection.close()
@@ -390,7 +390,7 @@ class PeerTransport:
             previous_connection.close()
 
     def on_hello(self, connection: _PeerConnection) -> None:
-        """Handle a `Hello`: report an outgoing connection, or dial back a member that is unlisted or has moved."""
+        """Handle a `PeerHello`: report an outgoing connection, or dial back a member that is unlisted or has moved."""
         id, hello = connection.id, connection.hello
         if hello is None:
             return

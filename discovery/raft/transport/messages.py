@@ -3,7 +3,7 @@
     length u32 (big-endian) | msgpack of one `Message`
 
 Only the types in this module can be decoded. For compatibility between versions, add fields only at the end and with a
-default, and never change the meaning of a tag. `Hello` carries the protocol `PROTOCOL_VERSION`.
+default, and never change the meaning of a tag. `PeerHello` carries the protocol `PROTOCOL_VERSION`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
     pass
 
 
-class Hello(_Message, frozen=True, tag=0):
+class PeerHello(_Message, frozen=True, tag=0):
     """The first message in each direction of a connection: the sender's cluster, incarnation and address.
 
     `uuid` is the ID of the sender's node. The transport checks it against the sender's certificate.
@@ -204,7 +204,7 @@ class RpcResponse(_Message, frozen=True, tag=31):
 RaftMessage = (
     AppendEntries | AppendEntriesReply | VoteRequest | VoteReply | TimeoutNow | SnapshotChunk | SnapshotChunkReply
 )
-Message = Hello | PeerPing | RaftMessage | RpcRequest | RpcResponse
+Message = PeerHello | PeerPing | RaftMessage | RpcRequest | RpcResponse
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Message)

@@ -30,7 +30,7 @@ from discovery.wire.connlimit import ConnectionLimit
 
 KEEP_ALIVE_S = 75
 HEAD_MAX_BYTES = 16 * 1024
-PIPELINE_MAX = 64
+PIPELINED_REQUESTS_MAX = 64
 """The maximum number of queued requests per connection. One read can hold thousands, each costing kilobytes."""
 WRITE_BUFFER_BYTES = 64 * 1024
 """asyncio's limit for plain TCP. With TLS it would buffer 512 KiB for each client that does not read."""
@@ -78,7 +78,7 @@ class _HttpProtocol(HttpToolsProtocol):
         # uvicorn turns an exception in a parser callback into a 400 response.
         if len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > HEAD_MAX_BYTES:
             raise ValueError("the request head is too large")
-        if len(self.pipeline) >= PIPELINE_MAX:
+        if len(self.pipeline) >= PIPELINED_REQUESTS_MAX:
             raise ValueError("too many pipelined requests")
         super().on_headers_complete()
 

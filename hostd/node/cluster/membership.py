@@ -69,7 +69,7 @@ class NodeMembership:
             await client.close()
 
     async def run(self) -> None:
-        """Follow the store and the peers until cancelled. Raises `Unavailable` if the node's key cannot be created."""
+        """Watch the store and the peers until cancelled. Raises `Unavailable` if the node's key cannot be created."""
         certificate = await identity.ensure_key(self._config)
         mesh_key = await mesh.public_key_if_enabled(self._config)
         async with asyncio.TaskGroup() as group:

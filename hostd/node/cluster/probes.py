@@ -41,17 +41,17 @@ _HEADER_BYTES = 28  # IPv4 and UDP
 _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE, _IP_MTU = 10, 3, 14  # ip(7)
 
 
-class _Probe(msgspec.Struct, tag=True):
+class _PathProbe(msgspec.Struct, tag=True):
     nonce: int
 
 
-class _Reply(msgspec.Struct, tag=True):
+class _PathProbeReply(msgspec.Struct, tag=True):
     nonce: int
     time_s: float
     version: str
 
 
-_DECODER = msgspec.json.Decoder(_Probe | _Reply)
+_DECODER = msgspec.json.Decoder(_PathProbe | _PathProbeReply)
 
 
 class _ClockSample(NamedTuple):
@@ -105,11 +105,11 @@ class _PeerLink:
             set(),
         )
         for nonce, size_bytes in self._padded_sizes_bytes.items():
-            self._send(_Probe(nonce), size_bytes)
+            self._send(_PathProbe(nonce), size_bytes)
         self._nonce, self._sent_at_s = secrets.randbits(63), clock.monotonic_s()
-        self._send(_Probe(self._nonce))
+        self._send(_PathProbe(self._nonce))
 
-    def _send(self, message: _Probe | _Reply, packet_bytes: int = 0) -> None:
+    def _send(self, message: _PathProbe | _PathProbeReply, packet_bytes: int = 0) -> None:
         with contextlib.suppress(OSError):  # equivalent to a lost datagram
             self._socket.send(msgspec.json.encode(message).ljust(packet_bytes - _HEADER_BYTES))
 
@@ -119,8 +119,8 @@ class _PeerLink:
         except (OSError, ValueError):  # an ICMP error for an earlier probe, or a malformed datagram
             return
         round_trip_s = clock.monotonic_s() - self._sent_at_s
-        if isinstance(message, _Probe):
-            self._send(_Reply(message.nonce, clock.now_s(), self._version))
+        if isinstance(message, _PathProbe):
+            self._send(_PathProbeReply(message.nonce, clock.now_s(), self._version))
         elif message.nonce in self._padded_sizes_bytes:
             self._delivered_sizes_bytes.add(self._padded_sizes_bytes[message.nonce])
         elif message.nonce == self._nonce and round_trip_s <= _REPLY_WAIT_S:

@@ -66,7 +66,7 @@ def repair(config: HostdConfig) -> None:
     except OSError as error:
         log.warning("cannot restore %s from %s: %s", target, source, error.strerror)
     else:
-        log.warning("%s was missing, damaged or out of date; restored it from %s", target, source)
+        log.warning("%s was missing, corrupt or out of date; restored it from %s", target, source)
 
 
 def read_nodes(config: HostdConfig) -> dict[str, Node]:

@@ -41,18 +41,18 @@ class _Argument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=
     value_two: int = 0
 
 
-class _Condition(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+class _RuleCondition(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     caps: tuple[str, ...] = ()
     arches: tuple[str, ...] = ()
     min_kernel: str = ""
 
 
-class _Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+class _SyscallRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     names: tuple[str, ...]
     action: str
     args: tuple[_Argument, ...] | None = None
-    includes: _Condition = _Condition()
-    excludes: _Condition = _Condition()
+    includes: _RuleCondition = _RuleCondition()
+    excludes: _RuleCondition = _RuleCondition()
     errno_ret: int | None = None
     errno: str = ""
     comment: str = ""
@@ -65,7 +65,7 @@ class _ArchMap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
 
 class _Profile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     default_action: str
-    syscalls: tuple[_Rule, ...]
+    syscalls: tuple[_SyscallRule, ...]
     arch_map: tuple[_ArchMap, ...] = ()
     default_errno_ret: int | None = None
     default_errno: str = ""
@@ -160,9 +160,9 @@ def compile_profile(profile_json: bytes, capabilities: Iterable[str]) -> bytes:
     return prefix + _export_bpf(program)
 
 
-def _with_overrides(rules: Sequence[_Rule]) -> list[_Rule]:
+def _with_overrides(rules: Sequence[_SyscallRule]) -> list[_SyscallRule]:
     """Replace the profile's rules with the overrides, for each syscall that both sets of rules name."""
-    overrides = msgspec.convert(OVERRIDE_RULES, tuple[_Rule, ...])
+    overrides = msgspec.convert(OVERRIDE_RULES, tuple[_SyscallRule, ...])
     overridden = {name for rule in overrides for name in rule.names}
     in_profile = {name for rule in rules for name in rule.names}
     return [
@@ -178,7 +178,7 @@ def _sub_architectures(profile: _Profile, machine: str) -> tuple[str, ...]:
     return next((entry.sub_architectures or () for entry in profile.arch_map if entry.architecture == native), ())
 
 
-def _rule_applies(rule: _Rule, granted_caps: set[str], machine: str) -> bool:
+def _rule_applies(rule: _SyscallRule, granted_caps: set[str], machine: str) -> bool:
     """Evaluate a rule's `includes` and `excludes` the way containers/common does."""
     architecture = _GO_ARCH_NAMES[machine]
     includes, excludes = rule.includes, rule.excludes
@@ -205,7 +205,7 @@ def _parse_version(text: str) -> tuple[int, ...]:
         raise Invalid(f"seccomp: {text!r} is not a kernel version") from error
 
 
-def _add_rule(pyseccomp: Any, program: Any, action: int, rule: _Rule) -> None:
+def _add_rule(pyseccomp: Any, program: Any, action: int, rule: _SyscallRule) -> None:
     for name in rule.names:
         number = pyseccomp.resolve_syscall(pyseccomp.Arch.NATIVE, name)
         if number == _UNKNOWN_SYSCALL:

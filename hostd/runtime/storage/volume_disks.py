@@ -165,7 +165,7 @@ def _run_e2fsprogs(*command: str, max_ok_status: int = 0) -> None:
         raise OSError(errno.ENOSPC, f"{command[0]}: {output}")
     if command[0] == "e2fsck" and result.returncode >= _FSCK_CORRUPT:
         raise LaunchFailed(
-            f"volume {Path(command[-1]).name} is damaged: {output}",
+            f"volume {Path(command[-1]).name} is corrupt: {output}",
             hint=f"repair it with `e2fsck -f {command[-1]}`, or restore a snapshot with `hostd volume restore`",
             step="files",
         )

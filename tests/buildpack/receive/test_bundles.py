@@ -209,7 +209,7 @@ async def test_corrupt_local_copy_is_rebuilt(nodes: GitReceiveNodes) -> None:
     for pack in (nodes.scratch_dir / "two" / "repos" / "id-example.git").glob("objects/pack/*"):
         pack.unlink()
     refusal = await git("clone", nodes.server("two").url("example"), "copy")
-    assert "this copy of the repository was damaged" in refusal.text
+    assert "this copy of the repository was corrupt" in refusal.text
     assert await nodes.commit_subjects("two") == ["second", "first"]
 
 

@@ -41,7 +41,7 @@ async def test_review_apps_must_be_enabled_and_are_limited_in_number(client: Ful
         await client.ensure_review(parent.id, "more")
 
 
-async def test_template_variables_are_copied_unless_it_is_a_system_app(
+async def test_template_env_is_copied_and_system_app_template_is_refused(
     client: FullControllerClient, store: ControllerStore
 ) -> None:
     template = await client.create_app(NewApp(name="staging"))

@@ -176,7 +176,7 @@ class CorruptionHarness:
             self.counts["new incarnation"] += 1
         else:
             rebuild.quarantine(self.directory, force=True)
-            for quarantine_dir in self.cluster.directory.glob(f"{VICTIM}.damaged-*"):
+            for quarantine_dir in self.cluster.directory.glob(f"{VICTIM}.corrupt-*"):
                 shutil.rmtree(quarantine_dir)
             if not await self._try_start(DISK):
                 raise ConsistencyError(

@@ -176,7 +176,7 @@ async def test_client_that_pipelines_without_limit_is_disconnected(store: StoreS
     flooder = await store.connect()
     with suppress(ConnectionError):
         await flooder.send(post("/v3/kv/range", RANGE_BODY) * 10_000)
-        assert (await flooder.read_to_eof()).count(b"HTTP/1.1 200") <= protocol.PIPELINE_MAX
+        assert (await flooder.read_to_eof()).count(b"HTTP/1.1 200") <= protocol.PIPELINED_REQUESTS_MAX
     await client.send(post("/v3/kv/range", RANGE_BODY))
     assert (await client.read_response())[0] == 200
 

@@ -78,7 +78,7 @@ class _LaggingLeader:
 
     is_applied = False
 
-    class _State:
+    class _LaggingState:
         def __init__(self, owner: _LaggingLeader) -> None:
             self._owner = owner
 
@@ -86,7 +86,7 @@ class _LaggingLeader:
             return Lease(id, 7) if self._owner.is_applied else None
 
     def __getattr__(self, name: str) -> object:
-        return _LaggingLeader._State(self) if name == "state" else getattr(self._member, name)
+        return _LaggingLeader._LaggingState(self) if name == "state" else getattr(self._member, name)
 
 
 async def test_unapplied_lease_is_not_reported_as_missing(tmp_path: Path) -> None:

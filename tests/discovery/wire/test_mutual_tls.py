@@ -44,14 +44,13 @@ class MutualTlsServer:
         (directory / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
         (directory / "server.pem").write_bytes(authority.issue_server(["127.0.0.1"]))
         self.context = server_context(directory / "ca.pem", directory / "server.pem")
-        self.connections = lambda: 0
 
     async def _handle(self, ctx: http_server.RequestContext) -> None:
         self.client_names.append(identity.common_name(identity.peer_certificate(ctx.transport) or {}))
 
     async def run(self, ready: threading.Event, stop: asyncio.Event) -> None:
         endpoints = [
-            http_server.Endpoint(method=method, path="/resource", handler=self._handle, summary="Count", request=None)
+            http_server.Endpoint(method=method, path="/resource", handler=self._handle, summary="Test", request=None)
             for method in ("GET", "PUT")
         ]
         endpoints.append(replace(endpoints[0], path="/shell", kind="websocket"))

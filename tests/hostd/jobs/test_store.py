@@ -92,7 +92,7 @@ async def test_corrupt_file_is_quarantined(tmp_path: Path, corruption: str, capl
     assert (await store.records(), await store.get_metadata("lease")) == ([], "")
     await store.save(metadata={"lease": "8"})
     await store.close()
-    assert (tmp_path / "hostd.db.damaged").read_bytes() == corrupt_bytes
+    assert (tmp_path / "hostd.db.corrupt").read_bytes() == corrupt_bytes
     assert "is corrupt" in caplog.text
 
 

@@ -58,9 +58,9 @@ def test_new_state_gets_the_current_format(tmp_path: Path, existing_dirs: tuple[
     [
         (None, "pre-release"),
         (b"99\n", "has state format 99"),
-        (b"", "damaged"),
-        (b"\xff", "damaged"),
-        (b"0", "damaged"),
+        (b"", "corrupt"),
+        (b"\xff", "corrupt"),
+        (b"0", "corrupt"),
     ],
 )
 def test_unsupported_state_is_refused(unversioned_state: Path, number: bytes | None, message: str) -> None:

@@ -20,9 +20,9 @@ from discovery.raft.transport.connections import MemberCredentials, PeerTranspor
 from discovery.raft.transport.messages import (
     PROTOCOL_VERSION,
     AppendEntries,
-    Hello,
     InvalidPeerMessage,
     Message,
+    PeerHello,
     Propose,
     RpcRequest,
 )
@@ -39,21 +39,21 @@ class RecordingHandler:
     """Records the transport's callbacks."""
 
     def __init__(self, cluster_id: int = 7) -> None:
-        self.hello = Hello(PROTOCOL_VERSION, cluster_id, 1)
+        self.hello = PeerHello(PROTOCOL_VERSION, cluster_id, 1)
         self.connected: list[str] = []
         self.disconnected: list[str] = []
         self.received: list[tuple[str, Message]] = []
 
-    def local_hello(self) -> Hello:
+    def local_hello(self) -> PeerHello:
         return self.hello
 
-    def peer_connected(self, id: str, hello: Hello) -> None:
+    def peer_connected(self, id: str, hello: PeerHello) -> None:
         self.connected.append(id)
 
     def peer_disconnected(self, id: str) -> None:
         self.disconnected.append(id)
 
-    def message_received(self, id: str, hello: Hello, message: Message) -> None:
+    def message_received(self, id: str, hello: PeerHello, message: Message) -> None:
         self.received.append((id, message))
 
 
@@ -132,7 +132,7 @@ async def test_old_membership_does_not_disconnect_the_leader(tmp_path: Path, old
         running_transport(tmp_path, authority, "a", addresses) as (leader, leader_handler),
         running_transport(tmp_path, authority, "b", addresses) as (follower, follower_handler),
     ):
-        leader_handler.hello = Hello(PROTOCOL_VERSION, 7, 1, addresses["a"])
+        leader_handler.hello = PeerHello(PROTOCOL_VERSION, 7, 1, addresses["a"])
         await async_wait_until("a and b are connected", lambda: leader_handler.connected and follower_handler.connected)
         leader.resend_hello()
         assert leader.send("b", AppendEntries(1, 0, 1, 1, []))
@@ -188,9 +188,9 @@ async def test_client_without_a_member_certificate_is_rejected(tmp_path: Path, c
 INVALID_STREAMS = {
     "length": b"\xff\xff\xff\xff" + b"x" * 100,
     "no hello": messages.encode(AppendEntries(9, 1, 1, 1, [])),
-    "version": messages.encode(Hello(PROTOCOL_VERSION + 1, 7, 1)),
-    "garbage": messages.encode(Hello(PROTOCOL_VERSION, 7, 1)) + b"\0\0\0\x05hello",
-    "deep": messages.encode(Hello(PROTOCOL_VERSION, 7, 1)) + b"\0\x01\0\0" + b"\x91" * 65536,
+    "version": messages.encode(PeerHello(PROTOCOL_VERSION + 1, 7, 1)),
+    "garbage": messages.encode(PeerHello(PROTOCOL_VERSION, 7, 1)) + b"\0\0\0\x05hello",
+    "deep": messages.encode(PeerHello(PROTOCOL_VERSION, 7, 1)) + b"\0\x01\0\0" + b"\x91" * 65536,
 }
 
 
@@ -234,7 +234,7 @@ async def test_idle_member_is_disconnected(tmp_path: Path, monkeypatch: pytest.M
     ca, bundle = write_member_certificate(authority, tmp_path, "b")
     async with running_transport(tmp_path, authority, "a", {"a": addresses["a"]}):
         reader, writer = await dial(addresses["a"], client_context(bundle, ca))
-        writer.write(messages.encode(Hello(PROTOCOL_VERSION, 7, 1)))
+        writer.write(messages.encode(PeerHello(PROTOCOL_VERSION, 7, 1)))
         assert await is_disconnected(reader)
         writer.close()
 
@@ -295,7 +295,7 @@ def test_transport_cancelled_while_connecting_stops_cleanly(tmp_path: Path, stop
         addresses, peers = two_addresses(), {}
         for id, (ca, bundle) in files.items():
             handler = RecordingHandler()
-            handler.hello = Hello(PROTOCOL_VERSION, 7, 1, address=addresses[id])  # The dialled member dials back.
+            handler.hello = PeerHello(PROTOCOL_VERSION, 7, 1, address=addresses[id])  # The dialled member dials back.
             peers[id] = PeerTransport(addresses[id], MemberCredentials(ca, bundle, bundle), handler)
         peers["b"].set_peers({"a": addresses["a"]})
         if stopped_side == "refusing dialler":

@@ -75,7 +75,7 @@ async def test_version_mismatch_is_reported_and_non_members_get_no_reply() -> No
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.settimeout(5)
             client.connect((NODES["a"].address, port))
-            client.send(b'{"type": "_Probe", "nonce": 1}')
+            client.send(b'{"type": "_PathProbe", "nonce": 1}')
             with pytest.raises(ConnectionRefusedError):
                 client.recv(512)
 

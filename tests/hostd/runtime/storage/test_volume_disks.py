@@ -212,7 +212,7 @@ def test_corrupt_volume_is_reported_and_not_mounted(volumes: VolumeStore) -> Non
     mount_volume(volumes).close()
     with volumes.path_of("data").open("r+b") as file:
         file.write(b"\xff" * 8 * MIB)
-    with pytest.raises(LaunchFailed, match="volume data is damaged"):
+    with pytest.raises(LaunchFailed, match="volume data is corrupt"):
         volumes.mount("data", SIZE_BYTES)
 
 
